@@ -108,8 +108,9 @@ impl PeerLink {
     pub fn flush(&mut self) -> Bytes {
         let count = self.out.len().min(self.room);
         self.waits_writable = count < self.out.len();
-        let rest = self.out.split_off(count);
-        std::mem::replace(&mut self.out, rest).into()
+        let taken = Bytes::copy_from_slice(&self.out[..count]);
+        self.out.drain(..count);
+        taken
     }
 
     /// Something has come.
@@ -126,9 +127,9 @@ impl PeerLink {
     /// sense.
     pub fn read(&mut self, news: &mut Vec<News>) -> (usize, Result<(), Nonsense>) {
         let count = self.unread.len().min(limits::READ_SCRATCH_BYTES);
-        let bytes = self.unread.make_contiguous()[..count].to_vec();
+        let verdict = self.hearing.receive(&self.unread.make_contiguous()[..count], news);
         self.unread.drain(..count);
-        (count, self.hearing.receive(&bytes, news))
+        (count, verdict)
     }
 
     /// The message of one whole frame.
@@ -199,10 +200,9 @@ impl Conversation {
     /// any more, that is the last that is read.
     pub fn read(&mut self, requests: &mut Requests, host: &Hello) -> Flow {
         let budget = self.unread.len().min(limits::READ_BUDGET_BYTES);
-        let rest = self.unread.split_off(budget);
-        let read = std::mem::replace(&mut self.unread, rest);
         let mut inbox = Inbox { client: self.id, requests, host };
-        let flow = self.codec.receive(&read, &mut inbox, &mut self.out);
+        let flow = self.codec.receive(&self.unread[..budget], &mut inbox, &mut self.out);
+        self.unread.drain(..budget);
         if flow != Flow::Open {
             self.unread.clear();
             self.is_finishing = true;

@@ -143,6 +143,9 @@ impl World {
         process.peer_output_bytes = bounds(settings.peer_output_kib, limits::PEER_OUTPUT_BYTES);
         let kernel_bytes = bounds(settings.kernel_kib, usize::MAX);
         process.set_room(|stream| {
+            if kernel_bytes == usize::MAX {
+                return kernel_bytes;
+            }
             let end = network.end_of(stream, Host::Server(id));
             kernel_bytes - end.map_or(0, |end| network.pending_bytes(stream, end)).min(kernel_bytes)
         });
@@ -299,8 +302,8 @@ impl World {
         server.last_turn = now;
         // What came while it stood still, and was not read, is there for its next poll.
         let next = if server.mail.is_empty() { process.deadline(local) } else { local };
-        let status = process.node.status();
-        assert!(server.idle_turns < IDLE_TURNS, "bounded: n{id} spins: {next:?} {status:?}");
+        let spins = server.idle_turns >= IDLE_TURNS;
+        assert!(!spins, "bounded: n{id} spins: {next:?} {:?}", process.node.status());
         server.busy_until = now.after(Duration::from_micros(turn_us) + server.disk.take_blocked());
         let next = server.clock.world(next);
         self.plan_disk(id);

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
+use super::agenda::Agenda;
 use super::ambush::Mailbag;
 use super::checkers::Checkers;
 use super::clients::Client;
@@ -164,8 +165,7 @@ pub struct World {
     pub(super) story: Story,
     pub(super) is_healing: bool,
     pub(super) strikes: BTreeMap<&'static str, u64>,
-    events: BTreeMap<(Instant, u64), Event>,
-    next_event: u64,
+    agenda: Agenda,
     pub(super) config: Config,
     trace_hash: u64,
     /// Time in which everybody slept: it costs nothing and proves little.
@@ -215,8 +215,7 @@ impl World {
             story: Story::new(tells),
             is_healing: false,
             strikes: BTreeMap::new(),
-            events: BTreeMap::new(),
-            next_event: 0,
+            agenda: Agenda::default(),
             config: config_of(script),
             trace_hash: 0xcbf2_9ce4_8422_2325,
             slept: Duration::ZERO,
@@ -310,8 +309,7 @@ impl World {
     }
 
     fn plan_at(&mut self, at: Instant, event: Event) {
-        self.next_event += 1;
-        self.events.insert((at.max(self.now), self.next_event), event);
+        self.agenda.push(at.max(self.now), event);
     }
 
     pub(super) fn fold(&mut self, word: u64) {
@@ -320,12 +318,11 @@ impl World {
 
     /// Lets the next event happen, unless it is later than `until`: then time goes there.
     pub fn step(&mut self, until: Instant) {
-        let Some(entry) = self.events.first_entry().filter(|entry| entry.key().0 <= until) else {
+        let Some((at, event)) = self.agenda.pop(until) else {
             self.now = self.now.max(until);
             return;
         };
-        self.now = entry.key().0;
-        let event = entry.remove();
+        self.now = at;
         self.happen(event);
         self.plan_network();
     }

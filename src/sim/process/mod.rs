@@ -249,6 +249,9 @@ impl Process {
     /// The disk's: the process ends.
     pub fn hear(&mut self, now: Instant, mail: &mut Vec<Mail>) -> Result<(), StorageError> {
         self.shown = now;
+        if mail.is_empty() {
+            return turn::hear(self);
+        }
         let reported = self.inbox.iter().filter_map(|mail| match mail {
             Mail::Bytes(stream, _) | Mail::Accepted(stream, _) => Some(*stream),
             _ => None,
