@@ -175,7 +175,8 @@ impl Node {
     /// Somebody may have started a copy of a directory whose server still runs: if the copy's hello
     /// counted, the other one would pass for the old copy from then on, and give up what it has. So
     /// where a connection with it stands it is asked for a sign of life. Who gives none in
-    /// [`limits::PEER_SILENCE`] is no more, whatever keeps the connection open.
+    /// [`limits::PEER_SILENCE`] is no more, whatever keeps the connection open. A node that lost its
+    /// disk says nothing, so it can't ask: it goes by the connection alone.
     fn check_not_in_use(
         &mut self,
         now: Instant,
@@ -192,7 +193,7 @@ impl Node {
             self.admission.asked_for_life.remove(&peer);
             return Ok(());
         }
-        if asked.is_none() {
+        if asked.is_none() && !self.raft.is_recovering() {
             self.admission.asked_for_life.insert(peer, now);
             self.raft.ask_for_life(peer);
         }
@@ -351,6 +352,8 @@ impl Node {
 
     pub(super) fn lost_disk(&mut self, now: Instant, reason: String) {
         self.raft.lost_disk(now);
+        // What it has not sent yet, it never will.
+        self.admission.asked_for_life.clear();
         self.admission.recovering_reason.get_or_insert(reason);
     }
 }

@@ -328,12 +328,9 @@ impl Raft {
         ids.into_iter().filter(|id| *id != self.id).collect()
     }
 
-    /// Asks `peer` for a sign of life: for a vote that nobody gives, and that everybody answers. Whoever
-    /// lost its disk says nothing.
+    /// Asks `peer` for a sign of life: for a vote that nobody gives, and that everybody answers.
     pub fn ask_for_life(&mut self, peer: ServerId) {
-        if self.recovering {
-            return;
-        }
+        assert!(!self.recovering, "fail-stop: whoever lost its disk says nothing");
         let request = RequestVote {
             term: Term::ZERO,
             pre_vote: true,

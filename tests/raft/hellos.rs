@@ -292,6 +292,30 @@ fn a_process_that_gives_no_sign_of_life_makes_way_for_the_next_one() {
 }
 
 #[test]
+fn who_lost_its_disk_takes_no_silence_for_the_end_of_a_process() {
+    let now = Instant(1_000_000_000);
+    // 1. A server is linked with another one, and learns that it has lost its disk.
+    let mut node = blank(1, |config| config.cluster.nodes = crate::memory::listed(3));
+    let original = hello(&node, 2);
+    let (peer, incarnation) = (original.sender, original.sender_incarnation);
+    node.judge_hello(now, &original).unwrap();
+    node.handle(now, Input::PeerUp { peer, incarnation }, &mut Vec::new());
+    let refused = HelloRefused { code: Refusal::LostDisk, text: "another".to_owned() };
+    node.hello_refused(now, Some(server(3)), &refused);
+    assert_eq!(node.status().role, Role::Recovering);
+    // 2. A copy of the other one comes. The original is asked nothing, so it says nothing.
+    let copy = Hello { boot: original.boot.next(), nonce: Nonce(77), ..original.clone() };
+    let later = now.after(10 * limits::PEER_SILENCE);
+    for at in [now, later] {
+        assert_eq!(node.judge_hello(at, &copy).unwrap_err().code, Refusal::InUse);
+    }
+    node.judge_hello(later, &original).expect("it is no old copy");
+    // 3. The end of its connection makes way.
+    node.handle(later, Input::PeerDown { peer }, &mut Vec::new());
+    node.judge_hello(later, &copy).unwrap();
+}
+
+#[test]
 fn a_strangers_hello_takes_no_voter_out_that_a_majority_knows() {
     let (mut cluster, leader) = founded(3, 13);
     let other = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
