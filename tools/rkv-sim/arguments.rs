@@ -35,12 +35,16 @@ pub struct Arguments {
     /// Tells the story of a good run too.
     #[arg(long)]
     pub story: bool,
-    /// Threads for a range of seeds; each seed is one thread's.
-    #[arg(long, default_value_t = 1)]
+    /// Threads for a range of seeds, one for each processor unless said; each seed is one thread's.
+    #[arg(long, default_value_t = processors())]
     pub jobs: usize,
     /// Leaves a failing seed as it is.
     #[arg(long)]
     pub no_shrink: bool,
+}
+
+fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 fn range(text: &str) -> Result<Range<u64>, String> {

@@ -15,6 +15,9 @@ use crate::marks::Marks;
 /// Failing seeds that are printed; the sweep ends there.
 const FAILURES: usize = 10;
 
+/// Behind each so many seeds a sweep says how far it is.
+const PROGRESS_SEEDS: u64 = 5000;
+
 /// How long a night is, for what the summary says of one.
 const NIGHT_HOURS: f64 = 10.0;
 
@@ -33,6 +36,8 @@ struct Sum {
     /// How long the slowest run took, and its seed.
     slowest: (Duration, u64),
     runs: u64,
+    /// The sum of all traces: the same for the same seeds, in whatever order they end.
+    traces: u64,
     failures: BTreeMap<u64, Failure>,
 }
 
@@ -46,6 +51,7 @@ impl Sum {
                 for (name, times) in outcome.strikes {
                     *self.strikes.entry(name).or_default() += times;
                 }
+                self.traces = self.traces.wrapping_add(outcome.trace_hash);
                 self.simulated += outcome.simulated;
                 self.answered += outcome.answered;
                 self.refused += outcome.refused;
@@ -72,7 +78,7 @@ pub fn sweep(range: Range<u64>, jobs: usize, shrinks: bool) -> ExitCode {
     let sum = Mutex::new(Sum::default());
     std::thread::scope(|scope| {
         for _ in 0..jobs.clamp(1, 64) {
-            scope.spawn(|| work(&next, range.end, &sum));
+            scope.spawn(|| work(&next, &range, began, &sum));
         }
     });
     let sum = sum.into_inner().expect("a run's panic is caught before it gets here");
@@ -99,10 +105,10 @@ pub fn sweep(range: Range<u64>, jobs: usize, shrinks: bool) -> ExitCode {
     }
 }
 
-fn work(next: &AtomicU64, end: u64, sum: &Mutex<Sum>) {
+fn work(next: &AtomicU64, range: &Range<u64>, since: Instant, sum: &Mutex<Sum>) {
     loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
-        if seed >= end {
+        if seed >= range.end {
             return;
         }
         let began = Instant::now();
@@ -110,6 +116,11 @@ fn work(next: &AtomicU64, end: u64, sum: &Mutex<Sum>) {
         let took = began.elapsed();
         let mut sum = sum.lock().expect("a run's panic is caught before it gets here");
         sum.add(seed, took, result);
+        if sum.runs.is_multiple_of(PROGRESS_SEEDS) {
+            let (all, failed) = (range.end - range.start, sum.failures.len());
+            let seconds = since.elapsed().as_secs();
+            eprintln!("{} of {all} seeds after {seconds} s, {failed} failed", sum.runs);
+        }
         if sum.failures.len() >= FAILURES {
             return;
         }
@@ -139,6 +150,7 @@ fn print_sum(sum: &Sum, took: Duration) {
         "{} entries committed; {} commands answered, {} refused, {} in doubt",
         sum.committed, sum.answered, sum.refused, sum.in_doubt
     );
+    println!("the sum of all traces: {:016x}", sum.traces);
     let (share, seed) = sum.convergence;
     let (slowest, of) = sum.slowest;
     println!("the slowest run took {:.1} s: seed {of}", slowest.as_secs_f64());
