@@ -42,7 +42,9 @@ impl Raft {
     /// majority, nobody else led then. `None` where a round has to tell.
     pub fn read_index_for(&self, asker: ServerId) -> Option<LogIndex> {
         let is_either = |id: ServerId| id == self.id || id == asker;
-        (self.is_ready() && self.membership().is_quorum(is_either)).then_some(self.commit_index)
+        let is_quorum =
+            self.membership().is_quorum(is_either) || is_on(Mutation::QuestionIsMajority);
+        (self.is_ready() && is_quorum).then_some(self.commit_index)
     }
 
     /// The newest round that a majority has echoed in this term; 0 where this server doesn't lead.

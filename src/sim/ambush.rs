@@ -2,8 +2,7 @@
 //!
 //! A rule that guards one moment (a lease, an answer from a former term) is tested only by what comes
 //! in that moment; servers drawn beforehand are hardly ever the right ones. Called by
-//! [`super::faults`] when such a fault strikes, and by a turn for each answer that is sent. Plans what
-//! happens, and lets nothing happen itself.
+//! [`super::faults`] when such a fault strikes, and by a turn for each answer that is sent. Judges nothing.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::RngExt;
 
+use super::network::Host;
 use super::process::Stage;
 use super::script::{Fault, Kind, Script};
 use super::server::Stumble;
@@ -72,6 +72,26 @@ impl World {
             self.plan(delay, Event::Copy { from: *from, to: *to, frame, is_late: false });
         }
         !answers.is_empty()
+    }
+
+    /// A majority, of the leader's followers from the one at `first` on, goes its own way. Only its own
+    /// ends of the connections say so: until check-quorum ends it (§6.2) two servers lead, and each
+    /// has followers that ask it what is committed.
+    pub(super) fn secede(&mut self, first: usize) -> bool {
+        let Some(leader) = self.leader() else { return false };
+        let ids = self.ids();
+        let followers = ids.iter().copied().filter(|id| *id != leader);
+        let majority: Vec<ServerId> =
+            followers.cycle().skip(first % ids.len()).take(ids.len() / 2 + 1).collect();
+        for id in &majority {
+            if let Some(process) = &self.servers[id].process
+                && let Some(stream) = process.link_with(leader)
+                && let Some(end) = self.network.end_of(stream, Host::Server(*id))
+            {
+                self.give_up(stream, end);
+            }
+        }
+        self.cut(|from, to| majority.contains(&from) != majority.contains(&to))
     }
 
     /// A server stands still in the middle of its next turn, and faults strike meanwhile.

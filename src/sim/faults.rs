@@ -122,6 +122,7 @@ impl World {
             Kind::Bridge => self.cut_bridge(id),
             Kind::Ring => self.cut_ring(),
             Kind::Isolate => self.cut(|from, to| from == id || to == id),
+            Kind::Secession => self.secede(fault.b as usize),
             Kind::Flap => self.flap(fault.a, fault.b, fault.c),
             Kind::Reset => self.network.reset(now, ServerId(fault.a), ServerId(fault.b)),
             Kind::Slow => self.slow(fault.a, fault.b, fault.c * 1024),
@@ -429,7 +430,7 @@ impl World {
         server.process.is_some()
     }
 
-    fn cut(&mut self, is_cut: impl Fn(ServerId, ServerId) -> bool) -> bool {
+    pub(super) fn cut(&mut self, is_cut: impl Fn(ServerId, ServerId) -> bool) -> bool {
         let ids = self.ids();
         let before = self.network.cut.len();
         for from in &ids {

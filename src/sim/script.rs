@@ -230,6 +230,9 @@ kinds! {
     Ring = "ring",
     /// Server `a` (0: the leader) hears nobody, and nobody hears it.
     Isolate = "isolate",
+    /// The smallest majority, chosen by `b`, is cut off from the leader and the rest, and sees its
+    /// connections with the leader end: it elects another at once, while the rest follows the old one.
+    Secession = "secession",
     /// Servers `a` and `b` lose each other `c` times, for some ten milliseconds each.
     Flap = "flap",
     /// The connection between servers `a` and `b` is reset, in the middle of what was sent.

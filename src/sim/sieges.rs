@@ -20,6 +20,10 @@ const IDLE_SALT: u64 = 0x1d1e_5eed_e1d1_5eed;
 /// One seed in so many is a siege.
 const SIEGE_IN: u64 = 10;
 
+/// Of the others, in one of so many, this one, a majority leaves its leader again and again.
+const SECESSION_IN: u64 = 101;
+const SECESSION_AT: u64 = 57;
+
 /// One in so many has clients that say nothing.
 const IDLE_IN: u64 = 300;
 
@@ -32,7 +36,7 @@ pub(super) fn plans(kind: Kind) -> bool {
         kind,
         Kind::LateAnswers | Kind::ForgetfulVoter | Kind::SleepyVoter | Kind::Stumble
     );
-    of_a_siege || kind == Kind::IdleClients
+    of_a_siege || matches!(kind, Kind::Secession | Kind::IdleClients)
 }
 
 fn is_siege(seed: u64) -> bool {
@@ -40,9 +44,19 @@ fn is_siege(seed: u64) -> bool {
     random.random_range(0..SIEGE_IN) == 0
 }
 
+fn is_secession(seed: u64) -> bool {
+    seed % SECESSION_IN == SECESSION_AT && !is_siege(seed)
+}
+
 /// Draws what the settings say of a siege: three servers, leases, clocks that differ by as much as a
 /// lease allows, and clients that mostly read, without a pause.
 pub(super) fn settle(seed: u64, settings: &mut Settings) {
+    if is_secession(seed) {
+        // So many that a minority is more than its leader. With leases nobody would vote early.
+        (settings.nodes, settings.lease) = (settings.nodes.max(5), 0);
+        settings.skew_ppm = settings.skew_ppm.min(500);
+        (settings.clients, settings.readers) = (6, 3);
+    }
     if !is_siege(seed) {
         return;
     }
@@ -80,7 +94,7 @@ pub(super) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
         let count = random.random_range(1000..=limits::CLIENTS as u64);
         faults.push(Fault { at_ms, kind: Kind::IdleClients, a: 0, b: count, c: 0 });
     }
-    if !is_siege(seed) {
+    if !is_siege(seed) && !is_secession(seed) {
         return;
     }
     let random = Xoshiro256PlusPlus::seed_from_u64(seed ^ PLAN_SALT);
@@ -91,11 +105,14 @@ pub(super) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
     let mut at = 2 * settings.election_max_ms + plan.below(settings.election_max_ms);
     while at < settings.chaos_ms {
         at = match plan.below(4) {
+            _ if is_secession(seed) => plan.secession(at),
             1 | 2 if settings.copy_pm != OLD_MAIL_PM => plan.forgetful_voter(at),
             _ => plan.cut_off(at),
         };
     }
-    stumbles(seed, settings, faults);
+    if is_siege(seed) {
+        stumbles(seed, settings, faults);
+    }
 }
 
 /// In some sieges servers stand still in the middle of their turns: one by chance, or the one whom
@@ -148,6 +165,15 @@ impl Plan<'_> {
         let healed = at + 2 * timeout + self.below(timeout);
         self.push(healed, Kind::Heal, 0, 0, 0);
         healed + timeout + self.below(timeout)
+    }
+
+    /// A leader is left with a minority: see [`Kind::Secession`]. Returns when that is over.
+    fn secession(&mut self, at: u64) -> u64 {
+        let (timeout, first) = (self.settings.election_max_ms, self.below(self.settings.nodes));
+        self.push(at, Kind::Secession, 0, first, 0);
+        let healed = at + timeout + self.below(timeout);
+        self.push(healed, Kind::Heal, 0, 0, 0);
+        healed + timeout + self.below(self.settings.chaos_ms / 8)
     }
 
     /// A server loses its leader, and the third one stands still just then: see

@@ -68,6 +68,8 @@ mutations! {
         "Votes leave before the disk has them.",
     ReadWithoutRound = "read-without-round":
         "A leader serves reads without asking whether it still leads.",
+    QuestionIsMajority = "question-is-majority":
+        "A leader takes a follower's question for a round, however many voters there are.",
     ReadBeforeTermCommits = "read-before-term-commits":
         "A new leader serves reads before an entry of its term is committed.",
     LeaseTooLong = "lease-too-long":
