@@ -29,6 +29,8 @@ pub(super) struct Admission {
     pub(super) is_outcast: bool,
     /// The newest membership, by its index, of a server that knows this node on its directory.
     pub(super) named_as_of: LogIndex,
+    /// The newest one of a member that this node knows, and that knows it on no directory.
+    pub(super) unnamed_as_of: LogIndex,
     /// Whether somebody knows this node on another directory, though its own log names this one.
     pub(super) is_doubted: bool,
     /// Who knew a later membership than this node, and its index.
@@ -122,6 +124,12 @@ impl Node {
     pub(super) fn was_removed(&self) -> bool {
         let membership = self.raft.membership();
         !membership.is_empty() && membership.member(self.identity.server).is_none()
+    }
+
+    /// Whether it has left by a membership that it lacks, as a member has said; and no leader is there
+    /// that would bring it up to date.
+    pub(super) fn was_removed_while_away(&self) -> bool {
+        self.admission.unnamed_as_of > self.raft.membership_index() && self.raft.leader().is_none()
     }
 
     /// The driver tells what it knows of the process, once a second.

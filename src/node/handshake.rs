@@ -104,15 +104,25 @@ impl Node {
         if hello.membership_index > LogIndex::ZERO {
             self.raft.founds_not_alone(now);
         }
-        if hello.receiver_incarnation == self.identity.incarnation {
-            self.admission.named_as_of = self.admission.named_as_of.max(hello.membership_index);
-            self.admitted_again();
-        }
+        self.note_naming(hello);
         let adopt = self.adopt(cluster, hello.lineage);
         let record = (known != Some(identity)).then_some(identity);
         let known = self.known_peers.insert(peer, identity);
         self.note_version(hello);
         Ok(Verdict { peer, incarnation, record, known, adopt })
+    }
+
+    /// A hello says whether its sender's membership has this data directory. That it hasn't is believed
+    /// of a member alone: any server of another cluster could say so.
+    fn note_naming(&mut self, hello: &Hello) {
+        let (admission, index) = (&mut self.admission, hello.membership_index);
+        let sender = self.raft.membership().member(hello.sender).filter(|member| member.is_met());
+        if hello.receiver_incarnation == self.identity.incarnation {
+            admission.named_as_of = admission.named_as_of.max(index);
+            self.admitted_again();
+        } else if sender.is_some_and(|member| member.incarnation == hello.sender_incarnation) {
+            admission.unnamed_as_of = admission.unnamed_as_of.max(index);
+        }
     }
 
     /// What a hello asks to be remembered can't be: the disk is full. It doesn't count, and its
@@ -228,7 +238,8 @@ impl Node {
     /// its directory is not the one that was admitted. A server that lost its disk knows no
     /// membership at all.
     fn is_called_back(&self, hello: &Hello) -> bool {
-        let is_out = self.was_removed() || self.raft.is_recovering();
+        let is_out =
+            self.was_removed() || self.was_removed_while_away() || self.raft.is_recovering();
         let is_awaited = is_out && hello.receiver_incarnation == Incarnation::ZERO;
         (is_awaited || hello.receiver_incarnation == self.identity.incarnation)
             && hello.membership_index > self.raft.committed_membership_index()

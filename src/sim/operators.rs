@@ -324,16 +324,21 @@ impl World {
     }
 
     /// A member that was removed and added again while it was away, and that knows nobody who could
-    /// tell it so, because the one who leads is a stranger to it, begins on an empty directory.
+    /// tell it so, because all are strangers to it or on other directories, begins on an empty one.
     pub(super) fn begin_afresh(&mut self) {
         let Some(leader) = self.leader() else {
             return;
         };
         let membership = self.node(leader).map(|node| node.raft().membership().clone());
         let members = membership.iter().flat_map(|membership| membership.members());
+        let sound = self.sound();
+        let is_still_there = |known: &Member| {
+            sound.contains(&known.id)
+                && self.checkers.directory(known.id) == Some(known.incarnation)
+        };
         let is_stranded = |member: &&Member| {
             let own = self.node(member.id).map(|node| node.raft().membership());
-            !member.is_met() && own.is_some_and(|own| own.member(leader).is_none())
+            !member.is_met() && own.is_some_and(|own| !own.members().iter().any(is_still_there))
         };
         let stranded: Vec<ServerId> = members.filter(is_stranded).map(|member| member.id).collect();
         for id in stranded {

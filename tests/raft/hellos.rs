@@ -316,6 +316,32 @@ fn who_lost_its_disk_takes_no_silence_for_the_end_of_a_process() {
 }
 
 #[test]
+fn that_a_server_was_removed_is_believed_of_a_member_alone() {
+    let (mut cluster, _) = founded(3, 15);
+    let (own, later) = (server(1), LogIndex(1000));
+    let member = cluster.node(server(2)).unwrap().hello_to(own);
+    let stranger = Hello { membership_index: later, ..hello(cluster.node(own).unwrap(), 9) };
+    cluster.kill(server(2));
+    cluster.kill(server(3));
+    cluster.run_for(2 * SECOND);
+    // 1. A stranger awaits a server of this id: it may be of another cluster, however often it says so.
+    for _ in 0..2 {
+        assert_eq!(cluster.greet(own, &stranger).unwrap_err().code, Refusal::Sender);
+    }
+    // 2. A member that lags hasn't met this server yet.
+    let awaits = |membership_index| Hello {
+        receiver_incarnation: Incarnation::ZERO,
+        membership_index,
+        ..member.clone()
+    };
+    cluster.greet(own, &awaits(LogIndex::ZERO)).unwrap();
+    assert_eq!(cluster.greet(own, &stranger).unwrap_err().code, Refusal::Sender);
+    // 3. One that is ahead awaits it too.
+    cluster.greet(own, &awaits(later)).unwrap();
+    cluster.greet(own, &stranger).unwrap();
+}
+
+#[test]
 fn a_strangers_hello_takes_no_voter_out_that_a_majority_knows() {
     let (mut cluster, leader) = founded(3, 13);
     let other = cluster.ids().into_iter().find(|id| *id != leader).unwrap();

@@ -57,6 +57,23 @@ fn a_member_that_was_away_is_reached_by_a_readmitted_leader_of_a_larger_id() {
     assert_eq!(cluster.call(server(4), "INCR n"), Reply::Integer(1));
 }
 
+/// Found by seed 62195.
+#[test]
+fn a_member_that_was_added_again_while_away_follows_a_readmitted_leader() {
+    let (mut cluster, _) = founded(5, 9);
+    // 1. While server 4 is away it is removed; server 5 loses its disk, is readmitted, and leads.
+    cluster.kill(server(4));
+    remove(&mut cluster, 1, 4, &[1, 2, 3, 5]);
+    lose_disk(&mut cluster, 1, 5, &[1, 2, 3, 5]);
+    transfer(&mut cluster, 1, 5);
+    // 2. It is added again. The leader can't name its directory, and it knows the leader on another.
+    assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(4))), Reply::OK);
+    cluster.start(server(4));
+    wait_for_voters(&mut cluster, &[1, 2, 3, 4, 5]);
+    assert_eq!(cluster.leader(), Some(server(5)));
+    assert_eq!(cluster.call(server(4), "INCR n"), Reply::Integer(1));
+}
+
 #[test]
 fn a_member_that_was_away_is_reached_by_a_leader_of_a_larger_id_that_moved() {
     let (mut cluster, _) = founded(3, 2);
