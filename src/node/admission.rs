@@ -127,9 +127,10 @@ impl Node {
     }
 
     /// Whether it has left by a membership that it lacks, as a member has said; and no leader is there
-    /// that would bring it up to date.
+    /// that would bring it up to date. Where another entry was committed in that one's place, it hasn't.
     pub(super) fn was_removed_while_away(&self) -> bool {
-        self.admission.unnamed_as_of > self.raft.membership_index() && self.raft.leader().is_none()
+        let known = self.raft.membership_index().max(self.raft.commit_index());
+        self.admission.unnamed_as_of > known && self.raft.leader().is_none()
     }
 
     /// The driver tells what it knows of the process, once a second.

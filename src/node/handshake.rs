@@ -238,8 +238,9 @@ impl Node {
     /// its directory is not the one that was admitted. A server that lost its disk knows no
     /// membership at all.
     fn is_called_back(&self, hello: &Hello) -> bool {
-        let is_out =
-            self.was_removed() || self.was_removed_while_away() || self.raft.is_recovering();
+        let is_ahead = hello.membership_index > self.raft.membership_index();
+        let has_left = self.was_removed() || (is_ahead && self.was_removed_while_away());
+        let is_out = has_left || self.raft.is_recovering();
         let is_awaited = is_out && hello.receiver_incarnation == Incarnation::ZERO;
         (is_awaited || hello.receiver_incarnation == self.identity.incarnation)
             && hello.membership_index > self.raft.committed_membership_index()

@@ -320,6 +320,8 @@ fn that_a_server_was_removed_is_believed_of_a_member_alone() {
     let (mut cluster, _) = founded(3, 15);
     let (own, later) = (server(1), LogIndex(1000));
     let member = cluster.node(server(2)).unwrap().hello_to(own);
+    cluster.call(own, "SET a 1");
+    let committed = cluster.node(own).unwrap().status().commit_index;
     let stranger = Hello { membership_index: later, ..hello(cluster.node(own).unwrap(), 9) };
     cluster.kill(server(2));
     cluster.kill(server(3));
@@ -328,14 +330,16 @@ fn that_a_server_was_removed_is_believed_of_a_member_alone() {
     for _ in 0..2 {
         assert_eq!(cluster.greet(own, &stranger).unwrap_err().code, Refusal::Sender);
     }
-    // 2. A member that lags hasn't met this server yet.
+    // 2. A member that lags hasn't met this server yet, or goes by an entry that was replaced.
     let awaits = |membership_index| Hello {
         receiver_incarnation: Incarnation::ZERO,
         membership_index,
         ..member.clone()
     };
-    cluster.greet(own, &awaits(LogIndex::ZERO)).unwrap();
-    assert_eq!(cluster.greet(own, &stranger).unwrap_err().code, Refusal::Sender);
+    for index in [LogIndex::ZERO, committed] {
+        cluster.greet(own, &awaits(index)).unwrap();
+        assert_eq!(cluster.greet(own, &stranger).unwrap_err().code, Refusal::Sender);
+    }
     // 3. One that is ahead awaits it too.
     cluster.greet(own, &awaits(later)).unwrap();
     cluster.greet(own, &stranger).unwrap();
