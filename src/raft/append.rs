@@ -124,7 +124,10 @@ impl Raft {
         self.leader_spoke = now;
         self.leader_contact = now;
         self.hurry_until = Instant::ZERO;
-        self.clock.hear(now, term, cluster_time);
+        // Without an estimate only the log can tell that words are old, however well they agree.
+        if self.clock.estimate(now).is_some() || cluster_time >= self.log.last_time() {
+            self.clock.hear(now, term, cluster_time);
+        }
         self.reset_election_timer(now);
     }
 
