@@ -149,3 +149,18 @@ fn cluster_clock_never_falls_along_the_log() {
     assert!(times.is_sorted());
     assert!(leader.raft.is_leader());
 }
+
+/// Found by seed 88337.
+#[test]
+fn cluster_clock_takes_no_first_estimate_from_before_the_end_of_the_log() {
+    // Its last entry is of 4,000. Two words agree with each other, and come after its start.
+    for (first_ms, estimate) in [(3_000, None), (4_000, Some(ClusterTime(4_100)))] {
+        let mut server = Start::behind(1, (10, 1), &[]).start();
+        for cluster_time in [first_ms, first_ms + 100].map(ClusterTime) {
+            server.wait(Duration::from_millis(100));
+            let word = AppendEntries { cluster_time, ..append_request(1, (10, 1), &[], 0) };
+            server.answer(2, Message::AppendEntries(word));
+        }
+        assert_eq!(server.raft.cluster_time(server.now), estimate);
+    }
+}
