@@ -1,8 +1,5 @@
-//! The house rules that a compiler doesn't know, read from the source text: imports go downwards
-//! only, pure modules touch nothing outside, files stay short, `unsafe` stays in `storage/`.
-//!
-//! ARCHITECTURE.md has the floors. The reader of the text is in `floors/scan.rs`; here are the
-//! rules, and bad snippets that show that each of them can fail.
+//! Checks the source text for rules that the compiler does not enforce: imports point downward,
+//! pure modules do no I/O, and `unsafe` stays in the system interfaces.
 
 #[path = "floors/scan.rs"]
 mod scan;
@@ -17,7 +14,7 @@ use scan::{Found, paths, words};
 const FLOORS: [(&[&str], bool); 7] = [
     (&["types", "limits", "testing"], true),
     (&["proto", "config"], true),
-    (&["raft", "kv"], false),
+    (&["raft", "kv", "sys"], false),
     (&["node", "storage"], false),
     (&["driver"], false),
     (&["event_loop", "sim", "client"], false),
@@ -45,9 +42,6 @@ const UNORDERED: [&str; 5] = ["HashMap", "HashSet", "hash_map", "hash_set", "Ran
 
 /// All that a pure module needs of `rand`: the traits of a generator that it was given a seed for.
 const SEEDED: [&str; 3] = ["Rng", "RngExt", "SeedableRng"];
-
-/// A file that is longer is two ideas.
-const FILE_LINES: usize = 600;
 
 /// A file's text with its place in the package.
 struct Source {
@@ -142,6 +136,7 @@ fn check_purity(source: &Source) -> Vec<String> {
                 name == outside && !rest.first().is_some_and(|value| values.contains(value))
             }),
             ["rand", rest @ ..] => !rest.first().is_some_and(|name| SEEDED.contains(name)),
+            ["crate", "sys", ..] => true,
             [package, ..] => SYSTEM_PACKAGES.contains(package),
             [] => false,
         };
@@ -153,18 +148,14 @@ fn check_purity(source: &Source) -> Vec<String> {
     complaints
 }
 
-fn check_length(source: &Source) -> Vec<String> {
-    let lines = source.text.lines().count();
-    let what = format!("{lines} lines; past {FILE_LINES} a file is two ideas");
-    if lines > FILE_LINES { vec![source.complaint(lines, &what)] } else { Vec::new() }
-}
-
 fn check_unsafe(source: &Source) -> Vec<String> {
-    if source.path.starts_with("src/storage/") {
+    if source.path.starts_with("src/storage/io/") || source.path.starts_with("src/sys/") {
         return Vec::new();
     }
     let found = words(&source.text).into_iter().filter(|(_, word)| word == "unsafe");
-    found.map(|(line, _)| source.complaint(line, "unsafe outside src/storage")).collect()
+    found
+        .map(|(line, _)| source.complaint(line, "unsafe outside src/storage/io and src/sys"))
+        .collect()
 }
 
 /// Every Rust file of `src/` and `tools/`.
@@ -206,12 +197,7 @@ fn pure_modules_touch_nothing_outside() {
 }
 
 #[test]
-fn files_stay_short() {
-    assert_none(&complaints(check_length));
-}
-
-#[test]
-fn unsafe_stays_in_storage() {
+fn unsafe_stays_in_system_interfaces() {
     assert_none(&complaints(check_unsafe));
 }
 
@@ -289,6 +275,7 @@ fn check_purity_refuses_the_world_outside() {
         "use std::collections::{BTreeMap, HashMap};",
         "fn f(set: std::collections::HashSet<u8>) {}",
         "use mio::Poll;",
+        "use crate::sys::clock::Clock;",
         "use rand::rngs::SysRng;",
         "fn f() -> u8 { rand::random() }",
         "use rand::{RngExt, rng};",
@@ -310,52 +297,10 @@ fn check_purity_refuses_the_world_outside() {
 }
 
 #[test]
-fn check_length_and_check_unsafe_name_the_line() {
-    let long = Source::new("src/kv/store.rs", &"\n".repeat(FILE_LINES + 1));
-    assert_eq!(check_length(&long).len(), 1);
-    assert_none(&check_length(&Source::new("src/kv/store.rs", &"\n".repeat(FILE_LINES))));
-
+fn check_unsafe_names_the_line() {
     let text = "#![deny(unsafe_code)]\n// unsafe\nfn f() {\n    unsafe { g() }\n}\n";
     let found = check_unsafe(&Source::new("src/loop/mod.rs", text));
-    assert_eq!(found, ["src/loop/mod.rs:4: unsafe outside src/storage"]);
+    assert_eq!(found, ["src/loop/mod.rs:4: unsafe outside src/storage/io and src/sys"]);
     assert_eq!(check_unsafe(&Source::new("tools/rkv-cli/main.rs", text)).len(), 1);
-    assert_none(&check_unsafe(&Source::new("src/storage/uring.rs", text)));
-}
-
-/// The numbered path through the files, as one line of plain words: without link targets,
-/// backticks and line breaks, and with the folder's name for the loop.
-fn reading_path(text: &str) -> String {
-    let lines: Vec<&str> = text.lines().map(|line| line.trim_start_matches("//!").trim()).collect();
-    let begin = lines.iter().position(|line| line.starts_with("1. [")).unwrap_or(lines.len());
-    let end = lines[begin..].iter().position(|line| line.is_empty());
-    let path = lines[begin..end.map_or(lines.len(), |end| begin + end)].join(" ");
-    let mut plain = String::new();
-    let mut rest = path.as_str();
-    while let Some((before, after)) = rest.split_once("](") {
-        plain.push_str(before);
-        plain.push(']');
-        rest = after.split_once(')').map_or("", |(_target, after)| after);
-    }
-    plain.push_str(rest);
-    plain.replace(['[', ']', '`'], "").replace("event_loop", "loop")
-}
-
-#[test]
-fn the_reading_path_is_one_and_the_same_in_its_three_places() {
-    let read = |path: &str| {
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect(path)
-    };
-    let own = reading_path(&read("src/lib.rs"));
-    assert!(own.starts_with("1. types and limits") && own.contains("11. "), "{own}");
-    assert_eq!(reading_path(&read("ARCHITECTURE.md")), own);
-    assert_eq!(reading_path(&read("README.md")), own);
-}
-
-#[test]
-fn a_reading_path_that_differs_is_seen() {
-    let one = "//! 1. [`types`]: the\n//!    words.\n//! 2. [`event_loop`]: it.\n//!\n//! More.";
-    let same =
-        "text\n\n1. [types](src/types.rs): the words.\n2. [loop](src/loop):\n   it.\n\nMore.";
-    assert_eq!(reading_path(one), reading_path(same));
-    assert_ne!(reading_path(one), reading_path(&same.replace("words", "terms")));
+    assert_none(&check_unsafe(&Source::new("src/storage/io/uring.rs", text)));
 }

@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::kv::command::{self, Command, Group, Handler};
+use crate::kv::commands;
+use crate::kv::commands::{Command, Group, Handler};
 use crate::proto::args::{Args, push_arg};
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{push_bulk, push_count};
@@ -28,7 +29,7 @@ fn resolve_with<T>(
     let mut encoded = Vec::new();
     args.iter().for_each(|arg| push_arg(&mut encoded, arg.as_ref()));
     let args = Args::new(u32::try_from(args.len()).ok()?, &encoded);
-    command::resolve(args).ok().map(|row| look(row, args))
+    commands::resolve(args).ok().map(|row| look(row, args))
 }
 
 /// What of the store a command reads or writes.

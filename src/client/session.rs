@@ -6,8 +6,8 @@
 
 use super::command::resolve;
 use super::error::ErrorReply;
-use crate::kv::command::Command;
-use crate::kv::in_session::{REPLY_FORGOTTEN, SESSION_GAP, SESSION_OVER};
+use crate::kv::commands::Command;
+use crate::kv::commands::data::session::{REPLY_FORGOTTEN, SESSION_GAP, SESSION_OVER};
 use crate::proto::frame::SessionMark;
 use crate::types::{RequestSeq, SessionId};
 

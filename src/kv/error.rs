@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use super::lacking;
+use super::unsupported;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
@@ -252,7 +252,7 @@ impl CommandError {
     pub fn message(&self) -> Cow<'static, str> {
         match self {
             CommandError::UnknownCommand { name, arguments } => {
-                let hint = lacking::hint(name);
+                let hint = unsupported::hint(name);
                 format!("ERR unknown command '{name}', with args beginning with: {arguments}{hint}")
                     .into()
             }

@@ -6,12 +6,13 @@
 
 use bytes::Bytes;
 
-use super::capture::SnapshotProgress;
-use super::command::{self, Handler, WriteContext};
-use super::digest::Digest;
-use super::gateways::{Gateways, Verdict};
-use super::in_session;
-use super::store::Store;
+use super::commands;
+use super::commands::data::session;
+use super::commands::{Handler, WriteContext};
+use super::state::capture::SnapshotProgress;
+use super::state::dedup::{Gateways, Verdict};
+use super::state::digest::Digest;
+use super::state::store::Store;
 use crate::limits;
 use crate::proto::batch::BatchCommand;
 use crate::proto::entry::Entry;
@@ -105,8 +106,8 @@ impl StateMachine {
         let mut keys: [&[u8]; limits::WARMED_KEYS] = [b""; limits::WARMED_KEYS];
         let mut count = 0;
         for command in commands {
-            let command = in_session::sent(*command);
-            let Some(row) = command::by_code(command.code) else { continue };
+            let command = session::sent(*command);
+            let Some(row) = commands::by_code(command.code) else { continue };
             for (place, key) in keys[count..].iter_mut().zip(row.keys.of(command.args)) {
                 *place = key;
                 count += 1;
@@ -117,7 +118,7 @@ impl StateMachine {
 
     /// Carries out one command of a batch that takes effect.
     pub fn execute(&mut self, command: BatchCommand<'_>) -> Reply {
-        let Some(row) = command::by_code(command.code) else {
+        let Some(row) = commands::by_code(command.code) else {
             // No gateway sends what is not in force, and a node that doesn't know what is has ended
             // (`node/versions.rs`). What stands here in spite of it, all nodes skip alike.
             return Reply::Error("ERR this version does not know the command".into());

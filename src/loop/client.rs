@@ -11,10 +11,10 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 
 use super::output::{Flushed, Output, Spares};
-use super::sockets;
 use crate::driver::conversation::{Conversation, Flow, Inbox};
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply};
+use crate::sys::sockets;
 use crate::types::{ClientId, Instant};
 
 /// How far a connection is on its way from open to closed.

@@ -14,13 +14,13 @@ use mio::{Interest, Registry, Token};
 use slab::Slab;
 
 use super::client::{Client, Phase, Shared};
-use super::sockets;
 use crate::config::Config;
 use crate::driver::conversation::Inbox;
 use crate::limits;
 use crate::node::{ClientInfo, Requests};
 use crate::proto::hello::Hello;
 use crate::proto::reply::{Protocol, Reply};
+use crate::sys::sockets;
 use crate::types::{ClientId, Instant};
 
 /// What Redis says to one client too many.

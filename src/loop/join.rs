@@ -10,8 +10,8 @@ use mio::{Registry, Token};
 
 use super::Peers;
 use crate::event_loop::peer::{Fault, PeerConnection};
-use crate::event_loop::sockets;
 use crate::limits;
+use crate::sys::sockets;
 use crate::types::Instant;
 
 /// An address that is asked.

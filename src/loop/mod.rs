@@ -6,22 +6,18 @@
 
 mod client;
 mod clients;
-mod clock;
-mod facts;
 mod listener;
 mod names;
 mod output;
 mod peer;
 mod peers;
 mod snapshots;
-mod sockets;
 mod turn;
 
 use std::error::Error;
-use std::fmt;
-use std::io;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
+use std::{fmt, io};
 
 use mio::event::Source;
 use mio::unix::SourceFd;
@@ -30,6 +26,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
 
 use self::clients::Clients;
+pub use self::listener::Listeners;
 use self::peers::Peers;
 use self::snapshots::SnapshotLines;
 use crate::config::Config;
@@ -38,11 +35,9 @@ use crate::limits;
 use crate::node::{Effect, Node, PeersStamp, Requests, Role};
 use crate::proto::hello;
 use crate::storage::{Storage, StorageError};
+pub use crate::sys::clock::Clock;
+pub use crate::sys::process::ignores_hangup;
 use crate::types::{Instant, LogRoom, Room, ServerId, Term};
-
-pub use self::clock::Clock;
-pub use self::facts::ignores_hangup;
-pub use self::listener::Listeners;
 
 const CLIENT_PORT: Token = Token(0);
 const PEER_PORT: Token = Token(1);
@@ -200,7 +195,7 @@ impl Server {
     ) -> Result<Server, LoopError> {
         let poll = Poll::new().map_err(LoopError::Poll)?;
         let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(LoopError::Poll)?;
-        if config.log.file.is_none() && !facts::ignores_hangup() {
+        if config.log.file.is_none() && !crate::sys::process::ignores_hangup() {
             // Its terminal is gone. Where there is a log file, the signal is about that.
             signals.add_signal(SIGHUP).map_err(LoopError::Poll)?;
         }

@@ -18,12 +18,12 @@ use self::join::Ask;
 use super::names::Names;
 use super::output::Spares;
 use super::peer::{Fault, PeerConnection, Stage};
-use super::sockets;
 use crate::driver::peers::{self as rules, News};
 use crate::limits;
 use crate::node::Peer;
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::message::Packet;
+use crate::sys::sockets;
 use crate::types::{Instant, ServerId};
 
 /// All connections with other servers.

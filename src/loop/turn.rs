@@ -13,16 +13,16 @@ use signal_hook::consts::SIGHUP;
 use super::peer::Fault;
 use super::{
     CLIENT_PORT, EVENTS, Ended, FIRST_CLIENT, FIRST_PEER, LoopError, PEER_PORT, SIGNALS, STORAGE,
-    Server, facts,
+    Server,
 };
-use crate::driver;
 use crate::driver::peers::News;
 use crate::driver::turn::{self, Steps};
-use crate::limits;
 use crate::node::{Effect, Facts, Input};
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
-use crate::storage::{SnapshotEvent, allocator};
+use crate::storage::SnapshotEvent;
+use crate::sys::{allocator, process};
 use crate::types::{Instant, Room};
+use crate::{driver, limits};
 
 impl Server {
     /// One turn. Returns how the server ended, if this was the last.
@@ -267,11 +267,11 @@ impl Server {
             self.storage.retry_room();
             self.storage_ready = true;
         }
-        let (cpu_user_us, cpu_system_us) = facts::processor_times_us();
+        let (cpu_user_us, cpu_system_us) = process::processor_times_us();
         let figures = self.clients.figures();
         let facts = Facts {
             storage_engine: self.storage.engine().0,
-            resident_bytes: facts::resident_bytes(),
+            resident_bytes: process::resident_bytes(),
             process_id: std::process::id(),
             client_port: self.listeners.client.address().port(),
             cpu_user_us,

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::clients::Clients;
-use crate::kv::history::{ChangeKind, History, Position};
+use crate::kv::state::history::{ChangeKind, History, Position};
 use crate::types::ClientId;
 
 /// Who watches which of them.

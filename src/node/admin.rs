@@ -15,7 +15,7 @@ use super::clients::{Clients, Origin};
 use super::gateway::{not_done, within};
 use super::node::Node;
 use crate::config::Readmit;
-use crate::kv::admin::parse;
+use crate::kv::commands::server::membership::parse;
 use crate::limits;
 use crate::proto::admin::{Admin, AdminId, AdminRequest, Answer, pack_words, unpack_words};
 use crate::proto::args::Args;

@@ -14,11 +14,11 @@ use super::latencies::Took;
 use super::node::Node;
 use super::pipeline::refusal;
 use super::snapshots::gateways;
-use crate::kv::command::{ReadContext, by_code};
-use crate::kv::gateways::Verdict;
-use crate::kv::in_session;
-use crate::kv::pubsub;
-use crate::kv::work::Until;
+use crate::kv::commands::data::session;
+use crate::kv::commands::server::pubsub;
+use crate::kv::commands::{ReadContext, by_code};
+use crate::kv::engine::work::Until;
+use crate::kv::state::dedup::Verdict;
 use crate::limits;
 use crate::proto::batch::{Batch, BatchCommand, Standing};
 use crate::proto::entry::{Entry, EntryKind};
@@ -300,7 +300,7 @@ impl Node {
         effects: &mut Vec<Effect>,
     ) {
         let before = self.machine.store().revision();
-        let sent = in_session::sent(command);
+        let sent = session::sent(command);
         let reply = self.execute_own(command, sent);
         if let Some(origin) = origin {
             self.note_tracked(origin, sent, before);
@@ -353,7 +353,7 @@ impl Node {
         }
         let passed = slowlog.note_all(at, took, origins.len());
         for (command, origin) in batch.commands().zip(origins).skip(passed) {
-            let sent = in_session::sent(command);
+            let sent = session::sent(command);
             let Some(command) = by_code(sent.code) else { continue };
             slowlog.note(at, took, *origin, (command, sent.args), &mut self.clients);
         }

@@ -13,7 +13,7 @@ use super::listings::Listings;
 use super::server::SILENCE;
 use super::transactions::Block;
 use super::{ClientInfo, Effect, Requests};
-use crate::kv::connection::ReadMode;
+use crate::kv::commands::server::connection::ReadMode;
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::reply::{Protocol, Reply};

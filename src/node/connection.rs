@@ -10,10 +10,11 @@ use super::node::Node;
 use super::operators::version_number;
 use super::{Effect, Role};
 use crate::config::Redirect;
-use crate::kv::command::ConnectionCommand;
-use crate::kv::connection::{ClientAttribute, ReadMode, client_attribute, hello, read_mode};
+use crate::kv::commands::server::connection::{
+    ClientAttribute, ReadMode, client_attribute, hello, read_mode,
+};
+use crate::kv::commands::{ConnectionCommand, introspection};
 use crate::kv::error::CommandError;
-use crate::kv::introspection;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::clients::Origin;
 use super::node::Node;
 use super::{Effect, SnapshotReader};
-use crate::kv::export::{ExportedPiece, parse};
+use crate::kv::commands::server::export::{ExportedPiece, parse};
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::Effect;
 use super::clients::{Clients, Origin};
 use super::held::HeldReads;
-use crate::kv::command::Command;
+use crate::kv::commands::Command;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::batch::{Batch, BatchBuilder, Standing};

@@ -13,8 +13,8 @@ use std::time::Duration;
 use super::Effect;
 use super::clients::Origin;
 use super::node::Node;
-use crate::kv::clients::Paused;
-use crate::kv::server;
+use crate::kv::commands::server::clients::Paused;
+use crate::kv::commands::server::general;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -108,7 +108,7 @@ impl Node {
         args: Args<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        let Ok((wanted, timeout_ms)) = server::wait(args) else {
+        let Ok((wanted, timeout_ms)) = general::wait(args) else {
             unreachable!("the table's check has read it")
         };
         let index = self.last_write_of(origin.client);

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use crate::kv::command::{CODE_LIMIT, by_code};
-use crate::kv::latency::{BUCKETS, bucket, bucket_end_us};
+use crate::kv::commands::server::latency::{BUCKETS, bucket, bucket_end_us};
+use crate::kv::commands::{CODE_LIMIT, by_code};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 
@@ -122,7 +122,7 @@ fn distribution(counts: &[u64; BUCKETS]) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::command::lookup;
+    use crate::kv::commands::lookup;
     use crate::proto::args::push_arg;
 
     fn histogram(latencies: &Latencies, line: &str) -> String {

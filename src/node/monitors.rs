@@ -12,9 +12,10 @@ use bytes::Bytes;
 use super::Effect;
 use super::node::Node;
 use super::server::SILENCE;
-use crate::kv::command::{self, Command};
+use crate::kv::commands;
+use crate::kv::commands::Command;
+use crate::kv::commands::server::monitor;
 use crate::kv::error::CommandError;
-use crate::kv::monitor;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -69,7 +70,7 @@ impl Node {
         if self.clients.listeners.monitors.is_empty() || error.is_found_early() {
             return;
         }
-        if let Ok(command) = command::named(args) {
+        if let Ok(command) = commands::named(args) {
             self.show_monitors(now, id, command, args, effects);
         }
     }

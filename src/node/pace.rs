@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::kv::capture::SnapshotProgress;
+use crate::kv::state::capture::SnapshotProgress;
 use crate::limits;
 use crate::types::Instant;
 

@@ -10,18 +10,18 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::clients::Origin;
-use super::held;
 use super::node::Node;
 use super::requests::Request;
 use super::transactions::has_write;
-use super::{Effect, Requests};
-use crate::kv::clients::ClientCommand;
-use crate::kv::command::{self, Command, ConnectionCommand, Flags, Handler, ReadContext};
-use crate::kv::connection::ReadMode;
+use super::{Effect, Requests, held};
+use crate::kv::commands;
+use crate::kv::commands::data::session::InSession;
+use crate::kv::commands::data::{scan, session};
+use crate::kv::commands::server::clients::ClientCommand;
+use crate::kv::commands::server::connection::ReadMode;
+use crate::kv::commands::server::general::ServerCommand;
+use crate::kv::commands::{Command, ConnectionCommand, Flags, Handler, ReadContext};
 use crate::kv::error::CommandError;
-use crate::kv::in_session::{self, InSession};
-use crate::kv::scan;
-use crate::kv::server::ServerCommand;
 use crate::proto::args::Args;
 use crate::proto::batch::{Batch, Standing};
 use crate::proto::frame::SessionMark;
@@ -423,14 +423,14 @@ impl Node {
 
 fn resolve(batch: &Requests, position: usize) -> Option<Resolved<'_>> {
     let (_, request) = batch.get(position)?;
-    let found = |mark: Option<SessionMark>, args| match (command::resolve(args), mark) {
+    let found = |mark: Option<SessionMark>, args| match (commands::resolve(args), mark) {
         (Ok(command), Some(mark)) => Resolved::InSession(mark, command, args),
         (Ok(command), None) => Resolved::Command(command, args),
         (Err(error), _) => Resolved::Wrong(error, args),
     };
     Some(match request {
         Request::InSession(mark, args) => found(Some(mark), args),
-        Request::Command(args) => match in_session::parse_do(args) {
+        Request::Command(args) => match session::parse_do(args) {
             Some((mark, inner)) => found(Some(mark), inner),
             None => found(None, args),
         },
@@ -475,7 +475,7 @@ pub(super) fn without_growth(payload: Bytes, refused: GrowthRefusal) -> Bytes {
     };
     let grows = batch
         .commands()
-        .any(|command| command::by_code(command.code).is_none_or(|row| row.grows(command.args)));
+        .any(|command| commands::by_code(command.code).is_none_or(|row| row.grows(command.args)));
     if !grows {
         return payload;
     }

@@ -12,7 +12,7 @@ use super::gateway::not_done;
 use super::held::{Aside, HeldReads};
 use super::node::Node;
 use super::slowlog::Slowlog;
-use crate::kv::command::{Command, ReadContext};
+use crate::kv::commands::{Command, ReadContext};
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::message::{Message, ReadId};

@@ -5,6 +5,11 @@
 //! client has ever seen, made of the time. Called by `daemon/`. PURE; never holds more than a block of
 //! records.
 
+use super::snapshots::gateways;
+use crate::kv::commands::versions;
+use crate::kv::commands::versions::THIS;
+use crate::kv::machine::{SnapshotContext, StateMachine};
+use crate::kv::state::dedup::Verdict;
 use crate::limits;
 use crate::proto::batch::Batch;
 use crate::proto::entry::{Entry, EntryKind};
@@ -17,11 +22,6 @@ use crate::types::{
     BatchSeq, Boot, ClusterId, CommandSet, Incarnation, LogIndex, Revision, ServerId, SnapshotId,
     WallClock,
 };
-
-use super::snapshots::gateways;
-use crate::kv::command_set::{self, THIS};
-use crate::kv::gateways::Verdict;
-use crate::kv::machine::{SnapshotContext, StateMachine};
 
 /// The cluster that is to be, and its one voter.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -178,7 +178,7 @@ pub fn replay(machine: &mut StateMachine, entry: &Entry) {
     match entry.kind {
         EntryKind::Empty => {}
         EntryKind::CommandSet => {
-            command_set::decode(&entry.payload).into_iter().for_each(|set| machine.raise(set));
+            versions::decode(&entry.payload).into_iter().for_each(|set| machine.raise(set));
         }
         EntryKind::Membership => {
             let membership = Membership::decode(&entry.payload)
@@ -210,14 +210,16 @@ pub fn begin_snapshot_of(machine: &mut StateMachine, cluster: ClusterId, out: &m
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
-    use crate::kv::command::{self, Handler};
+    use crate::kv::commands;
+    use crate::kv::commands::Handler;
     use crate::proto::args::{Args, push_arg};
     use crate::proto::batch::BatchBuilder;
     use crate::proto::message::BatchId;
     use crate::proto::snapshot::SnapshotRecord;
     use crate::types::{ClusterTime, Term};
-    use bytes::Bytes;
 
     fn old() -> (SnapshotHeader, Vec<u8>) {
         let header = SnapshotHeader {
@@ -328,10 +330,10 @@ mod tests {
             let mut encoded = Vec::new();
             line.split(' ').for_each(|word| push_arg(&mut encoded, word.as_bytes()));
             let args = Args::new(line.split(' ').count() as u32, &encoded);
-            let Handler::Write { .. } = command::resolve(args).unwrap().handler else {
+            let Handler::Write { .. } = commands::resolve(args).unwrap().handler else {
                 panic!("'{line}' is no write");
             };
-            builder.push(command::resolve(args).unwrap().code, &args);
+            builder.push(commands::resolve(args).unwrap().code, &args);
         }
         let id = BatchId { gateway: GATEWAY, epoch: Boot(1), seq: BatchSeq(seq) };
         Entry {

@@ -13,10 +13,11 @@ use super::holding::Holding;
 use super::node::Node;
 use super::slowlog::Slowlog;
 use super::{Effect, Facts};
-use crate::kv::command;
-use crate::kv::connection::ReadMode;
+use crate::kv::commands;
+use crate::kv::commands::server::connection::ReadMode;
+use crate::kv::commands::server::general;
+use crate::kv::commands::server::general::{Debug, ServerCommand};
 use crate::kv::error::CommandError;
-use crate::kv::server::{self, Debug, ServerCommand};
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, escape_echo};
@@ -59,7 +60,7 @@ impl Node {
         effects: &mut Vec<Effect>,
     ) {
         let is_on = self.config.client.debug_commands;
-        let reply = match (command, server::debug(args)) {
+        let reply = match (command, general::debug(args)) {
             (ServerCommand::Wait, _) => return self.take_wait(now, origin, args, effects),
             (ServerCommand::Save, _) => return self.take_save(origin, effects),
             (ServerCommand::Debug, _) if !is_on => CommandError::DebugOff.reply(),
@@ -120,7 +121,7 @@ impl Node {
             S::ScriptExists => {
                 Reply::Array(args.iter().skip(2).map(|_| Reply::Integer(0)).collect())
             }
-            S::SlowlogGet => match server::slowlog_count(args) {
+            S::SlowlogGet => match general::slowlog_count(args) {
                 Ok(count) => slowlog.entries(count),
                 Err(error) => error.reply(),
             },
@@ -134,7 +135,7 @@ impl Node {
             S::LatencyReset => slowlog.reset_latency(args.iter().skip(2)),
             S::LatencyDoctor => Reply::Text(Bytes::from(slowlog.diagnosis())),
             S::LatencyHistogram => {
-                self.machine.store().work().add(command::all().count() * limits::PASSED_WORK);
+                self.machine.store().work().add(commands::all().count() * limits::PASSED_WORK);
                 slowlog.latencies.histogram(args)
             }
             S::MemoryDoctor => self.memory_doctor(),
@@ -160,7 +161,7 @@ impl Node {
 
     fn debug(&mut self, id: ClientId, args: Args<'_>) -> Reply {
         let protocol = self.clients.find(id).map(|client| client.protocol).unwrap_or_default();
-        match server::debug(args) {
+        match general::debug(args) {
             Err(error) => error.reply(),
             Ok(Debug::Sleep(_) | Debug::SetActiveExpire) => Reply::OK,
             Ok(Debug::Log(text)) => {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::clients::{Clients, Origin};
 use super::latencies::Latencies;
-use crate::kv::command::Command;
+use crate::kv::commands::Command;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -253,7 +253,7 @@ mod tests {
             push_arg(&mut encoded, word.as_bytes());
         }
         let args = Args::new(words.len() as u32, &encoded);
-        let command = crate::kv::command::lookup(words[0].as_bytes()).unwrap();
+        let command = crate::kv::commands::lookup(words[0].as_bytes()).unwrap();
         let (at, took) = (ClusterTime(second * 1000), Duration::from_millis(took_ms));
         if slowlog.is_slow(took) && slowlog.note_all(at, took, 1) == 0 {
             slowlog.note(at, took, Origin::nobody(), (command, args), &mut clients);

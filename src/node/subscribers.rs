@@ -15,10 +15,11 @@ use super::Effect;
 use super::clients::Clients;
 use super::node::Node;
 use crate::config::NotifyFlags;
-use crate::kv::command::ConnectionCommand;
-use crate::kv::history::{Change, ChangeKind, History, Position};
-use crate::kv::server::ServerCommand;
-use crate::kv::{glob, pubsub};
+use crate::kv::commands::ConnectionCommand;
+use crate::kv::commands::server::general::ServerCommand;
+use crate::kv::commands::server::pubsub;
+use crate::kv::glob;
+use crate::kv::state::history::{Change, ChangeKind, History, Position};
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count, push_nil, push_number};
@@ -496,7 +497,7 @@ fn confirm(out: &mut Vec<u8>, protocol: Protocol, word: &[u8], name: Option<&[u8
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::store::Store;
+    use crate::kv::state::store::Store;
     const CHANNEL: &[u8] = b"__keyspace@0__:news";
 
     /// 300 messages to 3,000 subscribers held the loop for 160 ms.

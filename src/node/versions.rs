@@ -12,8 +12,8 @@ use bytes::Bytes;
 
 use super::Effect;
 use super::node::Node;
-use crate::kv::command::Command;
-use crate::kv::command_set::{self, Build, THIS};
+use crate::kv::commands::versions::{Build, THIS};
+use crate::kv::commands::{Command, versions};
 use crate::kv::error::CommandError;
 use crate::proto::args::Args;
 use crate::proto::entry::{Entry, EntryKind};
@@ -107,7 +107,7 @@ impl Node {
         if self.is_raising_command_set() || (awaits && !is_on(Mutation::RaisesCommandSetAlone)) {
             return;
         }
-        let payload = Bytes::copy_from_slice(&command_set::encode(known));
+        let payload = Bytes::copy_from_slice(&versions::encode(known));
         if let Some(index) = self.raft.propose(now, EntryKind::CommandSet, payload) {
             self.versions.raised = Some((self.raft.current_term(), index));
         }
@@ -122,7 +122,7 @@ impl Node {
 
     /// An entry raises the version in force.
     pub(super) fn apply_command_set(&mut self, entry: &Entry) {
-        let Some(set) = command_set::decode(&entry.payload) else {
+        let Some(set) = versions::decode(&entry.payload) else {
             // No leader of this version appends what it can't read; it has no effect on any node.
             return;
         };

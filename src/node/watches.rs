@@ -13,8 +13,8 @@ use bytes::Bytes;
 
 use super::Effect;
 use super::clients::Clients;
-use crate::kv::history::{Change, ChangeKind, History, Position};
-use crate::kv::watches::{as_arrays, push_change, push_compacted, push_progress};
+use crate::kv::commands::server::watches::{as_arrays, push_change, push_compacted, push_progress};
+use crate::kv::state::history::{Change, ChangeKind, History, Position};
 use crate::limits;
 use crate::proto::reply::Protocol;
 use crate::testing::{Mutation, is_on};
@@ -473,7 +473,7 @@ fn read_slice(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::store::Store;
+    use crate::kv::state::store::Store;
 
     /// 100,000 marks at once held the loop for 79 ms.
     #[test]

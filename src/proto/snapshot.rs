@@ -18,7 +18,7 @@
 //! them refuses the file, and a state that has nothing of the kind has none. A record is `key length u32 (its top bit: a deadline follows), value
 //! length u32, revision u64, deadline u64 if any, key, value`. Records come in the order of their
 //! keys, but for *early* ones, which the second bit of the key length marks: those come before the
-//! keys that they stand among, never behind (see [`crate::kv::capture`]). No key comes twice.
+//! keys that they stand among, never behind (see [`crate::kv::state::capture`]). No key comes twice.
 
 use std::fmt;
 

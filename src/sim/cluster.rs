@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::clients::Client;
-use super::process::Mail;
 use super::script::{Fault, Kind, Script, Settings};
+use super::workload::clients::Client;
 use super::world::World;
+use super::world::process::Mail;
 use crate::node::{Input, Node};
 use crate::proto::reply_decoder::Value;
 use crate::types::{Instant, ServerId};

@@ -8,48 +8,18 @@
 //! with [`rules`], [`history`], [`linearizability`]; and what tells: [`story`], [`shrink`]. Called by
 //! `rkv-sim` and tests. Contains no second implementation of anything that it tests.
 
-mod agenda;
-mod ambush;
 mod checkers;
-mod clients;
 mod cluster;
-mod content;
-mod damage;
-mod disk;
-mod drive;
 mod faults;
-mod history;
 pub mod linearizability;
-mod link;
-mod lives;
-mod media;
-mod minorities;
 #[cfg(feature = "testing")]
 pub mod mutants;
-mod network;
-mod only_copy;
-mod operators;
-mod outages;
-mod process;
-mod rules;
 mod run;
 pub mod script;
-mod server;
-mod sessions;
 pub mod shrink;
-mod sieges;
-#[cfg(test)]
-mod storage_tests;
 pub mod story;
 pub mod swarm;
-mod timekeepers;
-mod traffic;
-mod transactions;
-mod turnover;
-mod turns;
-mod upgrades;
-mod visitors;
-mod watchers;
+mod workload;
 mod world;
 
 pub use cluster::{Cluster, Connection};

@@ -9,15 +9,14 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::Duration;
 
-use super::clients::{Client, Words, shared_keys};
-use super::minorities;
-use super::only_copy;
+use super::checkers::clocks;
+use super::faults::{only_copy, partial_healing};
 use super::script::{Kind, Script};
 use super::story::Story;
 use super::swarm;
-use super::timekeepers;
-use super::transactions::transaction_keys;
-use super::watchers::Watcher;
+use super::workload::clients::{Client, Words, shared_keys};
+use super::workload::transactions::transaction_keys;
+use super::workload::watchers::Watcher;
 use super::world::{BEGIN, World};
 use crate::limits;
 use crate::proto::reply_decoder::Value;
@@ -317,7 +316,7 @@ fn live(world: &mut World) {
     // 2. A majority heals, in some seeds; then everything does: those who are left agree, and every
     // client has its answer.
     if settings.half_healed > 0 {
-        minorities::heal_a_majority(world, Duration::from_millis(patience_ms));
+        partial_healing::heal_a_majority(world, Duration::from_millis(patience_ms));
     }
     world.heal();
     if world.changes_members || settings.repair > 0 {
@@ -335,7 +334,7 @@ fn live(world: &mut World) {
     }
     converge(world, Duration::from_millis(patience_ms));
     if settings.half_healed > 0 {
-        minorities::half_deafen(world, Duration::from_millis(patience_ms));
+        partial_healing::half_deafen(world, Duration::from_millis(patience_ms));
         converge(world, Duration::from_millis(patience_ms));
     }
     if settings.repair > 0 {
@@ -466,7 +465,7 @@ fn expire_out(world: &mut World, patience: Duration) {
     let words: [&[u8]; 5] = [b"SET", key, b"1", b"PX", b"100"];
     let command = words.iter().map(|word| word.to_vec()).collect();
     ask(world, id, &[command], patience, &mut |_| {});
-    let deadline = world.now.after(patience + timekeepers::expiry_slack(&world.script));
+    let deadline = world.now.after(patience + clocks::expiry_slack(&world.script));
     loop {
         let mut nodes = world.sound().into_iter().filter_map(|id| Some((id, world.node(id)?)));
         let Some((id, _)) = nodes.find(|(_, node)| node.machine().store().contains(key)) else {

@@ -6,8 +6,11 @@
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
+use super::faults::{
+    client_outages, leader_isolation, membership_churn, partial_healing, upgrades,
+};
 use super::script::{Fault, Kind, Script, Settings};
-use super::{minorities, outages, sieges, turnover, upgrades, visitors, watchers};
+use super::workload::{misc_clients, watchers};
 
 /// What is drawn here is not what the world draws from the same seed.
 const SALT: u64 = 0x5eed_5eed_5eed_5eed;
@@ -67,12 +70,12 @@ pub fn script(seed: u64) -> Script {
     if seed % DAYS_IN == DAYS_AT {
         last_a_day(&mut settings);
     }
-    turnover::settle(seed, &mut settings);
-    sieges::settle(seed, &mut settings);
+    membership_churn::settle(seed, &mut settings);
+    leader_isolation::settle(seed, &mut settings);
     watchers::settle(seed, &mut settings);
-    visitors::settle(seed, &mut settings);
+    misc_clients::settle(seed, &mut settings);
     upgrades::settle(seed, &mut settings);
-    outages::settle(seed, &mut settings);
+    client_outages::settle(seed, &mut settings);
     if settings.chaos_ms > LONG_MS {
         // The log of an hour doesn't fit, and a connection that is given up for it would be dialled
         // anew all the time.
@@ -82,12 +85,12 @@ pub fn script(seed: u64) -> Script {
         settings.stumble_pm = STUMBLE_PM;
         settings.stumble_ms = settings.election_min_ms;
     }
-    minorities::settle(seed, &mut settings);
+    partial_healing::settle(seed, &mut settings);
     let mut faults = Plan { random, settings: &settings, faults: Vec::new() }.all();
-    turnover::plan(seed, &settings, &mut faults);
-    sieges::plan(seed, &settings, &mut faults);
+    membership_churn::plan(seed, &settings, &mut faults);
+    leader_isolation::plan(seed, &settings, &mut faults);
     upgrades::plan(seed, &settings, &mut faults);
-    outages::plan(seed, &settings, &mut faults);
+    client_outages::plan(seed, &settings, &mut faults);
     for fault in faults.iter_mut().filter(|fault| fault.kind == Kind::ReadError) {
         // A read fails while the server runs, or in its start.
         fault.c = settings.rough_disks * (fault.at_ms % 2);
@@ -177,7 +180,10 @@ fn last_a_day(settings: &mut Settings) {
 }
 
 fn is_planned_apart(kind: Kind) -> bool {
-    turnover::plans(kind) || sieges::plans(kind) || upgrades::plans(kind) || outages::plans(kind)
+    membership_churn::plans(kind)
+        || leader_isolation::plans(kind)
+        || upgrades::plans(kind)
+        || client_outages::plans(kind)
 }
 
 /// A server is mostly killed behind so few steps of a turn, or else behind more.

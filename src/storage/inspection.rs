@@ -1,22 +1,24 @@
 //! What a stopped data directory holds, and what a start would do with it.
 //!
 //! Design page 3 §2: it tells the truth, with the offset of the first bad byte. It runs the recovery
-//! of a start on a disk whose changes go nowhere ([`super::read_only`]), so it cannot say anything
+//! of a start on a disk whose changes go nowhere ([`super::io::read_only`]), so it cannot say anything
 //! else than a start would; beyond that it reads what a start skips. Called by `raftkvd verify` and
 //! `inspect`. Never changes anything, and never looks at a directory that is in use.
 
 use std::path::{Path, PathBuf};
 
-use super::aside::{self, Fate};
-use super::disk::{Disk, FileKind, Open};
 use super::error::{DiskError, StorageError};
+use super::io::disk::{Disk, FileKind, Open};
+use super::io::read_only::ReadOnly;
+use super::io::real::RealDisk;
 use super::meta::{self, Meta, Standing};
-use super::read_only::ReadOnly;
-use super::real::RealDisk;
+use super::quarantine::Fate;
 use super::recovery::Torn;
-use super::scan::{Records, Step};
-use super::segment::{self, Owner, Segment};
-use super::{Options, lock, read_files, replay, shelf};
+use super::snapshot::catalog;
+use super::wal::scan::{Records, Step};
+use super::wal::segment::{Owner, Segment};
+use super::wal::{replay, segment};
+use super::{Options, lock, quarantine, read_files};
 use crate::config::SyncMode;
 use crate::limits;
 use crate::proto::entry::HardState;
@@ -196,10 +198,10 @@ pub fn records(dir: &Path, mut each: impl FnMut(u64, u64, &Record)) -> Result<()
 }
 
 fn read_snapshot(disk: &mut dyn Disk, path: &Path) -> Result<SnapshotReport, StorageError> {
-    let (header, error) = match shelf::read(disk, path) {
+    let (header, error) = match catalog::read(disk, path) {
         Ok((header, _)) => (Some(header), None),
         Err(error @ StorageError::Disk(_)) => return Err(error),
-        Err(error) => (shelf::read_header(disk, path).ok(), Some(error)),
+        Err(error) => (catalog::read_header(disk, path).ok(), Some(error)),
     };
     Ok(SnapshotReport { path: path.to_path_buf(), bytes: length(disk, path)?, header, error })
 }
@@ -224,7 +226,7 @@ pub fn inspect_on(disk: &mut dyn Disk, dir: &Path) -> Result<Report, StorageErro
     };
     let (log, snap) = (dir.join("log"), dir.join("snap"));
     let numbers = segment::numbers(disk, &log)?;
-    let ids = shelf::ids(disk, &snap)?;
+    let ids = catalog::ids(disk, &snap)?;
     let meta = match Meta::read(disk, dir) {
         Ok(None) if numbers.is_empty() && ids.is_empty() => return Err(not_there(dir)),
         Ok(None) => Err(StorageError::corrupt(&meta::path(dir), 0, "the file is missing")),
@@ -236,7 +238,8 @@ pub fn inspect_on(disk: &mut dyn Disk, dir: &Path) -> Result<Report, StorageErro
     let verdict = meta.as_ref().err().map_or(Verdict::Sound, bad);
     report.files.push(FileReport { bytes: length(disk, &path)?, path, verdict });
     let segments = numbers.iter().map(|number| segment::path(&log, *number));
-    let all: Vec<PathBuf> = ids.iter().map(|id| shelf::path(&snap, *id)).chain(segments).collect();
+    let all: Vec<PathBuf> =
+        ids.iter().map(|id| catalog::path(&snap, *id)).chain(segments).collect();
     let meta = match meta {
         Ok(meta) => meta,
         Err(error) => {
@@ -251,7 +254,7 @@ pub fn inspect_on(disk: &mut dyn Disk, dir: &Path) -> Result<Report, StorageErro
     };
     let outcome = recover(disk, dir, &meta, &mut report.start);
     for id in ids {
-        let one = read_snapshot(disk, &shelf::path(&snap, id))?;
+        let one = read_snapshot(disk, &catalog::path(&snap, id))?;
         let other = one.header.as_ref().filter(|header| {
             one.error.is_none() && (header.id != id || header.cluster != meta.cluster)
         });
@@ -299,14 +302,16 @@ fn recover(
     }
     let read = read_files(disk, &options, meta);
     if let Standing::SettingAside(aside) = &meta.standing {
-        let kept = aside::path(dir, aside.number);
+        let kept = quarantine::path(dir, aside.number);
         *start = Start::SetsAside { kept, why: aside.why.clone() };
         return read.map(|_| None);
     }
-    if let Some(why) = aside::told(meta) {
-        *start = match aside::free_number(disk, &options)? {
-            Some(number) => Start::SetsAside { kept: aside::path(dir, number), why },
-            None => Start::Refuses { error: aside::no_room(&options, &why), hint: String::new() },
+    if let Some(why) = quarantine::told(meta) {
+        *start = match quarantine::free_number(disk, &options)? {
+            Some(number) => Start::SetsAside { kept: quarantine::path(dir, number), why },
+            None => {
+                Start::Refuses { error: quarantine::no_room(&options, &why), hint: String::new() }
+            }
         };
         return read.map(|_| None);
     }
@@ -327,13 +332,13 @@ fn recover(
             let again =
                 place(&error).map(|(file, offset, what)| StorageError::corrupt(file, offset, what));
             let fate = match &error {
-                StorageError::Corrupt { .. } => Some(aside::fate(disk, &options, meta)?),
+                StorageError::Corrupt { .. } => Some(quarantine::fate(disk, &options, meta)?),
                 _ => None,
             };
             *start = match fate {
                 Some(Fate::SetAside(number)) => {
                     let why = error.to_string();
-                    Start::SetsAside { kept: aside::path(dir, number), why }
+                    Start::SetsAside { kept: quarantine::path(dir, number), why }
                 }
                 Some(Fate::Refused(hint)) => Start::Refuses { error, hint },
                 None => Start::Refuses { error, hint: String::new() },

@@ -8,8 +8,8 @@ use std::fmt::{self, Write};
 use std::path::{Path, PathBuf};
 
 use super::Options;
-use super::disk::{Disk, FileKind, Open};
 use super::error::{DiskError, StorageError};
+use super::io::disk::{Disk, FileKind, Open};
 use crate::limits;
 use crate::testing::{Mutation, is_on};
 use crate::types::{

@@ -13,57 +13,41 @@
 //! process exits. Nothing here is ever retried, and nothing that is wrong is ever repaired
 //! silently.
 
-pub mod ahead;
-pub mod allocator;
-pub mod aside;
-pub mod buffer;
-pub mod compaction;
-pub mod disk;
+mod compat;
 pub mod error;
-pub mod founding;
 pub mod inspection;
-mod large;
+pub(crate) mod io;
 pub mod lock;
 pub mod meta;
-pub mod pages;
-pub mod read_only;
-pub mod real;
+#[doc(hidden)]
+pub mod quarantine;
 pub mod recovery;
-pub mod replay;
-pub mod scan;
-pub mod segment;
-pub mod shelf;
-pub mod snapshot_reads;
-pub mod snapshots;
-pub mod sweep;
-pub mod terms;
-pub mod thread;
-pub mod uring;
-pub mod writer;
-
+#[doc(hidden)]
+pub mod restore;
+pub(crate) mod snapshot;
 #[cfg(test)]
-mod aside_tests;
-#[cfg(test)]
-pub(crate) mod crash_model;
-#[cfg(test)]
-mod fault_tests;
-#[cfg(test)]
-mod flip_tests;
-#[cfg(test)]
-mod full_tests;
-#[cfg(test)]
-mod memory;
-#[cfg(test)]
-mod snapshot_read_tests;
-#[cfg(test)]
-mod snapshot_tests;
-#[cfg(test)]
-mod sweep_tests;
+pub(crate) mod tests;
+pub(crate) mod wal;
 
 use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+#[doc(hidden)]
+pub use compat::*;
+pub use error::{DiskError, StorageError};
+use io::disk::{Disk, Done, Open, Token};
+use io::real::RealDisk;
+use meta::{Meta, Standing};
+use recovery::{Place, RecoveredLog};
+use snapshot::catalog::Shelf;
+pub use snapshot::files::SnapshotEvent;
+use snapshot::files::Snapshots;
+pub use snapshot::reader::PieceRead;
+use wal::compaction::Compaction;
+use wal::preallocate::Ahead;
+use wal::segment::{FIRST_RECORD, Owner};
+use wal::writer::Writer;
 
 use crate::config::SyncMode;
 use crate::limits;
@@ -73,21 +57,6 @@ use crate::types::{
     Boot, ClusterId, Divergence, Identity, Lineage, LogIndex, LogRoom, Nonce, ServerId, SnapshotId,
     SnapshotKind, WalSeq,
 };
-
-use ahead::Ahead;
-use compaction::Compaction;
-use disk::{Disk, Done, Open, Token};
-use meta::{Meta, Standing};
-use real::RealDisk;
-use recovery::{Place, RecoveredLog};
-use segment::{FIRST_RECORD, Owner};
-use shelf::Shelf;
-use snapshots::Snapshots;
-use writer::Writer;
-
-pub use error::{DiskError, StorageError};
-pub use snapshot_reads::PieceRead;
-pub use snapshots::SnapshotEvent;
 
 /// Which directory to open, and as whose.
 #[derive(Clone, Debug)]
@@ -156,7 +125,7 @@ impl Storage {
 
     fn open_for(options: &Options, purpose: Purpose) -> Result<(Storage, Recovered), StorageError> {
         // The directory must be there before its lock can be.
-        real::make_directory(&options.dir)?;
+        io::real::make_directory(&options.dir)?;
         let lock = lock::acquire(&options.dir)?;
         let disk = RealDisk::open(options.sync, &options.dir, &lock.file)?;
         let engine = disk.engine();
@@ -184,29 +153,29 @@ impl Storage {
     ) -> Result<(Storage, Recovered), StorageError> {
         let disk_mut = &mut *disk;
         disk_mut.create_directory(&options.dir)?;
-        let mut meta =
-            own_meta(disk_mut, options).map_err(|error| aside::unknown_owner(options, error))?;
+        let mut meta = own_meta(disk_mut, options)
+            .map_err(|error| quarantine::unknown_owner(options, error))?;
         if purpose != Purpose::Found && meta.standing == Standing::Unfinished {
             return Err(StorageError::Unfinished { file: meta::path(&options.dir) });
         }
-        let mut told = aside::told(&meta);
+        let mut told = quarantine::told(&meta);
         if let Some(why) = told.as_deref().filter(|_| purpose == Purpose::Serve) {
-            aside::begin_told(disk_mut, options, &mut meta, why)?;
+            quarantine::begin_told(disk_mut, options, &mut meta, why)?;
         }
-        match aside::decided(disk_mut, options, &meta)? {
+        match quarantine::decided(disk_mut, options, &meta)? {
             Some(why) if purpose == Purpose::Rescue => told = Some(why),
-            _ => aside::finish(disk_mut, options, &mut meta)?,
+            _ => quarantine::finish(disk_mut, options, &mut meta)?,
         }
         let (mut shelf, place, mut found) = match read_files(disk_mut, options, &meta) {
             Err(error @ StorageError::Corrupt { .. }) if purpose == Purpose::Serve => {
-                aside::begin(disk_mut, options, &mut meta, error)?;
+                quarantine::begin(disk_mut, options, &mut meta, error)?;
                 read_files(disk_mut, options, &meta)?
             }
             read => read?,
         };
         shelf.put_aside(disk_mut)?;
         let newest = shelf.newest.as_ref().map(|(header, _)| &header.membership[..]);
-        let recovering = aside::recovering(&mut meta, options, newest, &found.entries);
+        let recovering = quarantine::recovering(&mut meta, options, newest, &found.entries);
         let recovering = recovering.or(told.filter(|_| purpose == Purpose::Rescue));
         meta.boot = meta.boot.next();
         if !is_on(Mutation::BootNotSaved) || meta.boot == Boot::ZERO.next() {
@@ -223,7 +192,7 @@ impl Storage {
         let recovered = Recovered {
             identity,
             lineage: meta.lineage,
-            hard_state: replay::with_term(found.hard_state, shelf.newest_id()),
+            hard_state: wal::replay::with_term(found.hard_state, shelf.newest_id()),
             snapshot: shelf.newest.clone(),
             entries: std::mem::take(&mut found.entries),
             known_peers: meta.peers.clone(),
@@ -573,8 +542,8 @@ fn own_meta(disk: &mut dyn Disk, options: &Options) -> Result<Meta, StorageError
         return Ok(meta);
     }
     for (held, what) in [
-        (!segment::numbers(disk, &options.dir.join("log"))?.is_empty(), "a log"),
-        (!shelf::ids(disk, &options.dir.join("snap"))?.is_empty(), "a snapshot"),
+        (!wal::segment::numbers(disk, &options.dir.join("log"))?.is_empty(), "a log"),
+        (!snapshot::catalog::ids(disk, &options.dir.join("snap"))?.is_empty(), "a snapshot"),
     ] {
         if held {
             let what = format!("the file is missing, and {what} is there");

@@ -38,15 +38,17 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use super::buffer::{BLOCK_BYTES, ZEROS};
-use super::compaction::Held;
-use super::disk::{Disk, FileId, FileKind};
 use super::error::StorageError;
-use super::replay::Replay;
-use super::scan::{self, Behind};
-use super::segment::{self, FIRST_RECORD, Owner, Segment};
-use super::shelf::{self, Shelf};
-use super::terms::Terms;
+use super::io::buffer::{BLOCK_BYTES, ZEROS};
+use super::io::disk::{Disk, FileId, FileKind};
+use super::snapshot::catalog;
+use super::snapshot::catalog::Shelf;
+use super::wal::compaction::Held;
+use super::wal::replay::Replay;
+use super::wal::scan::Behind;
+use super::wal::segment::{FIRST_RECORD, Owner, Segment};
+use super::wal::terms::Terms;
+use super::wal::{scan, segment};
 use crate::limits;
 use crate::proto::entry::{Entry, HardState};
 use crate::proto::record::RecordError;
@@ -278,7 +280,7 @@ fn follow_on(
     }
     if base > snapshot.index {
         let (missing, what) = match replay.reset.filter(|reset| reset.index == base) {
-            Some(reset) => (shelf::path(&shelf.directory, reset), "the snapshot is missing"),
+            Some(reset) => (catalog::path(&shelf.directory, reset), "the snapshot is missing"),
             None => (segment::path(log, number - 1), "the segment is missing"),
         };
         let what = format!(
@@ -300,7 +302,7 @@ fn follow_on(
         log::warn!(
             "the log has not the last entry of snapshot {}: it goes on behind that, and what it \
              has from entry {} to {} is given up",
-            shelf::name(snapshot),
+            catalog::name(snapshot),
             base.next(),
             replay.terms.last()
         );

@@ -7,12 +7,15 @@
 //! ([`marks`]). Called by the world. A failed one panics; the run catches it and tells the story.
 
 mod bounds;
+pub(super) mod clocks;
+pub(super) mod history;
 mod holders;
 mod leaders;
 mod log;
 mod marks;
 mod members;
 mod once;
+pub(super) mod rules;
 mod shelf;
 mod stable;
 #[cfg(test)]
@@ -21,20 +24,20 @@ mod watched;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::media::Media;
-use super::rules::Rules;
-use crate::kv::command_set::Build;
-use crate::kv::store::Store;
+use holders::Holders;
+use marks::Marks;
+use once::Once;
+use rules::Rules;
+use shelf::{Known, StableSnapshots};
+use stable::StableLog;
+
+use super::world::media::Media;
+use crate::kv::commands::versions::Build;
+use crate::kv::state::store::Store;
 use crate::node::{Node, Role};
 use crate::proto::entry::Entry;
 use crate::raft::membership::Membership;
 use crate::types::{Incarnation, Instant, LogIndex, ServerId, Term};
-
-use holders::Holders;
-use marks::Marks;
-use once::Once;
-use shelf::{Known, StableSnapshots};
-use stable::StableLog;
 
 /// An entry's identity: its term, and a digest of everything that it says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

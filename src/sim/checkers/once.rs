@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::kv::command_set::{self, Build, THIS};
+use crate::kv::commands::versions;
+use crate::kv::commands::versions::{Build, THIS};
 use crate::kv::machine::StateMachine;
-use crate::kv::store::Store;
+use crate::kv::state::store::Store;
 use crate::proto::batch::Batch;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
@@ -58,7 +59,7 @@ impl Once {
         match entry.kind {
             EntryKind::Empty => {}
             EntryKind::CommandSet => {
-                let set = command_set::decode(&entry.payload);
+                let set = versions::decode(&entry.payload);
                 let set = set.expect("known-commands: what is committed can be read");
                 for GatewayId { server, .. } in &self.members {
                     let known = self.builds[server].known;

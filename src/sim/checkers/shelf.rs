@@ -10,9 +10,9 @@ use super::Mark;
 use crate::kv::loader::Loader;
 use crate::proto::snapshot::SnapshotHeader;
 use crate::raft::membership::Membership;
-use crate::sim::media::Media;
 use crate::sim::world::SNAP;
-use crate::storage::shelf;
+use crate::sim::world::media::Media;
+use crate::storage::snapshot::catalog;
 use crate::types::{LogIndex, ServerId, SnapshotId, Term};
 
 /// What snapshots have to agree with.
@@ -74,7 +74,7 @@ impl StableSnapshots {
         let names = media.stable_names.iter().filter(|(path, _)| path.parent() == Some(directory));
         for (path, inode) in names {
             let name = path.file_name().and_then(|name| name.to_str());
-            let Some(snapshot) = name.and_then(shelf::parse) else { continue };
+            let Some(snapshot) = name.and_then(catalog::parse) else { continue };
             // One that rots is known for what it was; a start has to do without.
             if media.is_rotten(*inode) && !self.seen.contains_key(inode) {
                 continue;

@@ -14,9 +14,10 @@ use crate::node::Node;
 use crate::proto::entry::HardState;
 use crate::proto::message::{AppendOutcome, Message, Packet};
 use crate::proto::record::{Body, Decoded, SegmentKey, decode};
-use crate::sim::media::{Media, SECTOR};
 use crate::sim::world::LOG;
-use crate::storage::segment::{self, FIRST_RECORD};
+use crate::sim::world::media::{Media, SECTOR};
+use crate::storage::wal::segment;
+use crate::storage::wal::segment::FIRST_RECORD;
 use crate::types::{LogIndex, ServerId, SnapshotId, Term};
 
 /// The log on one disk's stable media, read as far as it goes, and further each time.

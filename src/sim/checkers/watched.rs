@@ -6,8 +6,8 @@
 //! Called by the simulated watchers.
 
 use super::Checkers;
-use crate::kv::history::{Change, ChangeKind, History};
-use crate::kv::watches::push_change;
+use crate::kv::commands::server::watches::push_change;
+use crate::kv::state::history::{Change, ChangeKind, History};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::types::Revision;
 

@@ -1,0 +1,21 @@
+//! Commands that read or write the store. Each file declares its commands beside their handlers.
+
+pub mod bits;
+pub mod compare;
+pub mod counters;
+pub(super) mod decimal;
+pub mod expiry;
+pub mod get_and_modify;
+pub mod keys;
+pub mod lcs;
+pub mod lease;
+pub mod object;
+pub mod range;
+pub mod rename;
+pub mod scan;
+pub mod session;
+pub mod set;
+pub mod strings;
+pub mod substrings;
+pub mod transaction;
+pub mod txn;

@@ -1,0 +1,210 @@
+//! Looking at many keys: KEYS, SCAN, RANDOMKEY.
+//!
+//! Redis's commands and promises: a SCAN from cursor 0 back to 0 returns each key that was there
+//! throughout, on whichever nodes it runs; one that came or went meanwhile, perhaps; one may come
+//! twice. A page ends at a pivot ([`crate::kv::engine::pivots`]); where the pivot of a cursor has long been gone,
+//! the scan begins anew. Called through the command table.
+
+use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, ReadContext};
+use crate::kv::error::CommandError;
+use crate::kv::glob;
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::proto::args::Args;
+use crate::proto::integer::parse_integer;
+use crate::proto::reply::{Reply, push_bulk};
+
+pub(in crate::kv) const COMMANDS: &[Command] = &[
+    Command {
+        name: "keys",
+        code: 24,
+        arity: 2,
+        flags: Flags::READONLY.and(Flags::CATEGORY_DANGEROUS),
+        complexity: "O(N) with N being the number of keys in the database that begin as the \
+                     pattern does.",
+        summary: "Find all keys matching the given pattern",
+        usage: "pattern",
+        tips: &["request_policy:all_shards", "nondeterministic_output_order"],
+        handler: Handler::Read { check: |args| glob::check(args.iter().skip(1)), run: keys },
+        ..ROW
+    },
+    Command {
+        name: "scan",
+        code: 36,
+        arity: -2,
+        flags: Flags::READONLY,
+        since: "2.8.0",
+        complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
+                     calls for the cursor to return back to 0. N is the number of elements inside \
+                     the collection.",
+        summary: "Incrementally iterate the keys space",
+        usage: "cursor [MATCH pattern] [COUNT count] [TYPE type]",
+        tips: &["nondeterministic_output", "request_policy:special"],
+        handler: Handler::Read { check: |args| parse_scan(args).map(drop), run: scan },
+        ..ROW
+    },
+    Command {
+        name: "randomkey",
+        code: 37,
+        arity: 1,
+        flags: Flags::READONLY,
+        complexity: "O(log N)",
+        summary: "Return a random key from the keyspace; any can come, some more often than others",
+        tips: &["request_policy:all_shards", "nondeterministic_output"],
+        handler: Handler::Read { check: |_| Ok(()), run: randomkey },
+        keys: Keys::NONE,
+        ..ROW
+    },
+];
+
+/// Matching takes so many times as long as copying, a byte.
+const COPIED_PER_STEP: usize = 8;
+
+/// Whether a key matches; adds to `steps` what that takes, and what it will take to copy the key. The
+/// store counts it too.
+fn is_wanted(store: &Store, pattern: &[u8], key: &[u8], steps: &mut usize) -> bool {
+    let before = *steps;
+    let matches = glob::matches_counted(pattern, key, steps);
+    *steps += if matches { key.len() / COPIED_PER_STEP } else { 0 };
+    store.work().add((*steps - before) * COPIED_PER_STEP);
+    matches
+}
+
+fn keys(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+    let pattern = args.get(1).unwrap_or_default();
+    let prefix = glob::literal_prefix(pattern);
+    let keys = context.store.walk_from(&prefix);
+    let mut found = Vec::new();
+    let mut steps = 0;
+    for (place, (key, item)) in keys.take_while(|(key, _)| key.starts_with(&prefix)).enumerate() {
+        // Outside a transaction it takes turns from far fewer keys on.
+        if place == limits::TRANSACTION_KEYS {
+            return Err(CommandError::TransactionKeys);
+        }
+        if steps > limits::MATCH_STEPS_AT_ONCE {
+            return Err(CommandError::Matching);
+        }
+        if item.is_some() && is_wanted(context.store, pattern, key, &mut steps) {
+            found.push(Reply::bulk(key));
+        }
+    }
+    Ok(Reply::Array(found))
+}
+
+/// What one slice of a KEYS came to.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ListedSlice {
+    /// Keys that match.
+    pub count: usize,
+    /// Where the next slice begins; nothing where no key is left.
+    pub next: Option<Box<[u8]>>,
+}
+
+/// Whether the command lists keys, and can be carried out in slices.
+pub fn is_listing(command: &Command) -> bool {
+    command.name == "keys"
+}
+
+/// Where the first slice of a KEYS begins.
+pub fn first_listed(pattern: &[u8]) -> Box<[u8]> {
+    glob::literal_prefix(pattern).into()
+}
+
+/// Looks at the next [`limits::KEYS_SLICE`] keys from `from` on, dead ones included, and appends
+/// those that match, as bulk strings. At fewer where to match them takes more than
+/// [`limits::MATCH_STEPS`].
+pub fn list_slice(store: &Store, pattern: &[u8], from: &[u8], out: &mut Vec<u8>) -> ListedSlice {
+    let prefix = glob::literal_prefix(pattern);
+    let mut slice = ListedSlice { count: 0, next: None };
+    let mut steps = 0;
+    for (looked_at, (key, item)) in store.walk_from(from).enumerate() {
+        if !key.starts_with(&prefix) {
+            break;
+        }
+        if looked_at == limits::KEYS_SLICE || steps > limits::MATCH_STEPS {
+            slice.next = Some(key.into());
+            break;
+        }
+        if item.is_some() && is_wanted(store, pattern, key, &mut steps) {
+            push_bulk(out, key);
+            slice.count += 1;
+        }
+    }
+    slice
+}
+
+/// A SCAN as it was sent.
+struct Scan<'a> {
+    cursor: u64,
+    pattern: &'a [u8],
+    count: usize,
+    /// Whether the keys of the type that was asked for are ours: strings.
+    of_our_type: bool,
+}
+
+/// Keys that SCAN looks at in one call unless told otherwise, as in Redis.
+const COUNT: usize = 10;
+
+fn parse_scan(args: Args<'_>) -> Result<Scan<'_>, CommandError> {
+    let mut words = args.iter().skip(1);
+    let cursor = std::str::from_utf8(words.next().unwrap_or_default());
+    let cursor = cursor.ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
+    let cursor = cursor.and_then(|text| text.parse().ok()).ok_or(CommandError::InvalidCursor)?;
+    let mut scan = Scan { cursor, pattern: b"*", count: COUNT, of_our_type: true };
+    while let Some(word) = words.next() {
+        let operand = words.next().ok_or(CommandError::Syntax)?;
+        match word.to_ascii_lowercase().as_slice() {
+            b"match" => {
+                glob::check([operand].into_iter())?;
+                scan.pattern = operand;
+            }
+            b"type" => scan.of_our_type = operand.eq_ignore_ascii_case(b"string"),
+            b"count" => {
+                let count = parse_integer(operand).ok_or(CommandError::NotAnInteger)?;
+                let count = usize::try_from(count).ok().filter(|count| *count > 0);
+                scan.count = count.ok_or(CommandError::Syntax)?.min(limits::SCAN_KEYS);
+            }
+            _ => return Err(CommandError::Syntax),
+        }
+    }
+    Ok(scan)
+}
+
+fn scan(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+    let scan = parse_scan(args)?;
+    let prefix = glob::literal_prefix(scan.pattern);
+    let start = context.store.scan_start(scan.cursor, context.is_logged).max(&prefix);
+    let mut found = Vec::new();
+    let mut next = 0;
+    let (mut living, mut steps) = (0, 0);
+    for (seen, (key, item)) in context.store.walk_from(start).enumerate() {
+        if !key.starts_with(&prefix) {
+            break;
+        }
+        // In front of a dead key only where there is no end of them: it is removed soon, and then
+        // the scan would begin anew.
+        let is_long = seen >= limits::SCAN_KEYS || steps > limits::MATCH_STEPS;
+        let is_full = is_long || item.is_some() && living >= scan.count;
+        if is_full && let Some(cursor) = context.store.scan_cursor(key) {
+            next = cursor;
+            break;
+        }
+        if seen >= limits::SCAN_PAGE_KEYS {
+            return Err(CommandError::ScanPage);
+        }
+        if item.is_none() {
+            continue;
+        }
+        living += 1;
+        if scan.of_our_type && is_wanted(context.store, scan.pattern, key, &mut steps) {
+            found.push(Reply::bulk(key));
+        }
+    }
+    Ok(Reply::Array(vec![Reply::Bulk(next.to_string().into()), Reply::Array(found)]))
+}
+
+fn randomkey(context: &ReadContext<'_>, _: Args<'_>) -> Result<Reply, CommandError> {
+    let key = context.store.random_key(|| context.luck.draw());
+    context.store.work().add(key.map_or(0, <[u8]>::len));
+    Ok(key.map_or(Reply::Nil, Reply::bulk))
+}

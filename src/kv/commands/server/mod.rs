@@ -1,0 +1,13 @@
+//! Declarations and argument parsers of commands about connections, the node and the cluster.
+
+pub mod clients;
+pub mod cluster;
+pub mod connection;
+pub mod export;
+pub mod general;
+pub mod latency;
+pub mod membership;
+pub mod monitor;
+pub mod pubsub;
+pub mod tracking;
+pub mod watches;

@@ -1,0 +1,14 @@
+//! The in-memory record engine: ordered storage, hash lookup and incremental freeing.
+//!
+//! It knows nothing about commands, sessions or leases.
+
+pub(super) mod index;
+pub(super) mod key_prefixes;
+pub(super) mod lazy_free;
+pub(super) mod packed;
+pub(super) mod pivots;
+pub(super) mod record;
+pub(super) mod records;
+pub(super) mod slab;
+pub(super) mod tree;
+pub mod work;

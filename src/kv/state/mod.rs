@@ -1,0 +1,13 @@
+//! The replicated state: keys, sessions, leases, batch deduplication, change history and the
+//! digest.
+//!
+//! It changes only as log entries are applied, and never reads a local clock.
+
+pub mod capture;
+pub mod dedup;
+pub(super) mod digest;
+pub mod history;
+pub mod leases;
+pub(super) mod sections;
+pub mod sessions;
+pub mod store;

@@ -1,0 +1,58 @@
+//! The only copy: at the end of a run the disk of a server that is alone is damaged.
+//!
+//! Design page 3, §2: where no other server holds the data, a start refuses the directory, and leaves
+//! every file as it is for whoever can read more of it. Called by [`crate::sim::run`] behind everything
+//! else, because nothing can follow.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use rand::RngExt;
+
+use super::corruption::Damage;
+use crate::sim::world::World;
+use crate::sim::world::media::{META, Media};
+use crate::types::ServerId;
+
+const ALL: [Damage; 6] =
+    [Damage::Rot, Damage::Misdirected, Damage::Stale, Damage::Cut, Damage::Meta, Damage::MetaCut];
+
+/// Damages the disk of a server that is alone, and starts it: it has to stay down.
+pub(crate) fn is_refused(world: &mut World) {
+    let id = ServerId(1);
+    if world.servers.len() > 1 {
+        return;
+    }
+    world.lose_power(id);
+    let kind = ALL[world.random.random_range(0..ALL.len())];
+    let World { servers, random, .. } = world;
+    let server = servers.get_mut(&id).expect("it is the only one");
+    server.rotten = server.disk.with(|state| {
+        state.media.forget_unsynced();
+        state.media.damage(kind, random)
+    });
+    let Some(what) = server.rotten.clone() else {
+        return;
+    };
+    let before = server.disk.with(|state| data(&state.media));
+    world.tell(|| format!("n{id}: {what}"));
+    world.start(id);
+    assert!(world.node(id).is_none(), "fail-stop: n{id} sets its only copy aside: {what}");
+    let after = world.servers[&id].disk.with(|state| data(&state.media));
+    let changed = before.iter().find(|(path, bytes)| after.get(*path) != Some(*bytes));
+    let changed = changed.map(|(path, _)| path.display());
+    assert!(changed.is_none(), "fail-stop: n{id} doesn't start ({what}), and changes {changed:?}");
+    world.strike("only-copy-refused");
+}
+
+/// The files that the data is in.
+fn data(media: &Media) -> BTreeMap<PathBuf, Vec<u8>> {
+    let is_data = |path: &Path| {
+        let suffix = path.extension().and_then(|suffix| suffix.to_str());
+        path == Path::new(META) || matches!(suffix, Some("wal" | "snap"))
+    };
+    let names = media.names.iter().filter(|(path, _)| is_data(path));
+    names
+        .map(|(path, inode)| (path.clone(), media.inodes[*inode].cache.written().to_vec()))
+        .collect()
+}

@@ -1,0 +1,321 @@
+//! Simulated visitors: clients that say what no other client says. They lease keys, let them expire,
+//! rename, copy, list, publish, subscribe and track, with keys that are their own. Some send what is too
+//! long, and some close sessions, whosever these are.
+//!
+//! No model says what each of their replies has to be. They are judged by what holds for every
+//! command: each has one reply, in the words of the command table; all servers make the same of it
+//! (*state-machine-safety*), once (*exactly-once*); and whoever watches is told (*watch-lossless*).
+//! Called by the world for each event that concerns a visitor.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::{RngExt, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
+
+use crate::limits;
+use crate::proto::reply::{Protocol, Reply};
+use crate::proto::reply_decoder::{ReplyDecoder, Value};
+use crate::sim::script::Settings;
+use crate::sim::world::link::Gate;
+use crate::sim::world::network::{Host, StreamId};
+use crate::sim::world::process::Mail;
+use crate::sim::world::{Event, World};
+use crate::types::ServerId;
+
+/// What is drawn here is not what is drawn elsewhere from the same seed.
+const SALT: u64 = 0x5151_7065_5151_7065;
+const WAYS_SALT: u64 = 0x7065_5151_7065_5151;
+
+/// How long a visitor waits before it says more, in microseconds at most. One for large things waits
+/// ten times as long, and in a run of minutes everybody by so much more.
+const PAUSE_US: u64 = 20_000;
+
+/// Runs of more than this many milliseconds are long.
+const USUAL_MS: u64 = 5000;
+
+/// Commands of one pipeline at most.
+const PIPELINE: usize = 12;
+
+const SUBSCRIBE: &str = "SUBSCRIBE news";
+
+/// A value that is too long by a byte: the server says so when it hears the length, and hangs up.
+const TOO_LONG_A_VALUE: &str = "SET v0 (a value too long)";
+
+/// A command of values that are allowed, and that is too long with all of them: it is refused.
+const TOO_LONG_IN_ALL: &str = "MSET v0 (large) v1 (large)";
+
+/// One pipeline in so many ends with one of these, where the visitor is one for large things.
+const TOO_LONG_IN: u64 = 50;
+
+/// One visitor in so many is: large values cost the simulator more time than everything else.
+const LARGE_IN: u64 = 20;
+
+/// What they say: `K` is one of their keys, `V` a value, `B` a large one, `L` a lease, `N` a number up
+/// to 400, `H` a key that is too long by a byte.
+const COMMANDS: [&str; 55] = [
+    "SET K B",
+    "SET H V",
+    "GET H",
+    "SESSION OPEN",
+    "SESSION CLOSE N",
+    "LEASE GRANT N L",
+    "LEASE GRANT N L",
+    "LEASE KEEPALIVE L",
+    "LEASE REVOKE L",
+    "LEASE TTL L KEYS",
+    "LEASE LIST",
+    "SET K V LEASE L",
+    "SET K V LEASE L",
+    "SET K V LEASE L",
+    "SET K V PX N",
+    "SET K V KEEPTTL",
+    "SET K V REV",
+    "PEXPIRE K N",
+    "PEXPIRE K N GT",
+    "PERSIST K",
+    "PTTL K",
+    "GETEX K PX N",
+    "GETDEL K",
+    "RENAME K K",
+    "RENAMENX K K",
+    "COPY K K REPLACE",
+    "SETRANGE K N V",
+    "GETRANGE K 0 N",
+    "SETBIT K N 1",
+    "BITCOUNT K",
+    "INCRBYFLOAT K 0.5",
+    "MSETNX K V K V",
+    "UNLINK K K K",
+    "TOUCH K K",
+    "STRLEN K",
+    "TYPE K",
+    "KRANGE v w LIMIT N REV VALUES",
+    "KDEL v3 v5 LIMIT 2",
+    "SCAN 0 MATCH v* COUNT N",
+    "KEYS v*",
+    "DBSIZE",
+    "RANDOMKEY",
+    "OBJECT ENCODING K",
+    "MEMORY USAGE K",
+    "PUBLISH news V",
+    "CLIENT TRACKING ON",
+    "CLIENT TRACKING OFF",
+    "CLIENT READMODE stale",
+    "CLIENT READMODE linearizable",
+    "TXN IF EXISTS K THEN 3 SET K V ELSE 3 SET K V",
+    "MULTI",
+    "EXEC",
+    "EXEC",
+    "WATCH K",
+    "WAIT 1 1",
+];
+
+/// Draws what the settings say of it.
+pub(crate) fn settle(seed: u64, settings: &mut Settings) {
+    let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SALT);
+    settings.visitors = [0, 0, 0, 1, 2][random.random_range(0..5)];
+}
+
+/// One visitor.
+#[derive(Debug)]
+pub(crate) struct Visitor {
+    stream: Option<StreamId>,
+    decoder: ReplyDecoder,
+    /// What its pipeline says, and how many replies are to come yet.
+    said: Vec<String>,
+    awaited: usize,
+    /// Pipelines so far: a time-out is for one of them.
+    pipelines: u64,
+    is_for_large: bool,
+    random: Xoshiro256PlusPlus,
+}
+
+impl Visitor {
+    /// All visitors of a run.
+    pub fn all(seed: u64, settings: &Settings) -> Vec<Visitor> {
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ WAYS_SALT);
+        let visitor = |_| Visitor {
+            stream: None,
+            decoder: ReplyDecoder::new(),
+            said: Vec::new(),
+            awaited: 0,
+            pipelines: 0,
+            is_for_large: random.random_range(0..LARGE_IN) == 0,
+            random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
+        };
+        (0..settings.visitors).map(visitor).collect()
+    }
+
+    /// Its next commands. The first of a connection ask for RESP3, in which a push is no reply: who
+    /// subscribes is answered by one.
+    fn pipeline(&mut self, is_new: bool) -> Bytes {
+        self.said.clear();
+        if is_new {
+            self.said.push("HELLO 3".to_owned());
+            let subscribes = self.random.random_bool(0.3);
+            self.said.extend(subscribes.then(|| SUBSCRIBE.to_owned()));
+        }
+        for _ in 0..self.random.random_range(1..=PIPELINE) {
+            let command = COMMANDS[self.random.random_range(0..COMMANDS.len())];
+            let line: Vec<String> = command.split(' ').map(|word| self.word(word)).collect();
+            self.said.push(line.join(" "));
+        }
+        if self.is_for_large && self.random.random_range(0..TOO_LONG_IN) == 0 {
+            let too_long = [TOO_LONG_A_VALUE, TOO_LONG_IN_ALL][self.random.random_range(0..2)];
+            self.said.push(too_long.to_owned());
+        }
+        let mut out = Vec::new();
+        self.said.iter().for_each(|line| encode(line, &mut out));
+        self.awaited = self.said.iter().filter(|line| *line != SUBSCRIBE).count();
+        self.pipelines += 1;
+        out.into()
+    }
+
+    fn word(&mut self, word: &str) -> String {
+        let random = &mut self.random;
+        match word {
+            "K" => format!("v{}", random.random_range(0..8)),
+            "V" => "7".repeat(1 << random.random_range(0..9)),
+            "B" if self.is_for_large => "8".repeat(1 << random.random_range(9..21)),
+            "H" if self.is_for_large => "h".repeat(limits::KEY_BYTES + 1),
+            "B" | "H" => "v0".to_owned(),
+            "L" => random.random_range(1..5).to_string(),
+            "N" => random.random_range(1..400).to_string(),
+            word => word.to_owned(),
+        }
+    }
+}
+
+/// One command as bytes.
+fn encode(line: &str, out: &mut Vec<u8>) {
+    let words: Vec<&[u8]> = match line {
+        TOO_LONG_A_VALUE => {
+            let length = limits::VALUE_BYTES + 1;
+            let head = format!("*3\r\n$3\r\nSET\r\n$2\r\nv0\r\n${length}\r\n");
+            return out.extend_from_slice(head.as_bytes());
+        }
+        TOO_LONG_IN_ALL => {
+            let large = &[b'9'; limits::COMMAND_BYTES / 2];
+            vec![b"MSET", b"v0", large, b"v1", large]
+        }
+        line => line.split(' ').map(str::as_bytes).collect(),
+    };
+    let bulks = words.into_iter().map(Reply::bulk).collect();
+    Reply::Array(bulks).encode(Protocol::Resp2, out);
+}
+
+/// Judges the reply to a command by itself; whether it was refused for its length.
+fn is_refused(line: &str, value: &Value) -> bool {
+    let shown = &line[..line.len().min(100)];
+    if let Value::Error(text) = value {
+        let is_known = !text.contains("unknown") && !text.contains("syntax");
+        assert!(is_known, "known-commands: {text}, to {shown}");
+    }
+    let has_long_key = line.len() > limits::KEY_BYTES && line.contains(" h");
+    if !has_long_key && ![TOO_LONG_A_VALUE, TOO_LONG_IN_ALL].contains(&line) {
+        return false;
+    }
+    let is_refused = matches!(value, Value::Error(_));
+    // In a transaction a long key is found when it is carried out.
+    let is_queued = has_long_key && *value == Value::Simple("QUEUED".to_owned());
+    assert!(is_refused || is_queued, "bounded: {shown} is answered {value:?}");
+    is_refused
+}
+
+impl World {
+    /// A visitor's next step: a pipeline, at a server of its choice where it has no connection.
+    pub(crate) fn visitor_acts(&mut self, number: usize) {
+        if self.is_healing || self.visitors[number].awaited > 0 {
+            return;
+        }
+        if self.sleeps_until > self.now {
+            let pause = self.sleeps_until.since(self.now);
+            return self.plan(pause, Event::Visitor { visitor: number });
+        }
+        let is_new = self.visitors[number].stream.is_none();
+        if is_new && !self.connect_visitor(number) {
+            return self.visitor_pauses(number);
+        }
+        let visitor = &mut self.visitors[number];
+        let (bytes, pipeline) = (visitor.pipeline(is_new), visitor.pipelines);
+        self.network.send(self.now, visitor.stream.expect("just connected"), 0, bytes);
+        self.strike("visitor");
+        let patience = Duration::from_millis(self.script.settings.client_timeout_ms);
+        self.plan(patience, Event::VisitEnds { visitor: number, pipeline });
+    }
+
+    fn connect_visitor(&mut self, number: usize) -> bool {
+        let ids = self.ids();
+        let visitor = &mut self.visitors[number];
+        let server: ServerId = ids[visitor.random.random_range(0..ids.len())];
+        let (here, there) = (Host::Visitor(number), Host::Server(server));
+        if self.node(server).is_none() || !self.network.passes(here, there) {
+            return false;
+        }
+        let stream = self.network.connect(here, there);
+        self.give(server, Mail::Accepted(stream, Gate::Client));
+        let visitor = &mut self.visitors[number];
+        visitor.stream = Some(stream);
+        visitor.decoder = ReplyDecoder::new();
+        true
+    }
+
+    fn visitor_pauses(&mut self, number: usize) {
+        let visitor = &mut self.visitors[number];
+        let patience = (self.script.settings.chaos_ms / USUAL_MS).max(1);
+        let most = PAUSE_US * patience * if visitor.is_for_large { 10 } else { 1 };
+        let pause = visitor.random.random_range(0..most);
+        self.plan(Duration::from_micros(pause), Event::Visitor { visitor: number });
+    }
+
+    /// The visitor has waited enough for that pipeline, and goes elsewhere.
+    pub(crate) fn visit_ends(&mut self, number: usize, pipeline: u64) {
+        let visitor = &self.visitors[number];
+        if visitor.pipelines == pipeline
+            && visitor.awaited > 0
+            && let Some(stream) = visitor.stream
+        {
+            self.network.close(self.now, stream, 0);
+            self.visitor_loses(number, stream);
+        }
+    }
+
+    pub(crate) fn visitor_loses(&mut self, number: usize, stream: StreamId) {
+        let visitor = &mut self.visitors[number];
+        if visitor.stream == Some(stream) {
+            visitor.stream = None;
+            visitor.awaited = 0;
+            self.visitor_pauses(number);
+        }
+    }
+
+    pub(crate) fn visitor_receives(&mut self, number: usize, stream: StreamId, bytes: &[u8]) {
+        self.fold(self.now.0 ^ !(number as u64));
+        self.fold(u64::from(crc32fast::hash(bytes)));
+        let mut rest = bytes;
+        let visitor = &mut self.visitors[number];
+        if visitor.stream != Some(stream) {
+            return;
+        }
+        let was_listening = visitor.awaited > 0;
+        let mut too_long_refused = 0;
+        while let Some(value) = visitor.decoder.decode(&mut rest).expect("servers speak RESP") {
+            if let Value::Push(_) = value {
+                continue;
+            }
+            let said = &visitor.said;
+            assert!(visitor.awaited > 0, "exactly-once: one reply too many to {said:?}: {value:?}");
+            // The last ones are awaited. A subscription is answered by a push: HELLO, before it,
+            // takes its place here.
+            let line = &said[said.len() - visitor.awaited];
+            visitor.awaited -= 1;
+            too_long_refused += u64::from(is_refused(line, &value));
+        }
+        *self.strikes.entry("too-long-refused").or_default() += too_long_refused;
+        let visitor = &self.visitors[number];
+        if was_listening && visitor.awaited == 0 {
+            self.visitor_pauses(number);
+        }
+    }
+}

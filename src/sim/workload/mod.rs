@@ -1,0 +1,9 @@
+//! Simulated clients and operators.
+
+pub(super) mod clients;
+pub(super) mod misc_clients;
+pub(super) mod operators;
+pub(super) mod sessions;
+pub(super) mod traffic;
+pub(super) mod transactions;
+pub(super) mod watchers;

@@ -1,0 +1,36 @@
+//! What is going to happen, in the order of its time; of one time, in the order of its planning.
+//!
+//! Called by [`crate::sim::world`] a few times for each turn of a server, so only small keys are kept in
+//! order, and what they stand for stays in its place. Never looks at an event.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use slab::Slab;
+
+use super::Event;
+use crate::types::Instant;
+
+/// The events to come.
+#[derive(Default)]
+pub(crate) struct Agenda {
+    /// Of each its time, how many were planned before it, and its place among the events.
+    order: BinaryHeap<Reverse<(Instant, u64, usize)>>,
+    events: Slab<Event>,
+    planned: u64,
+}
+
+impl Agenda {
+    /// Plans an event, behind all others of that time.
+    pub fn push(&mut self, at: Instant, event: Event) {
+        self.order.push(Reverse((at, self.planned, self.events.insert(event))));
+        self.planned += 1;
+    }
+
+    /// The next event and its time, unless that is later than `until`.
+    pub fn pop(&mut self, until: Instant) -> Option<(Instant, Event)> {
+        self.order.peek().filter(|Reverse((at, ..))| *at <= until)?;
+        let Reverse((at, _, place)) = self.order.pop()?;
+        Some((at, self.events.remove(place)))
+    }
+}

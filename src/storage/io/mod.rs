@@ -1,0 +1,10 @@
+//! The disk interface and its implementations.
+
+pub mod buffer;
+pub mod disk;
+#[cfg(test)]
+pub(super) mod memory;
+pub mod read_only;
+pub mod real;
+pub mod thread;
+pub mod uring;

@@ -1,0 +1,449 @@
+//! What a crash, a full disk and an error do to a small data directory: it recovers with all that
+//! was acknowledged, and what fails is named. On a disk in memory. What damage does to it is in
+//! [`super::bit_flips`].
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use byteorder::{ByteOrder, LittleEndian};
+use bytes::Bytes;
+use rand::{RngExt, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
+
+use super::crash_model::{id, snapshot};
+use crate::limits;
+use crate::proto::entry::{Entry, EntryKind, HardState, LogWrite, Recovered};
+use crate::proto::record::{self, SegmentKey};
+use crate::storage::io::disk::Token;
+use crate::storage::io::memory::{Image, MemoryDisk, options};
+use crate::storage::wal::segment::FIRST_RECORD;
+use crate::storage::{Storage, StorageError};
+use crate::types::{
+    Boot, ClusterTime, Identity, Incarnation, LogIndex, Nonce, Room, ServerId, SnapshotKind, Term,
+    WalSeq,
+};
+
+fn entry(index: u64, term: u64, length: usize) -> Entry {
+    Entry {
+        index: LogIndex(index),
+        term: Term(term),
+        time: ClusterTime(5),
+        kind: EntryKind::Batch,
+        payload: Bytes::from(vec![index as u8; length]),
+    }
+}
+
+fn write(entries: Vec<Entry>, term: u64) -> LogWrite {
+    LogWrite {
+        reset: None,
+        truncate_from: None,
+        entries,
+        hard_state: Some(HardState { current_term: Term(term), voted_for: Some(ServerId(2)) }),
+    }
+}
+
+fn open(disk: &MemoryDisk) -> Result<(Storage, Recovered), StorageError> {
+    disk.forget_under_way();
+    Storage::open_on(Box::new(disk.clone()), &options(false))
+}
+
+fn persist(storage: &mut Storage, seq: u64, write: &LogWrite) {
+    storage.append(WalSeq(seq), write);
+    storage.submit().unwrap();
+    while storage.complete().unwrap() != Some(WalSeq(seq)) {}
+}
+
+/// A directory with two used segments and some lives of the process; what is in it, and the image
+/// before its last write.
+fn small_directory() -> (Image, Vec<Entry>, Image, usize) {
+    let disk = MemoryDisk::new(BTreeMap::new());
+    let mut log = Vec::new();
+    let mut before = Image::new();
+    let mut acknowledged_before = 0;
+    for life in 1..=2u64 {
+        let (mut storage, _) = open(&disk).unwrap();
+        for seq in 1..=6 {
+            before = disk.image();
+            acknowledged_before = log.len();
+            let length = if seq == 2 { 9_000 } else { 700 };
+            let entries: Vec<Entry> =
+                (1..=3).map(|more| entry(log.len() as u64 + more, life, length)).collect();
+            log.extend(entries.clone());
+            persist(&mut storage, seq, &write(entries, life));
+        }
+    }
+    assert!(disk.image().len() > 3, "meta and more than one segment");
+    (disk.image(), log, before, acknowledged_before)
+}
+
+#[test]
+fn open_cuts_a_last_write_torn_at_any_byte() {
+    let (after, log, before, kept) = small_directory();
+    let path = before
+        .iter()
+        .find(|(path, content)| after[*path] != **content)
+        .map(|(path, _)| path.clone())
+        .unwrap();
+    let differ = |at: &usize| before[&path][*at] != after[&path][*at];
+    let first = (0..before[&path].len()).find(differ).unwrap();
+    let last = (0..before[&path].len()).rfind(differ).unwrap();
+    // 1. Torn at every length of the last write.
+    for torn_at in first..=last {
+        let mut torn = before.clone();
+        torn.get_mut(&path).unwrap()[..torn_at].copy_from_slice(&after[&path][..torn_at]);
+        check_torn(torn, &log[..kept]);
+    }
+    // 2. Torn into any subset of its sectors.
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
+    for _ in 0..300 {
+        let mut torn = before.clone();
+        for sector in first / 512..=last / 512 {
+            if rng.random_bool(0.5) {
+                let sector = sector * 512..(sector + 1) * 512;
+                torn.get_mut(&path).unwrap()[sector.clone()].copy_from_slice(&after[&path][sector]);
+            }
+        }
+        if torn[&path] != after[&path] {
+            check_torn(torn, &log[..kept]);
+        }
+    }
+}
+
+/// A torn directory opens without its last write, and goes on: what is written then is there after
+/// the next crash, and nothing of the torn write ever follows on.
+fn check_torn(torn: Image, expected: &[Entry]) {
+    let disk = MemoryDisk::new(torn);
+    let (mut storage, recovered) = open(&disk).unwrap();
+    assert_eq!(recovered.entries, expected);
+    let next = entry(expected.len() as u64 + 1, 3, 10);
+    persist(&mut storage, 1, &write(vec![next.clone()], 3));
+    drop(storage);
+    let (_, recovered) = open(&disk).unwrap();
+    assert_eq!(recovered.entries.len(), expected.len() + 1);
+    assert_eq!(recovered.entries.last(), Some(&next));
+    assert_eq!(recovered.hard_state.current_term, Term(3));
+}
+
+#[test]
+fn open_takes_no_record_of_a_newer_version_for_damage() {
+    let (image, ..) = small_directory();
+    let segments: Vec<_> =
+        image.keys().filter(|path| path.extension().is_some_and(|e| e == "wal")).cloned().collect();
+    assert!(segments.len() >= 2);
+    for (path, number) in segments.iter().zip(1..).take(2) {
+        // Its first record, with all that follows on it.
+        let mut newer = image.clone();
+        let bytes = newer.get_mut(path).unwrap();
+        let salt = LittleEndian::read_u64(&bytes[48..56]);
+        let first = FIRST_RECORD as usize;
+        record::make_unknown(SegmentKey { number, salt }, &mut bytes[first..]);
+        let error = open(&MemoryDisk::new(newer)).err().unwrap();
+        assert!(matches!(&error, StorageError::Foreign { file, .. } if file == path), "{error}");
+    }
+}
+
+#[test]
+fn completions_in_any_order_and_crashes_at_any_point_lose_nothing_acknowledged() {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(2);
+    for round in 0..40 {
+        let disk = MemoryDisk::new(BTreeMap::new());
+        let mut term = 1;
+        for life in 1..=4 {
+            disk.0.borrow_mut().prompt = true;
+            let (mut storage, recovered) = open(&disk).unwrap();
+            assert_eq!(recovered.identity.boot, Boot(life));
+            let mut log = recovered.entries;
+            disk.0.borrow_mut().prompt = false;
+            // The log after each log write.
+            let mut states = vec![log.clone()];
+            let mut seq = 0;
+            let mut durable = 0;
+            for _ in 0..rng.random_range(1..60) {
+                // 1. Gather some writes, a few of them truncating what isn't durable yet.
+                for _ in 0..rng.random_range(0..4) {
+                    seq += 1;
+                    let mut write = LogWrite::default();
+                    let floor = states[durable as usize].len();
+                    if log.len() > floor && rng.random_bool(0.2) {
+                        term += 1;
+                        let from = rng.random_range(floor..log.len());
+                        log.truncate(from);
+                        write.truncate_from = Some(LogIndex(from as u64 + 1));
+                    }
+                    let length = rng.random_range(0..20_000);
+                    let next = entry(log.len() as u64 + 1, term, length);
+                    log.push(next.clone());
+                    write.entries.push(next);
+                    storage.append(WalSeq(seq), &write);
+                    states.push(log.clone());
+                }
+                storage.submit().unwrap();
+                // 2. Let some of what is under way end, in any order.
+                for _ in 0..rng.random_range(0..4) {
+                    let count = disk.0.borrow().under_way.len();
+                    if count > 0 {
+                        disk.finish(rng.random_range(0..count));
+                    }
+                }
+                if let Some(through) = storage.complete().unwrap() {
+                    assert!(through.0 > durable && through.0 <= seq);
+                    durable = through.0;
+                }
+            }
+            // 3. Crash: what is under way is lost, or was done and not yet told.
+            while rng.random_bool(0.5) && !disk.0.borrow().under_way.is_empty() {
+                disk.finish(0);
+            }
+            drop(storage);
+            let copy = MemoryDisk::new(disk.image());
+            let (_, recovered) = open(&copy).unwrap();
+            let kept = recovered.entries;
+            let since = &states[durable as usize..];
+            assert!(since.contains(&kept), "round {round}, life {life}");
+        }
+    }
+}
+
+#[test]
+fn an_idle_log_submits_nothing() {
+    let disk = MemoryDisk::new(BTreeMap::new());
+    let (mut storage, _) = open(&disk).unwrap();
+    persist(&mut storage, 1, &write(vec![entry(1, 1, 100)], 1));
+    for _ in 0..1000 {
+        storage.complete().unwrap();
+    }
+    disk.0.borrow_mut().submitted.clear();
+    for _ in 0..1000 {
+        storage.submit().unwrap();
+        storage.complete().unwrap();
+    }
+    assert_eq!(disk.0.borrow().submitted, []);
+}
+
+#[test]
+fn a_log_write_waits_only_for_zeros_in_its_own_place() {
+    // 1. A directory whose filling is under way, and doesn't end.
+    let disk = MemoryDisk::new(BTreeMap::new());
+    drop(open(&disk).unwrap());
+    disk.0.borrow_mut().prompt = false;
+    let (mut storage, _) = open(&disk).unwrap();
+    let filling = |disk: &MemoryDisk| {
+        let under_way = disk.0.borrow();
+        under_way.under_way.iter().position(|(token, _)| *token == Token::Fill)
+    };
+    assert!(filling(&disk).is_some());
+    // 2. A write to the place that is being filled is held until the zeros are there.
+    storage.append(WalSeq(1), &write(vec![entry(1, 1, 100)], 1));
+    storage.submit().unwrap();
+    let logging = |disk: &MemoryDisk| {
+        let under_way = disk.0.borrow();
+        under_way.under_way.iter().position(|(token, _)| *token == Token::Log)
+    };
+    assert_eq!(logging(&disk), None);
+    disk.finish(filling(&disk).unwrap());
+    assert_eq!(storage.complete().unwrap(), None);
+    // 3. Then it goes ahead, and no zeros fall on it.
+    disk.finish(logging(&disk).unwrap());
+    assert_eq!(storage.complete().unwrap(), Some(WalSeq(1)));
+    drop(storage);
+    disk.0.borrow_mut().prompt = true;
+    assert_eq!(open(&disk).unwrap().1.entries.len(), 1);
+}
+
+#[test]
+fn every_failed_write_is_final_and_named() {
+    let mut failed = 0;
+    for good in 0.. {
+        let disk = MemoryDisk::new(BTreeMap::new());
+        disk.0.borrow_mut().good_writes = Some(good);
+        let run = || -> Result<(), StorageError> {
+            let (mut storage, _) = open(&disk)?;
+            let peer = Identity {
+                cluster: crate::types::ClusterId::from_name("test"),
+                server: ServerId(2),
+                incarnation: Incarnation(9),
+                boot: Boot(1),
+                nonce: Nonce(4),
+            };
+            storage.record_peer(peer)?;
+            for seq in 1..=4 {
+                storage.append(WalSeq(seq), &write(vec![entry(seq, 1, 20_000)], 1));
+                storage.submit()?;
+                while storage.complete()? != Some(WalSeq(seq)) {}
+            }
+            storage.close()
+        };
+        match run() {
+            Ok(()) => break,
+            Err(StorageError::Disk(error)) => {
+                assert_eq!(error.source.raw_os_error(), Some(5));
+                assert!(error.file.starts_with("/data"), "{error}");
+                failed += 1;
+            }
+            Err(other) => panic!("{other}"),
+        }
+    }
+    assert!(failed > 15, "{failed} places to fail at");
+}
+
+#[test]
+fn a_full_disk_is_told_keeps_a_reserve_and_ends() {
+    let segment = limits::SEGMENT_BYTES_MIN as usize;
+    let disk = MemoryDisk::new(BTreeMap::new());
+    disk.0.borrow_mut().capacity = Some(4 * segment);
+    let (mut storage, _) = open(&disk).unwrap();
+    // 1. Growth goes on until the room is scarce.
+    let mut seq = 0;
+    while storage.room() == Room::Ample {
+        seq += 1;
+        persist(&mut storage, seq, &write(vec![entry(seq, 1, 3000)], 1));
+        assert!(seq < 100);
+    }
+    assert_eq!(storage.room(), Room::Scarce);
+    // 2. What shrinks the store, and terms and votes, still fit.
+    while storage.room() == Room::Scarce {
+        seq += 1;
+        persist(&mut storage, seq, &write(vec![entry(seq, 1, 50)], 1));
+    }
+    let entries = seq;
+    for term in 2..30 {
+        seq += 1;
+        persist(&mut storage, seq, &write(vec![], term));
+    }
+    assert_eq!(storage.room(), Room::Exhausted);
+    storage.retry_room();
+    assert_eq!(storage.room(), Room::Exhausted);
+    // 3. A full directory opens again, and says soon that it is full.
+    drop(storage);
+    let (mut storage, recovered) = open(&disk).unwrap();
+    assert_eq!(recovered.entries.len() as u64, entries);
+    assert_eq!(recovered.hard_state.current_term, Term(29));
+    assert_eq!(storage.room(), Room::Exhausted);
+    // 4. A write that doesn't fit waits, and nothing fails.
+    storage.append(WalSeq(1), &write(vec![entry(entries + 1, 29, 60_000)], 29));
+    storage.submit().unwrap();
+    assert_eq!(storage.complete().unwrap(), None);
+    // 5. Space comes back: it is written, and the room is ample by itself.
+    disk.0.borrow_mut().capacity = None;
+    storage.retry_room();
+    let mut durable = None;
+    for _ in 0..10 {
+        durable = durable.or(storage.complete().unwrap());
+    }
+    assert_eq!(durable, Some(WalSeq(1)));
+    assert_eq!(storage.room(), Room::Ample);
+}
+
+#[test]
+fn a_start_needs_no_space() {
+    let disk = MemoryDisk::new(BTreeMap::new());
+    let (mut storage, _) = open(&disk).unwrap();
+    persist(&mut storage, 1, &write(vec![entry(1, 1, 50)], 1));
+    drop(storage);
+    // Something else fills the disk to the last byte, again and again; also where the directory has met
+    // so many servers that its meta file takes more than a block.
+    for boot in 2..14 {
+        if boot == 8 {
+            disk.0.borrow_mut().capacity = None;
+            let (mut storage, recovered) = open(&disk).unwrap();
+            let Identity { cluster, .. } = recovered.identity;
+            for server in (2..120).map(ServerId) {
+                let (incarnation, boot, nonce) = (Incarnation(9), Boot(1), Nonce(9));
+                let peer = Identity { cluster, server, incarnation, boot, nonce };
+                assert!(storage.record_peer(peer).unwrap());
+            }
+            drop(storage);
+            assert!(disk.image()[Path::new("/data/meta")].len() > 4096);
+            drop(open(&disk).unwrap());
+        }
+        let used = disk.image().values().map(Vec::len).sum();
+        disk.0.borrow_mut().capacity = Some(used);
+        let (_, recovered) = open(&disk).unwrap();
+        let boot = if boot < 8 { boot } else { boot + 2 };
+        assert_eq!((recovered.identity.boot, recovered.entries.len()), (Boot(boot), 1));
+    }
+}
+
+#[test]
+fn open_makes_up_for_a_reset_that_the_compaction_was_ahead_of() {
+    // 1. Entries that were never committed, in three segments. The snapshot's term may be a lower one:
+    // a leader may commit an older term's entries after another one has made its own.
+    for (own_term, term) in [(3, 5), (5, 3)] {
+        reset_is_made_up_for(own_term, term);
+    }
+}
+
+fn reset_is_made_up_for(own_term: u64, term: u64) {
+    let disk = MemoryDisk::new(BTreeMap::new());
+    let (mut storage, _) = open(&disk).unwrap();
+    let last = 3 * limits::SEGMENT_BYTES_MIN / 9_000;
+    for index in 1..=last {
+        persist(&mut storage, index, &write(vec![entry(index, own_term, 9_000)], own_term));
+    }
+    drop(storage);
+    let image = disk.image();
+    let mut removed = 0;
+    for index in 1..=last {
+        // 2. A snapshot from a later leader; what it covers is removed, and then the power fails.
+        let disk = MemoryDisk::new(image.clone());
+        let (mut storage, _) = open(&disk).unwrap();
+        let received = id(index, term);
+        let (_, bytes) = snapshot(received);
+        let kind = SnapshotKind::Received;
+        storage.write_snapshot(kind, received, 0, bytes.clone()).unwrap();
+        storage.finish_snapshot(kind, received, bytes.len() as u64).unwrap();
+        (0..9).for_each(|_| assert_eq!(storage.complete().unwrap(), None));
+        let files = disk.image().len();
+        storage.compact(LogIndex(index)).unwrap();
+        (0..9).for_each(|_| assert_eq!(storage.complete().unwrap(), None));
+        removed += files - disk.image().len();
+        drop(storage);
+        // 3. Wherever a segment ends.
+        let (_, recovered) = open(&disk).unwrap();
+        assert_eq!(recovered.snapshot.map(|(header, _)| header.id), Some(received));
+        assert_eq!(recovered.entries, [], "behind entry {index} of another term");
+    }
+    assert!(removed > 0);
+}
+
+#[test]
+fn an_empty_write_is_durable_after_what_came_before_it() {
+    let disk = MemoryDisk::new(BTreeMap::new());
+    let (mut storage, _) = open(&disk).unwrap();
+    // Enough of them to cross the end of a segment.
+    for seq in 1..=2000 {
+        persist(&mut storage, seq, &LogWrite::default());
+    }
+    persist(&mut storage, 2001, &write(vec![entry(1, 1, 1)], 1));
+    persist(&mut storage, 2002, &LogWrite::default());
+    drop(storage);
+    let (_, recovered) = open(&disk).unwrap();
+    assert_eq!(recovered.hard_state, write(vec![], 1).hard_state.unwrap());
+    assert_eq!(recovered.entries, [entry(1, 1, 1)]);
+}
+
+#[test]
+fn record_peer_keeps_the_newest_process() {
+    let disk = MemoryDisk::new(BTreeMap::new());
+    let (mut storage, recovered) = open(&disk).unwrap();
+    let peer = |server, incarnation, boot, nonce| Identity {
+        cluster: recovered.identity.cluster,
+        server: ServerId(server),
+        incarnation: Incarnation(incarnation),
+        boot: Boot(boot),
+        nonce: Nonce(nonce),
+    };
+    for seen in [
+        peer(3, 7, 2, 11),
+        peer(2, 8, 5, 12),
+        peer(2, 8, 4, 13),
+        peer(2, 8, 6, 14),
+        peer(3, 9, 1, 15),
+    ] {
+        storage.record_peer(seen).unwrap();
+    }
+    drop(storage);
+    let (_, recovered) = open(&disk).unwrap();
+    assert_eq!(recovered.known_peers, [peer(2, 8, 6, 14), peer(3, 9, 1, 15)]);
+    assert_ne!(recovered.identity.nonce, Nonce(0));
+}

@@ -1,0 +1,10 @@
+//! Crash, corruption and full-disk tests of a whole data directory on an in-memory disk.
+
+mod bit_flips;
+mod cleanup;
+pub(crate) mod crash_model;
+mod faults;
+mod full_disk;
+mod quarantine;
+mod snapshot_reads;
+mod snapshots;

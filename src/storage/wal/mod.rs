@@ -1,0 +1,9 @@
+//! The write-ahead log: segment format, writing, preallocation, replay and compaction.
+
+pub mod compaction;
+pub mod preallocate;
+pub mod replay;
+pub mod scan;
+pub mod segment;
+pub mod terms;
+pub mod writer;
