@@ -300,7 +300,7 @@ class Etcd(Cluster):
             return "no etcd (Debian: etcd-server)"
         told = subprocess.run([f"{tools}/rkv-bench", "--help"], capture_output=True, text=True).stdout
         if "--etcd" not in told:
-            return f"{tools}/rkv-bench was built without it (cargo build --release --features etcd; needs protoc)"
+            return f"{tools}/rkv-bench was built without it (cargo build --profile dist --features etcd; needs protoc)"
         return None
 
     def prepare(self):

@@ -1,20 +1,18 @@
-//! From what node.toml says to a [`Config`], or to the first [`Mistake`] in it.
+//! Validates node.toml: the topology, then each setting, then the rules that span several.
 //!
-//! Ranges come from `limits`. Called by [`Config::parse`]; every message names the key, says what
-//! was found, and what would be right.
+//! Every error names the key, what was found and what was expected.
 
 use std::fmt::Display;
 use std::ops::{Range, RangeInclusive};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use toml::Spanned;
 
-use super::file::{File, NodeTable, Number, RaftTable, StorageTable};
-use super::notify::NotifyFlags;
+use super::file::{self, File, NodeTable, Number};
+use super::settings::{self, Settings};
 use super::{
     ClientConfig, ClusterConfig, Config, LimitsConfig, ListenConfig, LogConfig, Mistake,
-    NodeConfig, Overrides, RaftConfig, Readmit, Redirect, StorageConfig, SyncMode, address,
+    NodeConfig, Overrides, RaftConfig, Readmit, StorageConfig, address,
 };
 use crate::limits;
 use crate::types::ServerId;
@@ -29,24 +27,50 @@ struct Checker<'a> {
     text: &'a str,
 }
 
-/// Checks `file`, which was read from `text`.
-pub(super) fn config(text: &str, file: File, overrides: &Overrides) -> Result<Config, Mistake> {
+/// The settings that `text` and the command line give.
+pub(super) fn settings(text: &str, overrides: &Overrides) -> Result<Settings, Mistake> {
+    const HEARTBEAT: &str = "raft.heartbeat_ms";
+    const ELECTION: &str = "raft.election_timeout_ms";
+    let file = file::parse(text)?;
+    let known: Vec<_> = settings::keys().map(|key| key.name).collect();
+    let mut values = file::values(text, &known)?;
+    let timing_span = values.get(HEARTBEAT).or(values.get(ELECTION)).map(file::Value::span);
+    let mut settings = Settings::from(topology(text, &file, overrides)?);
+    for key in settings::keys() {
+        if let Some(value) = values.remove(key.name) {
+            let span = value.span();
+            (key.assign)(&mut settings, value)
+                .map_err(|problem| Mistake::at(text, Some(span), key.name, &problem))?;
+        }
+    }
+    let heartbeat = settings.raft.heartbeat.as_millis();
+    let lowest = settings.raft.election_timeout.0.as_millis();
+    if heartbeat == 0 || heartbeat >= lowest {
+        let most = lowest - 1;
+        let problem =
+            format!("is {heartbeat}, expected 1 to {most}: below {ELECTION}'s lowest, {lowest}");
+        return Err(Mistake::at(text, timing_span, HEARTBEAT, &problem));
+    }
+    Ok(settings)
+}
+
+/// The ids, addresses and data directory of `file`, with defaults for everything else.
+fn topology(text: &str, file: &File, overrides: &Overrides) -> Result<Config, Mistake> {
     let checker = Checker { text };
-    let name = checker.cluster_name(file.cluster.name.as_ref())?;
     let listed = checker.nodes(&file.cluster.node)?;
-    let (id, nodes) = checker.id(&file, listed, overrides)?;
-    let listen = checker.listen(&file, &nodes, id)?;
+    let (id, nodes) = checker.id(file, listed, overrides)?;
+    let listen = checker.listen(file, &nodes, id)?;
     Ok(Config {
         id,
         data_dir: checker.data_dir(file.data_dir.as_ref(), overrides)?,
         join: join_addresses(&nodes, id, overrides)?,
-        cluster: ClusterConfig { name, nodes, readmit: checker.readmit(&file)? },
+        cluster: ClusterConfig { name: "main".to_owned(), nodes, readmit: Readmit::default() },
         listen,
-        raft: checker.raft(&file.raft)?,
-        client: checker.client(&file)?,
-        storage: checker.storage(&file.storage)?,
-        limits: checker.limits(&file)?,
-        log: checker.log(&file)?,
+        raft: RaftConfig::default(),
+        client: ClientConfig::default(),
+        storage: StorageConfig::default(),
+        limits: LimitsConfig::default(),
+        log: LogConfig::default(),
     })
 }
 
@@ -89,13 +113,7 @@ impl Checker<'_> {
         let Some(value) = value else {
             return Ok(default);
         };
-        let number = value.get_ref().0;
-        if range.contains(&number) {
-            return Ok(number);
-        }
-        let (low, high) = (range.start(), range.end());
-        let problem = format!("is {number}, expected {low} to {high}");
-        Err(self.mistake(value.span(), key, &problem))
+        value.get_ref().within(range).map_err(|problem| self.mistake(value.span(), key, &problem))
     }
 
     fn address(self, key: &str, value: &Spanned<String>) -> Result<String, Mistake> {
@@ -110,51 +128,6 @@ impl Checker<'_> {
         match address::advertised_problem(value.get_ref()) {
             None => Ok(value.get_ref().clone()),
             Some(problem) => Err(self.mistake(value.span(), key, &problem)),
-        }
-    }
-
-    fn cluster_name(self, value: Option<&Spanned<String>>) -> Result<String, Mistake> {
-        let Some(value) = value else {
-            return Ok("main".to_owned());
-        };
-        let name = value.get_ref();
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        let length_fits = (1..=limits::CLUSTER_NAME_BYTES).contains(&name.len());
-        if length_fits && name.bytes().all(allowed) {
-            return Ok(name.clone());
-        }
-        let problem = format!(
-            "expected 1 to {} letters, digits, '-', '_' or '.'",
-            limits::CLUSTER_NAME_BYTES
-        );
-        Err(self.mistake(value.span(), "cluster.name", &problem))
-    }
-
-    fn readmit(self, file: &File) -> Result<Readmit, Mistake> {
-        let Some(value) = &file.cluster.readmit else {
-            return Ok(Readmit::default());
-        };
-        match value.get_ref().as_str() {
-            "auto" => Ok(Readmit::Auto),
-            "manual" => Ok(Readmit::Manual),
-            other => {
-                let problem = format!("is {other:?}, expected \"auto\" or \"manual\"");
-                Err(self.mistake(value.span(), "cluster.readmit", &problem))
-            }
-        }
-    }
-
-    fn redirect(self, file: &File) -> Result<Redirect, Mistake> {
-        let Some(value) = &file.client.redirect else {
-            return Ok(Redirect::default());
-        };
-        match value.get_ref().as_str() {
-            "none" => Ok(Redirect::None),
-            "moved" => Ok(Redirect::Moved),
-            other => {
-                let problem = format!("is {other:?}, expected \"none\" or \"moved\"");
-                Err(self.mistake(value.span(), "client.redirect", &problem))
-            }
         }
     }
 
@@ -319,155 +292,6 @@ impl Checker<'_> {
             peer: address("listen.peer", &file.listen.peer)?,
             http: address("listen.http", &file.listen.http)?,
         })
-    }
-
-    fn raft(self, table: &RaftTable) -> Result<RaftConfig, Mistake> {
-        const KEY: &str = "raft.election_timeout_ms";
-        let default = RaftConfig::default();
-        let mut timeout = default.election_timeout;
-        if let Some(value) = &table.election_timeout_ms {
-            let pair = *value.get_ref();
-            let (floor, ceiling) =
-                (limits::ELECTION_TIMEOUT_MS_MIN, limits::ELECTION_TIMEOUT_MS_MAX);
-            if pair.0 < floor || pair.1 > ceiling || pair.0 >= pair.1 {
-                let problem = format!(
-                    "is [{}, {}], expected [lowest, highest] from {floor} to {ceiling}, \
-                     the first below the second",
-                    pair.0, pair.1
-                );
-                return Err(self.mistake(value.span(), KEY, &problem));
-            }
-            timeout = (Duration::from_millis(pair.0), Duration::from_millis(pair.1));
-        }
-        let lowest_ms = timeout.0.as_millis() as u64;
-        let heartbeat = table.heartbeat_ms.as_ref();
-        let heartbeat_ms =
-            heartbeat.map_or(default.heartbeat.as_millis() as u64, |value| value.get_ref().0);
-        if heartbeat_ms == 0 || heartbeat_ms >= lowest_ms {
-            // The line is that of whichever of the two the file gives.
-            let span = heartbeat.map(Spanned::span);
-            let span = span.or(table.election_timeout_ms.as_ref().map(Spanned::span));
-            let problem = format!(
-                "is {heartbeat_ms}, expected 1 to {}: below {KEY}'s lowest, {lowest_ms}",
-                lowest_ms - 1
-            );
-            return Err(Mistake::at(self.text, span, "raft.heartbeat_ms", &problem));
-        }
-        Ok(RaftConfig {
-            election_timeout: timeout,
-            heartbeat: Duration::from_millis(heartbeat_ms),
-            lease: table.lease.unwrap_or(default.lease),
-        })
-    }
-
-    fn client(self, file: &File) -> Result<ClientConfig, Mistake> {
-        let default = ClientConfig::default();
-        let request_ms = self.number(
-            "client.request_timeout_ms",
-            file.client.request_timeout_ms.as_ref(),
-            default.request_timeout.as_millis() as u64,
-            1..=limits::REQUEST_TIMEOUT_MS_MAX,
-        )?;
-        let idle_ms = self.number(
-            "client.idle_timeout_ms",
-            file.client.idle_timeout_ms.as_ref(),
-            default.idle_timeout.as_millis() as u64,
-            0..=limits::IDLE_TIMEOUT_MS_MAX,
-        )?;
-        Ok(ClientConfig {
-            request_timeout: Duration::from_millis(request_ms),
-            idle_timeout: Duration::from_millis(idle_ms),
-            notify_keyspace_events: self.notify(&file.client.notify_keyspace_events)?,
-            debug_commands: file.client.debug_commands.unwrap_or(default.debug_commands),
-            redirect: self.redirect(file)?,
-        })
-    }
-
-    fn notify(self, value: &Option<Spanned<String>>) -> Result<NotifyFlags, Mistake> {
-        let Some(value) = value else {
-            return Ok(NotifyFlags::default());
-        };
-        NotifyFlags::parse(value.get_ref().as_bytes()).ok_or_else(|| {
-            let problem = format!("is {:?}, expected letters of \"KEg$xA\"", value.get_ref());
-            self.mistake(value.span(), "client.notify_keyspace_events", &problem)
-        })
-    }
-
-    fn storage(self, table: &StorageTable) -> Result<StorageConfig, Mistake> {
-        let default = StorageConfig::default();
-        let sync = match &table.sync {
-            None => default.sync,
-            Some(value) => match value.get_ref().as_str() {
-                "auto" => SyncMode::Auto,
-                "uring" => SyncMode::Uring,
-                "thread" => SyncMode::Thread,
-                other => {
-                    let problem =
-                        format!("is {other:?}, expected \"auto\", \"uring\" or \"thread\"");
-                    return Err(self.mistake(value.span(), "storage.sync", &problem));
-                }
-            },
-        };
-        let segment_bytes = self.number(
-            "storage.segment_bytes",
-            table.segment_bytes.as_ref(),
-            default.segment_bytes,
-            limits::SEGMENT_BYTES_MIN..=limits::SEGMENT_BYTES_MAX,
-        )?;
-        // Direct writes go by whole blocks, so a segment is a whole number of them.
-        let multiple = limits::SEGMENT_BYTES_MULTIPLE;
-        if !segment_bytes.is_multiple_of(multiple) {
-            let span = table.segment_bytes.as_ref().map(Spanned::span);
-            let problem = format!("is {segment_bytes}, expected a multiple of {multiple}");
-            return Err(Mistake::at(self.text, span, "storage.segment_bytes", &problem));
-        }
-        let snapshot_log_bytes = self.number(
-            "storage.snapshot_log_bytes",
-            table.snapshot_log_bytes.as_ref(),
-            default.snapshot_log_bytes,
-            limits::SNAPSHOT_LOG_BYTES_MIN..=limits::SNAPSHOT_LOG_BYTES_MAX,
-        )?;
-        Ok(StorageConfig { sync, segment_bytes, snapshot_log_bytes })
-    }
-
-    fn limits(self, file: &File) -> Result<LimitsConfig, Mistake> {
-        let default = LimitsConfig::default();
-        let clients = self.number(
-            "limits.max_clients",
-            file.limits.max_clients.as_ref(),
-            default.max_clients as u64,
-            1..=limits::CLIENTS_MAX as u64,
-        )?;
-        Ok(LimitsConfig {
-            max_memory: file.limits.max_memory.as_ref().map_or(0, |value| value.get_ref().0),
-            max_clients: clients as usize,
-            ..default
-        })
-    }
-
-    fn log(self, file: &File) -> Result<LogConfig, Mistake> {
-        let level = match &file.log.level {
-            None => LogConfig::default().level,
-            Some(value) => match value.get_ref().as_str() {
-                "error" => log::LevelFilter::Error,
-                "warn" => log::LevelFilter::Warn,
-                "info" => log::LevelFilter::Info,
-                "debug" => log::LevelFilter::Debug,
-                "trace" => log::LevelFilter::Trace,
-                other => {
-                    let problem = format!(
-                        "is {other:?}, expected \"error\", \"warn\", \"info\", \"debug\" or \
-                         \"trace\""
-                    );
-                    return Err(self.mistake(value.span(), "log.level", &problem));
-                }
-            },
-        };
-        if let Some(value) = file.log.file.as_ref().filter(|value| value.get_ref().is_empty()) {
-            return Err(self.mistake(value.span(), "log.file", "is empty, expected a file's path"));
-        }
-        let file = file.log.file.as_ref().map(|value| PathBuf::from(value.get_ref()));
-        Ok(LogConfig { level, file })
     }
 }
 

@@ -1,37 +1,30 @@
-//! node.toml as serde reads it: every key optional, every value with its place in the text.
+//! Parses node.toml into the topology and the values of the other settings, each with its position.
 //!
-//! Called by [`Config::parse`](super::Config::parse). What TOML and the types refuse is refused
-//! here and named by its key; what the values mean is left to `check`.
+//! Syntax errors and unknown keys are reported here.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use serde::Deserialize;
-use serde::de::{Deserializer, Error as _, SeqAccess, Visitor};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, SeqAccess, Visitor};
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::{DeTable, DeValue, ValueDeserializer};
 
 use super::Mistake;
 
 #[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default, expecting = "a table")]
+#[serde(default, expecting = "a table")]
 pub(super) struct File {
     pub id: Option<Spanned<Number>>,
     pub data_dir: Option<Spanned<String>>,
     pub cluster: ClusterTable,
     pub listen: ListenTable,
-    pub raft: RaftTable,
-    pub client: ClientTable,
-    pub storage: StorageTable,
-    pub limits: LimitsTable,
-    pub log: LogTable,
 }
 
 #[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default, expecting = "a table")]
+#[serde(default, expecting = "a table")]
 pub(super) struct ClusterTable {
-    pub name: Option<Spanned<String>>,
-    pub readmit: Option<Spanned<String>>,
     pub node: Vec<Spanned<NodeTable>>,
 }
 
@@ -52,50 +45,19 @@ pub(super) struct ListenTable {
     pub http: Option<Spanned<String>>,
 }
 
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default, expecting = "a table")]
-pub(super) struct RaftTable {
-    pub election_timeout_ms: Option<Spanned<Pair>>,
-    pub heartbeat_ms: Option<Spanned<Number>>,
-    pub lease: Option<bool>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default, expecting = "a table")]
-pub(super) struct ClientTable {
-    pub request_timeout_ms: Option<Spanned<Number>>,
-    pub idle_timeout_ms: Option<Spanned<Number>>,
-    pub notify_keyspace_events: Option<Spanned<String>>,
-    pub debug_commands: Option<bool>,
-    pub redirect: Option<Spanned<String>>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default, expecting = "a table")]
-pub(super) struct StorageTable {
-    pub sync: Option<Spanned<String>>,
-    pub segment_bytes: Option<Spanned<Number>>,
-    pub snapshot_log_bytes: Option<Spanned<Number>>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default, expecting = "a table")]
-pub(super) struct LimitsTable {
-    pub max_memory: Option<Spanned<Number>>,
-    pub max_clients: Option<Spanned<Number>>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default, expecting = "a table")]
-pub(super) struct LogTable {
-    pub level: Option<Spanned<String>>,
-    pub file: Option<Spanned<String>>,
-}
-
 /// A whole number, not negative. A type of our own, so that the message of a wrong value speaks of
 /// numbers and not of Rust's types.
 #[derive(Clone, Copy)]
 pub(super) struct Number(pub u64);
+
+impl Number {
+    pub fn within(self, range: RangeInclusive<u64>) -> Result<u64, String> {
+        match range.contains(&self.0) {
+            true => Ok(self.0),
+            false => Err(format!("is {}, expected {} to {}", self.0, range.start(), range.end())),
+        }
+    }
+}
 
 impl<'de> Deserialize<'de> for Number {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Number, D::Error> {
@@ -150,7 +112,86 @@ impl<'de> Deserialize<'de> for Pair {
     }
 }
 
-/// Reads `text`.
+/// The value of one setting.
+pub(super) struct Value<'a>(Spanned<DeValue<'a>>);
+
+impl Value<'_> {
+    pub fn span(&self) -> Range<usize> {
+        self.0.span()
+    }
+
+    pub fn parse<T: DeserializeOwned>(self) -> Result<T, String> {
+        T::deserialize(ValueDeserializer::from(self.0)).map_err(|error| error.message().to_owned())
+    }
+
+    pub fn number(self, range: RangeInclusive<u64>) -> Result<u64, String> {
+        self.parse::<Number>()?.within(range)
+    }
+
+    /// One of the named `choices`.
+    pub fn choice<T: Copy>(self, choices: &[(&str, T)]) -> Result<T, String> {
+        let given: String = self.parse()?;
+        if let Some((_, value)) = choices.iter().find(|(name, _)| *name == given) {
+            return Ok(*value);
+        }
+        let mut names: Vec<_> = choices.iter().map(|(name, _)| format!("{name:?}")).collect();
+        let last = names.pop().unwrap_or_default();
+        Err(format!("is {given:?}, expected {} or {last}", names.join(", ")))
+    }
+}
+
+/// The values that `text` gives for the `known` keys, each of the form `section.name`.
+pub(super) fn values<'a>(
+    text: &'a str,
+    known: &[&'static str],
+) -> Result<BTreeMap<String, Value<'a>>, Mistake> {
+    let split = || known.iter().filter_map(|key| key.split_once('.'));
+    let mut sections = vec!["id", "data_dir", "cluster", "listen"];
+    sections.extend(split().map(|(section, _)| section).filter(|section| *section != "cluster"));
+    sections.dedup();
+    let mut values = BTreeMap::new();
+    for (section, content) in DeTable::parse_recoverable(text).0.into_inner() {
+        let (span, section) = (section.span(), section.into_inner());
+        if !sections.contains(&&*section) {
+            return Err(Mistake::at(text, Some(span), &section, &not_one_of(&sections)));
+        }
+        let mut names: Vec<_> =
+            split().filter(|(of, _)| *of == section).map(|(_, name)| name).collect();
+        if names.is_empty() {
+            continue;
+        }
+        names.extend((section == "cluster").then_some("node"));
+        let DeValue::Table(table) = content.get_ref().clone() else {
+            // serde reads an array as a struct, so `[[raft]]` needs its own message.
+            let problem = Value(content)
+                .parse::<AnyTable>()
+                .err()
+                .unwrap_or_else(|| format!("is an array, expected a table: write [{section}]"));
+            return Err(Mistake::at(text, Some(span), &section, &problem));
+        };
+        for (name, value) in table {
+            let key = format!("{section}.{}", name.get_ref());
+            if !names.contains(&&**name.get_ref()) {
+                return Err(Mistake::at(text, Some(name.span()), &key, &not_one_of(&names)));
+            }
+            values.insert(key, Value(value));
+        }
+    }
+    Ok(values)
+}
+
+fn not_one_of(names: &[&str]) -> String {
+    match names {
+        [first, second] => format!("is not a key here, expected `{first}` or `{second}`"),
+        _ => format!("is not a key here, expected one of `{}`", names.join("`, `")),
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(expecting = "a table")]
+struct AnyTable {}
+
+/// Checks the syntax of `text` and reads the topology.
 pub(super) fn parse(text: &str) -> Result<File, Mistake> {
     toml::from_str(text).map_err(|error| {
         let span = error.span();

@@ -9,6 +9,7 @@ mod check;
 mod file;
 mod mistake;
 mod notify;
+pub(crate) mod settings;
 mod values;
 
 use std::path::PathBuf;
@@ -16,6 +17,7 @@ use std::path::PathBuf;
 pub use address::advertised_problem as address_problem;
 pub use mistake::Mistake;
 pub use notify::NotifyFlags;
+pub use settings::Settings;
 pub use values::{
     ClientConfig, ClusterConfig, Config, LimitsConfig, ListenConfig, LogConfig, NodeConfig,
     RaftConfig, Readmit, Redirect, StorageConfig, SyncMode,
@@ -40,7 +42,7 @@ impl Config {
     /// # Errors
     /// The first mistake in the file.
     pub fn parse(text: &str, overrides: &Overrides) -> Result<Config, Mistake> {
-        check::config(text, file::parse(text)?, overrides)
+        Settings::parse(text, overrides).map(|settings| Config::clone(&settings))
     }
 
     /// A single node with the defaults: what `raftkvd` without a file runs.

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
-use raftkv::config::{Config, SyncMode};
+use raftkv::config::{Config, Settings, SyncMode};
 
 use super::arguments::NodeArguments;
 use super::{USAGE, configuration, fail, journal};
@@ -22,7 +22,7 @@ pub fn check(arguments: &NodeArguments) -> ExitCode {
     }
 }
 
-fn describe(config: &Config) -> String {
+fn describe(config: &Settings) -> String {
     let nodes = &config.cluster.nodes;
     let (client, client_key) = config.client_listen();
     let (peer, peer_key) = config.peer_listen();
@@ -58,6 +58,8 @@ fn describe(config: &Config) -> String {
         let fewer = nodes.len() - 1;
         line("note", format!("{fewer} nodes survive as many failures as {} do", nodes.len()));
     }
+    text.push_str("settings\n");
+    text.extend(config.effective_values().map(|(key, value)| format!("  {key} = {value}\n")));
     let name = &config.cluster.name;
     format!("node {} of {} in cluster \"{name}\"\n{text}", config.id, nodes.len())
 }

@@ -8,7 +8,7 @@ pub mod check;
 pub mod demo;
 pub mod inspect;
 mod journal;
-mod json;
+
 mod progress;
 pub mod recover_quorum;
 pub mod run;
@@ -17,7 +17,7 @@ pub mod snapshot;
 use std::path::Path;
 use std::process::ExitCode;
 
-use raftkv::config::{Config, Overrides};
+use raftkv::config::{Config, Overrides, Settings};
 use raftkv::storage;
 
 /// A runtime fault: a lock held, corruption, a disk error, a failed assertion.
@@ -35,13 +35,13 @@ pub fn fail(code: u8, problem: &str) -> ExitCode {
 ///
 /// # Errors
 /// One line for the operator.
-pub fn configuration(file: Option<&Path>, overrides: &Overrides) -> Result<Config, String> {
+pub fn configuration(file: Option<&Path>, overrides: &Overrides) -> Result<Settings, String> {
     let Some(file) = file else {
-        return Config::single(overrides).map_err(|mistake| mistake.to_string());
+        return Settings::parse("", overrides).map_err(|mistake| mistake.to_string());
     };
     let named = |problem: &dyn std::fmt::Display| format!("{}: {problem}", file.display());
     let text = std::fs::read_to_string(file).map_err(|error| named(&error))?;
-    Config::parse(&text, overrides).map_err(|mistake| named(&mistake))
+    Settings::parse(&text, overrides).map_err(|mistake| named(&mistake))
 }
 
 /// Which data directory, and as whose. It may be a link, as systemd makes them for a service's state;

@@ -10,18 +10,18 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 
 use log::{info, warn};
-use rand::TryRng as _;
-use rand::rngs::SysRng;
-use rustix::process::set_parent_process_death_signal;
-use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, setrlimit};
-use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::flag::register_conditional_shutdown;
-
-use raftkv::config::Config;
+use raftkv::config::{Config, Settings};
 use raftkv::event_loop::{Clock, Ended, Listeners, LoopError, Server};
 use raftkv::limits;
 use raftkv::node::Node;
 use raftkv::storage::{Storage, StorageError, allocator};
+use rand::TryRng as _;
+use rand::rngs::SysRng;
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
+};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag::register_conditional_shutdown;
 
 use super::arguments::Arguments;
 use super::{FAULT, USAGE, configuration, fail, journal, storage_options};
@@ -84,7 +84,7 @@ fn end_by_signals() -> std::io::Result<Arc<AtomicBool>> {
 }
 
 /// Binds, so that nothing is touched where that fails; recovers; turns until the end.
-fn serve(config: &Config, ends_at_once: &AtomicBool) -> Result<Ended, String> {
+fn serve(config: &Settings, ends_at_once: &AtomicBool) -> Result<Ended, String> {
     ends_at_once.store(true, Ordering::Relaxed);
     if config.data_dir.is_file() {
         return Err(format!("data_dir: {} is a file", config.data_dir.display()));
@@ -94,7 +94,7 @@ fn serve(config: &Config, ends_at_once: &AtomicBool) -> Result<Ended, String> {
     let (storage, recovered) = opened;
     let seed = SysRng.try_next_u64().map_err(|error| format!("no randomness: {error}"))?;
     let clock = Clock::start();
-    let node = Node::recover(config, recovered, seed, clock.now());
+    let node = Node::with_settings(config, recovered, seed, clock.now());
     let server = Server::new(config, clock, node, storage, listeners);
     // From here on the loop hears them.
     ends_at_once.store(false, Ordering::Relaxed);

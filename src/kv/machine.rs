@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::commands;
 use super::commands::data::session;
-use super::commands::{Handler, WriteContext};
+use super::commands::dispatch;
 use super::state::capture::SnapshotProgress;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
@@ -123,12 +123,10 @@ impl StateMachine {
             // (`node/versions.rs`). What stands here in spite of it, all nodes skip alike.
             return Reply::Error("ERR this version does not know the command".into());
         };
-        let Handler::Write { apply, .. } = row.handler else {
+        if !row.is_write() {
             return Reply::Error("ERR a batch carries only writes".into());
-        };
-        self.store.begin_command(command.code);
-        let mut context = WriteContext { store: &mut self.store };
-        apply(&mut context, command.args).unwrap_or_else(|error| error.reply())
+        }
+        dispatch::execute(&mut self.store, row, command.args).unwrap_or_else(|error| error.reply())
     }
 
     /// Begins a snapshot of the state as it is, between two entries; appends the file's first

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::node::{Requests, SnapshotReader};
+use super::requests::Requests;
 use crate::proto::message::Packet;
 use crate::types::{
-    ClientId, Incarnation, LogRoom, ServerId, SnapshotId, SnapshotKind, WalSeq, WallClock,
+    ClientId, Incarnation, LogRoom, ServerId, SnapshotId, SnapshotKind, SnapshotReader, WalSeq,
+    WallClock,
 };
 
 /// One input. What it means is written at each; the order of the inputs of one turn is the

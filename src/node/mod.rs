@@ -1,69 +1,288 @@
-//! A node: Raft, the state machine and the client gateway put together. PURE.
+//! A node: Raft, the state machine and client handling, without any I/O.
 //!
-//! `(now, Input)` in, [`Effect`]s out. Read in this order: [`Input`], [`Effect`], [`Node::handle`]
-//! with the end of a turn, `requests` and `pipeline` (commands come in), `gateway`, `reads` and `held`
-//! (they wait), `transactions`, `apply` and `expiry` (they take effect), `clients` with `parking` and
-//! `listings` (they are answered), `listeners` with `watches`, `subscribers`, `tracking` and `absent`
-//! (who is told of changes), `connection`, `info` with `status`, `server`, `operators`, `redirects`,
-//! `parameters`, `holding`, `slowlog`, `latencies` and `monitors` (what a node answers by itself),
-//! `admin` and `plan` (who is to be a member), `snapshots` with `pace` and `verify` (what replaces the
-//! log), `export` and [`refound`] (backups, and what is made of them), `divergence` (who has come to
-//! something else), `handshake`, `lineage`, `admission` and `versions` (who may connect, and which
-//! commands there are), `stopping` (how it leaves); `queues` are all of them with their bounds. Drivers
-//! stand around it, the poll loop and the simulator, and neither of them decides anything.
+//! A driver passes each [`Input`] to [`Node::handle`] and executes the resulting [`Effect`]s in
+//! order. [`Node`] only routes inputs and sequences a turn. The state belongs to components with
+//! private fields, which borrow their collaborators as arguments. Each depends only on those before
+//! it: `clients`, `telemetry`, `replica`, `membership`, `snapshots`, `subscriptions`, `frontend`.
 
-mod absent;
-mod admin;
-mod admission;
+mod api;
 mod apply;
+mod backend;
 mod clients;
-mod connection;
-mod divergence;
 mod effect;
-mod expiry;
-mod export;
-mod gateway;
-mod handshake;
-mod held;
-mod holding;
-mod info;
+mod frontend;
 mod input;
-mod latencies;
-mod lineage;
-mod listeners;
-mod listings;
-mod monitors;
-#[expect(clippy::module_inception, reason = "the file holds Node and nothing else")]
-mod node;
-mod operators;
-mod pace;
-mod parameters;
-mod parking;
-mod pipeline;
-mod plan;
+mod membership;
+mod notices;
 mod queues;
-mod reads;
-mod redirects;
-pub mod refound;
+mod replica;
+mod replies;
 mod requests;
-mod server;
-mod slowlog;
+mod shutdown;
 mod snapshots;
 mod status;
-mod stopping;
-mod subscribers;
-mod tracking;
-mod transactions;
-mod verify;
-mod versions;
-mod watches;
+mod subscriptions;
+mod telemetry;
+mod turn;
 
+use backend::Backend;
+use bytes::Bytes;
+use clients::Clients;
 pub use effect::Effect;
-pub use handshake::Verdict;
+use frontend::Frontend;
 pub use input::{ClientInfo, Facts, Input};
-pub use node::Node;
+use membership::Members;
+pub use membership::Verdict;
+use notices::Notices;
 pub use queues::Queue;
+use replica::Replica;
 pub use requests::{Request, Requests};
+use shutdown::Stopping;
+#[doc(hidden)]
+pub use snapshots::restore as refound;
+use snapshots::{Snapshots, log_tail_bytes, snapshot_of};
 pub use status::{Peer, PeersStamp, Role, Status};
+use subscriptions::Subscriptions;
+use telemetry::Telemetry;
 
+use crate::config::{Config, Settings};
+use crate::proto::entry::Recovered;
+use crate::proto::message::{Message, Packet};
+use crate::raft::{Action, Founder, Setup};
 pub use crate::types::SnapshotReader;
+use crate::types::{Incarnation, Instant, ServerId, SnapshotId, Term};
+
+/// One node of the cluster.
+#[derive(Debug)]
+pub struct Node {
+    frontend: Frontend,
+    backend: Backend,
+    stopping: Stopping,
+    /// The term and leader that pending requests were sent to.
+    followed: (Term, Option<ServerId>),
+    /// Reused buffer for Raft's output.
+    actions: Vec<Action>,
+}
+
+impl Node {
+    /// A node that starts from what its data directory holds.
+    pub fn recover(config: &Config, recovered: Recovered, seed: u64, now: Instant) -> Node {
+        Node::with_settings(&config.clone().into(), recovered, seed, now)
+    }
+
+    /// Like [`recover`](Node::recover), with the settings that [`Config`] does not hold.
+    pub fn with_settings(config: &Settings, recovered: Recovered, seed: u64, now: Instant) -> Node {
+        let founder = |node: &crate::config::NodeConfig| Founder {
+            id: node.id,
+            peer: node.peer.clone(),
+            client: node.client.clone(),
+            http: node.http.clone().unwrap_or_default(),
+        };
+        // Who is to join a cluster founds none; nor does who has forgotten what it promised: else
+        // all nodes of a cluster, each with a damaged disk, would found an empty one.
+        let may_found = config.join.is_empty() && recovered.recovering.is_none();
+        let founders = config.cluster.nodes.iter().filter(|_| may_found);
+        let identity = recovered.identity;
+        let mut snapshots = Snapshots::new(recovered.snapshot.as_ref());
+        let snapshot = recovered.snapshot.map(|(header, bytes)| snapshot_of(&header, bytes));
+        let setup = Setup {
+            id: identity.server,
+            incarnation: identity.incarnation,
+            config: config.raft.clone(),
+            founders: founders.map(founder).collect(),
+            hard_state: recovered.hard_state,
+            snapshot,
+            log_tail_bytes: log_tail_bytes(config),
+            entries: recovered.entries,
+            seed,
+        };
+        let mut replica = Replica::new(setup, now);
+        snapshots.note_log_bytes(replica.raft().log().bytes() as u64);
+        let mut members = Members::new(identity, recovered.lineage, recovered.known_peers);
+        if let Some(reason) = recovered.recovering {
+            members.lost_disk(&mut replica, now, reason);
+        }
+        let backend = Backend {
+            config: config.clone(),
+            replica,
+            members,
+            snapshots,
+            subscriptions: Subscriptions::default(),
+            clients: Clients::default(),
+            telemetry: Telemetry::new(now, config),
+            notices: Notices::default(),
+        };
+        Node {
+            frontend: Frontend::new(config, identity.boot, seed),
+            backend,
+            stopping: Stopping::default(),
+            followed: (Term::ZERO, None),
+            actions: Vec::new(),
+        }
+    }
+
+    /// A piece of a durable snapshot was read; `None` where the file is gone.
+    fn snapshot_read(
+        &mut self,
+        now: Instant,
+        id: SnapshotId,
+        offset: u64,
+        bytes: Option<Bytes>,
+        reader: SnapshotReader,
+        effects: &mut Vec<Effect>,
+    ) {
+        match reader {
+            SnapshotReader::Peer(to) => {
+                self.backend.replica.raft_mut().snapshot_read(now, to, id, offset, bytes)
+            }
+            SnapshotReader::Client => self.backend.snapshots.export_read(
+                &mut self.backend.clients,
+                id,
+                offset,
+                bytes,
+                effects,
+            ),
+            SnapshotReader::Load => {
+                if let Some(header) =
+                    self.backend.snapshots.load_piece(&mut self.backend.replica, id, offset, bytes)
+                {
+                    self.snapshot_loaded(&header, effects);
+                }
+            }
+        }
+    }
+
+    /// Handles one input. It cannot fail: decoders reject malformed input before it gets here, and
+    /// a disk error ends the process. What has to be done about it is appended to `effects`, most
+    /// of it at [`Input::EndOfTurn`].
+    pub fn handle(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
+        match input {
+            Input::Tick { wall } => {
+                self.backend.replica.raft_mut().tick(now, wall);
+                self.time_out(now, effects);
+            }
+            Input::PeerUp { peer, incarnation } => {
+                self.peer_up(peer, incarnation);
+                self.send_checkpoint(peer, effects);
+            }
+            Input::PeerDown { peer } => self.backend.replica.raft_mut().peer_down(now, peer),
+            Input::Receive { packet } => self.receive(now, packet, effects),
+            Input::ReceivePart { peer } => self.backend.replica.raft_mut().receive_part(now, peer),
+            Input::ClientArrived { client, info } => self.backend.clients.arrive(now, client, info),
+            Input::Requests { batch } => {
+                self.frontend.take_turn(&mut self.backend, now, &batch, effects)
+            }
+            Input::Drained { client, bytes } => {
+                self.backend.clients.drained(client, bytes);
+                self.backend.subscriptions.drained(client);
+            }
+            Input::Behind { client, is_behind } => {
+                self.frontend.client_behind(&mut self.backend, now, client, is_behind);
+            }
+            Input::ClientGone { client } => self.frontend.client_gone(&mut self.backend, client),
+            Input::Persisted { through } => self.backend.replica.raft_mut().persisted(now, through),
+            Input::SnapshotWritten { kind, id, through } => {
+                self.backend.snapshots.snapshot_written(
+                    &mut self.backend.replica,
+                    kind,
+                    id,
+                    through,
+                );
+            }
+            Input::SnapshotDurable { kind, id } => {
+                if let Some((header, total)) = self.backend.snapshots.snapshot_durable(
+                    &mut self.backend.replica,
+                    now,
+                    kind,
+                    id,
+                ) {
+                    self.install(now, &header, total, effects);
+                }
+            }
+            Input::SnapshotFull { kind, id } => self.backend.snapshots.snapshot_full(
+                &self.backend.config,
+                &mut self.backend.replica,
+                now,
+                kind,
+                id,
+            ),
+            Input::SnapshotRead { id, offset, bytes, reader } => {
+                self.snapshot_read(now, id, offset, bytes, reader, effects);
+            }
+            Input::LogRoom { room } => self.backend.replica.set_room(room),
+            Input::Observed { facts } => {
+                self.backend.telemetry.observe(facts);
+                self.backend.members.check_own_addresses(
+                    &self.backend.config,
+                    &self.backend.replica,
+                    &mut self.backend.notices,
+                    now,
+                );
+            }
+            Input::EndOfTurn => self.end_turn(now, effects),
+            Input::Stop => {
+                self.stopping.begin(now);
+                self.frontend.stop(now);
+            }
+        }
+        self.backend.replica.check_monotone();
+    }
+
+    fn peer_up(&mut self, peer: ServerId, incarnation: Incarnation) {
+        let backend = &mut self.backend;
+        backend.replica.raft_mut().peer_up(peer, incarnation);
+        backend.members.peer_up(peer);
+        if backend.replica.raft().leader() == Some(peer) {
+            self.frontend.resend_all(backend);
+        }
+    }
+
+    fn receive(&mut self, now: Instant, packet: Packet, effects: &mut Vec<Effect>) {
+        let backend = &mut self.backend;
+        let Packet { envelope, message } = packet;
+        if !backend.members.is_for_us(&backend.replica, envelope, &message) {
+            backend.telemetry.count_misdirected();
+            return;
+        }
+        let from = envelope.from;
+
+        backend.members.note_admission(&mut backend.replica, &mut backend.notices, from, &message);
+        match message {
+            Message::Forward { batch } => backend.replica.receive_forward(now, from, batch),
+            Message::ReadIndex { id } if backend.replica.raft().is_leader() => {
+                self.frontend.read_index_requested(from, id)
+            }
+            Message::ReadIndex { .. } => {}
+            Message::ReadIndexResponse { id, index } => {
+                self.frontend.read_index_received(id, index)
+            }
+            Message::Admin { id, term, words } => {
+                if backend.replica.raft().is_leader()
+                    && term == backend.replica.raft().current_term()
+                {
+                    backend.members.enqueue_admin(
+                        &backend.replica,
+                        &mut backend.clients,
+                        now,
+                        (from, id),
+                        &words,
+                        effects,
+                    );
+                }
+            }
+            Message::AdminResponse { id, answer } => {
+                backend.members.receive_admin_response(&mut backend.clients, id, &answer, effects);
+            }
+            Message::Checkpoint { index, digest } => {
+                backend.replica.receive_checkpoint(
+                    &mut backend.notices,
+                    from,
+                    index,
+                    digest,
+                    effects,
+                );
+            }
+            message => backend.replica.raft_mut().receive(now, from, message),
+        }
+    }
+}

@@ -3,6 +3,9 @@
 //! The same [`World`] as a seed's run, with all its checkers, but without a script's faults and
 //! without clients of its own. Called by tests that read as plots. Simulates nothing itself.
 
+#[cfg(feature = "testing")]
+pub(super) mod controls;
+
 use std::time::Duration;
 
 use rand::RngExt;
@@ -46,15 +49,21 @@ impl Cluster {
 
     /// From now on nothing is lost or late.
     pub fn calm_down(&mut self) {
-        let calm = Cluster::calm();
+        self.set_conditions(&Cluster::calm());
+    }
+
+    /// Adopts the network delays, frame faults and disk latencies of `settings`.
+    pub fn set_conditions(&mut self, settings: &Settings) {
         let micros = Duration::from_micros;
-        self.world.network.delay = (micros(calm.delay_min_us), micros(calm.delay_max_us));
-        let latency = (micros(calm.disk_min_us), micros(calm.disk_max_us));
+        self.world.network.delay = (micros(settings.delay_min_us), micros(settings.delay_max_us));
+        let latency = (micros(settings.disk_min_us), micros(settings.disk_max_us));
         for server in self.world.servers.values() {
             server.disk.with(|state| state.latency = latency);
         }
-        self.world.script.settings.frame_loss_pm = 0;
-        self.world.script.settings.copy_pm = 0;
+        let current = &mut self.world.script.settings;
+        current.frame_loss_pm = settings.frame_loss_pm;
+        current.copy_pm = settings.copy_pm;
+        current.copy_delay_ms = settings.copy_delay_ms;
     }
 
     /// From now on each operation of this server's disk takes so long.

@@ -1,12 +1,8 @@
-//! The simulator: several unchanged nodes, codecs and logs in one thread, from one seed.
+//! A deterministic simulator: unmodified nodes, codecs and storage in one thread, from one seed.
 //!
-//! In reading order: [`script`] (what a run is made of), [`swarm`] (a seed becomes one), [`world`]
-//! (and its [`agenda`]) of [`server`]s, whose [`lives`] have [`turns`] of a [`process`] on [`link`]
-//! (its connections' bytes); [`network`], [`disk`] on [`media`] of [`content`], [`clients`] in their
-//! [`traffic`], [`watchers`], [`visitors`], [`faults`] and [`operators`] (planned by [`turnover`],
-//! [`sieges`] and [`outages`]), at the end [`only_copy`], or a test's own hands on a [`cluster`]; then what judges: [`checkers`]
-//! with [`rules`], [`history`], [`linearizability`]; and what tells: [`story`], [`shrink`]. Called by
-//! `rkv-sim` and tests. Contains no second implementation of anything that it tests.
+//! [`swarm`] turns a seed into a [`script`]. `world` runs it with the clients of `workload` and the
+//! injections of `faults`, while `checkers` and [`linearizability`] verify invariants. [`shrink`]
+//! minimises a failing script. Tests can also steer a [`Cluster`] directly.
 
 mod checkers;
 mod cluster;
@@ -22,6 +18,8 @@ pub mod swarm;
 mod workload;
 mod world;
 
+#[cfg(feature = "testing")]
+pub use cluster::controls::RemovedDisk;
 pub use cluster::{Cluster, Connection};
 pub use run::{Failure, INVARIANTS, Outcome, STRIKES, run, run_seed, tell};
 pub use world::World;

@@ -63,9 +63,7 @@ pub fn give_back() -> bool {
             return is_more;
         }
         let began = processor_nanoseconds();
-        // SAFETY: it looks only at what is free, under the allocator's own lock.
-        let info = unsafe { libc::mallinfo2() };
-        let (free_bytes, end_bytes) = (info.fordblks, info.keepcost);
+        let (free_bytes, end_bytes) = free_heap_bytes();
         if processor_nanoseconds() - began > COUNTING_NANOSECONDS {
             log::debug!("freed memory is in too many pieces to be given back");
             IS_IN_PIECES.store(true, Ordering::Relaxed);
@@ -78,6 +76,17 @@ pub fn give_back() -> bool {
         }
     }
     is_more
+}
+
+/// The free bytes in the heap, and how many of them are at its end.
+///
+/// `mallinfo2` would require glibc 2.33. `mallinfo` wraps at 4 GiB, which at worst mistimes a trim.
+#[cfg(target_env = "gnu")]
+fn free_heap_bytes() -> (usize, usize) {
+    // SAFETY: it only reads the allocator's state, under the allocator's lock.
+    let info = unsafe { libc::mallinfo() };
+    let free = info.fordblks.cast_unsigned() as usize;
+    (free, free.min(info.keepcost.cast_unsigned() as usize))
 }
 
 /// What this thread has used of a processor.

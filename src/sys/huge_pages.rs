@@ -2,11 +2,12 @@
 //!
 //! A direct read or write goes into the buffer itself, or out of it, and the device is told where each
 //! of its pages lies. Pages of 4 KiB lie anywhere, and cost it some for each; a *huge page* (2 MiB)
-//! lies in one piece. docs/PERFORMANCE.md has what that brings. Called by `buffer.rs`, which asks for
+//! lies in one piece. docs/DESIGN.md has what that brings. Called by `buffer.rs`, which asks for
 //! such memory, and by the program's allocator, which has it; where another allocator is installed,
 //! these buffers are like any others.
 #![allow(unsafe_code, reason = "allocators are an unsafe interface")]
 
+use std::alloc::Layout;
 use std::cell::Cell;
 use std::ptr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -45,7 +46,10 @@ impl Used {
         if !self.is_asked {
             self.is_asked = true;
             let begins = reserve(BUFFERS * HUGE_BYTES, HUGE_BYTES);
-            if let Some(begins) = begins.filter(|at| make_usable(*at, BUFFERS * HUGE_BYTES)) {
+            // SAFETY: exactly this range was just reserved.
+            if let Some(begins) =
+                begins.filter(|at| unsafe { make_usable(*at, BUFFERS * HUGE_BYTES) })
+            {
                 ask_for_huge_pages(begins);
                 BEGINS.store(begins, Ordering::Relaxed);
             }
@@ -76,13 +80,13 @@ pub(crate) fn with_capacity(bytes: usize) -> Vec<u8> {
 }
 
 /// Whether what is being allocated is to be one of these buffers.
-pub(crate) fn is_wanted() -> bool {
-    IS_WANTED.get()
+pub(super) fn is_wanted(layout: Layout) -> bool {
+    IS_WANTED.get() && layout.size() <= HUGE_BYTES && layout.align() <= HUGE_BYTES
 }
 
 /// Takes a buffer of 2 MiB, one that holds memory if there is any. What is in it is of no meaning. None
 /// where all are in use, or the system gives no address space.
-pub(crate) fn take() -> Option<*mut u8> {
+pub(super) fn take() -> Option<*mut u8> {
     let mut buffers = buffers();
     let begins = buffers.begins()?;
     let free = (0..BUFFERS).filter(|place| buffers.used & 1 << place == 0);
@@ -93,13 +97,16 @@ pub(crate) fn take() -> Option<*mut u8> {
 }
 
 /// Takes a buffer back. Its memory stays, to be used again, until [`give_back`].
-pub(crate) fn give(buffer: *mut u8) {
+///
+/// # Safety
+/// `buffer` came from [`take`], and is no longer used.
+pub(super) unsafe fn give(buffer: *mut u8) {
     let place = (buffer.addr() - BEGINS.load(Ordering::Relaxed)) / HUGE_BYTES;
     buffers().used &= !(1 << place);
 }
 
 /// Whether it was given out by [`take`].
-pub(crate) fn is_ours(piece: *mut u8) -> bool {
+pub(super) fn is_ours(piece: *mut u8) -> bool {
     let begins = BEGINS.load(Ordering::Relaxed);
     begins != 0 && (begins..begins + BUFFERS * HUGE_BYTES).contains(&piece.addr())
 }
@@ -107,11 +114,12 @@ pub(crate) fn is_ours(piece: *mut u8) -> bool {
 /// Has the system take back the memory of all that is not in use but the first, which the next write
 /// takes: to find and clear a huge page would hold it up. Whether there is one in use, which may go
 /// another time.
-pub(crate) fn give_back() -> bool {
+pub(super) fn give_back() -> bool {
     let mut buffers = buffers();
     for place in 1..BUFFERS {
         let (bit, address) = (1 << place, BEGINS.load(Ordering::Relaxed) + place * HUGE_BYTES);
-        if buffers.held & !buffers.used & bit != 0 && release(address, HUGE_BYTES) {
+        // SAFETY: a held buffer is mapped, and an unused one cannot be taken while we hold the lock.
+        if buffers.held & !buffers.used & bit != 0 && unsafe { release(address, HUGE_BYTES) } {
             buffers.held &= !bit;
         }
     }
@@ -136,7 +144,8 @@ mod tests {
             // SAFETY: it is ours, and so long.
             unsafe { buffer.write_bytes(number, HUGE_BYTES) };
         }
-        give(taken[2]);
+        // SAFETY: it was taken above.
+        unsafe { give(taken[2]) };
         assert!(give_back(), "there are others in use");
         for (buffer, number) in taken.iter().zip(1..).filter(|(_, number)| *number != 3) {
             // SAFETY: it was filled, and is still ours.
@@ -144,7 +153,7 @@ mod tests {
             assert!(bytes.iter().all(|byte| *byte == number), "what is in use stays as it is");
         }
         assert_eq!(take(), Some(taken[2]));
-        taken.into_iter().for_each(give);
+        taken.into_iter().for_each(|buffer| unsafe { give(buffer) });
         assert!(!give_back());
         let buffers = buffers();
         assert_eq!((buffers.used, buffers.held), (0, 1), "the first one keeps its memory");

@@ -68,7 +68,8 @@ impl Space {
         }
         let group = self.roomy;
         if group == self.usable {
-            make_usable(begins + group * GROUP_BYTES, GROUP_BYTES).then_some(())?;
+            // SAFETY: `group` indexes `used`, so it lies within the reserved space.
+            unsafe { make_usable(begins + group * GROUP_BYTES, GROUP_BYTES) }.then_some(())?;
             self.usable += 1;
         }
         let page = self.used[group].trailing_ones() as usize;
@@ -85,12 +86,16 @@ impl Space {
     }
 
     /// Gives a page back that was taken.
-    fn give(&mut self, address: usize) {
+    ///
+    /// # Safety
+    /// `address` came from [`Space::take`], and the page is no longer used.
+    unsafe fn give(&mut self, address: usize) {
         let number = (address - BEGINS.load(Ordering::Relaxed)) / STORE_PAGE_BYTES;
         let (group, bit) = (number / GROUP_PAGES, 1 << (number % GROUP_PAGES));
         self.used[group] &= !bit;
         self.roomy = self.roomy.min(group);
-        if self.kept >= KEPT_PAGES && release(address, STORE_PAGE_BYTES) {
+        // SAFETY: the caller has given up this page of our mapping.
+        if self.kept >= KEPT_PAGES && unsafe { release(address, STORE_PAGE_BYTES) } {
             self.held[group] &= !bit;
         } else {
             self.kept += 1;
@@ -127,7 +132,10 @@ fn populate(address: usize) {
 }
 
 /// Has the system take back what free pages of ours hold; whether it did.
-pub(crate) fn release(address: usize, bytes: usize) -> bool {
+///
+/// # Safety
+/// The range is page-aligned, lies within a mapping from [`reserve`], and holds no live data.
+pub(super) unsafe fn release(address: usize, bytes: usize) -> bool {
     let pages = ptr::with_exposed_provenance_mut(address);
     // SAFETY: the callers give what is theirs, and not in use.
     unsafe { libc::madvise(pages, bytes, libc::MADV_DONTNEED) == 0 }
@@ -135,7 +143,7 @@ pub(crate) fn release(address: usize, bytes: usize) -> bool {
 
 /// Address space of so many bytes, aligned to `alignment`, and nothing yet that could be used: a system
 /// that promises no more memory than it has (`vm.overcommit_memory=2`) would count all of it.
-pub(crate) fn reserve(bytes: usize, alignment: usize) -> Option<usize> {
+pub(super) fn reserve(bytes: usize, alignment: usize) -> Option<usize> {
     let (length, anywhere) = (bytes + alignment, ptr::null_mut());
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
     // SAFETY: a new mapping, at no address in particular, takes nothing from anyone.
@@ -144,7 +152,10 @@ pub(crate) fn reserve(bytes: usize, alignment: usize) -> Option<usize> {
 }
 
 /// Makes memory of reserved address space; whether the system has so much.
-pub(crate) fn make_usable(address: usize, bytes: usize) -> bool {
+///
+/// # Safety
+/// The range lies within a mapping from [`reserve`].
+pub(super) unsafe fn make_usable(address: usize, bytes: usize) -> bool {
     let space = ptr::with_exposed_provenance_mut(address);
     // SAFETY: the callers give what they have reserved.
     unsafe { libc::mprotect(space, bytes, libc::PROT_READ | libc::PROT_WRITE) == 0 }
@@ -169,7 +180,7 @@ fn is_ours(piece: *mut u8) -> bool {
 // their length; all else is the system allocator's, who is told of nothing that it has not given out.
 unsafe impl GlobalAlloc for StorePages {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if huge_pages::is_wanted()
+        if huge_pages::is_wanted(layout)
             && let Some(buffer) = huge_pages::take()
         {
             return buffer;
@@ -200,10 +211,12 @@ unsafe impl GlobalAlloc for StorePages {
 
     unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
         if is_ours(piece) {
-            return space().give(piece.addr());
+            // SAFETY: it is one of our pages, and the caller is done with it.
+            return unsafe { space().give(piece.addr()) };
         }
         if huge_pages::is_ours(piece) {
-            return huge_pages::give(piece);
+            // SAFETY: it is one of our buffers, and the caller is done with it.
+            return unsafe { huge_pages::give(piece) };
         }
         // SAFETY: the caller's promise is passed on; what is not ours came from there.
         unsafe { System.dealloc(piece, layout) }

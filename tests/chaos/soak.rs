@@ -15,7 +15,7 @@ use super::network::Network;
 use super::operator::Change;
 use super::workload::Workload;
 use super::{from_environment, seed, verdict};
-use crate::common::{Client, Cluster, Options, Reply, eventually, skip};
+use crate::common::{Client, Cluster, Options, Reply, eventually};
 
 const SECONDS: u64 = 60;
 const CONVERGENCE: Duration = Duration::from_secs(20);
@@ -148,14 +148,11 @@ fn wait_until_one(cluster: &Cluster, members: &[usize]) {
 }
 
 #[test]
-#[ignore = "takes minutes: `.ci/soak SECONDS` runs it"]
+#[ignore = "run by `.ci/extended soak`"]
 fn soak_of_a_cluster_whose_members_all_change() {
     let seconds = from_environment("RAFTKV_SOAK_SECONDS").unwrap_or(SECONDS);
     let seed = seed();
-    let network = match Network::make(SERVERS) {
-        Ok(network) => network,
-        Err(why) => return skip("soak_of_a_cluster_whose_members_all_change", &why),
-    };
+    let network = Network::make(SERVERS).unwrap();
     println!("RAFTKV_CHAOS_SEED={seed}, {seconds} s");
     let mut cluster = Cluster::start_with(Options {
         nodes: 3,

@@ -12,7 +12,7 @@ use raftkv::proto::frame::{FrameKind, PREFACE, encode_frame};
 use raftkv::proto::hello::{HelloRefused, Refusal};
 use raftkv::proto::reply_decoder::Value;
 
-use crate::scripted::{Act, Server};
+use crate::clients::scripted::{Act, Server};
 
 fn ok(_: &str) -> Act {
     Act::Reply(b"+OK\r\n".to_vec())

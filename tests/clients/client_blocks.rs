@@ -9,8 +9,8 @@ use std::time::Duration;
 use raftkv::client::{Client, ClientError};
 use raftkv::proto::reply_decoder::Value;
 
-use crate::client_sessions::{client_of, reply};
-use crate::scripted::{Act, Server};
+use crate::clients::client_sessions::{client_of, reply};
+use crate::clients::scripted::{Act, Server};
 
 /// A node that is well.
 fn serves(line: &str) -> Act {

@@ -10,7 +10,7 @@ use raftkv::client::{Client, ClientError, Doubt, Options};
 use raftkv::kv::in_session::SESSION_OVER;
 use raftkv::proto::reply_decoder::Value;
 
-use crate::scripted::{Act, Server};
+use crate::clients::scripted::{Act, Server};
 
 pub fn client_of(endpoints: &[&Server]) -> Client {
     let mut options = Options::new(endpoints.iter().map(|it| it.endpoint.clone()).collect());

@@ -5,36 +5,27 @@
 
 use std::process::Command;
 
-use crate::common::{Cluster, skip};
-use crate::fail_over::load_through_a_fail_over;
+use crate::clients::fail_over::load_through_a_fail_over;
+use crate::common::Cluster;
 use tempfile::TempDir;
 
 /// The program, in a directory that it goes with; `None`: it can't be made here.
-fn program(test: &str) -> Option<(TempDir, Command)> {
+fn program() -> (TempDir, Command) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("hiredis");
-    let probe = directory.path().join("probe.c");
-    std::fs::write(&probe, "#include <hiredis/hiredis.h>\nint main(void) { return 0; }\n").unwrap();
-    let compile = |source: &std::path::Path| {
-        let mut compiler = Command::new("cc");
-        compiler.args(["-Wall", "-Wextra", "-Werror", "-o"]).arg(&path).arg(source);
-        compiler.arg("-lhiredis").output()
-    };
-    if !compile(&probe).is_ok_and(|output| output.status.success()) {
-        skip(test, "there is no C compiler with hiredis");
-        return None;
-    }
+
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hiredis.c");
-    let output = compile(source.as_ref()).unwrap();
+    let mut compiler = Command::new("cc");
+    compiler.args(["-Wall", "-Wextra", "-Werror", "-o"]).arg(&path);
+    let output = compiler.args([source, "-lhiredis"]).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Some((directory, Command::new(path)))
+    (directory, Command::new(path))
 }
 
 #[test]
+#[ignore = "needs hiredis"]
 fn hiredis_works_on_every_node() {
-    let Some((_directory, mut command)) = program("hiredis_works_on_every_node") else {
-        return;
-    };
+    let (_directory, mut command) = program();
     let cluster = Cluster::start();
     cluster.wait_until_even();
     let addresses = cluster.nodes.iter().map(|node| &node.client);
@@ -44,8 +35,8 @@ fn hiredis_works_on_every_node() {
 }
 
 #[test]
+#[ignore = "needs hiredis"]
 fn hiredis_sees_no_error_on_surviving_nodes() {
-    if let Some((_directory, command)) = program("hiredis_sees_no_error_on_surviving_nodes") {
-        load_through_a_fail_over(command);
-    }
+    let (_directory, command) = program();
+    load_through_a_fail_over(command);
 }

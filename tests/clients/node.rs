@@ -7,29 +7,21 @@
 
 use std::process::Command;
 
-use crate::common::{Cluster, skip};
-use crate::fail_over::load_through_a_fail_over;
+use crate::clients::fail_over::load_through_a_fail_over;
+use crate::common::Cluster;
 
 const PACKAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/ci-node/node_modules");
 
-/// Node.js with a script of tests/clients, if the package is there.
-fn node(test: &str, package: &str, script: &str) -> Option<Command> {
-    let mut probe = Command::new("node");
-    probe.args(["-e", &format!("require('{package}')")]).env("NODE_PATH", PACKAGES);
-    if !probe.output().is_ok_and(|output| output.status.success()) {
-        skip(test, &format!("node has no package {package}"));
-        return None;
-    }
+/// Node.js with a script of tests/clients.
+fn node(script: &str) -> Command {
     let mut command = Command::new("node");
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/");
     command.arg(format!("{directory}{script}")).env("NODE_PATH", PACKAGES);
-    Some(command)
+    command
 }
 
-fn works_on_every_node(test: &str, package: &str, script: &str) {
-    let Some(mut command) = node(test, package, script) else {
-        return;
-    };
+fn works_on_every_node(script: &str) {
+    let mut command = node(script);
     let cluster = Cluster::start();
     cluster.wait_until_even();
     let addresses = cluster.nodes.iter().map(|node| &node.client);
@@ -40,27 +32,25 @@ fn works_on_every_node(test: &str, package: &str, script: &str) {
 }
 
 #[test]
+#[ignore = "needs node-clients"]
 fn ioredis_works_on_every_node() {
-    works_on_every_node("ioredis_works_on_every_node", "ioredis", "ioredis.js");
+    works_on_every_node("ioredis.js");
 }
 
 #[test]
+#[ignore = "needs node-clients"]
 fn node_redis_works_on_every_node() {
-    works_on_every_node("node_redis_works_on_every_node", "redis", "node_redis.js");
+    works_on_every_node("node_redis.js");
 }
 
 #[test]
+#[ignore = "needs node-clients"]
 fn ioredis_sees_no_error_on_surviving_nodes() {
-    let test = "ioredis_sees_no_error_on_surviving_nodes";
-    if let Some(command) = node(test, "ioredis", "ioredis.js") {
-        load_through_a_fail_over(command);
-    }
+    load_through_a_fail_over(node("ioredis.js"));
 }
 
 #[test]
+#[ignore = "needs node-clients"]
 fn node_redis_sees_no_error_on_surviving_nodes() {
-    let test = "node_redis_sees_no_error_on_surviving_nodes";
-    if let Some(command) = node(test, "redis", "node_redis.js") {
-        load_through_a_fail_over(command);
-    }
+    load_through_a_fail_over(node("node_redis.js"));
 }

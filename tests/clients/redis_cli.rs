@@ -5,15 +5,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Output, Stdio};
 
-use crate::common::{Cluster, skip, works};
-
-fn missing(test: &str) -> bool {
-    let there = works("redis-cli", &["--version"]) && works("redis-benchmark", &["--version"]);
-    if !there {
-        skip(test, "redis-cli or redis-benchmark is not installed");
-    }
-    !there
-}
+use crate::common::Cluster;
 
 fn command(program: &str, cluster: &Cluster, position: usize) -> Command {
     let (host, port) = cluster.nodes[position].client.rsplit_once(':').unwrap();
@@ -28,10 +20,8 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_cli_prints_replies_on_every_node() {
-    if missing("redis_cli_prints_replies_on_every_node") {
-        return;
-    }
     let cluster = Cluster::start();
     cluster.wait_until_even();
     for position in 0..3 {
@@ -76,10 +66,8 @@ fn redis_cli_prints_replies_on_every_node() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_cli_stat_reads_our_figures() {
-    if missing("redis_cli_stat_reads_our_figures") {
-        return;
-    }
     let cluster = Cluster::start();
     cluster.client(0).must(&["SET", "a", "1"]);
     let mut child = command("redis-cli", &cluster, 0)
@@ -104,10 +92,8 @@ fn redis_cli_stat_reads_our_figures() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_benchmark_runs_set_and_get_without_an_error() {
-    if missing("redis_benchmark_runs_set_and_get_without_an_error") {
-        return;
-    }
     let cluster = Cluster::start();
     cluster.wait_until_even();
     let leader = cluster.wait_for_leader();

@@ -5,25 +5,20 @@
 
 use std::process::Command;
 
-use crate::common::{Cluster, Options, skip, works};
-use crate::fail_over::load_through_a_fail_over;
+use crate::clients::fail_over::load_through_a_fail_over;
+use crate::common::{Cluster, Options};
 
 #[test]
+#[ignore = "needs redis-py"]
 fn redis_py_works_on_every_node() {
-    if !works("python3", &["-c", "import redis"]) {
-        return skip("redis_py_works_on_every_node", "python3 has no module redis");
-    }
     let cluster = Cluster::start();
     cluster.wait_until_even();
     run(&cluster, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/redis_py.py"));
 }
 
 #[test]
+#[ignore = "needs redis-py"]
 fn redis_py_finds_the_leader_in_cluster_and_sentinel_mode() {
-    let name = "redis_py_finds_the_leader_in_cluster_and_sentinel_mode";
-    if !works("python3", &["-c", "import redis"]) {
-        return skip(name, "python3 has no module redis");
-    }
     let toml = "\n[client]\nredirect = \"moved\"\n".to_owned();
     let cluster = Cluster::start_with(Options { toml, ..Options::default() });
     run(&cluster, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/redis_py_cluster.py"));
@@ -32,22 +27,16 @@ fn redis_py_finds_the_leader_in_cluster_and_sentinel_mode() {
 const ASYNCIO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/redis_py_asyncio.py");
 
 #[test]
+#[ignore = "needs redis-py"]
 fn redis_py_asyncio_works_on_every_node_and_through_sentinel() {
-    let name = "redis_py_asyncio_works_on_every_node_and_through_sentinel";
-    if !works("python3", &["-c", "import redis.asyncio"]) {
-        return skip(name, "python3 has no module redis.asyncio");
-    }
     let cluster = Cluster::start();
     cluster.wait_until_even();
     run(&cluster, ASYNCIO);
 }
 
 #[test]
+#[ignore = "needs redis-py"]
 fn redis_py_asyncio_sees_no_error_on_surviving_nodes() {
-    let name = "redis_py_asyncio_sees_no_error_on_surviving_nodes";
-    if !works("python3", &["-c", "import redis.asyncio"]) {
-        return skip(name, "python3 has no module redis.asyncio");
-    }
     let mut command = Command::new("python3");
     command.arg(ASYNCIO);
     load_through_a_fail_over(command);

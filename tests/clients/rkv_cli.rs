@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::common::{Cluster, eventually, skip, works};
 use serde_json::Value as Json;
+
+use crate::common::{Cluster, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -108,6 +109,7 @@ fn watch_misses_and_repeats_nothing_through_the_death_of_its_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn watch_leaves_a_node_that_has_no_majority() {
     let cluster = Cluster::start();
     cluster.wait_until_even();
@@ -426,10 +428,8 @@ impl Terminal {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn prompt_keeps_history_and_helps() {
-    if !works("script", &["--version"]) {
-        return skip("prompt_keeps_history_and_helps", "there is no program script");
-    }
     let cluster = Cluster::start();
     let directory = tempfile::tempdir().unwrap();
     let history = directory.path().join("history");

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::scripted::{Act, Server};
+use crate::clients::scripted::{Act, Server};
 
 fn script(line: &str) -> Act {
     let reply: &[u8] = match line {

@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use crate::common::cluster::PATIENCE;
 use crate::common::history::Action;
 use crate::common::load::Load;
-use crate::common::{Cluster, Options, Reply, eventually, skip};
+use crate::common::{Cluster, Options, Reply, eventually};
 
 const RAISED: u64 = 1 << 40;
 
@@ -242,12 +242,10 @@ impl Drop for SmallDisk {
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn a_full_disk_leaves_no_half_backup_and_no_half_directory_that_starts() {
     let directory = tempfile::tempdir().unwrap();
-    let Some(disk) = SmallDisk::mount(directory.path().join("disk"), "size=1m") else {
-        let test = "a_full_disk_leaves_no_half_backup_and_no_half_directory_that_starts";
-        return skip(test, "tmpfs cannot be mounted");
-    };
+    let disk = SmallDisk::mount(directory.path().join("disk"), "size=1m").unwrap();
     let cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     let mut client = cluster.client(0);
     let value = "v".repeat(100_000);

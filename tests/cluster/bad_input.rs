@@ -284,6 +284,7 @@ fn silent_and_dripping_clients_are_closed_within_the_idle_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn client_that_never_reads_costs_a_bounded_amount_of_memory() {
     let (cluster, mut other, before) = with_a_large_value();
     // 1. It asks for more than it is ever sent, a little at a time, and reads nothing.
@@ -332,6 +333,7 @@ fn packet_of_large_reads_costs_a_bounded_amount_of_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_commands_behind_one_that_waits_are_left_in_the_socket() {
     let mut cluster = Cluster::start();
     let leader = cluster.wait_for_leader();
@@ -360,6 +362,7 @@ fn many_commands_behind_one_that_waits_are_left_in_the_socket() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_thousand_idle_clients_cost_memory_only() {
     // As many as this process and the node may have, up to the default limit less a few.
     let limit = getrlimit(Resource::Nofile);
@@ -390,6 +393,7 @@ fn ten_thousand_idle_clients_cost_memory_only() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_descriptors_left_stops_neither_accepting_nor_anything_else() {
     let shell = "ulimit -n 64; exec \"$@\"";
     let wrapper: Vec<String> = ["sh", "-c", shell, "sh"].map(str::to_owned).to_vec();

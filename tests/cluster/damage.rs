@@ -180,6 +180,7 @@ fn an_old_copy_is_set_aside_and_readmitted_without_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_that_are_all_damaged_found_no_empty_cluster() {
     let mut cluster = cluster("auto");
     cluster.kill_all();

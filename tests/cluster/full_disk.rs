@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::common::client::Client;
 use crate::common::cluster::PATIENCE;
-use crate::common::{Cluster, Options, Reply, eventually, skip, strace};
+use crate::common::{Cluster, Options, Reply, eventually, strace};
 
 const DISK: &str = "size=12m,nr_inodes=300";
 const THREAD: &str = "\n[storage]\nsync = \"thread\"\nsegment_bytes = 1048576\n";
@@ -86,13 +86,11 @@ fn fill_with_names(disk: &SmallDisk) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn full_disk_refuses_growth_and_loses_nothing() {
     let directory = tempfile::tempdir().unwrap();
     // The disks are unmounted after the nodes have ended.
-    let (_disks, mut cluster) = match start(directory.path()) {
-        Ok(started) => started,
-        Err(why) => return skip("full_disk_refuses_growth_and_loses_nothing", &why),
-    };
+    let (_disks, mut cluster) = start(directory.path()).unwrap();
 
     // 1. Values are written until growth is refused, through each node in turn.
     let value = "v".repeat(VALUE_BYTES);
@@ -149,23 +147,21 @@ fn full_disk_refuses_growth_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn a_full_disk_lets_writing_resume_by_itself_once_there_is_space() {
-    resumes_after("a_full_disk_lets_writing_resume_by_itself_once_there_is_space", fill);
+    resumes_after(fill);
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn a_disk_without_names_lets_writing_resume_by_itself_once_there_are_some() {
-    let test = "a_disk_without_names_lets_writing_resume_by_itself_once_there_are_some";
-    resumes_after(test, fill_with_names);
+    resumes_after(fill_with_names);
 }
 
 /// All disks are filled, and emptied again.
-fn resumes_after(test: &str, fill: fn(&SmallDisk) -> Vec<PathBuf>) {
+fn resumes_after(fill: fn(&SmallDisk) -> Vec<PathBuf>) {
     let directory = tempfile::tempdir().unwrap();
-    let (disks, mut cluster) = match start(directory.path()) {
-        Ok(started) => started,
-        Err(why) => return skip(test, &why),
-    };
+    let (disks, mut cluster) = start(directory.path()).unwrap();
     // 1. Something else fills all disks. The segment at hand is filled, and then growth refused.
     let ballast: Vec<PathBuf> = disks.iter().flat_map(fill).collect();
     let mut client = cluster.client(0);
@@ -208,13 +204,10 @@ fn resumes_after(test: &str, fill: fn(&SmallDisk) -> Vec<PathBuf>) {
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn one_full_disk_costs_no_client_anything_and_two_cost_growth() {
-    let test = "one_full_disk_costs_no_client_anything_and_two_cost_growth";
     let directory = tempfile::tempdir().unwrap();
-    let (disks, mut cluster) = match start(directory.path()) {
-        Ok(started) => started,
-        Err(why) => return skip(test, &why),
-    };
+    let (disks, mut cluster) = start(directory.path()).unwrap();
     assert_eq!(cluster.client(0).must(&["SET", "a", "1"]), Reply::ok());
     cluster.wait_until_even();
     // 1. The leader's disk is full: who has room leads, and the others' clients notice nothing. This
@@ -261,12 +254,10 @@ fn one_full_disk_costs_no_client_anything_and_two_cost_growth() {
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn a_peer_that_restarts_ends_nobody_whose_disk_is_full() {
     let directory = tempfile::tempdir().unwrap();
-    let (disks, mut cluster) = match start(directory.path()) {
-        Ok(started) => started,
-        Err(why) => return skip("a_peer_that_restarts_ends_nobody_whose_disk_is_full", &why),
-    };
+    let (disks, mut cluster) = start(directory.path()).unwrap();
     assert_eq!(cluster.client(0).must(&["SET", "a", "1"]), Reply::ok());
     cluster.wait_until_even();
     // 1. Two disks are full to the last byte; a node on the third one is killed and comes back, again
@@ -296,12 +287,8 @@ fn a_peer_that_restarts_ends_nobody_whose_disk_is_full() {
 }
 
 /// A node is started anew under strace, which has some of its calls find no space; `when` says
-/// which, in strace's words. Nothing where strace can't be used.
-fn with_failing_calls(test: &str, calls: &str, when: &str) -> Option<(Cluster, usize, PathBuf)> {
-    if let Some(why) = strace::missing() {
-        skip(test, why);
-        return None;
-    }
+/// which, in strace's words.
+fn with_failing_calls(calls: &str, when: &str) -> (Cluster, usize, PathBuf) {
     let toml = THREAD.to_owned();
     let mut cluster = Cluster::start_with(Options { toml, ..Options::default() });
     assert_eq!(cluster.client(0).must(&["SET", "a", "1"]), Reply::ok());
@@ -315,7 +302,7 @@ fn with_failing_calls(test: &str, calls: &str, when: &str) -> Option<(Cluster, u
     cluster.set_wrapper(victim, wrapper);
     cluster.restart(victim);
     cluster.wait_until_even();
-    Some((cluster, victim, prefix))
+    (cluster, victim, prefix)
 }
 
 /// Writes values through another node than `victim`, each of which must be acknowledged.
@@ -328,14 +315,12 @@ fn write_beside(cluster: &Cluster, victim: usize, from: usize, count: usize) {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_rename_without_space_is_tried_again_and_ends_nobody() {
-    let test = "a_rename_without_space_is_tried_again_and_ends_nobody";
     // strace counts the calls of each thread: the first one of the loop is the meta file's at the
     // start, and the first one of the background thread the first snapshot's.
     let renames = "rename,renameat,renameat2";
-    let Some((mut cluster, victim, prefix)) = with_failing_calls(test, renames, "2..3") else {
-        return;
-    };
+    let (mut cluster, victim, prefix) = with_failing_calls(renames, "2..3");
     assert_eq!(cluster.client(victim).must(&["RAFT", "SNAPSHOT"]), Reply::ok());
     let first = eventually("the first snapshot is taken", PATIENCE, || {
         Some(cluster.figure(victim, "raft_snapshot_index")).filter(|index| *index > 0)
@@ -363,12 +348,10 @@ fn a_rename_without_space_is_tried_again_and_ends_nobody() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_directory_sync_without_space_ends_the_node_and_loses_nothing() {
-    let test = "a_directory_sync_without_space_ends_the_node_and_loses_nothing";
     // Only directories are synced by fsync. A sync that failed is final, whatever it says.
-    let Some((mut cluster, victim, prefix)) = with_failing_calls(test, "fsync", "10+") else {
-        return;
-    };
+    let (mut cluster, victim, prefix) = with_failing_calls("fsync", "10+");
     let mut written = 0;
     while strace::ended(&prefix).is_none() {
         write_beside(&cluster, victim, written, 10);

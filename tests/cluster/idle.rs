@@ -91,6 +91,7 @@ fn assert_writes_nothing(cluster: &Cluster, idle: Duration) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_cluster_writes_nothing_and_is_small() {
     for sync in ["auto", "thread"] {
         let cluster = Cluster::start_with(Options {

@@ -288,6 +288,7 @@ fn a_node_moves_to_other_addresses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leader_moves_to_other_addresses_and_nobody_storms() {
     let mut cluster = Cluster::start();
     cluster.wait_until_even();

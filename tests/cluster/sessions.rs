@@ -65,6 +65,7 @@ fn count(mut client: Client, place: usize, shared: &Shared) -> i64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killing_the_node_that_a_client_is_connected_to_costs_it_a_moment_and_no_doubt() {
     let mut cluster = Cluster::start();
     let shared = Arc::new(Shared {

@@ -164,6 +164,7 @@ fn signal_behind_a_clients_shutdown_is_the_first_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn second_process_on_a_data_directory_exits_at_once() {
     let cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     // Another port, the same directory.

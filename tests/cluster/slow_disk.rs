@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::common::cluster::PATIENCE;
-use crate::common::strace;
-use crate::common::{Cluster, Options, Reply, eventually, skip};
+use crate::common::{Cluster, Options, Reply, eventually};
 
 /// So that a sync is a call of its own, in a thread of its own.
 const THREAD: &str = "\n[storage]\nsync = \"thread\"\n";
@@ -71,11 +70,8 @@ fn write_for(cluster: &Cluster, through: usize, duration: Duration) -> (usize, D
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_follower_whose_disk_hangs_slows_nobody() {
-    let test = "a_follower_whose_disk_hangs_slows_nobody";
-    if let Some(why) = strace::missing() {
-        return skip(test, why);
-    }
     let cluster = start();
     let leader = cluster.wait_for_leader();
     let [slow, other] = cluster.others(leader)[..] else { panic!("three nodes run") };
@@ -99,11 +95,8 @@ fn a_follower_whose_disk_hangs_slows_nobody() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_leader_whose_disk_hangs_hands_over() {
-    let test = "a_leader_whose_disk_hangs_hands_over";
-    if let Some(why) = strace::missing() {
-        return skip(test, why);
-    }
     let cluster = start();
     let leader = cluster.wait_for_leader();
     let other = cluster.others(leader)[0];
@@ -133,11 +126,8 @@ fn a_leader_whose_disk_hangs_hands_over() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_node_whose_disk_hangs_stops_all_the_same() {
-    let test = "a_node_whose_disk_hangs_stops_all_the_same";
-    if let Some(why) = strace::missing() {
-        return skip(test, why);
-    }
     let mut cluster = start();
     let leader = cluster.wait_for_leader();
     let slow = cluster.others(leader)[0];

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use crate::common::strace;
-use crate::common::{Cluster, Options, Reply, eventually, skip};
+use crate::common::{Cluster, Options, Reply, eventually};
 
 const THREAD: &str = "\n[storage]\nsync = \"thread\"\n";
 const INJECT: &str = "inject=fdatasync,fsync:error=EIO:when=5+";
@@ -13,11 +13,8 @@ const INJECT: &str = "inject=fdatasync,fsync:error=EIO:when=5+";
 const AT_ONCE: f64 = 2.0;
 
 #[test]
+#[ignore = "needs strace"]
 fn sync_failure_ends_a_follower_and_not_the_cluster() {
-    let test = "sync_failure_ends_a_follower_and_not_the_cluster";
-    if let Some(why) = strace::missing() {
-        return skip(test, why);
-    }
     // 1. A cluster that has run before, so that the calls of its foundation are behind it.
     let mut cluster =
         Cluster::start_with(Options { toml: THREAD.to_owned(), ..Options::default() });
@@ -74,11 +71,8 @@ fn sync_failure_ends_a_follower_and_not_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn sync_failure_ends_a_single_node() {
-    let test = "sync_failure_ends_a_single_node";
-    if let Some(why) = strace::missing() {
-        return skip(test, why);
-    }
     let mut cluster =
         Cluster::start_with(Options { nodes: 1, toml: THREAD.to_owned(), ..Options::default() });
     cluster.client(0).must(&["SET", "a", "1"]);
@@ -107,11 +101,8 @@ fn sync_failure_ends_a_single_node() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn sync_failure_ends_a_leader_and_not_the_cluster() {
-    let test = "sync_failure_ends_a_leader_and_not_the_cluster";
-    if let Some(why) = strace::missing() {
-        return skip(test, why);
-    }
     // 1. One node's disk will fail, later than it takes to become leader.
     let mut cluster =
         Cluster::start_with(Options { toml: THREAD.to_owned(), ..Options::default() });

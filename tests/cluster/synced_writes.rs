@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::common::strace::{self, Call};
-use crate::common::{Cluster, Options, Reply, eventually, skip};
+use crate::common::{Cluster, Options, Reply, eventually};
 
 const WRITES: usize = 100;
 /// strace's clock is read before the call is let go, ours after the reply was read: both are the
@@ -23,10 +23,8 @@ fn is_sync(call: &Call) -> bool {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn synced_writes_are_no_fewer_than_acknowledgements_need() {
-    if let Some(why) = strace::missing() {
-        return skip("synced_writes_are_no_fewer_than_acknowledgements_need", why);
-    }
     // 1. Three nodes, each traced into files of its own.
     let mut cluster = Cluster::prepare(Options {
         // A traced node is slow: it shall not lose its leadership over it.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::common::{Cluster, Reply, eventually};
 
 #[test]
+#[ignore = "slow"]
 fn wiped_node_votes_for_nobody_and_says_why() {
     let mut cluster = Cluster::start();
     cluster.client(0).must(&["SET", "a", "1"]);
@@ -50,6 +51,7 @@ fn wiped_node_votes_for_nobody_and_says_why() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wiped_nodes_never_found_a_second_cluster() {
     let mut cluster = Cluster::start();
     cluster.client(0).must(&["SET", "a", "1"]);

@@ -5,8 +5,6 @@
 
 use std::path::{Path, PathBuf};
 
-use super::works;
-
 /// A finished system call.
 #[derive(Clone, Debug)]
 pub struct Call {
@@ -15,17 +13,6 @@ pub struct Call {
     pub ended: f64,
     /// The whole line.
     pub line: String,
-}
-
-/// Why strace cannot be used here, or nothing.
-pub fn missing() -> Option<&'static str> {
-    if !works("strace", &["-V"]) {
-        Some("strace is not installed")
-    } else if !works("strace", &["-D", "-f", "-o", "/dev/null", "true"]) {
-        Some("strace is not allowed to trace here")
-    } else {
-        None
-    }
 }
 
 /// The command line that traces `calls` of a program, and `more` options, into `prefix.TID`.

@@ -14,7 +14,7 @@ mod checks;
 
 #[test]
 fn frame_decoder_corpus_holds() {
-    crate::corpus::replay("frame_decoder", &seeds(), 45, checks::check);
+    crate::fuzz::corpus::replay("frame_decoder", &seeds(), 45, checks::check);
 }
 
 /// One byte that says how to cut, the preface, and what `frames` appends.
@@ -25,7 +25,7 @@ fn seed(cut: u8, frames: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-fn seeds() -> crate::corpus::Seeds {
+fn seeds() -> crate::fuzz::corpus::Seeds {
     let tag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq(1) };
     let peer = Hello {
         role: Role::Peer,

@@ -18,7 +18,7 @@ const QUOTA: u8 = 16;
 
 #[test]
 fn node_input_corpus_holds() {
-    crate::corpus::replay("node_input", &seeds(), 200, |input| {
+    crate::fuzz::corpus::replay("node_input", &seeds(), 200, |input| {
         assert_eq!(checks::check(input), checks::check(input), "reproducible");
     });
 }
@@ -55,7 +55,7 @@ fn input(first: u8, steps: &[(Step, &[u8])]) -> Vec<u8> {
 const OWN: u8 = 0;
 const NEXT: u8 = 80;
 
-fn seeds() -> crate::corpus::Seeds {
+fn seeds() -> crate::fuzz::corpus::Seeds {
     use Step::*;
     // Rounds of good weather; enough of them for an election.
     let calm: (Step, &[u8]) = (Calm, &[23]);

@@ -23,7 +23,7 @@ mod checks;
 
 #[test]
 fn peer_message_corpus_holds() {
-    crate::corpus::replay("peer_message", &seeds(), 170, checks::check);
+    crate::fuzz::corpus::replay("peer_message", &seeds(), 170, checks::check);
 }
 
 /// One byte that says how to cut, and a message.
@@ -88,7 +88,7 @@ fn append(kinds: &[(EntryKind, Bytes)], numbers: u64) -> AppendEntries {
     }
 }
 
-fn seeds() -> crate::corpus::Seeds {
+fn seeds() -> crate::fuzz::corpus::Seeds {
     let entries = [
         (EntryKind::Membership, membership()),
         (EntryKind::Empty, Bytes::new()),

@@ -188,7 +188,7 @@ fn decode_reserves_nothing_for_what_is_declared() {
 
 #[test]
 fn corpus_is_replayed() {
-    crate::corpus::replay("resp_decoder", &Vec::new(), 70, check::resp_decoder);
+    crate::fuzz::corpus::replay("resp_decoder", &Vec::new(), 70, check::resp_decoder);
 }
 
 /// Pieces of which streams are made that come near to being right.

@@ -16,7 +16,7 @@ mod checks;
 
 #[test]
 fn snapshot_reader_corpus_holds() {
-    crate::corpus::replay("snapshot_reader", &seeds(), 55, checks::check);
+    crate::fuzz::corpus::replay("snapshot_reader", &seeds(), 55, checks::check);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn records_block() -> usize {
     encode(0, &header(1000), &[]).len() - 1 - footer
 }
 
-fn seeds() -> crate::corpus::Seeds {
+fn seeds() -> crate::fuzz::corpus::Seeds {
     let at = records_block();
     let first_record = at + BLOCK_HEADER_BYTES;
     let large: &'static [u8] = Box::leak(vec![b'v'; limits::SNAPSHOT_BLOCK_BYTES].into());

@@ -5,5 +5,5 @@ mod checks;
 
 #[test]
 fn wal_record_corpus_holds() {
-    crate::corpus::replay("wal_record", &Vec::new(), 75, checks::check);
+    crate::fuzz::corpus::replay("wal_record", &Vec::new(), 75, checks::check);
 }

@@ -5,8 +5,8 @@ use raftkv::sim::linearizability::{
     Answer, ClientId, Command, Contradiction, Failure, History, OperationId, STEPS, check,
 };
 
-use crate::brute_force::is_linearizable;
-use crate::plot::{history, plot};
+use crate::linearizability::brute_force::is_linearizable;
+use crate::linearizability::plot::{history, plot};
 
 fn good(text: &str) {
     let operations = plot(text);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use raftkv::sim::linearizability::{Answer, Command, Transaction};
 
-use crate::plot::{Fate, Operation};
+use crate::linearizability::plot::{Fate, Operation};
 
 /// Keys and their values.
 pub type Store = BTreeMap<Vec<u8>, Vec<u8>>;

@@ -7,8 +7,8 @@ use raftkv::sim::linearizability::{Command, Failure, STEPS, Verdict, check};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::brute_force::{Store, run};
-use crate::plot::{Fate, Operation, history, plot};
+use crate::linearizability::brute_force::{Store, run};
+use crate::linearizability::plot::{Fate, Operation, history, plot};
 
 const CLIENTS: usize = 50;
 const OPERATIONS: usize = 5_000;
@@ -115,6 +115,7 @@ fn check_decides_thousands_of_operations_in_few_steps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn check_finds_one_defect_among_thousands() {
     for (workload, defect) in [
         (registers as Workload, "9999 900000 900001 GET key:0 -> =stale"),

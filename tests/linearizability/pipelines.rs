@@ -7,8 +7,8 @@ use raftkv::sim::linearizability::{Answer, Command, STEPS, check};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::brute_force::{Store, run};
-use crate::plot::{Fate, Operation, history, plot};
+use crate::linearizability::brute_force::{Store, run};
+use crate::linearizability::plot::{Fate, Operation, history, plot};
 
 const CLIENTS: u32 = 6;
 const PIPELINE: u64 = 12;

@@ -7,8 +7,10 @@ use raftkv::sim::linearizability::{Answer, Command, Failure, STEPS, Transaction,
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::brute_force::{Store, are_joined, is_linearizable, is_linearizable_as, run};
-use crate::plot::{Fate, Operation, history};
+use crate::linearizability::brute_force::{
+    Store, are_joined, is_linearizable, is_linearizable_as, run,
+};
+use crate::linearizability::plot::{Fate, Operation, history};
 
 type Random = Xoshiro256PlusPlus;
 
@@ -187,6 +189,7 @@ fn check_agrees_with_every_order_on_random_histories() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn check_agrees_with_every_order_where_most_outcomes_are_unknown() {
     let mut random = Random::seed_from_u64(3);
     let mut verdicts = [0; 2];

@@ -10,14 +10,12 @@ use raftkv::sim::script::{Kind, Settings};
 use raftkv::sim::{Cluster, Connection};
 use raftkv::types::ServerId;
 
+use super::support::{bad_weather, ok};
+
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn bulk(text: &str) -> Value {
     Value::Bulk(text.as_bytes().to_vec())
-}
-
-fn ok() -> Value {
-    Value::Simple("OK".to_owned())
 }
 
 fn founded(count: u64, seed: u64) -> (Cluster, ServerId) {
@@ -258,21 +256,6 @@ fn a_clean_stop_hands_leadership_over() {
     cluster.run_for(Duration::from_millis(300));
     let expected: Vec<Value> = (1..=20).map(Value::Integer).collect();
     assert_eq!(cluster.replies(client), expected);
-}
-
-/// Packets get lost, doubled and overtaken; the disk is slow.
-fn bad_weather(count: u64) -> Settings {
-    Settings {
-        nodes: count,
-        frame_loss_pm: 30,
-        copy_pm: 30,
-        copy_delay_ms: 25,
-        delay_min_us: 0,
-        delay_max_us: 25_000,
-        disk_min_us: 0,
-        disk_max_us: 30_000,
-        ..Cluster::calm()
-    }
 }
 
 /// One seed of bad weather: kills, cuts, heals and pauses of the network under load; then

@@ -6,17 +6,19 @@
 
 use std::time::Duration;
 
-use crate::memory::members::{SECOND, founded, server};
 use raftkv::config::{Config, Overrides};
 use raftkv::limits;
 use raftkv::node::{Effect, Input, Node, Role};
 use raftkv::proto::entry::{HardState, Recovered};
 use raftkv::proto::hello::{Hello, HelloRefused, Refusal};
 use raftkv::proto::message::{AppendEntries, Envelope, Message, Packet};
+use raftkv::sim::script::Kind;
 use raftkv::types::{
     Boot, ClusterId, ClusterTime, Identity, Incarnation, Instant, LogIndex, Nonce, ReadRound,
     ServerId, Term, WallClock,
 };
+
+use super::support::{SECOND, founded, server};
 
 fn identity(id: u64) -> Identity {
     Identity {
@@ -32,7 +34,7 @@ fn identity(id: u64) -> Identity {
 fn blank(id: u64, edit: impl FnOnce(&mut Config)) -> Node {
     let mut config = Config::single(&Overrides::default()).unwrap();
     config.id = server(id);
-    config.cluster.nodes = crate::memory::listed(1);
+    config.cluster.nodes = super::support::listed(1);
     edit(&mut config);
     let recovered = Recovered {
         identity: Identity { cluster: ClusterId::from_name(&config.cluster.name), ..identity(id) },
@@ -96,7 +98,7 @@ fn strangers_cannot_fill_what_a_server_remembers() {
             ..hello(node, stranger)
         })
         .collect();
-    let others: Vec<ServerId> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    let others: Vec<ServerId> = cluster.alive().into_iter().filter(|id| *id != leader).collect();
     let mut accepted = 0;
     for greeting in greetings {
         match cluster.greet(leader, &greeting) {
@@ -209,7 +211,7 @@ fn founder_of_a_list_of_one_that_is_found_while_it_votes_founds_nothing() {
 fn a_learner_that_catches_up_is_not_put_off_by_a_member_that_lags() {
     let now = Instant(1_000_000_000);
     // 1. Server 4 lost its disk. The leader has met it, and replicates to it.
-    let mut node = blank(4, |config| config.cluster.nodes = crate::memory::listed(4));
+    let mut node = blank(4, |config| config.cluster.nodes = super::support::listed(4));
     let identity = node.hello_to(server(1));
     let greeting = Hello { membership_index: LogIndex(9), ..hello(&node, 1) };
     let incarnation = node.judge_hello(now, &greeting).unwrap().incarnation;
@@ -254,7 +256,7 @@ fn a_learner_that_catches_up_is_not_put_off_by_a_member_that_lags() {
 #[test]
 fn a_copy_of_a_directory_in_use_takes_nothing_from_its_original() {
     let (mut cluster, leader) = founded(3, 12);
-    let other = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    let other = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
     // 1. Somebody has started a copy of the leader's directory elsewhere: it counts one boot more.
     let original = cluster.node(leader).unwrap().hello_to(other);
     let copy = Hello { boot: original.boot.next(), nonce: Nonce(77), ..original.clone() };
@@ -265,7 +267,7 @@ fn a_copy_of_a_directory_in_use_takes_nothing_from_its_original() {
         assert_eq!(cluster.greet(other, &copy).unwrap_err().code, Refusal::InUse);
     }
     // 2. The original is still who it was, also over a new connection.
-    cluster.reset_link(leader, other);
+    cluster.strike(Kind::Reset, leader.0, other.0, 0);
     assert!(cluster.greet(other, &original).is_ok());
     cluster.converge(2 * SECOND);
     // 3. Behind the end of its process whoever comes next is the next process.
@@ -279,7 +281,7 @@ fn a_copy_of_a_directory_in_use_takes_nothing_from_its_original() {
 #[test]
 fn a_process_that_gives_no_sign_of_life_makes_way_for_the_next_one() {
     let (mut cluster, leader) = founded(3, 14);
-    let followers: Vec<ServerId> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    let followers: Vec<ServerId> = cluster.alive().into_iter().filter(|id| *id != leader).collect();
     let [hung, other] = followers[..] else { panic!("three servers") };
     // Nothing passes between the two, and yet their connection stands.
     let next = cluster.node(hung).unwrap().hello_to(other);
@@ -295,7 +297,7 @@ fn a_process_that_gives_no_sign_of_life_makes_way_for_the_next_one() {
 fn who_lost_its_disk_takes_no_silence_for_the_end_of_a_process() {
     let now = Instant(1_000_000_000);
     // 1. A server is linked with another one, and learns that it has lost its disk.
-    let mut node = blank(1, |config| config.cluster.nodes = crate::memory::listed(3));
+    let mut node = blank(1, |config| config.cluster.nodes = super::support::listed(3));
     let original = hello(&node, 2);
     let (peer, incarnation) = (original.sender, original.sender_incarnation);
     node.judge_hello(now, &original).unwrap();
@@ -348,7 +350,7 @@ fn that_a_server_was_removed_is_believed_of_a_member_alone() {
 #[test]
 fn a_strangers_hello_takes_no_voter_out_that_a_majority_knows() {
     let (mut cluster, leader) = founded(3, 13);
-    let other = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    let other = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
     // 1. Two are left, and nobody leads yet: both are needed.
     cluster.kill(leader);
     cluster.run_until(SECOND, "nobody leads", |c| c.node(other).unwrap().status().leader.is_none());

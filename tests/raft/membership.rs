@@ -6,23 +6,26 @@
 
 use std::time::Duration;
 
-use crate::memory::Cluster;
-use crate::memory::members::{SECOND, error, founded, server, voters, wait_for_voters, words};
-use raftkv::config::{Config, Overrides, Readmit};
 use raftkv::node::Role;
-use raftkv::proto::reply::Reply;
-use raftkv::types::{ClientId, ServerId};
+use raftkv::proto::reply_decoder::Value;
+use raftkv::sim::script::Settings;
+use raftkv::sim::{Cluster, Connection};
+use raftkv::types::ServerId;
 
-fn text(reply: Reply) -> String {
+use super::support::{
+    SECOND, error, founded, founded_with, ok, server, voters, wait_for_voters, words,
+};
+
+fn text(reply: Value) -> String {
     match reply {
-        Reply::Text(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
+        Value::Bulk(bytes) => String::from_utf8(bytes).unwrap(),
         other => panic!("not a text: {other:?}"),
     }
 }
 
 /// Increments through every node that is given, over and over, one command at a time each.
 struct Load {
-    clients: Vec<(ServerId, ClientId, bool)>,
+    clients: Vec<(ServerId, Connection, bool)>,
     done: i64,
 }
 
@@ -43,13 +46,13 @@ impl Load {
     /// Takes what was answered, none of it an error, and sends the next.
     fn step(&mut self, cluster: &mut Cluster) {
         for (id, client, is_waiting) in &mut self.clients {
-            for reply in cluster.replies(*id, *client) {
-                assert!(matches!(reply, Reply::Integer(_)), "through {id}: {reply:?}");
+            for reply in cluster.replies(*client) {
+                assert!(matches!(reply, Value::Integer(_)), "through {id}: {reply:?}");
                 self.done += 1;
                 *is_waiting = false;
             }
             if !*is_waiting {
-                cluster.send(*id, *client, &["INCR n"]);
+                cluster.send(*client, &["INCR n"]);
                 *is_waiting = true;
             }
         }
@@ -57,22 +60,22 @@ impl Load {
     }
 
     fn until(&mut self, cluster: &mut Cluster, what: &str, done: impl Fn(&Cluster) -> bool) {
-        let deadline = cluster.now.after(20 * SECOND);
+        let deadline = cluster.now().after(20 * SECOND);
         while !done(cluster) {
-            assert!(cluster.now < deadline, "not within 20 s: {what}");
+            assert!(cluster.now() < deadline, "not within 20 s: {what}");
             self.step(cluster);
         }
     }
 
     /// Asks for a change while the load goes on.
-    fn ask(&mut self, cluster: &mut Cluster, through: u64, line: &str) -> Reply {
+    fn ask(&mut self, cluster: &mut Cluster, through: u64, line: &str) -> Value {
         let client = cluster.connect(server(through));
-        cluster.send(server(through), client, &[line]);
-        let deadline = cluster.now.after(20 * SECOND);
+        cluster.send(client, &[line]);
+        let deadline = cluster.now().after(20 * SECOND);
         loop {
-            assert!(cluster.now < deadline, "no reply to {line}");
+            assert!(cluster.now() < deadline, "no reply to {line}");
             self.step(cluster);
-            if let Some(reply) = cluster.replies(server(through), client).pop() {
+            if let Some(reply) = cluster.replies(client).pop() {
                 return reply;
             }
         }
@@ -81,12 +84,12 @@ impl Load {
     /// Everything that was sent is answered.
     fn finish(&mut self, cluster: &mut Cluster) {
         for (id, client, is_waiting) in &mut self.clients {
-            let deadline = cluster.now.after(20 * SECOND);
+            let deadline = cluster.now().after(20 * SECOND);
             while *is_waiting {
-                assert!(cluster.now < deadline, "no reply through {id}");
+                assert!(cluster.now() < deadline, "no reply through {id}");
                 cluster.step();
-                for reply in cluster.replies(*id, *client) {
-                    assert!(matches!(reply, Reply::Integer(_)), "through {id}: {reply:?}");
+                for reply in cluster.replies(*client) {
+                    assert!(matches!(reply, Value::Integer(_)), "through {id}: {reply:?}");
                     self.done += 1;
                     *is_waiting = false;
                 }
@@ -105,9 +108,9 @@ fn three_four_five_three_under_load_without_an_error() {
         }
         // 1. Two more, each asked for through another node, and each serves as soon as it votes.
         for id in [4, 5] {
-            cluster.join(server(id));
+            cluster.start(server(id));
             let reply = load.ask(&mut cluster, id - 3, &format!("RAFT ADD {}", words(id)));
-            assert_eq!(reply, Reply::OK, "seed {seed}");
+            assert_eq!(reply, ok(), "seed {seed}");
             let expected: Vec<u64> = (1..=id).collect();
             let what = format!("{id} votes");
             load.until(&mut cluster, &what, |c| voters(c).as_ref() == Some(&expected));
@@ -117,12 +120,12 @@ fn three_four_five_three_under_load_without_an_error() {
         for id in [1, 2] {
             load.leave(id);
             let reply = load.ask(&mut cluster, 5, &format!("RAFT REMOVE {id}"));
-            assert_eq!(reply, Reply::OK, "seed {seed}");
+            assert_eq!(reply, ok(), "seed {seed}");
         }
         load.until(&mut cluster, "three are left", |c| voters(c).as_deref() == Some(&[3, 4, 5]));
         load.finish(&mut cluster);
         let lost = cluster.call(server(3), "GET n");
-        let Reply::Bulk(value) = lost else { panic!("{lost:?}") };
+        let Value::Bulk(value) = lost else { panic!("{lost:?}") };
         let value: i64 = std::str::from_utf8(&value).unwrap().parse().unwrap();
         // The two that left may have had one on its way each.
         assert!((load.done..=load.done + 2).contains(&value), "{value} of {}", load.done);
@@ -143,14 +146,14 @@ fn removing_the_leader_through_itself_is_answered_and_costs_no_error() {
     for seed in 0..20 {
         let (mut cluster, leader) = founded(3, seed);
         let mut load = Load::new();
-        for id in cluster.ids().into_iter().filter(|id| *id != leader) {
+        for id in cluster.alive().into_iter().filter(|id| *id != leader) {
             load.through(&mut cluster, id.0);
         }
         let reply = load.ask(&mut cluster, leader.0, &format!("RAFT REMOVE {leader}"));
-        assert_eq!(reply, Reply::OK, "seed {seed}");
-        let left_at = cluster.now;
+        assert_eq!(reply, ok(), "seed {seed}");
+        let left_at = cluster.now();
         load.until(&mut cluster, "another leads", |c| c.leader().is_some_and(|l| l != leader));
-        assert!(cluster.now.since(left_at) < SECOND, "it handed over");
+        assert!(cluster.now().since(left_at) < SECOND, "it handed over");
         load.finish(&mut cluster);
         assert_eq!(voters(&cluster).unwrap().len(), 2);
     }
@@ -159,17 +162,17 @@ fn removing_the_leader_through_itself_is_answered_and_costs_no_error() {
 #[test]
 fn asking_twice_changes_nothing_more() {
     let (mut cluster, leader) = founded(3, 1);
-    cluster.join(server(4));
+    cluster.start(server(4));
     for _ in 0..2 {
-        assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(4))), Reply::OK);
+        assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(4))), ok());
         wait_for_voters(&mut cluster, &[1, 2, 3, 4]);
     }
     let last = cluster.node(leader).unwrap().raft().membership_index();
     let moved = "RAFT MOVE 4 10.0.0.4:7201 10.0.0.4:7101";
     for line in ["RAFT ADD 4", "RAFT PROMOTE 4", "RAFT REMOVE 9", moved] {
-        assert_eq!(cluster.call(server(2), line), Reply::OK, "{line}");
+        assert_eq!(cluster.call(server(2), line), ok(), "{line}");
     }
-    assert_eq!(cluster.call(server(3), &format!("RAFT TRANSFER {leader}")), Reply::OK);
+    assert_eq!(cluster.call(server(3), &format!("RAFT TRANSFER {leader}")), ok());
     assert_eq!(cluster.node(leader).unwrap().raft().membership_index(), last);
     // What contradicts is told.
     let reply = cluster.call(server(1), "RAFT ADD 4 10.0.0.9:7201 10.0.0.9:7101");
@@ -183,19 +186,19 @@ fn asking_twice_changes_nothing_more() {
 #[test]
 fn transfer_goes_where_it_is_asked_to_through_any_node() {
     let (mut cluster, leader) = founded(3, 4);
-    let others: Vec<ServerId> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    let others: Vec<ServerId> = cluster.alive().into_iter().filter(|id| *id != leader).collect();
     // 1. Through the one that takes over, the one that gives up, and a bystander.
     for (through, to) in [(others[0], others[0]), (others[0], others[1]), (leader, others[0])] {
-        assert_eq!(cluster.call(through, &format!("RAFT TRANSFER {to}")), Reply::OK);
+        assert_eq!(cluster.call(through, &format!("RAFT TRANSFER {to}")), ok());
         cluster.run_until(SECOND, "it leads", |c| c.leader() == Some(to));
     }
     // 2. To whoever is best.
     let before = cluster.leader();
-    assert_eq!(cluster.call(leader, "RAFT TRANSFER"), Reply::OK);
+    assert_eq!(cluster.call(leader, "RAFT TRANSFER"), ok());
     cluster.run_until(SECOND, "another leads", |c| c.leader().is_some() && c.leader() != before);
     // 3. To one that is down, or nobody.
     let leads = cluster.leader().unwrap();
-    let down = cluster.ids().into_iter().find(|id| *id != leads).unwrap();
+    let down = cluster.alive().into_iter().find(|id| *id != leads).unwrap();
     cluster.kill(down);
     cluster.run_for(Duration::from_millis(50));
     let reply = cluster.call(leads, &format!("RAFT TRANSFER {down}"));
@@ -207,7 +210,7 @@ fn transfer_goes_where_it_is_asked_to_through_any_node() {
 #[test]
 fn dry_run_tells_and_changes_nothing() {
     let (mut cluster, leader) = founded(3, 2);
-    let follower = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    let follower = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
     let index = cluster.node(leader).unwrap().raft().membership_index();
     let said = text(cluster.call(follower, &format!("RAFT REMOVE {follower} DRYRUN")));
     assert!(said.contains("voters now: 1, 2, 3; 2 of 3 are needed; in touch: 1, 2, 3"), "{said}");
@@ -227,7 +230,7 @@ fn dry_run_tells_and_changes_nothing() {
     assert!(said.contains("nothing would change"), "{said}");
     // With one of three down, another's leaving would stop the cluster.
     cluster.kill(follower);
-    let other = cluster.ids().into_iter().find(|id| ![leader, follower].contains(id)).unwrap();
+    let other = cluster.alive().into_iter().find(|id| ![leader, follower].contains(id)).unwrap();
     cluster.run_for(SECOND);
     let said = text(cluster.call(leader, &format!("RAFT REMOVE {other} DRYRUN")));
     assert!(said.contains("a majority would be missing"), "{said}");
@@ -239,7 +242,7 @@ fn dry_run_tells_and_changes_nothing() {
 #[test]
 fn without_a_leader_requests_are_surely_not_done() {
     let (mut cluster, leader) = founded(3, 6);
-    for id in cluster.ids().into_iter().filter(|id| *id != leader) {
+    for id in cluster.alive().into_iter().filter(|id| *id != leader) {
         cluster.kill(id);
     }
     cluster.run_for(2 * SECOND);
@@ -251,8 +254,8 @@ fn without_a_leader_requests_are_surely_not_done() {
 fn a_wiped_node_is_readmitted_by_one_command() {
     for seed in 0..10 {
         let (mut cluster, leader) = founded(3, seed);
-        assert_eq!(cluster.call(leader, "SET x 1"), Reply::OK);
-        let wiped = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+        assert_eq!(cluster.call(leader, "SET x 1"), ok());
+        let wiped = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
         cluster.kill(wiped);
         // 1. Nothing is assumed of one that is merely down.
         cluster.run_for(SECOND);
@@ -264,28 +267,22 @@ fn a_wiped_node_is_readmitted_by_one_command() {
         let role = |c: &Cluster| c.node(wiped).map(|node| node.status().role);
         assert_eq!(role(&cluster), Some(Role::Recovering));
         // 2. One word, through another follower.
-        let other = cluster.ids().into_iter().find(|id| ![leader, wiped].contains(id)).unwrap();
-        assert_eq!(cluster.call(other, &format!("RAFT ADD {wiped}")), Reply::OK);
+        let other = cluster.alive().into_iter().find(|id| ![leader, wiped].contains(id)).unwrap();
+        assert_eq!(cluster.call(other, &format!("RAFT ADD {wiped}")), ok());
         wait_for_voters(&mut cluster, &[1, 2, 3]);
         assert_eq!(role(&cluster), Some(Role::Follower), "seed {seed}");
         // 3. It is as good as any: the cluster lives on with it and one more.
         cluster.converge(5 * SECOND);
         cluster.kill(other);
         cluster.run_for(SECOND);
-        assert_eq!(cluster.call(wiped, "INCR x"), Reply::Integer(2), "seed {seed}");
+        assert_eq!(cluster.call(wiped, "INCR x"), Value::Integer(2), "seed {seed}");
     }
 }
 
 #[test]
 fn a_wiped_node_is_readmitted_by_itself_where_the_configuration_says_so() {
-    let mut config = Config::single(&Overrides::default()).unwrap();
-    config.cluster.readmit = Readmit::Auto;
-    config.cluster.nodes = crate::memory::listed(3);
     for seed in 0..10 {
-        let mut cluster = Cluster::with_config(config.clone(), seed);
-        cluster.run_until(2 * SECOND, "the first leader", |c| c.leader().is_some());
-        cluster.converge(2 * SECOND);
-        let leader = cluster.leader().unwrap();
+        let (mut cluster, leader) = founded_with(seed, Settings { readmit: 1, ..Cluster::calm() });
         // Whoever led loses its disk.
         cluster.kill(leader);
         cluster.wipe(leader);
@@ -295,7 +292,7 @@ fn a_wiped_node_is_readmitted_by_itself_where_the_configuration_says_so() {
             let member = c.node(leads)?.raft().membership().member(leader)?.clone();
             Some((member.voter, member.incarnation.0))
         };
-        let anew = 1000 + leader.0 + 100;
+        let anew = cluster.node(leader).unwrap().status().incarnation.0;
         cluster.run_until(20 * SECOND, "it votes anew", |c| known(c) == Some((true, anew)));
         cluster.converge(5 * SECOND);
     }
@@ -306,17 +303,17 @@ fn a_node_is_replaced_in_one_change() {
     for seed in 0..10 {
         let (mut cluster, leader) = founded(3, seed);
         let old = server(1 + seed % 3);
-        cluster.join(server(4));
+        cluster.start(server(4));
         if seed % 2 == 0 && old != leader {
             cluster.kill(old);
         }
         let through = cluster.leader().unwrap_or(leader);
         let line = format!("RAFT REPLACE {old} {}", words(4));
-        assert_eq!(cluster.call(through, &line), Reply::OK, "seed {seed}");
+        assert_eq!(cluster.call(through, &line), ok(), "seed {seed}");
         let expected: Vec<u64> = (1..=4).filter(|id| *id != old.0).collect();
         wait_for_voters(&mut cluster, &expected);
         cluster.run_until(5 * SECOND, "one leads", |c| c.leader().is_some());
-        assert_eq!(cluster.call(server(4), &line), Reply::OK, "asked again");
+        assert_eq!(cluster.call(server(4), &line), ok(), "asked again");
         assert_eq!(voters(&cluster), Some(expected));
     }
 }
@@ -325,11 +322,11 @@ fn a_node_is_replaced_in_one_change() {
 fn a_joint_change_goes_on_after_the_leader_is_killed_midway() {
     for seed in 0..40 {
         let (mut cluster, leader) = founded(3, seed);
-        cluster.join(server(4));
+        cluster.start(server(4));
         cluster.run_for(Duration::from_millis(300));
         let client = cluster.connect(leader);
-        let removed = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
-        cluster.send(leader, client, &[&format!("RAFT REPLACE {removed} {}", words(4))]);
+        let removed = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
+        cluster.send(client, &[&format!("RAFT REPLACE {removed} {}", words(4))]);
         // 1. The leader dies at some moment of the change.
         let moment = Duration::from_micros(cluster.draw(4000));
         cluster.run_for(moment);
@@ -343,25 +340,25 @@ fn a_joint_change_goes_on_after_the_leader_is_killed_midway() {
         let before = vec![1, 2, 3];
         let after: Vec<u64> = (1..=4).filter(|id| *id != removed.0).collect();
         assert!(found == before || found == after, "seed {seed}: {found:?}");
-        assert_eq!(cluster.call(cluster.leader().unwrap(), "INCR n"), Reply::Integer(1));
+        assert_eq!(cluster.call(cluster.leader().unwrap(), "INCR n"), Value::Integer(1));
     }
 }
 
 #[test]
 fn a_removed_server_that_comes_back_is_added_anew() {
     let (mut cluster, leader) = founded(3, 3);
-    let gone = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
-    assert_eq!(cluster.call(gone, "INCR n"), Reply::Integer(1));
-    assert_eq!(cluster.call(leader, &format!("RAFT REMOVE {gone}")), Reply::OK);
+    let gone = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
+    assert_eq!(cluster.call(gone, "INCR n"), Value::Integer(1));
+    assert_eq!(cluster.call(leader, &format!("RAFT REMOVE {gone}")), ok());
     cluster.run_for(3 * SECOND);
     // 1. Its clients are told that nothing is done.
     let reply = cluster.call(gone, "INCR n");
     assert!(error(&reply).starts_with("CLUSTERDOWN "), "{reply:?}");
     // 2. Added again under the same id, on the same directory: its batches begin anew.
-    assert_eq!(cluster.call(leader, &format!("RAFT ADD {}", words(gone.0))), Reply::OK);
+    assert_eq!(cluster.call(leader, &format!("RAFT ADD {}", words(gone.0))), ok());
     wait_for_voters(&mut cluster, &[1, 2, 3]);
     cluster.converge(5 * SECOND);
-    assert_eq!(cluster.call(gone, "INCR n"), Reply::Integer(2));
+    assert_eq!(cluster.call(gone, "INCR n"), Value::Integer(2));
 }
 
 #[test]
@@ -370,12 +367,12 @@ fn a_member_that_was_away_while_everyone_else_changed_finds_back() {
     let (mut cluster, _) = founded(3, 8);
     cluster.kill(server(3));
     for id in [4, 5] {
-        cluster.join(server(id));
-        assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(id))), Reply::OK);
+        cluster.start(server(id));
+        assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(id))), ok());
         wait_for_voters(&mut cluster, &(1..=id).collect::<Vec<u64>>());
     }
     for id in [1, 2] {
-        assert_eq!(cluster.call(server(4), &format!("RAFT REMOVE {id}")), Reply::OK);
+        assert_eq!(cluster.call(server(4), &format!("RAFT REMOVE {id}")), ok());
     }
     wait_for_voters(&mut cluster, &[3, 4, 5]);
     for id in [1, 2] {
@@ -383,7 +380,7 @@ fn a_member_that_was_away_while_everyone_else_changed_finds_back() {
     }
     cluster.start(server(3));
     cluster.converge(5 * SECOND);
-    assert_eq!(cluster.call(server(3), "INCR n"), Reply::Integer(1));
+    assert_eq!(cluster.call(server(3), "INCR n"), Value::Integer(1));
 }
 
 #[test]
@@ -395,13 +392,13 @@ fn a_member_that_was_away_takes_a_readmitted_one_for_its_leader() {
     cluster.wipe(server(4));
     cluster.start(server(4));
     cluster.run_for(2 * SECOND);
-    assert_eq!(cluster.call(server(1), "RAFT ADD 4"), Reply::OK);
+    assert_eq!(cluster.call(server(1), "RAFT ADD 4"), ok());
     wait_for_voters(&mut cluster, &[1, 2, 3, 4, 5]);
     cluster.run_for(SECOND);
-    assert_eq!(cluster.call(server(1), "RAFT TRANSFER 4"), Reply::OK);
+    assert_eq!(cluster.call(server(1), "RAFT TRANSFER 4"), ok());
     // 2. Server 5 comes back, and knows server 4 on its old directory.
     cluster.start(server(5));
     cluster.converge(5 * SECOND);
     assert_eq!(cluster.leader(), Some(server(4)));
-    assert_eq!(cluster.call(server(5), "INCR n"), Reply::Integer(1));
+    assert_eq!(cluster.call(server(5), "INCR n"), Value::Integer(1));
 }

@@ -6,29 +6,29 @@
 
 use std::time::Duration;
 
-use crate::memory::Cluster;
-use crate::memory::members::{SECOND, founded, server, wait_for_voters, words};
-use raftkv::config::{Config, Overrides, Readmit};
-use raftkv::limits;
 use raftkv::node::Role;
-use raftkv::proto::reply::Reply;
+use raftkv::proto::reply_decoder::Value;
+use raftkv::sim::Cluster;
+use raftkv::sim::script::{Kind, Settings};
 use raftkv::types::{LogIndex, Term};
+
+use super::support::{SECOND, founded, founded_with, ok, server, wait_for_voters, words};
 
 /// Adds a server that joins, and waits until exactly `expected` vote.
 fn add(cluster: &mut Cluster, through: u64, id: u64, expected: &[u64]) {
-    cluster.join(server(id));
+    cluster.start(server(id));
     let line = format!("RAFT ADD {}", words(id));
-    assert_eq!(cluster.call(server(through), &line), Reply::OK);
+    assert_eq!(cluster.call(server(through), &line), ok());
     wait_for_voters(cluster, expected);
 }
 
 fn remove(cluster: &mut Cluster, through: u64, id: u64, expected: &[u64]) {
-    assert_eq!(cluster.call(server(through), &format!("RAFT REMOVE {id}")), Reply::OK);
+    assert_eq!(cluster.call(server(through), &format!("RAFT REMOVE {id}")), ok());
     wait_for_voters(cluster, expected);
 }
 
 fn transfer(cluster: &mut Cluster, through: u64, to: u64) {
-    assert_eq!(cluster.call(server(through), &format!("RAFT TRANSFER {to}")), Reply::OK);
+    assert_eq!(cluster.call(server(through), &format!("RAFT TRANSFER {to}")), ok());
     cluster.run_until(2 * SECOND, "it leads", |c| c.leader() == Some(server(to)));
 }
 
@@ -38,7 +38,7 @@ fn lose_disk(cluster: &mut Cluster, through: u64, id: u64, expected: &[u64]) {
     cluster.wipe(server(id));
     cluster.start(server(id));
     cluster.run_for(2 * SECOND);
-    assert_eq!(cluster.call(server(through), &format!("RAFT ADD {id}")), Reply::OK);
+    assert_eq!(cluster.call(server(through), &format!("RAFT ADD {id}")), ok());
     wait_for_voters(cluster, expected);
     cluster.run_for(SECOND);
 }
@@ -54,7 +54,7 @@ fn a_member_that_was_away_is_reached_by_a_readmitted_leader_of_a_larger_id() {
     cluster.start(server(4));
     cluster.converge(5 * SECOND);
     assert_eq!(cluster.leader(), Some(server(5)));
-    assert_eq!(cluster.call(server(4), "INCR n"), Reply::Integer(1));
+    assert_eq!(cluster.call(server(4), "INCR n"), Value::Integer(1));
 }
 
 /// Found by seed 62195.
@@ -67,21 +67,21 @@ fn a_member_that_was_added_again_while_away_follows_a_readmitted_leader() {
     lose_disk(&mut cluster, 1, 5, &[1, 2, 3, 5]);
     transfer(&mut cluster, 1, 5);
     // 2. It is added again. The leader can't name its directory, and it knows the leader on another.
-    assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(4))), Reply::OK);
+    assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(4))), ok());
     cluster.start(server(4));
     wait_for_voters(&mut cluster, &[1, 2, 3, 4, 5]);
     assert_eq!(cluster.leader(), Some(server(5)));
-    assert_eq!(cluster.call(server(4), "INCR n"), Reply::Integer(1));
+    assert_eq!(cluster.call(server(4), "INCR n"), Value::Integer(1));
 }
 
 #[test]
 fn a_member_that_was_away_is_reached_by_a_leader_of_a_larger_id_that_moved() {
     let (mut cluster, _) = founded(3, 2);
     cluster.kill(server(2));
-    let line = "RAFT MOVE 3 10.0.0.33:7201 10.0.0.33:7101";
-    assert_eq!(cluster.call(server(1), line), Reply::OK);
+    let line = "RAFT MOVE 3 10.0.1.3:7201 10.0.1.3:7101";
+    assert_eq!(cluster.call(server(1), line), ok());
     cluster.kill(server(3));
-    cluster.relocate(server(3), &["10.0.0.33:7201".to_owned()]);
+    cluster.relocate(server(3), &["10.0.1.3:7201".to_owned()]);
     cluster.start(server(3));
     cluster.run_until(5 * SECOND, "one leads", |c| c.leader().is_some());
     transfer(&mut cluster, 1, 3);
@@ -96,11 +96,11 @@ fn a_leader_that_is_said_to_have_moved_is_linked_until_it_does() {
     // The command comes before the server's own restart: meanwhile it is where it was.
     let (mut cluster, _) = founded(3, 4);
     transfer(&mut cluster, 1, 3);
-    let line = "RAFT MOVE 3 10.0.0.33:7201 10.0.0.33:7101";
-    assert_eq!(cluster.call(server(1), line), Reply::OK);
+    let line = "RAFT MOVE 3 10.0.1.3:7201 10.0.1.3:7101";
+    assert_eq!(cluster.call(server(1), line), ok());
     let term = cluster.node(server(3)).unwrap().status().current_term;
     for other in [1, 2] {
-        cluster.reset_link(server(3), server(other));
+        cluster.strike(Kind::Reset, 3, other, 0);
         cluster.run_for(2 * SECOND);
         let raft = cluster.node(server(3)).unwrap().raft();
         assert!(raft.has_link(server(other)), "server {other} can't dial it there");
@@ -108,7 +108,7 @@ fn a_leader_that_is_said_to_have_moved_is_linked_until_it_does() {
     assert!(cluster.node(server(3)).unwrap().status().current_term <= Term(term.0 + 2));
     // It moves.
     cluster.kill(server(3));
-    cluster.relocate(server(3), &["10.0.0.33:7201".to_owned()]);
+    cluster.relocate(server(3), &["10.0.1.3:7201".to_owned()]);
     cluster.start(server(3));
     cluster.converge(5 * SECOND);
 }
@@ -120,7 +120,7 @@ fn a_member_that_lags_and_a_new_one_elect_a_leader() {
     cluster.kill(server(3));
     add(&mut cluster, 2, 4, &[1, 2, 3, 4]);
     remove(&mut cluster, 2, 1, &[2, 3, 4]);
-    assert_eq!(cluster.call(server(2), "SET a 1"), Reply::OK);
+    assert_eq!(cluster.call(server(2), "SET a 1"), ok());
     cluster.run_for(SECOND);
     // 2. Of the three that vote now, the one that both know dies. Server 3 has never heard of
     //    server 4, which starts again and leads nobody yet.
@@ -132,7 +132,7 @@ fn a_member_that_lags_and_a_new_one_elect_a_leader() {
     }
     cluster.run_until(10 * SECOND, "they elect", |c| c.leader() == Some(server(4)));
     cluster.converge(5 * SECOND);
-    assert_eq!(cluster.call(server(3), "INCR a"), Reply::Integer(2));
+    assert_eq!(cluster.call(server(3), "INCR a"), Value::Integer(2));
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn a_member_that_lags_votes_for_a_readmitted_one() {
     lose_disk(&mut cluster, 1, 5, &[1, 2, 3, 4, 5]);
     cluster.kill(server(4));
     cluster.run_for(SECOND);
-    assert_eq!(cluster.call(server(1), "SET a 1"), Reply::OK);
+    assert_eq!(cluster.call(server(1), "SET a 1"), ok());
     cluster.run_for(SECOND);
     // 2. Servers 3 and 4 are back and servers 1 and 2 gone: only server 5 can lead, and only by
     //    the vote of server 3, which knows its old directory.
@@ -169,14 +169,14 @@ fn a_guest_stays_one_until_its_membership_is_reached() {
     let big = "x".repeat(300 * 1024);
     let write = |cluster: &mut Cluster| {
         for key in 0..6 {
-            assert_eq!(cluster.call(server(1), &format!("SET big{key} {big}")), Reply::OK);
+            assert_eq!(cluster.call(server(1), &format!("SET big{key} {big}")), ok());
         }
     };
     write(&mut cluster);
     let line = "RAFT ADD 6 10.0.0.6:7201 10.0.0.6:7101 LEARNER";
-    assert_eq!(cluster.call(server(1), line), Reply::OK);
+    assert_eq!(cluster.call(server(1), line), ok());
     write(&mut cluster);
-    assert_eq!(cluster.call(server(1), "RAFT REMOVE 6"), Reply::OK);
+    assert_eq!(cluster.call(server(1), "RAFT REMOVE 6"), ok());
     write(&mut cluster);
     lose_disk(&mut cluster, 1, 5, &[1, 2, 3, 4, 5]);
     transfer(&mut cluster, 1, 5);
@@ -198,10 +198,10 @@ fn an_isolated_leader_with_an_uncommitted_membership_is_reached_by_a_new_one() {
     // Large enough that each is an entry of its own.
     let large = "x".repeat(raftkv::limits::GATHER_BYTES);
     for value in 0..200 {
-        cluster.send(server(1), client, &[&format!("SET key{value} {large}")]);
-        cluster.step();
+        cluster.send(client, &[&format!("SET key{value} {large}")]);
+        cluster.run_for(Duration::from_micros(100));
     }
-    cluster.send(server(1), client, &["RAFT REMOVE 2 FORCE"]);
+    cluster.send(client, &["RAFT REMOVE 2 FORCE"]);
     cluster.run_for(Duration::from_millis(20));
     let alone = cluster.node(server(1)).unwrap().raft();
     let wrong = alone.membership_index();
@@ -235,19 +235,13 @@ fn a_removed_server_is_added_again_by_a_leader_that_it_never_met() {
     // 2. Added again, on its old directory.
     cluster.start(server(3));
     cluster.run_for(SECOND);
-    assert_eq!(cluster.call(server(5), &format!("RAFT ADD {}", words(3))), Reply::OK);
+    assert_eq!(cluster.call(server(5), &format!("RAFT ADD {}", words(3))), ok());
     wait_for_voters(&mut cluster, &[3, 4, 5]);
     cluster.converge(5 * SECOND);
 }
 
 fn automatic(count: u64, seed: u64) -> Cluster {
-    let mut config = Config::single(&Overrides::default()).unwrap();
-    config.cluster.readmit = Readmit::Auto;
-    config.cluster.nodes = crate::memory::listed(count);
-    let mut cluster = Cluster::with_config(config, seed);
-    cluster.run_until(2 * SECOND, "the first leader", |c| c.leader().is_some());
-    cluster.converge(2 * SECOND);
-    cluster
+    founded_with(seed, Settings { nodes: count, readmit: 1, ..Cluster::calm() }).0
 }
 
 #[test]
@@ -264,7 +258,7 @@ fn a_wiped_node_makes_itself_known_from_where_nobody_was_told_that_it_is() {
         //    addresses in its configuration.
         cluster.kill(server(id));
         cluster.wipe(server(id));
-        cluster.relocate(server(id), &["10.0.0.33:7201".to_owned()]);
+        cluster.relocate(server(id), &[format!("10.0.1.{id}:7201")]);
         cluster.start(server(id));
         // 2. The others can't dial it. Whatever its id, it dials them, and is readmitted.
         cluster.run_until(20 * SECOND, "it votes anew", |c| {
@@ -320,8 +314,7 @@ fn founder_of_a_list_of_one_that_is_known_on_another_directory_founds_nothing() 
         }
         cluster.run_for(SECOND + Duration::from_millis(13 * round));
         cluster.start(server(1));
-        // Who is down is dialled again after this pause at most.
-        cluster.run_for(limits::DIAL_RETRY_MAX * 5 / 4);
+        // The others may be waiting for a dial that was lost while it was unreachable.
         cluster.heal();
         cluster.run_for(3 * SECOND);
         let node = cluster.node(server(1)).unwrap();
@@ -330,7 +323,7 @@ fn founder_of_a_list_of_one_that_is_known_on_another_directory_founds_nothing() 
     }
     // 3. One command, and it is in again.
     let through = cluster.leader().unwrap();
-    assert_eq!(cluster.call(through, "RAFT ADD 1"), Reply::OK);
+    assert_eq!(cluster.call(through, "RAFT ADD 1"), ok());
     wait_for_voters(&mut cluster, &[1, 2, 3]);
 }
 
@@ -342,7 +335,7 @@ fn a_directory_whose_place_was_taken_is_told_and_admitted_again() {
     let old = cluster.exchange_disk(server(3));
     cluster.start(server(3));
     cluster.run_for(2 * SECOND);
-    assert_eq!(cluster.call(server(1), "RAFT ADD 3"), Reply::OK);
+    assert_eq!(cluster.call(server(1), "RAFT ADD 3"), ok());
     wait_for_voters(&mut cluster, &[1, 2, 3]);
     add(&mut cluster, 1, 4, &[1, 2, 3, 4]);
     add(&mut cluster, 1, 5, &[1, 2, 3, 4, 5]);
@@ -360,7 +353,7 @@ fn a_directory_whose_place_was_taken_is_told_and_admitted_again() {
     assert_eq!(cluster.node(server(3)).unwrap().status().role, Role::Recovering);
     // 3. One command lets it in.
     let through = cluster.leader().unwrap();
-    assert_eq!(cluster.call(through, "RAFT ADD 3"), Reply::OK);
+    assert_eq!(cluster.call(through, "RAFT ADD 3"), ok());
     wait_for_voters(&mut cluster, &[3, 4, 5]);
     cluster.converge(5 * SECOND);
 }

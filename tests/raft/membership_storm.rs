@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::memory::members::{SECOND, server, voters};
-use crate::memory::{Cluster, Disk, Weather};
-use raftkv::config::{Config, Overrides, Readmit};
 use raftkv::limits;
 use raftkv::node::Role;
-use raftkv::proto::reply::Reply;
-use raftkv::types::{ClientId, ServerId};
+use raftkv::proto::reply_decoder::Value;
+use raftkv::sim::script::Settings;
+use raftkv::sim::{Cluster, Connection, RemovedDisk};
+use raftkv::types::ServerId;
+
+use super::support::{SECOND, bad_weather, ok, server, voters};
 
 /// How many servers there are, members or not.
 const SERVERS: u64 = 6;
@@ -46,9 +47,9 @@ struct Storm {
     cluster: Cluster,
     down: Vec<ServerId>,
     /// Disks that were put aside when a new one was put in.
-    aside: BTreeMap<ServerId, (Disk, u64)>,
+    aside: BTreeMap<ServerId, RemovedDisk>,
     /// Who was asked to move, and where to.
-    moving: Vec<(ServerId, String, ServerId, ClientId)>,
+    moving: Vec<(ServerId, String, ServerId, Connection)>,
     moves: u64,
     founders: u64,
     /// How much is written.
@@ -59,23 +60,21 @@ struct Storm {
 impl Storm {
     fn begin(seed: u64) -> Storm {
         let founders = 1 + seed % 3;
-        let mut config = Config::single(&Overrides::default()).expect("the defaults are sound");
-        config.cluster.nodes = crate::memory::listed(founders);
-        if seed % 4 == 1 {
-            // Newcomers, and those who were away, begin with a snapshot.
-            config.storage.snapshot_log_bytes = limits::SNAPSHOT_LOG_BYTES_MIN;
-        }
-        if seed % 5 == 2 {
-            config.cluster.readmit = Readmit::Auto;
-        }
+        let settings = Settings {
+            nodes: founders,
+            spares: SERVERS - founders,
+            snapshot_kib: if seed % 4 == 1 { limits::SNAPSHOT_LOG_BYTES_MIN / 1024 } else { 0 },
+            readmit: u64::from(seed % 5 == 2),
+            ..Cluster::calm()
+        };
         let writes = if seed % 4 == 1 { 4 } else { 1 };
-        let mut cluster = Cluster::with_config(config, seed);
+        let mut cluster = Cluster::with(seed, settings);
         cluster.run_until(3 * SECOND, "the first leader", |c| c.leader().is_some());
         for id in founders + 1..=SERVERS {
-            cluster.join(server(id));
+            cluster.start(server(id));
         }
         if seed.is_multiple_of(2) {
-            cluster.weather = Weather::storm();
+            cluster.set_conditions(&bad_weather(founders));
         }
         Storm {
             cluster,
@@ -115,20 +114,20 @@ impl Storm {
         self.aside.is_empty() && voters.iter().all(has_disk)
     }
 
-    fn say(&mut self, line: &str) -> Option<(ServerId, ClientId)> {
+    fn say(&mut self, line: &str) -> Option<(ServerId, Connection)> {
         let alive = self.cluster.alive();
         if alive.is_empty() {
             return None;
         }
         let through = alive[self.cluster.draw(alive.len() as u64) as usize];
         let client = self.cluster.connect(through);
-        self.story.push(format!("{} n{through}: {line}", self.cluster.now.0 / 1_000_000));
-        self.cluster.send(through, client, &[line]);
+        self.story.push(format!("{} n{through}: {line}", self.cluster.now().0 / 1_000_000));
+        self.cluster.send(client, &[line]);
         Some((through, client))
     }
 
     fn note(&mut self, what: &str, id: ServerId) {
-        self.story.push(format!("{} {what} n{id}", self.cluster.now.0 / 1_000_000));
+        self.story.push(format!("{} {what} n{id}", self.cluster.now().0 / 1_000_000));
     }
 
     fn kill(&mut self, id: ServerId) {
@@ -188,15 +187,15 @@ impl Storm {
     fn move_on(&mut self) {
         for (id, address, through, client) in std::mem::take(&mut self.moving) {
             let is_there = self.cluster.node(through).is_some();
-            let reply = is_there.then(|| self.cluster.replies(through, client).pop()).flatten();
-            let mut addresses = self.cluster.addresses(id).to_vec();
+            let reply = is_there.then(|| self.cluster.replies(client).pop()).flatten();
+            let mut addresses = self.cluster.addresses(id);
             match reply {
                 None if is_there => {
                     self.moving.push((id, address, through, client));
                     continue;
                 }
-                Some(Reply::Error(text)) if !text.starts_with("INDOUBT") => continue,
-                Some(Reply::Simple(_)) => addresses = vec![address],
+                Some(Value::Error(text)) if !text.starts_with("INDOUBT") => continue,
+                Some(Value::Simple(_)) => addresses = vec![address],
                 _ => addresses.push(address),
             }
             self.cluster.relocate(id, &addresses);
@@ -205,7 +204,7 @@ impl Storm {
 
     /// A server's id and addresses, as an operator knows them.
     fn words(&self, id: ServerId) -> String {
-        let peer = self.cluster.addresses(id).last().expect("it has one");
+        let peer = self.cluster.addresses(id).pop().expect("it has one");
         format!("{id} {peer} {}", peer.replace(":7201", ":7101"))
     }
 
@@ -263,7 +262,7 @@ impl Storm {
         for _ in 0..self.writes {
             let key = self.cluster.draw(8);
             let line = format!("SET key{key} {}", "x".repeat(4096 * self.writes as usize));
-            self.cluster.send(through, client, &[&line]);
+            self.cluster.send(client, &[&line]);
         }
     }
 
@@ -272,7 +271,7 @@ impl Storm {
         let nodes = self.cluster.alive().into_iter().filter_map(|id| self.cluster.node(id));
         let memberships = nodes.map(|node| node.raft().membership().clone());
         for member in memberships.flat_map(|one| one.members().to_vec()).collect::<Vec<_>>() {
-            let mut addresses = self.cluster.addresses(member.id).to_vec();
+            let mut addresses = self.cluster.addresses(member.id);
             if !addresses.contains(&member.peer) {
                 addresses.push(member.peer);
                 self.cluster.relocate(member.id, &addresses);
@@ -282,17 +281,17 @@ impl Storm {
 
     /// Healed, a change under way ends, and everyone who is a member agrees.
     fn settle(&mut self) {
-        self.cluster.weather = Weather::calm();
+        self.cluster.calm_down();
         self.cluster.heal();
         for id in std::mem::take(&mut self.down) {
             self.cluster.start(id);
         }
         self.go_where_they_are_looked_for();
         for patience in [60, 20, 20] {
-            let deadline = self.cluster.now.after(patience * SECOND);
+            let deadline = self.cluster.now().after(patience * SECOND);
             while !self.has_settled() {
                 self.move_on();
-                assert!(self.cluster.now < deadline, "it does not settle");
+                assert!(self.cluster.now() < deadline, "it does not settle");
                 self.cluster.step();
             }
             let leader = self.cluster.leader().expect("it has settled");
@@ -300,7 +299,7 @@ impl Storm {
             // What was asked for in the storm may remove it in this very moment, but not for long.
             let role = self.cluster.node(leader).expect("it runs").status().role;
             let is_excused = patience == 60 && role == Role::Removed;
-            let is_done = !matches!(reply, Reply::Error(_));
+            let is_done = !matches!(reply, Value::Error(_));
             assert!(is_done || is_excused, "{reply:?} by n{leader}");
             // Whoever lost its disk hears of it.
             self.cluster.run_for(2 * SECOND);
@@ -316,10 +315,10 @@ impl Storm {
             let through = self.cluster.leader().expect("one leads");
             self.note("readmit", id);
             let reply = self.cluster.call(through, &format!("RAFT ADD {id}"));
-            assert_eq!(reply, Reply::OK, "n{id}");
-            let deadline = self.cluster.now.after(30 * SECOND);
+            assert_eq!(reply, ok(), "n{id}");
+            let deadline = self.cluster.now().after(30 * SECOND);
             while !self.is_on_its_disk(id) || !self.has_settled() {
-                assert!(self.cluster.now < deadline, "n{id} is not let in again");
+                assert!(self.cluster.now() < deadline, "n{id} is not let in again");
                 self.cluster.step();
             }
         }

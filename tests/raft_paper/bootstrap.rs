@@ -6,7 +6,7 @@ use raftkv::raft::RoleName;
 use raftkv::raft::membership::Membership;
 use raftkv::types::{Incarnation, LogIndex, ServerId};
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 fn founders_question(term: u64, pre_vote: bool) -> Message {
     Message::RequestVote(RequestVote { pre_vote, bootstrap: true, ..vote_request(term, (0, 0)) })

@@ -4,7 +4,7 @@ use raftkv::proto::entry::EntryKind;
 use raftkv::raft::RoleName;
 use raftkv::types::{LogIndex, WalSeq};
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 #[test]
 fn section_3_6_2_commits_no_entry_of_an_older_term_by_counting() {

@@ -7,7 +7,7 @@ use raftkv::proto::message::{AppendEntries, Message, Vote};
 use raftkv::raft::RoleName;
 use raftkv::types::{ClusterTime, Term};
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 #[test]
 fn closed_connection_of_the_leader_starts_a_pre_vote_within_milliseconds() {

@@ -3,7 +3,7 @@
 use raftkv::raft::RoleName;
 use raftkv::types::{ServerId, Term};
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 #[test]
 fn section_3_4_a_follower_that_hears_nothing_asks_within_the_timeout() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftkv::proto::message::{Message, RequestVote};
 use raftkv::raft::RoleName;
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 const ALMOST: Duration = Duration::from_millis(149);
 

@@ -12,7 +12,7 @@ use raftkv::raft::change::{Change, ChangeRefused};
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::types::{Incarnation, LogIndex, ServerId};
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 pub fn addresses(id: u64) -> Addresses {
     Addresses {

@@ -8,8 +8,8 @@ use raftkv::raft::change::{Change, ChangeRefused};
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::types::{Incarnation, LogIndex, ServerId, Term};
 
-use crate::membership::*;
-use crate::support::*;
+use crate::raft_paper::membership::*;
+use crate::raft_paper::support::*;
 
 fn told(mail: &Mail) -> Vec<u64> {
     let told = |(to, message): &(u64, Message)| {

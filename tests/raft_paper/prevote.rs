@@ -3,7 +3,7 @@
 use raftkv::raft::RoleName;
 use raftkv::types::Instant;
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 #[test]
 fn section_9_6_a_partitioned_server_keeps_its_term() {

@@ -2,7 +2,7 @@
 
 use raftkv::types::{LogIndex, ReadRound, ServerId};
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 #[test]
 fn section_6_4_no_read_before_this_terms_first_commit() {

@@ -9,7 +9,7 @@ use raftkv::proto::message::{AppendOutcome, GrowthRefusal, Message};
 use raftkv::raft::RoleName;
 use raftkv::types::{LogIndex, LogRoom, Room, ServerId, Term};
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 /// The leader's log in figure 3.6, for term 8.
 const FIGURE_3_6: [u64; 10] = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6];

@@ -8,7 +8,7 @@ use raftkv::proto::message::{InstallOutcome, InstallSnapshot, Message};
 use raftkv::raft::RoleName;
 use raftkv::types::{LogIndex, ServerId, SnapshotId, Term};
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 /// A leader of term 2 whose log begins behind entry 8 of term 1, with entries 9 and 10 of that term
 /// and its own first one, 11; server 2 has said that it has nothing behind entry 3.

@@ -4,7 +4,7 @@ use raftkv::proto::message::{GrowthRefusal, Message};
 use raftkv::raft::RoleName;
 use raftkv::types::{Room, Term};
 
-use crate::support::*;
+use crate::raft_paper::support::*;
 
 fn told(mail: &Mail) -> Vec<u64> {
     let told = |(to, message): &(u64, Message)| {

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::*;
+use crate::storage::support::*;
 use raftkv::config::SyncMode;
 use raftkv::storage::inspection::{self, Start, Verdict};
 use raftkv::storage::{Options, Storage, StorageError};

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use crate::support::*;
+use crate::storage::support::*;
 use raftkv::config::SyncMode;
 use raftkv::storage::{Storage, StorageError};
 use raftkv::types::{Boot, Identity, Incarnation, Nonce, ServerId};

@@ -1,6 +1,6 @@
 //! The log on a real filesystem, with both engines: what was durable is there after a reopening.
 
-use crate::support::*;
+use crate::storage::support::*;
 use raftkv::config::SyncMode;
 use raftkv::proto::entry::LogWrite;
 use raftkv::storage::{Storage, StorageError};

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use crate::support::*;
+use crate::storage::support::*;
 use bytes::Bytes;
 use raftkv::limits;
 use raftkv::storage::{PieceRead, SnapshotEvent, Storage, StorageError};

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::support::*;
+use crate::storage::support::*;
 use raftkv::config::SyncMode;
 use raftkv::storage::StorageError;
 
@@ -31,11 +31,8 @@ fn writer_process() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn sync_error_is_final_and_named() {
-    if !Command::new("strace").arg("-V").output().is_ok_and(|out| out.status.success()) {
-        println!("skipped: strace is not installed");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = 0;
     let mut errors = 0;
@@ -44,7 +41,7 @@ fn sync_error_is_final_and_named() {
         let output = Command::new("strace")
             .args(["-f", "-qq", "-e", "trace=fdatasync,fsync", "-e", &inject])
             .arg(std::env::current_exe().unwrap())
-            .args(["--exact", "sync_error::writer_process", "--ignored", "--nocapture"])
+            .args(["--exact", "storage::sync_error::writer_process", "--ignored", "--nocapture"])
             .env(DIRECTORY, dir.path())
             .output()
             .unwrap();

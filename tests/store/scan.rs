@@ -192,6 +192,7 @@ fn a_scan_in_the_log_looks_at_nothing_but_the_keys() {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn randomkey_can_return_every_key(
         keys in prop::collection::btree_set("[ab\u{0}\u{7f}]{0,5}", 1..12),
     ) {

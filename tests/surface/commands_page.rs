@@ -1,6 +1,6 @@
 //! docs/COMMANDS.md: made from the command table and the manual, and as fresh as they are.
 //!
-//! `RAFTKV_WRITE=1 cargo test --test surface commands_page` writes it anew.
+//! `RAFTKV_WRITE=1 cargo test --test library commands_page` writes it anew.
 
 use std::fmt::Write as _;
 
@@ -12,7 +12,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/COMMANDS.md");
 const HEAD: &str = "\
 # Commands
 
-Made from the command table by `RAFTKV_WRITE=1 cargo test --test surface commands_page`: don't edit. Where a
+Made from the command table by `RAFTKV_WRITE=1 cargo test --test library commands_page`: don't edit. Where a
 command says nothing of Redis, it answers as Redis 7.0 does, errors to the letter.
 
 Every command can be sent to every node. These errors can come from many of them:

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use raftkv::config::{Config, Overrides};
+use raftkv::config::{Overrides, Settings};
 use raftkv::limits;
 
 use crate::daemon::arguments::DemoArguments;
@@ -18,7 +18,7 @@ const HTTP_OFFSET: u16 = 200;
 
 /// One node of a demo.
 pub struct NodeFiles {
-    pub config: Config,
+    pub config: Settings,
     /// Its node.toml.
     pub file: PathBuf,
     /// Its data directory.

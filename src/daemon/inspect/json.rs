@@ -1,38 +1,37 @@
-//! The reports as JSON, one document to a line.
+//! The reports as JSON.
 //!
-//! Called by `inspect`. Random numbers of 64 bits are strings, because many readers of JSON round
-//! large numbers: incarnations decimal, as logs and `INFO` have them, digests hexadecimal. Nothing is
-//! left out: what isn't there is `null`.
+//! Random 64-bit numbers are strings, because many JSON parsers round large numbers: incarnations
+//! in decimal, as in logs and INFO, and digests in hexadecimal. A missing value is `null`.
 
 use raftkv::proto::record::{Body, Record};
+use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::raft::membership::Membership;
 use raftkv::storage::inspection::{
     FileReport, Report, SegmentReport, SnapshotReport, Start, Verdict,
 };
 use raftkv::storage::meta::{Meta, Standing};
 use raftkv::types::SnapshotId;
+use serde_json::{Value, json};
 
 use super::{relative, table};
-use crate::daemon::json::{Object, hex, quote};
 
 /// What `verify --json` prints.
-pub fn verify(report: &Report) -> String {
+pub fn verify(report: &Report) -> Value {
     let first = report.first_bad().map(|(path, offset, what)| {
-        let object = Object::new().text("file", relative(report, path)).raw("offset", offset);
-        object.text("what", what).end()
+        json!({"file": relative(report, path).to_string(), "offset": offset, "what": what})
     });
     let files = report.files.iter().map(|file| self::file(report, file));
     let is_sound = first.is_none() && matches!(report.start, Start::Recovers { .. });
-    Object::new()
-        .text("directory", report.dir.display())
-        .raw("sound", is_sound)
-        .optional("first_bad", first)
-        .list("files", files)
-        .raw("start", start(&report.start))
-        .end()
+    json!({
+        "directory": report.dir.to_string_lossy(),
+        "sound": is_sound,
+        "first_bad": first,
+        "files": Value::from_iter(files),
+        "start": start(&report.start),
+    })
 }
 
-fn file(report: &Report, file: &FileReport) -> String {
+fn file(report: &Report, file: &FileReport) -> Value {
     let (verdict, place) = match &file.verdict {
         Verdict::Sound => ("sound", None),
         Verdict::Torn { offset, what } => ("torn", Some((offset, what))),
@@ -40,54 +39,58 @@ fn file(report: &Report, file: &FileReport) -> String {
         Verdict::Leftover => ("leftover", None),
         Verdict::NotRead => ("not-read", None),
     };
-    Object::new()
-        .text("file", relative(report, &file.path))
-        .raw("bytes", file.bytes)
-        .text("verdict", verdict)
-        .optional("offset", place.map(|(offset, _)| offset))
-        .optional("what", place.map(|(_, what)| quote(what)))
-        .end()
+    json!({
+        "file": relative(report, &file.path).to_string(),
+        "bytes": file.bytes,
+        "verdict": verdict,
+        "offset": place.map(|(offset, _)| offset),
+        "what": place.map(|(_, what)| what),
+    })
 }
 
-fn start(start: &Start) -> String {
-    let object = Object::new();
-    let object = match start {
-        Start::Recovers { snapshot, last, hard_state, is_sealed } => object
-            .text("does", "recovers")
-            .optional("snapshot", snapshot.map(id))
-            .raw("last_index", last)
-            .raw("term", hard_state.current_term)
-            .optional("voted_for", hard_state.voted_for)
-            .raw("sealed", is_sealed),
+fn start(start: &Start) -> Value {
+    match start {
+        Start::Recovers { snapshot, last, hard_state, is_sealed } => json!({
+            "does": "recovers",
+            "snapshot": snapshot.map(id),
+            "last_index": last.0,
+            "term": hard_state.current_term.0,
+            "voted_for": hard_state.voted_for.map(|id| id.0),
+            "sealed": is_sealed,
+        }),
         Start::SetsAside { kept, why } => {
-            object.text("does", "sets-aside").text("kept", kept.display()).text("why", why)
+            json!({"does": "sets-aside", "kept": kept.to_string_lossy(), "why": why})
         }
         Start::Refuses { error, hint } => {
-            object.text("does", "refuses").text("why", error).text("hint", hint)
+            json!({"does": "refuses", "why": error.to_string(), "hint": hint})
         }
-    };
-    object.end()
+    }
 }
 
-fn id(id: SnapshotId) -> String {
-    Object::new().raw("index", id.index).raw("term", id.term).end()
+fn id(id: SnapshotId) -> Value {
+    json!({"index": id.index.0, "term": id.term.0})
+}
+
+/// A digest or cluster id.
+pub fn hex(number: u64) -> String {
+    format!("{number:016x}")
 }
 
 /// What `inspect --json` prints.
-pub fn inspect(report: &Report) -> String {
+pub fn inspect(report: &Report) -> Value {
     let snapshots = report.snapshots.iter().map(snapshot);
     let segments = report.segments.iter().map(|one| segment(report, one));
-    Object::new()
-        .text("directory", report.dir.display())
-        .optional("meta", report.meta.as_ref().map(meta))
-        .list("files", report.files.iter().map(|one| file(report, one)))
-        .list("snapshots", snapshots)
-        .list("segments", segments)
-        .raw("start", start(&report.start))
-        .end()
+    json!({
+        "directory": report.dir.to_string_lossy(),
+        "meta": report.meta.as_ref().map(meta),
+        "files": Value::from_iter(report.files.iter().map(|one| file(report, one))),
+        "snapshots": Value::from_iter(snapshots),
+        "segments": Value::from_iter(segments),
+        "start": start(&report.start),
+    })
 }
 
-fn meta(meta: &Meta) -> String {
+fn meta(meta: &Meta) -> Value {
     let (standing, aside) = match &meta.standing {
         Standing::Sound => ("sound", None),
         Standing::OldCopy => ("old-copy", None),
@@ -97,93 +100,102 @@ fn meta(meta: &Meta) -> String {
         Standing::Recovering(aside) => ("recovering", Some(aside)),
     };
     let peers = meta.peers.iter().map(|peer| {
-        let object = Object::new().raw("server", peer.server);
-        object.text("incarnation", peer.incarnation).raw("boot", peer.boot).end()
+        json!({
+            "server": peer.server.0,
+            "incarnation": peer.incarnation.to_string(),
+            "boot": peer.boot.0,
+        })
     });
-    Object::new()
-        .raw("cluster", hex(meta.cluster.0))
-        .text("cluster_name", &meta.cluster_name)
-        .raw("lineage", hex(meta.lineage.0))
-        .raw("server", meta.server)
-        .text("incarnation", meta.incarnation)
-        .raw("boot", meta.boot)
-        .text("standing", standing)
-        .optional("set_aside_number", aside.map(|aside| aside.number))
-        .optional("set_aside_why", aside.map(|aside| quote(&aside.why)))
-        .list("peers", peers)
-        .end()
+    json!({
+        "cluster": hex(meta.cluster.0),
+        "cluster_name": meta.cluster_name,
+        "lineage": hex(meta.lineage.0),
+        "server": meta.server.0,
+        "incarnation": meta.incarnation.to_string(),
+        "boot": meta.boot.0,
+        "standing": standing,
+        "set_aside_number": aside.map(|aside| aside.number),
+        "set_aside_why": aside.map(|aside| &aside.why),
+        "peers": Value::from_iter(peers),
+    })
 }
 
 /// A snapshot's header and whether its file is whole.
-pub fn snapshot(report: &SnapshotReport) -> String {
-    let object = Object::new()
-        .text("file", report.path.display())
-        .raw("bytes", report.bytes)
-        .raw("sound", report.error.is_none())
-        .optional("error", report.error.as_ref().map(|error| quote(&error.to_string())));
-    let Some(header) = &report.header else {
-        return object.raw("header", "null").end();
-    };
+pub fn snapshot(report: &SnapshotReport) -> Value {
+    json!({
+        "file": report.path.to_string_lossy(),
+        "bytes": report.bytes,
+        "sound": report.error.is_none(),
+        "error": report.error.as_ref().map(ToString::to_string),
+        "header": report.header.as_ref().map(header),
+    })
+}
+
+fn header(header: &SnapshotHeader) -> Value {
     let membership = Membership::decode(&header.membership);
     let members = membership.iter().flat_map(|membership| membership.members());
     let members = members.map(|member| {
-        Object::new()
-            .raw("id", member.id)
-            .raw("voter", member.voter || member.outgoing_voter)
-            .text("peer", &member.peer)
-            .text("client", &member.client)
-            .end()
+        json!({
+            "id": member.id.0,
+            "voter": member.voter || member.outgoing_voter,
+            "peer": member.peer,
+            "client": member.client,
+        })
     });
-    let header = Object::new()
-        .raw("cluster", hex(header.cluster.0))
-        .raw("index", header.id.index)
-        .raw("term", header.id.term)
-        .raw("membership_index", header.membership_index)
-        .list("members", members)
-        .raw("cluster_time_ms", header.clock)
-        .raw("revision", header.revision)
-        .raw("digest", hex(header.digest))
-        .raw("command_set", header.command_set)
-        .raw("gateways", header.gateways.len())
-        .end();
-    object.raw("header", header).end()
+    json!({
+        "cluster": hex(header.cluster.0),
+        "index": header.id.index.0,
+        "term": header.id.term.0,
+        "membership_index": header.membership_index.0,
+        "members": Value::from_iter(members),
+        "cluster_time_ms": header.clock.0,
+        "revision": header.revision.0,
+        "digest": hex(header.digest),
+        "command_set": header.command_set.0,
+        "gateways": header.gateways.len(),
+    })
 }
 
-fn segment(report: &Report, segment: &SegmentReport) -> String {
-    Object::new()
-        .text("file", relative(report, &segment.path))
-        .raw("number", segment.number)
-        .raw("bytes", segment.bytes)
-        .raw("used", segment.used)
-        .raw("records", segment.records)
-        .optional("first", segment.entries.map(|(first, _)| id(first)))
-        .optional("last", segment.entries.map(|(_, last)| id(last)))
-        .optional("sealed_by_boot", segment.sealed)
-        .raw("continues", segment.continues)
-        .end()
+fn segment(report: &Report, segment: &SegmentReport) -> Value {
+    json!({
+        "file": relative(report, &segment.path).to_string(),
+        "number": segment.number,
+        "bytes": segment.bytes,
+        "used": segment.used,
+        "records": segment.records,
+        "first": segment.entries.map(|(first, _)| id(first)),
+        "last": segment.entries.map(|(_, last)| id(last)),
+        "sealed_by_boot": segment.sealed.map(|boot| boot.0),
+        "continues": segment.continues,
+    })
 }
 
 /// A record of the log.
-pub fn record(segment: u64, offset: u64, record: &Record) -> String {
-    let object = Object::new()
-        .raw("segment", segment)
-        .raw("offset", offset)
-        .raw("write", record.write)
-        .raw("ends_write", record.ends_write)
-        .text("kind", table::kind(&record.body));
-    let object = match &record.body {
-        Body::Entry(entry) => object
-            .raw("index", entry.index)
-            .raw("term", entry.term)
-            .raw("cluster_time_ms", entry.time)
-            .raw("payload_bytes", entry.payload.len()),
+pub fn record(segment: u64, offset: u64, record: &Record) -> Value {
+    let mut object = json!({
+        "segment": segment,
+        "offset": offset,
+        "write": record.write,
+        "ends_write": record.ends_write,
+        "kind": table::kind(&record.body),
+    });
+    let body = match &record.body {
+        Body::Entry(entry) => json!({
+            "index": entry.index.0,
+            "term": entry.term.0,
+            "cluster_time_ms": entry.time.0,
+            "payload_bytes": entry.payload.len(),
+        }),
         Body::HardState(state) => {
-            object.raw("term", state.current_term).optional("voted_for", state.voted_for)
+            json!({"term": state.current_term.0, "voted_for": state.voted_for.map(|id| id.0)})
         }
-        Body::Truncation(from) => object.raw("index", from),
-        Body::Reset(id) | Body::Continued(id) => object.raw("index", id.index).raw("term", id.term),
-        Body::Seal(boot) => object.raw("boot", boot),
-        Body::Continues => object,
+        Body::Truncation(from) => json!({"index": from.0}),
+        Body::Reset(last) | Body::Continued(last) => id(*last),
+        Body::Seal(boot) => json!({"boot": boot.0}),
+        Body::Continues => Value::Null,
     };
-    object.end()
+    for (key, value) in body.as_object().into_iter().flatten() {
+        object[key] = value.clone();
+    }
+    object
 }

@@ -27,7 +27,7 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
         Overrides { id: id.map(ServerId), data_dir: dir.clone(), ..Overrides::default() };
     let options = config.as_deref().map(|file| configuration(Some(file), &overrides));
     let options = match options.transpose() {
-        Ok(config) => config.as_ref().map(storage_options),
+        Ok(config) => config.as_deref().map(storage_options),
         Err(problem) => return fail(USAGE, &problem),
     };
     let configured = options.as_ref().map(|options| &options.dir);
@@ -39,7 +39,7 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
         Err(problem) => return fail(FAULT, &problem),
     };
     let text = match arguments.json {
-        true => json::verify(&report) + "\n",
+        true => json::verify(&report).to_string() + "\n",
         false => table::verify(&report),
     };
     if let Err(problem) = print(&text) {
@@ -66,7 +66,7 @@ pub fn inspect(arguments: &InspectArguments) -> ExitCode {
         Err(problem) => return fail(FAULT, &problem),
     };
     let text = match arguments.json {
-        true => json::inspect(&report) + "\n",
+        true => json::inspect(&report).to_string() + "\n",
         false => table::inspect(&report),
     };
     let printed = print(&text).and_then(|()| match arguments.log {
@@ -101,7 +101,7 @@ fn print_log(report: &Report, as_json: bool) -> Result<(), StorageError> {
     let mut written = Ok(());
     inspection::records(&report.dir, |segment, offset, record| {
         let line = match as_json {
-            true => json::record(segment, offset, record),
+            true => json::record(segment, offset, record).to_string(),
             false => table::record(segment, offset, record),
         };
         if written.is_ok() {

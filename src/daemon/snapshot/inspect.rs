@@ -7,9 +7,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use raftkv::raft::membership::{Member, Membership};
+use serde_json::{Value, json};
 
 use super::{Contents, verify};
-use crate::daemon::json::{Object, hex};
+use crate::daemon::inspect::json::hex;
 use crate::daemon::{FAULT, fail};
 
 /// Prints; 0, or 1 where the file is no whole snapshot.
@@ -59,25 +60,30 @@ fn as_table(path: &Path, contents: &Contents) -> String {
 fn as_json(path: &Path, contents: &Contents) -> String {
     let Contents { header, end, key_bytes, value_bytes, expiring } = contents;
     let members = members(contents).into_iter().map(|member| {
-        let object = Object::new().raw("id", member.id).text("role", role(&member));
-        let object = object.text("peer", &member.peer).text("client", &member.client);
-        object.text("http", &member.http).end()
+        json!({
+            "id": member.id.0,
+            "role": role(&member),
+            "peer": member.peer,
+            "client": member.client,
+            "http": member.http,
+        })
     });
-    let object = Object::new()
-        .text("file", path.display())
-        .raw("bytes", end.bytes)
-        .raw("records", end.records)
-        .raw("expiring", expiring)
-        .raw("key_bytes", key_bytes)
-        .raw("value_bytes", value_bytes)
-        .raw("index", header.id.index)
-        .raw("term", header.id.term)
-        .raw("revision", header.revision)
-        .raw("clock_ms", header.clock)
-        .raw("cluster", hex(header.cluster.0))
-        .raw("digest", hex(header.digest))
-        .raw("command_set", header.command_set)
-        .raw("gateways", header.gateways.len())
-        .list("members", members);
-    object.end() + "\n"
+    let object = json!({
+        "file": path.to_string_lossy(),
+        "bytes": end.bytes,
+        "records": end.records,
+        "expiring": expiring,
+        "key_bytes": key_bytes,
+        "value_bytes": value_bytes,
+        "index": header.id.index.0,
+        "term": header.id.term.0,
+        "revision": header.revision.0,
+        "clock_ms": header.clock.0,
+        "cluster": hex(header.cluster.0),
+        "digest": hex(header.digest),
+        "command_set": header.command_set.0,
+        "gateways": header.gateways.len(),
+        "members": Value::from_iter(members),
+    });
+    object.to_string() + "\n"
 }

@@ -4,7 +4,7 @@
 //! `node/` with the whole command as it was sent.
 
 use super::server::connection;
-use super::{Command, Flags, Group, Keys};
+use super::{Command, Flags, Group, Keys, Target};
 use crate::kv::error::CommandError;
 use crate::kv::{commands, glob};
 use crate::limits;
@@ -124,13 +124,19 @@ pub fn help(args: Args<'_>) -> Reply {
 pub fn get_keys(args: Args<'_>) -> Result<Reply, CommandError> {
     let command = args.behind(2);
     let row = commands::named(command).map_err(|_| CommandError::InvalidCommand)?;
-    if row.keys.first == 0 {
+    let mut keys = Vec::new();
+    super::visit_targets(row, command, &mut |target, _| {
+        if let Target::Key(key) = target {
+            keys.push(Reply::bulk(key));
+        }
+    });
+    if row.keys.first == 0 && keys.is_empty() {
         return Err(CommandError::NoKeys);
     }
     if !row.takes(command.len()) {
         return Err(CommandError::InvalidArgumentCount);
     }
-    Ok(Reply::Array(row.keys.of(command).map(Reply::bulk).collect()))
+    Ok(Reply::Array(keys))
 }
 
 /// The row of `name` or `container|name`.

@@ -1,8 +1,6 @@
-//! What each command answers, which errors are its own, and what differs from Redis: for people.
-//!
-//! The part of the manual that the command table's fields don't tell; `docs/COMMANDS.md` is made
-//! from both (`tests/surface/commands_page.rs`). A row for every command and subcommand that can be run.
-//! Nothing here decides anything.
+//! Help text for docs/COMMANDS.md: the phrases that commands share, and a flat view of all entries.
+
+use super::table::SPECS;
 
 /// One command's part of the manual. Each is a sentence or a few, or empty.
 #[derive(Clone, Copy, Debug)]
@@ -23,205 +21,35 @@ pub fn entry(name: &str) -> Option<&'static Entry> {
     ENTRIES.iter().find(|entry| entry.name == name)
 }
 
-const fn row(
-    name: &'static str,
-    replies: &'static str,
-    errors: &'static str,
-    differs: &'static str,
-) -> Entry {
-    Entry { name, replies, errors, differs }
-}
-
-const OK: &str = "`OK`.";
-const VALUE: &str = "The value, or nil where there is no such key.";
-const INTEGER: &str = "`ERR value is not an integer or out of range`";
-const TOO_LONG: &str = "`ERR string exceeds maximum allowed size (proto-max-bulk-len)`";
-const EXPIRE: &str = "`ERR invalid expire time in '...' command`, `ERR syntax error`";
-const OWN: &str = "Redis doesn't have it.";
-const CLUSTER_OFF: &str =
+pub(super) const OK: &str = "`OK`.";
+pub(super) const VALUE: &str = "The value, or nil where there is no such key.";
+pub(super) const NOT_AN_INTEGER: &str = "`ERR value is not an integer or out of range`";
+pub(super) const TOO_LONG: &str = "`ERR string exceeds maximum allowed size (proto-max-bulk-len)`";
+pub(super) const INVALID_EXPIRE: &str =
+    "`ERR invalid expire time in '...' command`, `ERR syntax error`";
+pub(super) const NOT_IN_REDIS: &str = "Redis doesn't have it.";
+pub(super) const CLUSTER_OFF: &str =
     "`ERR This instance has cluster support disabled`, unless `client.redirect = \"moved\"`";
-const NO_LEASE: &str = "`NOLEASE no such lease`, `ERR value is not an integer or out of range`";
-const ONE_SHARD: &str = "There is one shard: the leader is the master of all slots.";
-const SENTINEL: &str =
+pub(super) const NO_LEASE: &str =
+    "`NOLEASE no such lease`, `ERR value is not an integer or out of range`";
+pub(super) const ONE_SHARD: &str = "There is one shard: the leader is the master of all slots.";
+pub(super) const ANY_NODE_IS_SENTINEL: &str =
     "Every node answers it on its client port; the master's name is `cluster.name`.";
-const NODE: &str = "It is about the node that is asked, not about the cluster.";
+pub(super) const PER_NODE: &str = "It is about the node that is asked, not about the cluster.";
 
-/// All rows, in the order of the table's themes.
-#[rustfmt::skip] // A command a line: the page's source is read as a table.
-pub const ENTRIES: &[Entry] = &[
-    row("set", "`OK`, or nil where a condition doesn't hold; with GET, the old value or nil.", "`ERR syntax error`, `ERR invalid expire time in 'set' command`", "`IFEQ value` is Valkey's; `IFREV revision` sets only where the key has that revision, 0 for \"must not exist\". Where the key is missing, both are nil. With `REV` it answers the revision that the value got, a fencing token, in place of `OK`. `LEASE lease` attaches the key to a lease (`NOLEASE no such lease` where there is none; at most 10,000 keys each): it dies when that ends. A write of another value without LEASE detaches it, also one that keeps the time to live (APPEND, INCR, KEEPTTL)."),
-    row("setnx", "1 if it was set, 0 if there was a key.", "", ""),
-    row("setex", OK, EXPIRE, ""),
-    row("psetex", OK, EXPIRE, ""),
-    row("get", VALUE, "", ""),
-    row("mget", "An array: each value, nil for a key that is missing.", "`ERR the values exceed 16 MiB together: ask for fewer keys`", "All are read at one moment; a reply has at most 16 MiB."),
-    row("mset", OK, "", "At most 12 MiB in one command."),
-    row("msetnx", "1 if all were set, 0 if one of the keys was there and nothing was.", "", ""),
-    row("append", "The new length.", TOO_LONG, ""),
-    row("strlen", "The length, 0 where there is no such key.", "", ""),
-    row("getset", "The old value or nil.", "", ""),
-    row("getdel", VALUE, "", ""),
-    row("getex", VALUE, EXPIRE, "The arguments are looked at before the key, also where that is missing."),
-    row("getrange", "That part of the value; empty where there is none.", INTEGER, ""),
-    row("substr", "As GETRANGE.", INTEGER, ""),
-    row("setrange", "The new length.", "`ERR offset is out of range`, `ERR string exceeds maximum allowed size (proto-max-bulk-len)`", ""),
-    row("setbit", "The bit that was there.", "`ERR bit offset is not an integer or out of range`, `ERR bit is not an integer or out of range`", ""),
-    row("getbit", "The bit, 0 behind the end.", "`ERR bit offset is not an integer or out of range`", ""),
-    row("bitcount", "How many bits are 1.", INTEGER, "The arguments are looked at before the key, also where that is missing."),
-    row("lcs", "The longest common subsequence; with LEN its length; with IDX a map of matches.", "`ERR If you want both the length and indexes, please just use IDX.`, `ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len`", "The table of two long values is bounded."),
-    row("incr", "The new value.", "`ERR value is not an integer or out of range`, `ERR increment or decrement would overflow`", "A retry through a fail-over counts once."),
-    row("decr", "The new value.", "`ERR value is not an integer or out of range`, `ERR increment or decrement would overflow`", ""),
-    row("incrby", "The new value.", "`ERR value is not an integer or out of range`, `ERR increment or decrement would overflow`", ""),
-    row("decrby", "The new value.", "`ERR value is not an integer or out of range`, `ERR decrement would overflow`", ""),
-    row("incrbyfloat", "The new value as a string.", "`ERR value is not a valid float`, `ERR increment would produce NaN or Infinity`", "It is computed in decimal digits, alike on every node; Redis computes in the processor's long doubles. Hexadecimal floats are no floats here."),
-    row("cas", "1 swapped, 0 another value, -1 no such key.", EXPIRE, OWN),
-    row("cad", "1 deleted, 0 another value, -1 no such key.", "", OWN),
-    row("delifeq", "1 deleted, 0 not.", "", "Valkey's."),
-    row("getrev", "An array of value and revision, or nil.", "", OWN),
-    row("del", "How many were there.", "", ""),
-    row("unlink", "How many were there.", "", "DEL frees no more at once than this does."),
-    row("exists", "How many are there; one named twice counts twice.", "", ""),
-    row("touch", "How many are there.", "", "When a key was last used is not kept."),
-    row("dbsize", "How many keys there are.", "", "Where very many have expired at once, those that are not yet removed count, as in Redis."),
-    row("flushall", OK, "`ERR syntax error`", "Memory is given back in slices, whether ASYNC or SYNC."),
-    row("flushdb", OK, "`ERR syntax error`", "There is one database."),
-    row("rename", OK, "`ERR no such key`", "The notification `rename_to` comes before `rename_from`. A key's lease goes with its value."),
-    row("renamenx", "1 renamed, 0 if the new name was there.", "`ERR no such key`", "A key's lease goes with its value."),
-    row("copy", "1 copied, 0 not.", "`ERR source and destination objects are the same`, `ERR DB index is out of range`", "There is one database. A copy has the lease of its source."),
-    row("keys", "An array of names.", "`ERR the pattern is longer than 1024 bytes`, `ERR matching these keys takes too long: use SCAN`, `ERR too many KEYS over many keys are under way`, in a transaction `ERR there are more than 65536 keys: KEYS outside a transaction, or SCAN`", "Over many keys it takes several turns, so that no one else waits: a key that comes or goes meanwhile may be listed or not."),
-    row("scan", "An array of the next cursor, 0 at the end, and an array of names.", "`ERR invalid cursor`, `ERR syntax error`, `ERR the pattern is longer than 1024 bytes`", "A cursor is good on every node and after a restart. Keys come in an order of their own. A cursor that is none of ours, as -1, is an error."),
-    row("randomkey", "A name, or nil.", "", "Where very many keys have expired at once, it may be one of them, as on a replica of Redis."),
-    row("krange", "An array of the store's revision and the keys from `start` up to `end`, without the latter (empty: to the last), in order; with VALUES, each as key, value, revision.", "`ERR the range has more than 65536 keys: use LIMIT, and go on`, `ERR the range's reply exceeds ... MiB: use LIMIT`, `ERR the range has more than 65536 expired keys: repeat in a moment`, `ERR syntax error`", OWN),
-    row("kdel", "How many were deleted.", "`ERR one KDEL deletes at most ... keys: use LIMIT, and repeat`, `ERR the range has more than 65536 expired keys: repeat in a moment`", OWN),
-    row("type", "`string` or `none`.", "", "There is one type."),
-    row("object|encoding", "`int`, `embstr` or `raw`, or nil.", "", "It is what Redis would say."),
-    row("object|refcount", "1 or nil.", "", "Nothing is shared."),
-    row("object|idletime", "Nil where there is no such key.", "`ERR when a key was last used is not kept`", "Refused for every key that is there."),
-    row("object|freq", "Nil where there is no such key.", "Redis's error where no LFU policy is selected.", "Refused for every key that is there."),
-    row("memory|usage", "Bytes, or nil.", "`ERR syntax error`", "SAMPLES changes nothing."),
-    row("memory|doctor", "Text for people.", "", NODE),
-    row("memory|stats", "A map of figures.", "", "It has few of Redis's fields."),
-    row("expire", "1 set, 0 not.", "`ERR invalid expire time in 'expire' command`, `ERR Unsupported option ...`, `ERR NX and XX, GT or LT options at the same time are not compatible`", "A key expires by the cluster's clock, when an entry of the log says so: on all nodes at the same place of the order, up to a round trip after its deadline."),
-    row("pexpire", "1 set, 0 not.", "As EXPIRE.", "As EXPIRE."),
-    row("expireat", "1 set, 0 not.", "As EXPIRE.", "As EXPIRE."),
-    row("pexpireat", "1 set, 0 not.", "As EXPIRE.", "As EXPIRE."),
-    row("ttl", "Seconds; -1 without a deadline, -2 without the key.", "", ""),
-    row("pttl", "Milliseconds; -1 without a deadline, -2 without the key.", "", ""),
-    row("expiretime", "The deadline as Unix time in seconds; -1, -2 as TTL.", "", ""),
-    row("pexpiretime", "The deadline in milliseconds; -1, -2 as TTL.", "", ""),
-    row("persist", "1 if there was a deadline, else 0.", "", ""),
-    row("multi", OK, "`ERR MULTI calls can not be nested`", ""),
-    row("exec", "An array of each command's reply; nil where a watched key has changed.", "`ERR EXEC without MULTI`, `EXECABORT ...`", "A transaction is one entry of the log: all of it is done or nothing, also when nodes die meanwhile. SUBSCRIBE and its like, and CLIENT REPLY, can't be in it. Once its commands have read and written 16 MiB, each of the others is answered with an error and not carried out."),
-    row("discard", OK, "`ERR DISCARD without MULTI`", ""),
-    row("watch", OK, "`ERR WATCH inside MULTI is not allowed`, `ERR a client watches 16384 keys at most`", "Keys are watched by revision: setting a key to the value that it has counts as a change."),
-    row("unwatch", OK, "", ""),
-    row("txn", "`[1, [reply, ...]]` where all compares hold, else `[0, [reply, ...]]`: of the commands behind THEN or ELSE, each with the count of its words.", "`ERR syntax error`, `ERR Command not allowed inside a transaction`, and what is wrong with a command in it: nothing is done then.", OWN),
-    row("kwatch", "The revision behind which the changes follow, in RESP2 as arrays: `kwatch`, the prefix, the event (`set`, `append`, `expire`, `persist`, `del`, `expired`, `clear`, `progress`, `compacted`), the revision, and what the event has: key, value, deadline in milliseconds.", "`COMPACTED revision ...`: changes up to there are gone; `CLUSTERDOWN ...`: this node is told nothing, as it was removed or has lost its disk; `ERR too many watches on this node`, `... of this client`: at most 16,384", "Redis doesn't have it. Every change is told once and in order; `FROM` the last revision that was told goes on, on any node. `progress` comes after five seconds without a change, but not from a node that may lag because it has lost touch with the others: who hears nothing for longer should go to another one. In RESP2 the connection takes only what subscribers may send, and KUNWATCH."),
-    row("kunwatch", "How many watches were ended.", "", OWN),
-    row("subscribe", "A message for each channel.", "`ERR too many subscriptions on this node`", "A client that doesn't take its messages is closed at 8 MiB."),
-    row("psubscribe", "A message for each pattern.", "`ERR too many subscriptions on this node`: at most 4,096 different patterns; `ERR the pattern is longer than 1024 bytes`", "As SUBSCRIBE."),
-    row("unsubscribe", "A message for each channel, or one with nil.", "", ""),
-    row("punsubscribe", "A message for each pattern, or one with nil.", "", ""),
-    row("publish", "How many subscribers of the node that is asked get it.", "`ERR channel exceeds maximum allowed size (65536 bytes)`", "It goes through the log: subscribers of every node get all messages in one order."),
-    row("pubsub|channels", "An array of channels.", "`ERR the pattern is longer than 1024 bytes`", NODE),
-    row("pubsub|numsub", "An array: each channel, and how many subscribers it has.", "", NODE),
-    row("pubsub|numpat", "How many patterns.", "", NODE),
-    row("ping", "`PONG`, or the message.", "", "It is answered without a leader: RAFT HEALTH tells whether writes are."),
-    row("echo", "The message.", "", ""),
-    row("quit", "`OK`, and the connection is closed.", "", ""),
-    row("select", OK, "`ERR DB index is out of range`", "There is database 0 alone."),
-    row("hello", "A map that describes the server.", "`NOPROTO unsupported protocol version`, `WRONGPASS ...`, `ERR Syntax error in HELLO option '...'`", "There are no passwords: AUTH takes any one for the user `default`."),
-    row("auth", OK, "`ERR AUTH <password> called without any password configured for the default user. ...`, `WRONGPASS ...`", "There are no passwords: it answers as Redis without one."),
-    row("reset", "`RESET`.", "", "It ends watches, subscriptions and tracking too."),
-    row("wait", "How many nodes besides the leader surely have this connection's last write on disk; where it has written nothing, all that the leader's log has.", "`ERR timeout is not an integer or out of range`, `ERR timeout is negative`", "A write is on the disks of a majority before it is answered, so WAIT is needed for more than that only. On the leader the number is exact; a follower answers the majority that it knows of: after the whole time-out where more is asked, at once where that is 0. It may be sent to any node."),
-    row("readonly", "`OK`; this connection reads the node's own state from now on.", "", "Writes stay allowed."),
-    row("readwrite", "`OK`; reads are linearizable again.", "", ""),
-    row("client|id", "The connection's number.", "", "Numbers are each node's own."),
-    row("client|setname", OK, "`ERR Client names cannot contain spaces, newlines or special characters.`", ""),
-    row("client|getname", "The name or nil.", "", ""),
-    row("client|setinfo", OK, "`ERR Unrecognized option '...'`", ""),
-    row("client|info", "The connection's line of CLIENT LIST.", "", ""),
-    row("client|list", "A line for each connection.", "`ERR Unknown client type '...'`, `ERR Invalid client ID`", "The clients of the node that is asked, with the fields that mean something here."),
-    row("client|kill", "`OK` for an address, else how many were ended.", "`ERR No such client`, `ERR No such user '...'`, `ERR client-id should be greater than 0`", "The clients of the node that is asked. A write that was sent before may be done."),
-    row("client|pause", OK, "`ERR timeout is negative`, `ERR CLIENT PAUSE mode must be WRITE or ALL`", "The clients of the node that is asked; keys expire meanwhile. A packet with a write in it is held as a whole."),
-    row("client|unpause", OK, "", "During a pause of ALL it is held as well, as in Redis."),
-    row("client|reply", "`OK` for ON, nothing for OFF and SKIP.", "`ERR syntax error`", ""),
-    row("client|unblock", "1 if the client waited, else 0.", "`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`", "What blocks is WAIT alone."),
-    row("client|no-evict", OK, "`ERR syntax error`", "Nothing is evicted."),
-    row("client|no-touch", OK, "`ERR syntax error`", "When a key was last used is not kept."),
-    row("client|getredir", "The number of the client that is told, 0 where it is this one, -1 where nothing is tracked.", "", ""),
-    row("client|trackinginfo", "A map of flags, redirection and prefixes.", "", ""),
-    row("client|tracking", OK, "`ERR syntax error`, `ERR The client ID you want redirect to does not exist`, and Redis's about options that don't go together", "A node tells its own clients, whoever wrote where. At most 64 prefixes. A snapshot from the leader invalidates everything."),
-    row("client|caching", OK, "`ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled`", ""),
-    row("client|readmode", OK, "`ERR read mode must be one of linearizable, lease, stale`, and `ERR lease reads are off: ...` without `raft.lease = true`", OWN),
-    row("command", "An array of each command's fields.", "", ""),
-    row("command|count", "How many commands there are.", "", ""),
-    row("command|info", "An array of each one's fields, nil for what is unknown.", "`ERR more names than there are commands`", ""),
-    row("command|docs", "A map from names to documentation.", "`ERR more names than there are commands`", "Arguments in brackets are shown as one."),
-    row("command|list", "An array of names.", "`ERR syntax error`, `ERR the pattern is longer than 1024 bytes`", ""),
-    row("command|getkeys", "An array of keys.", "`ERR Invalid command specified`, `ERR The command has no key arguments`", ""),
-    row("info", "Text in sections.", "", "It has the fields that mean something here, and a section `raft`. `latencystats` has p50, p99 and p99.9 of each command as the ends of its LATENCY HISTOGRAM's buckets."),
-    row("role", "As Redis: the leader is the master, others are replicas of it.", "", "The offset is an index of the log."),
-    row("time", "An array of seconds and microseconds.", "", "It is the cluster's clock, by which keys expire, to the millisecond."),
-    row("config|get", "A map of parameters.", "`ERR the request is longer than 8192 bytes`", "It has few of Redis's parameters: those that clients and harnesses ask for."),
-    row("config|set", OK, "`ERR Unknown option or number of arguments for CONFIG SET - '...'`, `ERR CONFIG SET failed (possibly related to argument '...') - ...`", "`maxmemory`, `notify-keyspace-events`, `slowlog-log-slower-than`, `slowlog-max-len`, `latency-monitor-threshold`, `timeout` and `maxclients` can change, on the node that is asked and until it ends; `maxclients` not beyond what the node was started with. The leader's `maxmemory` holds for the clients of all nodes, and a node's own for its clients too: set it on every node. Others may be set to what they are."),
-    row("config|resetstat", OK, "", NODE),
-    row("config|rewrite", "", "`ERR node.toml is never written by the server: ...`", "Refused always."),
-    row("debug", "Depends on the subcommand: SLEEP, PROTOCOL, ERROR, LOG, SET-ACTIVE-EXPIRE.", "`ERR DEBUG command not allowed. ...`", "Refused unless `client.debug_commands` is on. SLEEP holds this node's clients; consensus goes on. SET-ACTIVE-EXPIRE changes nothing: keys expire by the log."),
-    row("shutdown", "None: the connection is closed.", "`ERR No shutdown in progress.`, `ERR syntax error`", "The node hands leadership over, answers what is under way and ends. There is nothing to be saved, so its options change nothing."),
-    row("save", "`OK`, once the snapshot is durable.", "`ERR a snapshot at index ... is being taken already`", "It takes a snapshot of this node's state while others are served. No write depends on it."),
-    row("bgsave", "`Background saving started`.", "`ERR a snapshot at index ... is being taken already`", "As SAVE, answered at once."),
-    row("lastsave", "Unix time of this process's last snapshot, 0 if it took none.", "", ""),
-    row("swapdb", OK, "`ERR invalid first DB index`, `ERR DB index is out of range`", "There is database 0 alone."),
-    row("move", "", "`ERR DB index is out of range`, `ERR source and destination objects are the same`", "Refused always: there is one database."),
-    row("monitor", "`OK`, then a line for each command that is taken: `+1700000000.123000 [0 127.0.0.1:5000] \"SET\" \"a\" \"1\"`.", "`ERR too many monitors on this node`: at most 8", "It shows what the clients of the node that is asked send, when it is taken: before it is decided, so what a transaction has queued is shown at EXEC even where a WATCH lets it do nothing. Who has not taken 8 MiB of it is closed."),
-    row("slowlog|get", "An array of entries: number, Unix time, microseconds, arguments, address, name.", "`ERR count should be greater than or equal to -1`", "A command's time is counted from its arrival to its answer, the way to a majority and their disks included. Commands that a node answers by itself are not in it."),
-    row("slowlog|len", "How many entries there are.", "", NODE),
-    row("slowlog|reset", OK, "", NODE),
-    row("latency|latest", "An array: event, Unix time, latest and longest in milliseconds.", "", "There is the event `command` alone."),
-    row("latency|history", "An array of pairs: Unix time and milliseconds.", "", "There is the event `command` alone."),
-    row("latency|reset", "How many events were forgotten.", "", ""),
-    row("latency|doctor", "Text for people.", "", ""),
-    row("latency|histogram", "A map from each command that was used to its calls, and to a map of microseconds: how many calls took at most so long.", "", "A command's time is counted from its arrival to its answer, the way to a majority and their disks included. Commands that a node answers by itself are not counted."),
-    row("function|flush", OK, "`ERR FUNCTION FLUSH only supports SYNC|ASYNC option`", "There are no functions; it is answered because test harnesses send it."),
-    row("function|list", "An empty array.", "", "There are no functions."),
-    row("function|stats", "A map.", "", "There are no functions."),
-    row("function|kill", "", "`NOTBUSY No scripts in execution right now.`", "There are no functions."),
-    row("script|flush", OK, "`ERR SCRIPT FLUSH only support SYNC|ASYNC option`", "There are no scripts."),
-    row("script|exists", "An array of zeros.", "", "There are no scripts."),
-    row("script|kill", "", "`NOTBUSY No scripts in execution right now.`", "There are no scripts."),
-    row("client|capa", OK, "", "Valkey's. With `redirect`, a node that doesn't lead answers `REDIRECT host:port` to this connection's commands on keys; after READONLY, to its writes alone."),
-    row("lease|grant", "The lease's number: the one that is given, or a new one.", "`ERR invalid expire time in 'lease|grant' command`, `ERR there is a lease of that number`, `ERR too many leases` (65,536)", "Redis doesn't have it. The lease ends by the cluster clock, and its keys die with it, all at one moment. A second or more in which nobody led, and it could not be kept alive, is given back to it."),
-    row("lease|keepalive", "The milliseconds that it lasts from now on.", NO_LEASE, OWN),
-    row("lease|revoke", "How many keys were deleted.", NO_LEASE, OWN),
-    row("lease|ttl", "An array: the milliseconds that it has left, those that it was granted for and, with KEYS, an array of its keys in their order.", NO_LEASE, "Redis doesn't have it. A key that is attached to a lease has no time to live of its own: TTL is -1 unless EXPIRE gave it one, and it dies by what comes first."),
-    row("lease|list", "An array of the numbers of all leases, in their order.", "", OWN),
-    row("lease|help", "An array of lines.", "", OWN),
-    row("session|open", "The session's number. Opened again under the same token before its first command, it is the same session.", "`ERR syntax error`: a token is 64 bytes at most", "Redis doesn't have it. A session is in the state machine, with what its last commands answered, and is over after an hour of silence by the cluster clock. There are at most 16,384 of them: at the bound the one that was silent for longest is over."),
-    row("session|close", "1 if there was such a session, 0 if not.", INTEGER, OWN),
-    row("session|do", "What the command answers. One that comes again under its number is not executed again, and is answered as it was, on any node.", "`ERR value is not an integer or out of range`; `SESSIONGAP next ...` where a number before it is missing, and `INDOUBT ...` where the session is over or the reply not kept any more: it is not executed", "Redis doesn't have it; rkv-cli and the Rust client say the same in frames. Numbers count 1, 2, 3 ... of the commands that write; `awaited` is the lowest number whose reply is still awaited: those below are not kept, and of the others the last 1,024 and 1 MiB. A command that only reads is carried out as without a session. A command that is refused before it enters the log uses no number."),
-    row("session|help", "An array of lines.", "", OWN),
-    row("cluster|info", "`name:value` lines.", CLUSTER_OFF, ONE_SHARD),
-    row("cluster|myid", "Forty hexadecimal digits.", CLUSTER_OFF, ""),
-    row("cluster|nodes", "A line for each member.", CLUSTER_OFF, ONE_SHARD),
-    row("cluster|slots", "One range of slots: the leader, then the others.", CLUSTER_OFF, ONE_SHARD),
-    row("cluster|shards", "One shard.", CLUSTER_OFF, ONE_SHARD),
-    row("cluster|keyslot", "The key's slot.", CLUSTER_OFF, ""),
-    row("sentinel|get-master-addr-by-name", "The leader's host and port, or nil.", "", SENTINEL),
-    row("sentinel|masters", "An array of one map.", "", SENTINEL),
-    row("sentinel|master", "A map.", "`ERR No such master with that name`", SENTINEL),
-    row("sentinel|replicas", "An array of maps.", "`ERR No such master with that name`", SENTINEL),
-    row("sentinel|slaves", "As SENTINEL REPLICAS.", "`ERR No such master with that name`", SENTINEL),
-    row("sentinel|sentinels", "An array of maps.", "`ERR No such master with that name`", SENTINEL),
-    row("raft|info", "`name:value` lines.", "", OWN),
-    row("raft|nodes", "A line for each member.", "", OWN),
-    row("raft|health", "`OK` where this node can serve a linearizable write now.", "`CLUSTERDOWN ...`, `LOADING ...`, `MISCONF ...`: why not.", OWN),
-    row("raft|snapshot", "`OK` once it is begun.", "`ERR a snapshot at index ... is being taken already`", OWN),
-    row("raft|export", "Pieces of a snapshot's file, for `rkv-cli snapshot save FILE`; nil where it is gone.", "", OWN),
-    row("raft|add", "`OK` once the member is in the log; with DRYRUN what would be done.", "Why the membership can't change so.", OWN),
-    row("raft|remove", "`OK` once it is no member, and where it was none; with DRYRUN what would be done.", "Why the membership can't change so.", OWN),
-    row("raft|promote", "`OK` once the request is in the log; with DRYRUN what would be done.", "Why the membership can't change so.", "Redis doesn't have it. The learner votes later, once it has caught up: `vote=yes` in RAFT NODES."),
-    row("raft|replace", "`OK` once the new member is in the log; with DRYRUN what would be done.", "Why the membership can't change so.", "Redis doesn't have it. The old member votes until the new one has caught up: keep it running until RAFT NODES doesn't list it any more."),
-    row("raft|move", "`OK` once the address is in the log; with DRYRUN what would be done.", "Why the membership can't change so.", OWN),
-    row("raft|transfer", "`OK` once another node leads.", "Why nobody can take over.", OWN),
-];
+/// The entry of every command that a client can run, in table order.
+pub const ENTRIES: &[Entry] = {
+    const FOUND: ([Entry; SPECS.len()], usize) = {
+        let (mut entries, mut count, mut at) = ([SPECS[0].help; SPECS.len()], 0, 0);
+        while at < SPECS.len() {
+            let help = SPECS[at].help;
+            if !help.replies.is_empty() || !help.errors.is_empty() {
+                entries[count] = help;
+                count += 1;
+            }
+            at += 1;
+        }
+        (entries, count)
+    };
+    FOUND.0.split_at(FOUND.1).0
+};

@@ -4,8 +4,9 @@
 //! once every member knows it (`node/versions.rs`), so that no node ever meets a command in the log
 //! that it cannot carry out. Called by `node/` and the state machine.
 
-use super::Command;
 use super::data::{session, txn};
+use super::table::SPECS;
+use super::{Command, Spec};
 use crate::kv::commands;
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
@@ -20,10 +21,23 @@ pub struct Build {
     pub newer: &'static [(&'static str, CommandSet)],
 }
 
-/// This build. Whoever adds a command that goes through the log raises `known` and names it here
-/// with that version. One that is there keeps its meaning and its forms for ever, or older nodes would
-/// carry out another command than newer ones: what is new about it gets a row of its own.
-pub const THIS: Build = Build { known: CommandSet::FIRST, newer: &[] };
+/// This build. A release that adds logged commands raises `known`, and their specs name that
+/// version. Existing commands must keep their meaning under the versions that they had.
+pub const THIS: Build = Build { known: CommandSet::FIRST, newer: NEWER.0.split_at(NEWER.1).0 };
+
+/// The commands whose spec names a version after the first, and how many there are.
+const NEWER: ([(&str, CommandSet); SPECS.len()], usize) = {
+    let (mut newer, mut count) = ([("", CommandSet::FIRST); SPECS.len()], 0);
+    let mut specs: &[&Spec] = &SPECS;
+    while let [spec, rest @ ..] = specs {
+        if spec.version.0 > CommandSet::FIRST.0 {
+            newer[count] = (spec.command.name, spec.version);
+            count += 1;
+        }
+        specs = rest;
+    }
+    (newer, count)
+};
 
 impl Build {
     /// The newest version that any command is of.

@@ -21,12 +21,12 @@ const RISING_KEYS: u8 = 8;
 /// The handles of all records, in the order of their keys. See the file's head.
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Tree {
-    root: Node,
+    root: TreeNode,
     len: usize,
 }
 
 #[derive(Clone, Debug)]
-enum Node {
+enum TreeNode {
     Leaf(Leaf),
     Branch(Branch),
 }
@@ -48,7 +48,7 @@ struct Branch {
     heads: Heads,
     /// One less than children: `fences[i]` stands between the children `i` and `i + 1`.
     fences: Vec<Key>,
-    children: Vec<Node>,
+    children: Vec<TreeNode>,
 }
 
 /// What became of a record that was to be put in.
@@ -57,12 +57,12 @@ enum Inserted {
     WasThere(Handle),
     Fits,
     /// It became too much for the node: its upper part, and the fence before that.
-    Split(Key, Node),
+    Split(Key, TreeNode),
 }
 
 impl Default for Tree {
     fn default() -> Tree {
-        Tree { root: Node::Leaf(Leaf::default()), len: 0 }
+        Tree { root: TreeNode::Leaf(Leaf::default()), len: 0 }
     }
 }
 
@@ -77,8 +77,10 @@ impl Tree {
         let mut node = &self.root;
         loop {
             match node {
-                Node::Branch(branch) => node = &branch.children[branch.child_of(key)],
-                Node::Leaf(leaf) => return leaf.find(key, slab).ok().map(|at| leaf.handles[at]),
+                TreeNode::Branch(branch) => node = &branch.children[branch.child_of(key)],
+                TreeNode::Leaf(leaf) => {
+                    return leaf.find(key, slab).ok().map(|at| leaf.handles[at]);
+                }
             }
         }
     }
@@ -97,8 +99,8 @@ impl Tree {
             seen ^= nodes.iter().fold(0, |seen, node| seen ^ node.heads().touch());
             for (node, key) in nodes.iter_mut().zip(keys) {
                 match node {
-                    Node::Branch(branch) => *node = &branch.children[branch.child_of(key)],
-                    Node::Leaf(leaf) => {
+                    TreeNode::Branch(branch) => *node = &branch.children[branch.child_of(key)],
+                    TreeNode::Leaf(leaf) => {
                         let place = leaf.find(key, slab);
                         seen ^= place.map_or(0, |place| leaf.handles[place].0);
                         is_at_leaves = true;
@@ -118,8 +120,8 @@ impl Tree {
             Inserted::WasThere(other) => return Err(other),
             Inserted::Fits => {}
             Inserted::Split(fence, upper) => {
-                let lower = std::mem::replace(&mut self.root, Node::Leaf(Leaf::default()));
-                self.root = Node::Branch(Branch::of(vec![fence], vec![lower, upper]));
+                let lower = std::mem::replace(&mut self.root, TreeNode::Leaf(Leaf::default()));
+                self.root = TreeNode::Branch(Branch::of(vec![fence], vec![lower, upper]));
             }
         }
         self.len += 1;
@@ -131,11 +133,11 @@ impl Tree {
         let mut node = &mut self.root;
         loop {
             match node {
-                Node::Branch(branch) => {
+                TreeNode::Branch(branch) => {
                     let child = branch.child_of(key);
                     node = &mut branch.children[child];
                 }
-                Node::Leaf(leaf) => {
+                TreeNode::Leaf(leaf) => {
                     let place = leaf.find(key, slab).expect("only a record that is there moves");
                     leaf.handles[place] = handle;
                     return;
@@ -148,7 +150,7 @@ impl Tree {
     pub(in crate::kv) fn remove(&mut self, key: &[u8], slab: &Slab) -> Option<Handle> {
         let removed = self.root.remove(key, slab)?;
         self.len -= 1;
-        if let Node::Branch(branch) = &mut self.root
+        if let TreeNode::Branch(branch) = &mut self.root
             && branch.children.len() == 1
         {
             self.root = branch.children.pop().expect("there is one");
@@ -178,12 +180,12 @@ impl Tree {
         let mut node = &self.root;
         loop {
             match node {
-                Node::Branch(branch) => {
+                TreeNode::Branch(branch) => {
                     let child = branch.child_of(start);
                     iter.branches.push(branch.children[child + 1..].iter());
                     node = &branch.children[child];
                 }
-                Node::Leaf(leaf) => {
+                TreeNode::Leaf(leaf) => {
                     let place = leaf.find(start, slab).map_or_else(|missing| missing, begin);
                     iter.handles = leaf.handles[place..].iter();
                     return iter;
@@ -202,12 +204,12 @@ impl Tree {
         let mut node = &self.root;
         loop {
             match node {
-                Node::Branch(branch) => {
+                TreeNode::Branch(branch) => {
                     let child = branch.child_of(end);
                     iter.branches.push(branch.children[..child].iter());
                     node = &branch.children[child];
                 }
-                Node::Leaf(leaf) => {
+                TreeNode::Leaf(leaf) => {
                     let place = leaf.find(end, slab).unwrap_or_else(|missing| missing);
                     iter.handles = leaf.handles[..place].iter();
                     return iter;
@@ -228,18 +230,18 @@ impl Tree {
     }
 }
 
-impl Node {
+impl TreeNode {
     fn heads(&self) -> &Heads {
         match self {
-            Node::Leaf(leaf) => &leaf.heads,
-            Node::Branch(branch) => &branch.heads,
+            TreeNode::Leaf(leaf) => &leaf.heads,
+            TreeNode::Branch(branch) => &branch.heads,
         }
     }
 
     fn len(&self) -> usize {
         match self {
-            Node::Leaf(leaf) => leaf.handles.len(),
-            Node::Branch(branch) => branch.children.len(),
+            TreeNode::Leaf(leaf) => leaf.handles.len(),
+            TreeNode::Branch(branch) => branch.children.len(),
         }
     }
 
@@ -247,15 +249,15 @@ impl Node {
     fn heap_bytes(&self) -> usize {
         use super::record::piece_bytes;
         match self {
-            Node::Leaf(leaf) => {
+            TreeNode::Leaf(leaf) => {
                 let handles = piece_bytes(leaf.handles.capacity() * size_of::<Handle>());
                 handles + leaf.heads.heap_bytes()
             }
-            Node::Branch(branch) => {
+            TreeNode::Branch(branch) => {
                 let fences = branch.fences.iter().map(|fence| piece_bytes(fence.len()));
                 let lists = piece_bytes(branch.fences.capacity() * size_of::<Key>())
-                    + piece_bytes(branch.children.capacity() * size_of::<Node>());
-                let children = branch.children.iter().map(Node::heap_bytes);
+                    + piece_bytes(branch.children.capacity() * size_of::<TreeNode>());
+                let children = branch.children.iter().map(TreeNode::heap_bytes);
                 fences.sum::<usize>() + lists + branch.heads.heap_bytes() + children.sum::<usize>()
             }
         }
@@ -266,19 +268,19 @@ impl Node {
     /// is where keys rise elsewhere, for leaves at least, which are nearly all of the tree.
     fn insert(&mut self, handle: Handle, key: &[u8], slab: &Slab, is_last: bool) -> Inserted {
         match self {
-            Node::Leaf(leaf) => leaf.insert(handle, key, slab, is_last),
-            Node::Branch(branch) => branch.insert(handle, key, slab, is_last),
+            TreeNode::Leaf(leaf) => leaf.insert(handle, key, slab, is_last),
+            TreeNode::Branch(branch) => branch.insert(handle, key, slab, is_last),
         }
     }
 
     fn remove(&mut self, key: &[u8], slab: &Slab) -> Option<Handle> {
         match self {
-            Node::Leaf(leaf) => {
+            TreeNode::Leaf(leaf) => {
                 let place = leaf.find(key, slab).ok()?;
                 leaf.heads.remove(place);
                 Some(leaf.handles.remove(place))
             }
-            Node::Branch(branch) => {
+            TreeNode::Branch(branch) => {
                 let child = branch.child_of(key);
                 let removed = branch.children[child].remove(key, slab)?;
                 branch.join_small(child, slab);
@@ -288,13 +290,13 @@ impl Node {
     }
 
     /// Takes over all of the right neighbour, from which `fence` parts this node.
-    fn join(&mut self, fence: Key, right: Node, slab: &Slab) {
+    fn join(&mut self, fence: Key, right: TreeNode, slab: &Slab) {
         match (self, right) {
-            (Node::Leaf(leaf), Node::Leaf(mut right)) => {
+            (TreeNode::Leaf(leaf), TreeNode::Leaf(mut right)) => {
                 leaf.handles.append(&mut right.handles);
                 *leaf = Leaf::of(std::mem::take(&mut leaf.handles), slab);
             }
-            (Node::Branch(branch), Node::Branch(mut right)) => {
+            (TreeNode::Branch(branch), TreeNode::Branch(mut right)) => {
                 branch.fences.push(fence);
                 branch.fences.append(&mut right.fences);
                 branch.children.append(&mut right.children);
@@ -347,7 +349,7 @@ impl Leaf {
         let lowest = slab.key(upper.handles[0]);
         let highest = slab.key(self.handles[self.handles.len() - 1]);
         let fence = lowest[..=shared_bytes(highest, lowest)].into();
-        Inserted::Split(fence, Node::Leaf(upper))
+        Inserted::Split(fence, TreeNode::Leaf(upper))
     }
 
     /// Whether a key that belongs at this place goes on with a run.
@@ -367,7 +369,7 @@ impl Leaf {
 }
 
 impl Branch {
-    fn of(fences: Vec<Key>, children: Vec<Node>) -> Branch {
+    fn of(fences: Vec<Key>, children: Vec<TreeNode>) -> Branch {
         assert_eq!(fences.len() + 1, children.len(), "a fence between each two children");
         Branch { heads: heads_of(&fences), fences, children }
     }
@@ -405,7 +407,7 @@ impl Branch {
         self.children.shrink_to_fit();
         self.fences.shrink_to_fit();
         self.heads = heads_of(&self.fences);
-        Inserted::Split(fence, Node::Branch(Branch::of(fences, children)))
+        Inserted::Split(fence, TreeNode::Branch(Branch::of(fences, children)))
     }
 
     /// A record has left this child: joins it with a neighbour where it has become small, so that a
@@ -439,15 +441,15 @@ fn heads_of(fences: &[Key]) -> Heads {
 #[derive(Debug)]
 pub(in crate::kv) struct Iter<'a> {
     /// What is left of each branch above the handles.
-    branches: Vec<std::slice::Iter<'a, Node>>,
+    branches: Vec<std::slice::Iter<'a, TreeNode>>,
     handles: std::slice::Iter<'a, Handle>,
 }
 
 impl<'a> Iter<'a> {
-    fn descend(&mut self, node: &'a Node) {
+    fn descend(&mut self, node: &'a TreeNode) {
         match node {
-            Node::Branch(branch) => self.branches.push(branch.children.iter()),
-            Node::Leaf(leaf) => self.handles = leaf.handles.iter(),
+            TreeNode::Branch(branch) => self.branches.push(branch.children.iter()),
+            TreeNode::Leaf(leaf) => self.handles = leaf.handles.iter(),
         }
     }
 }
@@ -472,15 +474,15 @@ impl Iterator for Iter<'_> {
 #[derive(Debug)]
 pub(in crate::kv) struct IterDown<'a> {
     /// What is left of each branch above the handles, to be taken from its end.
-    branches: Vec<std::slice::Iter<'a, Node>>,
+    branches: Vec<std::slice::Iter<'a, TreeNode>>,
     handles: std::slice::Iter<'a, Handle>,
 }
 
 impl<'a> IterDown<'a> {
-    fn descend(&mut self, node: &'a Node) {
+    fn descend(&mut self, node: &'a TreeNode) {
         match node {
-            Node::Branch(branch) => self.branches.push(branch.children.iter()),
-            Node::Leaf(leaf) => self.handles = leaf.handles.iter(),
+            TreeNode::Branch(branch) => self.branches.push(branch.children.iter()),
+            TreeNode::Leaf(leaf) => self.handles = leaf.handles.iter(),
         }
     }
 }
@@ -504,7 +506,7 @@ impl Iterator for IterDown<'_> {
 /// Takes a [`Tree`] apart, a leaf at a time.
 #[derive(Debug)]
 pub(in crate::kv) struct IntoPieces {
-    branches: Vec<std::vec::IntoIter<Node>>,
+    branches: Vec<std::vec::IntoIter<TreeNode>>,
 }
 
 impl Iterator for IntoPieces {
@@ -513,8 +515,10 @@ impl Iterator for IntoPieces {
     fn next(&mut self) -> Option<usize> {
         loop {
             match self.branches.last_mut()?.next() {
-                Some(Node::Branch(branch)) => self.branches.push(branch.children.into_iter()),
-                Some(Node::Leaf(leaf)) => return Some(leaf.handles.len() * size_of::<Handle>()),
+                Some(TreeNode::Branch(branch)) => self.branches.push(branch.children.into_iter()),
+                Some(TreeNode::Leaf(leaf)) => {
+                    return Some(leaf.handles.len() * size_of::<Handle>());
+                }
                 None => drop(self.branches.pop()),
             }
         }

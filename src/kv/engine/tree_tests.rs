@@ -70,16 +70,16 @@ impl Plot {
     }
 }
 
-fn depth_of(node: &Node) -> usize {
+fn depth_of(node: &TreeNode) -> usize {
     match node {
-        Node::Leaf(_) => 1,
-        Node::Branch(branch) => 1 + depth_of(&branch.children[0]),
+        TreeNode::Leaf(_) => 1,
+        TreeNode::Branch(branch) => 1 + depth_of(&branch.children[0]),
     }
 }
 
 /// `from <= key < to` for every key below this node. Returns how many there are.
 fn check_node(
-    node: &Node,
+    node: &TreeNode,
     from: Option<&[u8]>,
     to: Option<&[u8]>,
     depth: usize,
@@ -90,7 +90,7 @@ fn check_node(
         assert!(from.is_none_or(|from| from <= key) && to.is_none_or(|to| key < to));
     };
     match node {
-        Node::Leaf(leaf) => {
+        TreeNode::Leaf(leaf) => {
             assert_eq!(depth, 1, "all leaves are at the same depth");
             let keys: Vec<_> = leaf.handles.iter().map(|handle| slab.key(*handle)).collect();
             assert!(keys.is_sorted_by(|one, other| one < other));
@@ -100,7 +100,7 @@ fn check_node(
             }
             keys.len()
         }
-        Node::Branch(branch) => {
+        TreeNode::Branch(branch) => {
             assert_eq!(branch.fences.len() + 1, branch.children.len());
             branch.fences.iter().for_each(|fence| is_within(fence));
             let fence = |place: usize| branch.fences.get(place).map(|fence| &fence[..]);
@@ -118,7 +118,7 @@ fn check_node(
 fn insert_in_order_leaves_full_nodes_and_backwards_half_full_ones() {
     let numbered = |number: usize| format!("key:{number:012}").into_bytes();
     let plot = Plot::filled((0..10_000).map(numbered));
-    let Node::Branch(root) = &plot.tree.root else { panic!("so many records fit no leaf") };
+    let TreeNode::Branch(root) = &plot.tree.root else { panic!("so many records fit no leaf") };
     let first = &root.children[0];
     assert_eq!(first.len(), WIDTH, "what is full stays full");
     Plot::filled((0..10_000).rev().map(numbered));
@@ -134,7 +134,7 @@ fn remove_joins_nodes_until_a_leaf_is_left() {
                 plot.check();
             }
         }
-        assert!(matches!(plot.tree.root, Node::Leaf(_)) || depth_of(&plot.tree.root) <= 2);
+        assert!(matches!(plot.tree.root, TreeNode::Leaf(_)) || depth_of(&plot.tree.root) <= 2);
         assert_eq!(plot.tree.iter().count(), 0);
     }
 }

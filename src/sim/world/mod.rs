@@ -508,7 +508,10 @@ impl World {
     fn resident(&self, address: &str) -> Option<ServerId> {
         let (host, _) = address.split_once(':')?;
         let id = ServerId(host.rsplit('.').next()?.parse().ok()?);
-        self.servers.get(&id).filter(|server| server.address(id) == address).map(|_| id)
+        self.servers
+            .get(&id)
+            .filter(|server| server.addresses(id).iter().any(|own| own == address))
+            .map(|_| id)
     }
 
     fn disk_done(&mut self, id: ServerId, life: u64, number: u64) {

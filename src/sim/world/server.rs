@@ -113,6 +113,8 @@ pub(crate) struct Server {
     pub build: Build,
     /// How often its machine has moved to another address.
     pub moves: u64,
+    /// The peer addresses that a test gave it in place of its own.
+    pub relocated: Option<Vec<String>>,
 }
 
 /// Where peers reach a server that has moved so often.
@@ -155,11 +157,17 @@ impl Server {
             tries_again_at: Instant::ZERO,
             build,
             moves: 0,
+            relocated: None,
         }
     }
 
     /// Where peers reach it.
     pub fn address(&self, own: ServerId) -> String {
         peer_address(own, self.moves)
+    }
+
+    /// Every address at which peers reach it.
+    pub fn addresses(&self, id: ServerId) -> Vec<String> {
+        self.relocated.clone().unwrap_or_else(|| vec![self.address(id)])
     }
 }

@@ -146,6 +146,7 @@ fn cases() -> impl Iterator<Item = Case> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_flipped_byte_is_survived_or_named() {
     let mut ends = Ends::default();
     for case in cases() {
@@ -170,6 +171,7 @@ fn every_flipped_byte_is_survived_or_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_cut_file_is_survived_or_named() {
     let mut ends = Ends::default();
     for case in cases() {

@@ -3,7 +3,10 @@
 //! Redis's semantics: bit 0 is the highest bit of the first byte. Called through the command table.
 
 use super::substrings::clamp;
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, WriteContext};
+use crate::config::NotifyFlags;
+use crate::kv::commands::{
+    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
+};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -12,7 +15,7 @@ use crate::proto::reply::Reply;
 
 const BITS: Command = Command { group: Group::Bitmap, since: "2.2.0", ..ROW };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "setbit",
         code: 32,
@@ -24,7 +27,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key offset value",
         handler: Handler::Write { check: |args| parse_setbit(args).map(drop), apply: setbit },
         ..BITS
-    },
+    }
+    .replies("The bit that was there.")
+    .errors(
+        "`ERR bit offset is not an integer or out of range`, `ERR bit is not an integer or out \
+         of range`",
+    )
+    .notifies("setbit", NotifyFlags::STRING),
     Command {
         name: "getbit",
         code: 33,
@@ -35,7 +44,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key offset",
         handler: Handler::Read { check: |args| bit_offset(args).map(drop), run: getbit },
         ..BITS
-    },
+    }
+    .replies("The bit, 0 behind the end.")
+    .errors("`ERR bit offset is not an integer or out of range`"),
     Command {
         name: "bitcount",
         code: 34,
@@ -48,7 +59,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key [start end [BYTE | BIT]]",
         handler: Handler::Read { check: |args| parse_span(args).map(drop), run: bitcount },
         ..BITS
-    },
+    }
+    .replies("How many bits are 1.")
+    .errors(manual::NOT_AN_INTEGER)
+    .differs("The arguments are looked at before the key, also where that is missing."),
 ];
 
 /// The offset of a bit within the largest value.

@@ -3,12 +3,14 @@
 //! Design 4-surface §3. Called through the command table.
 
 use super::expiry::{Lifetime, Unit};
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, WriteContext};
+use crate::kv::commands::{
+    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
+};
 use crate::kv::error::CommandError;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "cas",
         code: 13,
@@ -21,7 +23,11 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key old new [EX seconds | PX milliseconds]",
         handler: Handler::Write { check: |args| parse_cas(args).map(drop), apply: cas },
         ..ROW
-    },
+    }
+    .replies("1 swapped, 0 another value, -1 no such key.")
+    .errors(manual::INVALID_EXPIRE)
+    .differs(manual::NOT_IN_REDIS)
+    .notifies_expire(),
     Command {
         name: "cad",
         code: 14,
@@ -34,7 +40,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key old",
         handler: Handler::Write { check: |_| Ok(()), apply: cad },
         ..ROW
-    },
+    }
+    .replies("1 deleted, 0 another value, -1 no such key.")
+    .differs(manual::NOT_IN_REDIS),
     Command {
         name: "delifeq",
         code: 54,
@@ -47,7 +55,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key value",
         handler: Handler::Write { check: |_| Ok(()), apply: delifeq },
         ..ROW
-    },
+    }
+    .replies("1 deleted, 0 not.")
+    .differs("Valkey's."),
     Command {
         name: "getrev",
         code: 15,
@@ -60,7 +70,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key",
         handler: Handler::Read { check: |_| Ok(()), run: getrev },
         ..ROW
-    },
+    }
+    .replies("An array of value and revision, or nil.")
+    .differs(manual::NOT_IN_REDIS),
 ];
 
 /// What CAS and CAD answer: the new value stands, another one was there, no such key.

@@ -4,7 +4,8 @@
 //! command table.
 
 use super::decimal::Decimal;
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, WriteContext};
+use crate::config::NotifyFlags;
+use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, Spec, WriteContext};
 use crate::kv::error::CommandError;
 use crate::proto::args::Args;
 use crate::proto::integer::{parse_integer, push_integer};
@@ -17,7 +18,7 @@ const COUNTER: Command = Command {
     ..ROW
 };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "incr",
         code: 9,
@@ -26,7 +27,14 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key",
         handler: Handler::Write { check: |_| Ok(()), apply: |context, args| add(context, args, 1) },
         ..COUNTER
-    },
+    }
+    .replies("The new value.")
+    .errors(
+        "`ERR value is not an integer or out of range`, `ERR increment or decrement would \
+         overflow`",
+    )
+    .differs("A retry through a fail-over counts once.")
+    .notifies("incrby", NotifyFlags::STRING),
     Command {
         name: "decr",
         code: 10,
@@ -38,7 +46,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: |context, args| add(context, args, -1),
         },
         ..COUNTER
-    },
+    }
+    .replies("The new value.")
+    .errors(
+        "`ERR value is not an integer or out of range`, `ERR increment or decrement would \
+         overflow`",
+    )
+    .notifies("incrby", NotifyFlags::STRING),
     Command {
         name: "incrby",
         code: 11,
@@ -50,7 +64,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: |context, args| add(context, args, increment(args)?),
         },
         ..COUNTER
-    },
+    }
+    .replies("The new value.")
+    .errors(
+        "`ERR value is not an integer or out of range`, `ERR increment or decrement would \
+         overflow`",
+    )
+    .notifies("incrby", NotifyFlags::STRING),
     Command {
         name: "decrby",
         code: 12,
@@ -62,7 +82,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: |context, args| add(context, args, decrement(args)?),
         },
         ..COUNTER
-    },
+    }
+    .replies("The new value.")
+    .errors("`ERR value is not an integer or out of range`, `ERR decrement would overflow`")
+    .notifies("incrby", NotifyFlags::STRING),
     Command {
         name: "incrbyfloat",
         code: 58,
@@ -72,7 +95,14 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key increment",
         handler: Handler::Write { check: |args| addend(args).map(drop), apply: incrbyfloat },
         ..COUNTER
-    },
+    }
+    .replies("The new value as a string.")
+    .errors("`ERR value is not a valid float`, `ERR increment would produce NaN or Infinity`")
+    .differs(
+        "It is computed in decimal digits, alike on every node; Redis computes in the \
+         processor's long doubles. Hexadecimal floats are no floats here.",
+    )
+    .notifies("incrbyfloat", NotifyFlags::STRING),
 ];
 
 fn increment(args: Args<'_>) -> Result<i64, CommandError> {

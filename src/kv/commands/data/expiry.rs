@@ -4,7 +4,9 @@
 //! 2-client-path §4): what is relative counts from the time of the entry that is applied. Called
 //! through the command table.
 
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, WriteContext};
+use crate::kv::commands::{
+    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext,
+};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -27,7 +29,7 @@ const TTL: Command = Command {
     ..ROW
 };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "expire",
         code: 18,
@@ -38,7 +40,16 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: |context, args| expire_in(context, args, Unit::Seconds, "expire"),
         },
         ..EXPIRE
-    },
+    }
+    .replies("1 set, 0 not.")
+    .errors(
+        "`ERR invalid expire time in 'expire' command`, `ERR Unsupported option ...`, `ERR NX \
+         and XX, GT or LT options at the same time are not compatible`",
+    )
+    .differs(
+        "A key expires by the cluster's clock, when an entry of the log says so: on all nodes \
+         at the same place of the order, up to a round trip after its deadline.",
+    ),
     Command {
         name: "pexpire",
         code: 19,
@@ -50,7 +61,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: |context, args| expire_in(context, args, Unit::Milliseconds, "pexpire"),
         },
         ..EXPIRE
-    },
+    }
+    .replies("1 set, 0 not.")
+    .errors("As EXPIRE.")
+    .differs("As EXPIRE."),
     Command {
         name: "expireat",
         code: 50,
@@ -62,7 +76,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: |context, args| expire_at(context, args, Unit::Seconds, "expireat"),
         },
         ..EXPIRE
-    },
+    }
+    .replies("1 set, 0 not.")
+    .errors("As EXPIRE.")
+    .differs("As EXPIRE."),
     Command {
         name: "pexpireat",
         code: 51,
@@ -74,7 +91,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: |context, args| expire_at(context, args, Unit::Milliseconds, "pexpireat"),
         },
         ..EXPIRE
-    },
+    }
+    .replies("1 set, 0 not.")
+    .errors("As EXPIRE.")
+    .differs("As EXPIRE."),
     Command {
         name: "ttl",
         code: 20,
@@ -86,7 +106,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             run: |context, args| time_to_live(context, args, |left_ms| (left_ms + 500) / 1000),
         },
         ..TTL
-    },
+    }
+    .replies("Seconds; -1 without a deadline, -2 without the key."),
     Command {
         name: "pttl",
         code: 21,
@@ -98,7 +119,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             run: |context, args| time_to_live(context, args, |left_ms| left_ms),
         },
         ..TTL
-    },
+    }
+    .replies("Milliseconds; -1 without a deadline, -2 without the key."),
     Command {
         name: "expiretime",
         code: 52,
@@ -109,7 +131,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             run: |context, args| expire_time(context, args, |time_ms| (time_ms + 500) / 1000),
         },
         ..TTL
-    },
+    }
+    .replies("The deadline as Unix time in seconds; -1, -2 as TTL."),
     Command {
         name: "pexpiretime",
         code: 53,
@@ -120,7 +143,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             run: |context, args| expire_time(context, args, |time_ms| time_ms),
         },
         ..TTL
-    },
+    }
+    .replies("The deadline in milliseconds; -1, -2 as TTL."),
     Command {
         name: "persist",
         code: 22,
@@ -133,7 +157,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key",
         handler: Handler::Write { check: |_| Ok(()), apply: persist },
         ..ROW
-    },
+    }
+    .replies("1 if there was a deadline, else 0."),
 ];
 
 /// What a time is written in.

@@ -3,7 +3,7 @@
 //! Redis's semantics. Called through the command table.
 
 use super::expiry::{Lifetime, Unit};
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, WriteContext};
+use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, Spec, WriteContext, manual};
 use crate::kv::error::CommandError;
 use crate::kv::state::store::Item;
 use crate::proto::args::Args;
@@ -12,7 +12,7 @@ use crate::proto::reply::Reply;
 const EXCHANGE: Command =
     Command { flags: Flags::WRITE.and(Flags::FAST), group: Group::String, since: "6.2.0", ..ROW };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "getset",
         code: 26,
@@ -24,7 +24,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key value",
         handler: Handler::Write { check: |_| Ok(()), apply: getset },
         ..EXCHANGE
-    },
+    }
+    .replies("The old value or nil."),
     Command {
         name: "getdel",
         code: 27,
@@ -34,7 +35,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key",
         handler: Handler::Write { check: |_| Ok(()), apply: getdel },
         ..EXCHANGE
-    },
+    }
+    .replies(manual::VALUE),
     Command {
         name: "getex",
         code: 28,
@@ -45,7 +47,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
                 PXAT unix-time-milliseconds | PERSIST]",
         handler: Handler::Write { check: |args| parse_getex(args).map(drop), apply: getex },
         ..EXCHANGE
-    },
+    }
+    .replies(manual::VALUE)
+    .errors(manual::INVALID_EXPIRE)
+    .differs("The arguments are looked at before the key, also where that is missing."),
 ];
 
 fn value_of(item: Option<Item<'_>>) -> Reply {

@@ -3,7 +3,9 @@
 //! Redis's semantics. Called through the command table.
 
 use super::strings::MANY_KEYS;
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, WriteContext};
+use crate::kv::commands::{
+    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
+};
 use crate::kv::error::CommandError;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -46,23 +48,28 @@ const FLUSH: Command = Command {
     ..ROW
 };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
-    Command { name: "del", code: 3, ..DELETE },
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
+    Command { name: "del", code: 3, ..DELETE }.replies("How many were there."),
     Command {
         name: "unlink",
         code: 47,
         since: "4.0.0",
         flags: DELETE.flags.and(Flags::FAST),
         ..DELETE
-    },
-    Command { name: "exists", code: 4, ..EXISTS },
+    }
+    .replies("How many were there.")
+    .differs("DEL frees no more at once than this does."),
+    Command { name: "exists", code: 4, ..EXISTS }
+        .replies("How many are there; one named twice counts twice."),
     Command {
         name: "touch",
         code: 48,
         since: "3.2.1",
         summary: "Count the keys that exist; when a key was last used is not kept",
         ..EXISTS
-    },
+    }
+    .replies("How many are there.")
+    .differs("When a key was last used is not kept."),
     Command {
         name: "dbsize",
         code: 23,
@@ -73,9 +80,20 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:agg_sum"],
         handler: Handler::Read { check: |_| Ok(()), run: dbsize },
         ..ROW
-    },
-    Command { name: "flushall", code: 25, ..FLUSH },
-    Command { name: "flushdb", code: 49, ..FLUSH },
+    }
+    .replies("How many keys there are.")
+    .differs(
+        "Where very many have expired at once, those that are not yet removed count, as in \
+         Redis.",
+    ),
+    Command { name: "flushall", code: 25, ..FLUSH }
+        .replies(manual::OK)
+        .errors("`ERR syntax error`")
+        .differs("Memory is given back in slices, whether ASYNC or SYNC."),
+    Command { name: "flushdb", code: 49, ..FLUSH }
+        .replies(manual::OK)
+        .errors("`ERR syntax error`")
+        .differs("There is one database."),
 ];
 
 fn del(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {

@@ -4,14 +4,14 @@
 //! *Introduction to Algorithms*, "Longest common subsequence"), walked back from its end. The
 //! table's size is bounded by [`limits::LCS_CELLS`]. Called through the command table.
 
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext};
+use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[Command {
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     name: "lcs",
     code: 35,
     arity: -3,
@@ -24,7 +24,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[Command {
     usage: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
     handler: Handler::Read { check: |args| parse(args).map(drop), run: lcs },
     ..ROW
-}];
+}
+.replies("The longest common subsequence; with LEN its length; with IDX a map of matches.")
+.errors(
+    "`ERR If you want both the length and indexes, please just use IDX.`, `ERR \
+         Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len`",
+)
+.differs("The table of two long values is bounded.")];
 
 /// What a cell of the table counts, in bytes of [`Work`](crate::kv::engine::work::Work): its nanoseconds.
 const CELL_BYTES: usize = 4;

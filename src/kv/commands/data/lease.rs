@@ -6,7 +6,8 @@
 
 use super::expiry::{Lifetime, Unit};
 use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, ROW, ReadContext, WriteContext,
+    Command, ConnectionCommand, Flags, Group, Handler, ROW, ReadContext, Spec, WriteContext,
+    commands_of, manual,
 };
 use crate::kv::error::CommandError;
 use crate::limits;
@@ -19,16 +20,18 @@ const LEASE: Command = Command { group: Group::Generic, since: "0.1.0", ..ROW };
 
 const CHANGES: Flags = Flags::WRITE.and(Flags::FAST);
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[Command {
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     name: "lease",
     arity: -2,
     summary: "A container for commands of leases",
     complexity: "Depends on subcommand.",
-    subcommands: SUBCOMMANDS,
+    subcommands: commands_of!(SUBCOMMANDS),
     ..LEASE
-}];
+}
+.spec()
+.subcommands(SUBCOMMANDS)];
 
-const SUBCOMMANDS: &[Command] = &[
+const SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "lease|grant",
         code: 95,
@@ -39,7 +42,10 @@ const SUBCOMMANDS: &[Command] = &[
         usage: "milliseconds [lease]",
         handler: Handler::Write { check: |args| parse_grant(args).map(drop), apply: grant },
         ..LEASE
-    },
+    }.replies("The lease's number: the one that is given, or a new one.").errors("`ERR invalid expire time in 'lease|grant' command`, `ERR there is a lease of that \
+         number`, `ERR too many leases` (65,536)").differs("Redis doesn't have it. The lease ends by the cluster clock, and its keys die with it, \
+         all at one moment. A second or more in which nobody led, and it could not be kept \
+         alive, is given back to it."),
     Command {
         name: "lease|keepalive",
         code: 96,
@@ -50,7 +56,7 @@ const SUBCOMMANDS: &[Command] = &[
         usage: "lease",
         handler: Handler::Write { check: |args| parse_id(args).map(drop), apply: keep_alive },
         ..LEASE
-    },
+    }.replies("The milliseconds that it lasts from now on.").errors(manual::NO_LEASE).differs(manual::NOT_IN_REDIS),
     Command {
         name: "lease|revoke",
         code: 97,
@@ -61,7 +67,7 @@ const SUBCOMMANDS: &[Command] = &[
         usage: "lease",
         handler: Handler::Write { check: |args| parse_id(args).map(drop), apply: revoke },
         ..LEASE
-    },
+    }.replies("How many keys were deleted.").errors(manual::NO_LEASE).differs(manual::NOT_IN_REDIS),
     Command {
         name: "lease|ttl",
         code: 98,
@@ -72,7 +78,9 @@ const SUBCOMMANDS: &[Command] = &[
         usage: "lease [KEYS]",
         handler: Handler::Read { check: |args| parse_ttl(args).map(drop), run: ttl },
         ..LEASE
-    },
+    }.replies("An array: the milliseconds that it has left, those that it was granted for and, with \
+         KEYS, an array of its keys in their order.").errors(manual::NO_LEASE).differs("Redis doesn't have it. A key that is attached to a lease has no time to live of its \
+         own: TTL is -1 unless EXPIRE gave it one, and it dies by what comes first."),
     Command {
         name: "lease|list",
         code: 99,
@@ -82,7 +90,7 @@ const SUBCOMMANDS: &[Command] = &[
         summary: "Get the numbers of all leases",
         handler: Handler::Read { check: |_| Ok(()), run: list },
         ..LEASE
-    },
+    }.replies("An array of the numbers of all leases, in their order.").differs(manual::NOT_IN_REDIS),
     Command {
         name: "lease|help",
         arity: 2,
@@ -90,7 +98,7 @@ const SUBCOMMANDS: &[Command] = &[
         summary: "Show helpful text about the different subcommands",
         handler: Handler::Connection { check: |_| Ok(()), command: ConnectionCommand::Help },
         ..LEASE
-    },
+    }.replies("An array of lines.").differs(manual::NOT_IN_REDIS),
 ];
 
 /// Reads a lease's number: 1 and up.

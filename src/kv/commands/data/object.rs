@@ -4,7 +4,9 @@
 //! often a key was used, and whoever asks is told so. Called through the command table.
 
 use crate::kv::commands::server::general;
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext};
+use crate::kv::commands::{
+    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, commands_of,
+};
 use crate::kv::error::CommandError;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -20,7 +22,7 @@ const OBJECT: Command = Command {
     ..ROW
 };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "type",
         code: 43,
@@ -31,7 +33,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key",
         handler: Handler::Read { check: |_| Ok(()), run: type_of },
         ..ROW
-    },
+    }
+    .replies("`string` or `none`.")
+    .differs("There is one type."),
     Command {
         name: "object",
         arity: -2,
@@ -41,35 +45,43 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         summary: "A container for object introspection commands",
         usage: "",
         tips: &[],
-        subcommands: OBJECT_SUBCOMMANDS,
+        subcommands: commands_of!(OBJECT_SUBCOMMANDS),
         ..OBJECT
-    },
+    }
+    .spec()
+    .subcommands(OBJECT_SUBCOMMANDS),
     Command {
         name: "memory",
         arity: -2,
         since: "4.0.0",
         complexity: "Depends on subcommand.",
         summary: "A container for memory diagnostics commands",
-        subcommands: MEMORY_SUBCOMMANDS,
+        subcommands: commands_of!(MEMORY_SUBCOMMANDS),
         ..ROW
-    },
+    }
+    .spec()
+    .subcommands(MEMORY_SUBCOMMANDS),
 ];
 
-const OBJECT_SUBCOMMANDS: &[Command] = &[
+const OBJECT_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "object|encoding",
         code: 44,
         summary: "Inspect the internal encoding of a Redis object",
         handler: Handler::Read { check: |_| Ok(()), run: encoding },
         ..OBJECT
-    },
+    }
+    .replies("`int`, `embstr` or `raw`, or nil.")
+    .differs("It is what Redis would say."),
     Command {
         name: "object|refcount",
         code: 45,
         summary: "Get the number of references to the value of the key",
         handler: Handler::Read { check: |_| Ok(()), run: refcount },
         ..OBJECT
-    },
+    }
+    .replies("1 or nil.")
+    .differs("Nothing is shared."),
     Command {
         name: "object|idletime",
         code: 59,
@@ -79,7 +91,10 @@ const OBJECT_SUBCOMMANDS: &[Command] = &[
             run: |context, args| nil_or(context, args, CommandError::IdleTime),
         },
         ..OBJECT
-    },
+    }
+    .replies("Nil where there is no such key.")
+    .errors("`ERR when a key was last used is not kept`")
+    .differs("Refused for every key that is there."),
     Command {
         name: "object|freq",
         code: 60,
@@ -89,12 +104,15 @@ const OBJECT_SUBCOMMANDS: &[Command] = &[
             run: |context, args| nil_or(context, args, CommandError::Frequency),
         },
         ..OBJECT
-    },
+    }
+    .replies("Nil where there is no such key.")
+    .errors("Redis's error where no LFU policy is selected.")
+    .differs("Refused for every key that is there."),
 ];
 
-const MEMORY_SUBCOMMANDS: &[Command] = &[USAGE, general::MEMORY_DOCTOR, general::MEMORY_STATS];
+const MEMORY_SUBCOMMANDS: &[Spec] = &[USAGE, general::MEMORY_DOCTOR, general::MEMORY_STATS];
 
-const USAGE: Command = Command {
+const USAGE: Spec = Command {
     name: "memory|usage",
     code: 46,
     group: Group::Server,
@@ -106,7 +124,10 @@ const USAGE: Command = Command {
     usage: "key [SAMPLES count]",
     handler: Handler::Read { check: |args| check_usage(args), run: usage },
     ..ROW
-};
+}
+.replies("Bytes, or nil.")
+.errors("`ERR syntax error`")
+.differs("SAMPLES changes nothing.");
 
 fn type_of(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let is_there = context.store.contains(args.get(1).unwrap_or_default());

@@ -4,7 +4,10 @@
 //! keys that begin with `user:` are the range from `user:` to `user;` (the last byte one higher).
 //! One command sees, or changes, one moment's state. Called through the command table.
 
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, WriteContext};
+use crate::kv::commands::{
+    Access, Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, Target, WriteContext,
+    manual,
+};
 use crate::kv::error::CommandError;
 use crate::kv::state::store::Item;
 use crate::limits;
@@ -12,7 +15,7 @@ use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Reply, push_bulk, push_count, push_number};
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "krange",
         code: 38,
@@ -26,7 +29,18 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "start end [LIMIT count] [REV] [VALUES]",
         handler: Handler::Read { check: |args| parse_krange(args).map(drop), run: krange },
         ..ROW
-    },
+    }
+    .replies(
+        "An array of the store's revision and the keys from `start` up to `end`, without the \
+         latter (empty: to the last), in order; with VALUES, each as key, value, revision.",
+    )
+    .errors(
+        "`ERR the range has more than 65536 keys: use LIMIT, and go on`, `ERR the range's \
+         reply exceeds ... MiB: use LIMIT`, `ERR the range has more than 65536 expired keys: \
+         repeat in a moment`, `ERR syntax error`",
+    )
+    .differs(manual::NOT_IN_REDIS)
+    .targets(|args, visit| visit(target(args), Access::Read)),
     Command {
         name: "kdel",
         code: 39,
@@ -40,7 +54,14 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "start end [LIMIT count]",
         handler: Handler::Write { check: |args| parse_kdel(args).map(drop), apply: kdel },
         ..ROW
-    },
+    }
+    .replies("How many were deleted.")
+    .errors(
+        "`ERR one KDEL deletes at most ... keys: use LIMIT, and repeat`, `ERR the range has \
+         more than 65536 expired keys: repeat in a moment`",
+    )
+    .differs(manual::NOT_IN_REDIS)
+    .targets(|args, visit| visit(target(args), Access::Write)),
 ];
 
 /// What each part of a reply counts beside its bytes.
@@ -58,6 +79,10 @@ impl Range<'_> {
     fn ends_before(self, key: &[u8]) -> bool {
         !self.end.is_empty() && key >= self.end
     }
+}
+
+fn target(args: Args<'_>) -> Target<'_> {
+    Target::Range(args.get(1).unwrap_or_default(), args.get(2).unwrap_or_default())
 }
 
 /// The living ones of these keys; an error where there are too many dead ones between them.

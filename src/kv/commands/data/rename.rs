@@ -3,7 +3,8 @@
 //! Redis's semantics; the time to live goes with the value, and so does its lease. Called through the
 //! command table.
 
-use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, WriteContext};
+use crate::config::NotifyFlags;
+use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, Spec, WriteContext, manual};
 use crate::kv::error::CommandError;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -11,7 +12,7 @@ use crate::proto::reply::Reply;
 
 const MOVE: Command = Command { arity: 3, flags: Flags::WRITE.and(Flags::FAST), ..ROW };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "rename",
         code: 40,
@@ -21,7 +22,15 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key newkey",
         handler: Handler::Write { check: |_| Ok(()), apply: rename },
         ..MOVE
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR no such key`")
+    .differs(
+        "The notification `rename_to` comes before `rename_from`. A key's lease goes with its \
+         value.",
+    )
+    .notifies("rename_to", NotifyFlags::GENERIC)
+    .notifies_on_delete("rename_from"),
     Command {
         name: "renamenx",
         code: 41,
@@ -30,7 +39,12 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key newkey",
         handler: Handler::Write { check: |_| Ok(()), apply: renamenx },
         ..MOVE
-    },
+    }
+    .replies("1 renamed, 0 if the new name was there.")
+    .errors("`ERR no such key`")
+    .differs("A key's lease goes with its value.")
+    .notifies("rename_to", NotifyFlags::GENERIC)
+    .notifies_on_delete("rename_from"),
     Command {
         name: "copy",
         code: 42,
@@ -43,7 +57,11 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "source destination [DB destination-db] [REPLACE]",
         handler: Handler::Write { check: |args| parse_copy(args).map(drop), apply: copy },
         ..MOVE
-    },
+    }
+    .replies("1 copied, 0 not.")
+    .errors("`ERR source and destination objects are the same`, `ERR DB index is out of range`")
+    .differs("There is one database. A copy has the lease of its source.")
+    .notifies("copy_to", NotifyFlags::GENERIC),
 ];
 
 /// Gives `to` what `from` has; `false` if there is nothing.

@@ -5,7 +5,7 @@
 //! twice. A page ends at a pivot ([`crate::kv::engine::pivots`]); where the pivot of a cursor has long been gone,
 //! the scan begins anew. Called through the command table.
 
-use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, ReadContext};
+use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, ReadContext, Spec};
 use crate::kv::error::CommandError;
 use crate::kv::glob;
 use crate::kv::state::store::Store;
@@ -14,7 +14,7 @@ use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Reply, push_bulk};
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "keys",
         code: 24,
@@ -27,7 +27,17 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "nondeterministic_output_order"],
         handler: Handler::Read { check: |args| glob::check(args.iter().skip(1)), run: keys },
         ..ROW
-    },
+    }
+    .replies("An array of names.")
+    .errors(
+        "`ERR the pattern is longer than 1024 bytes`, `ERR matching these keys takes too long: \
+         use SCAN`, `ERR too many KEYS over many keys are under way`, in a transaction `ERR \
+         there are more than 65536 keys: KEYS outside a transaction, or SCAN`",
+    )
+    .differs(
+        "Over many keys it takes several turns, so that no one else waits: a key that comes or \
+         goes meanwhile may be listed or not.",
+    ),
     Command {
         name: "scan",
         code: 36,
@@ -42,7 +52,16 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output", "request_policy:special"],
         handler: Handler::Read { check: |args| parse_scan(args).map(drop), run: scan },
         ..ROW
-    },
+    }
+    .replies("An array of the next cursor, 0 at the end, and an array of names.")
+    .errors(
+        "`ERR invalid cursor`, `ERR syntax error`, `ERR the pattern is longer than 1024 \
+         bytes`",
+    )
+    .differs(
+        "A cursor is good on every node and after a restart. Keys come in an order of their \
+         own. A cursor that is none of ours, as -1, is an error.",
+    ),
     Command {
         name: "randomkey",
         code: 37,
@@ -54,7 +73,12 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         handler: Handler::Read { check: |_| Ok(()), run: randomkey },
         keys: Keys::NONE,
         ..ROW
-    },
+    }
+    .replies("A name, or nil.")
+    .differs(
+        "Where very many keys have expired at once, it may be one of them, as on a replica of \
+         Redis.",
+    ),
 ];
 
 /// Matching takes so many times as long as copying, a byte.

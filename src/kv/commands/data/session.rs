@@ -8,7 +8,9 @@
 use byteorder::{ByteOrder, LittleEndian};
 
 use crate::kv::commands;
-use crate::kv::commands::{Command, Flags, Group, Handler, ROW, WriteContext};
+use crate::kv::commands::{
+    Command, Flags, Group, Handler, ROW, Spec, WriteContext, commands_of, dispatch, manual,
+};
 use crate::kv::error::CommandError;
 use crate::kv::state::sessions::Verdict;
 use crate::limits;
@@ -34,18 +36,20 @@ pub const SESSION_GAP: &str = "SESSIONGAP";
 
 const SESSION: Command = Command { group: Group::Connection, since: "0.1.0", ..ROW };
 
-const CONTAINER: Command = Command {
+const CONTAINER: Spec = Command {
     name: "session",
     arity: -2,
     summary: "A container for commands of client sessions",
     complexity: "Depends on subcommand.",
-    subcommands: SUBCOMMANDS,
+    subcommands: commands_of!(SUBCOMMANDS),
     ..SESSION
-};
+}
+.spec()
+.subcommands(SUBCOMMANDS);
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[CONTAINER];
+pub(in crate::kv) const COMMANDS: &[Spec] = &[CONTAINER];
 
-const SUBCOMMANDS: &[Command] = &[
+const SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "session|open",
         code: 90,
@@ -56,7 +60,17 @@ const SUBCOMMANDS: &[Command] = &[
         usage: "[token]",
         handler: Handler::Write { check: |args| token_of(args).map(drop), apply: open },
         ..SESSION
-    },
+    }
+    .replies(
+        "The session's number. Opened again under the same token before its first command, it \
+         is the same session.",
+    )
+    .errors("`ERR syntax error`: a token is 64 bytes at most")
+    .differs(
+        "Redis doesn't have it. A session is in the state machine, with what its last commands \
+         answered, and is over after an hour of silence by the cluster clock. There are at most \
+         16,384 of them: at the bound the one that was silent for longest is over.",
+    ),
     Command {
         name: "session|close",
         code: 91,
@@ -67,7 +81,10 @@ const SUBCOMMANDS: &[Command] = &[
         usage: "session",
         handler: Handler::Write { check: |args| parse_id(args).map(drop), apply: close },
         ..SESSION
-    },
+    }
+    .replies("1 if there was such a session, 0 if not.")
+    .errors(manual::NOT_AN_INTEGER)
+    .differs(manual::NOT_IN_REDIS),
     Command {
         name: "session|do",
         arity: -6,
@@ -80,7 +97,23 @@ const SUBCOMMANDS: &[Command] = &[
             command: commands::ConnectionCommand::SessionDo,
         },
         ..SESSION
-    },
+    }
+    .replies(
+        "What the command answers. One that comes again under its number is not executed \
+         again, and is answered as it was, on any node.",
+    )
+    .errors(
+        "`ERR value is not an integer or out of range`; `SESSIONGAP next ...` where a number \
+         before it is missing, and `INDOUBT ...` where the session is over or the reply not \
+         kept any more: it is not executed",
+    )
+    .differs(
+        "Redis doesn't have it; rkv-cli and the Rust client say the same in frames. Numbers \
+         count 1, 2, 3 ... of the commands that write; `awaited` is the lowest number whose \
+         reply is still awaited: those below are not kept, and of the others the last 1,024 and \
+         1 MiB. A command that only reads is carried out as without a session. A command that \
+         is refused before it enters the log uses no number.",
+    ),
     Command {
         name: "session|help",
         arity: 2,
@@ -91,25 +124,29 @@ const SUBCOMMANDS: &[Command] = &[
             command: commands::ConnectionCommand::Help,
         },
         ..SESSION
-    },
+    }
+    .replies("An array of lines.")
+    .differs(manual::NOT_IN_REDIS),
 ];
 
 /// What stands in the log. No client can name them.
-pub(in crate::kv) const INTERNAL: &[Command] = &[
+pub(in crate::kv) const INTERNAL: &[Spec] = &[
     Command {
         name: "session|writes",
         code: 92,
         flags: Flags::WRITE,
         handler: Handler::Write { check: |_| Ok(()), apply },
         ..SESSION
-    },
+    }
+    .spec(),
     Command {
         name: "session|grows",
         code: 93,
         flags: Flags::WRITE.and(Flags::DENYOOM),
         handler: Handler::Write { check: |_| Ok(()), apply },
         ..SESSION
-    },
+    }
+    .spec(),
 ];
 
 /// Session, number, the lowest number awaited, and the command's code.
@@ -134,7 +171,7 @@ impl InSession {
         let mut bytes = Vec::with_capacity(4 + HEAD_BYTES + args.encoded().len());
         push_arg(&mut bytes, &head);
         bytes.extend_from_slice(args.encoded());
-        let row = &INTERNAL[usize::from(command.grows(args))];
+        let row = &INTERNAL[usize::from(command.grows(args))].command;
         InSession { row, count: args.len() as u32 + 1, bytes }
     }
 
@@ -159,7 +196,7 @@ pub fn sent(command: BatchCommand<'_>) -> BatchCommand<'_> {
 }
 
 fn is_in_session(code: u16) -> bool {
-    INTERNAL.iter().any(|row| row.code == code)
+    INTERNAL.iter().any(|spec| spec.command.code == code)
 }
 
 fn unpack(args: Args<'_>) -> Option<(SessionMark, BatchCommand<'_>)> {
@@ -200,10 +237,9 @@ fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comman
 }
 
 fn run(context: &mut WriteContext<'_>, command: BatchCommand<'_>) -> Result<Reply, CommandError> {
-    match commands::by_code(command.code).map(|row| row.handler) {
-        Some(Handler::Write { apply, .. }) if !is_in_session(command.code) => {
-            context.store.begin_command(command.code);
-            apply(context, command.args)
+    match commands::by_code(command.code) {
+        Some(row) if row.is_write() && !is_in_session(row.code) => {
+            dispatch::execute(context.store, row, command.args)
         }
         _ => Err(CommandError::Syntax),
     }

@@ -7,7 +7,10 @@ use bytes::Bytes;
 
 use super::expiry::{Lifetime, Unit};
 use super::{keys, set};
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, WriteContext};
+use crate::config::NotifyFlags;
+use crate::kv::commands::{
+    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
+};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -15,7 +18,7 @@ use crate::proto::reply::Reply;
 
 const STRING: Command = Command { group: Group::String, ..ROW };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "set",
         code: 1,
@@ -27,7 +30,12 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
                 PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         handler: Handler::Write { check: |args| set::parse(args).map(drop), apply: set::apply },
         ..STRING
-    },
+    }.replies("`OK`, or nil where a condition doesn't hold; with GET, the old value or nil.").errors("`ERR syntax error`, `ERR invalid expire time in 'set' command`").differs("`IFEQ value` is Valkey's; `IFREV revision` sets only where the key has that revision, \
+         0 for \"must not exist\". Where the key is missing, both are nil. With `REV` it \
+         answers the revision that the value got, a fencing token, in place of `OK`. `LEASE \
+         lease` attaches the key to a lease (`NOLEASE no such lease` where there is none; at \
+         most 10,000 keys each): it dies when that ends. A write of another value without LEASE \
+         detaches it, also one that keeps the time to live (APPEND, INCR, KEEPTTL).").notifies_expire(),
     Command {
         name: "get",
         code: 2,
@@ -38,7 +46,7 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key",
         handler: Handler::Read { check: |_| Ok(()), run: get },
         ..STRING
-    },
+    }.replies(manual::VALUE),
     Command {
         name: "mget",
         code: 5,
@@ -51,7 +59,7 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["request_policy:multi_shard"],
         handler: Handler::Read { check: |_| Ok(()), run: mget },
         ..STRING
-    },
+    }.replies("An array: each value, nil for a key that is missing.").errors("`ERR the values exceed 16 MiB together: ask for fewer keys`").differs("All are read at one moment; a reply has at most 16 MiB."),
     Command {
         name: "mset",
         code: 6,
@@ -65,7 +73,7 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
         handler: Handler::Write { check: |args| check_pairs(args, "mset"), apply: mset },
         ..STRING
-    },
+    }.replies(manual::OK).differs("At most 12 MiB in one command."),
     Command {
         name: "setnx",
         code: 7,
@@ -76,7 +84,7 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key value",
         handler: Handler::Write { check: |_| Ok(()), apply: setnx },
         ..STRING
-    },
+    }.replies("1 if it was set, 0 if there was a key."),
     Command {
         name: "setex",
         code: 55,
@@ -91,7 +99,7 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: |context, args| setex(context, args, Unit::Seconds, "setex"),
         },
         ..STRING
-    },
+    }.replies(manual::OK).errors(manual::INVALID_EXPIRE).notifies_expire(),
     Command {
         name: "psetex",
         code: 56,
@@ -106,7 +114,7 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: |context, args| setex(context, args, Unit::Milliseconds, "psetex"),
         },
         ..STRING
-    },
+    }.replies(manual::OK).errors(manual::INVALID_EXPIRE).notifies_expire(),
     Command {
         name: "msetnx",
         code: 57,
@@ -120,7 +128,7 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:agg_min"],
         handler: Handler::Write { check: |args| check_pairs(args, "msetnx"), apply: msetnx },
         ..STRING
-    },
+    }.replies("1 if all were set, 0 if one of the keys was there and nothing was."),
     Command {
         name: "append",
         code: 8,
@@ -133,7 +141,7 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key value",
         handler: Handler::Write { check: |_| Ok(()), apply: append },
         ..STRING
-    },
+    }.replies("The new length.").errors(manual::TOO_LONG).notifies("append", NotifyFlags::STRING),
     Command {
         name: "strlen",
         code: 16,
@@ -145,7 +153,7 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key",
         handler: Handler::Read { check: |_| Ok(()), run: strlen },
         ..STRING
-    },
+    }.replies("The length, 0 where there is no such key."),
 ];
 
 fn get(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {

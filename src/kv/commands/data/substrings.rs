@@ -3,7 +3,10 @@
 //! Redis's semantics: positions count from 0, negative ones from the end. Called through the
 //! command table; [`clamp`] also by BITCOUNT and LCS's neighbours.
 
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, WriteContext};
+use crate::config::NotifyFlags;
+use crate::kv::commands::{
+    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
+};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -22,9 +25,13 @@ const GETRANGE: Command = Command {
     ..ROW
 };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
-    Command { name: "getrange", code: 29, since: "2.4.0", ..GETRANGE },
-    Command { name: "substr", code: 30, ..GETRANGE },
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
+    Command { name: "getrange", code: 29, since: "2.4.0", ..GETRANGE }
+        .replies("That part of the value; empty where there is none.")
+        .errors(manual::NOT_AN_INTEGER),
+    Command { name: "substr", code: 30, ..GETRANGE }
+        .replies("As GETRANGE.")
+        .errors(manual::NOT_AN_INTEGER),
     Command {
         name: "setrange",
         code: 31,
@@ -38,7 +45,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key offset value",
         handler: Handler::Write { check: |args| parse_patch(args).map(drop), apply: setrange },
         ..ROW
-    },
+    }
+    .replies("The new length.")
+    .errors(
+        "`ERR offset is out of range`, `ERR string exceeds maximum allowed size \
+         (proto-max-bulk-len)`",
+    )
+    .notifies("setrange", NotifyFlags::STRING),
 ];
 
 /// The positions `start..=end` of something `length` long, as Redis counts: negative from the

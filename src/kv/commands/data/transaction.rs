@@ -12,11 +12,11 @@ use bytes::Bytes;
 
 use crate::kv::commands;
 use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, ReadContext, WriteContext,
+    Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext,
+    dispatch, manual,
 };
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
-use crate::kv::rng::Luck;
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::args::{Args, push_arg};
@@ -36,14 +36,16 @@ const fn plain(command: ConnectionCommand) -> Handler {
     Handler::Connection { check: |_| Ok(()), command }
 }
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "multi",
         since: "1.2.0",
         summary: "Mark the start of a transaction block",
         handler: plain(ConnectionCommand::Multi),
         ..TRANSACTION
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR MULTI calls can not be nested`"),
     Command {
         name: "exec",
         flags: ALWAYS.and(Flags::SKIP_SLOWLOG),
@@ -52,7 +54,15 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         summary: "Execute all commands issued after MULTI",
         handler: plain(ConnectionCommand::Exec),
         ..TRANSACTION
-    },
+    }
+    .replies("An array of each command's reply; nil where a watched key has changed.")
+    .errors("`ERR EXEC without MULTI`, `EXECABORT ...`")
+    .differs(
+        "A transaction is one entry of the log: all of it is done or nothing, also when nodes \
+         die meanwhile. SUBSCRIBE and its like, and CLIENT REPLY, can't be in it. Once its \
+         commands have read and written 16 MiB, each of the others is answered with an error \
+         and not carried out.",
+    ),
     Command {
         name: "discard",
         since: "2.0.0",
@@ -60,7 +70,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         summary: "Discard all commands issued after MULTI",
         handler: plain(ConnectionCommand::Discard),
         ..TRANSACTION
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR DISCARD without MULTI`"),
     Command {
         name: "watch",
         arity: -2,
@@ -71,39 +83,49 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key [key ...]",
         handler: plain(ConnectionCommand::Watch),
         ..TRANSACTION
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR WATCH inside MULTI is not allowed`, `ERR a client watches 16384 keys at most`")
+    .differs(
+        "Keys are watched by revision: setting a key to the value that it has counts as a \
+         change.",
+    ),
     Command {
         name: "unwatch",
         since: "2.2.0",
         summary: "Forget about all watched keys",
         handler: plain(ConnectionCommand::Unwatch),
         ..TRANSACTION
-    },
+    }
+    .replies(manual::OK),
 ];
 
 /// What stands in the log, or waits as a read. No client can name them.
-pub(in crate::kv) const INTERNAL: &[Command] = &[
+pub(in crate::kv) const INTERNAL: &[Spec] = &[
     Command {
         name: "exec|reads",
         code: 61,
         flags: Flags::READONLY,
         handler: Handler::Read { check: |_| Ok(()), run: read },
         ..TRANSACTION
-    },
+    }
+    .spec(),
     Command {
         name: "exec|writes",
         code: 62,
         flags: Flags::WRITE,
         handler: Handler::Write { check: |_| Ok(()), apply },
         ..TRANSACTION
-    },
+    }
+    .spec(),
     Command {
         name: "exec|grows",
         code: 63,
         flags: Flags::WRITE.and(Flags::DENYOOM),
         handler: Handler::Write { check: |_| Ok(()), apply },
         ..TRANSACTION
-    },
+    }
+    .spec(),
 ];
 
 /// What a transaction does to the store.
@@ -130,7 +152,7 @@ impl Effect {
 
     /// The row of a transaction that does this.
     pub fn row(self) -> &'static Command {
-        &INTERNAL[self as usize]
+        &INTERNAL[self as usize].command
     }
 }
 
@@ -273,18 +295,8 @@ fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comman
     let until = allowance(context.store);
     let run = |(code, args): (u16, Args<'_>)| {
         may_go_on(context.store, until)?;
-        match commands::by_code(code).map(|row| row.handler) {
-            _ if is_composite(code) => Err(malformed()),
-            Some(Handler::Write { apply, .. }) => {
-                context.store.begin_command(code);
-                apply(context, args)
-            }
-            Some(Handler::Read { run, .. }) => {
-                let store = &*context.store;
-                // Replies may differ from node to node: only one of them gives them to a client.
-                let luck = Luck::new(store.revision().0);
-                run(&ReadContext { store, now: store.clock(), luck: &luck, is_logged: true }, args)
-            }
+        match commands::by_code(code) {
+            Some(row) if !is_composite(code) => dispatch::execute(context.store, row, args),
             _ if code == ANSWERED => answered(args),
             _ => Err(malformed()),
         }
@@ -305,7 +317,7 @@ pub(in crate::kv) fn may_go_on(store: &Store, until: Until) -> Result<(), Comman
 
 /// Whether this is a transaction, which is never part of one.
 pub(in crate::kv) fn is_composite(code: u16) -> bool {
-    INTERNAL.iter().any(|row| row.code == code)
+    INTERNAL.iter().any(|spec| spec.command.code == code)
 }
 
 /// Calls each command of a transaction, with its row.

@@ -7,9 +7,11 @@
 use super::scan;
 use super::transaction::{allowance, may_go_on};
 use crate::kv::commands;
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, WriteContext};
+use crate::kv::commands::{
+    Access, Command, Flags, Group, Handler, Keys, ROW, Spec, Target, Visitor, WriteContext,
+    dispatch, manual,
+};
 use crate::kv::error::CommandError;
-use crate::kv::rng::Luck;
 use crate::kv::state::store::Store;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -19,7 +21,7 @@ use crate::types::Revision;
 /// Its code in the log.
 pub(in crate::kv) const CODE: u16 = 81;
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[Command {
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     name: "txn",
     code: CODE,
     arity: -4,
@@ -33,7 +35,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[Command {
             [THEN numargs command [arg ...] [THEN ...]] [ELSE numargs command [arg ...] [ELSE ...]]",
     handler: Handler::Write { check, apply },
     ..ROW
-}];
+}.replies("`[1, [reply, ...]]` where all compares hold, else `[0, [reply, ...]]`: of the \
+         commands behind THEN or ELSE, each with the count of its words.").errors("`ERR syntax error`, `ERR Command not allowed inside a transaction`, and what is wrong \
+         with a command in it: nothing is done then.").differs(manual::NOT_IN_REDIS).targets(targets)];
 
 /// What must be true of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -104,6 +108,23 @@ pub(in crate::kv) fn grows(args: Args<'_>) -> bool {
     carried(args).any(|row| row.flags.contains(Flags::DENYOOM))
 }
 
+/// The compared keys, and everything that either branch accesses.
+fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
+    let txn = parse(args).unwrap_or_default();
+    for compare in txn.compares {
+        let (Compare::Value(key, _)
+        | Compare::Revision(key, _)
+        | Compare::Exists(key)
+        | Compare::Missing(key)) = compare;
+        visit(Target::Key(key), Access::Read);
+    }
+    for args in txn.then.into_iter().chain(txn.otherwise) {
+        if let Some(command) = commands::named(args).ok().filter(|command| command.code != CODE) {
+            commands::visit_targets(command, args, visit);
+        }
+    }
+}
+
 /// The compare that these words begin with, and how many words it has.
 fn parse_compare(args: Args<'_>) -> Result<(Compare<'_>, usize), CommandError> {
     let mut words = args.iter().skip(1);
@@ -153,19 +174,10 @@ fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comman
 
 fn run(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let row = commands::resolve(args)?;
-    match row.handler {
-        Handler::Write { apply, .. } if row.code != CODE => {
-            context.store.begin_command(row.code);
-            apply(context, args)
-        }
-        Handler::Read { run, .. } => {
-            let store = &*context.store;
-            // Replies may differ from node to node: only one of them gives them to a client.
-            let luck = Luck::new(store.revision().0);
-            run(&ReadContext { store, now: store.clock(), luck: &luck, is_logged: true }, args)
-        }
-        _ => Err(CommandError::NotInMulti),
+    if row.code == CODE {
+        return Err(CommandError::NotInMulti);
     }
+    dispatch::execute(context.store, row, args)
 }
 
 /// Calls each command that was carried out with its reply.

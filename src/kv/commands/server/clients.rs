@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use super::connection::{ADMIN, NOSCRIPT_LOADING_STALE};
 use super::general::timeout_ms;
-use crate::kv::commands::{Command, ConnectionCommand, Group, Handler, ROW};
+use crate::kv::commands::{Command, ConnectionCommand, Group, Handler, ROW, Spec, manual};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -55,7 +55,7 @@ const fn row(
 }
 
 /// `CLIENT LIST`
-pub(in crate::kv) const LIST: Command = Command {
+pub(in crate::kv) const LIST: Spec = Command {
     arity: -2,
     since: "2.4.0",
     complexity: "O(N) where N is the number of client connections",
@@ -63,10 +63,13 @@ pub(in crate::kv) const LIST: Command = Command {
     usage: "[TYPE normal | master | replica | pubsub] [ID client-id ...]",
     tips: &["nondeterministic_output"],
     ..row("client|list", |args| list(args).map(drop), ClientCommand::List)
-};
+}
+.replies("A line for each connection.")
+.errors("`ERR Unknown client type '...'`, `ERR Invalid client ID`")
+.differs("The clients of the node that is asked, with the fields that mean something here.");
 
 /// `CLIENT KILL`
-pub(in crate::kv) const KILL: Command = Command {
+pub(in crate::kv) const KILL: Spec = Command {
     arity: -3,
     since: "2.4.0",
     complexity: "O(N) where N is the number of client connections",
@@ -74,92 +77,127 @@ pub(in crate::kv) const KILL: Command = Command {
     usage: "ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] \
             [SKIPME yes | no]",
     ..row("client|kill", |args| kill(args).map(drop), ClientCommand::Kill)
-};
+}
+.replies("`OK` for an address, else how many were ended.")
+.errors(
+    "`ERR No such client`, `ERR No such user '...'`, `ERR client-id should be greater than \
+         0`",
+)
+.differs("The clients of the node that is asked. A write that was sent before may be done.");
 
 /// `CLIENT PAUSE`
-pub(in crate::kv) const PAUSE: Command = Command {
+pub(in crate::kv) const PAUSE: Spec = Command {
     arity: -3,
     since: "3.0.0",
     summary: "Stop processing commands from clients of this node for some time",
     usage: "timeout [WRITE | ALL]",
     ..row("client|pause", |args| pause(args).map(drop), ClientCommand::Pause)
-};
+}
+.replies(manual::OK)
+.errors("`ERR timeout is negative`, `ERR CLIENT PAUSE mode must be WRITE or ALL`")
+.differs(
+    "The clients of the node that is asked; keys expire meanwhile. A packet with a write \
+         in it is held as a whole.",
+);
 
 /// `CLIENT UNPAUSE`
-pub(in crate::kv) const UNPAUSE: Command = Command {
+pub(in crate::kv) const UNPAUSE: Spec = Command {
     arity: 2,
     since: "6.2.0",
     complexity: "O(N) where N is the number of paused clients",
     summary: "Resume processing of clients that were paused",
     ..row("client|unpause", |_| Ok(()), ClientCommand::Unpause)
-};
+}
+.replies(manual::OK)
+.differs("During a pause of ALL it is held as well, as in Redis.");
 
 /// `CLIENT REPLY`
-pub(in crate::kv) const REPLY: Command = Command {
+pub(in crate::kv) const REPLY: Spec = Command {
     arity: 3,
     flags: NOSCRIPT_LOADING_STALE,
     since: "3.2.0",
     summary: "Instruct the server whether to reply to commands",
     usage: "ON | OFF | SKIP",
     ..row("client|reply", |args| reply_mode(args).map(drop), ClientCommand::Reply)
-};
+}
+.replies("`OK` for ON, nothing for OFF and SKIP.")
+.errors("`ERR syntax error`");
 
 /// `CLIENT UNBLOCK`
-pub(in crate::kv) const UNBLOCK: Command = Command {
+pub(in crate::kv) const UNBLOCK: Spec = Command {
     arity: -3,
     since: "5.0.0",
     complexity: "O(log N) where N is the number of client connections",
     summary: "Unblock a client that waits in WAIT, from a different connection",
     usage: "client-id [TIMEOUT | ERROR]",
     ..row("client|unblock", |args| unblock(args).map(drop), ClientCommand::Unblock)
-};
+}
+.replies("1 if the client waited, else 0.")
+.errors("`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`")
+.differs("What blocks is WAIT alone.");
 
 /// `CLIENT NO-EVICT`
-pub(in crate::kv) const NO_EVICT: Command = Command {
+pub(in crate::kv) const NO_EVICT: Spec = Command {
     arity: 3,
     since: "7.0.0",
     summary: "Set client eviction mode for the current connection; nothing is evicted here",
     usage: "ON | OFF",
     ..row("client|no-evict", check_switch, ClientCommand::Nothing)
-};
+}
+.replies(manual::OK)
+.errors("`ERR syntax error`")
+.differs("Nothing is evicted.");
 
 /// `CLIENT NO-TOUCH`
-pub(in crate::kv) const NO_TOUCH: Command = Command {
+pub(in crate::kv) const NO_TOUCH: Spec = Command {
     arity: 3,
     flags: NOSCRIPT_LOADING_STALE,
     since: "7.2.0",
     summary: "Whether commands of this connection count as use of a key; no use is noted here",
     usage: "ON | OFF",
     ..row("client|no-touch", check_switch, ClientCommand::Nothing)
-};
+}
+.replies(manual::OK)
+.errors("`ERR syntax error`")
+.differs("When a key was last used is not kept.");
 
 /// `CLIENT GETREDIR`
-pub(in crate::kv) const GETREDIR: Command = Command {
+pub(in crate::kv) const GETREDIR: Spec = Command {
     arity: 2,
     flags: NOSCRIPT_LOADING_STALE,
     since: "6.0.0",
     summary: "Get tracking notifications redirection client ID if any",
     ..row("client|getredir", |_| Ok(()), ClientCommand::GetRedir)
-};
+}
+.replies(
+    "The number of the client that is told, 0 where it is this one, -1 where nothing is \
+         tracked.",
+);
 
 /// `CLIENT TRACKINGINFO`
-pub(in crate::kv) const TRACKINGINFO: Command = Command {
+pub(in crate::kv) const TRACKINGINFO: Spec = Command {
     arity: 2,
     flags: NOSCRIPT_LOADING_STALE,
     since: "6.2.0",
     summary: "Return information about server assisted client side caching for the connection",
     ..row("client|trackinginfo", |_| Ok(()), ClientCommand::TrackingInfo)
-};
+}
+.replies("A map of flags, redirection and prefixes.");
 
 /// `CLIENT CAPA`
-pub(in crate::kv) const CAPA: Command = Command {
+pub(in crate::kv) const CAPA: Spec = Command {
     arity: -3,
     flags: NOSCRIPT_LOADING_STALE,
     since: "0.1.0",
     summary: "Tell what the client can do: with redirect, it is told where the leader is",
     usage: "capability [capability ...]",
     ..row("client|capa", |_| Ok(()), ClientCommand::Capa)
-};
+}
+.replies(manual::OK)
+.differs(
+    "Valkey's. With `redirect`, a node that doesn't lead answers `REDIRECT host:port` to \
+         this connection's commands on keys; after READONLY, to its writes alone.",
+);
 
 /// Whether a CLIENT CAPA names `redirect`. What is unknown is passed over, as in Valkey.
 pub fn redirects(args: Args<'_>) -> bool {

@@ -6,7 +6,9 @@
 //! them out; nothing here knows who leads.
 
 use super::connection::{ADMIN, LOADING_STALE};
-use crate::kv::commands::{Command, ConnectionCommand, Group, Handler, ROW};
+use crate::kv::commands::{
+    Command, ConnectionCommand, Group, Handler, ROW, Spec, commands_of, manual,
+};
 use crate::proto::args::Args;
 
 /// How many hash slots Redis Cluster has.
@@ -53,7 +55,7 @@ const fn row(name: &'static str, arity: i32, command: ClusterCommand) -> Command
     Command { name, arity, handler, group: Group::Cluster, flags: LOADING_STALE, ..ROW }
 }
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "cluster",
         arity: -2,
@@ -61,9 +63,11 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         since: "3.0.0",
         complexity: "Depends on subcommand.",
         summary: "A container for cluster commands",
-        subcommands: CLUSTER,
+        subcommands: commands_of!(CLUSTER),
         ..ROW
-    },
+    }
+    .spec()
+    .subcommands(CLUSTER),
     Command {
         name: "sentinel",
         arity: -2,
@@ -71,49 +75,67 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         since: "2.8.4",
         complexity: "Depends on subcommand.",
         summary: "A container for Sentinel commands, which name the leader",
-        subcommands: SENTINEL,
+        subcommands: commands_of!(SENTINEL),
         ..ROW
-    },
+    }
+    .spec()
+    .subcommands(SENTINEL),
 ];
 
-const CLUSTER: &[Command] = &[
+const CLUSTER: &[Spec] = &[
     Command {
         since: "3.0.0",
         summary: "Provides info about the cluster's state, in the words of Redis Cluster",
         ..row("cluster|info", 2, ClusterCommand::Info)
-    },
+    }
+    .replies("`name:value` lines.")
+    .errors(manual::CLUSTER_OFF)
+    .differs(manual::ONE_SHARD),
     Command {
         since: "3.0.0",
         summary: "Return this node's name in Redis Cluster's form",
         ..row("cluster|myid", 2, ClusterCommand::MyId)
-    },
+    }
+    .replies("Forty hexadecimal digits.")
+    .errors(manual::CLUSTER_OFF),
     Command {
         since: "3.0.0",
         complexity: "O(N) where N is the total number of nodes",
         summary: "Get the members, the leader as the master of all slots",
         ..row("cluster|nodes", 2, ClusterCommand::Nodes)
-    },
+    }
+    .replies("A line for each member.")
+    .errors(manual::CLUSTER_OFF)
+    .differs(manual::ONE_SHARD),
     Command {
         since: "3.0.0",
         complexity: "O(N) where N is the total number of nodes",
         summary: "Get which node has which slots: the leader has all of them",
         tips: &["nondeterministic_output"],
         ..row("cluster|slots", 2, ClusterCommand::Slots)
-    },
+    }
+    .replies("One range of slots: the leader, then the others.")
+    .errors(manual::CLUSTER_OFF)
+    .differs(manual::ONE_SHARD),
     Command {
         since: "7.0.0",
         complexity: "O(N) where N is the total number of nodes",
         summary: "Get which nodes have which slots: there is one shard",
         tips: &["nondeterministic_output"],
         ..row("cluster|shards", 2, ClusterCommand::Shards)
-    },
+    }
+    .replies("One shard.")
+    .errors(manual::CLUSTER_OFF)
+    .differs(manual::ONE_SHARD),
     Command {
         since: "3.0.0",
         complexity: "O(N) where N is the number of bytes in the key",
         summary: "Returns the hash slot of the specified key",
         usage: "key",
         ..row("cluster|keyslot", 3, ClusterCommand::KeySlot)
-    },
+    }
+    .replies("The key's slot.")
+    .errors(manual::CLUSTER_OFF),
 ];
 
 const fn sentinel(name: &'static str, arity: i32, command: ClusterCommand) -> Command {
@@ -122,31 +144,47 @@ const fn sentinel(name: &'static str, arity: i32, command: ClusterCommand) -> Co
     Command { group: Group::Sentinel, flags: ADMIN, usage, since, ..row(name, arity, command) }
 }
 
-const SENTINEL: &[Command] = &[
+const SENTINEL: &[Spec] = &[
     Command {
         summary: "Get the leader's address for clients; the name is the cluster's",
         ..sentinel("sentinel|get-master-addr-by-name", 3, ClusterCommand::MasterAddress)
-    },
+    }
+    .replies("The leader's host and port, or nil.")
+    .differs(manual::ANY_NODE_IS_SENTINEL),
     Command {
         summary: "Show the leader, as the one master that is monitored",
         ..sentinel("sentinel|masters", 2, ClusterCommand::Masters)
-    },
+    }
+    .replies("An array of one map.")
+    .differs(manual::ANY_NODE_IS_SENTINEL),
     Command {
         summary: "Show the leader",
         ..sentinel("sentinel|master", 3, ClusterCommand::Master)
-    },
+    }
+    .replies("A map.")
+    .errors("`ERR No such master with that name`")
+    .differs(manual::ANY_NODE_IS_SENTINEL),
     Command {
         summary: "Show the members that don't lead",
         ..sentinel("sentinel|replicas", 3, ClusterCommand::Replicas)
-    },
+    }
+    .replies("An array of maps.")
+    .errors("`ERR No such master with that name`")
+    .differs(manual::ANY_NODE_IS_SENTINEL),
     Command {
         summary: "Show the members that don't lead",
         ..sentinel("sentinel|slaves", 3, ClusterCommand::Replicas)
-    },
+    }
+    .replies("As SENTINEL REPLICAS.")
+    .errors("`ERR No such master with that name`")
+    .differs(manual::ANY_NODE_IS_SENTINEL),
     Command {
         summary: "Show the other members, each of which answers SENTINEL too",
         ..sentinel("sentinel|sentinels", 3, ClusterCommand::Sentinels)
-    },
+    }
+    .replies("An array of maps.")
+    .errors("`ERR No such master with that name`")
+    .differs(manual::ANY_NODE_IS_SENTINEL),
 ];
 
 /// A key's hash slot in Redis Cluster: CRC16 (XMODEM) of the key, or of what stands between the

@@ -5,7 +5,9 @@
 //! knows a connection; `node/` carries them out.
 
 use super::{clients, export, general, membership, tracking};
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW};
+use crate::kv::commands::{
+    Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, commands_of, manual,
+};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -32,7 +34,7 @@ const COMMAND: Command = Command { flags: LOADING_STALE.and(Flags::CATEGORY_CONN
 const RAFT: Command =
     Command { group: Group::Raft, flags: NOSCRIPT_LOADING_STALE, arity: 2, since: "0.1.0", ..ROW };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "ping",
         arity: -1,
@@ -42,7 +44,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         handler: Handler::Connection { check: check_ping, command: ConnectionCommand::Ping },
         ..CONNECTION
-    },
+    }
+    .replies("`PONG`, or the message.")
+    .differs("It is answered without a leader: RAFT HEALTH tells whether writes are."),
     Command {
         name: "echo",
         arity: 2,
@@ -51,7 +55,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "message",
         handler: plain(ConnectionCommand::Echo),
         ..CONNECTION
-    },
+    }
+    .replies("The message."),
     Command {
         name: "quit",
         arity: -1,
@@ -59,7 +64,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         summary: "Close the connection",
         handler: plain(ConnectionCommand::Quit),
         ..CONNECTION
-    },
+    }
+    .replies("`OK`, and the connection is closed."),
     Command {
         name: "select",
         arity: 2,
@@ -68,7 +74,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "index",
         handler: Handler::Connection { check: check_select, command: ConnectionCommand::Select },
         ..CONNECTION
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR DB index is out of range`")
+    .differs("There is database 0 alone."),
     Command {
         name: "hello",
         arity: -1,
@@ -81,7 +90,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             command: ConnectionCommand::Hello,
         },
         ..CONNECTION
-    },
+    }
+    .replies("A map that describes the server.")
+    .errors(
+        "`NOPROTO unsupported protocol version`, `WRONGPASS ...`, `ERR Syntax error in HELLO \
+         option '...'`",
+    )
+    .differs("There are no passwords: AUTH takes any one for the user `default`."),
     Command {
         name: "command",
         arity: -1,
@@ -89,10 +104,12 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         complexity: "O(N) where N is the total number of Redis commands",
         summary: "Get array of Redis command details",
         tips: &["nondeterministic_output_order"],
-        subcommands: COMMAND_SUBCOMMANDS,
+        subcommands: commands_of!(COMMAND_SUBCOMMANDS),
         handler: plain(ConnectionCommand::Command),
         ..COMMAND
-    },
+    }
+    .replies("An array of each command's fields.")
+    .subcommands(COMMAND_SUBCOMMANDS),
     Command {
         name: "client",
         arity: -2,
@@ -100,10 +117,12 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         since: "2.4.0",
         complexity: "Depends on subcommand.",
         summary: "A container for client connection commands",
-        subcommands: CLIENT_SUBCOMMANDS,
+        subcommands: commands_of!(CLIENT_SUBCOMMANDS),
         group: Group::Connection,
         ..ROW
-    },
+    }
+    .spec()
+    .subcommands(CLIENT_SUBCOMMANDS),
     Command {
         name: "info",
         arity: -1,
@@ -113,7 +132,12 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
         handler: plain(ConnectionCommand::Info),
         ..SERVER
-    },
+    }
+    .replies("Text in sections.")
+    .differs(
+        "It has the fields that mean something here, and a section `raft`. `latencystats` has \
+         p50, p99 and p99.9 of each command as the ends of its LATENCY HISTOGRAM's buckets.",
+    ),
     Command {
         name: "config",
         arity: -2,
@@ -121,9 +145,11 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         since: "2.0.0",
         complexity: "Depends on subcommand.",
         summary: "A container for server configuration commands",
-        subcommands: CONFIG_SUBCOMMANDS,
+        subcommands: commands_of!(CONFIG_SUBCOMMANDS),
         ..SERVER
-    },
+    }
+    .spec()
+    .subcommands(CONFIG_SUBCOMMANDS),
     Command {
         name: "role",
         flags: NOSCRIPT_LOADING_STALE
@@ -134,7 +160,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         summary: "Return the role of the instance in the context of replication",
         handler: plain(ConnectionCommand::Role),
         ..SERVER
-    },
+    }
+    .replies("As Redis: the leader is the master, others are replicas of it.")
+    .differs("The offset is an index of the log."),
     Command {
         name: "readonly",
         flags: LOADING_STALE_FAST.and(Flags::CATEGORY_CONNECTION),
@@ -143,7 +171,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         summary: "Read this node's state as it is, for this connection; writes stay allowed",
         handler: plain(ConnectionCommand::ReadOnly),
         ..ROW
-    },
+    }
+    .replies("`OK`; this connection reads the node's own state from now on.")
+    .differs("Writes stay allowed."),
     Command {
         name: "readwrite",
         flags: LOADING_STALE_FAST.and(Flags::CATEGORY_CONNECTION),
@@ -152,19 +182,22 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         summary: "Read linearizably again, for this connection",
         handler: plain(ConnectionCommand::ReadWrite),
         ..ROW
-    },
+    }
+    .replies("`OK`; reads are linearizable again."),
     Command {
         name: "raft",
         arity: -2,
         flags: Flags::NONE,
         complexity: "Depends on subcommand.",
         summary: "A container for commands about consensus",
-        subcommands: RAFT_SUBCOMMANDS,
+        subcommands: commands_of!(RAFT_SUBCOMMANDS),
         ..RAFT
-    },
+    }
+    .spec()
+    .subcommands(RAFT_SUBCOMMANDS),
 ];
 
-const COMMAND_SUBCOMMANDS: &[Command] = &[
+const COMMAND_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "command|info",
         arity: -2,
@@ -178,7 +211,9 @@ const COMMAND_SUBCOMMANDS: &[Command] = &[
             command: ConnectionCommand::CommandInfo,
         },
         ..COMMAND
-    },
+    }
+    .replies("An array of each one's fields, nil for what is unknown.")
+    .errors("`ERR more names than there are commands`"),
     Command {
         name: "command|getkeys",
         arity: -4,
@@ -188,7 +223,9 @@ const COMMAND_SUBCOMMANDS: &[Command] = &[
         usage: "command [arg ...]",
         handler: plain(ConnectionCommand::CommandGetKeys),
         ..COMMAND
-    },
+    }
+    .replies("An array of keys.")
+    .errors("`ERR Invalid command specified`, `ERR The command has no key arguments`"),
     Command {
         name: "command|count",
         arity: 2,
@@ -196,7 +233,8 @@ const COMMAND_SUBCOMMANDS: &[Command] = &[
         summary: "Get total number of Redis commands",
         handler: plain(ConnectionCommand::CommandCount),
         ..COMMAND
-    },
+    }
+    .replies("How many commands there are."),
     Command {
         name: "command|list",
         arity: -2,
@@ -210,7 +248,9 @@ const COMMAND_SUBCOMMANDS: &[Command] = &[
             command: ConnectionCommand::CommandList,
         },
         ..COMMAND
-    },
+    }
+    .replies("An array of names.")
+    .errors("`ERR syntax error`, `ERR the pattern is longer than 1024 bytes`"),
     Command {
         name: "command|docs",
         arity: -2,
@@ -224,10 +264,13 @@ const COMMAND_SUBCOMMANDS: &[Command] = &[
             command: ConnectionCommand::CommandDocs,
         },
         ..COMMAND
-    },
+    }
+    .replies("A map from names to documentation.")
+    .errors("`ERR more names than there are commands`")
+    .differs("Arguments in brackets are shown as one."),
 ];
 
-const CONFIG_SUBCOMMANDS: &[Command] = &[
+const CONFIG_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "config|get",
         arity: -3,
@@ -244,20 +287,25 @@ const CONFIG_SUBCOMMANDS: &[Command] = &[
             command: ConnectionCommand::ConfigGet,
         },
         ..SERVER
-    },
+    }
+    .replies("A map of parameters.")
+    .errors("`ERR the request is longer than 8192 bytes`")
+    .differs("It has few of Redis's parameters: those that clients and harnesses ask for."),
     general::CONFIG_SET,
     general::CONFIG_RESETSTAT,
     general::CONFIG_REWRITE,
 ];
 
-const CLIENT_SUBCOMMANDS: &[Command] = &[
+const CLIENT_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "client|id",
         since: "5.0.0",
         summary: "Returns the client ID for the current connection",
         handler: plain(ConnectionCommand::ClientId),
         ..CLIENT
-    },
+    }
+    .replies("The connection's number.")
+    .differs("Numbers are each node's own."),
     Command {
         name: "client|setname",
         arity: 3,
@@ -269,14 +317,17 @@ const CLIENT_SUBCOMMANDS: &[Command] = &[
             command: ConnectionCommand::ClientSetName,
         },
         ..CLIENT
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR Client names cannot contain spaces, newlines or special characters.`"),
     Command {
         name: "client|getname",
         since: "2.6.9",
         summary: "Get the current connection name",
         handler: plain(ConnectionCommand::ClientGetName),
         ..CLIENT
-    },
+    }
+    .replies("The name or nil."),
     Command {
         name: "client|setinfo",
         arity: 4,
@@ -288,7 +339,9 @@ const CLIENT_SUBCOMMANDS: &[Command] = &[
             command: ConnectionCommand::ClientSetInfo,
         },
         ..CLIENT
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR Unrecognized option '...'`"),
     Command {
         name: "client|info",
         since: "6.2.0",
@@ -296,7 +349,8 @@ const CLIENT_SUBCOMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         handler: plain(ConnectionCommand::ClientInfo),
         ..CLIENT
-    },
+    }
+    .replies("The connection's line of CLIENT LIST."),
     clients::LIST,
     clients::KILL,
     clients::PAUSE,
@@ -319,36 +373,52 @@ const CLIENT_SUBCOMMANDS: &[Command] = &[
             command: ConnectionCommand::ClientReadMode,
         },
         ..CLIENT
-    },
+    }
+    .replies(manual::OK)
+    .errors(
+        "`ERR read mode must be one of linearizable, lease, stale`, and `ERR lease reads are \
+         off: ...` without `raft.lease = true`",
+    )
+    .differs(manual::NOT_IN_REDIS),
     tracking::TRACKING,
     tracking::CACHING,
 ];
 
-const RAFT_SUBCOMMANDS: &[Command] = &[
+const RAFT_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "raft|info",
         summary: "Show this node's view of consensus, one name:value a line",
         handler: plain(ConnectionCommand::RaftInfo),
         ..RAFT
-    },
+    }
+    .replies("`name:value` lines.")
+    .differs(manual::NOT_IN_REDIS),
     Command {
         name: "raft|nodes",
         summary: "Show the members of the cluster, one a line",
         handler: plain(ConnectionCommand::RaftNodes),
         ..RAFT
-    },
+    }
+    .replies("A line for each member.")
+    .differs(manual::NOT_IN_REDIS),
     Command {
         name: "raft|health",
         summary: "Tell whether this node can serve a linearizable write now",
         handler: plain(ConnectionCommand::RaftHealth),
         ..RAFT
-    },
+    }
+    .replies("`OK` where this node can serve a linearizable write now.")
+    .errors("`CLUSTERDOWN ...`, `LOADING ...`, `MISCONF ...`: why not.")
+    .differs(manual::NOT_IN_REDIS),
     Command {
         name: "raft|snapshot",
         summary: "Begin to take a snapshot of this node's state, which lets its log be shorter",
         handler: plain(ConnectionCommand::RaftSnapshot),
         ..RAFT
-    },
+    }
+    .replies("`OK` once it is begun.")
+    .errors("`ERR a snapshot at index ... is being taken already`")
+    .differs(manual::NOT_IN_REDIS),
     export::EXPORT,
     membership::ADD,
     membership::REMOVE,

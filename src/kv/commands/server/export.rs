@@ -3,14 +3,14 @@
 //! Ours: how a backup leaves a node, piece by piece, as its reader asks. Called by the table, for
 //! the check, and by `node/export.rs`, which answers. Knows no snapshot.
 
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW};
+use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, manual};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::types::{LogIndex, SnapshotId, Term};
 
-pub(in crate::kv) const EXPORT: Command = Command {
+pub(in crate::kv) const EXPORT: Spec = Command {
     name: "raft|export",
     arity: 6,
     group: Group::Raft,
@@ -23,7 +23,9 @@ pub(in crate::kv) const EXPORT: Command = Command {
         command: ConnectionCommand::RaftExport,
     },
     ..ROW
-};
+}
+.replies("Pieces of a snapshot's file, for `rkv-cli snapshot save FILE`; nil where it is gone.")
+.differs(manual::NOT_IN_REDIS);
 
 /// A piece of a snapshot's file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

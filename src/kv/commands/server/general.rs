@@ -5,7 +5,9 @@
 //! carries them out (`node/server.rs`); nothing here knows a node.
 
 use super::connection::{ADMIN, LOADING_STALE, NOSCRIPT_LOADING_STALE};
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW};
+use crate::kv::commands::{
+    Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, Spec, commands_of, manual,
+};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -85,7 +87,7 @@ const SCRIPTING: Command =
     Command { group: Group::Scripting, flags: Flags::NOSCRIPT, arity: 2, ..ROW };
 const SLOWLOG: Command = Command { flags: ADMIN, arity: 2, since: "2.2.12", ..SERVER };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "time",
         flags: LOADING_STALE.and(Flags::FAST),
@@ -94,7 +96,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         handler: plain(ServerCommand::Time),
         ..SERVER
-    },
+    }
+    .replies("An array of seconds and microseconds.")
+    .differs("It is the cluster's clock, by which keys expire, to the millisecond."),
     Command {
         name: "wait",
         arity: 3,
@@ -105,7 +109,18 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
         handler: checked(|args| wait(args).map(drop), ServerCommand::Wait),
         ..ROW
-    },
+    }
+    .replies(
+        "How many nodes besides the leader surely have this connection's last write on disk; \
+         where it has written nothing, all that the leader's log has.",
+    )
+    .errors("`ERR timeout is not an integer or out of range`, `ERR timeout is negative`")
+    .differs(
+        "A write is on the disks of a majority before it is answered, so WAIT is needed for \
+         more than that only. On the leader the number is exact; a follower answers the \
+         majority that it knows of: after the whole time-out where more is asked, at once where \
+         that is 0. It may be sent to any node.",
+    ),
     Command {
         name: "auth",
         arity: -2,
@@ -116,7 +131,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "[username] password",
         handler: checked(check_auth, ServerCommand::Auth),
         ..ROW
-    },
+    }
+    .replies(manual::OK)
+    .errors(
+        "`ERR AUTH <password> called without any password configured for the default user. \
+         ...`, `WRONGPASS ...`",
+    )
+    .differs("There are no passwords: it answers as Redis without one."),
     Command {
         name: "reset",
         flags: NOSCRIPT_LOADING_STALE.and(Flags::FAST).and(Flags::NO_AUTH).and(Flags::ALLOW_BUSY),
@@ -125,7 +146,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         summary: "Reset the connection",
         handler: plain(ServerCommand::Reset),
         ..ROW
-    },
+    }
+    .replies("`RESET`.")
+    .differs("It ends watches, subscriptions and tracking too."),
     Command {
         name: "swapdb",
         arity: 3,
@@ -135,7 +158,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "index1 index2",
         handler: checked(check_swap, ServerCommand::Nothing),
         ..SERVER
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR invalid first DB index`, `ERR DB index is out of range`")
+    .differs("There is database 0 alone."),
     Command {
         name: "move",
         arity: 3,
@@ -145,7 +171,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "key db",
         handler: checked(check_move, ServerCommand::Nothing),
         ..ROW
-    },
+    }
+    .replies("")
+    .errors("`ERR DB index is out of range`, `ERR source and destination objects are the same`")
+    .differs("Refused always: there is one database."),
     Command {
         name: "shutdown",
         arity: -1,
@@ -155,7 +184,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
         handler: checked(check_shutdown, ServerCommand::Shutdown),
         ..SERVER
-    },
+    }
+    .replies("None: the connection is closed.")
+    .errors("`ERR No shutdown in progress.`, `ERR syntax error`")
+    .differs(
+        "The node hands leadership over, answers what is under way and ends. There is nothing \
+         to be saved, so its options change nothing.",
+    ),
     Command {
         name: "lastsave",
         flags: LOADING_STALE
@@ -166,7 +201,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         handler: plain(ServerCommand::LastSave),
         ..SERVER
-    },
+    }
+    .replies("Unix time of this process's last snapshot, 0 if it took none."),
     Command {
         name: "save",
         flags: Flags::ADMIN.and(Flags::NOSCRIPT),
@@ -174,7 +210,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         summary: "Take a snapshot of this node's state, and answer once it is durable",
         handler: plain(ServerCommand::Save),
         ..SERVER
-    },
+    }
+    .replies("`OK`, once the snapshot is durable.")
+    .errors("`ERR a snapshot at index ... is being taken already`")
+    .differs(
+        "It takes a snapshot of this node's state while others are served. No write depends on \
+         it.",
+    ),
     Command {
         name: "bgsave",
         arity: -1,
@@ -183,7 +225,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "[SCHEDULE]",
         handler: checked(check_save, ServerCommand::BackgroundSave),
         ..SERVER
-    },
+    }
+    .replies("`Background saving started`.")
+    .errors("`ERR a snapshot at index ... is being taken already`")
+    .differs("As SAVE, answered at once."),
     Command {
         name: "debug",
         arity: -2,
@@ -193,16 +238,24 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "subcommand [argument ...]",
         handler: plain(ServerCommand::Debug),
         ..SERVER
-    },
+    }
+    .replies("Depends on the subcommand: SLEEP, PROTOCOL, ERROR, LOG, SET-ACTIVE-EXPIRE.")
+    .errors("`ERR DEBUG command not allowed. ...`")
+    .differs(
+        "Refused unless `client.debug_commands` is on. SLEEP holds this node's clients; \
+         consensus goes on. SET-ACTIVE-EXPIRE changes nothing: keys expire by the log.",
+    ),
     Command {
         name: "slowlog",
         flags: Flags::NONE,
         arity: -2,
         complexity: "Depends on subcommand.",
         summary: "A container for slow log commands",
-        subcommands: SLOWLOG_SUBCOMMANDS,
+        subcommands: commands_of!(SLOWLOG_SUBCOMMANDS),
         ..SLOWLOG
-    },
+    }
+    .spec()
+    .subcommands(SLOWLOG_SUBCOMMANDS),
     Command {
         name: "function",
         flags: Flags::NONE,
@@ -210,9 +263,11 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         since: "7.0.0",
         complexity: "Depends on subcommand.",
         summary: "A container for function commands; there are no functions",
-        subcommands: FUNCTION_SUBCOMMANDS,
+        subcommands: commands_of!(FUNCTION_SUBCOMMANDS),
         ..SCRIPTING
-    },
+    }
+    .spec()
+    .subcommands(FUNCTION_SUBCOMMANDS),
     Command {
         name: "script",
         flags: Flags::NONE,
@@ -220,12 +275,14 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         since: "2.6.0",
         complexity: "Depends on subcommand.",
         summary: "A container for Lua scripts management commands; there are no scripts",
-        subcommands: SCRIPT_SUBCOMMANDS,
+        subcommands: commands_of!(SCRIPT_SUBCOMMANDS),
         ..SCRIPTING
-    },
+    }
+    .spec()
+    .subcommands(SCRIPT_SUBCOMMANDS),
 ];
 
-const SLOWLOG_SUBCOMMANDS: &[Command] = &[
+const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "slowlog|get",
         arity: -2,
@@ -235,14 +292,22 @@ const SLOWLOG_SUBCOMMANDS: &[Command] = &[
         tips: &["request_policy:all_nodes", "nondeterministic_output"],
         handler: checked(|args| slowlog_count(args).map(drop), ServerCommand::SlowlogGet),
         ..SLOWLOG
-    },
+    }
+    .replies("An array of entries: number, Unix time, microseconds, arguments, address, name.")
+    .errors("`ERR count should be greater than or equal to -1`")
+    .differs(
+        "A command's time is counted from its arrival to its answer, the way to a majority and \
+         their disks included. Commands that a node answers by itself are not in it.",
+    ),
     Command {
         name: "slowlog|len",
         summary: "Get the slow log's length",
         tips: &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"],
         handler: plain(ServerCommand::SlowlogLen),
         ..SLOWLOG
-    },
+    }
+    .replies("How many entries there are.")
+    .differs(manual::PER_NODE),
     Command {
         name: "slowlog|reset",
         complexity: "O(N) where N is the number of entries in the slowlog",
@@ -250,10 +315,12 @@ const SLOWLOG_SUBCOMMANDS: &[Command] = &[
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         handler: plain(ServerCommand::SlowlogReset),
         ..SLOWLOG
-    },
+    }
+    .replies(manual::OK)
+    .differs(manual::PER_NODE),
 ];
 
-const FUNCTION_SUBCOMMANDS: &[Command] = &[
+const FUNCTION_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "function|flush",
         arity: -2,
@@ -263,7 +330,10 @@ const FUNCTION_SUBCOMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         handler: checked(check_function_flush, ServerCommand::Nothing),
         ..SCRIPTING
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR FUNCTION FLUSH only supports SYNC|ASYNC option`")
+    .differs("There are no functions; it is answered because test harnesses send it."),
     Command {
         name: "function|list",
         arity: -2,
@@ -273,7 +343,9 @@ const FUNCTION_SUBCOMMANDS: &[Command] = &[
         tips: &["nondeterministic_output_order"],
         handler: plain(ServerCommand::NoFunctions),
         ..SCRIPTING
-    },
+    }
+    .replies("An empty array.")
+    .differs("There are no functions."),
     Command {
         name: "function|stats",
         since: "7.0.0",
@@ -282,7 +354,9 @@ const FUNCTION_SUBCOMMANDS: &[Command] = &[
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
         handler: plain(ServerCommand::FunctionStats),
         ..SCRIPTING
-    },
+    }
+    .replies("A map.")
+    .differs("There are no functions."),
     Command {
         name: "function|kill",
         since: "7.0.0",
@@ -290,10 +364,13 @@ const FUNCTION_SUBCOMMANDS: &[Command] = &[
         summary: "Refused: no function runs",
         handler: checked(|_| Err(CommandError::NotBusy), ServerCommand::Nothing),
         ..SCRIPTING
-    },
+    }
+    .replies("")
+    .errors("`NOTBUSY No scripts in execution right now.`")
+    .differs("There are no functions."),
 ];
 
-const SCRIPT_SUBCOMMANDS: &[Command] = &[
+const SCRIPT_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "script|flush",
         arity: -2,
@@ -303,7 +380,10 @@ const SCRIPT_SUBCOMMANDS: &[Command] = &[
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         handler: checked(check_script_flush, ServerCommand::Nothing),
         ..SCRIPTING
-    },
+    }
+    .replies(manual::OK)
+    .errors("`ERR SCRIPT FLUSH only support SYNC|ASYNC option`")
+    .differs("There are no scripts."),
     Command {
         name: "script|exists",
         arity: -3,
@@ -314,7 +394,9 @@ const SCRIPT_SUBCOMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
         handler: plain(ServerCommand::ScriptExists),
         ..SCRIPTING
-    },
+    }
+    .replies("An array of zeros.")
+    .differs("There are no scripts."),
     Command {
         name: "script|kill",
         since: "2.6.0",
@@ -322,11 +404,14 @@ const SCRIPT_SUBCOMMANDS: &[Command] = &[
         summary: "Refused: no script runs",
         handler: checked(|_| Err(CommandError::NotBusy), ServerCommand::Nothing),
         ..SCRIPTING
-    },
+    }
+    .replies("")
+    .errors("`NOTBUSY No scripts in execution right now.`")
+    .differs("There are no scripts."),
 ];
 
 /// `CONFIG SET`
-pub(in crate::kv) const CONFIG_SET: Command = Command {
+pub(in crate::kv) const CONFIG_SET: Spec = Command {
     name: "config|set",
     arity: -4,
     flags: ADMIN,
@@ -343,10 +428,22 @@ pub(in crate::kv) const CONFIG_SET: Command = Command {
         ServerCommand::ConfigSet,
     ),
     ..SERVER
-};
+}
+.replies(manual::OK)
+.errors(
+    "`ERR Unknown option or number of arguments for CONFIG SET - '...'`, `ERR CONFIG SET \
+         failed (possibly related to argument '...') - ...`",
+)
+.differs(
+    "`maxmemory`, `notify-keyspace-events`, `slowlog-log-slower-than`, `slowlog-max-len`, \
+         `latency-monitor-threshold`, `timeout` and `maxclients` can change, on the node that \
+         is asked and until it ends; `maxclients` not beyond what the node was started with. \
+         The leader's `maxmemory` holds for the clients of all nodes, and a node's own for its \
+         clients too: set it on every node. Others may be set to what they are.",
+);
 
 /// `CONFIG RESETSTAT`
-pub(in crate::kv) const CONFIG_RESETSTAT: Command = Command {
+pub(in crate::kv) const CONFIG_RESETSTAT: Spec = Command {
     name: "config|resetstat",
     arity: 2,
     flags: ADMIN,
@@ -355,10 +452,12 @@ pub(in crate::kv) const CONFIG_RESETSTAT: Command = Command {
     tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
     handler: plain(ServerCommand::ConfigResetStat),
     ..SERVER
-};
+}
+.replies(manual::OK)
+.differs(manual::PER_NODE);
 
 /// `CONFIG REWRITE`
-pub(in crate::kv) const CONFIG_REWRITE: Command = Command {
+pub(in crate::kv) const CONFIG_REWRITE: Spec = Command {
     name: "config|rewrite",
     arity: 2,
     flags: ADMIN,
@@ -366,10 +465,13 @@ pub(in crate::kv) const CONFIG_REWRITE: Command = Command {
     summary: "Refused: node.toml is its author's",
     handler: checked(|_| Err(CommandError::NoRewrite), ServerCommand::ConfigRewrite),
     ..SERVER
-};
+}
+.replies("")
+.errors("`ERR node.toml is never written by the server: ...`")
+.differs("Refused always.");
 
 /// `MEMORY DOCTOR`
-pub(in crate::kv) const MEMORY_DOCTOR: Command = Command {
+pub(in crate::kv) const MEMORY_DOCTOR: Spec = Command {
     name: "memory|doctor",
     arity: 2,
     flags: Flags::NONE,
@@ -378,10 +480,12 @@ pub(in crate::kv) const MEMORY_DOCTOR: Command = Command {
     tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
     handler: plain(ServerCommand::MemoryDoctor),
     ..SERVER
-};
+}
+.replies("Text for people.")
+.differs(manual::PER_NODE);
 
 /// `MEMORY STATS`
-pub(in crate::kv) const MEMORY_STATS: Command = Command {
+pub(in crate::kv) const MEMORY_STATS: Spec = Command {
     name: "memory|stats",
     arity: 2,
     flags: Flags::NONE,
@@ -390,7 +494,9 @@ pub(in crate::kv) const MEMORY_STATS: Command = Command {
     tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
     handler: plain(ServerCommand::MemoryStats),
     ..SERVER
-};
+}
+.replies("A map of figures.")
+.differs("It has few of Redis's fields.");
 
 fn is(word: &[u8], name: &[u8]) -> bool {
     word.eq_ignore_ascii_case(name)

@@ -6,29 +6,33 @@ use std::time::Duration;
 
 use super::connection::ADMIN;
 use super::general::{ServerCommand, plain};
-use crate::kv::commands::{Command, Flags, Group, ROW};
+use crate::kv::commands::{Command, Flags, Group, ROW, Spec, commands_of};
 
 const LATENCY: Command =
     Command { group: Group::Server, flags: ADMIN, arity: 2, since: "2.8.13", ..ROW };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[Command {
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     name: "latency",
     flags: Flags::NONE,
     arity: -2,
     complexity: "Depends on subcommand.",
     summary: "A container for latency diagnostics commands",
-    subcommands: LATENCY_SUBCOMMANDS,
+    subcommands: commands_of!(LATENCY_SUBCOMMANDS),
     ..LATENCY
-}];
+}
+.spec()
+.subcommands(LATENCY_SUBCOMMANDS)];
 
-const LATENCY_SUBCOMMANDS: &[Command] = &[
+const LATENCY_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "latency|latest",
         summary: "Return the latest latency samples for all events",
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         handler: plain(ServerCommand::LatencyLatest),
         ..LATENCY
-    },
+    }
+    .replies("An array: event, Unix time, latest and longest in milliseconds.")
+    .differs("There is the event `command` alone."),
     Command {
         name: "latency|history",
         arity: 3,
@@ -37,7 +41,9 @@ const LATENCY_SUBCOMMANDS: &[Command] = &[
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         handler: plain(ServerCommand::LatencyHistory),
         ..LATENCY
-    },
+    }
+    .replies("An array of pairs: Unix time and milliseconds.")
+    .differs("There is the event `command` alone."),
     Command {
         name: "latency|reset",
         arity: -2,
@@ -46,14 +52,16 @@ const LATENCY_SUBCOMMANDS: &[Command] = &[
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         handler: plain(ServerCommand::LatencyReset),
         ..LATENCY
-    },
+    }
+    .replies("How many events were forgotten."),
     Command {
         name: "latency|doctor",
         summary: "Return a human readable latency analysis report.",
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         handler: plain(ServerCommand::LatencyDoctor),
         ..LATENCY
-    },
+    }
+    .replies("Text for people."),
     Command {
         name: "latency|histogram",
         arity: -2,
@@ -65,7 +73,15 @@ const LATENCY_SUBCOMMANDS: &[Command] = &[
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         handler: plain(ServerCommand::LatencyHistogram),
         ..LATENCY
-    },
+    }
+    .replies(
+        "A map from each command that was used to its calls, and to a map of microseconds: how \
+         many calls took at most so long.",
+    )
+    .differs(
+        "A command's time is counted from its arrival to its answer, the way to a majority and \
+         their disks included. Commands that a node answers by itself are not counted.",
+    ),
 ];
 
 /// How many buckets there are; the last one has what took longer than all others, 36 minutes.

@@ -4,7 +4,7 @@
 //! leader. Called by the table, for the check, and by `node/admin.rs`.
 
 use crate::config::address_problem;
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW};
+use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, manual};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::admin::{Addresses, Admin, AdminRequest};
@@ -24,53 +24,77 @@ const ADMIN: Command = Command {
     ..ROW
 };
 
-pub(in crate::kv) const ADD: Command = Command {
+pub(in crate::kv) const ADD: Spec = Command {
     name: "raft|add",
     arity: -3,
     summary: "Add a member: a learner that is promoted by itself once it has caught up",
     usage: "id [peer-address client-address [http-address]] [LEARNER] [DRYRUN]",
     ..ADMIN
-};
+}
+.replies("`OK` once the member is in the log; with DRYRUN what would be done.")
+.errors("Why the membership can't change so.")
+.differs(manual::NOT_IN_REDIS);
 
-pub(in crate::kv) const REMOVE: Command = Command {
+pub(in crate::kv) const REMOVE: Spec = Command {
     name: "raft|remove",
     arity: -3,
     summary: "Remove a member",
     usage: "id [FORCE] [DRYRUN]",
     ..ADMIN
-};
+}
+.replies("`OK` once it is no member, and where it was none; with DRYRUN what would be done.")
+.errors("Why the membership can't change so.")
+.differs(manual::NOT_IN_REDIS);
 
-pub(in crate::kv) const PROMOTE: Command = Command {
+pub(in crate::kv) const PROMOTE: Spec = Command {
     name: "raft|promote",
     arity: -3,
     summary: "Let a learner vote once it has caught up",
     usage: "id [DRYRUN]",
     ..ADMIN
-};
+}
+.replies("`OK` once the request is in the log; with DRYRUN what would be done.")
+.errors("Why the membership can't change so.")
+.differs(
+    "Redis doesn't have it. The learner votes later, once it has caught up: `vote=yes` in \
+         RAFT NODES.",
+);
 
-pub(in crate::kv) const REPLACE: Command = Command {
+pub(in crate::kv) const REPLACE: Spec = Command {
     name: "raft|replace",
     arity: -6,
     summary: "Let a new member take another's place once it has caught up",
     usage: "old-id new-id peer-address client-address [http-address] [DRYRUN]",
     ..ADMIN
-};
+}
+.replies("`OK` once the new member is in the log; with DRYRUN what would be done.")
+.errors("Why the membership can't change so.")
+.differs(
+    "Redis doesn't have it. The old member votes until the new one has caught up: keep it \
+         running until RAFT NODES doesn't list it any more.",
+);
 
-pub(in crate::kv) const MOVE: Command = Command {
+pub(in crate::kv) const MOVE: Spec = Command {
     name: "raft|move",
     arity: -5,
     summary: "Change the addresses of a member",
     usage: "id peer-address client-address [http-address] [DRYRUN]",
     ..ADMIN
-};
+}
+.replies("`OK` once the address is in the log; with DRYRUN what would be done.")
+.errors("Why the membership can't change so.")
+.differs(manual::NOT_IN_REDIS);
 
-pub(in crate::kv) const TRANSFER: Command = Command {
+pub(in crate::kv) const TRANSFER: Spec = Command {
     name: "raft|transfer",
     arity: -2,
     summary: "Hand leadership to another voter",
     usage: "[id] [DRYRUN]",
     ..ADMIN
-};
+}
+.replies("`OK` once another node leads.")
+.errors("Why nobody can take over.")
+.differs(manual::NOT_IN_REDIS);
 
 /// The words behind the fixed ones, each an option or, in their order, an address.
 #[derive(Default)]

@@ -8,18 +8,28 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 
 use super::connection::ADMIN;
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW};
+use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec};
 use crate::proto::args::Args;
 use crate::types::ClusterTime;
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[Command {
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     name: "monitor",
     flags: ADMIN,
     group: Group::Server,
     summary: "Show every command that this node's clients send, as it is taken",
     handler: Handler::Connection { check: |_| Ok(()), command: ConnectionCommand::Monitor },
     ..ROW
-}];
+}
+.replies(
+    "`OK`, then a line for each command that is taken: `+1700000000.123000 [0 \
+         127.0.0.1:5000] \"SET\" \"a\" \"1\"`.",
+)
+.errors("`ERR too many monitors on this node`: at most 8")
+.differs(
+    "It shows what the clients of the node that is asked send, when it is taken: before it \
+         is decided, so what a transaction has queued is shown at EXEC even where a WATCH lets \
+         it do nothing. Who has not taken 8 MiB of it is closed.",
+)];
 
 /// Whether monitors are shown this command: not those of administrators, which may hold what only
 /// they should know.

@@ -6,8 +6,10 @@
 
 use crate::config::NotifyFlags;
 use crate::kv::commands::data::{transaction, txn};
+use crate::kv::commands::spec::Events;
 use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, WriteContext,
+    Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, Spec, WriteContext, commands_of,
+    manual,
 };
 use crate::kv::error::CommandError;
 use crate::kv::state::history::{Change, ChangeKind};
@@ -28,7 +30,7 @@ const fn plain(command: ConnectionCommand) -> Handler {
 /// PUBLISH's code in the log.
 pub const PUBLISH: u16 = 80;
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "subscribe",
         arity: -2,
@@ -37,7 +39,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "channel [channel ...]",
         handler: plain(ConnectionCommand::Subscribe),
         ..SUBSCRIBING
-    },
+    }
+    .replies("A message for each channel.")
+    .errors("`ERR too many subscriptions on this node`")
+    .differs("A client that doesn't take its messages is closed at 8 MiB."),
     Command {
         name: "psubscribe",
         arity: -2,
@@ -49,7 +54,13 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             command: ConnectionCommand::PSubscribe,
         },
         ..SUBSCRIBING
-    },
+    }
+    .replies("A message for each pattern.")
+    .errors(
+        "`ERR too many subscriptions on this node`: at most 4,096 different patterns; `ERR the \
+         pattern is longer than 1024 bytes`",
+    )
+    .differs("As SUBSCRIBE."),
     Command {
         name: "unsubscribe",
         arity: -1,
@@ -58,7 +69,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "[channel ...]",
         handler: plain(ConnectionCommand::Unsubscribe),
         ..SUBSCRIBING
-    },
+    }
+    .replies("A message for each channel, or one with nil."),
     Command {
         name: "punsubscribe",
         arity: -1,
@@ -68,7 +80,8 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "[pattern ...]",
         handler: plain(ConnectionCommand::PUnsubscribe),
         ..SUBSCRIBING
-    },
+    }
+    .replies("A message for each pattern, or one with nil."),
     Command {
         name: "publish",
         code: PUBLISH,
@@ -87,7 +100,10 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             apply: publish,
         },
         ..SUBSCRIBING
-    },
+    }
+    .replies("How many subscribers of the node that is asked get it.")
+    .errors("`ERR channel exceeds maximum allowed size (65536 bytes)`")
+    .differs("It goes through the log: subscribers of every node get all messages in one order."),
     Command {
         name: "pubsub",
         arity: -2,
@@ -95,12 +111,14 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         since: "2.8.0",
         complexity: "Depends on subcommand.",
         summary: "A container for Pub/Sub commands",
-        subcommands: PUBSUB_SUBCOMMANDS,
+        subcommands: commands_of!(PUBSUB_SUBCOMMANDS),
         ..SUBSCRIBING
-    },
+    }
+    .spec()
+    .subcommands(PUBSUB_SUBCOMMANDS),
 ];
 
-const PUBSUB_SUBCOMMANDS: &[Command] = &[
+const PUBSUB_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "pubsub|channels",
         arity: -2,
@@ -115,7 +133,10 @@ const PUBSUB_SUBCOMMANDS: &[Command] = &[
             command: ConnectionCommand::PubSubChannels,
         },
         ..SUBSCRIBING
-    },
+    }
+    .replies("An array of channels.")
+    .errors("`ERR the pattern is longer than 1024 bytes`")
+    .differs(manual::PER_NODE),
     Command {
         name: "pubsub|numsub",
         arity: -2,
@@ -124,7 +145,9 @@ const PUBSUB_SUBCOMMANDS: &[Command] = &[
         usage: "[channel ...]",
         handler: plain(ConnectionCommand::PubSubNumSub),
         ..SUBSCRIBING
-    },
+    }
+    .replies("An array: each channel, and how many subscribers it has.")
+    .differs(manual::PER_NODE),
     Command {
         name: "pubsub|numpat",
         arity: 2,
@@ -132,7 +155,9 @@ const PUBSUB_SUBCOMMANDS: &[Command] = &[
         summary: "Get the count of unique patterns pattern subscriptions",
         handler: plain(ConnectionCommand::PubSubNumPat),
         ..SUBSCRIBING
-    },
+    }
+    .replies("How many patterns.")
+    .differs(manual::PER_NODE),
 ];
 
 /// Nothing but the message's place in the order of changes. The node that the publisher is connected
@@ -168,29 +193,19 @@ pub fn count_receivers(
 
 /// What Redis calls that which happened to a key, and the letter of its class; two names at most.
 pub fn events(change: &Change<'_>) -> impl Iterator<Item = (&'static str, NotifyFlags)> {
-    let name = commands::by_code(change.command).map_or("", |command| command.name);
-    let moves = matches!(name, "rename" | "renamenx");
+    let events = commands::spec_by_code(change.command).map_or(Events::DEFAULT, |spec| spec.events);
     let first = match change.kind {
-        ChangeKind::Set => Some(match name {
-            "incr" | "decr" | "incrby" | "decrby" => ("incrby", NotifyFlags::STRING),
-            "incrbyfloat" => ("incrbyfloat", NotifyFlags::STRING),
-            "append" => ("append", NotifyFlags::STRING),
-            "setrange" => ("setrange", NotifyFlags::STRING),
-            "setbit" => ("setbit", NotifyFlags::STRING),
-            "copy" => ("copy_to", NotifyFlags::GENERIC),
-            _ if moves => ("rename_to", NotifyFlags::GENERIC),
-            _ => ("set", NotifyFlags::STRING),
-        }),
+        ChangeKind::Set => Some(events.on_set),
         ChangeKind::Appended => Some(("append", NotifyFlags::STRING)),
         ChangeKind::Deadline if change.deadline.is_some() => Some(("expire", NotifyFlags::GENERIC)),
         ChangeKind::Deadline => Some(("persist", NotifyFlags::GENERIC)),
-        ChangeKind::Deleted if moves => Some(("rename_from", NotifyFlags::GENERIC)),
-        ChangeKind::Deleted => Some(("del", NotifyFlags::GENERIC)),
+        ChangeKind::Deleted => Some((events.on_delete, NotifyFlags::GENERIC)),
         ChangeKind::Expired => Some(("expired", NotifyFlags::EXPIRED)),
         ChangeKind::Cleared | ChangeKind::Message => None,
     };
-    let gives_deadline = matches!(name, "set" | "setex" | "psetex" | "cas");
-    let expires = change.kind == ChangeKind::Set && change.deadline.is_some() && gives_deadline;
+
+    let expires =
+        change.kind == ChangeKind::Set && change.deadline.is_some() && events.expire_on_set;
     let second = expires.then_some(("expire", NotifyFlags::GENERIC));
     first.into_iter().chain(second)
 }

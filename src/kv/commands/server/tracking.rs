@@ -4,7 +4,7 @@
 //! which remembers who has read what. Knows no connection.
 
 use crate::kv::commands::data::{transaction, txn};
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW};
+use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, manual};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -18,7 +18,7 @@ const CLIENT: Command = Command {
     ..ROW
 };
 
-pub(in crate::kv) const TRACKING: Command = Command {
+pub(in crate::kv) const TRACKING: Spec = Command {
     name: "client|tracking",
     arity: -3,
     complexity: "O(1). Some options may introduce additional complexity.",
@@ -30,9 +30,18 @@ pub(in crate::kv) const TRACKING: Command = Command {
         command: ConnectionCommand::ClientTracking,
     },
     ..CLIENT
-};
+}
+.replies(manual::OK)
+.errors(
+    "`ERR syntax error`, `ERR The client ID you want redirect to does not exist`, and \
+         Redis's about options that don't go together",
+)
+.differs(
+    "A node tells its own clients, whoever wrote where. At most 64 prefixes. A snapshot \
+         from the leader invalidates everything.",
+);
 
-pub(in crate::kv) const CACHING: Command = Command {
+pub(in crate::kv) const CACHING: Spec = Command {
     name: "client|caching",
     arity: 3,
     summary: "Instruct the server about tracking or not keys in the next request",
@@ -43,7 +52,12 @@ pub(in crate::kv) const CACHING: Command = Command {
         command: ConnectionCommand::ClientCaching,
     },
     ..CLIENT
-};
+}
+.replies(manual::OK)
+.errors(
+    "`ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN \
+         or OPTOUT mode enabled`",
+);
 
 /// Which reads are tracked.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

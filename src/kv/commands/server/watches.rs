@@ -4,7 +4,9 @@
 //! where some are gone. Called by the table, for the check, and by `node/watches.rs`, which feeds
 //! the watchers from [`crate::kv::state::history`]. Knows no connection.
 
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW};
+use crate::kv::commands::{
+    Access, Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, Target, manual,
+};
 use crate::kv::error::CommandError;
 use crate::kv::state::history::{Change, ChangeKind};
 use crate::limits;
@@ -20,7 +22,7 @@ const WATCHING: Command = Command {
     ..ROW
 };
 
-pub(in crate::kv) const COMMANDS: &[Command] = &[
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "kwatch",
         arity: -2,
@@ -31,7 +33,26 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
             command: ConnectionCommand::KWatch,
         },
         ..WATCHING
-    },
+    }
+    .replies(
+        "The revision behind which the changes follow, in RESP2 as arrays: `kwatch`, the \
+         prefix, the event (`set`, `append`, `expire`, `persist`, `del`, `expired`, `clear`, \
+         `progress`, `compacted`), the revision, and what the event has: key, value, deadline \
+         in milliseconds.",
+    )
+    .errors(
+        "`COMPACTED revision ...`: changes up to there are gone; `CLUSTERDOWN ...`: this node \
+         is told nothing, as it was removed or has lost its disk; `ERR too many watches on this \
+         node`, `... of this client`: at most 16,384",
+    )
+    .differs(
+        "Redis doesn't have it. Every change is told once and in order; `FROM` the last \
+         revision that was told goes on, on any node. `progress` comes after five seconds \
+         without a change, but not from a node that may lag because it has lost touch with the \
+         others: who hears nothing for longer should go to another one. In RESP2 the connection \
+         takes only what subscribers may send, and KUNWATCH.",
+    )
+    .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read)),
     Command {
         name: "kunwatch",
         arity: -1,
@@ -39,7 +60,9 @@ pub(in crate::kv) const COMMANDS: &[Command] = &[
         usage: "[prefix ...]",
         handler: Handler::Connection { check: |_| Ok(()), command: ConnectionCommand::KUnwatch },
         ..WATCHING
-    },
+    }
+    .replies("How many watches were ended.")
+    .differs(manual::NOT_IN_REDIS),
 ];
 
 /// What a KWATCH asks for.

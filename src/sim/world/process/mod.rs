@@ -93,7 +93,7 @@ pub(crate) enum Stage {
 /// A running server.
 pub(crate) struct Process {
     pub node: Node,
-    storage: Storage,
+    pub storage: Storage,
     own: ServerId,
     peers: BTreeMap<StreamId, PeerLink>,
     clients: BTreeMap<StreamId, Conversation>,

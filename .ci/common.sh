@@ -1,0 +1,31 @@
+# shellcheck shell=bash
+# Functions shared by .ci/run and .ci/extended. Source it from the repository root.
+
+export PATH="$PWD/target/ci-python/bin:$PATH:/usr/sbin:/sbin"
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+logs=$(mktemp -d)
+trap 'rm -rf "$logs"' EXIT
+
+step() { printf '\n== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
+
+as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
+
+# Installs the given Debian packages that are missing.
+install_packages() {
+  local missing=() package
+  for package in "$@"; do
+    [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] ||
+      missing+=("$package")
+  done
+  [ ${#missing[@]} -gt 0 ] || return 0
+  as_root apt-get update -q
+  as_root env DEBIAN_FRONTEND=noninteractive apt-get install -qy --no-install-recommends \
+    "${missing[@]}"
+}
+
+install_python_tools() {
+  python3 -c 'import venv, ensurepip' 2>/dev/null || install_packages python3-venv
+  [ -x target/ci-python/bin/pip ] || python3 -m venv target/ci-python
+  hash -r
+  pip install -q -r tests/acceptance/requirements.txt -r .ci/requirements.txt
+}

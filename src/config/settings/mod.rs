@@ -1,0 +1,105 @@
+//! Server settings, each declared once in [`TABLE`].
+//!
+//! The table drives node.toml, CONFIG GET and SET, `raftkvd check` and the reference page. Only the
+//! topology (ids, addresses and the data directory) is parsed elsewhere.
+
+mod parameter;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use super::file::Value;
+use super::{Config, Mistake, Overrides, check};
+use crate::limits;
+pub(crate) use parameter::Parameter;
+use std::ops::{Deref, DerefMut};
+use std::time::Duration;
+use table::TABLE;
+
+/// An unanswered batch or read request is resent after this many election timeouts.
+const RESEND_ELECTION_TIMEOUTS: u32 = 2;
+
+/// A [`Config`] together with the settings that it has no field for.
+///
+/// Programs can build a `Config` from its public fields, so adding one would break them. New
+/// settings belong here.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Settings {
+    config: Config,
+    pub(crate) slowlog_threshold_us: i64,
+    pub(crate) slowlog_max_len: usize,
+    pub(crate) latency_threshold_ms: u64,
+}
+
+impl Settings {
+    /// The settings given by `text`, a node.toml, and the command line.
+    ///
+    /// # Errors
+    /// The first error in the file.
+    pub fn parse(text: &str, overrides: &Overrides) -> Result<Settings, Mistake> {
+        check::settings(text, overrides)
+    }
+
+    /// Each key of node.toml, except the topology, with its effective value in TOML syntax.
+    pub fn effective_values(&self) -> impl Iterator<Item = (&'static str, String)> {
+        keys().map(|key| (key.name, (key.show)(self)))
+    }
+
+    pub(crate) fn resend_after(&self) -> Duration {
+        self.raft.election_timeout.1 * RESEND_ELECTION_TIMEOUTS
+    }
+}
+
+impl From<Config> for Settings {
+    fn from(config: Config) -> Settings {
+        Settings {
+            config,
+            slowlog_threshold_us: 10_000,
+            slowlog_max_len: limits::SLOWLOG_DEFAULT,
+            latency_threshold_ms: 0,
+        }
+    }
+}
+
+impl Deref for Settings {
+    type Target = Config;
+
+    fn deref(&self) -> &Config {
+        &self.config
+    }
+}
+
+impl DerefMut for Settings {
+    fn deref_mut(&mut self) -> &mut Config {
+        &mut self.config
+    }
+}
+
+/// One setting, with its forms in node.toml and in CONFIG.
+struct Setting {
+    key: Option<Key>,
+    parameter: Option<Parameter>,
+    #[cfg_attr(not(test), expect(dead_code, reason = "a test generates the reference page"))]
+    help: &'static str,
+}
+
+/// A setting as a key of node.toml.
+pub(super) struct Key {
+    /// `section.name`
+    pub name: &'static str,
+    /// The value in TOML syntax.
+    show: fn(&Settings) -> String,
+    /// Validates and stores a value, or describes what was expected.
+    pub assign: fn(&mut Settings, Value<'_>) -> Result<(), String>,
+}
+
+pub(super) fn keys() -> impl Iterator<Item = &'static Key> {
+    TABLE.iter().filter_map(|setting| setting.key.as_ref())
+}
+
+/// The parameters of CONFIG GET and SET, sorted by name.
+pub(crate) fn parameters() -> Vec<&'static Parameter> {
+    let mut all: Vec<_> = TABLE.iter().filter_map(|setting| setting.parameter.as_ref()).collect();
+    all.sort_by_key(|parameter| parameter.name);
+    all
+}

@@ -1,0 +1,380 @@
+//! The declaration of every setting.
+
+use super::parameter::{integer, memory_bytes};
+use super::{Key, Parameter, Setting, Settings};
+use crate::config::file::{Pair, Value};
+use crate::config::{NotifyFlags, Readmit, Redirect, SyncMode};
+use crate::limits;
+use log::LevelFilter;
+use std::time::Duration;
+
+const READMIT: &[(&str, Readmit)] = &[("auto", Readmit::Auto), ("manual", Readmit::Manual)];
+const REDIRECT: &[(&str, Redirect)] = &[("none", Redirect::None), ("moved", Redirect::Moved)];
+const SYNC: &[(&str, SyncMode)] =
+    &[("auto", SyncMode::Auto), ("uring", SyncMode::Uring), ("thread", SyncMode::Thread)];
+const LEVEL: &[(&str, LevelFilter)] = &[
+    ("error", LevelFilter::Error),
+    ("warn", LevelFilter::Warn),
+    ("info", LevelFilter::Info),
+    ("debug", LevelFilter::Debug),
+    ("trace", LevelFilter::Trace),
+];
+
+pub(super) static TABLE: &[Setting] = &[
+    Setting {
+        key: Some(Key {
+            name: "cluster.name",
+            show: |s| quoted(&s.cluster.name),
+            assign: |s, value| {
+                s.cluster.name = cluster_name(value.parse()?)?;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "Nodes with a different name are refused.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "cluster.readmit",
+            show: |s| name_of(READMIT, s.cluster.readmit),
+            assign: |s, value| {
+                s.cluster.readmit = value.choice(READMIT)?;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "How a member that lost its disk rejoins: `\"manual\"` waits for `RAFT ADD id`; \
+               with `\"auto\"` the leader admits it.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "raft.election_timeout_ms",
+            show: |s| {
+                let (low, high) = s.raft.election_timeout;
+                format!("[{}, {}]", low.as_millis(), high.as_millis())
+            },
+            assign: |s, value| {
+                s.raft.election_timeout = election_timeout(value.parse()?)?;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "A follower that hears no leader for a random time in this range starts an \
+               election. For members more than 50 ms apart, use at least five times the round \
+               trip.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "raft.heartbeat_ms",
+            show: |s| s.raft.heartbeat.as_millis().to_string(),
+            assign: |s, value| {
+                s.raft.heartbeat = Duration::from_millis(value.number(0..=u64::MAX)?);
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "The leader's heartbeat interval. Must be below the lowest election timeout.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "raft.lease",
+            show: |s| s.raft.lease.to_string(),
+            assign: |s, value| {
+                s.raft.lease = value.parse()?;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "Enables `CLIENT READMODE lease`. Read [Lease reads](#lease-reads) first.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "client.request_timeout_ms",
+            show: |s| s.client.request_timeout.as_millis().to_string(),
+            assign: |s, value| {
+                s.client.request_timeout =
+                    Duration::from_millis(value.number(1..=limits::REQUEST_TIMEOUT_MS_MAX)?);
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "A command that is undecided for this long gets `CLUSTERDOWN` or `INDOUBT`.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "client.idle_timeout_ms",
+            show: |s| s.client.idle_timeout.as_millis().to_string(),
+            assign: |s, value| {
+                s.client.idle_timeout =
+                    Duration::from_millis(value.number(0..=limits::IDLE_TIMEOUT_MS_MAX)?);
+                Ok(())
+            },
+        }),
+        parameter: Some(Parameter {
+            name: "timeout",
+            show: |s| s.client.idle_timeout.as_secs().to_string(),
+            assign: Some(|s, value| {
+                let outside = "argument must be between 0 and 2147483647 inclusive";
+                let seconds = integer(value, 0..=i32::MAX.into(), outside)?;
+                s.client.idle_timeout = Duration::from_secs(seconds as u64);
+                Ok(())
+            }),
+        }),
+        help: "Closes a client that is silent for this long, unless it subscribes, watches or \
+               monitors. 0 disables it. The parameter is in seconds.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "client.notify_keyspace_events",
+            show: |s| quoted(s.client.notify_keyspace_events),
+            assign: |s, value| {
+                let letters: String = value.parse()?;
+                s.client.notify_keyspace_events = NotifyFlags::parse(letters.as_bytes())
+                    .ok_or_else(|| format!("is {letters:?}, expected letters of \"KEg$xA\""))?;
+                Ok(())
+            },
+        }),
+        parameter: Some(Parameter {
+            name: "notify-keyspace-events",
+            show: |s| s.client.notify_keyspace_events.to_string(),
+            assign: Some(|s, value| {
+                s.client.notify_keyspace_events = NotifyFlags::parse(value)
+                    .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?;
+                Ok(())
+            }),
+        }),
+        help: "The keyspace notifications that this node publishes, in Redis's letters; \
+               `\"KEA\"` for all.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "client.debug_commands",
+            show: |s| s.client.debug_commands.to_string(),
+            assign: |s, value| {
+                s.client.debug_commands = value.parse()?;
+                Ok(())
+            },
+        }),
+        parameter: Some(Parameter {
+            name: "enable-debug-command",
+            show: |s| if s.client.debug_commands { "yes" } else { "no" }.to_owned(),
+            assign: None,
+        }),
+        help: "Enables `DEBUG`. For tests only.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "client.redirect",
+            show: |s| name_of(REDIRECT, s.client.redirect),
+            assign: |s, value| {
+                s.client.redirect = value.choice(REDIRECT)?;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "With `\"moved\"`, followers answer commands on keys with `MOVED` and `CLUSTER` \
+               names the leader as master of all slots, for Redis Cluster clients.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "storage.sync",
+            show: |s| name_of(SYNC, s.storage.sync),
+            assign: |s, value| {
+                s.storage.sync = value.choice(SYNC)?;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "How the log is written: `\"uring\"`, `\"thread\"`, or `\"auto\"` for the first \
+               that the kernel allows.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "storage.segment_bytes",
+            show: |s| s.storage.segment_bytes.to_string(),
+            assign: |s, value| {
+                s.storage.segment_bytes = segment_bytes(value)?;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "The size of a new log segment: 64 KiB to 1 GiB, a multiple of 4096.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "storage.snapshot_log_bytes",
+            show: |s| s.storage.snapshot_log_bytes.to_string(),
+            assign: |s, value| {
+                s.storage.snapshot_log_bytes = value
+                    .number(limits::SNAPSHOT_LOG_BYTES_MIN..=limits::SNAPSHOT_LOG_BYTES_MAX)?;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "A snapshot is taken after this many bytes of log (at least 64 KiB), or after \
+               twice the last snapshot's size (up to 2 GiB) if that is more.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "limits.max_memory",
+            show: |s| s.limits.max_memory.to_string(),
+            assign: |s, value| {
+                s.limits.max_memory = value.number(0..=u64::MAX)?;
+                Ok(())
+            },
+        }),
+        parameter: Some(Parameter {
+            name: "maxmemory",
+            show: |s| s.limits.max_memory.to_string(),
+            assign: Some(|s, value| {
+                s.limits.max_memory =
+                    memory_bytes(value).ok_or("argument must be a memory value")?;
+                Ok(())
+            }),
+        }),
+        help: "The store size in bytes above which commands that add data get `OOM`. 0 means no \
+               limit.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "limits.max_clients",
+            show: |s| s.limits.max_clients.to_string(),
+            assign: |s, value| {
+                s.limits.max_clients = value.number(1..=limits::CLIENTS_MAX as u64)? as usize;
+                Ok(())
+            },
+        }),
+        parameter: Some(Parameter {
+            name: "maxclients",
+            show: |s| s.limits.max_clients.to_string(),
+            assign: Some(|s, value| {
+                let outside = "argument must be between 1 and 4294967295 inclusive";
+                s.limits.max_clients = integer(value, 1..=i64::MAX, outside)? as usize;
+                Ok(())
+            }),
+        }),
+        help: "The limit on client connections. CONFIG SET cannot raise it above its value at \
+               start-up.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "log.level",
+            show: |s| name_of(LEVEL, s.log.level),
+            assign: |s, value| {
+                s.log.level = value.choice(LEVEL)?;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "`\"error\"`, `\"warn\"`, `\"info\"`, `\"debug\"` or `\"trace\"`.",
+    },
+    Setting {
+        key: Some(Key {
+            name: "log.file",
+            show: |s| s.log.file.as_ref().map_or("unset".to_owned(), |path| quoted(path.display())),
+            assign: |s, value| {
+                let path: String = value.parse()?;
+                if path.is_empty() {
+                    return Err("is empty, expected a file's path".to_owned());
+                }
+                s.log.file = Some(path.into());
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "A file to log to instead of stderr. SIGHUP reopens it.",
+    },
+    Setting {
+        key: None,
+        parameter: Some(Parameter {
+            name: "slowlog-log-slower-than",
+            show: |s| s.slowlog_threshold_us.to_string(),
+            assign: Some(|s, value| {
+                let outside = "argument must be between -1 and 9223372036854775807 inclusive";
+                s.slowlog_threshold_us = integer(value, -1..=i64::MAX, outside)?;
+                Ok(())
+            }),
+        }),
+        help: "The slow log threshold in microseconds. -1 disables it.",
+    },
+    Setting {
+        key: None,
+        parameter: Some(Parameter {
+            name: "slowlog-max-len",
+            show: |s| s.slowlog_max_len.to_string(),
+            assign: Some(|s, value| {
+                let outside = "argument must be between 0 and 1024 inclusive";
+                s.slowlog_max_len =
+                    integer(value, 0..=limits::SLOWLOG_ENTRIES as i64, outside)? as usize;
+                Ok(())
+            }),
+        }),
+        help: "The number of slow log entries, at most 1024.",
+    },
+    Setting {
+        key: None,
+        parameter: Some(Parameter {
+            name: "latency-monitor-threshold",
+            show: |s| s.latency_threshold_ms.to_string(),
+            assign: Some(|s, value| {
+                let outside = "argument must be between 0 and 9223372036854775807 inclusive";
+                s.latency_threshold_ms = integer(value, 0..=i64::MAX, outside)? as u64;
+                Ok(())
+            }),
+        }),
+        help: "The `LATENCY` sampling threshold in milliseconds. 0 disables it.",
+    },
+    fixed("appendfsync", |_| "always".to_owned()),
+    fixed("appendonly", |_| "yes".to_owned()),
+    fixed("databases", |_| "1".to_owned()),
+    fixed("maxmemory-policy", |_| "noeviction".to_owned()),
+    fixed("proto-max-bulk-len", |_| limits::VALUE_BYTES.to_string()),
+    fixed("save", |_| String::new()),
+];
+
+const _: () = assert!(limits::SLOWLOG_ENTRIES == 1024, "the error of slowlog-max-len names it");
+
+const fn fixed(name: &'static str, show: fn(&Settings) -> String) -> Setting {
+    Setting {
+        key: None,
+        parameter: Some(Parameter { name, show, assign: None }),
+        help: "Reported for Redis clients.",
+    }
+}
+
+fn quoted(text: impl ToString) -> String {
+    format!("{:?}", text.to_string())
+}
+
+fn name_of<T: PartialEq>(choices: &[(&str, T)], chosen: T) -> String {
+    quoted(choices.iter().find(|(_, value)| *value == chosen).map_or("", |(name, _)| name))
+}
+
+fn cluster_name(name: String) -> Result<String, String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if (1..=limits::CLUSTER_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(name);
+    }
+    Err(format!("expected 1 to {} letters, digits, '-', '_' or '.'", limits::CLUSTER_NAME_BYTES))
+}
+
+fn election_timeout(Pair(low, high): Pair) -> Result<(Duration, Duration), String> {
+    let (min, max) = (limits::ELECTION_TIMEOUT_MS_MIN, limits::ELECTION_TIMEOUT_MS_MAX);
+    if low < min || high > max || low >= high {
+        return Err(format!(
+            "is [{low}, {high}], expected [lowest, highest] from {min} to {max}, the first below \
+             the second"
+        ));
+    }
+    Ok((Duration::from_millis(low), Duration::from_millis(high)))
+}
+
+fn segment_bytes(value: Value<'_>) -> Result<u64, String> {
+    let bytes = value.number(limits::SEGMENT_BYTES_MIN..=limits::SEGMENT_BYTES_MAX)?;
+    // Direct I/O writes whole blocks.
+    let block = limits::SEGMENT_BYTES_MULTIPLE;
+    match bytes.is_multiple_of(block) {
+        true => Ok(bytes),
+        false => Err(format!("is {bytes}, expected a multiple of {block}")),
+    }
+}

@@ -1,0 +1,179 @@
+//! Queries and handshake calls for drivers. Each delegates to the component that owns the state.
+
+use std::time::Duration;
+
+use super::queues::Queue;
+use super::status::{Peer, PeersStamp, Status};
+use super::{Node, Verdict};
+use crate::kv::commands::versions::Build;
+use crate::kv::machine::StateMachine;
+use crate::proto::hello::{Hello, HelloRefused};
+use crate::raft::Raft;
+use crate::types::{ClientId, Instant, LogIndex, ServerId};
+
+impl Node {
+    /// Lines for the log since the last call.
+    pub fn take_notices(&mut self) -> Vec<String> {
+        self.backend.notices.take()
+    }
+
+    /// The same node as of another build; for simulations of an upgrade.
+    #[must_use]
+    pub fn of_build(mut self, build: Build) -> Node {
+        self.backend.replica.set_build(build);
+        self
+    }
+
+    /// How many clients there may be, and how long one may be idle, zero being for ever: what the
+    /// driver goes by, and CONFIG SET changes.
+    pub fn client_bounds(&self) -> (usize, Duration) {
+        (self.backend.config.limits.max_clients, self.backend.config.client.idle_timeout)
+    }
+
+    /// Whether a client has asked this node to end: the driver is to give it
+    /// [`Input::Stop`](super::Input::Stop), as it does for a signal.
+    pub fn is_asked_to_stop(&self) -> bool {
+        self.frontend.is_asked_to_stop()
+    }
+
+    /// Whether the disk has been at one write for longer than an election timeout. A leader hands
+    /// over then, and a follower is not waited for.
+    pub fn is_disk_stalled(&self, now: Instant) -> bool {
+        self.backend.replica.raft().is_disk_stalled(now)
+    }
+
+    /// All queues that have a bound; for tests and checkers.
+    pub fn queues(&self) -> impl Iterator<Item = Queue> {
+        let backend = &self.backend;
+        self.frontend
+            .queues(backend)
+            .into_iter()
+            .chain(backend.replica.queues())
+            .chain(backend.members.queues())
+            .chain(backend.snapshots.queues())
+            .chain(backend.subscriptions.queues())
+    }
+
+    /// Whether a node that was asked to stop has handed over, and owes nobody an answer.
+    pub fn may_exit(&self) -> bool {
+        let backend = &self.backend;
+        let has_successor =
+            backend.replica.raft().membership().voters().any(|id| id != backend.replica.id());
+        let has_left_nothing = !backend.replica.is_mid_entry() && !backend.clients.has_unparked();
+        let is_done = has_left_nothing
+            && self.frontend.is_idle()
+            && backend.members.is_idle()
+            && !backend.snapshots.is_exporting();
+        let has_handed_over = !(backend.replica.raft().is_leader() && has_successor);
+        self.stopping.is_abandoned() || (self.stopping.has_begun() && is_done && has_handed_over)
+    }
+
+    /// Whether a client waits for what it is told, and has no reason to say anything.
+    pub fn listens(&self, client: ClientId) -> bool {
+        self.backend.subscriptions.has(client)
+    }
+
+    /// Whether clients' sockets are to be read: not while the gateway's window is full, or the
+    /// process is about to end.
+    pub fn accepts_requests(&self) -> bool {
+        self.frontend.has_room() && !self.stopping.has_begun()
+    }
+
+    /// What consensus knows; for tests and checkers.
+    pub fn raft(&self) -> &Raft {
+        self.backend.replica.raft()
+    }
+
+    /// What the log has made; for tests and checkers.
+    pub fn machine(&self) -> &StateMachine {
+        self.backend.replica.machine()
+    }
+
+    /// Whether this node holds a request about the membership, of its own clients or, as the leader,
+    /// of anybody's: it may be carried out yet, also where nobody awaits the answer any more.
+    pub fn has_admin_requests(&self) -> bool {
+        self.backend.members.has_admin_requests()
+    }
+
+    /// The servers that this node wants connections with.
+    pub fn peers(&self) -> Vec<Peer> {
+        let backend = &self.backend;
+        backend.members.peers(&backend.config, &backend.replica)
+    }
+
+    /// Changes whenever [`peers`](Node::peers) or [`knows`](Node::knows) may have.
+    pub fn peers_stamp(&self) -> PeersStamp {
+        self.backend.members.peers_stamp(&self.backend.replica)
+    }
+
+    /// Where this node asks to be let into a cluster; empty where it doesn't.
+    pub fn asks_to_join(&self) -> &[String] {
+        let backend = &self.backend;
+        backend.members.asks_to_join(&backend.config, &backend.replica)
+    }
+
+    /// What this node says to `peer` first.
+    pub fn hello_to(&self, peer: ServerId) -> Hello {
+        let backend = &self.backend;
+        backend.members.hello_to(&backend.config, &backend.replica, peer)
+    }
+
+    /// Decides about a peer's hello.
+    pub fn judge_hello(&mut self, now: Instant, hello: &Hello) -> Result<Verdict, HelloRefused> {
+        let backend = &mut self.backend;
+        backend.members.judge_hello(
+            &backend.config,
+            &mut backend.replica,
+            &mut backend.notices,
+            now,
+            hello,
+        )
+    }
+
+    /// What a hello asks to be remembered can't be: the disk is full. It doesn't count, and its
+    /// sender will say it again.
+    pub fn take_back(&mut self, verdict: &Verdict) -> HelloRefused {
+        self.backend.members.take_back(verdict)
+    }
+
+    /// Whether a connection with `peer` may stand: it is a member, on the directory that was
+    /// admitted, or this node can't tell, because it waits to be let in or lost its disk, and takes
+    /// part in nothing before that.
+    pub fn knows(&self, peer: ServerId) -> bool {
+        let backend = &self.backend;
+        backend.members.knows(&backend.config, &backend.replica, peer)
+    }
+
+    /// `peer` refused this node's hello; nobody, where it was dialled without knowing who it is.
+    pub fn hello_refused(&mut self, now: Instant, peer: Option<ServerId>, refused: &HelloRefused) {
+        let backend = &mut self.backend;
+        backend.members.hello_refused(
+            &backend.config,
+            &mut backend.replica,
+            &mut backend.notices,
+            now,
+            peer,
+            refused,
+        )
+    }
+
+    /// Why this node takes part in nothing, if it doesn't.
+    pub fn recovering_reason(&self) -> Option<&str> {
+        self.backend.members.recovering_reason()
+    }
+
+    /// Whether this leader has raised the version by an entry that is not applied yet.
+    pub fn is_raising_command_set(&self) -> bool {
+        self.backend.members.is_raising_command_set(&self.backend.replica)
+    }
+
+    /// `lastApplied` (figure 3.1): entries up to here have taken effect, each as a whole.
+    pub fn last_applied(&self) -> LogIndex {
+        self.backend.replica.last_applied()
+    }
+
+    /// This node at a glance.
+    pub fn status(&self) -> Status {
+        self.backend.status()
+    }
+}

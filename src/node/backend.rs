@@ -1,0 +1,151 @@
+//! The components that the frontend dispatches to, and read-only views that span several of them.
+
+use super::clients::Clients;
+use super::membership::Members;
+use super::notices::Notices;
+use super::replica::Replica;
+use super::replies::loading;
+use super::snapshots::Snapshots;
+use super::status::{Role, Status};
+use super::subscriptions::Subscriptions;
+use super::telemetry::Telemetry;
+use super::telemetry::metrics::{ClientMetrics, MemberMetrics, Metrics, RaftMetrics, StoreMetrics};
+use crate::config::Settings;
+use crate::proto::message::GrowthRefusal;
+use crate::proto::reply::Reply;
+use crate::raft::RoleName;
+use crate::types::Instant;
+
+/// The components that serve requests. Each keeps its own state private.
+#[derive(Debug)]
+pub struct Backend {
+    pub config: Settings,
+    pub replica: Replica,
+    pub members: Members,
+    pub snapshots: Snapshots,
+    pub subscriptions: Subscriptions,
+    pub clients: Clients,
+    pub telemetry: Telemetry,
+    pub notices: Notices,
+}
+
+impl Backend {
+    /// Whether the store has all the memory that it may take. An empty one counts as a byte, so that
+    /// a quota of 1 refuses all growth, as Redis's does.
+    pub fn is_over_quota(&self) -> bool {
+        let quota = self.config.limits.max_memory;
+        quota > 0 && self.snapshots.used_bytes(&self.replica).max(1) >= quota
+    }
+
+    /// Why commands of this node's clients that grow the store are refused, if they are: the leader
+    /// says so, or this node's own quota does, which CONFIG SET may have made the smaller one.
+    pub fn growth_refusal(&self) -> Option<GrowthRefusal> {
+        let own = || self.is_over_quota().then_some(GrowthRefusal::Memory);
+        self.replica.raft().growth_refusal().or_else(own)
+    }
+
+    /// Why this node is not one that is told what the cluster does, if it isn't.
+    pub fn outsider(&self) -> Option<Reply> {
+        let refused = |text: String| Some(Reply::Error(text.into()));
+        if let Some(reason) = self.members.recovering_reason() {
+            return refused(format!("CLUSTERDOWN this node takes part in nothing: {reason}"));
+        }
+        if self.status().role == Role::Removed {
+            return refused("CLUSTERDOWN this node was removed from the cluster".to_owned());
+        }
+        self.snapshots.loading_percent().map(loading)
+    }
+
+    /// See [`Node::status`](crate::node::Node::status).
+    pub fn status(&self) -> Status {
+        let role = match self.replica.raft().role() {
+            _ if self.replica.raft().is_recovering() => Role::Recovering,
+            RoleName::Follower if self.members.is_brought_up(&self.replica) => Role::Learner,
+            RoleName::Follower | RoleName::PreCandidate if self.replica.was_removed() => {
+                Role::Removed
+            }
+            RoleName::Follower if self.replica.is_learner() => Role::Learner,
+            RoleName::Follower => Role::Follower,
+            RoleName::PreCandidate => Role::PreCandidate,
+            RoleName::Candidate => Role::Candidate,
+            RoleName::Leader => Role::Leader,
+        };
+        Status {
+            server: self.replica.id(),
+            incarnation: self.members.identity().incarnation,
+            role,
+            current_term: self.replica.raft().current_term(),
+            leader: self.replica.raft().leader(),
+            commit_index: self.replica.raft().commit_index(),
+            last_applied: self.replica.last_applied(),
+            last_log_index: self.replica.raft().log().last_index(),
+            first_log_index: self.replica.raft().log().first_index(),
+            snapshot: self.replica.raft().snapshot(),
+            receiving: self.replica.raft().receiving(),
+            loading_percent: self.snapshots.loading_percent(),
+        }
+    }
+
+    /// Collects the metrics of all components. `blocked` is the frontend's count of blocked clients.
+    pub fn metrics(&self, now: Instant, blocked: usize) -> Metrics<'_> {
+        let (raft, store) = (self.replica.raft(), self.replica.store());
+        let (channels, patterns) = self.subscriptions.subscribers().heard();
+        Metrics {
+            config: &self.config,
+            identity: self.members.identity(),
+            status: self.status(),
+            process: self.telemetry.metrics(now),
+            clients: ClientMetrics { connected: self.clients.len(), blocked, channels, patterns },
+            store: StoreMetrics {
+                keys: store.len(),
+                expiring: store.expiring(),
+                used_bytes: store.used_bytes() as u64,
+                sessions: store.sessions().len(),
+                session_bytes: store.sessions().bytes(),
+                revision: store.revision(),
+                offset: self.replica.machine().last_applied(),
+            },
+            raft: RaftMetrics {
+                is_joint: raft.membership().is_joint(),
+                durable_index: raft.durable_index(),
+                command_set: self.replica.machine().command_set(),
+                known_command_set: self.replica.known_command_set(),
+                awaited_for_upgrade: self.members.awaited_for_upgrade(&self.replica),
+                lineage: self.members.lineage(),
+                cluster_time: self.replica.estimate(now),
+                staleness: raft.staleness(now),
+                refused_messages: raft.refused_messages(),
+                malformed_messages: self.replica.malformed_batches()
+                    + self.members.malformed_requests(),
+                diverging_peers: self.replica.diverging_peers(),
+                is_disk_stalled: raft.is_disk_stalled(now),
+                recovering_reason: self.members.recovering_reason(),
+            },
+            members: self.member_metrics(now),
+            snapshots: self.snapshots.metrics(&self.config, &self.replica),
+        }
+    }
+
+    fn member_metrics(&self, now: Instant) -> Vec<MemberMetrics<'_>> {
+        let raft = self.replica.raft();
+        let matches = raft.match_indexes();
+        let members = raft.membership().members().iter().map(|member| {
+            let id = member.id;
+            let is_self = id == self.replica.id();
+            // A connected member is healthy even if another process also uses its id.
+            let is_stray = self.members.is_stray(now, id) && !raft.has_link(id);
+            MemberMetrics {
+                member,
+                is_connected: is_self || raft.has_link(id),
+                is_recovering: is_self && raft.is_recovering() || is_stray,
+                match_index: if is_self {
+                    Some(raft.durable_index())
+                } else {
+                    matches.get(&id).copied()
+                },
+                last_contact: raft.last_contact(now, id),
+            }
+        });
+        members.collect()
+    }
+}

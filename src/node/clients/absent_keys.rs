@@ -1,0 +1,71 @@
+//! WATCH on keys that do not exist.
+//!
+//! WATCH compares revisions, and a missing key has none, so a key that was created and deleted
+//! again would look unchanged. This table detects the creation in the change history, before any
+//! client of this node can have read it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Clients;
+use crate::kv::state::history::{ChangeKind, History, Position};
+use crate::types::ClientId;
+
+/// Who watches which of them.
+#[derive(Default, Debug)]
+pub struct AbsentKeys {
+    watchers: BTreeMap<Box<[u8]>, BTreeSet<ClientId>>,
+    /// What is in front of this was told.
+    position: Position,
+}
+
+impl AbsentKeys {
+    /// Whether nobody watches one.
+    pub fn is_empty(&self) -> bool {
+        self.watchers.is_empty()
+    }
+
+    /// A client watches a key that is not there.
+    pub fn watch(&mut self, key: &[u8], client: ClientId) {
+        self.watchers.entry(key.into()).or_default().insert(client);
+    }
+
+    /// It watches it no more.
+    pub fn end(&mut self, key: &[u8], client: ClientId) {
+        if let Some(watchers) = self.watchers.get_mut(key) {
+            watchers.remove(&client);
+            if watchers.is_empty() {
+                self.watchers.remove(key);
+            }
+        }
+    }
+
+    /// Finds those that have come since it was last called.
+    pub fn feed(&mut self, history: &History, clients: &mut Clients) {
+        let mut position = std::mem::replace(&mut self.position, history.end());
+        if self.watchers.is_empty() {
+            return;
+        }
+        if !history.has(position) {
+            // So much has changed at once that nobody can say what.
+            return self.change_all(clients);
+        }
+        while let Some(change) = history.next(&mut position) {
+            // What is deleted, or expires, was there: or it was dead already when it was watched.
+            let comes = matches!(change.kind, ChangeKind::Set | ChangeKind::Appended);
+            if comes && let Some(watchers) = self.watchers.remove(change.key) {
+                watchers.into_iter().for_each(|client| clients.watched_key_changed(client));
+            }
+        }
+    }
+
+    /// The state is another one: each of them may have come and gone.
+    pub fn begin_anew(&mut self, history: &History, clients: &mut Clients) {
+        self.position = history.end();
+        self.change_all(clients);
+    }
+
+    fn change_all(&mut self, clients: &mut Clients) {
+        let watchers = std::mem::take(&mut self.watchers).into_values().flatten();
+        watchers.for_each(|client| clients.watched_key_changed(client));
+    }
+}

@@ -1,0 +1,100 @@
+//! The commands that a connection has queued since MULTI, and the keys it watches.
+
+use std::collections::BTreeMap;
+
+use crate::kv::commands::data::transaction;
+use crate::kv::commands::{Command, Handler};
+use crate::kv::error::CommandError;
+use crate::limits;
+use crate::proto::args::Args;
+use crate::types::Revision;
+
+/// What a connection has queued, and what it watches.
+#[derive(Default, Debug)]
+pub struct Block {
+    /// Since MULTI.
+    pub transaction: Option<Box<Transaction>>,
+    /// The keys that it watches, with the revisions that they had; 0 for one that was not there.
+    pub watched: BTreeMap<Box<[u8]>, Revision>,
+    /// One of those that were not there has come since, whatever became of it.
+    pub has_changed: bool,
+}
+
+#[derive(Default, Debug)]
+pub struct Transaction {
+    pub queued: Vec<Queued>,
+    pub arena: Vec<u8>,
+    /// Arguments of all that is queued.
+    pub args: usize,
+    /// What it will do, once EXEC comes.
+    pub effect: transaction::Effect,
+    /// A command was refused: EXEC does nothing.
+    pub is_aborted: bool,
+}
+
+#[derive(Debug)]
+pub struct Queued {
+    /// What is wrong by itself is an error in its place.
+    pub command: Result<&'static Command, CommandError>,
+    pub count: u32,
+    pub start: usize,
+    pub end: usize,
+}
+
+impl Block {
+    /// How many commands are queued, if a transaction is open.
+    pub fn queued(&self) -> Option<usize> {
+        self.transaction.as_ref().map(|transaction| transaction.queued.len())
+    }
+
+    /// A command was refused: EXEC will do nothing, if a transaction is open.
+    pub fn abort(&mut self) {
+        if let Some(transaction) = &mut self.transaction {
+            transaction.is_aborted = true;
+        }
+    }
+
+    /// The watched keys that were not there.
+    pub fn absent_keys(&self) -> impl Iterator<Item = &[u8]> {
+        let absent = self.watched.iter().filter(|(_, revision)| **revision == Revision::ZERO);
+        absent.map(|(key, _)| &**key)
+    }
+
+    /// A watched key has changed, and its revision may not show it.
+    pub fn watched_key_changed(&mut self) {
+        self.has_changed = true;
+    }
+
+    /// What it counts towards [`limits::TRANSACTIONS_BYTES`].
+    pub fn bytes(&self) -> usize {
+        let queued = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes());
+        queued + self.watched.keys().map(|key| watched_bytes(key)).sum::<usize>()
+    }
+}
+
+pub fn watched_bytes(key: &[u8]) -> usize {
+    limits::WATCHED_KEY_BYTES + 2 * key.len()
+}
+
+impl Transaction {
+    pub fn bytes(&self) -> usize {
+        self.arena.len() + self.queued.len() * size_of::<Queued>()
+    }
+
+    /// Whether it looks at the store.
+    pub fn is_of_store(&self) -> bool {
+        let mut rows = self.queued.iter().filter_map(|queued| queued.command.as_ref().ok());
+        rows.any(|row| !matches!(row.handler, Handler::Connection { .. }))
+    }
+
+    pub fn push(&mut self, command: Result<&'static Command, CommandError>, args: Args<'_>) {
+        let start = self.arena.len();
+        self.arena.extend_from_slice(args.encoded());
+        let (end, count) = (self.arena.len(), args.len() as u32);
+        self.args += args.len();
+        if let Ok(command) = command {
+            self.effect = self.effect.max(transaction::Effect::of(command, args));
+        }
+        self.queued.push(Queued { command, count, start, end });
+    }
+}

@@ -1,0 +1,302 @@
+//! Clients blocked by WAIT, SAVE, CLIENT PAUSE or DEBUG SLEEP.
+//!
+//! WAIT is exact on the leader. A follower knows only that a majority has a committed entry, so it
+//! reports that lower bound and never waits without a timeout.
+
+use std::time::Duration;
+
+use super::Frontend;
+use super::local::client::pass_clients;
+use crate::kv::commands::server::clients::Paused;
+use crate::kv::commands::server::general;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, Instant, LogIndex};
+
+/// One WAIT, SAVE or DEBUG SLEEP that goes on.
+#[derive(Clone, Copy, Debug)]
+struct Held {
+    origin: Origin,
+    until: Instant,
+    what: For,
+}
+
+/// What is waited for, the time that is the most for it apart.
+#[derive(Clone, Copy, Debug)]
+enum For {
+    Replicas { wanted: usize, index: LogIndex },
+    Snapshot { through: LogIndex },
+    Time,
+}
+
+/// All that are held.
+#[derive(Default, Debug)]
+pub struct Holding {
+    held: Vec<Held>,
+    pause: Option<(Instant, Paused)>,
+}
+
+impl Holding {
+    /// How many clients wait.
+    pub fn len(&self) -> usize {
+        self.held.len()
+    }
+
+    /// By which command a client is held.
+    pub fn command_of(&self, client: ClientId) -> &'static str {
+        let held = self.held.iter().find(|held| held.origin.client == client);
+        match held.map(|held| held.what) {
+            Some(For::Snapshot { .. }) => "SAVE",
+            Some(For::Time) => "DEBUG SLEEP",
+            // Who has just been let go was answered, and parks nothing more.
+            None if self.pause.is_some() => "CLIENT PAUSE",
+            Some(For::Replicas { .. }) | None => "WAIT",
+        }
+    }
+
+    /// When somebody is to be let go whatever comes.
+    pub fn deadline(&self) -> Instant {
+        let pause = self.pause.map_or(Instant::NEVER, |(until, _)| until);
+        self.held.iter().map(|held| held.until).fold(pause, Instant::min)
+    }
+
+    /// Holds clients for so many milliseconds. A pause that is longer, or holds more, stays so.
+    pub fn pause(&mut self, now: Instant, ms: u64, whom: Paused) {
+        let until = now.after(Duration::from_millis(ms.min(limits::PAUSE_MS_MAX)));
+        self.pause = Some(match self.pause {
+            Some((before, of)) if before > now => (until.max(before), whom.max(of)),
+            _ => (until, whom),
+        });
+    }
+
+    /// The node stops: what a pause holds back now is never let go.
+    pub fn keep_paused(&mut self, now: Instant) {
+        if let Some((until, _)) = self.pause.as_mut().filter(|(until, _)| *until > now) {
+            *until = Instant::NEVER;
+        }
+    }
+
+    /// Whether a run of commands, with a write or without, has to wait.
+    pub fn is_paused(&self, now: Instant, has_write: bool) -> bool {
+        match self.pause {
+            Some((until, whom)) => now < until && (whom == Paused::All || has_write),
+            None => false,
+        }
+    }
+}
+
+impl Frontend {
+    /// Lets everybody go whom CLIENT PAUSE holds.
+    pub(super) fn unpause(&mut self, backend: &mut Backend) {
+        self.holding.pause = None;
+        pass_clients(backend);
+        backend.clients.unpark_all();
+    }
+
+    /// `WAIT`: the pipeline has seen to it that nothing before it on its connection is unanswered.
+    pub(super) fn take_wait(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        args: Args<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Ok((wanted, timeout_ms)) = general::wait(args) else {
+            unreachable!("the table's check has read it")
+        };
+        let index = last_write_of(backend, origin.client);
+        let count = replicas_with(backend, index);
+        let is_full = self.holding.held.len() >= limits::WAITING_CLIENTS;
+        let is_endless = timeout_ms == 0 && !backend.replica.raft().is_leader();
+        if count >= wanted || is_full || is_endless {
+            return backend.clients.answer(origin, Reply::count(count), effects);
+        }
+        let until = match timeout_ms {
+            0 => Instant::NEVER,
+            ms => now.after(Duration::from_millis(ms)),
+        };
+        self.hold_client(backend, Held { origin, until, what: For::Replicas { wanted, index } });
+    }
+
+    /// `DEBUG SLEEP`: this node's clients are held, all of them. Consensus goes on: a node that
+    /// really slept would be one that is suspended, which is what SIGSTOP is there for.
+    pub(super) fn take_sleep(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        ms: u64,
+    ) {
+        self.holding.pause(now, ms, Paused::All);
+        self.hold_client(
+            backend,
+            Held { origin, until: now.after(Duration::from_millis(ms)), what: For::Time },
+        );
+    }
+
+    /// `SAVE`: the connection waits until the snapshot is durable.
+    pub(super) fn take_save(
+        &mut self,
+        backend: &mut Backend,
+        origin: Origin,
+        effects: &mut Vec<Effect>,
+    ) {
+        let refused = backend.snapshots.raft_snapshot();
+        if refused != Reply::OK {
+            return backend.clients.answer(origin, refused, effects);
+        }
+        let through = backend.replica.machine().last_applied();
+        let what = For::Snapshot { through };
+        self.hold_client(backend, Held { origin, until: Instant::NEVER, what });
+    }
+
+    fn hold_client(&mut self, backend: &mut Backend, held: Held) {
+        if let Some(client) = backend.clients.find(held.origin.client) {
+            client.is_held = true;
+            self.holding.held.push(held);
+        }
+    }
+
+    /// The end of a turn: who has waited long enough is answered and goes on.
+    pub fn release_held(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        is_stopping: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.holding.pause.is_some_and(|(until, _)| until <= now) {
+            self.unpause(backend);
+        }
+        if self.holding.held.is_empty() {
+            return;
+        }
+
+        let replicated = replicated_indexes(backend);
+        let held = std::mem::take(&mut self.holding.held);
+        for held in held {
+            let is_due = held.until <= now || is_stopping;
+            let reply = match held.what {
+                For::Time => is_due.then_some(Reply::OK),
+                For::Snapshot { through } => saved(backend, through).or_else(|| {
+                    let stops = "MISCONF this node is stopping; the snapshot is not done";
+                    is_stopping.then(|| Reply::Error(stops.into()))
+                }),
+                For::Replicas { wanted, index } => {
+                    let count = replicated.iter().filter(|known| **known >= index).count();
+                    let is_endless =
+                        held.until == Instant::NEVER && !backend.replica.raft().is_leader();
+                    (is_due || is_endless || count >= wanted).then(|| Reply::count(count))
+                }
+            };
+            match reply {
+                Some(reply) => let_go(backend, held.origin, reply, effects),
+                None if backend.clients.find(held.origin.client).is_some() => {
+                    self.holding.held.push(held);
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// `CLIENT UNBLOCK`: whether there was somebody with this number in WAIT.
+    pub(super) fn unblock(
+        &mut self,
+        backend: &mut Backend,
+        number: i64,
+        is_error: bool,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        backend.replica.store().work().add(self.holding.len() * limits::PASSED_WORK);
+        let clients = &mut backend.clients;
+        let mut is_meant = |held: &Held| {
+            let client = clients.find(held.origin.client);
+            let is_waiting = matches!(held.what, For::Replicas { .. });
+            is_waiting && client.is_some_and(|client| client.info.id as i64 == number)
+        };
+        let holding = &mut self.holding;
+        let Some(place) = holding.held.iter().position(&mut is_meant) else {
+            return false;
+        };
+        let held = holding.held.swap_remove(place);
+        let reply = match held.what {
+            _ if is_error => Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into()),
+            For::Replicas { index, .. } => Reply::count(replicas_with(backend, index)),
+            For::Time | For::Snapshot { .. } => unreachable!("only a WAIT is meant"),
+        };
+        let_go(backend, held.origin, reply, effects);
+        true
+    }
+}
+
+/// What WAIT answers in a transaction: the count as it is.
+pub(super) fn replicas_now(backend: &mut Backend, client: ClientId) -> Reply {
+    let index = last_write_of(backend, client);
+    Reply::count(replicas_with(backend, index))
+}
+
+/// What SAVE answers, once its snapshot is durable or was given up.
+fn saved(backend: &Backend, through: LogIndex) -> Option<Reply> {
+    if backend.snapshots.is_snapshot_wanted() {
+        return None;
+    }
+    let has = backend.replica.raft().snapshot().is_some_and(|(newest, _)| newest.index >= through);
+    let given_up = "MISCONF the snapshot was given up: the disk is full";
+    Some(if has { Reply::OK } else { Reply::Error(given_up.into()) })
+}
+
+fn let_go(backend: &mut Backend, origin: Origin, reply: Reply, effects: &mut Vec<Effect>) {
+    backend.clients.answer(origin, reply, effects);
+    backend.clients.released(origin.client);
+}
+
+/// What a WAIT is about. Behind a connection that has written nothing may be a client that has
+/// written on another one, to a node that has gone since: all that there is. (A new leader doesn't
+/// know at once how much of it is committed.)
+fn last_write_of(backend: &mut Backend, id: ClientId) -> LogIndex {
+    let last = backend.clients.find(id).map_or(LogIndex::ZERO, |client| client.last_write);
+    if last == LogIndex::ZERO { backend.replica.raft().log().last_index() } else { last }
+}
+
+/// How many nodes besides the leader surely have everything up to `index` on disk.
+fn replicas_with(backend: &Backend, index: LogIndex) -> usize {
+    replicated_indexes(backend).into_iter().filter(|known| *known >= index).count()
+}
+
+/// Up to where the log is surely on disk, of each node besides the leader of which that is known.
+fn replicated_indexes(backend: &Backend) -> Vec<LogIndex> {
+    if backend.replica.raft().is_leader() {
+        return backend.replica.raft().match_indexes().into_values().collect();
+    }
+    // What is asked for is applied here, and so committed: a majority has it, this one of the voters
+    // or not. Of which voters, if they are about to change, only the leader knows.
+    let newest = backend.replica.raft().membership().voters().count();
+    let committed = backend.replica.raft().membership_at(backend.replica.last_applied());
+    let voters = committed.map_or(newest, |(_, known)| known.voters().count().min(newest));
+    vec![LogIndex(u64::MAX); voters / 2]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_stays_as_long_and_as_wide_as_it_was() {
+        let now = Instant::ZERO;
+        let later = |ms| now.after(Duration::from_millis(ms));
+        let mut holding = Holding::default();
+        assert_eq!(holding.deadline(), Instant::NEVER);
+        holding.pause(now, 100, Paused::All);
+        holding.pause(now, 50, Paused::Writes);
+        assert!(holding.is_paused(later(99), false), "a shorter, narrower one changes nothing");
+        assert!(!holding.is_paused(later(100), true));
+        assert_eq!(holding.deadline(), later(100));
+        holding.pause(later(100), 50, Paused::Writes);
+        assert!(holding.is_paused(later(120), true) && !holding.is_paused(later(120), false));
+    }
+}

@@ -1,0 +1,189 @@
+//! KEYS over a large store, one slice per turn so that heartbeats continue.
+//!
+//! As with SCAN, a key that exists throughout is listed once, and others may or may not be.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::Frontend;
+use crate::kv::commands::data::scan;
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::{Clients, Origin};
+use crate::node::effect::Effect;
+use crate::node::replies::loading;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+
+/// One KEYS that goes on.
+#[derive(Debug)]
+struct Listing {
+    origin: Origin,
+    pattern: Box<[u8]>,
+    /// Where the next slice begins.
+    from: Box<[u8]>,
+    count: usize,
+    encoded: Vec<u8>,
+}
+
+/// All of them, the next one first.
+#[derive(Default, Debug)]
+pub struct Listings {
+    running: VecDeque<Listing>,
+}
+
+impl Listings {
+    /// Whether none goes on.
+    pub fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    /// A read was released that is a KEYS over many keys. At the bound it is refused.
+    pub fn begin(&mut self, origin: Origin, args: Args<'_>) -> Option<Reply> {
+        if self.running.len() >= limits::LISTINGS {
+            let text = "ERR too many KEYS over many keys are under way";
+            return Some(Reply::Error(text.into()));
+        }
+        let pattern: Box<[u8]> = args.get(1).unwrap_or_default().into();
+        let from = scan::first_listed(&pattern);
+        self.running.push_back(Listing { origin, pattern, from, count: 0, encoded: Vec::new() });
+        None
+    }
+
+    /// Goes on with one of them, by one slice.
+    fn advance(&mut self, store: &Store, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        let Some(mut listing) = self.running.pop_front() else {
+            return;
+        };
+        if !clients.awaits(listing.origin) {
+            return;
+        }
+        let Listing { pattern, from, encoded, .. } = &mut listing;
+        let slice = scan::list_slice(store, pattern, from, encoded);
+        listing.count += slice.count;
+        if listing.encoded.len() > limits::CLIENT_OUTPUT_BYTES {
+            let text = "ERR the keys are more than an answer may be long";
+            clients.answer(listing.origin, Reply::Error(text.into()), effects);
+            return;
+        }
+        match slice.next {
+            Some(next) => {
+                listing.from = next;
+                self.running.push_back(listing);
+            }
+            None => {
+                let Listing { origin, count, encoded, .. } = listing;
+                let reply = Reply::Items { count, encoded: Bytes::from(encoded) };
+                clients.answer(origin, reply, effects);
+            }
+        }
+    }
+}
+
+impl Frontend {
+    /// The end of a turn: one slice, of one KEYS.
+    pub fn advance_listings(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+        if self.listings.is_empty() {
+            return;
+        }
+        let listings = &mut self.listings;
+        if let Some(percent) = backend.snapshots.loading_percent() {
+            // What the state machine holds meanwhile is no state.
+            for listing in listings.running.drain(..) {
+                backend.clients.answer(listing.origin, loading(percent), effects);
+            }
+        }
+        listings.advance(backend.replica.store(), &mut backend.clients, effects);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::input::ClientInfo;
+    use crate::proto::args::push_arg;
+    use crate::proto::reply::Protocol;
+    use crate::types::{ClientId, Instant};
+
+    const KEYS: usize = 3 * limits::KEYS_SLICE + 7;
+
+    fn store() -> Store {
+        let mut store = Store::new();
+        for number in 0..KEYS {
+            store.set(format!("key:{number:06}").as_bytes(), b"value", None);
+        }
+        store
+    }
+
+    fn client(clients: &mut Clients) -> Origin {
+        let id = ClientId { slot: 0, generation: 1 };
+        let address = "127.0.0.1:1".parse().unwrap();
+        let info = ClientInfo { id: 1, address, local_address: address };
+        clients.arrive(Instant::ZERO, id, info);
+        clients.open_slot(id).unwrap()
+    }
+
+    fn begin(listings: &mut Listings, origin: Origin, pattern: &[u8]) -> Option<Reply> {
+        let mut bytes = Vec::new();
+        push_arg(&mut bytes, b"KEYS");
+        push_arg(&mut bytes, pattern);
+        listings.begin(origin, Args::new(2, &bytes))
+    }
+
+    /// Turns until the answer is there.
+    fn run(listings: &mut Listings, store: &mut Store, clients: &mut Clients) -> (usize, Vec<u8>) {
+        let (mut turns, mut effects) = (0, Vec::new());
+        while !listings.is_empty() {
+            listings.advance(store, clients, &mut effects);
+            turns += 1;
+            // What has been passed already may change meanwhile.
+            store.set(b"key:000000", b"another value", None);
+        }
+        let mut encoded = Vec::new();
+        for effect in effects {
+            let Effect::Reply { reply, .. } = effect else { panic!("{effect:?}") };
+            reply.encode(Protocol::Resp2, &mut encoded);
+        }
+        (turns, encoded)
+    }
+
+    #[test]
+    fn keys_over_many_keys_takes_turns_and_lists_each_once() {
+        let (mut store, mut clients, mut listings) =
+            (store(), Clients::default(), Listings::default());
+        let origin = client(&mut clients);
+        assert_eq!(begin(&mut listings, origin, b"key:*[02468]"), None);
+        let (turns, encoded) = run(&mut listings, &mut store, &mut clients);
+        assert_eq!(turns, 4);
+        let listed = (0..KEYS).filter(|number| number % 2 == 0);
+        let mut expected = format!("*{}\r\n", listed.clone().count());
+        listed.for_each(|number| expected += &format!("$10\r\nkey:{number:06}\r\n"));
+        assert!(encoded == expected.as_bytes());
+    }
+
+    #[test]
+    fn keys_of_one_beginning_looks_at_no_others() {
+        let (mut store, mut clients, mut listings) =
+            (store(), Clients::default(), Listings::default());
+        let origin = client(&mut clients);
+        begin(&mut listings, origin, b"key:00400*");
+        let (turns, encoded) = run(&mut listings, &mut store, &mut clients);
+        assert_eq!((turns, &encoded[..5]), (1, &b"*10\r\n"[..]));
+    }
+
+    #[test]
+    fn begin_refuses_at_the_bound_and_who_left_is_forgotten() {
+        let (mut store, mut clients, mut listings) =
+            (store(), Clients::default(), Listings::default());
+        let origin = client(&mut clients);
+        for _ in 0..limits::LISTINGS {
+            assert_eq!(begin(&mut listings, origin, b"*"), None);
+        }
+        assert!(matches!(begin(&mut listings, origin, b"*"), Some(Reply::Error(_))));
+        clients.leave(ClientId { slot: 0, generation: 1 });
+        let (turns, encoded) = run(&mut listings, &mut store, &mut clients);
+        assert_eq!((turns, encoded.len()), (limits::LISTINGS, 0));
+    }
+}

@@ -1,0 +1,213 @@
+//! CLIENT subcommands that inspect or control this node's connections.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+
+use crate::kv::commands::server::clients;
+use crate::kv::commands::server::clients::{ClientCommand, ClientKind, Kill, List, ReplyMode};
+use crate::kv::error::CommandError;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::Client;
+use crate::node::effect::Effect;
+use crate::node::frontend::Frontend;
+use crate::node::replies::SILENCE;
+use crate::proto::args::Args;
+use crate::proto::reply::{Protocol, Reply};
+use crate::types::{ClientId, Instant};
+
+impl Frontend {
+    /// Carries out a command whose arguments the table's check has passed.
+    pub(super) fn client_admin_command(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        command: ClientCommand,
+        args: Args<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> Reply {
+        use ClientCommand as C;
+        let answered = match command {
+            C::List => clients::list(args).map(|list| client_list(backend, now, &list)),
+            C::Kill => {
+                clients::kill(args).and_then(|kill| kill_clients(backend, id, &kill, effects))
+            }
+            C::Pause => clients::pause(args).map(|(ms, whom)| {
+                self.holding.pause(now, ms, whom);
+                Reply::OK
+            }),
+            C::Unpause => {
+                self.unpause(backend);
+                Ok(Reply::OK)
+            }
+            C::Reply => clients::reply_mode(args).map(|mode| set_reply_mode(backend, id, mode)),
+            C::Unblock => clients::unblock(args).map(|(number, is_error)| {
+                Reply::Integer(self.unblock(backend, number, is_error, effects).into())
+            }),
+            C::Nothing => Ok(Reply::OK),
+            C::GetRedir => Ok(Reply::Integer(backend.subscriptions.trackers().redirection(id))),
+            C::TrackingInfo => {
+                Ok(backend.subscriptions.trackers().tracking_info(&backend.clients, id))
+            }
+            C::Capa => {
+                if let Some(client) = backend.clients.find(id) {
+                    client.takes_redirects |= clients::redirects(args);
+                }
+                Ok(Reply::OK)
+            }
+        };
+        answered.unwrap_or_else(|error| error.reply())
+    }
+}
+
+/// Counts that all connections are passed.
+pub(in crate::node::frontend) fn pass_clients(backend: &Backend) {
+    backend.replica.store().work().add(backend.clients.len() * limits::PASSED_WORK);
+}
+
+/// `CLIENT LIST`, in the order of arrival.
+fn client_list(backend: &Backend, now: Instant, list: &List) -> Reply {
+    pass_clients(backend);
+    let is_listed = |(id, client): &(ClientId, &Client)| match list {
+        List::All => true,
+        List::Kind(kind) => *kind == kind_of(backend, *id),
+        List::Ids(ids) => ids.contains(&client.info.id),
+    };
+    let there = backend.clients.iter_with_ids().filter(|(_, client)| !client.is_cut_off());
+    let mut clients: Vec<(ClientId, &Client)> = there.filter(is_listed).collect();
+    clients.sort_by_key(|(_, client)| client.info.id);
+    let line = |(id, client): &(ClientId, &Client)| client_line(backend, *id, client, now);
+    let lines: String = clients.iter().map(line).collect();
+    Reply::Text(Bytes::from(lines))
+}
+
+/// `CLIENT INFO`: the sender's own line.
+pub(super) fn client_info(backend: &Backend, now: Instant, id: ClientId) -> Reply {
+    let own = backend.clients.get(id);
+    let line = own.map(|client| client_line(backend, id, client, now)).unwrap_or_default();
+    Reply::Text(Bytes::from(line))
+}
+
+/// Redis's kind of a client.
+fn kind_of(backend: &Backend, id: ClientId) -> ClientKind {
+    match backend.subscriptions.subscribers().count(id) {
+        0 => ClientKind::Normal,
+        _ => ClientKind::PubSub,
+    }
+}
+
+/// One line of `CLIENT LIST`: Redis's fields in Redis's order, as far as they mean something
+/// here.
+fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instant) -> String {
+    let queued = client.block.queued();
+    let multi = queued.map_or(-1, |count| i64::try_from(count).expect("a count in memory"));
+    let listeners = &backend.subscriptions;
+    let (channels, patterns) = listeners.subscribers().counts(id);
+    let mut flags = String::new();
+    let letters = [
+        ('O', listeners.monitors().has(id)),
+        ('P', kind_of(backend, id) == ClientKind::PubSub),
+        ('x', queued.is_some()),
+        ('b', client.is_held),
+        ('t', listeners.trackers().has(id)),
+        ('R', listeners.trackers().is_redirect_broken(&backend.clients, id)),
+        ('B', listeners.trackers().broadcasts(id)),
+    ];
+    flags.extend(letters.iter().filter(|(_, is_so)| *is_so).map(|(letter, _)| letter));
+    if flags.is_empty() {
+        flags.push('N');
+    }
+    format!(
+        "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db=0 \
+             sub={channels} psub={patterns} ssub=0 multi={multi} cmd={} user=default redir={} \
+             resp={} lib-name={} lib-ver={}\n",
+        client.info.id,
+        client.info.address,
+        client.info.local_address,
+        client.name,
+        now.since(client.since).as_secs(),
+        now.since(client.active).as_secs(),
+        client.last_command,
+        listeners.trackers().redirection(id),
+        version_number(client.protocol),
+        client.library_name,
+        client.library_version,
+    )
+}
+
+/// `CLIENT KILL`: whoever fits is cut off, and what it still awaits is not answered. Who asks
+/// is answered first.
+fn kill_clients(
+    backend: &mut Backend,
+    own: ClientId,
+    kill: &Kill<'_>,
+    effects: &mut Vec<Effect>,
+) -> Result<Reply, CommandError> {
+    let (address, local) = (kill.address.map(shown), kill.local_address.map(shown));
+    let is_meant = |(id, client): &(ClientId, &Client)| {
+        (kill.includes_self || *id != own)
+            && !client.is_cut_off()
+            && kill.kind.is_none_or(|kind| kind == kind_of(backend, *id))
+            && address.is_none_or(|address| address == Some(client.info.address))
+            && local.is_none_or(|address| address == Some(client.info.local_address))
+    };
+    // Thousands may be named, each by its number in a command of its own.
+    let named = |number| {
+        let id = backend.clients.find_by_number(number)?;
+        Some((id, backend.clients.get(id)?))
+    };
+    let meant: Vec<ClientId> = match kill.id {
+        Some(number) => named(number).filter(is_meant).map(|(id, _)| id).into_iter().collect(),
+        None => {
+            pass_clients(backend);
+            backend.clients.iter_with_ids().filter(is_meant).map(|(id, _)| id).collect()
+        }
+    };
+    for id in &meant {
+        match *id == own {
+            true => backend.clients.close(*id, effects),
+            false => backend.clients.cut_off(*id, effects),
+        }
+    }
+    match (kill.is_old_form, meant.len()) {
+        (true, 0) => Err(CommandError::NoSuchClient),
+        (true, _) => Ok(Reply::OK),
+        (false, count) => Ok(Reply::count(count)),
+    }
+}
+
+fn set_reply_mode(backend: &mut Backend, id: ClientId, mode: ReplyMode) -> Reply {
+    let Some(client) = backend.clients.find(id) else {
+        return SILENCE;
+    };
+    match mode {
+        ReplyMode::On => {
+            client.speak_again();
+            Reply::OK
+        }
+        ReplyMode::Off => {
+            client.is_silent = true;
+            SILENCE
+        }
+        ReplyMode::Skip => {
+            client.skips_next = !client.is_silent;
+            SILENCE
+        }
+    }
+}
+
+/// The address that CLIENT LIST shows as these bytes, if there is one.
+fn shown(bytes: &[u8]) -> Option<SocketAddr> {
+    let text = std::str::from_utf8(bytes).ok()?;
+    text.parse().ok().filter(|address: &SocketAddr| address.to_string() == text)
+}
+
+/// 2 or 3.
+pub fn version_number(protocol: Protocol) -> i64 {
+    match protocol {
+        Protocol::Resp2 => 2,
+        Protocol::Resp3 => 3,
+    }
+}

@@ -1,0 +1,196 @@
+//! Dispatches local commands, and handles those that change the calling connection.
+
+use bytes::Bytes;
+
+use super::client::{client_info, version_number};
+use super::cluster::cluster_command;
+use super::config::config_get;
+use crate::config::Redirect;
+use crate::kv::commands::server::connection::{
+    ClientAttribute, ReadMode, client_attribute, hello, read_mode,
+};
+use crate::kv::commands::{ConnectionCommand, introspection};
+use crate::kv::error::CommandError;
+use crate::node::backend::Backend;
+use crate::node::clients::Client;
+use crate::node::effect::Effect;
+use crate::node::frontend::Frontend;
+use crate::node::frontend::multi::transaction_command;
+use crate::node::status::Role;
+use crate::node::telemetry::info;
+use crate::node::telemetry::info::REDIS_VERSION;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, Instant};
+
+impl Frontend {
+    /// Carries out a command whose arguments the table's check has passed.
+    pub(in crate::node::frontend) fn connection_command(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        command: ConnectionCommand,
+        args: Args<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> Reply {
+        use ConnectionCommand as C;
+        match command {
+            C::Ping if backend.subscriptions.listens_in_resp2(&mut backend.clients, id) => {
+                let message = args.get(1).unwrap_or_default();
+                Reply::Array(vec![Reply::Word("pong"), Reply::bulk(message)])
+            }
+            C::Ping => args.get(1).map_or(Reply::Simple("PONG"), Reply::bulk),
+            C::Echo => Reply::bulk(args.get(1).unwrap_or_default()),
+            C::Select => Reply::OK,
+            C::Quit => {
+                backend.clients.close(id, effects);
+                Reply::OK
+            }
+            C::Command => introspection::commands(),
+            // The pipeline takes what it carries; this one is carried itself.
+            C::SessionDo => CommandError::Syntax.reply(),
+            C::Help => introspection::help(args),
+            C::CommandCount => introspection::count(),
+            C::CommandInfo => introspection::info(args),
+            C::CommandDocs => introspection::docs(args),
+            C::CommandList => {
+                let mut steps = 0;
+                let names = introspection::list(args, &mut steps);
+                backend.replica.store().work().add(steps);
+                names
+            }
+            C::CommandGetKeys => {
+                introspection::get_keys(args).unwrap_or_else(|error| error.reply())
+            }
+            C::ConfigGet => config_get(backend, args),
+            C::Info => info::render(&backend.metrics(now, self.holding.len()), args),
+            C::Role => info::role(&backend.metrics(now, self.holding.len())),
+            C::RaftInfo => Reply::Text(Bytes::from(info::raft_section(
+                &backend.metrics(now, self.holding.len()),
+            ))),
+            C::RaftNodes => info::nodes(&backend.metrics(now, self.holding.len())),
+            C::RaftHealth => self.raft_health(backend, now),
+            C::RaftAdmin => unreachable!("the pipeline hands it to the leader"),
+            C::RaftSnapshot => backend.snapshots.raft_snapshot(),
+            C::RaftExport => unreachable!("the pipeline has the disk read first"),
+            C::Client(command) => {
+                self.client_admin_command(backend, now, id, command, args, effects)
+            }
+            C::Server(command) => self.server_command(backend, now, id, command, args),
+            C::Cluster(command) => cluster_command(backend, command, args),
+            C::Multi | C::Discard | C::Watch | C::Unwatch => {
+                transaction_command(backend, id, command, args)
+            }
+            C::Subscribe
+            | C::PSubscribe
+            | C::Unsubscribe
+            | C::PUnsubscribe
+            | C::PubSubChannels
+            | C::PubSubNumSub
+            | C::PubSubNumPat => backend.subscriptions.subscription_command(
+                &backend.replica,
+                &mut backend.clients,
+                id,
+                command,
+                args,
+            ),
+            C::ClientTracking | C::ClientCaching => {
+                backend.subscriptions.tracking_command(&backend.clients, id, command, args)
+            }
+            C::Monitor => backend.subscriptions.begin_monitor(id),
+            C::KWatch => match backend.outsider() {
+                Some(refused) => refused,
+                None => {
+                    backend.subscriptions.watch_command(&backend.replica, now, id, command, args)
+                }
+            },
+            C::KUnwatch => {
+                backend.subscriptions.watch_command(&backend.replica, now, id, command, args)
+            }
+            C::ClientInfo => client_info(backend, now, id),
+            C::Exec => unreachable!("the pipeline makes one command of it"),
+            C::Hello
+            | C::ReadOnly
+            | C::ReadWrite
+            | C::ClientId
+            | C::ClientSetName
+            | C::ClientGetName
+            | C::ClientSetInfo
+            | C::ClientReadMode => client_command(backend, id, command, args),
+        }
+    }
+}
+
+/// Commands about the settings of the connection that sends them.
+fn client_command(
+    backend: &mut Backend,
+    id: ClientId,
+    command: ConnectionCommand,
+    args: Args<'_>,
+) -> Reply {
+    use ConnectionCommand as C;
+    let has_leases = backend.config.raft.lease;
+    let leads = backend.status().role == Role::Leader;
+    let is_moved = backend.config.client.redirect == Redirect::Moved;
+    let mode = if is_moved { "cluster" } else { "standalone" };
+    let Some(client) = backend.clients.find(id) else {
+        return Reply::OK;
+    };
+    match command {
+        C::Hello => return say_hello(client, leads, mode, args),
+        C::ReadOnly => client.read_mode = ReadMode::Stale,
+        C::ReadWrite => client.read_mode = ReadMode::Linearizable,
+        C::ClientReadMode => match read_mode(args) {
+            Ok(ReadMode::Lease) if !has_leases => {
+                let text = "ERR lease reads are off: they need 'lease = true' under [raft] in \
+                                every node's configuration";
+                return Reply::Error(text.into());
+            }
+            Ok(mode) => client.read_mode = mode,
+            Err(error) => return error.reply(),
+        },
+        C::ClientId => return Reply::Integer(client.info.id as i64),
+        C::ClientGetName if client.name.is_empty() => return Reply::Nil,
+        C::ClientGetName => return Reply::bulk(client.name.as_bytes()),
+        C::ClientSetName => client.name = text(args.get(2).unwrap_or_default()),
+        C::ClientSetInfo => match client_attribute(args) {
+            Ok(ClientAttribute::LibraryName(name)) => client.library_name = text(name),
+            Ok(ClientAttribute::LibraryVersion(version)) => {
+                client.library_version = text(version);
+            }
+            Err(error) => return error.reply(),
+        },
+        _ => unreachable!("connection_command sends only these here"),
+    }
+    Reply::OK
+}
+
+/// `HELLO`: answered in the version that it asks for.
+fn say_hello(client: &mut Client, leads: bool, mode: &'static str, args: Args<'_>) -> Reply {
+    let wanted = match hello(args) {
+        Ok(wanted) => wanted,
+        Err(error) => return error.reply(),
+    };
+    if let Some(name) = wanted.name {
+        client.name = text(name);
+    }
+    client.protocol = wanted.protocol.unwrap_or(client.protocol);
+    client.retag_last_slot();
+    let version = version_number(client.protocol);
+    let role = if leads { "master" } else { "replica" };
+    Reply::Map(vec![
+        (Reply::Word("server"), Reply::Word("redis")),
+        (Reply::Word("version"), Reply::Word(REDIS_VERSION)),
+        (Reply::Word("proto"), Reply::Integer(version)),
+        (Reply::Word("id"), Reply::Integer(client.info.id as i64)),
+        (Reply::Word("mode"), Reply::Word(mode)),
+        (Reply::Word("role"), Reply::Word(role)),
+        (Reply::Word("modules"), Reply::Array(Vec::new())),
+    ])
+}
+
+/// The table's check let only printable characters through.
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

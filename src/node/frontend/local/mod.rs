@@ -1,0 +1,7 @@
+//! Commands that a node answers itself, without the log.
+
+pub(super) mod client;
+pub(super) mod cluster;
+mod config;
+mod connection;
+mod server;

@@ -1,0 +1,212 @@
+//! Routes client commands and holds them until they can be answered.
+
+mod blocked;
+mod gateway;
+mod listings;
+mod local;
+mod multi;
+mod parking;
+mod pending_reads;
+mod pipeline;
+mod reads;
+mod writes;
+
+use std::time::Duration;
+
+use blocked::Holding;
+use gateway::Gateway;
+use listings::Listings;
+use parking::ParkedBytes;
+use reads::Reads;
+use writes::OwnBatch;
+
+use super::backend::Backend;
+use super::effect::Effect;
+use super::queues::{Queue, TURN_AT_MOST, queue};
+use crate::config::Settings;
+use crate::kv::engine::work::Until;
+use crate::kv::rng::Luck;
+use crate::limits;
+use crate::proto::message::ReadId;
+use crate::types::{Boot, ClientId, Instant, LogIndex, ServerId};
+
+/// All client commands between their arrival and their reply.
+#[derive(Debug)]
+pub struct Frontend {
+    gateway: Gateway,
+    /// This node's own batch, while it is being applied.
+    own_batch: Option<OwnBatch>,
+    reads: Reads,
+    listings: Listings,
+    holding: Holding,
+    parked_bytes: ParkedBytes,
+    /// This turn's work budget for commands that are answered immediately.
+    take_until: Until,
+    luck: Luck,
+    /// The ceiling for `CONFIG SET maxclients`: descriptors were reserved for this many.
+    most_clients: usize,
+    /// Whether a client has sent SHUTDOWN.
+    is_asked_to_stop: bool,
+}
+
+impl Frontend {
+    pub fn new(config: &Settings, boot: Boot, seed: u64) -> Frontend {
+        Frontend {
+            gateway: Gateway::new(boot),
+            own_batch: None,
+            reads: Reads::new(boot, config.limits.turn_work),
+            listings: Listings::default(),
+            holding: Holding::default(),
+            parked_bytes: ParkedBytes::default(),
+            take_until: Until::default(),
+            luck: Luck::new(seed),
+            most_clients: config.limits.max_clients,
+            is_asked_to_stop: false,
+        }
+    }
+
+    /// Whether more commands may be read from sockets.
+    pub fn has_room(&self) -> bool {
+        self.gateway.has_room() && self.reads.has_room() && self.parked_bytes.has_room()
+    }
+
+    /// Whether no client is waiting for a reply.
+    pub fn is_idle(&self) -> bool {
+        self.gateway.is_idle()
+            && self.reads.is_idle()
+            && self.listings.is_empty()
+            && self.holding.len() == 0
+    }
+
+    pub fn is_asked_to_stop(&self) -> bool {
+        self.is_asked_to_stop
+    }
+
+    /// The node is shutting down: commands held by CLIENT PAUSE will never run.
+    pub fn stop(&mut self, now: Instant) {
+        self.holding.keep_paused(now);
+    }
+
+    pub fn read_index_requested(&mut self, from: ServerId, id: ReadId) {
+        self.reads.remote_asks(from, id);
+    }
+
+    pub fn read_index_received(&mut self, id: ReadId, index: LogIndex) {
+        self.reads.answered(id, index);
+    }
+
+    /// When a command can make progress, times out or must be resent.
+    pub fn deadline(&self, backend: &Backend, is_stopping: bool) -> Instant {
+        if self.reads.is_cut_short() && !backend.snapshots.is_loading()
+            || backend.clients.has_unparked()
+            || is_stopping && self.holding.len() > 0
+            || !self.listings.is_empty()
+        {
+            return Instant::ZERO;
+        }
+        let timeout = decision_timeout(backend);
+        let writes = self.gateway.deadline(timeout).min(self.resend_deadline(backend));
+        let reads = self.reads.deadline(timeout, backend.config.resend_after());
+        writes.min(reads).min(self.holding.deadline())
+    }
+
+    /// Answers commands that stayed undecided for too long, or all of them if `is_exiting`.
+    pub fn time_out(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        is_exiting: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let timeout = if is_exiting { Duration::ZERO } else { decision_timeout(backend) };
+        self.gateway.time_out(now, timeout, &mut backend.clients, effects);
+        self.reads.time_out(now, timeout, &mut backend.clients, effects);
+        self.reads.ask_overdue_again(now, backend.config.resend_after());
+        if now >= self.resend_deadline(backend) {
+            self.gateway.resend_unanswered();
+        }
+    }
+
+    /// Schedules everything pending to be sent to the leader again.
+    pub fn resend_all(&mut self, backend: &Backend) {
+        self.gateway.resend();
+        self.reads.start_over(backend.replica.raft().commit_index());
+    }
+
+    /// The leader or the term has changed.
+    pub fn leader_changed(&mut self, backend: &Backend) {
+        self.resend_all(backend);
+        self.reads.forget_remote();
+    }
+
+    /// A client's unread replies crossed the backpressure threshold, in either direction.
+    pub fn client_behind(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        client: ClientId,
+        is_behind: bool,
+    ) {
+        backend.clients.note_behind(client, is_behind);
+        self.blame_for_parked(backend, now, client, is_behind);
+        if !is_behind {
+            self.reads.resume(now, client);
+        }
+    }
+
+    pub fn client_gone(&mut self, backend: &mut Backend, client: ClientId) {
+        self.reads.forget(client);
+        self.drop_parked(backend, client);
+        backend.subscriptions.leave(client);
+        backend.clients.leave(client);
+    }
+
+    /// Closes this turn's write batch and read group.
+    pub fn seal_turn(&mut self, backend: &Backend) {
+        if !self.gathers_on(backend) {
+            self.gateway.end_batch();
+        }
+        self.reads.end_turn(backend.replica.last_applied());
+    }
+
+    pub fn queues(&self, backend: &Backend) -> [Queue; 11] {
+        let (batches, batch_bytes) = self.gateway.pending_held();
+        let (waiting, waiting_bytes) = self.gateway.waiting_held();
+        let (groups, group_bytes, remote) = self.reads.held();
+        // All parked commands may be released in one turn.
+        let waiting_most = 2 * (limits::GATEWAY_WAITING_BYTES + TURN_AT_MOST);
+        let window_most = limits::GATEWAY_WINDOW_BYTES + TURN_AT_MOST;
+        let (parked, clients) = (&self.parked_bytes, &backend.clients);
+        [
+            queue("GATEWAY_WINDOW_BATCHES", batches, limits::GATEWAY_WINDOW_BATCHES),
+            queue("GATEWAY_WINDOW_BYTES", batch_bytes, window_most),
+            queue("GATEWAY_WINDOW_BATCHES (waiting)", waiting, limits::GATEWAY_WINDOW_BATCHES),
+            queue("GATEWAY_WAITING_BYTES", waiting_bytes + parked.behind_node(), waiting_most),
+            queue("HELD_BYTES", parked.behind_clients(), limits::HELD_BYTES),
+            queue("GATEWAY_READ_GROUPS", groups, limits::GATEWAY_READ_GROUPS),
+            queue("GATEWAY_WAITING_BYTES (reads)", group_bytes, waiting_most),
+            queue("LEADER_READ_REQUESTS", remote, limits::LEADER_READ_REQUESTS),
+            // Each client may receive one turn's changes beyond the limit.
+            queue("PUSHED_BYTES", clients.pushed_bytes(), 2 * limits::PUSHED_BYTES),
+            queue("TRANSACTIONS_BYTES", clients.block_bytes(), limits::TRANSACTIONS_BYTES),
+            // Each client waits for one thing at a time.
+            queue(
+                "WAITING_CLIENTS",
+                self.holding.len(),
+                clients.len().min(limits::WAITING_CLIENTS),
+            ),
+        ]
+    }
+}
+
+/// How long a command of the store may stay undecided. What this node can't learn is not waited
+/// for long.
+fn decision_timeout(backend: &Backend) -> Duration {
+    let timeout = backend.config.client.request_timeout;
+    match backend.replica.raft().is_left_behind()
+        || backend.members.is_outside(&backend.config, &backend.replica)
+    {
+        true => timeout.min(backend.config.raft.election_timeout.1),
+        false => timeout,
+    }
+}

@@ -1,0 +1,331 @@
+//! MULTI, WATCH and EXEC. EXEC turns the queued commands into one write or one read.
+//!
+//! WATCH records local revisions. On a lagging node EXEC may abort needlessly, but never misses a
+//! change.
+
+use std::collections::BTreeMap;
+
+use super::Frontend;
+use super::pipeline::{show_monitors, show_wrong};
+use crate::kv::commands::data::transaction;
+use crate::kv::commands::data::transaction::Composite;
+use crate::kv::commands::server::clients::ClientCommand;
+use crate::kv::commands::server::general::ServerCommand;
+use crate::kv::commands::{Command, ConnectionCommand, Handler};
+use crate::kv::error::CommandError;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::transaction::{Queued, Transaction, watched_bytes};
+use crate::node::clients::{Client, Origin};
+use crate::node::effect::Effect;
+use crate::node::replies::{left_behind, loading, refusal};
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, Instant, Revision};
+
+/// Whether a command is carried out at once although a transaction is open.
+fn is_never_queued(command: &Command) -> bool {
+    use ConnectionCommand as C;
+    let Handler::Connection { command, .. } = command.handler else {
+        return false;
+    };
+    let resets = command == C::Server(ServerCommand::Reset);
+    resets || matches!(command, C::Multi | C::Exec | C::Discard | C::Watch | C::Quit)
+}
+
+/// Whether a command can't be part of a transaction: its answer takes a while and comes from
+/// elsewhere, or more than an answer follows.
+fn is_never_part(command: &Command) -> bool {
+    use ConnectionCommand as C;
+    use ServerCommand as S;
+    let Handler::Connection { command, .. } = command.handler else {
+        return false;
+    };
+    let ends = matches!(command, C::Server(S::Debug | S::Save | S::Shutdown));
+    // An answer that is none has no place in EXEC's array.
+    let is_silent = command == C::Client(ClientCommand::Reply);
+    let tells_more = matches!(
+        command,
+        C::KWatch | C::KUnwatch | C::Subscribe | C::PSubscribe | C::Unsubscribe | C::PUnsubscribe
+    );
+    ends || is_silent || tells_more || matches!(command, C::RaftAdmin | C::RaftExport)
+}
+
+impl Frontend {
+    /// EXEC, whose place among the connection's replies is `origin`.
+    pub(super) fn take_exec(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let refused = backend.growth_refusal();
+        let loading_percent = backend.snapshots.loading_percent();
+        let Some(client) = backend.clients.find(origin.client) else {
+            return;
+        };
+        let read_mode = client.read_mode;
+        if client.block.transaction.is_none() {
+            backend.clients.answer(origin, CommandError::ExecWithoutMulti.reply(), effects);
+            return;
+        }
+        let block = backend.clients.take_block(origin.client);
+        let transaction = block.transaction.expect("just seen");
+        let grows = transaction.effect == transaction::Effect::Grows;
+        let writes = transaction.effect != transaction::Effect::Reads;
+        // What the state machine holds while a snapshot is loaded is no state.
+        let loads = loading_percent.filter(|_| transaction.is_of_store()).map(loading);
+        let unable = loads
+            .or_else(|| backend.replica.is_out_of_reach(read_mode, writes).then(left_behind))
+            .or_else(|| refused.filter(|_| grows).map(refusal));
+        let problem = match unable {
+            _ if transaction.is_aborted => CommandError::Aborted.reply(),
+            Some(why) => abort_because(&why),
+            None => {
+                let id = origin.client;
+                let mut watched = block.watched;
+                if block.has_changed {
+                    // No key has this one. That nothing is done is decided in its place of the log, as
+                    // always: a session's EXEC that is said again may have been done before.
+                    watched.values_mut().for_each(|revision| *revision = Revision(u64::MAX));
+                }
+                let composite =
+                    self.build_composite(backend, now, id, &transaction, &watched, effects);
+                backend.subscriptions.trackers_mut().note_exec(origin);
+                let (row, args) = (transaction.effect.row(), composite.args());
+                if args.encoded().len() <= limits::COMMAND_BYTES {
+                    self.take_store_command(backend, now, origin, (row, args), in_batch, effects);
+                    return;
+                }
+                CommandError::TransactionTooLong.reply()
+            }
+        };
+        backend.clients.answer(origin, problem, effects);
+    }
+
+    /// The transaction as one command. What the node answers by itself is answered now.
+    fn build_composite(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        transaction: &Transaction,
+        watched: &BTreeMap<Box<[u8]>, Revision>,
+        effects: &mut Vec<Effect>,
+    ) -> Composite {
+        let mut composite = Composite::new(watched);
+        let until = backend.replica.store().work().until(limits::TRANSACTION_WORK);
+        let mut encoded = Vec::new();
+        for Queued { command, count, start, end } in &transaction.queued {
+            let args = Args::new(*count, &transaction.arena[*start..*end]);
+            let reply = match command {
+                Err(error) => {
+                    show_wrong(backend, now, id, error, args, effects);
+                    error.reply()
+                }
+                Ok(row) => {
+                    show_monitors(backend, now, id, row, args, effects);
+                    match row.handler {
+                        Handler::Connection { command: ConnectionCommand::Monitor, .. } => {
+                            CommandError::MonitorInMulti.reply()
+                        }
+                        Handler::Connection { .. }
+                            if backend.replica.store().work().is_over(until) =>
+                        {
+                            CommandError::TransactionTakesLong.reply()
+                        }
+                        Handler::Connection { command, .. } => {
+                            self.connection_command(backend, now, id, command, args, effects)
+                        }
+                        _ => {
+                            composite.push_command(row, args);
+                            continue;
+                        }
+                    }
+                }
+            };
+            let protocol =
+                backend.clients.find(id).map(|client| client.protocol).unwrap_or_default();
+            encoded.clear();
+            reply.encode(protocol, &mut encoded);
+            backend.replica.store().work().add(encoded.len());
+            composite.push_reply(&encoded);
+            if composite.args().encoded().len() > limits::COMMAND_BYTES {
+                // It is too long already: what else there is to be said would only take memory.
+                break;
+            }
+        }
+        composite
+    }
+}
+
+/// Queues a command of a client with an open transaction. `None`: there is none, or this
+/// command is never queued.
+pub(super) fn queue_command(
+    backend: &mut Backend,
+    id: ClientId,
+    command: &'static Command,
+    args: Args<'_>,
+) -> Option<Reply> {
+    let refused = backend.growth_refusal().filter(|_| command.grows(args));
+    let loading_percent = backend.snapshots.loading_percent();
+    let queued = backend.clients.find(id)?.block.transaction.as_ref()?;
+    let queued_bytes = queued.arena.len();
+    // EXEC looks at each watched key as it does at an argument.
+    let queued_args = queued.args + backend.clients.get(id)?.block.watched.len();
+    if is_never_queued(command) {
+        return None;
+    }
+    let of_store = !matches!(command.handler, Handler::Connection { .. });
+    let problem = match (loading_percent, refused) {
+        (Some(percent), _) if of_store => Some(loading(percent)),
+        (_, Some(refused)) => Some(refusal(refused)),
+        _ if is_never_part(command) => Some(CommandError::NotInMulti.reply()),
+        _ if queued_bytes + args.encoded().len() > limits::COMMAND_BYTES => {
+            Some(CommandError::TransactionTooLong.reply())
+        }
+        _ if queued_args + args.len() > limits::COMMAND_ARGS => {
+            Some(CommandError::TransactionTooWide.reply())
+        }
+        _ => reserve(backend, args.encoded().len()).err().map(|error| error.reply()),
+    };
+    let transaction = backend.clients.find(id)?.block.transaction.as_mut()?;
+    match problem {
+        Some(problem) => {
+            transaction.is_aborted = true;
+            Some(problem)
+        }
+        None => {
+            transaction.push(Ok(command), args);
+            Some(Reply::Simple("QUEUED"))
+        }
+    }
+}
+
+/// Takes room for one more queued command with so many bytes of arguments.
+fn reserve(backend: &mut Backend, args_bytes: usize) -> Result<(), CommandError> {
+    match backend.clients.reserve_block(args_bytes + size_of::<Queued>()) {
+        true => Ok(()),
+        false => Err(CommandError::TransactionsFull),
+    }
+}
+
+/// A command of a client is wrong by itself.
+pub(super) fn queue_wrong(
+    backend: &mut Backend,
+    id: ClientId,
+    error: CommandError,
+    args: Args<'_>,
+) -> Reply {
+    // As in Redis an EXEC that is wrong ends the transaction, even one that there isn't.
+    if error == CommandError::WrongArity("exec") {
+        backend.clients.take_block(id);
+        return abort_because(&error.reply());
+    }
+    let is_open = backend.clients.find(id).is_some_and(|c| c.block.transaction.is_some());
+    if !is_open {
+        return error.reply();
+    }
+    let refused = match error.is_found_early() {
+        true => Some(error.clone()),
+        false => reserve(backend, args.encoded().len()).err(),
+    };
+    let Some(transaction) =
+        backend.clients.find(id).and_then(|client| client.block.transaction.as_mut())
+    else {
+        return error.reply();
+    };
+    match refused {
+        Some(refused) => {
+            transaction.is_aborted = true;
+            refused.reply()
+        }
+        None => {
+            transaction.push(Err(error), args);
+            Reply::Simple("QUEUED")
+        }
+    }
+}
+
+/// Carries out MULTI, DISCARD, WATCH and UNWATCH.
+pub(super) fn transaction_command(
+    backend: &mut Backend,
+    id: ClientId,
+    command: ConnectionCommand,
+    args: Args<'_>,
+) -> Reply {
+    let Some(client) = backend.clients.find(id) else {
+        return Reply::OK;
+    };
+    let is_open = client.block.transaction.is_some();
+    match command {
+        ConnectionCommand::Multi if is_open => return CommandError::NestedMulti.reply(),
+        ConnectionCommand::Multi => client.block.transaction = Some(Box::default()),
+        ConnectionCommand::Discard if !is_open => {
+            return CommandError::DiscardWithoutMulti.reply();
+        }
+        ConnectionCommand::Discard | ConnectionCommand::Unwatch => {
+            backend.clients.take_block(id);
+        }
+        ConnectionCommand::Watch if is_open => return CommandError::WatchInMulti.reply(),
+        ConnectionCommand::Watch => return watch(backend, id, args),
+        _ => unreachable!("the pipeline sends only these here"),
+    }
+    Reply::OK
+}
+
+fn watch(backend: &mut Backend, id: ClientId, args: Args<'_>) -> Reply {
+    if let Some(percent) = backend.snapshots.loading_percent() {
+        return loading(percent);
+    }
+    for key in args.iter().skip(1) {
+        let watched = backend.clients.get(id).map(|client| &client.block.watched);
+        let is_new = watched.is_some_and(|watched| !watched.contains_key(key));
+        if is_new && watched.is_some_and(|watched| watched.len() >= limits::COMMAND_ARGS) {
+            return CommandError::WatchTooWide.reply();
+        }
+        if is_new && !backend.clients.reserve_block(watched_bytes(key)) {
+            return CommandError::TransactionsFull.reply();
+        }
+        let revision = backend.replica.store().revision_of(key);
+        if let Some(client) = backend.clients.find(id).filter(|_| is_new) {
+            client.block.watched.insert(key.into(), revision);
+            if revision == Revision::ZERO {
+                backend.clients.watch_absent(key, id);
+            }
+        }
+    }
+    Reply::OK
+}
+
+/// Redis's words for a transaction that EXEC refuses as a whole.
+fn abort_because(refused: &Reply) -> Reply {
+    let Reply::Error(reason) = refused else {
+        return CommandError::Aborted.reply();
+    };
+    let reason = reason.strip_prefix("ERR ").unwrap_or(reason);
+    Reply::Error(format!("EXECABORT Transaction discarded because of: {reason}").into())
+}
+
+/// Whether a run of commands sends something through the log: a write, or an EXEC of one.
+pub fn has_write<'a>(client: &Client, commands: impl Iterator<Item = &'a Command>) -> bool {
+    let mut open = client.block.transaction.as_ref().map(|t| t.effect > transaction::Effect::Reads);
+    for command in commands {
+        let connection = match command.handler {
+            Handler::Connection { command, .. } => Some(command),
+            _ => None,
+        };
+        match (connection, &mut open) {
+            (Some(ConnectionCommand::Multi), None) => open = Some(false),
+            (Some(ConnectionCommand::Exec), Some(true)) => return true,
+            (Some(ConnectionCommand::Exec | ConnectionCommand::Discard), _) => open = None,
+            (Some(ConnectionCommand::Server(ServerCommand::Reset)), _) => open = None,
+            (_, Some(writes)) => *writes |= command.is_write(),
+            (_, None) if command.is_write() => return true,
+            _ => {}
+        }
+    }
+    false
+}

@@ -1,0 +1,158 @@
+//! Commands that wait (are *parked*) for an earlier command of their connection.
+//!
+//! When the node causes the wait, it stops reading sockets at a limit. When the client or an
+//! operator causes it, the wait may be long, so that client is disconnected at its own limit.
+
+use std::ops::Range;
+
+use super::Frontend;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::effect::Effect;
+use crate::node::requests::Requests;
+use crate::testing::{Mark, reached};
+use crate::types::{ClientId, Instant};
+
+/// Bytes of parked commands.
+#[derive(Default, Debug)]
+pub struct ParkedBytes {
+    /// Of connections that this node makes wait.
+    behind_node: usize,
+    /// Of connections that wait because a client asked for it.
+    behind_clients: usize,
+}
+
+impl ParkedBytes {
+    /// Whether clients' sockets may be read on.
+    pub fn has_room(&self) -> bool {
+        self.behind_node < limits::GATEWAY_WAITING_BYTES
+    }
+
+    /// Bytes of connections that this node makes wait.
+    pub fn behind_node(&self) -> usize {
+        self.behind_node
+    }
+
+    /// Bytes of connections that wait because a client asked for it.
+    pub fn behind_clients(&self) -> usize {
+        self.behind_clients
+    }
+
+    fn of(&mut self, parks_held: bool) -> &mut usize {
+        match parks_held {
+            true => &mut self.behind_clients,
+            false => &mut self.behind_node,
+        }
+    }
+}
+
+impl Frontend {
+    /// Parks commands of one connection.
+    pub(super) fn park(
+        &mut self,
+        backend: &mut Backend,
+        id: ClientId,
+        (batch, places): (&Requests, Range<usize>),
+        looks_back: bool,
+        is_held: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(client) = backend.clients.find(id) else {
+            return;
+        };
+        reached(Mark::CommandParked);
+        let is_held = is_held || client.is_behind;
+        if client.parked.is_empty() {
+            client.parks_watch = looks_back;
+            client.parks_held = is_held;
+        }
+        let before = client.parked.bytes();
+        if client.is_unparked && client.parks_held {
+            // It has waited as long as was asked: what keeps it now is that others come first.
+            client.parks_held = false;
+            *self.parked_bytes.of(true) -= before;
+            *self.parked_bytes.of(false) += before;
+        }
+        for position in places {
+            client.parked.push_from(batch, position);
+        }
+        let held = client.parked.bytes();
+        let parks_held = client.parks_held;
+        let of_all = self.parked_bytes.of(parks_held);
+        *of_all += held - before;
+        if parks_held && (held > limits::HELD_CLIENT_BYTES || *of_all > limits::HELD_BYTES) {
+            let address = client.info.address;
+            let most = limits::HELD_CLIENT_BYTES;
+            let command = self.holding.command_of(id);
+            backend.notices.push(format!(
+                "closed the client at {address}: it has sent {held} bytes behind {command} \
+                 (at most {most} wait there)"
+            ));
+            self.drop_parked(backend, id);
+            backend.clients.cut_off(id, effects);
+        }
+    }
+
+    /// A client has come to have so much to take that its reads wait: what is parked behind them waits
+    /// for the client from now on, and must not keep others from being read. Or it has taken enough.
+    pub(super) fn blame_for_parked(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        is_behind: bool,
+    ) {
+        let is_paused = self.holding.is_paused(now, true);
+        let Some(client) = backend.clients.find(id) else { return };
+        let parks_held = is_behind || client.is_held || is_paused;
+        if client.parked.is_empty() || client.parks_held == parks_held {
+            return;
+        }
+        client.parks_held = parks_held;
+        let bytes = client.parked.bytes();
+        *self.parked_bytes.of(!parks_held) -= bytes;
+        *self.parked_bytes.of(parks_held) += bytes;
+    }
+
+    /// What held connections' commands up is over: as many go on as a turn takes in anyway.
+    pub fn take_parked(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+        // Anew: whatever this turn has done already, the first of them gets on.
+        self.take_until = backend.replica.store().work().until(backend.config.limits.turn_work);
+        let mut unparked = backend.clients.take_unparked().into_iter();
+        let mut cost = 0;
+        while cost < limits::TURN_BYTES
+            && !self.has_taken_long(backend)
+            && let Some(id) = unparked.next()
+        {
+            let mut parked = self.drop_parked(backend, id);
+            let rest = parked.split_behind(limits::TURN_BYTES - cost);
+            cost += parked.cost();
+            self.take_requests(backend, now, &parked, effects);
+            if !rest.is_empty() {
+                reached(Mark::ParkedInParts);
+                // What is held up anew lets the rest go on too, when its time has come; and whoever asked
+                // to wait is to blame for what waits behind that.
+                let client = backend.clients.find(id);
+                let (is_held_up, is_held) = client
+                    .map_or((false, false), |client| (!client.parked.is_empty(), client.is_held));
+                self.park(backend, id, (&rest, 0..rest.len()), false, is_held, effects);
+                if !is_held_up {
+                    backend.clients.unpark(id);
+                }
+            }
+        }
+        backend.clients.put_off_unparked(unparked);
+    }
+
+    /// Takes a connection's parked commands from it.
+    pub(super) fn drop_parked(&mut self, backend: &mut Backend, id: ClientId) -> Requests {
+        let Some(client) = backend.clients.find(id) else {
+            return Requests::default();
+        };
+        let parked = std::mem::take(&mut client.parked);
+        client.parks_watch = false;
+        client.is_unparked = false;
+        *self.parked_bytes.of(client.parks_held) -= parked.bytes();
+        parked
+    }
+}

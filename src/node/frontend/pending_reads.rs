@@ -1,0 +1,160 @@
+//! Reads that wait for a read index or for their position in a batch.
+//!
+//! A read keeps its arguments and is evaluated once, when it is released.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::listings::Listings;
+use crate::kv::commands::data::scan;
+use crate::kv::commands::{Command, Handler, ReadContext};
+use crate::kv::engine::work::Until;
+use crate::limits;
+use crate::node::clients::{Clients, Origin};
+use crate::node::effect::Effect;
+use crate::node::subscriptions::Subscriptions;
+use crate::node::telemetry::latencies::Took;
+use crate::node::telemetry::slowlog::Slowlog;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, ClusterTime};
+
+/// Reads that wait until their client has taken more.
+pub type Aside = BTreeMap<ClientId, HeldReads>;
+
+/// Reads in arrival order, their arguments in one piece of memory.
+#[derive(Default, Debug)]
+pub struct HeldReads {
+    arena: Vec<u8>,
+    reads: Vec<HeldRead>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct HeldRead {
+    origin: Origin,
+    command: &'static Command,
+    count: u32,
+    start: usize,
+    end: usize,
+    /// How many commands of its batch come before it.
+    position: usize,
+}
+
+impl HeldReads {
+    /// Holds a read that comes behind `position` commands of its batch.
+    pub fn push(
+        &mut self,
+        origin: Origin,
+        command: &'static Command,
+        args: Args<'_>,
+        position: usize,
+    ) {
+        let start = self.arena.len();
+        self.arena.extend_from_slice(args.encoded());
+        let (end, count) = (self.arena.len(), args.len() as u32);
+        self.reads.push(HeldRead { origin, command, count, start, end, position });
+    }
+
+    /// Bytes of arguments.
+    pub fn bytes(&self) -> usize {
+        self.arena.len()
+    }
+
+    /// Whose they are, in order.
+    pub fn origins(&self) -> impl Iterator<Item = Origin> {
+        self.reads.iter().map(|read| read.origin)
+    }
+
+    /// Counts how long it took until they were answered, and notes all of them in the slow log, if
+    /// that was long.
+    pub fn note_time(
+        &self,
+        took: Duration,
+        at: ClusterTime,
+        clients: &mut Clients,
+        slowlog: &mut Slowlog,
+    ) {
+        let bucket = Took::of(took);
+        for read in &self.reads {
+            slowlog.latencies.count(read.command.code, bucket);
+        }
+        if !slowlog.is_slow(took) {
+            return;
+        }
+        let passed = slowlog.note_all(at, took, self.reads.len());
+        for read in &self.reads[passed..] {
+            let args = Args::new(read.count, &self.arena[read.start..read.end]);
+            slowlog.note(at, took, read.origin, (read.command, args), clients);
+        }
+    }
+
+    /// Whether there is a read at the place `next`, and it comes behind at most `position` commands.
+    pub fn is_due(&self, next: usize, position: usize) -> bool {
+        self.reads.get(next).is_some_and(|read| read.position <= position)
+    }
+
+    /// Evaluates and answers the reads from `next` on that come behind at most `position` commands,
+    /// as far as a turn goes. Returns the place of the first one that is left. Those of clients that
+    /// have much to take are put `aside` where there is such a place.
+    pub fn release(
+        &self,
+        next: usize,
+        position: usize,
+        until: Until,
+        context: &ReadContext<'_>,
+        responder: &mut Responder<'_>,
+        mut aside: Option<&mut Aside>,
+    ) -> usize {
+        let mut next = next;
+        while self.is_due(next, position) && !context.store.work().is_over(until) {
+            let read = self.reads[next];
+            let args = Args::new(read.count, &self.arena[read.start..read.end]);
+            if let Some(aside) = &mut aside
+                && responder.clients.sets_aside(read.origin.client)
+            {
+                let held = aside.entry(read.origin.client).or_default();
+                held.push(read.origin, read.command, args, 0);
+            } else if responder.clients.awaits(read.origin) {
+                responder.answer(read.origin, read.command, context, args);
+            }
+            next += 1;
+        }
+        next
+    }
+}
+
+/// What is needed to deliver the result of a read.
+pub struct Responder<'a> {
+    pub clients: &'a mut Clients,
+    pub subscriptions: &'a mut Subscriptions,
+    pub listings: &'a mut Listings,
+    pub effects: &'a mut Vec<Effect>,
+}
+
+impl Responder<'_> {
+    /// Answers one read. A read that would stall the loop is started here and answered later.
+    pub fn answer(
+        &mut self,
+        origin: Origin,
+        command: &Command,
+        context: &ReadContext<'_>,
+        args: Args<'_>,
+    ) {
+        self.subscriptions.trackers_mut().note_read(origin, command, args);
+        let is_long = scan::is_listing(command) && context.store.stored() > limits::KEYS_SLICE;
+        let reply = match is_long {
+            true => self.listings.begin(origin, args),
+            false => Some(evaluate(command, context, args)),
+        };
+        if let Some(reply) = reply {
+            self.clients.answer(origin, reply, self.effects);
+        }
+    }
+}
+
+fn evaluate(command: &Command, context: &ReadContext<'_>, args: Args<'_>) -> Reply {
+    match command.handler {
+        Handler::Read { run, .. } => run(context, args).unwrap_or_else(|error| error.reply()),
+        _ => unreachable!("only reads are held"),
+    }
+}

@@ -1,0 +1,494 @@
+//! Routes each command to the write batch, the read group or a local handler, in connection order.
+//!
+//! A connection's commands of one turn are a *run*. A run with a write joins the batch whole, as
+//! does a read after an unapplied write. A write after a pending read is parked.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::Frontend;
+use super::local::cluster::redirection;
+use super::multi::{has_write, queue_command, queue_wrong};
+use super::pending_reads::Responder;
+use crate::kv::commands;
+use crate::kv::commands::data::session::InSession;
+use crate::kv::commands::data::{scan, session};
+use crate::kv::commands::server::clients::ClientCommand;
+use crate::kv::commands::server::connection::ReadMode;
+use crate::kv::commands::server::general::ServerCommand;
+use crate::kv::commands::server::monitor;
+use crate::kv::commands::{Command, ConnectionCommand, Flags, Handler};
+use crate::kv::error::CommandError;
+use crate::node::backend::Backend;
+use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::node::replies::{left_behind, loading, refusal};
+use crate::node::requests::{Request, Requests};
+use crate::proto::args::Args;
+use crate::proto::frame::SessionMark;
+use crate::proto::message::GrowthRefusal;
+use crate::proto::reply::Reply;
+use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::types::{ClientId, Instant};
+
+const WAIT: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Wait);
+const SAVE: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Save);
+const BGSAVE: ConnectionCommand = ConnectionCommand::Server(ServerCommand::BackgroundSave);
+const DEBUG: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Debug);
+
+/// A request, looked up.
+enum Resolved<'a> {
+    Command(&'static Command, Args<'a>),
+    InSession(SessionMark, &'static Command, Args<'a>),
+    Wrong(CommandError, Args<'a>),
+    Refused(&'a str),
+    Malformed(&'a str),
+}
+
+/// A command with its arguments.
+pub type Call<'a> = (&'static Command, Args<'a>);
+
+impl Resolved<'_> {
+    fn command(&self) -> Option<&'static Command> {
+        match self {
+            Resolved::Command(command, _) | Resolved::InSession(_, command, _) => Some(command),
+            _ => None,
+        }
+    }
+
+    fn connection_command(&self) -> Option<ConnectionCommand> {
+        match self.command()?.handler {
+            Handler::Connection { command, .. } => Some(command),
+            _ => None,
+        }
+    }
+
+    /// Whether it looks at what the commands before it on its connection have left: they have to be
+    /// answered first.
+    fn looks_back(&self) -> bool {
+        use ConnectionCommand::{RaftSnapshot, Watch};
+        matches!(self.connection_command(), Some(Watch | WAIT | SAVE | BGSAVE | RaftSnapshot))
+    }
+
+    /// Whether it is a write that may make the store grow.
+    fn grows(&self) -> bool {
+        match self {
+            Resolved::Command(command, args) | Resolved::InSession(_, command, args) => {
+                command.is_write() && command.grows(*args)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether this node answers it by itself, and may take long to: not in a turn without time.
+    fn may_take_long(&self) -> bool {
+        let is_fast = |command: &Command| command.flags.contains(Flags::FAST);
+        self.connection_command().is_some() && !self.command().is_some_and(is_fast)
+    }
+
+    /// Whether it may hold what comes behind it, or change what that is: an EXEC that is wrong ends a
+    /// transaction too.
+    fn holds(&self) -> bool {
+        let command = self.connection_command();
+        let ends = matches!(self, Resolved::Wrong(CommandError::WrongArity("exec"), _));
+        let may_hold = matches!(
+            command,
+            Some(WAIT | SAVE | DEBUG | ConnectionCommand::Client(ClientCommand::Pause))
+        );
+        may_hold || ends || self.command().is_some_and(scan::is_listing)
+    }
+}
+
+impl Frontend {
+    /// Takes all commands of a turn.
+    pub fn take_turn(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        batch: &Requests,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.take_until = backend.replica.store().work().until(backend.config.limits.turn_work);
+        self.take_requests(backend, now, batch, effects);
+    }
+
+    /// Whether what is answered at once has taken all the time that it may.
+    pub(super) fn has_taken_long(&self, backend: &Backend) -> bool {
+        backend.replica.store().work().is_over(self.take_until)
+    }
+
+    /// Takes commands, each connection's in one piece.
+    pub(super) fn take_requests(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        batch: &Requests,
+        effects: &mut Vec<Effect>,
+    ) {
+        let mut start = 0;
+        while let Some((client, _)) = batch.get(start) {
+            let mut end = start + 1;
+            while batch.get(end).is_some_and(|(other, _)| other == client) {
+                end += 1;
+            }
+            self.take_run(backend, now, client, batch, start..end, effects);
+            start = end;
+        }
+    }
+
+    /// Takes what one connection sent in this turn: in one piece, unless a command in it looks back
+    /// or holds what follows.
+    fn take_run(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        batch: &Requests,
+        run: Range<usize>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(client) = backend.clients.find(id) else {
+            return;
+        };
+        if client.closing {
+            return;
+        }
+        client.active = now;
+        let resolved: Vec<Resolved<'_>> =
+            run.clone().filter_map(|position| resolve(batch, position)).collect();
+        let mut begin = 0;
+        while begin < resolved.len() {
+            let rest = &resolved[begin..];
+            let cuts = |pair: &[Resolved<'_>]| pair[0].holds() || pair[1].looks_back();
+            let count = rest.windows(2).position(cuts).map_or(rest.len(), |last| last + 1);
+            let places = run.start + begin..run.start + begin + count;
+            self.take_piece(backend, now, id, &rest[..count], (batch, places), effects);
+            begin += count;
+        }
+    }
+
+    /// Takes a piece of a run, or parks it.
+    fn take_piece(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        resolved: &[Resolved<'_>],
+        (batch, places): (&Requests, Range<usize>),
+        effects: &mut Vec<Effect>,
+    ) {
+        // A write that is refused needs no log, which may have no space; nor do the reads beside it.
+        let is_disk_full = backend.growth_refusal() == Some(GrowthRefusal::Disk);
+        let taken = resolved.iter().filter(|request| !(is_disk_full && request.grows()));
+        let Some(client) = backend.clients.find(id) else {
+            return;
+        };
+        let has_write = has_write(client, taken.filter_map(Resolved::command));
+        let follows_read = client.reading > 0 && has_write;
+        let looks_back = resolved.first().is_some_and(Resolved::looks_back);
+        let looks_early = looks_back && (client.reading > 0 || client.writing > 0);
+        let must_park = follows_read && !is_on(Mutation::WriteOvertakesRead) || looks_early;
+        let is_held = client.is_held || self.holding.is_paused(now, has_write);
+        if !client.parked.is_empty() || must_park || is_held {
+            return self.park(backend, id, (batch, places), looks_back, is_held, effects);
+        }
+        let follows_write = client.writing > 0 && !is_on(Mutation::ReadOvertakesWrite);
+        if follows_write && !has_write {
+            reached(Mark::ReadJoinsBatch);
+        }
+        let in_batch = has_write || follows_write;
+        for (position, request) in places.clone().zip(resolved) {
+            if request.may_take_long() && self.has_taken_long(backend) {
+                self.park(backend, id, (batch, position..places.end), false, false, effects);
+                // It waits for a turn alone; or for the reads before it, which let it go on.
+                return backend.clients.unpark(id);
+            }
+            self.take_request(backend, now, id, request, in_batch, effects);
+        }
+    }
+
+    fn take_request(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        request: &Resolved<'_>,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        backend.telemetry.count_command();
+        match request {
+            Resolved::Command(command, args) => {
+                self.take_command(backend, now, id, (command, *args), in_batch, effects);
+            }
+            Resolved::InSession(mark, command, args) => {
+                if let Some(client) = backend.clients.find(id) {
+                    client.mark = Some(*mark);
+                }
+                self.take_command(backend, now, id, (command, *args), in_batch, effects);
+                if let Some(client) = backend.clients.find(id) {
+                    client.mark = None;
+                }
+            }
+            Resolved::Wrong(error, args) => {
+                let is_queued =
+                    backend.clients.find(id).is_some_and(|c| c.block.queued().is_some());
+                let reply = queue_wrong(backend, id, error.clone(), *args);
+                answer_now(backend, id, reply, effects);
+                if !is_queued {
+                    show_wrong(backend, now, id, error, *args, effects);
+                }
+            }
+            Resolved::Refused(error) => {
+                // As whatever else is found when it is queued.
+                if let Some(client) = backend.clients.find(id) {
+                    client.block.abort();
+                }
+                answer_now(backend, id, Reply::Error((*error).to_owned().into()), effects);
+            }
+            Resolved::Malformed(error) => {
+                if !error.is_empty() {
+                    answer_now(backend, id, Reply::Error((*error).to_owned().into()), effects);
+                }
+                backend.clients.close(id, effects);
+            }
+        }
+    }
+
+    fn take_command(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        (command, args): Call<'_>,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let growth_refusal = backend.growth_refusal();
+        let loading_percent = backend.snapshots.loading_percent();
+        let Some(client) = backend.clients.find(id) else {
+            return;
+        };
+        if client.closing {
+            return;
+        }
+        client.last_command = command.name;
+        let read_mode = client.read_mode;
+        let Some(origin) = backend.clients.open_slot(id) else {
+            return;
+        };
+        let own = match command.handler {
+            Handler::Connection { command, .. } => Some(command),
+            _ => None,
+        };
+        if backend.subscriptions.is_restricted(&mut backend.clients, id, own) {
+            let error = CommandError::WhileSubscribed(command.name);
+            let reply = queue_wrong(backend, id, error, args);
+            return backend.clients.answer(origin, reply, effects);
+        }
+        if own.is_none() && backend.subscriptions.monitors().has(id) {
+            let reply = queue_wrong(backend, id, CommandError::WhileMonitoring, args);
+            return backend.clients.answer(origin, reply, effects);
+        }
+        if let Some(elsewhere) = redirection(backend, id, command, args) {
+            let reply = queue_wrong(backend, id, elsewhere, args);
+            return backend.clients.answer(origin, reply, effects);
+        }
+        if let Some(early) = backend.replica.not_yet(command, args) {
+            let reply = queue_wrong(backend, id, early, args);
+            return backend.clients.answer(origin, reply, effects);
+        }
+        if let Some(queued) = queue_command(backend, id, command, args) {
+            backend.clients.answer(origin, queued, effects);
+            return;
+        }
+        use ConnectionCommand as C;
+        if !matches!(own, Some(C::Multi | C::ClientCaching)) {
+            let oldest = backend.clients.find(id).map_or(0, |client| client.oldest());
+            backend.subscriptions.trackers_mut().note_command(origin, oldest);
+        }
+        if let Some(percent) = loading_percent.filter(|_| own.is_none()) {
+            return backend.clients.answer(origin, loading(percent), effects);
+        }
+        if own.is_none() && backend.replica.is_out_of_reach(read_mode, command.is_write()) {
+            return backend.clients.answer(origin, left_behind(), effects);
+        }
+        if let Some(refused) = growth_refusal.filter(|_| own.is_none() && command.grows(args)) {
+            reached(Mark::GrowthRefused);
+            return backend.clients.answer(origin, refusal(refused), effects);
+        }
+        match command.handler {
+            Handler::Write { .. } | Handler::Read { .. } => {
+                self.take_store_command(backend, now, origin, (command, args), in_batch, effects);
+            }
+            Handler::Connection { command: ConnectionCommand::RaftAdmin, .. } => {
+                backend.members.take_admin(&mut backend.clients, now, origin, args, effects);
+            }
+            Handler::Connection { command: ConnectionCommand::RaftExport, .. } => {
+                backend.snapshots.take_export(&mut backend.clients, now, origin, args, effects);
+            }
+            Handler::Connection { command: ConnectionCommand::Exec, .. } => {
+                self.take_exec(backend, now, origin, in_batch, effects);
+            }
+            Handler::Connection { command: ConnectionCommand::Server(command), .. } => {
+                self.take_server_command(backend, now, origin, command, args, effects);
+            }
+            Handler::Connection { command, .. } => {
+                let reply = self.connection_command(backend, now, id, command, args, effects);
+                backend.replica.store().work().add(reply.held_bytes());
+                backend.clients.answer(origin, reply, effects);
+            }
+            Handler::Container => unreachable!("resolve returns no container"),
+        }
+        // Behind it, so that who has just ended to monitor is not shown by which command.
+        show_monitors(backend, now, id, command, args, effects);
+    }
+
+    /// Sends a command of the store where it belongs: into the batch, beside it, or to the reads.
+    pub(super) fn take_store_command(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        (command, args): Call<'_>,
+        in_batch: bool,
+
+        effects: &mut Vec<Effect>,
+    ) {
+        if command.is_write() {
+            count_in_batch(backend, origin.client);
+            match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
+                None => self.gateway.push_write(now, origin, command, args),
+                Some(mark) => {
+                    let marked = InSession::new(mark, command, args);
+                    self.gateway.push_write(now, origin, marked.row(), marked.args());
+                }
+            }
+        } else if in_batch {
+            count_in_batch(backend, origin.client);
+            self.gateway.push_read(now, origin, command, args);
+        } else {
+            self.take_read(backend, now, origin, (command, args), effects);
+        }
+        if scan::is_listing(command) {
+            backend.clients.note_listing(origin);
+        }
+    }
+
+    /// A read with nothing unapplied before it on its connection.
+    fn take_read(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        (command, args): Call<'_>,
+
+        effects: &mut Vec<Effect>,
+    ) {
+        // A read of this connection that waits will show the state of a later moment.
+        let Some(client) = backend.clients.get(origin.client) else { return };
+        let (follows_read, read_mode) = (client.reading > 0, client.read_mode);
+        let is_at_once = match read_mode {
+            ReadMode::Linearizable => false,
+            ReadMode::Lease => {
+                let is_current =
+                    !backend.replica.has_unapplied() && backend.replica.overdue(now).is_none();
+                !follows_read && backend.replica.raft().has_lease(now) && is_current
+            }
+            ReadMode::Stale => true,
+        };
+        if is_at_once && read_mode == ReadMode::Lease {
+            reached(Mark::LeaseRead);
+        }
+        // What was put off goes first on its connection.
+        let has_time = !follows_read && !self.has_taken_long(backend);
+        if is_at_once && has_time {
+            let context = backend.replica.read_context(now, &self.luck);
+            let mut responder = Responder {
+                clients: &mut backend.clients,
+                subscriptions: &mut backend.subscriptions,
+                listings: &mut self.listings,
+                effects,
+            };
+            responder.answer(origin, command, &context, args);
+        } else {
+            if let Some(client) = backend.clients.find(origin.client) {
+                client.reading += 1;
+            }
+            match is_at_once {
+                true => self.reads.put_off(now, origin, command, args),
+                false => self.reads.push(now, origin, command, args),
+            }
+        }
+    }
+}
+
+fn count_in_batch(backend: &mut Backend, id: ClientId) {
+    if let Some(client) = backend.clients.find(id) {
+        client.writing += 1;
+    }
+}
+
+fn answer_now(backend: &mut Backend, id: ClientId, reply: Reply, effects: &mut Vec<Effect>) {
+    let is_closing = backend.clients.find(id).is_none_or(|client| client.closing);
+    if !is_closing && let Some(origin) = backend.clients.open_slot(id) {
+        backend.clients.answer(origin, reply, effects);
+    }
+}
+
+/// The same of a command that its own check refuses. One that is no command, or has too few
+/// words, is not shown, as in Redis.
+pub(super) fn show_wrong(
+    backend: &mut Backend,
+    now: Instant,
+    id: ClientId,
+    error: &CommandError,
+    args: Args<'_>,
+    effects: &mut Vec<Effect>,
+) {
+    if backend.subscriptions.monitors().is_empty() || error.is_found_early() {
+        return;
+    }
+    if let Ok(command) = commands::named(args) {
+        show_monitors(backend, now, id, command, args, effects);
+    }
+}
+
+/// Shows all monitors a command that this node has taken from a client.
+pub(super) fn show_monitors(
+    backend: &mut Backend,
+    now: Instant,
+    id: ClientId,
+    command: &Command,
+    args: Args<'_>,
+    effects: &mut Vec<Effect>,
+) {
+    let monitors = backend.subscriptions.monitors();
+    if monitors.is_empty() || !monitor::is_shown(command) || backend.snapshots.is_loading() {
+        return;
+    }
+    let Some(client) = backend.clients.get(id) else {
+        return;
+    };
+    let line = monitor::line(backend.replica.estimate(now), client.info.address, command, args);
+    monitors.show(&Bytes::from(line), &mut backend.clients, effects);
+}
+
+fn resolve(batch: &Requests, position: usize) -> Option<Resolved<'_>> {
+    let (_, request) = batch.get(position)?;
+    let found = |mark: Option<SessionMark>, args| match (commands::resolve(args), mark) {
+        (Ok(command), Some(mark)) => Resolved::InSession(mark, command, args),
+        (Ok(command), None) => Resolved::Command(command, args),
+        (Err(error), _) => Resolved::Wrong(error, args),
+    };
+    Some(match request {
+        Request::InSession(mark, args) => found(Some(mark), args),
+        Request::Command(args) => match session::parse_do(args) {
+            Some((mark, inner)) => found(Some(mark), inner),
+            None => found(None, args),
+        },
+        Request::Refused(error) => Resolved::Refused(error),
+        Request::Malformed(error) => Resolved::Malformed(error),
+    })
+}

@@ -1,0 +1,491 @@
+//! Linearizable reads by read index (dissertation §6.4).
+//!
+//! The reads of one turn form a *group* and share one request. Groups are released in arrival
+//! order, so no client sees the state move backwards.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::Frontend;
+use super::pending_reads::{Aside, HeldReads, Responder};
+use crate::kv::commands::{Command, ReadContext};
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::{Clients, Origin};
+use crate::node::effect::Effect;
+use crate::node::replies::not_done;
+use crate::node::telemetry::slowlog::Slowlog;
+use crate::proto::args::Args;
+use crate::proto::message::{Message, ReadId};
+use crate::proto::reply::Reply;
+use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::types::{Boot, ClientId, Instant, LogIndex, ReadRound, ServerId};
+
+/// The reads of one turn.
+#[derive(Debug)]
+struct Group {
+    reads: HeldReads,
+    since: Instant,
+    state: State,
+    /// The first one that is not answered.
+    next: usize,
+    /// The first question that was asked for it, of those whose answer counts. Where answers take
+    /// longer than the patience for one, a later question's may be the first to come, or none in time.
+    asked_from: Option<ReadId>,
+    /// Some of its reads were put aside: how long they took is not known by its end.
+    is_in_part: bool,
+}
+
+/// What a group waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum State {
+    /// Somebody to ask.
+    Fresh,
+    /// This node leads: for its round.
+    Local { round: ReadRound, index: LogIndex },
+    /// The leader's answer.
+    Asked { id: ReadId, at: Instant },
+    /// Applying up to here; its time, where that is 0.
+    Confirmed(LogIndex),
+}
+
+/// A follower's question, waiting on the leader for its round.
+#[derive(Clone, Copy, Debug)]
+struct RemoteRead {
+    from: ServerId,
+    id: ReadId,
+    round: ReadRound,
+    index: LogIndex,
+}
+
+/// Of a group that waits for its turn alone: there is no entry 0.
+const DUE: State = State::Confirmed(LogIndex::ZERO);
+
+impl Group {
+    fn new(now: Instant, state: State) -> Group {
+        Group {
+            reads: HeldReads::default(),
+            since: now,
+            state,
+            next: 0,
+            asked_from: None,
+            is_in_part: false,
+        }
+    }
+
+    /// Whether it waits for nothing but its turn.
+    fn is_ready(&self, last_applied: LogIndex) -> bool {
+        matches!(self.state, State::Confirmed(index) if index <= last_applied)
+    }
+}
+
+/// All reads that wait.
+#[derive(Debug)]
+pub struct Reads {
+    boot: Boot,
+    /// See [`limits::TURN_WORK`].
+    turn_work: u64,
+    next_number: u64,
+    gathering: Option<Group>,
+    /// Reads that need no confirmation, and came when a turn had no time left.
+    put_off: Option<Group>,
+    /// Whether a turn has left what it could have answered.
+    is_cut_short: bool,
+    groups: VecDeque<Group>,
+    bytes: usize,
+    /// Of clients that have much to take: what a pipeline asks for can be more than there is memory.
+    aside: Aside,
+    /// Followers' questions that came before this leader could know what is committed.
+    early: Vec<(ServerId, ReadId)>,
+    remote: VecDeque<RemoteRead>,
+}
+
+impl Reads {
+    /// None yet, in this boot.
+    pub fn new(boot: Boot, turn_work: u64) -> Reads {
+        Reads {
+            boot,
+            turn_work,
+            next_number: 1,
+            gathering: None,
+            put_off: None,
+            is_cut_short: false,
+            groups: VecDeque::new(),
+            bytes: 0,
+            aside: Aside::new(),
+            early: Vec::new(),
+            remote: VecDeque::new(),
+        }
+    }
+
+    /// Whether more reads may be taken.
+    pub fn has_room(&self) -> bool {
+        self.groups.len() < limits::GATEWAY_READ_GROUPS
+            && self.bytes < limits::GATEWAY_WAITING_BYTES
+    }
+
+    /// Groups that wait, their bytes, and followers' questions.
+    pub fn held(&self) -> (usize, usize, usize) {
+        (self.groups.len(), self.bytes, self.early.len() + self.remote.len())
+    }
+
+    /// Whether no client's read waits.
+    pub fn is_idle(&self) -> bool {
+        let has_none = self.groups.is_empty() && self.aside.is_empty();
+        self.gathering.is_none() && self.put_off.is_none() && has_none
+    }
+
+    /// Whether there is something left to be answered that waits for nothing but a turn.
+    pub fn is_cut_short(&self) -> bool {
+        self.is_cut_short
+    }
+
+    /// Adds a read to this turn's group.
+    pub fn push(
+        &mut self,
+        now: Instant,
+        origin: Origin,
+        command: &'static Command,
+        args: Args<'_>,
+    ) {
+        let group = self.gathering.get_or_insert_with(|| Group::new(now, State::Fresh));
+        group.reads.push(origin, command, args, 0);
+    }
+
+    /// Adds a read that could be answered at once, if the turn had time left.
+    pub fn put_off(
+        &mut self,
+        now: Instant,
+        origin: Origin,
+        command: &'static Command,
+        args: Args<'_>,
+    ) {
+        reached(Mark::ReadPutOff);
+        let group = self.put_off.get_or_insert_with(|| Group::new(now, DUE));
+        group.reads.push(origin, command, args, 0);
+    }
+
+    /// The turn is over: its group begins to wait. What needs no confirmation passes those groups
+    /// that have none yet; but not what could be answered: else reads that take long would keep all
+    /// others from being answered for as long as more of them come.
+    pub fn end_turn(&mut self, last_applied: LogIndex) {
+        if let Some(group) = self.put_off.take() {
+            self.bytes += group.reads.bytes();
+            let is_ready = |group: &&Group| group.is_ready(last_applied);
+            let behind = self.groups.iter().take_while(is_ready).count();
+            self.groups.insert(behind, group);
+            self.is_cut_short = true;
+        }
+        if let Some(group) = self.gathering.take() {
+            self.bytes += group.reads.bytes();
+            self.groups.push_back(group);
+        }
+    }
+
+    /// The client has taken much of what it was owed: its reads go on, before whatever came later.
+    pub fn resume(&mut self, now: Instant, client: ClientId) {
+        if let Some(reads) = self.aside.remove(&client) {
+            self.bytes += reads.bytes();
+            self.groups.push_front(Group { reads, ..Group::new(now, DUE) });
+            self.is_cut_short = true;
+        }
+    }
+
+    /// The client is gone.
+    pub fn forget(&mut self, client: ClientId) {
+        self.aside.remove(&client);
+    }
+
+    /// Whether a group has nobody asked for it yet.
+    pub fn has_fresh(&self) -> bool {
+        self.groups.iter().any(|group| group.state == State::Fresh)
+    }
+
+    /// This node leads, and a round was requested for everything fresh.
+    pub fn wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
+        for group in self.groups.iter_mut().filter(|group| group.state == State::Fresh) {
+            group.state = State::Local { round, index };
+        }
+    }
+
+    /// Another leads: the question to ask it for everything fresh.
+    pub fn ask(&mut self, now: Instant) -> ReadId {
+        let id = ReadId { boot: self.boot, number: self.next_number };
+        self.next_number += 1;
+        for group in self.groups.iter_mut().filter(|group| group.state == State::Fresh) {
+            group.state = State::Asked { id, at: now };
+            group.asked_from.get_or_insert(id);
+        }
+        id
+    }
+
+    /// Who leads has changed, or the link to it is new: what is not confirmed is asked again, and
+    /// what waits for an entry that is not known to be committed, because it may never be.
+    pub fn start_over(&mut self, commit_index: LogIndex) {
+        for group in &mut self.groups {
+            if matches!(group.state, State::Local { .. }) {
+                reached(Mark::StepDownWithReads);
+            }
+            if !matches!(group.state, State::Confirmed(index) if index <= commit_index) {
+                group.state = State::Fresh;
+                group.asked_from = None;
+            }
+        }
+    }
+
+    /// Asks again what was not answered for `resend_after`.
+    pub fn ask_overdue_again(&mut self, now: Instant, resend_after: Duration) {
+        for group in &mut self.groups {
+            if let State::Asked { at, .. } = group.state
+                && now >= at.after(resend_after)
+            {
+                reached(Mark::ReadAskedAgain);
+                group.state = State::Fresh;
+            }
+        }
+    }
+
+    /// The leader's answer to one of our questions. Older groups arrived before it, so what holds
+    /// for the question holds for them too.
+    pub fn answered(&mut self, id: ReadId, index: LogIndex) {
+        // What was asked behind the first question for a group was asked behind its reads.
+        let serves = |first: ReadId| first <= id || is_on(Mutation::AnswerServesLaterQuestion);
+        let is_asked = |group: &Group| {
+            let waits = matches!(group.state, State::Asked { .. } | State::Fresh);
+            waits && group.asked_from.is_some_and(serves)
+        };
+        let Some(newest) = self.groups.iter().rposition(is_asked) else {
+            reached(Mark::ReadAnswerLate);
+            return;
+        };
+        for group in self.groups.iter_mut().take(newest + 1) {
+            if !matches!(group.state, State::Confirmed(_)) {
+                group.state = State::Confirmed(index);
+            }
+        }
+    }
+
+    /// Rounds up to `round` are confirmed: this node still led when they began.
+    pub fn round_confirmed(&mut self, round: ReadRound) {
+        for group in &mut self.groups {
+            match group.state {
+                State::Local { round: waits_for, index } if waits_for <= round => {
+                    group.state = State::Confirmed(index);
+                }
+                State::Confirmed(_) => {}
+                State::Local { .. } | State::Fresh | State::Asked { .. } => break,
+            }
+        }
+    }
+
+    /// Evaluates and answers, oldest first, what is confirmed and covered by what was applied, as far
+    /// as a turn goes.
+    pub fn release(
+        &mut self,
+        now: Instant,
+        last_applied: LogIndex,
+        context: &ReadContext<'_>,
+        responder: &mut Responder<'_>,
+        slowlog: &mut Slowlog,
+    ) {
+        self.is_cut_short = false;
+        let until = context.store.work().until(self.turn_work);
+        while let Some(front) = self.groups.front_mut() {
+            if !front.is_ready(last_applied) {
+                if matches!(front.state, State::Confirmed(_)) {
+                    reached(Mark::ReadAwaitsApply);
+                }
+                break;
+            }
+            let before = aside_bytes(&self.aside);
+            let (reads, aside) = (&front.reads, Some(&mut self.aside));
+            front.next = reads.release(front.next, 0, until, context, responder, aside);
+            front.is_in_part |= aside_bytes(&self.aside) > before;
+            if front.reads.is_due(front.next, 0) {
+                reached(Mark::ReadsCutShort);
+                self.is_cut_short = true;
+                break;
+            }
+            let group = self.groups.pop_front().expect("just seen");
+            self.bytes -= group.reads.bytes();
+            let clients = &mut *responder.clients;
+            if !group.is_in_part {
+                group.reads.note_time(now.since(group.since), context.now, clients, slowlog);
+            }
+            note_done(&group.reads, clients);
+        }
+    }
+
+    /// When [`time_out`](Reads::time_out) or asking again is due.
+    pub fn deadline(&self, timeout: Duration, resend_after: Duration) -> Instant {
+        let Some(oldest) = self.groups.iter().map(|group| group.since).min() else {
+            return Instant::NEVER;
+        };
+        let times_out = oldest.after(timeout);
+        let asks = self.groups.iter().filter_map(|group| match group.state {
+            State::Asked { at, .. } => Some(at.after(resend_after)),
+            _ => None,
+        });
+        asks.min().unwrap_or(Instant::NEVER).min(times_out)
+    }
+
+    /// Answers reads that nobody confirmed since `timeout`.
+    pub fn time_out(
+        &mut self,
+        now: Instant,
+        timeout: Duration,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        let had_unparked = clients.has_unparked();
+        let is_over = |group: &Group| now >= group.since.after(timeout);
+        while let Some(place) = self.groups.iter().position(is_over) {
+            reached(Mark::ReadTimedOut);
+            let group = self.groups.remove(place).expect("just seen");
+            self.bytes -= group.reads.bytes();
+            let reply: Reply = not_done(timeout);
+            for origin in group.reads.origins().skip(group.next) {
+                clients.answer(origin, reply.clone(), effects);
+            }
+            note_done(&group.reads, clients);
+        }
+        if !had_unparked && clients.has_unparked() {
+            reached(Mark::ParkedFreedByTimeOut);
+        }
+    }
+
+    /// A follower asks for a read index.
+    pub fn remote_asks(&mut self, from: ServerId, id: ReadId) {
+        // At the bound the question is dropped: the follower asks again on its timer.
+        if self.early.len() + self.remote.len() < limits::LEADER_READ_REQUESTS {
+            self.early.push((from, id));
+        }
+    }
+
+    /// Takes the followers' new questions that this holds for.
+    fn take_early(&mut self, holds: impl Fn(ServerId) -> bool) -> Vec<(ServerId, ReadId)> {
+        self.early.extract_if(.., |(from, _)| holds(*from)).collect()
+    }
+
+    /// Whether a follower's question has no round yet.
+    pub fn has_early(&self) -> bool {
+        !self.early.is_empty()
+    }
+
+    /// A round was requested for the followers' new questions.
+    pub fn remote_wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
+        let early = self.early.drain(..);
+        self.remote.extend(early.map(|(from, id)| RemoteRead { from, id, round, index }));
+    }
+
+    /// The followers' questions that rounds up to `round` answer.
+    pub fn remote_confirmed(&mut self, round: ReadRound) -> Vec<(ServerId, ReadId, LogIndex)> {
+        let count = self.remote.iter().take_while(|read| read.round <= round).count();
+        self.remote.drain(..count).map(|read| (read.from, read.id, read.index)).collect()
+    }
+
+    /// This node does not lead, or leads in another term: the followers ask someone else.
+    pub fn forget_remote(&mut self) {
+        if !self.early.is_empty() || !self.remote.is_empty() {
+            reached(Mark::RemoteReadsForgotten);
+        }
+        self.early.clear();
+        self.remote.clear();
+    }
+}
+
+impl Frontend {
+    /// Answers what is confirmed: this node's own reads, and on the leader the followers' questions.
+    pub fn release_reads(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        if backend.replica.raft().is_leader() {
+            let round = backend.replica.raft().confirmed_round();
+            self.reads.round_confirmed(round);
+            for (from, id, index) in self.reads.remote_confirmed(round) {
+                backend.members.send(
+                    &backend.replica,
+                    from,
+                    Message::ReadIndexResponse { id, index },
+                    effects,
+                );
+            }
+        }
+        if backend.snapshots.is_loading() {
+            // What the state machine holds meanwhile is no state.
+            return;
+        }
+        let context = backend.replica.read_context(now, &self.luck);
+        let last_applied = backend.replica.last_applied();
+        let mut responder = Responder {
+            clients: &mut backend.clients,
+            subscriptions: &mut backend.subscriptions,
+            listings: &mut self.listings,
+            effects,
+        };
+        let slowlog = backend.telemetry.slowlog();
+        self.reads.release(now, last_applied, &context, &mut responder, slowlog);
+    }
+
+    /// Asks the leader, or begins a round of its own, for what has not been asked yet.
+    pub fn ask_for_reads(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(leader) = backend.replica.raft().leader() else {
+            return;
+        };
+        if leader != backend.replica.id() {
+            if self.reads.has_fresh() && backend.replica.raft().has_link(leader) {
+                let id = self.reads.ask(now);
+                backend.members.send(&backend.replica, leader, Message::ReadIndex { id }, effects);
+            }
+            return;
+        }
+        if self.reads.has_early() {
+            self.answer_at_once(backend, now, effects);
+        }
+        if !self.reads.has_fresh() && !self.reads.has_early() {
+            return;
+        }
+        match backend.replica.raft_mut().request_read() {
+            Some((round, index)) => {
+                let index = index.max(backend.replica.expire_overdue(now));
+                self.reads.wait_for_round(round, index);
+                self.reads.remote_wait_for_round(round, index);
+            }
+            None => reached(Mark::EarlyRead),
+        }
+    }
+
+    /// Answers followers' questions that need no round.
+    fn answer_at_once(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+        let raft = backend.replica.raft();
+        let asked = self.reads.take_early(|from| raft.read_index_for(from).is_some());
+        for (from, id) in asked {
+            let committed = backend.replica.raft().read_index_for(from).expect("just seen");
+            let index = committed.max(backend.replica.expire_overdue(now));
+            backend.members.send(
+                &backend.replica,
+                from,
+                Message::ReadIndexResponse { id, index },
+                effects,
+            );
+        }
+    }
+}
+
+fn aside_bytes(aside: &Aside) -> usize {
+    aside.values().map(HeldReads::bytes).sum()
+}
+
+fn note_done(reads: &HeldReads, clients: &mut Clients) {
+    for origin in reads.origins() {
+        clients.read_done(origin.client);
+    }
+}

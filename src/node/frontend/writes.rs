@@ -1,0 +1,288 @@
+//! Sends this node's batches to the leader, and answers their clients as they are applied.
+//!
+//! Every node applies every batch, so no reply travels between nodes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Frontend;
+use super::gateway::Pending;
+use super::pending_reads::Responder;
+use crate::kv::commands::by_code;
+use crate::kv::commands::data::session;
+use crate::kv::commands::server::pubsub;
+use crate::kv::engine::work::Until;
+use crate::kv::rng::Luck;
+use crate::kv::state::dedup::Verdict;
+use crate::node::backend::Backend;
+use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::node::replica::{BatchObserver, Executed, Replica};
+use crate::node::replies::refusal;
+use crate::node::telemetry::latencies::{Latencies, Took};
+use crate::proto::batch::{Batch, Standing};
+use crate::proto::message::{GatewayId, GrowthRefusal, Message};
+use crate::proto::snapshot::SnapshotHeader;
+use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::types::{ClusterTime, Identity, Instant, LogIndex, ServerId};
+
+/// A batch from this node's clients that is being applied.
+#[derive(Debug)]
+pub struct OwnBatch {
+    pending: Pending,
+    /// The next of its interleaved reads to answer.
+    next_read: usize,
+}
+
+/// Answers the commands of an [`OwnBatch`], and the reads between them, as the batch runs.
+struct Answering<'a> {
+    own: &'a mut OwnBatch,
+    responder: Responder<'a>,
+    latencies: &'a mut Latencies,
+    luck: &'a Luck,
+    now: Instant,
+    took: Took,
+    until: Until,
+}
+
+impl BatchObserver for Answering<'_> {
+    fn before(&mut self, replica: &Replica, position: usize) -> bool {
+        let OwnBatch { pending: Pending { reads, .. }, next_read } = self.own;
+        if !reads.is_due(*next_read, position) {
+            return true;
+        }
+        let context = replica.read_context(self.now, self.luck);
+        *next_read =
+            reads.release(*next_read, position, self.until, &context, &mut self.responder, None);
+        !reads.is_due(*next_read, position)
+    }
+
+    fn after(&mut self, replica: &Replica, executed: Executed<'_>) {
+        let Executed { position, command, before, mut reply } = executed;
+        let Responder { clients, subscriptions, effects, .. } = &mut self.responder;
+        let sent = session::sent(command);
+        let subscribers = subscriptions.subscribers();
+        if !subscribers.is_empty() {
+            let receivers = |channel: &[u8]| {
+                let mut steps = 0;
+                let count = subscribers.receivers(channel, &mut steps);
+                replica.store().work().add(steps);
+                count
+            };
+            pubsub::count_receivers(sent.code, sent.args, &mut reply, &receivers);
+        }
+        // A batch that timed out has no origins left: its clients already received INDOUBT.
+        let Some(&origin) = self.own.pending.origins.get(position) else { return };
+        let trackers = subscriptions.trackers_mut();
+        if !trackers.is_empty() {
+            trackers.note_author(before, replica.store().revision(), origin.client);
+            if let Some(row) = by_code(sent.code) {
+                trackers.note_read(origin, row, sent.args);
+            }
+        }
+        self.latencies.count(sent.code, self.took);
+        clients.answer(origin, reply, effects);
+    }
+}
+
+impl Frontend {
+    /// Runs an admitted batch and answers this node's clients. Returns whether it finished.
+    pub fn apply_batch(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        batch: Batch<'_>,
+        position: &mut usize,
+        until: Until,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let Some(own) = &mut self.own_batch else {
+            return backend.replica.run_batch(batch, position, until, &mut ());
+        };
+        let mut answering = Answering {
+            took: Took::of(now.since(own.pending.since)),
+            own,
+            responder: Responder {
+                clients: &mut backend.clients,
+                subscriptions: &mut backend.subscriptions,
+                listings: &mut self.listings,
+                effects,
+            },
+            latencies: &mut backend.telemetry.slowlog().latencies,
+            luck: &self.luck,
+            now,
+            until,
+        };
+        let is_finished = backend.replica.run_batch(batch, position, until, &mut answering);
+        if let Some(own) = self.own_batch.take_if(|_| is_finished) {
+            let index = backend.replica.machine().last_applied();
+            end_own(backend, now, index, batch, own.pending);
+        }
+        is_finished
+    }
+
+    /// When pending batches are sent again. What a leader has appended is in its log, unless a gap
+    /// shows that it isn't.
+    pub(super) fn resend_deadline(&self, backend: &Backend) -> Instant {
+        if backend.replica.raft().is_leader() && !self.gateway.has_seen_gap() {
+            return Instant::NEVER;
+        }
+        self.gateway.resend_deadline(backend.config.resend_after(), backend.config.raft.heartbeat)
+    }
+
+    /// Whether the commands of the turns to come join this turn's batch. While a leader's last entry
+    /// is on its way to the disk, another one would wait behind it on every disk, and cost each node
+    /// a turn: what comes meanwhile makes one entry. A leader whose disk is slower than those of a
+    /// majority doesn't keep it back; nor do entries that others forward behind that last one.
+    pub(super) fn gathers_on(&mut self, backend: &Backend) -> bool {
+        let arrived =
+            backend.replica.raft().durable_index().max(backend.replica.raft().commit_index());
+        let behind = self.gateway.gathers_behind(backend.replica.raft().log().last_index());
+        backend.replica.raft().is_leader() && behind.is_some_and(|last| arrived < last)
+    }
+
+    pub fn send_batches(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+        let Some(leader) = backend.replica.leader_in_reach() else {
+            return;
+        };
+        for payload in self.gateway.take_resend(now) {
+            // Our own log may have been filled by the one before.
+            if backend.replica.leader_in_reach().is_none() {
+                return self.gateway.resend();
+            }
+            dispatch(backend, now, leader, payload, effects);
+        }
+        while backend.replica.leader_in_reach().is_some()
+            && let Some(payload) = self.gateway.number_next(now)
+        {
+            dispatch(backend, now, leader, payload, effects);
+        }
+    }
+
+    /// Deduplicates a committed batch. Returns whether its commands must run.
+    pub fn admit_batch(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        batch: Batch<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let is_own = self.gateway.is_own(batch.id);
+        match backend.replica.machine_mut().admit(batch.id) {
+            Verdict::Apply if is_own => {
+                let pending = self.gateway.applied(now, batch.id.seq);
+                begin_own(backend, batch, &pending, effects);
+                self.own_batch = Some(OwnBatch { pending, next_read: 0 });
+                true
+            }
+            Verdict::Apply => !(is_on(Mutation::LosesForeignWrite) && backend.replica.id().0 == 1),
+            Verdict::Gap if is_own => {
+                self.gateway.note_gap(now);
+                false
+            }
+            Verdict::Gap | Verdict::Duplicate | Verdict::Stranger => false,
+        }
+    }
+
+    /// Adopts this node's gateway id from a membership; see [`Gateway::rename`](super::Gateway::rename).
+    pub fn rename_gateway(
+        &mut self,
+        backend: &mut Backend,
+        mut gateways: impl Iterator<Item = GatewayId>,
+        has_applied_all: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Identity { server, incarnation, .. } = backend.members.identity();
+        let own = gateways.find(|id| (id.server, id.incarnation) == (server, incarnation));
+        self.gateway.rename(own, has_applied_all, &mut backend.clients, effects);
+    }
+
+    /// Answers the pending batches that an installed snapshot already includes.
+    pub fn overtaken_by(
+        &mut self,
+        backend: &mut Backend,
+        header: &SnapshotHeader,
+        effects: &mut Vec<Effect>,
+    ) {
+        let own = self.gateway.id();
+        if let Some((_, epoch, seq)) = header.gateways.iter().find(|(id, ..)| Some(*id) == own) {
+            self.gateway.overtaken(*epoch, *seq, &mut backend.clients, effects);
+        }
+    }
+}
+
+/// A batch of this node's own clients takes effect: each command, and each read in its place
+/// between them, is answered; at once, where the leader has emptied it.
+fn begin_own(
+    backend: &mut Backend,
+    batch: Batch<'_>,
+    pending: &Pending,
+    effects: &mut Vec<Effect>,
+) {
+    if pending.is_given_up {
+        let is_whole = batch.standing == Standing::Whole;
+        reached(if is_whole { Mark::GivenUpTookEffect } else { Mark::EmptiedTookEffect });
+    }
+    let refused = match batch.standing {
+        Standing::Whole | Standing::GivenUp => None,
+        Standing::RefusedDisk => Some(GrowthRefusal::Disk),
+        Standing::RefusedMemory => Some(GrowthRefusal::Memory),
+    };
+    if let Some(refused) = refused {
+        for origin in &pending.origins {
+            backend.clients.answer(*origin, refusal(refused), effects);
+        }
+    }
+}
+
+/// All of it is answered.
+fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: Pending) {
+    let Pending { origins, reads, since, .. } = own;
+    let (took, estimate) = (now.since(since), backend.replica.estimate(now));
+    note_slow_batch(backend, took, estimate, &batch, &origins);
+    let slowlog = backend.telemetry.slowlog();
+    reads.note_time(took, estimate, &mut backend.clients, slowlog);
+    for origin in origins.iter().copied().chain(reads.origins()) {
+        backend.clients.write_applied(origin.client, index);
+    }
+}
+
+/// Notes a batch's commands in the slow log, if it took so long until they were answered.
+fn note_slow_batch(
+    backend: &mut Backend,
+    took: Duration,
+    at: ClusterTime,
+    batch: &Batch<'_>,
+    origins: &[Origin],
+) {
+    let slowlog = backend.telemetry.slowlog();
+    if !slowlog.is_slow(took) {
+        return;
+    }
+    let passed = slowlog.note_all(at, took, origins.len());
+    for (command, origin) in batch.commands().zip(origins).skip(passed) {
+        let sent = session::sent(command);
+        let Some(command) = by_code(sent.code) else { continue };
+        slowlog.note(at, took, *origin, (command, sent.args), &mut backend.clients);
+    }
+}
+
+fn dispatch(
+    backend: &mut Backend,
+    now: Instant,
+    leader: ServerId,
+    payload: Bytes,
+    effects: &mut Vec<Effect>,
+) {
+    if leader == backend.replica.id() {
+        backend.replica.append_batch(now, payload);
+    } else {
+        backend.members.send(
+            &backend.replica,
+            leader,
+            Message::Forward { batch: payload },
+            effects,
+        );
+    }
+}

@@ -1,0 +1,412 @@
+//! Validates peer handshakes.
+//!
+//! A hello carries the sender's incarnation, boot counter and process nonce. Together they reveal a
+//! node that lost its disk or runs on an old copy of it.
+
+use super::Members;
+use super::versions::check_version;
+use crate::config::Settings;
+use crate::limits;
+use crate::node::notices::Notices;
+use crate::node::replica::Replica;
+use crate::proto::hello::{Hello, HelloRefused, Refusal, Role};
+use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::types::{Identity, Incarnation, Instant, Lineage, LogIndex, ServerId};
+
+/// A hello that is in order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Verdict {
+    /// Who says hello.
+    pub peer: ServerId,
+    /// Its data directory.
+    pub incarnation: Incarnation,
+    /// A process that this directory has not met: to be recorded durably before the hello counts.
+    pub record: Option<Identity>,
+    /// The newest process of it before this one.
+    pub known: Option<Identity>,
+    /// This blank server belongs to the peer's lineage from now on: to be made durable before
+    /// anything else.
+    pub adopt: Option<Lineage>,
+}
+
+impl Members {
+    /// See [`Node::hello_to`](crate::node::Node::hello_to).
+    pub fn hello_to(&self, config: &Settings, replica: &Replica, peer: ServerId) -> Hello {
+        let member = replica.raft().membership().member(peer);
+        let identity = &self.identity;
+        let admitted = member.map(|member| member.incarnation);
+        let guest = self.known_peers.get(&peer).filter(|_| self.is_guest(replica, peer));
+        let guest = guest.map(|identity| identity.incarnation);
+        let receiver_incarnation = guest.or(admitted).unwrap_or(Incarnation::ZERO);
+        Hello {
+            role: Role::Peer,
+            cluster: config.cluster.name.clone(),
+            sender: identity.server,
+            receiver: peer,
+            sender_incarnation: identity.incarnation,
+            receiver_incarnation,
+            boot: identity.boot,
+            nonce: identity.nonce,
+            membership_index: replica.raft().membership_index(),
+            lineage: self.descent.lineage,
+            is_blank: replica.is_blank(),
+            command_set: replica.known_command_set(),
+        }
+    }
+
+    /// See [`Node::judge_hello`](crate::node::Node::judge_hello).
+    pub fn judge_hello(
+        &mut self,
+        config: &Settings,
+        replica: &mut Replica,
+        notices: &mut Notices,
+        now: Instant,
+        hello: &Hello,
+    ) -> Result<Verdict, HelloRefused> {
+        self.check_address(config, replica, notices, now, hello)?;
+        let (peer, incarnation) = (hello.sender, hello.sender_incarnation);
+        let membership = replica.raft().membership();
+        let member = membership.member(peer).filter(|member| member.is_met());
+        if let Some(known) = member.map(|member| member.incarnation)
+            && known != incarnation
+            && !self.is_called_back(replica, hello)
+            && !is_on(Mutation::LostDiskTakesPart)
+        {
+            self.requested.note_stray(now, peer, Refusal::LostDisk);
+            reached(Mark::LostDiskTold);
+            let mut text = format!(
+                "server {peer} is a member on data directory {known}, not on {incarnation}: it \
+                 lost its disk, or was given another one, and must be admitted again"
+            );
+            if replica.raft().link(peer) == Some(known) {
+                text += "; or two servers run under this id, of which one is connected now";
+            }
+            return Err(HelloRefused { code: Refusal::LostDisk, text });
+        }
+        let mut members = membership.members().iter();
+        let taken = members.find(|other| other.incarnation == incarnation && other.id != peer);
+        if let Some(other) = taken {
+            let text = format!("data directory {incarnation} is server {}'s", other.id);
+            return Err(HelloRefused { code: Refusal::Sender, text });
+        }
+        let cluster = self.cluster_of(config, hello.lineage, hello.is_blank);
+        let identity =
+            Identity { cluster, server: peer, incarnation, boot: hello.boot, nonce: hello.nonce };
+        let known = self.known_peers.get(&peer).copied();
+        let known = known.filter(|known| known.incarnation == incarnation);
+        let is_old = known.is_some_and(|known| {
+            hello.boot < known.boot || (hello.boot == known.boot && hello.nonce != known.nonce)
+        });
+        if is_old && !is_on(Mutation::AcceptsOldCopy) {
+            self.requested.note_stray(now, peer, Refusal::OldCopy);
+            reached(Mark::OldCopyTold);
+            let text = format!(
+                "server {peer} has run on a later state of data directory {incarnation} than boot \
+                 {}: this is an old copy of it, and must be admitted again",
+                hello.boot
+            );
+            return Err(HelloRefused { code: Refusal::OldCopy, text });
+        }
+        self.check_not_in_use(replica, now, hello, known)?;
+        check_version(replica, hello)?;
+        self.check_room_for(config, replica, peer)?;
+        self.receive_guest(replica, hello);
+        if hello.membership_index > LogIndex::ZERO {
+            replica.raft_mut().founds_not_alone(now);
+        }
+        self.note_naming(replica, notices, hello);
+        let adopt = self.adopt(replica, notices, cluster, hello.lineage);
+        let record = (known != Some(identity)).then_some(identity);
+        let known = self.known_peers.insert(peer, identity);
+        self.note_version(hello);
+        Ok(Verdict { peer, incarnation, record, known, adopt })
+    }
+
+    /// A hello says whether its sender's membership has this data directory. That it hasn't is believed
+    /// of a member alone: any server of another cluster could say so.
+    fn note_naming(&mut self, replica: &mut Replica, notices: &mut Notices, hello: &Hello) {
+        let (admission, index) = (&mut self.admission, hello.membership_index);
+        let sender =
+            replica.raft().membership().member(hello.sender).filter(|member| member.is_met());
+        if hello.receiver_incarnation == self.identity.incarnation {
+            admission.named_as_of = admission.named_as_of.max(index);
+            self.admitted_again(replica, notices);
+        } else if sender.is_some_and(|member| member.incarnation == hello.sender_incarnation) {
+            admission.unnamed_as_of = admission.unnamed_as_of.max(index);
+        }
+    }
+
+    /// See [`Node::take_back`](crate::node::Node::take_back).
+    pub fn take_back(&mut self, verdict: &Verdict) -> HelloRefused {
+        match verdict.known {
+            Some(known) => self.known_peers.insert(verdict.peer, known),
+            None => self.known_peers.remove(&verdict.peer),
+        };
+        let text = "the disk is full: no new process of a peer can be remembered".to_owned();
+        HelloRefused { code: Refusal::DiskFull, text }
+    }
+
+    /// Whether the hello is for this node, from someone it knows.
+    fn check_address(
+        &mut self,
+        config: &Settings,
+        replica: &mut Replica,
+        notices: &mut Notices,
+        now: Instant,
+        hello: &Hello,
+    ) -> Result<(), HelloRefused> {
+        let own = self.identity;
+        let refused = |code: Refusal, text: String| Err(HelloRefused { code, text });
+        if hello.role != Role::Peer {
+            let text = "this is the peer port; clients connect elsewhere".to_owned();
+            return refused(Refusal::Role, text);
+        }
+        if hello.cluster != config.cluster.name {
+            let name = &config.cluster.name;
+            let text = format!("this is cluster '{name}', not '{}'", hello.cluster);
+            return refused(Refusal::Cluster, text);
+        }
+        self.check_lineage(replica, notices, hello)?;
+        // Who asks to be let in does not know whom it has reached.
+        if hello.receiver != own.server && hello.receiver != ServerId::ZERO {
+            let text = format!("this is server {}, not {}", own.server, hello.receiver);
+            return refused(Refusal::Receiver, text);
+        }
+        if hello.sender == own.server || hello.sender == ServerId::ZERO {
+            let text = format!("server {} is this one, or none", hello.sender);
+            return refused(Refusal::Sender, text);
+        }
+        // Before anything else that could be wrong: a server that was wiped may have founded a
+        // cluster of its own, which knows nobody.
+        let expected = hello.receiver_incarnation;
+        let is_other = expected != Incarnation::ZERO && expected != own.incarnation;
+        if is_other && !is_on(Mutation::LostDiskTakesPart) {
+            let text = format!(
+                "server {} knows this server on data directory {expected}, not on {}",
+                hello.sender, own.incarnation
+            );
+            if !self.is_admitted_as_of(replica, hello.membership_index) {
+                self.lost_disk(replica, now, text.clone());
+            } else if hello.membership_index > replica.raft().membership_index() {
+                self.doubt(notices, &text);
+            }
+            return refused(Refusal::ReceiverIncarnation, text);
+        }
+        if !self.is_called_back(replica, hello)
+            && !knows_nobody(replica)
+            && !self.is_concerned(config, replica, hello.sender)
+        {
+            let text = format!("server {} is not a member", hello.sender);
+            return refused(Refusal::Sender, text);
+        }
+        Ok(())
+    }
+
+    /// Somebody may have started a copy of a directory whose server still runs: if the copy's hello
+    /// counted, the other one would pass for the old copy from then on, and give up what it has. So
+    /// where a connection with it stands it is asked for a sign of life. Who gives none in
+    /// [`limits::PEER_SILENCE`] is no more, whatever keeps the connection open. A node that lost its
+    /// disk says nothing, so it can't ask: it goes by the connection alone.
+    fn check_not_in_use(
+        &mut self,
+        replica: &mut Replica,
+        now: Instant,
+        hello: &Hello,
+        known: Option<Identity>,
+    ) -> Result<(), HelloRefused> {
+        let (peer, incarnation) = (hello.sender, hello.sender_incarnation);
+        let is_newer = known.is_some_and(|known| known.boot < hello.boot);
+        if !is_newer || replica.raft().link(peer) != Some(incarnation) {
+            return Ok(());
+        }
+        let asked = self.admission.asked_for_life.get(&peer).copied();
+        if asked.is_some_and(|asked| now >= asked.after(limits::PEER_SILENCE)) {
+            self.admission.asked_for_life.remove(&peer);
+            return Ok(());
+        }
+        if asked.is_none() && !replica.raft().is_recovering() {
+            self.admission.asked_for_life.insert(peer, now);
+            replica.raft_mut().ask_for_life(peer);
+        }
+        reached(Mark::DirectoryInUse);
+        let text = format!(
+            "server {peer} runs on data directory {incarnation} already, and is connected: a copy \
+             of it was started"
+        );
+        Err(HelloRefused { code: Refusal::InUse, text })
+    }
+
+    /// Whether this node wants a connection with `peer`.
+    fn is_concerned(&self, config: &Settings, replica: &Replica, peer: ServerId) -> bool {
+        self.peers(config, replica).iter().any(|known| known.id == peer)
+    }
+
+    /// Whether `peer` was let in because it knows a later membership than this node knows to be
+    /// committed: what is behind that may be replaced, by a leader that this node can't know.
+    pub(super) fn is_guest(&self, replica: &Replica, peer: ServerId) -> bool {
+        let committed = replica.raft().committed_membership_index();
+        self.admission.guests.get(&peer).is_some_and(|named| *named > committed)
+    }
+
+    /// Whether the hello is from a member that this node can't know yet, or not on its directory:
+    /// it was away while members came and went, and the sender, which knows a later membership,
+    /// knows it on its own directory; or awaits it, where this node knows that it has left, or that
+    /// its directory is not the one that was admitted. A server that lost its disk knows no
+    /// membership at all.
+    fn is_called_back(&self, replica: &Replica, hello: &Hello) -> bool {
+        let is_ahead = hello.membership_index > replica.raft().membership_index();
+        let has_left = replica.was_removed() || (is_ahead && self.was_removed_while_away(replica));
+        let is_out = has_left || replica.raft().is_recovering();
+        let is_awaited = is_out && hello.receiver_incarnation == Incarnation::ZERO;
+        (is_awaited || hello.receiver_incarnation == self.identity.incarnation)
+            && hello.membership_index > replica.raft().committed_membership_index()
+    }
+
+    /// Takes note of a guest, or that the sender is none any more.
+    fn receive_guest(&mut self, replica: &Replica, hello: &Hello) {
+        if self.is_called_back(replica, hello) || knows_nobody(replica) {
+            self.admission.guests.insert(hello.sender, hello.membership_index);
+        } else {
+            self.admission.guests.remove(&hello.sender);
+        }
+    }
+
+    /// Whoever can say hello could fill what a server remembers, and its meta file. So servers that
+    /// it doesn't know as members are few at a time, and leave room for those that are.
+    fn check_room_for(
+        &mut self,
+        config: &Settings,
+        replica: &Replica,
+        peer: ServerId,
+    ) -> Result<(), HelloRefused> {
+        let concerned: Vec<ServerId> =
+            self.peers(config, replica).iter().map(|known| known.id).collect();
+        let raft = replica.raft();
+        self.admission.guests.retain(|id, _| concerned.contains(id) || raft.link(*id).is_some());
+        let is_stranger = !concerned.contains(&peer);
+        let strangers =
+            self.admission.guests.keys().filter(|id| **id != peer && !concerned.contains(id));
+        let bound = match is_stranger {
+            true => limits::KNOWN_STRANGERS,
+            false => limits::KNOWN_PEERS,
+        };
+        let is_new = !self.known_peers.contains_key(&peer);
+        let text = if is_stranger && strangers.count() >= limits::GUESTS {
+            format!("too many servers are linked that are no members; server {peer} is another")
+        } else if is_new && self.known_peers.len() >= bound {
+            let count = self.known_peers.len();
+            format!("too many servers were met: {count}; this one remembers no further one")
+        } else {
+            return Ok(());
+        };
+        Err(HelloRefused { code: Refusal::Sender, text })
+    }
+
+    /// See [`Node::knows`](crate::node::Node::knows).
+    pub fn knows(&self, config: &Settings, replica: &Replica, peer: ServerId) -> bool {
+        let member = replica.raft().membership().member(peer).filter(|member| member.is_met());
+        let is_on_another = match (member, replica.raft().link(peer)) {
+            (Some(member), Some(link)) => member.incarnation != link,
+            _ => false,
+        };
+        let may_stand = !is_on_another || is_on(Mutation::LostDiskTakesPart);
+        let is_in = self.is_concerned(config, replica, peer) && may_stand;
+        !replica.raft().is_dismissed(peer)
+            && (self.is_guest(replica, peer) || knows_nobody(replica) || is_in)
+    }
+
+    /// See [`Node::hello_refused`](crate::node::Node::hello_refused).
+    pub fn hello_refused(
+        &mut self,
+        config: &Settings,
+        replica: &mut Replica,
+        notices: &mut Notices,
+        now: Instant,
+        peer: Option<ServerId>,
+        refused: &HelloRefused,
+    ) {
+        match (refused.code, peer) {
+            (Refusal::OldCopy, _) => {
+                self.admission.is_old_copy = true;
+                self.lost_disk(replica, now, refused.text.clone());
+            }
+            // A member that lags may know an older directory than the one we are a member on.
+            (Refusal::LostDisk, _) if !self.is_admitted_as_of(replica, LogIndex::ZERO) => {
+                self.lost_disk(replica, now, refused.text.clone());
+            }
+            (Refusal::ReceiverIncarnation, Some(peer)) => {
+                self.requested.note_stray(now, peer, Refusal::LostDisk);
+            }
+            // Said only if it goes on: the connection of this server's last process may still stand.
+            (Refusal::InUse, _) => {
+                let since = *self.admission.in_use_since.get_or_insert(now);
+                if now > since.after(2 * limits::PEER_SILENCE) {
+                    self.cast_out(config, replica, notices, peer, refused);
+                }
+            }
+            (Refusal::Lineage, Some(peer)) => {
+                let text = format!("is refused by server {peer}: {}", refused.text);
+                self.tell_stranger(notices, peer, text);
+            }
+            (Refusal::LostDisk | Refusal::Sender | Refusal::Lineage | Refusal::CommandSet, _)
+            | (_, None) => self.cast_out(config, replica, notices, peer, refused),
+            _ => {}
+        }
+    }
+
+    /// Somebody doesn't know this node as a member: said once in the log.
+    fn cast_out(
+        &mut self,
+        config: &Settings,
+        replica: &Replica,
+        notices: &mut Notices,
+        peer: Option<ServerId>,
+        refused: &HelloRefused,
+    ) {
+        if std::mem::replace(&mut self.admission.is_outcast, true) {
+            return;
+        }
+        let is_asking = !self.asks_to_join(config, replica).is_empty();
+        let hint = match refused.code {
+            Refusal::InUse => {
+                "; stop this one: it would take the other one's place as soon as that ends"
+            }
+            Refusal::Sender if is_asking => "; waiting to be added: RAFT ADD, to any member",
+            Refusal::Sender if replica.raft().is_leader() => {
+                "; if that server has founded a cluster of its own, stop it, empty its data \
+                 directory, and start it with --join"
+            }
+            _ => "",
+        };
+        let by = peer.map_or(String::new(), |peer| format!(" by server {peer}"));
+        notices.push(format!("is not let in{by}: {}{hint}", refused.text));
+    }
+
+    /// Somebody takes this server, which is a member by its own log, for one of another cluster:
+    /// said once in the log.
+    fn doubt(&mut self, notices: &mut Notices, text: &str) {
+        if !std::mem::replace(&mut self.admission.is_doubted, true) {
+            notices.push(format!(
+                "{text}: if this server has lost its disk, it has founded a cluster of its own. \
+                 Then stop it, move its data directory away, and start it with --join"
+            ));
+        }
+    }
+
+    /// See [`Node::recovering_reason`](crate::node::Node::recovering_reason).
+    pub fn recovering_reason(&self) -> Option<&str> {
+        self.admission.recovering_reason.as_deref()
+    }
+
+    pub fn lost_disk(&mut self, replica: &mut Replica, now: Instant, reason: String) {
+        replica.raft_mut().lost_disk(now);
+        // What it has not sent yet, it never will.
+        self.admission.asked_for_life.clear();
+        self.admission.recovering_reason.get_or_insert(reason);
+    }
+}
+
+/// Whether this node knows no membership: it founds one with others, or is to be let in.
+fn knows_nobody(replica: &Replica) -> bool {
+    replica.raft().membership().is_empty()
+}

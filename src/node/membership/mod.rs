@@ -1,0 +1,129 @@
+//! Which nodes may connect, what role this node has, and commands that change the membership.
+
+mod admin;
+mod admission;
+mod dry_run;
+mod handshake;
+mod lineage;
+mod versions;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use admin::Requested;
+use admission::Admission;
+pub use handshake::Verdict;
+use lineage::Descent;
+use versions::Versions;
+
+use super::clients::Clients;
+use super::effect::Effect;
+use super::queues::{Queue, queue};
+use super::replica::Replica;
+use crate::config::Settings;
+use crate::limits;
+use crate::proto::message::{Envelope, Message, Packet};
+use crate::types::{Identity, Instant, Lineage, ServerId};
+/// This node's identity and its relations with other nodes.
+#[derive(Debug)]
+pub struct Members {
+    identity: Identity,
+    descent: Descent,
+    /// The newest process of every peer that this data directory has met.
+    known_peers: BTreeMap<ServerId, Identity>,
+    admission: Admission,
+    versions: Versions,
+    /// Membership commands in progress.
+    requested: Requested,
+    /// Forwarded membership commands that could not be decoded.
+    malformed_requests: u64,
+}
+
+impl Members {
+    pub fn new(identity: Identity, lineage: Lineage, known_peers: Vec<Identity>) -> Members {
+        Members {
+            identity,
+            descent: Descent::new(lineage),
+            known_peers: known_peers.into_iter().map(|peer| (peer.server, peer)).collect(),
+            admission: Admission::default(),
+            versions: Versions::default(),
+            requested: Requested::new(identity.boot),
+            malformed_requests: 0,
+        }
+    }
+
+    pub fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    pub fn lineage(&self) -> Lineage {
+        self.descent.lineage
+    }
+
+    pub fn malformed_requests(&self) -> u64 {
+        self.malformed_requests
+    }
+
+    /// Whether no client is waiting for a membership command.
+    pub fn is_idle(&self) -> bool {
+        self.requested.is_idle()
+    }
+
+    /// Whether `peer` was recently seen on a data directory other than the admitted one.
+    pub fn is_stray(&self, now: Instant, peer: ServerId) -> bool {
+        self.requested.is_stray(now, peer)
+    }
+
+    /// A handshake with `peer` has completed.
+    pub fn peer_up(&mut self, peer: ServerId) {
+        self.requested.forget_stray(peer);
+        self.admission.is_let_in(peer);
+    }
+
+    /// When a membership command times out or must be resent.
+    pub fn deadline(&self, config: &Settings) -> Instant {
+        self.requested.deadline(config.client.request_timeout, config.resend_after())
+    }
+
+    /// Answers the membership commands that are older than `timeout`.
+    pub fn time_out(
+        &mut self,
+        clients: &mut Clients,
+        now: Instant,
+        timeout: Duration,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.requested.time_out(now, timeout, clients, effects);
+    }
+
+    pub fn queues(&self) -> [Queue; 3] {
+        let (own, held, answers) = self.requested.held();
+        [
+            queue("ADMIN_REQUESTS", own, limits::ADMIN_REQUESTS),
+            queue("ADMIN_REQUESTS (leader)", held, limits::ADMIN_REQUESTS),
+            queue("ADMIN_ANSWERS", answers, limits::ADMIN_ANSWERS),
+        ]
+    }
+
+    pub fn send(
+        &self,
+        replica: &Replica,
+        to: ServerId,
+        message: Message,
+        effects: &mut Vec<Effect>,
+    ) {
+        assert_ne!(to, self.identity.server, "the node never sends to itself");
+        // A peer whose data directory nobody knows yet has never said hello: nothing reaches it.
+        let Some(to_incarnation) = self.incarnation_of_receiver(replica, to) else {
+            return;
+        };
+        let envelope = Envelope {
+            cluster: self.identity.cluster,
+            from: self.identity.server,
+            from_incarnation: self.identity.incarnation,
+            to,
+            to_incarnation,
+        };
+        effects.push(Effect::Send { packet: Packet { envelope, message } });
+    }
+}

@@ -1,0 +1,90 @@
+//! Negotiates the command set version for rolling upgrades.
+//!
+//! Each node announces its newest version in the handshake. The leader raises the version in force
+//! once every member supports it, and older nodes are refused from then on.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::Members;
+use crate::kv::commands::versions;
+use crate::node::replica::Replica;
+use crate::proto::entry::EntryKind;
+use crate::proto::hello::{Hello, HelloRefused, Refusal};
+use crate::testing::{Mutation, is_on};
+use crate::types::{CommandSet, Incarnation, Instant, LogIndex, ServerId, Term};
+
+/// What a node knows of versions.
+#[derive(Default, Debug)]
+pub struct Versions {
+    /// The newest that other servers know, each on its data directory, by its last hello.
+    announced: BTreeMap<ServerId, (Incarnation, CommandSet)>,
+    /// The entry that this node, as the leader of that term, has raised the version with.
+    raised: Option<(Term, LogIndex)>,
+}
+
+impl Members {
+    /// A peer has said hello: what it knows.
+    pub(super) fn note_version(&mut self, hello: &Hello) {
+        let known_peers = &self.known_peers;
+        self.versions.announced.retain(|peer, _| known_peers.contains_key(peer));
+        let announced = (hello.sender_incarnation, hello.command_set);
+        self.versions.announced.insert(hello.sender, announced);
+    }
+
+    /// The members that this node has not heard to know the newest version that it knows itself.
+    pub fn awaited_for_upgrade(&self, replica: &Replica) -> Vec<ServerId> {
+        let members = replica.raft().membership().members().iter();
+        let behind = members.filter(|member| {
+            let announced = match member.id == self.identity.server {
+                true => Some((self.identity.incarnation, replica.known_command_set())),
+                false => self.versions.announced.get(&member.id).copied(),
+            };
+            !announced.is_some_and(|(incarnation, known)| {
+                incarnation == member.incarnation && known >= replica.known_command_set()
+            })
+        });
+        behind.map(|member| member.id).collect()
+    }
+
+    /// The leader raises the version in force, once every member knows the leader's own. A member
+    /// that is added meanwhile and doesn't is refused like every server that was left behind.
+    pub fn raise_command_set(&mut self, replica: &mut Replica, now: Instant) {
+        let known = replica.known_command_set();
+        if replica.machine().command_set() >= known || !replica.raft().is_ready() {
+            return;
+        }
+        let awaits = !self.awaited_for_upgrade(replica).is_empty();
+        if self.is_raising_command_set(replica)
+            || (awaits && !is_on(Mutation::RaisesCommandSetAlone))
+        {
+            return;
+        }
+        let payload = Bytes::copy_from_slice(&versions::encode(known));
+        if let Some(index) = replica.raft_mut().propose(now, EntryKind::CommandSet, payload) {
+            self.versions.raised = Some((replica.raft().current_term(), index));
+        }
+    }
+
+    /// See [`Node::is_raising_command_set`](crate::node::Node::is_raising_command_set).
+    pub fn is_raising_command_set(&self, replica: &Replica) -> bool {
+        self.versions.raised.is_some_and(|(term, index)| {
+            term == replica.raft().current_term() && replica.machine().last_applied() < index
+        })
+    }
+}
+
+/// Whether a peer knows what is in force; else why it is refused.
+pub(super) fn check_version(replica: &Replica, hello: &Hello) -> Result<(), HelloRefused> {
+    let in_force = replica.machine().command_set();
+    if hello.command_set >= in_force {
+        return Ok(());
+    }
+    let text = format!(
+        "server {} knows the command set up to version {}, and {in_force} is in force: start a \
+             newer build of raftkvd there",
+        hello.sender, hello.command_set
+    );
+    Err(HelloRefused { code: Refusal::CommandSet, text })
+}

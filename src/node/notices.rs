@@ -1,0 +1,22 @@
+//! Log lines produced by the core, which cannot write them itself.
+
+use crate::limits;
+
+/// Log lines that the driver has not collected yet.
+#[derive(Default, Debug)]
+pub struct Notices {
+    lines: Vec<String>,
+}
+
+impl Notices {
+    /// Queues a line, or drops it if [`limits::NOTICES`] are already waiting.
+    pub fn push(&mut self, line: String) {
+        if self.lines.len() < limits::NOTICES {
+            self.lines.push(line);
+        }
+    }
+
+    pub fn take(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.lines)
+    }
+}

@@ -1,0 +1,156 @@
+//! Runs committed entries on the state machine within a work budget per turn.
+
+use super::Replica;
+use crate::kv::engine::work::Until;
+use crate::limits;
+use crate::proto::batch::{Batch, BatchCommand};
+use crate::proto::entry::Entry;
+use crate::proto::reply::Reply;
+use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::types::{ClusterTime, Instant, LogIndex, Revision};
+
+/// An entry that is being applied.
+///
+/// A batch is not a transaction, so its commands may become visible one by one. The entry counts
+/// as applied only once all of them have run.
+#[derive(Debug)]
+pub struct Applying {
+    pub entry: Entry,
+    /// The state machine's clock before the entry.
+    pub clock: ClusterTime,
+    /// How many commands of its batch have run.
+    pub position: usize,
+}
+
+/// How much one turn may still apply.
+#[derive(Debug)]
+pub struct Budget {
+    pub until: Until,
+    overrun: Until,
+    bytes: usize,
+}
+
+/// Follows the commands of a batch as they run. `()` ignores them.
+pub trait BatchObserver {
+    /// Called before the command at `position`, and with `usize::MAX` after the last one.
+    /// Returning `false` interrupts the batch until the next turn.
+    fn before(&mut self, _replica: &Replica, _position: usize) -> bool {
+        true
+    }
+
+    /// Called with the result of each command.
+    fn after(&mut self, _replica: &Replica, _executed: Executed<'_>) {}
+}
+
+impl BatchObserver for () {}
+
+/// A command of a batch that has run.
+pub struct Executed<'a> {
+    pub position: usize,
+    pub command: BatchCommand<'a>,
+    /// The store's revision before the command.
+    pub before: Revision,
+    pub reply: Reply,
+}
+
+impl Replica {
+    /// Starts a turn's budget. Returns `None` after a turn that overran, so that waiting clients
+    /// and peers are served first.
+    pub fn open_budget(&mut self, turn_work: u64) -> Option<Budget> {
+        if std::mem::take(&mut self.has_overrun) {
+            reached(Mark::TurnBehindLongOne);
+            return None;
+        }
+        let work = self.store().work();
+        Some(Budget { until: work.until(turn_work), overrun: work.until(2 * turn_work), bytes: 0 })
+    }
+
+    pub fn close_budget(&mut self, budget: &Budget) {
+        self.has_overrun = self.store().work().is_over(budget.overrun);
+    }
+
+    /// Whether there is an entry to apply and `budget` allows it.
+    pub fn can_apply(&self, budget: &Budget) -> bool {
+        self.has_unapplied()
+            && !self.is_outdated()
+            && budget.bytes < limits::APPLY_BYTES
+            && !self.store().work().is_over(budget.until)
+    }
+
+    /// Starts applying the next committed entry.
+    pub fn begin_entry(&mut self, now: Instant, budget: &mut Budget) -> Applying {
+        let index = self.machine.last_applied().next();
+        let mut entry =
+            self.raft.log().entry(index).expect("a committed entry is in the log").clone();
+        if is_on(Mutation::ExpiryByOwnClock) {
+            entry.time = self.estimate(now);
+        }
+        budget.bytes += entry.payload.len();
+        let clock = self.store().clock();
+        self.machine.begin(&entry);
+        Applying { entry, clock, position: 0 }
+    }
+
+    /// Runs `batch` from `position` until the work budget is spent. Returns whether it finished.
+    pub fn run_batch(
+        &mut self,
+        batch: Batch<'_>,
+        position: &mut usize,
+        until: Until,
+        observer: &mut impl BatchObserver,
+    ) -> bool {
+        let mut rest = batch.commands().skip(*position);
+        let mut near = Vec::with_capacity(batch.len().min(limits::WARMED_KEYS));
+        while self.bring_near(&mut rest, &mut near) {
+            for command in near.iter().copied() {
+                if self.store().work().is_over(until) || !observer.before(self, *position) {
+                    return false;
+                }
+                let before = self.store().revision();
+                let reply = self.machine.execute(command);
+                observer.after(self, Executed { position: *position, command, before, reply });
+                *position += 1;
+            }
+        }
+        *position = usize::MAX;
+        observer.before(self, *position)
+    }
+
+    /// Keeps an unfinished entry for the next turn.
+    pub fn interrupt(&mut self, applying: Applying) {
+        reached(Mark::BatchInterrupted);
+        self.interrupted = Some(applying);
+    }
+
+    pub fn take_interrupted(&mut self) -> Option<Applying> {
+        self.interrupted.take()
+    }
+
+    pub fn is_mid_entry(&self) -> bool {
+        self.interrupted.is_some()
+    }
+
+    /// See [`Node::last_applied`](crate::node::Node::last_applied).
+    pub fn last_applied(&self) -> LogIndex {
+        let last = self.machine.last_applied();
+        if self.interrupted.is_some() { last.prev() } else { last }
+    }
+
+    /// Whether something committed has not been applied.
+    pub fn has_unapplied(&self) -> bool {
+        self.last_applied() < self.raft.commit_index()
+    }
+
+    /// Takes the next commands of a batch, and brings near what they will look up. Whether there
+    /// are any.
+    fn bring_near<'a>(
+        &self,
+        rest: &mut impl Iterator<Item = BatchCommand<'a>>,
+        near: &mut Vec<BatchCommand<'a>>,
+    ) -> bool {
+        near.clear();
+        near.extend(rest.take(limits::WARMED_KEYS));
+        self.machine.warm(near);
+        !near.is_empty()
+    }
+}

@@ -1,0 +1,268 @@
+//! Raft and the state machine: appending, applying, expiry and the divergence check.
+
+mod apply;
+mod divergence;
+mod expiry;
+mod versions;
+
+pub use apply::{Applying, BatchObserver, Executed};
+use bytes::Bytes;
+use divergence::Checkpoints;
+
+use super::queues::{Queue, queue};
+use crate::kv::commands;
+use crate::kv::commands::ReadContext;
+use crate::kv::commands::server::connection::ReadMode;
+use crate::kv::commands::versions::{Build, THIS};
+use crate::kv::machine::StateMachine;
+use crate::kv::rng::Luck;
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::proto::batch::{Batch, Standing};
+use crate::proto::entry::EntryKind;
+use crate::proto::message::{GatewayId, GrowthRefusal};
+use crate::raft::membership::{Member, Membership};
+use crate::raft::{Raft, Setup};
+use crate::testing::{Mark, reached};
+use crate::types::{ClusterTime, CommandSet, Instant, LogIndex, LogRoom, Room, ServerId, Term};
+/// What must never regress.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+struct Monotone {
+    term: Term,
+    voted_for: Option<ServerId>,
+    commit_index: LogIndex,
+    last_applied: LogIndex,
+}
+
+/// The Raft log and the state machine built from it.
+#[derive(Debug)]
+pub struct Replica {
+    id: ServerId,
+    raft: Raft,
+    machine: StateMachine,
+    /// The entry that an earlier turn applied only in part.
+    interrupted: Option<Applying>,
+    /// Whether the last turn far exceeded its work budget.
+    has_overrun: bool,
+    checkpoints: Checkpoints,
+    /// The command set versions that this build supports.
+    build: Build,
+    /// A version in force that this build does not support.
+    beyond: Option<CommandSet>,
+    /// How far the log can still grow on disk.
+    room: LogRoom,
+    malformed_batches: u64,
+    monotone: Monotone,
+}
+
+impl Replica {
+    pub fn new(setup: Setup, now: Instant) -> Replica {
+        Replica {
+            id: setup.id,
+            raft: Raft::new(setup, now),
+            machine: StateMachine::default(),
+            interrupted: None,
+            has_overrun: false,
+            checkpoints: Checkpoints::default(),
+            build: THIS,
+            beyond: None,
+            room: Room::Ample.into(),
+            malformed_batches: 0,
+            monotone: Monotone::default(),
+        }
+    }
+
+    pub fn id(&self) -> ServerId {
+        self.id
+    }
+
+    pub fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    pub fn raft_mut(&mut self) -> &mut Raft {
+        &mut self.raft
+    }
+
+    pub fn machine(&self) -> &StateMachine {
+        &self.machine
+    }
+
+    pub fn machine_mut(&mut self) -> &mut StateMachine {
+        &mut self.machine
+    }
+
+    pub fn store(&self) -> &Store {
+        self.machine.store()
+    }
+
+    pub fn room(&self) -> LogRoom {
+        self.room
+    }
+
+    pub fn set_room(&mut self, room: LogRoom) {
+        self.room = room;
+    }
+
+    pub fn set_build(&mut self, build: Build) {
+        self.build = build;
+    }
+
+    pub fn malformed_batches(&self) -> u64 {
+        self.malformed_batches
+    }
+
+    pub fn diverging_peers(&self) -> usize {
+        self.checkpoints.differing()
+    }
+
+    /// The context in which this node evaluates reads at `now`.
+    pub fn read_context<'a>(&'a self, now: Instant, luck: &'a Luck) -> ReadContext<'a> {
+        ReadContext { store: self.store(), now: self.estimate(now), luck, is_logged: false }
+    }
+
+    pub fn queues(&self) -> [Queue; 9] {
+        let (withheld, in_flight, in_flight_bytes) = self.raft.held();
+        let store = self.store();
+        let received_most = limits::SNAPSHOT_WINDOW_BYTES as usize + limits::SNAPSHOT_CHUNK_BYTES;
+        // A single change that is larger than the whole history is kept alone.
+        let history_most = limits::HISTORY_BYTES + limits::FRAME_BYTES;
+        let in_flight_most = limits::PEER_WINDOW_BYTES + limits::FRAME_BYTES;
+        [
+            queue("WITHHELD_MESSAGES", withheld, limits::WITHHELD_MESSAGES),
+            queue("PEER_WINDOW_MESSAGES", in_flight, limits::PEER_WINDOW_MESSAGES),
+            queue("PEER_WINDOW_BYTES", in_flight_bytes, in_flight_most),
+            queue("SNAPSHOT_WINDOW_BYTES", self.raft.receiving_held(), received_most),
+            queue("HISTORY_BYTES", store.history().bytes(), history_most),
+            queue("SESSIONS", store.sessions().len(), limits::SESSIONS),
+            queue("SESSIONS_BYTES", store.sessions().bytes(), limits::SESSIONS_BYTES),
+            queue("LEASES", store.leases().count(), limits::LEASES),
+            queue("LEASES_BYTES", store.leases().bytes(), limits::LEASES_BYTES),
+        ]
+    }
+
+    /// Whether this node is no member by the newest membership in its log.
+    pub fn was_removed(&self) -> bool {
+        let membership = self.raft.membership();
+        !membership.is_empty() && membership.member(self.id).is_none()
+    }
+
+    /// Whether it is one without a vote.
+    pub fn is_learner(&self) -> bool {
+        let member = self.raft.membership().member(self.id);
+        member.is_some_and(Member::is_learner)
+    }
+
+    /// Whether this server has no data: neither log nor snapshot.
+    pub fn is_blank(&self) -> bool {
+        let log = self.raft.log();
+        log.last_index() == log.base().last.index && self.raft.membership().is_empty()
+    }
+
+    pub fn member(&self, id: ServerId) -> Option<&Member> {
+        self.raft.membership().member(id)
+    }
+
+    pub fn leader_member(&self) -> Option<&Member> {
+        self.member(self.raft.leader()?)
+    }
+
+    /// Whether this node can't follow its leader, and the command needs that.
+    pub fn is_out_of_reach(&self, read_mode: ReadMode, is_write: bool) -> bool {
+        self.raft.is_left_behind() && (is_write || read_mode != ReadMode::Stale)
+    }
+
+    /// The cluster clock as far as this node knows it, not behind the state machine's.
+    pub fn estimate(&self, now: Instant) -> ClusterTime {
+        let clock = self.machine.store().clock();
+        self.raft.cluster_time(now).map_or(clock, |estimate| estimate.max(clock))
+    }
+
+    /// A gateway's batch, to be appended if this node leads; if it doesn't, the gateway sends it
+    /// again to whoever does.
+    pub fn receive_forward(&mut self, now: Instant, from: ServerId, payload: Bytes) {
+        // A larger entry would fit no AppendEntries: once appended, it would wedge replication.
+        let fits = payload.len() <= limits::BATCH_BYTES;
+        match Batch::decode(&payload) {
+            Some(batch) if fits && batch.id.gateway.server == from => {
+                self.append_batch(now, payload);
+            }
+            _ => self.malformed_batches += 1,
+        }
+    }
+
+    /// Appends a batch if this node leads. One that grows the store while growth is refused is
+    /// appended emptied, with the refusal as its result.
+    pub fn append_batch(&mut self, now: Instant, payload: Bytes) {
+        if !self.raft.accepts_proposals() {
+            return;
+        }
+        let payload = match self.raft.growth_refusal() {
+            Some(refused) => without_growth(payload, refused),
+            None => payload,
+        };
+        self.raft.propose(now, EntryKind::Batch, payload);
+    }
+
+    /// Where a batch can go now, if anywhere.
+    pub fn leader_in_reach(&self) -> Option<ServerId> {
+        let leader = self.raft.leader()?;
+        let is_in_reach = if leader == self.id {
+            self.raft.accepts_proposals()
+        } else {
+            self.raft.has_link(leader)
+        };
+        is_in_reach.then_some(leader)
+    }
+
+    /// The invariants `hard-state` and `monotone`, in release too.
+    pub fn check_monotone(&mut self) {
+        let before = self.monotone;
+        let after = Monotone {
+            term: self.raft.current_term(),
+            voted_for: self.raft.voted_for(),
+            commit_index: self.raft.commit_index(),
+            last_applied: self.last_applied(),
+        };
+        assert!(after.term >= before.term, "hard-state: a term never falls");
+        assert!(
+            after.term > before.term
+                || before.voted_for.is_none()
+                || after.voted_for == before.voted_for,
+            "hard-state: one vote in a term"
+        );
+        assert!(after.commit_index >= before.commit_index, "monotone: commit never regresses");
+        assert!(after.last_applied >= before.last_applied, "monotone: applied never regresses");
+        assert!(after.last_applied <= after.commit_index, "monotone: applied <= commit");
+        self.monotone = after;
+    }
+}
+
+/// The batch as it may be appended while growth is refused.
+fn without_growth(payload: Bytes, refused: GrowthRefusal) -> Bytes {
+    let standing = match refused {
+        GrowthRefusal::Disk => Standing::RefusedDisk,
+        GrowthRefusal::Memory => Standing::RefusedMemory,
+    };
+    let Some(batch) = Batch::decode(&payload) else {
+        return payload;
+    };
+    let grows = batch
+        .commands()
+        .any(|command| commands::by_code(command.code).is_none_or(|row| row.grows(command.args)));
+    if !grows {
+        return payload;
+    }
+    reached(Mark::GrowthEmptied);
+    batch.emptied(standing)
+}
+
+/// The gateways of a membership's members.
+pub fn gateways(membership: &Membership) -> impl Iterator<Item = GatewayId> + Clone {
+    let met = membership.members().iter().filter(|member| member.is_met());
+    met.map(|member| GatewayId {
+        server: member.id,
+        incarnation: member.incarnation,
+        admitted: member.admitted,
+    })
+}

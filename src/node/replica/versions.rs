@@ -1,0 +1,71 @@
+//! The command set version in force.
+//!
+//! A command is refused until its version is in force. A node that meets an unsupported version in
+//! its log or in a snapshot stops applying and exits.
+
+use super::Replica;
+use crate::kv::commands::{Command, versions};
+use crate::kv::error::CommandError;
+use crate::node::effect::Effect;
+use crate::node::notices::Notices;
+use crate::proto::args::Args;
+use crate::proto::entry::Entry;
+use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::types::CommandSet;
+
+impl Replica {
+    /// The newest version that this build knows.
+    pub fn known_command_set(&self) -> CommandSet {
+        self.build.known
+    }
+
+    /// An entry raises the version in force.
+    pub fn apply_command_set(&mut self, notices: &mut Notices, entry: &Entry) {
+        let Some(set) = versions::decode(&entry.payload) else {
+            // No leader of this version appends what it can't read; it has no effect on any node.
+            return;
+        };
+        let is_news = set > self.machine.command_set();
+        self.machine.raise(set);
+        self.note_in_force(set);
+        if is_news && set <= self.build.known {
+            reached(Mark::CommandSetRaised);
+            notices
+                .push(format!("version {set} of the command set is in force: all nodes know it"));
+        }
+    }
+
+    /// The log or a snapshot has this version in force.
+    pub fn note_in_force(&mut self, set: CommandSet) {
+        if set > self.build.known {
+            self.beyond = Some(set);
+        }
+    }
+
+    /// Whether the log holds, or may hold, what this build doesn't know: nothing more is applied,
+    /// and the process ends.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.beyond.is_some()
+    }
+
+    /// Ends the process, where this build is too old for the log.
+    pub fn stop_if_outdated(&self, effects: &mut Vec<Effect>) {
+        if let Some(in_force) = self.beyond {
+            effects.push(Effect::Outdated { in_force, known: self.build.known });
+        }
+    }
+
+    /// Why a command cannot be taken before all nodes know it.
+    pub fn not_yet(&self, command: &Command, args: Args<'_>) -> Option<CommandError> {
+        let in_force = self.machine.command_set();
+        if in_force >= self.build.newest() || is_on(Mutation::TakesCommandsEarly) {
+            return None;
+        }
+        let needed = self.build.needed(command, args);
+        if needed <= in_force {
+            return None;
+        }
+        reached(Mark::CommandNotYet);
+        Some(CommandError::NotYet { name: command.name, needed, in_force })
+    }
+}

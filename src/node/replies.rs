@@ -1,0 +1,56 @@
+//! Replies and reply fragments that several components share.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::proto::message::GrowthRefusal;
+use crate::proto::reply::Reply;
+
+/// No answer at all.
+pub const SILENCE: Reply = Reply::Encoded(Bytes::new());
+
+/// The command was surely not done.
+pub fn not_done(timeout: Duration) -> Reply {
+    let why = within(timeout, "no leader could be reached");
+    Reply::Error(format!("CLUSTERDOWN {why}; the command was not executed").into())
+}
+
+/// What didn't happen in the time that was left for it. A node that stops leaves none.
+pub fn within(timeout: Duration, what: &str) -> String {
+    match timeout.as_millis() {
+        0 => "this node is stopping".to_owned(),
+        ms => format!("{what} within {ms} ms"),
+    }
+}
+
+/// The state machine is being made from a snapshot: nothing was done.
+pub fn loading(percent: u64) -> Reply {
+    let text = format!("LOADING raftkv is loading the dataset in memory ({percent}%)");
+    Reply::Error(text.into())
+}
+
+/// This node's disk is full, and the cluster goes on without it: nothing was done.
+pub fn left_behind() -> Reply {
+    let text = "CLUSTERDOWN this node's disk is full and it can't follow the others: another node \
+                may serve";
+    Reply::Error(text.into())
+}
+
+/// Growth is refused: nothing was done.
+pub fn refusal(refused: GrowthRefusal) -> Reply {
+    Reply::Error(match refused {
+        GrowthRefusal::Disk => {
+            "MISCONF too many of the nodes' disks are full: only commands that don't grow the store \
+             are taken until there is space again"
+                .into()
+        }
+        GrowthRefusal::Memory => "OOM command not allowed when used memory > 'maxmemory'.".into(),
+    })
+}
+
+/// Host and port of `host:port`; the configuration checked the form.
+pub fn split_address(address: &str) -> (String, u16) {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
+    (host.trim_matches(['[', ']']).to_owned(), port.parse().unwrap_or(0))
+}

@@ -1,0 +1,82 @@
+//! `RAFT EXPORT`: serves a snapshot file in chunks for a backup.
+//!
+//! The client sets the pace. A chunk of a snapshot that has been removed is nil, and the client
+//! starts again.
+
+use bytes::Bytes;
+
+use super::Snapshots;
+use crate::kv::commands::server::export::{ExportedPiece, parse};
+use crate::limits;
+use crate::node::clients::{Clients, Origin};
+use crate::node::effect::Effect;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{Instant, SnapshotId, SnapshotReader};
+
+/// What clients have asked for and not got.
+#[derive(Default, Debug)]
+pub struct Exports {
+    asked: Vec<(Origin, ExportedPiece)>,
+    /// When a piece was last asked for.
+    last_asked: Option<Instant>,
+}
+
+impl Exports {
+    /// Pieces that are being read.
+    pub fn held(&self) -> usize {
+        self.asked.len()
+    }
+
+    /// Whether somebody is at it: then the next snapshot, which would push out what is being
+    /// exported sooner or later, can wait a little.
+    pub fn is_at_work(&self, now: Instant) -> bool {
+        self.last_asked.is_some_and(|last| now.since(last) < limits::EXPORT_PATIENCE)
+    }
+}
+
+impl Snapshots {
+    /// `RAFT EXPORT`: asks the driver for the piece.
+    pub fn take_export(
+        &mut self,
+        clients: &mut Clients,
+        now: Instant,
+        origin: Origin,
+        args: Args<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let piece = match parse(args) {
+            Ok(piece) => piece,
+            Err(error) => return clients.answer(origin, error.reply(), effects),
+        };
+        if self.exports.asked.len() >= limits::EXPORT_PIECES {
+            let text = "ERR too many pieces of snapshots are asked for at once";
+            return clients.answer(origin, Reply::Error(text.into()), effects);
+        }
+        self.exports.last_asked = Some(now);
+        self.exports.asked.push((origin, piece));
+        let ExportedPiece { snapshot: id, offset, length } = piece;
+        effects.push(Effect::ReadSnapshot { id, offset, length, reader: SnapshotReader::Client });
+    }
+
+    /// The driver has read a piece: everybody who asked for it gets it. (The same question by two
+    /// is read once.)
+    pub fn export_read(
+        &mut self,
+        clients: &mut Clients,
+        id: SnapshotId,
+        offset: u64,
+        bytes: Option<Bytes>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let fits = |length: usize| bytes.as_ref().is_none_or(|bytes| bytes.len() == length);
+        let is_it = |(_, piece): &mut (Origin, ExportedPiece)| {
+            piece.snapshot == id && piece.offset == offset && fits(piece.length)
+        };
+        let done: Vec<_> = self.exports.asked.extract_if(.., is_it).collect();
+        for (origin, _) in done {
+            let reply = bytes.clone().map_or(Reply::Nil, Reply::Bulk);
+            clients.answer(origin, reply, effects);
+        }
+    }
+}

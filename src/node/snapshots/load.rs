@@ -1,0 +1,152 @@
+//! Receives a snapshot from the leader, and rebuilds the state machine from a snapshot.
+
+use bytes::Bytes;
+
+use super::verify::{Unfit, Verifying};
+use super::{Loading, Snapshots};
+use crate::limits;
+use crate::node::effect::Effect;
+use crate::node::membership::Members;
+use crate::node::replica::Replica;
+use crate::proto::snapshot::SnapshotHeader;
+use crate::raft::Piece;
+use crate::testing::{Mark, reached};
+use crate::types::{SnapshotId, SnapshotKind, SnapshotReader};
+
+impl Snapshots {
+    /// The memory that the state takes, or will once it is loaded and what the log holds behind it
+    /// is applied; an estimate.
+    pub fn used_bytes(&self, replica: &Replica) -> u64 {
+        match &self.loading {
+            None => replica.store().used_bytes() as u64,
+            Some(loading) => loading.used_bytes.saturating_add(replica.raft().log().bytes() as u64),
+        }
+    }
+
+    /// Whether the log has grown by as much as may be while none of it can be applied.
+    pub fn is_loading_full(&self, replica: &Replica) -> bool {
+        let Some(loading) = &self.loading else {
+            return false;
+        };
+        let most_bytes = loading.total.max(loading.log_bytes + limits::LOADING_LOG_BYTES as u64);
+        replica.raft().log().bytes() as u64 >= most_bytes
+    }
+
+    /// A piece of a snapshot came from the leader: it is checked before it is written, and the
+    /// whole before it is made durable.
+    pub fn receive_piece(
+        &mut self,
+        replica: &mut Replica,
+        members: &Members,
+        piece: Piece,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Piece { snapshot: id, total, offset, bytes } = piece;
+        if offset == 0 {
+            self.verifying = Some(Verifying::new(
+                members.identity().cluster,
+                replica.known_command_set(),
+                id,
+                total,
+            ));
+        }
+        let Some(verifying) = self.verifying.as_mut().filter(|held| held.id() == id) else {
+            return;
+        };
+        let kind = SnapshotKind::Received;
+        match verifying.check(&bytes) {
+            Ok(is_whole) => {
+                effects.push(Effect::WriteSnapshot { kind, id, offset, bytes });
+                if is_whole {
+                    effects.push(Effect::FinishSnapshot { kind, id, length: total });
+                }
+            }
+            Err(Unfit::Outdated(in_force)) => replica.note_in_force(in_force),
+            Err(_) => {
+                self.bad_snapshots += 1;
+                reached(Mark::SnapshotDoubted);
+                self.verifying = None;
+                effects.push(Effect::AbandonSnapshot { kind });
+                replica.raft_mut().snapshot_refused(id);
+            }
+        }
+    }
+
+    /// Entries came that make the snapshot that is being received useless.
+    pub fn abandon_received(&mut self, effects: &mut Vec<Effect>) {
+        self.verifying = None;
+        effects.push(Effect::AbandonSnapshot { kind: SnapshotKind::Received });
+    }
+
+    /// Asks for the next piece of what is being loaded, once what was there before is gone.
+    pub(super) fn load_next(&mut self, replica: &Replica, effects: &mut Vec<Effect>) {
+        if replica.machine().has_graveyard() {
+            return;
+        }
+        let Some(loading) = self.loading.as_mut().filter(|held| !held.is_reading) else {
+            return;
+        };
+        let offset = loading.loader.bytes();
+        let left = usize::try_from(loading.total - offset).unwrap_or(usize::MAX);
+        let length = left.min(limits::SNAPSHOT_LOAD_BYTES);
+        loading.is_reading = true;
+        let (id, reader) = (loading.id, SnapshotReader::Load);
+        effects.push(Effect::ReadSnapshot { id, offset, length, reader });
+    }
+
+    /// Loads one chunk. Returns the header once the state machine is complete.
+    pub fn load_piece(
+        &mut self,
+        replica: &mut Replica,
+        id: SnapshotId,
+        offset: u64,
+        bytes: Option<Bytes>,
+    ) -> Option<SnapshotHeader> {
+        let loading = self.loading.as_mut();
+        // A newer one may have been installed since that was asked for.
+        let loading = loading.filter(|loading| loading.id == id)?;
+        let bytes = bytes.expect("the newest snapshot is kept");
+        assert_eq!(offset, loading.loader.bytes(), "one piece is asked for at a time");
+        loading.is_reading = false;
+        if let Err(error) = loading.loader.feed(&bytes) {
+            panic!("snapshot {id:?} is damaged, and was whole when it was checked: {error}");
+        }
+        (loading.loader.bytes() == loading.total).then(|| self.finish_loading(replica))
+    }
+
+    /// The state machine is made: everything goes on behind the snapshot.
+    fn finish_loading(&mut self, replica: &mut Replica) -> SnapshotHeader {
+        let Loading { id, loader, .. } = self.loading.take().expect("it is being loaded");
+        let (header, machine) = match loader.finish() {
+            Ok(finished) => finished,
+            Err(error) => panic!("snapshot {id:?} was whole when it was checked: {error}"),
+        };
+        assert_eq!(header.id, id, "a snapshot is what its name says");
+        replica.note_in_force(header.command_set);
+        assert!(!replica.machine().has_graveyard(), "it was empty before the first piece was read");
+        *replica.machine_mut() = machine;
+        header
+    }
+
+    /// Discards the current state and starts loading an installed snapshot.
+    pub fn begin_loading(
+        &mut self,
+        replica: &mut Replica,
+        header: &SnapshotHeader,
+        total: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.taking.is_some() {
+            self.abandon_own(replica);
+            effects.push(Effect::AbandonSnapshot { kind: SnapshotKind::Own });
+        }
+        self.logged_bytes = 0;
+        // Free the old state first: both might not fit in memory.
+        let unfinished = self.loading.replace(Loading::new(header, total));
+        self.note_log_bytes(replica.raft().log().bytes() as u64);
+        if let Some(machine) = unfinished.and_then(|loading| loading.loader.give_up()) {
+            replica.machine_mut().bury(machine);
+        }
+        replica.machine_mut().discard();
+    }
+}

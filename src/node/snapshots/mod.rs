@@ -1,0 +1,406 @@
+//! Takes, receives, loads and exports snapshots (dissertation §5).
+//!
+//! All work is done in bounded slices, so a node with a large state still answers its peers.
+
+mod export;
+mod load;
+mod pace;
+pub mod restore;
+mod schedule;
+mod verify;
+
+use bytes::Bytes;
+use export::Exports;
+use pace::Pace;
+use schedule::{last_doubled, snapshot_threshold};
+use verify::Verifying;
+
+use super::effect::Effect;
+use super::membership::Members;
+use super::queues::{Queue, queue};
+use super::replica::Replica;
+use super::telemetry::metrics::SnapshotMetrics;
+use crate::config::{Config, Settings};
+use crate::kv::loader::Loader;
+use crate::kv::machine::SnapshotContext;
+use crate::kv::state::capture::SnapshotProgress;
+use crate::limits;
+use crate::proto::entry::Entry;
+use crate::proto::snapshot::{SnapshotEnd, SnapshotHeader};
+use crate::raft::Snapshot;
+use crate::raft::membership::Membership;
+use crate::testing::{Mutation, is_on};
+use crate::types::{ClusterTime, Instant, LogIndex, SnapshotId, SnapshotKind};
+
+/// What an entry takes in the log beside its payload, in bytes.
+const ENTRY_BYTES: u64 = 64;
+
+/// What a node knows of its snapshots.
+#[derive(Default, Debug)]
+pub struct Snapshots {
+    taking: Option<Taking>,
+    verifying: Option<Verifying>,
+    loading: Option<Loading>,
+    /// Bytes of the log that were applied since the newest snapshot was begun.
+    logged_bytes: u64,
+    /// Whether somebody asked for one.
+    is_asked: bool,
+    /// After the disk was full: not before this.
+    retry_at: Instant,
+    /// What came to be covered by a durable one in this turn.
+    covered: Option<LogIndex>,
+    exports: Exports,
+    /// When this process last completed a snapshot.
+    last_save: ClusterTime,
+    /// Whether the last attempt failed because the disk was full.
+    lacks_space: bool,
+    /// Received snapshots that failed verification.
+    bad_snapshots: u64,
+}
+
+/// A snapshot that is being taken.
+#[derive(Debug)]
+struct Taking {
+    id: SnapshotId,
+    /// What is made and not yet handed to the driver.
+    made: Vec<u8>,
+    handed: u64,
+    written: u64,
+    end: Option<SnapshotEnd>,
+    is_finishing: bool,
+    pace: Pace,
+}
+
+/// A snapshot that the state machine is made from.
+#[derive(Debug)]
+struct Loading {
+    id: SnapshotId,
+    total: u64,
+    /// The memory that it will take, as its header says.
+    used_bytes: u64,
+    /// Bytes of the log when this began.
+    log_bytes: u64,
+    loader: Loader,
+    is_reading: bool,
+}
+
+impl Taking {
+    fn has_room(&self) -> bool {
+        self.handed - self.written < limits::SNAPSHOT_WRITE_AHEAD_BYTES
+    }
+
+    /// Hands over what is made, as far as there is room: in large writes of whole blocks, but at
+    /// the end.
+    fn hand_over(&mut self, effects: &mut Vec<Effect>) {
+        let least = if self.end.is_some() { 1 } else { limits::SNAPSHOT_WRITE_BYTES };
+        while self.made.len() >= least && self.has_room() {
+            let rest = self.made.split_off(self.made.len().min(limits::SNAPSHOT_WRITE_BYTES));
+            let bytes = Bytes::from(std::mem::replace(&mut self.made, rest));
+            let (kind, id, offset) = (SnapshotKind::Own, self.id, self.handed);
+            self.handed += bytes.len() as u64;
+            effects.push(Effect::WriteSnapshot { kind, id, offset, bytes });
+        }
+    }
+
+    /// Whether there is nothing in the way of the next slice but its time.
+    fn is_ready(&self) -> bool {
+        self.end.is_none() && self.made.len() < limits::SNAPSHOT_WRITE_BYTES
+    }
+}
+
+impl Snapshots {
+    /// A node that starts from this snapshot, if there is one.
+    pub fn new(newest: Option<&(SnapshotHeader, u64)>) -> Snapshots {
+        let loading = newest.map(|(header, total)| Loading::new(header, *total));
+        Snapshots { loading, ..Snapshots::default() }
+    }
+
+    /// What the log holds as loading begins: what comes on top of it is bounded.
+    pub fn note_log_bytes(&mut self, log_bytes: u64) {
+        if let Some(loading) = &mut self.loading {
+            loading.log_bytes = log_bytes;
+        }
+    }
+
+    /// Whether the state machine is being made: it has nothing to show, and applies nothing.
+    pub fn is_loading(&self) -> bool {
+        self.loading.is_some()
+    }
+
+    /// How much of the snapshot that is being loaded was, in percent.
+    pub fn loading_percent(&self) -> Option<u64> {
+        let loading = self.loading.as_ref()?;
+        Some(loading.loader.bytes() * 100 / loading.total.max(1))
+    }
+
+    /// Which snapshot is being taken.
+    pub fn taking(&self) -> Option<SnapshotId> {
+        self.taking.as_ref().map(|taking| taking.id)
+    }
+
+    /// Whether clients are waiting for exported chunks.
+    pub fn is_exporting(&self) -> bool {
+        self.exports.held() > 0
+    }
+
+    pub fn last_save(&self) -> ClusterTime {
+        self.last_save
+    }
+
+    pub fn queues(&self) -> [Queue; 2] {
+        let unwritten = self.taking.as_ref().map_or(0, |taking| taking.handed - taking.written);
+        let most = limits::SNAPSHOT_WRITE_AHEAD_BYTES as usize + limits::SNAPSHOT_WRITE_BYTES;
+        [
+            queue("SNAPSHOT_WRITE_AHEAD_BYTES", unwritten as usize, most),
+            queue("EXPORT_PIECES", self.exports.held(), limits::EXPORT_PIECES),
+        ]
+    }
+
+    /// An entry was applied.
+    pub fn note_applied(&mut self, entry: &Entry) {
+        self.logged_bytes += entry.payload.len() as u64 + ENTRY_BYTES;
+    }
+
+    /// When the next slice can be made or loaded without waiting for the driver.
+    pub fn deadline(&self, progress: Option<SnapshotProgress>) -> Instant {
+        if self.loading.as_ref().is_some_and(|loading| !loading.is_reading) {
+            return Instant::ZERO;
+        }
+        let taking = self.taking.as_ref().filter(|taking| taking.is_ready());
+        let next = taking.zip(progress);
+        next.map_or(Instant::NEVER, |(taking, progress)| {
+            taking.pace.next_at(progress, self.logged_bytes)
+        })
+    }
+}
+
+impl Loading {
+    fn new(header: &SnapshotHeader, total: u64) -> Loading {
+        let SnapshotHeader { id, used_bytes, .. } = *header;
+        let (loader, log_bytes) = (Loader::new(), 0);
+        Loading { id, total, used_bytes, log_bytes, loader, is_reading: false }
+    }
+}
+
+impl Snapshots {
+    /// Whether committed entries can be applied: not while the state machine is being loaded, and
+    /// not while the old values that a snapshot in the making still needs fill their memory.
+    pub fn may_apply(&self, replica: &Replica) -> bool {
+        let progress = replica.machine().snapshot_progress();
+        let backlog_bytes = progress.map_or(0, |progress| progress.backlog_bytes);
+        let is_pressed = backlog_bytes >= limits::SNAPSHOT_BACKLOG_BYTES;
+        !self.is_loading() && !is_pressed && !replica.machine().is_crowded()
+    }
+
+    /// The end of a turn: the next slice of what is being taken or loaded.
+    pub fn advance(
+        &mut self,
+        config: &Settings,
+        replica: &mut Replica,
+        members: &Members,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        replica.machine_mut().free_slice();
+        self.load_next(replica, effects);
+        if self.is_snapshot_due(config, replica, now) {
+            self.begin_snapshot(config, replica, members, now);
+        }
+        self.take_slice(replica, now, effects);
+    }
+
+    /// What earlier turns have applied leaves the log in memory, but for its tail.
+    pub fn compact_log(&mut self, replica: &mut Replica, now: Instant) {
+        let taking = self.taking().map(|taking| taking.index);
+        let applied = replica.last_applied();
+        replica.raft_mut().compact(now, applied, taking);
+    }
+
+    fn begin_snapshot(
+        &mut self,
+        config: &Settings,
+        replica: &mut Replica,
+        members: &Members,
+        now: Instant,
+    ) {
+        let (membership_index, membership) = replica
+            .raft()
+            .membership_at(replica.machine().last_applied())
+            .expect("the first entry of a log is a membership");
+        let oldest =
+            replica.raft().oldest_membership().filter(|_| is_on(Mutation::SnapshotForgetsMembers));
+        let (membership_index, membership) = oldest.unwrap_or((membership_index, membership));
+        let context = SnapshotContext {
+            cluster: members.identity().cluster,
+            membership_index,
+            membership: membership.encode(),
+        };
+        let mut made = Vec::new();
+        let id = replica.machine_mut().begin_snapshot(context, &mut made);
+        let log_bytes = match replica.raft().wants_snapshot() {
+            // A follower waits for it, and will need all of the log that comes while it is taken and
+            // sent: most of what is kept in memory is for the second.
+            true => replica.raft().most_log_bytes() as u64 / 2,
+            false => snapshot_threshold(config, replica).max(last_doubled(replica)),
+        };
+        self.logged_bytes = 0;
+        self.is_asked = false;
+        self.taking = Some(Taking {
+            id,
+            made,
+            handed: 0,
+            written: 0,
+            end: None,
+            is_finishing: false,
+            pace: Pace::new(now, log_bytes),
+        });
+    }
+
+    /// One slice in a turn, in its time, while the driver keeps up with writing.
+    fn take_slice(&mut self, replica: &mut Replica, now: Instant, effects: &mut Vec<Effect>) {
+        let logged_bytes = self.logged_bytes;
+        let progress = replica.machine().snapshot_progress();
+        let is_waiting = replica.raft().log().last_index() > replica.machine().last_applied();
+        let Some(taking) = &mut self.taking else {
+            return;
+        };
+        taking.hand_over(effects);
+        let next_at = progress.map(|progress| taking.pace.next_at(progress, logged_bytes));
+        if taking.is_ready() && next_at.is_some_and(|next_at| next_at <= now) {
+            let made = taking.made.len();
+            let room = limits::SNAPSHOT_WRITE_BYTES + 2 * limits::SNAPSHOT_SLICE_BYTES;
+            taking.made.reserve_exact(room.saturating_sub(made));
+            taking.end = replica
+                .machine_mut()
+                .snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut taking.made);
+            taking.pace.note_slice(now, taking.made.len() - made, logged_bytes, is_waiting);
+            taking.hand_over(effects);
+        }
+        if let Some(end) = taking.end
+            && taking.made.is_empty()
+            && !taking.is_finishing
+        {
+            taking.is_finishing = true;
+            assert_eq!(taking.handed, end.bytes, "all that was made was handed over");
+            let (kind, id, length) = (SnapshotKind::Own, taking.id, taking.handed);
+            effects.push(Effect::FinishSnapshot { kind, id, length });
+        }
+    }
+
+    /// Gives up the snapshot that is being taken.
+    fn abandon_own(&mut self, replica: &mut Replica) {
+        replica.machine_mut().abandon_snapshot();
+        self.taking = None;
+    }
+
+    /// The driver has written a snapshot up to here, not durably.
+    pub fn snapshot_written(
+        &mut self,
+        replica: &mut Replica,
+        kind: SnapshotKind,
+        id: SnapshotId,
+        through: u64,
+    ) {
+        match kind {
+            SnapshotKind::Own => {
+                let taking = self.taking.as_mut().filter(|taking| taking.id == id);
+                if let Some(taking) = taking {
+                    taking.written = taking.written.max(through);
+                }
+            }
+            SnapshotKind::Received => replica.raft_mut().piece_written(id, through),
+        }
+    }
+
+    /// The disk is full: the driver has given the snapshot up.
+    pub fn snapshot_full(
+        &mut self,
+        config: &Settings,
+        replica: &mut Replica,
+        now: Instant,
+        kind: SnapshotKind,
+        id: SnapshotId,
+    ) {
+        match kind {
+            SnapshotKind::Own if self.taking() == Some(id) => {
+                self.abandon_own(replica);
+                self.lacks_space = true;
+                self.retry_at = now.after(limits::SNAPSHOT_RETRY);
+                // What this one would have replaced is still there.
+                self.logged_bytes = snapshot_threshold(config, replica);
+            }
+            SnapshotKind::Own => {}
+            SnapshotKind::Received => {
+                self.verifying.take_if(|verifying| verifying.id() == id);
+                replica.raft_mut().snapshot_full(now, id);
+            }
+        }
+    }
+
+    /// A snapshot is durable under its name. Returns the header and size of one to install.
+    pub fn snapshot_durable(
+        &mut self,
+        replica: &mut Replica,
+        now: Instant,
+        kind: SnapshotKind,
+        id: SnapshotId,
+    ) -> Option<(SnapshotHeader, u64)> {
+        let received = match kind {
+            SnapshotKind::Own => {
+                let taken = self.taking.take_if(|taking| taking.id == id);
+                // One that was given up at the last moment has been overtaken by a later one.
+                let end = taken?.end?;
+                replica.raft_mut().snapshot_taken(id, end.bytes);
+                self.lacks_space = false;
+                self.last_save = replica.estimate(now);
+                None
+            }
+            SnapshotKind::Received => {
+                let received = self.verifying.take_if(|verifying| verifying.id() == id);
+                Some(received?.finished()?)
+            }
+        };
+        self.covered = self.covered.max(Some(id.index));
+        received
+    }
+
+    /// What snapshots have come to cover is the log's to give up, once it knows what the turn has changed
+    /// of it: a truncation may go back behind a snapshot that was received meanwhile.
+    pub fn compact_covered(&mut self, effects: &mut Vec<Effect>) {
+        let covered = self.covered.take();
+        effects.extend(covered.map(|through| Effect::CompactLog { through }));
+    }
+
+    pub fn metrics(&self, config: &Settings, replica: &Replica) -> SnapshotMetrics {
+        let percent = replica
+            .machine()
+            .snapshot_progress()
+            .map_or(100, |progress| progress.records * 100 / progress.total_records.max(1));
+        SnapshotMetrics {
+            taking: self.taking().map(|id| (id.index, percent)),
+            due_after_bytes: self.bytes_to_snapshot(config, replica),
+            last_save: self.last_save,
+            lacks_space: self.lacks_space,
+            rejected: self.bad_snapshots,
+        }
+    }
+}
+
+/// How much of the log stays in memory at least once it was applied.
+pub fn log_tail_bytes(config: &Config) -> usize {
+    let share = config.storage.snapshot_log_bytes / limits::LOG_TAIL_SHARE;
+    share.min(limits::LOG_TAIL_BYTES) as usize
+}
+
+/// What consensus has to know of a snapshot.
+pub fn snapshot_of(header: &SnapshotHeader, bytes: u64) -> Snapshot {
+    let membership = Membership::decode(&header.membership)
+        .expect("a member took the snapshot, and checksums have guarded it since");
+    Snapshot {
+        id: header.id,
+        bytes,
+        time: header.clock,
+        membership_index: header.membership_index,
+        membership,
+    }
+}

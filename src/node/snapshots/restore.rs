@@ -1,0 +1,371 @@
+//! Rewrites a snapshot as the initial state of a new cluster, for a restore or a quorum recovery.
+//!
+//! The records stay. The lineage and membership are new, and the revision jumps past any that a
+//! client has seen. Holds at most one block of records.
+
+use crate::kv::commands::versions;
+use crate::kv::commands::versions::THIS;
+use crate::kv::machine::{SnapshotContext, StateMachine};
+use crate::kv::state::dedup::Verdict;
+use crate::limits;
+use crate::node::replica::gateways;
+use crate::proto::batch::Batch;
+use crate::proto::entry::{Entry, EntryKind};
+use crate::proto::message::GatewayId;
+use crate::proto::snapshot::{Section, SnapshotEnd, SnapshotError, SnapshotHeader};
+use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
+use crate::proto::snapshot_encoder::SnapshotEncoder;
+use crate::raft::membership::{Member, Membership};
+use crate::types::{
+    BatchSeq, Boot, ClusterId, CommandSet, Incarnation, LogIndex, Revision, ServerId, SnapshotId,
+    WallClock,
+};
+
+/// The cluster that is to be, and its one voter.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NewCluster {
+    /// Name and lineage.
+    pub cluster: ClusterId,
+    /// The server.
+    pub server: ServerId,
+    /// Its data directory.
+    pub incarnation: Incarnation,
+    /// Where peers reach it.
+    pub peer: String,
+    /// Where clients reach it.
+    pub client: String,
+    /// Where it serves HTTP, or empty.
+    pub http: String,
+    /// When it is founded.
+    pub founded: WallClock,
+}
+
+/// Why no cluster can be made of a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RefoundError {
+    /// It is damaged.
+    Damaged(SnapshotError),
+    /// It needs a command set that this version does not know.
+    CommandSet(CommandSet),
+    /// Its index, term or revision cannot be raised any more.
+    Exhausted,
+}
+
+impl std::fmt::Display for RefoundError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            RefoundError::Damaged(error) => error.fmt(f),
+            RefoundError::CommandSet(version) => {
+                let known = THIS.known;
+                write!(f, "it needs command set {version}, this version knows {known}")
+            }
+            RefoundError::Exhausted => f.write_str("its numbers are at the end of their range"),
+        }
+    }
+}
+
+impl std::error::Error for RefoundError {}
+
+/// The header that the new cluster begins with. Its state is that of an entry behind the last one,
+/// in a term of its own, which made this server the only member.
+///
+/// # Errors
+/// [`RefoundError::CommandSet`], [`RefoundError::Exhausted`].
+pub fn refounded(old: &SnapshotHeader, new: &NewCluster) -> Result<SnapshotHeader, RefoundError> {
+    if old.command_set > THIS.known {
+        return Err(RefoundError::CommandSet(old.command_set));
+    }
+    let id = SnapshotId { index: old.id.index.next(), term: old.id.term.next() };
+    let by_clock = new.founded.0.checked_mul(limits::RESTORE_REVISIONS_A_MS);
+    let revision = by_clock
+        .filter(|by_clock| *by_clock > old.revision.0)
+        .or_else(|| old.revision.0.checked_add(limits::RESTORE_REVISIONS));
+    let revision = revision.map(Revision).ok_or(RefoundError::Exhausted)?;
+    if id.index == old.id.index || id.term == old.id.term {
+        return Err(RefoundError::Exhausted);
+    }
+    let member = Member {
+        id: new.server,
+        incarnation: new.incarnation,
+        admitted: id.index,
+        voter: true,
+        outgoing_voter: false,
+        promote: false,
+        replaces: None,
+        peer: new.peer.clone(),
+        client: new.client.clone(),
+        http: new.http.clone(),
+    };
+    let membership = Membership::new(vec![member]);
+    // Gateways of the old cluster cannot speak any more; the new one has sent nothing.
+    let rows =
+        gateways(&membership).map(|gateway: GatewayId| (gateway, Boot::ZERO, BatchSeq::ZERO));
+    Ok(SnapshotHeader {
+        cluster: new.cluster,
+        id,
+        membership_index: id.index,
+        membership: membership.encode(),
+        clock: old.clock,
+        revision,
+        digest: old.digest,
+        used_bytes: old.used_bytes,
+        command_set: old.command_set,
+        gateways: rows.collect(),
+    })
+}
+
+/// A snapshot on its way into a new cluster.
+#[derive(Debug)]
+pub struct Refounding {
+    new: NewCluster,
+    decoder: SnapshotDecoder,
+    encoder: Option<SnapshotEncoder>,
+    id: SnapshotId,
+}
+
+impl Refounding {
+    /// Nothing has come yet.
+    pub fn new(new: NewCluster) -> Refounding {
+        let decoder = SnapshotDecoder::new();
+        Refounding { new, decoder, encoder: None, id: SnapshotId::default() }
+    }
+
+    /// Takes the old snapshot's next bytes; appends what they make of the new one.
+    ///
+    /// # Errors
+    /// They are not a snapshot's, or not one that a cluster can begin with.
+    pub fn feed(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> Result<(), RefoundError> {
+        while let Some(item) = self.decoder.decode(&mut bytes).map_err(RefoundError::Damaged)? {
+            match item {
+                SnapshotItem::Header(header) => {
+                    let header = refounded(&header, &self.new)?;
+                    self.id = header.id;
+                    self.encoder = Some(SnapshotEncoder::new(&header, out));
+                }
+                // What was begun in the old cluster is over: nobody knows whether it was done.
+                SnapshotItem::Section(Section::Sessions, _) => {}
+                SnapshotItem::Section(section, bytes) => {
+                    let encoder = self.encoder.as_mut();
+                    let encoder = encoder.expect("the decoder gives the header first");
+                    encoder.section(section, bytes, out);
+                }
+                SnapshotItem::Record(record) => {
+                    let encoder = self.encoder.as_mut();
+                    encoder.expect("the decoder gives the header first").record(record, out);
+                }
+                SnapshotItem::End(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// To be called where the old snapshot ends: which snapshot the new one is, and what it counts.
+    ///
+    /// # Errors
+    /// The old one is not whole.
+    pub fn finish(self, out: &mut Vec<u8>) -> Result<(SnapshotId, SnapshotEnd), RefoundError> {
+        self.decoder.finish().map_err(RefoundError::Damaged)?;
+        let encoder = self.encoder.expect("the decoder saw a whole file, its header included");
+        Ok((self.id, encoder.finish(out)))
+    }
+}
+
+/// Applies an entry as every node does, where nobody waits for an answer.
+pub fn replay(machine: &mut StateMachine, entry: &Entry) {
+    machine.begin(entry);
+    match entry.kind {
+        EntryKind::Empty => {}
+        EntryKind::CommandSet => {
+            versions::decode(&entry.payload).into_iter().for_each(|set| machine.raise(set));
+        }
+        EntryKind::Membership => {
+            let membership = Membership::decode(&entry.payload)
+                .expect("consensus adopted it when it entered the log");
+            machine.set_members(gateways(&membership));
+        }
+        EntryKind::Batch => {
+            if let Some(batch) = Batch::decode(&entry.payload)
+                && machine.admit(batch.id) == Verdict::Apply
+            {
+                for command in batch.commands() {
+                    machine.execute(command);
+                }
+            }
+        }
+    }
+}
+
+/// Begins a snapshot of a state that no node serves: its bytes are for [`Refounding`] only, so the
+/// membership in it is nobody's.
+pub fn begin_snapshot_of(machine: &mut StateMachine, cluster: ClusterId, out: &mut Vec<u8>) {
+    let context = SnapshotContext {
+        cluster,
+        membership_index: LogIndex::ZERO,
+        membership: Membership::nobody().encode(),
+    };
+    machine.begin_snapshot(context, out);
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::kv::commands;
+    use crate::kv::commands::Handler;
+    use crate::proto::args::{Args, push_arg};
+    use crate::proto::batch::BatchBuilder;
+    use crate::proto::message::BatchId;
+    use crate::proto::snapshot::SnapshotRecord;
+    use crate::types::{ClusterTime, Term};
+
+    fn old() -> (SnapshotHeader, Vec<u8>) {
+        let header = SnapshotHeader {
+            cluster: ClusterId(1),
+            id: SnapshotId { index: LogIndex(40), term: Term(3) },
+            membership_index: LogIndex(1),
+            membership: Membership::nobody().encode(),
+            clock: ClusterTime(5000),
+            revision: Revision(17),
+            digest: 99,
+            used_bytes: 4,
+            command_set: THIS.known,
+            gateways: Vec::new(),
+        };
+        let mut file = Vec::new();
+        let mut encoder = SnapshotEncoder::new(&header, &mut file);
+        encoder.section(Section::Sessions, b"sessions", &mut file);
+        encoder.section(Section::Leases, b"leases", &mut file);
+        for (key, deadline) in [(b"a", None), (b"b", Some(ClusterTime(9000)))] {
+            let revision = Revision(16);
+            let record = SnapshotRecord { key, value: b"v", revision, deadline, is_early: false };
+            encoder.record(record, &mut file);
+        }
+        encoder.finish(&mut file);
+        (header, file)
+    }
+
+    fn new_cluster() -> NewCluster {
+        NewCluster {
+            cluster: ClusterId(2),
+            server: ServerId(7),
+            incarnation: Incarnation(8),
+            peer: "p:1".to_owned(),
+            client: "c:1".to_owned(),
+            http: String::new(),
+            founded: WallClock(1_800_000_000_000),
+        }
+    }
+
+    #[test]
+    fn refounding_never_gives_a_revision_twice() {
+        let (header, _) = old();
+        let at = |ms: u64, revision: u64| {
+            let new = NewCluster { founded: WallClock(ms), ..new_cluster() };
+            let old = SnapshotHeader { revision: Revision(revision), ..header.clone() };
+            refounded(&old, &new).unwrap().revision.0
+        };
+        // 1. The same backup again, when the first cluster has written for a second.
+        let (first, second) = (at(1_800_000_000_000, 17), at(1_800_000_001_000, 17));
+        assert!(second - first > 2_000_000 && second < 1 << 53);
+        // 2. A backup of the first cluster, and one where the clock is wrong.
+        assert_eq!(at(1_800_000_001_000, first + 5), second);
+        assert_eq!(at(0, first), first + limits::RESTORE_REVISIONS);
+    }
+
+    #[test]
+    fn refounding_keeps_the_records_and_their_leases_and_begins_all_else_anew() {
+        let (header, file) = old();
+        let mut refounding = Refounding::new(new_cluster());
+        let mut made = Vec::new();
+        file.chunks(7).for_each(|piece| refounding.feed(piece, &mut made).unwrap());
+        let (id, end) = refounding.finish(&mut made).unwrap();
+        assert_eq!(id, SnapshotId { index: LogIndex(41), term: Term(4) });
+        assert_eq!((end.records, end.bytes), (2, made.len() as u64));
+
+        let mut decoder = SnapshotDecoder::new();
+        let mut bytes = &made[..];
+        let (mut sections, mut records) = (Vec::new(), Vec::new());
+        while let Some(item) = decoder.decode(&mut bytes).unwrap() {
+            match item {
+                SnapshotItem::Header(new) => {
+                    assert_eq!(new.revision.0, 1_800_000_000_000 << 11);
+                    assert_eq!((new.clock, new.cluster), (header.clock, ClusterId(2)));
+                    let membership = Membership::decode(&new.membership).unwrap();
+                    assert!(membership.is_quorum(|id| id == ServerId(7)));
+                    assert_eq!(membership.members().len(), 1);
+                    assert_eq!(new.gateways.len(), 1);
+                }
+                SnapshotItem::Section(section, bytes) => sections.push((section, bytes.to_vec())),
+                SnapshotItem::Record(record) => {
+                    records.push((Bytes::copy_from_slice(record.key), record.deadline));
+                }
+                SnapshotItem::End(_) => {}
+            }
+        }
+        assert_eq!(sections, [(Section::Leases, b"leases".to_vec())]);
+        let expected = [("a", None), ("b", Some(ClusterTime(9000)))];
+        assert_eq!(records, expected.map(|(key, at)| (Bytes::from(key), at)));
+    }
+
+    #[test]
+    fn refounding_refuses_a_cut_file_and_numbers_at_their_end() {
+        let (header, file) = old();
+        let mut refounding = Refounding::new(new_cluster());
+        refounding.feed(&file[..file.len() - 1], &mut Vec::new()).unwrap();
+        assert!(matches!(refounding.finish(&mut Vec::new()), Err(RefoundError::Damaged(_))));
+        let exhausted = SnapshotHeader { revision: Revision(u64::MAX - 5), ..header.clone() };
+        assert_eq!(refounded(&exhausted, &new_cluster()), Err(RefoundError::Exhausted));
+        let newer = SnapshotHeader { command_set: CommandSet(THIS.known.0 + 1), ..header };
+        let refused = RefoundError::CommandSet(CommandSet(THIS.known.0 + 1));
+        assert_eq!(refounded(&newer, &new_cluster()), Err(refused));
+    }
+
+    /// What a client's commands become in the log: entry `index`, with batch `seq` of the one gateway.
+    fn entry(index: u64, term: u64, time_ms: u64, seq: u64, lines: &[&str]) -> Entry {
+        let mut builder = BatchBuilder::default();
+        for line in lines {
+            let mut encoded = Vec::new();
+            line.split(' ').for_each(|word| push_arg(&mut encoded, word.as_bytes()));
+            let args = Args::new(line.split(' ').count() as u32, &encoded);
+            let Handler::Write { .. } = commands::resolve(args).unwrap().handler else {
+                panic!("'{line}' is no write");
+            };
+            builder.push(commands::resolve(args).unwrap().code, &args);
+        }
+        let id = BatchId { gateway: GATEWAY, epoch: Boot(1), seq: BatchSeq(seq) };
+        Entry {
+            index: LogIndex(index),
+            term: Term(term),
+            time: ClusterTime(time_ms),
+            kind: EntryKind::Batch,
+            payload: builder.finish(id),
+        }
+    }
+
+    const GATEWAY: GatewayId =
+        GatewayId { server: ServerId(1), incarnation: Incarnation(1), admitted: LogIndex(0) };
+
+    #[test]
+    fn replay_counts_a_batch_once_that_was_appended_twice() {
+        let mut machine = StateMachine::default();
+        machine.set_members([GATEWAY].into_iter());
+        for index in 1..=3 {
+            replay(&mut machine, &entry(index, 1, 1000, index.min(2), &["INCR n"]));
+        }
+        assert_eq!(machine.store().get(b"n").map(|item| item.value), Some(&b"2"[..]));
+    }
+
+    #[test]
+    fn replay_gives_leases_the_time_back_in_which_nobody_led() {
+        let mut machine = StateMachine::default();
+        machine.set_members([GATEWAY].into_iter());
+        let lines = ["LEASE GRANT 1000 7", "SET held 1 LEASE 7"];
+        replay(&mut machine, &entry(1, 1, 1000, 1, &lines));
+        // The next leader's first entry; then one of its own that comes too late.
+        for (index, term, time_ms, is_alive) in [(2, 2, 6000, true), (3, 2, 12_000, false)] {
+            replay(&mut machine, &entry(index, term, time_ms, index, &["SET other 1"]));
+            assert_eq!(machine.store().get(b"held").is_some(), is_alive, "entry {index}");
+        }
+    }
+}

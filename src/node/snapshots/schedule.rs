@@ -1,0 +1,115 @@
+//! Decides when to take a snapshot.
+
+use bytes::Bytes;
+
+use super::Snapshots;
+use crate::config::Settings;
+use crate::limits;
+use crate::node::replica::Replica;
+use crate::node::replies::loading;
+use crate::proto::entry::EntryKind;
+use crate::proto::reply::Reply;
+use crate::types::{Instant, LogIndex, Room, SnapshotId};
+
+impl Snapshots {
+    /// `RAFT SNAPSHOT`: one is begun at the end of this turn, unless everything is in one already.
+    /// Returns which one is being taken in its place.
+    fn ask_for_snapshot(&mut self) -> Option<SnapshotId> {
+        let taking = self.taking();
+        self.is_asked |= taking.is_none();
+        taking
+    }
+
+    /// Whether a snapshot was asked for or is being taken.
+    pub fn is_snapshot_wanted(&self) -> bool {
+        self.is_asked || self.taking().is_some()
+    }
+
+    pub(super) fn is_snapshot_due(
+        &mut self,
+        config: &Settings,
+        replica: &mut Replica,
+        now: Instant,
+    ) -> bool {
+        let snapshots = &*self;
+        let is_amid_entry = replica.is_mid_entry();
+        let is_busy = is_amid_entry || snapshots.taking.is_some() || snapshots.loading.is_some();
+        let pinned = replica.raft().pinned_snapshot(now);
+        // Another one would leave its file in place, this one the last to do so.
+        let is_newest = pinned.is_none() || pinned == replica.raft().snapshot().map(|(id, _)| id);
+        if is_busy || !is_newest || now < snapshots.retry_at {
+            return false;
+        }
+        let is_urgent =
+            snapshots.is_asked || replica.raft().wants_snapshot() || self.lacks_room(replica, now);
+        if is_urgent && !has_news(replica) {
+            // A follower may wait for another snapshot than the last: that takes another entry.
+            let is_idle = replica.raft().log().last_index() == replica.last_applied();
+            if replica.raft().wants_snapshot() && is_idle {
+                replica.raft_mut().propose(now, EntryKind::Empty, Bytes::new());
+            }
+            if std::mem::take(&mut self.is_asked) && replica.raft().snapshot().is_some() {
+                // The last one holds everything: who waits for LASTSAVE to move has what he wants.
+                self.last_save = replica.estimate(now);
+            }
+            return false;
+        }
+        let mut threshold = snapshot_threshold(config, replica);
+        if self.exports.is_at_work(now) {
+            threshold = threshold.saturating_mul(limits::EXPORT_DEFERS);
+        }
+        let is_grown = self.logged_bytes >= threshold;
+        is_urgent || (is_grown && pinned.is_none() && has_news(replica))
+    }
+
+    /// Whether a snapshot is the way to get space: the log behind the last one goes with the next. It
+    /// takes some itself, so it isn't tried all the time; nor before the log has reached the disk.
+    fn lacks_room(&mut self, replica: &Replica, now: Instant) -> bool {
+        let is_durable = replica.raft().durable_index() >= replica.last_applied();
+        let lacks_room = replica.room().state != Room::Ample && has_news(replica) && is_durable;
+        if lacks_room {
+            self.retry_at = now.after(limits::SNAPSHOT_RETRY);
+        }
+        lacks_room
+    }
+
+    /// How much more log makes the next snapshot due.
+    pub(super) fn bytes_to_snapshot(&self, config: &Settings, replica: &Replica) -> u64 {
+        snapshot_threshold(config, replica).saturating_sub(self.logged_bytes)
+    }
+
+    /// `RAFT SNAPSHOT`: takes one now.
+    pub fn raft_snapshot(&mut self) -> Reply {
+        if let Some(percent) = self.loading_percent() {
+            return loading(percent);
+        }
+        match self.ask_for_snapshot() {
+            None => Reply::OK,
+            Some(id) => {
+                let index = id.index;
+                let text = format!("ERR a snapshot at index {index} is being taken already");
+                Reply::Error(text.into())
+            }
+        }
+    }
+}
+
+/// Whether something was applied that the newest snapshot doesn't include.
+fn has_news(replica: &Replica) -> bool {
+    let newest = replica.raft().snapshot().map_or(LogIndex::ZERO, |(newest, _)| newest.index);
+    let applied = replica.machine().last_applied();
+    // No log of ours begins without a membership, and no snapshot can do without one.
+    applied > newest && replica.raft().membership_at(applied).is_some()
+}
+
+/// So many bytes of log make a snapshot due: twice as many as the last one has at least, so that
+/// of what is written snapshots are no more than a third. But for very large ones: a start holds
+/// the log behind the newest in memory.
+pub(super) fn snapshot_threshold(config: &Settings, replica: &Replica) -> u64 {
+    let by_size = last_doubled(replica).min(limits::SNAPSHOT_LOG_BYTES_DOUBLED);
+    config.storage.snapshot_log_bytes.max(by_size)
+}
+
+pub(super) fn last_doubled(replica: &Replica) -> u64 {
+    replica.raft().snapshot().map_or(0, |(_, bytes)| bytes.saturating_mul(2))
+}

@@ -1,0 +1,234 @@
+//! Delivers changes to watchers, subscribers and tracking clients, and commands to monitors.
+//!
+//! Each node serves its own clients from its change history. Delivery follows the last reply of a
+//! turn, so no client is notified of a change before the reply that it invalidates.
+
+mod monitors;
+mod pubsub;
+mod tracking;
+mod watches;
+
+use monitors::Monitors;
+use pubsub::Subscribers;
+use tracking::Trackers;
+use watches::Watches;
+
+use super::clients::Clients;
+use super::effect::Effect;
+use super::queues::{Queue, queue};
+use super::replica::Replica;
+use super::replies::split_address;
+use crate::config::Settings;
+use crate::kv::commands::ConnectionCommand;
+use crate::kv::commands::server::watches::parse as parse_watch;
+use crate::kv::state::history::{History, Position};
+use crate::limits;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, Instant, Revision};
+
+/// Everyone who is told, and how far that has come.
+#[derive(Default, Debug)]
+pub struct Subscriptions {
+    /// Watches of prefixes.
+    watches: Watches,
+    /// Subscriptions to channels.
+    subscribers: Subscribers,
+    /// What clients keep that they have read.
+    trackers: Trackers,
+
+    /// Clients that are shown all commands.
+    monitors: Monitors,
+    /// What is in front of this was told.
+    position: Position,
+    /// It was told up to this revision.
+    fed: Revision,
+    /// The address of the last leader that this node knew.
+    leader: String,
+    /// Whether this node knew then that it had all that was committed a moment ago.
+    was_up_to_date: bool,
+}
+
+impl Subscriptions {
+    /// Whether a client waits for what it is told, and has no reason to say anything.
+    pub fn has(&self, client: ClientId) -> bool {
+        self.subscribers.count(client) > 0
+            || self.watches.of_client(client) > 0
+            || self.monitors.has(client)
+    }
+
+    /// A client is gone.
+    pub fn leave(&mut self, client: ClientId) {
+        self.watches.end_all(client);
+        self.subscribers.end_all(client);
+        self.trackers.end(client);
+        self.monitors.end(client);
+    }
+
+    /// Whether so many changes are undelivered that the history could drop some within this turn.
+    pub fn is_falling_behind(&self, history: &History) -> bool {
+        history.bytes_behind(self.position) > limits::HISTORY_BYTES / 16
+    }
+
+    pub fn subscribers(&self) -> &Subscribers {
+        &self.subscribers
+    }
+
+    pub fn monitors(&self) -> &Monitors {
+        &self.monitors
+    }
+
+    pub fn trackers(&self) -> &Trackers {
+        &self.trackers
+    }
+
+    pub fn trackers_mut(&mut self) -> &mut Trackers {
+        &mut self.trackers
+    }
+
+    /// The client's socket has accepted pushed data, so its lagging watches can continue.
+    pub fn drained(&mut self, client: ClientId) {
+        self.watches.drained(client);
+    }
+
+    /// When there is something to deliver even if nothing else happens.
+    pub fn deadline(&self) -> Instant {
+        if self.subscribers.has_more() { Instant::ZERO } else { self.watches.deadline() }
+    }
+
+    pub fn queues(&self) -> [Queue; 3] {
+        let tracked_most = limits::TRACKED_BYTES + limits::KEY_BYTES + limits::WATCH_BYTES;
+        [
+            queue("WATCHES_BYTES", self.watches.bytes(), limits::WATCHES_BYTES),
+            queue("WATCHES_BYTES (subscriptions)", self.subscribers.bytes(), limits::WATCHES_BYTES),
+            queue("TRACKED_BYTES", self.trackers.bytes(), tracked_most),
+        ]
+    }
+
+    /// Whether nobody is told of anything.
+    pub fn is_empty(&self) -> bool {
+        let listens = !self.watches.is_empty() || !self.subscribers.is_empty();
+        !listens && self.trackers.is_empty()
+    }
+}
+
+impl Subscriptions {
+    /// Another node leads: who asked SENTINEL may listen for that, as it does to Redis's.
+    pub fn announce_leader(
+        &mut self,
+        config: &Settings,
+        replica: &Replica,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(leader) = replica.leader_member().map(|member| member.client.clone()) else {
+            return;
+        };
+        let before = std::mem::replace(&mut self.leader, leader.clone());
+        if before.is_empty() || before == leader {
+            return;
+        }
+        let [(old_host, old_port), (host, port)] = [&before, &leader].map(|it| split_address(it));
+        let name = &config.cluster.name;
+        let text = format!("{name} {old_host} {old_port} {host} {port}");
+
+        self.subscribers.announce(b"+switch-master", &text, clients, effects);
+    }
+
+    /// Tells everyone what has changed since it was last called.
+    pub fn deliver(
+        &mut self,
+        config: &Settings,
+        replica: &Replica,
+        clients: &mut Clients,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let store = replica.store();
+        let (history, revision) = (store.history(), store.revision());
+
+        if !self.is_empty() {
+            let Subscriptions { watches, subscribers, trackers, position, fed, .. } = self;
+            let flags = config.client.notify_keyspace_events;
+            if !subscribers.is_empty() {
+                subscribers.feed(history, *position, flags, clients, effects);
+            }
+            if !trackers.is_empty() {
+                trackers.feed(history, *position, subscribers, clients, effects);
+            }
+            watches.feed(history, *position, *fed, revision, clients, effects);
+            let is_up_to_date = replica.raft().staleness(now) < limits::WATCH_MARK_INTERVAL;
+            watches.mark(now, is_up_to_date.then_some(revision), clients, effects);
+            if std::mem::replace(&mut self.was_up_to_date, is_up_to_date) && !is_up_to_date {
+                // Whatever clients keep may have changed, and this node would not hear of it.
+                self.trackers.invalidate_all(&self.subscribers, clients, effects);
+            }
+        }
+        self.position = history.end();
+        self.fed = revision;
+    }
+
+    /// The state machine is another one, made from a snapshot.
+    pub fn reset(&mut self, replica: &Replica, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        let store = replica.store();
+
+        self.watches.begin_anew(self.fed);
+        self.subscribers.begin_anew(clients, effects);
+        self.trackers.invalidate_all(&self.subscribers, clients, effects);
+
+        self.position = store.history().end();
+        self.fed = store.revision();
+    }
+
+    /// Carries out KWATCH and KUNWATCH.
+    pub fn watch_command(
+        &mut self,
+        replica: &Replica,
+        now: Instant,
+        id: ClientId,
+        command: ConnectionCommand,
+        args: Args<'_>,
+    ) -> Reply {
+        let watches = &mut self.watches;
+        match command {
+            ConnectionCommand::KUnwatch if args.len() == 1 => Reply::count(watches.end_all(id)),
+            ConnectionCommand::KUnwatch => {
+                Reply::count(args.iter().skip(1).filter(|prefix| watches.end(id, prefix)).count())
+            }
+            ConnectionCommand::KWatch => self.begin_watch(replica, now, id, args),
+            _ => unreachable!("connection_command sends only these here"),
+        }
+    }
+
+    /// KWATCH: answers the revision behind which the changes follow.
+    fn begin_watch(
+        &mut self,
+        replica: &Replica,
+        now: Instant,
+        id: ClientId,
+        args: Args<'_>,
+    ) -> Reply {
+        let watch = match parse_watch(args) {
+            Ok(watch) => watch,
+            Err(error) => return error.reply(),
+        };
+        let store = replica.store();
+        let after = watch.from.unwrap_or(store.revision());
+        let floor = store.history().floor();
+        if after < floor {
+            let text = format!(
+                "COMPACTED {floor} changes up to this revision are gone: read the keys, and watch \
+                 from the revision of what was read"
+            );
+            return Reply::Error(text.into());
+        }
+        let watches = &mut self.watches;
+        if watches.of_client(id) >= limits::CLIENT_WATCHES {
+            return Reply::Error("ERR too many watches of this client".into());
+        }
+        match watches.begin(now, id, watch.prefix, after) {
+            true => Reply::Integer(after.signed()),
+            false => Reply::Error("ERR too many watches on this node".into()),
+        }
+    }
+}

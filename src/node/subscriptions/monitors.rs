@@ -1,0 +1,59 @@
+//! MONITOR. A command is shown when this node accepts it, before it is committed.
+//!
+//! A monitor that reads too slowly is disconnected.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::Subscriptions;
+use crate::limits;
+use crate::node::clients::Clients;
+use crate::node::effect::Effect;
+use crate::node::replies::SILENCE;
+use crate::proto::reply::Reply;
+use crate::types::ClientId;
+
+/// Who monitors.
+#[derive(Default, Debug)]
+pub struct Monitors {
+    clients: BTreeSet<ClientId>,
+}
+
+impl Monitors {
+    /// Whether this client monitors.
+    pub fn has(&self, client: ClientId) -> bool {
+        self.clients.contains(&client)
+    }
+
+    /// A client is gone, or was reset.
+    pub fn end(&mut self, client: ClientId) {
+        self.clients.remove(&client);
+    }
+
+    /// Sends `line` to every monitor.
+    pub fn show(&self, line: &Bytes, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        for monitor in &self.clients {
+            clients.push_or_cut(*monitor, line.clone(), effects);
+        }
+    }
+
+    /// Whether nobody monitors.
+    pub fn is_empty(&self) -> bool {
+        self.clients.is_empty()
+    }
+}
+
+impl Subscriptions {
+    /// MONITOR. Said a second time it has no answer, as in Redis.
+    pub fn begin_monitor(&mut self, id: ClientId) -> Reply {
+        let monitors = &mut self.monitors.clients;
+        if monitors.len() >= limits::MONITORS && !monitors.contains(&id) {
+            return Reply::Error("ERR too many monitors on this node".into());
+        }
+        match monitors.insert(id) {
+            true => Reply::OK,
+            false => SILENCE,
+        }
+    }
+}

@@ -1,0 +1,596 @@
+//! Channel and pattern subscriptions, and keyspace notifications.
+//!
+//! Messages travel through the log, so subscribers on all nodes see one order. Nothing is kept for
+//! absent subscribers, and delivery per turn is bounded.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use super::Subscriptions;
+use crate::config::NotifyFlags;
+use crate::kv::commands::ConnectionCommand;
+use crate::kv::commands::server::general::ServerCommand;
+use crate::kv::commands::server::pubsub;
+use crate::kv::glob;
+use crate::kv::state::history::{Change, ChangeKind, History, Position};
+use crate::limits;
+use crate::node::clients::Clients;
+use crate::node::effect::Effect;
+use crate::node::replica::Replica;
+use crate::proto::args::Args;
+use crate::proto::reply::{Protocol, Reply, push_bulk, push_count, push_nil, push_number};
+use crate::types::ClientId;
+
+type Name = Box<[u8]>;
+
+/// Who listens, each with the end of the history when it began: what is in front of that, and has yet
+/// to be told, was said before it came.
+type Audience = BTreeMap<ClientId, Position>;
+
+/// Who listens to what.
+#[derive(Default, Debug)]
+pub struct Subscribers {
+    channels: BTreeMap<Name, Audience>,
+    patterns: BTreeMap<Name, Audience>,
+    /// How many patterns have their first wildcard at each place.
+    wildcards_at: BTreeMap<usize, usize>,
+    of_clients: BTreeMap<ClientId, ClientChannels>,
+    bytes: usize,
+    /// Where to go on, if the last turn had no time for all.
+    left_at: Option<Position>,
+}
+
+/// What one client listens to.
+#[derive(Default, Debug)]
+struct ClientChannels {
+    channels: BTreeSet<Name>,
+    patterns: BTreeSet<Name>,
+}
+
+/// Channels, or patterns of channels.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Kind {
+    Channel,
+    Pattern,
+}
+
+impl Kind {
+    fn begun(self) -> &'static [u8] {
+        match self {
+            Kind::Channel => b"subscribe",
+            Kind::Pattern => b"psubscribe",
+        }
+    }
+
+    fn ended(self) -> &'static [u8] {
+        match self {
+            Kind::Channel => b"unsubscribe",
+            Kind::Pattern => b"punsubscribe",
+        }
+    }
+}
+
+/// What a pattern is literal up to.
+const WILDCARDS: [u8; 4] = *b"*?[\\";
+
+/// Where that is; behind its end for one that has none.
+fn wildcard_at(pattern: &[u8]) -> usize {
+    pattern.iter().position(|byte| WILDCARDS.contains(byte)).unwrap_or(pattern.len())
+}
+
+fn name_bytes(name: &[u8]) -> usize {
+    limits::WATCH_BYTES + name.len()
+}
+
+fn begin(out: &mut Vec<u8>, protocol: Protocol, count: usize) {
+    let marker = if protocol == Protocol::Resp3 { b'>' } else { b'*' };
+    push_count(out, marker, count);
+}
+
+/// A message to who listens to this channel, by its name or by a pattern.
+fn message(protocol: Protocol, pattern: Option<&[u8]>, channel: &[u8], parts: &[&[u8]]) -> Bytes {
+    let mut out = Vec::new();
+    begin(&mut out, protocol, if pattern.is_some() { 4 } else { 3 });
+    match pattern {
+        None => push_bulk(&mut out, b"message"),
+        Some(pattern) => {
+            push_bulk(&mut out, b"pmessage");
+            push_bulk(&mut out, pattern);
+        }
+    }
+    push_bulk(&mut out, channel);
+    push_bulk(&mut out, &parts.concat());
+    Bytes::from(out)
+}
+
+impl Subscribers {
+    /// Whether nobody listens.
+    pub fn is_empty(&self) -> bool {
+        self.of_clients.is_empty()
+    }
+
+    /// How many channels and patterns a client listens to.
+    pub fn count(&self, client: ClientId) -> usize {
+        let (channels, patterns) = self.counts(client);
+        channels + patterns
+    }
+
+    /// How many channels, and how many patterns.
+    pub fn counts(&self, client: ClientId) -> (usize, usize) {
+        let subscriptions = self.of_clients.get(&client);
+        subscriptions.map_or((0, 0), |one| (one.channels.len(), one.patterns.len()))
+    }
+
+    /// How many channels and patterns somebody listens to.
+    pub fn heard(&self) -> (usize, usize) {
+        (self.channels.len(), self.patterns.len())
+    }
+
+    /// What all subscriptions count, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// How many times a message to this channel is told on this node. Adds to `steps` what it took to
+    /// compare patterns with it.
+    pub fn receivers(&self, channel: &[u8], steps: &mut usize) -> usize {
+        let by_name = self.channels.get(channel).map_or(0, Audience::len);
+        let likely = self.likely_patterns(channel).into_iter();
+        let matching = likely.filter(|(pattern, _)| glob::matches_counted(pattern, channel, steps));
+        by_name + matching.map(|(_, listeners)| listeners.len()).sum::<usize>()
+    }
+
+    /// The patterns that begin as the channel does, up to their first wildcard, in their order: a
+    /// thousand PUBLISH in a turn can't be compared with thousands of patterns each.
+    fn likely_patterns(&self, channel: &[u8]) -> Vec<(&[u8], &Audience)> {
+        let mut likely = Vec::new();
+        for at in self.wildcards_at.keys().take_while(|at| **at <= channel.len()) {
+            for wildcard in WILDCARDS {
+                let start = [&channel[..*at], &[wildcard]].concat();
+                let from = (Bound::Included(&start[..]), Bound::Unbounded);
+                let behind = self.patterns.range::<[u8], _>(from);
+                let same = behind.take_while(|(pattern, _)| pattern.starts_with(&start));
+                likely.extend(same.map(|(pattern, listeners)| (&**pattern, listeners)));
+            }
+        }
+        if wildcard_at(channel) == channel.len()
+            && let Some((pattern, listeners)) = self.patterns.get_key_value(channel)
+        {
+            likely.push((pattern, listeners));
+        }
+        likely.sort_unstable_by_key(|(pattern, _)| *pattern);
+        likely
+    }
+
+    /// A client is gone, or wants to hear nothing any more.
+    pub fn end_all(&mut self, client: ClientId) {
+        let Some(subscriptions) = self.of_clients.remove(&client) else {
+            return;
+        };
+        for name in subscriptions.channels {
+            self.leave(Kind::Channel, client, &name);
+        }
+        for name in subscriptions.patterns {
+            self.leave(Kind::Pattern, client, &name);
+        }
+    }
+
+    fn leave(&mut self, kind: Kind, client: ClientId, name: &[u8]) {
+        let all = match kind {
+            Kind::Channel => &mut self.channels,
+            Kind::Pattern => &mut self.patterns,
+        };
+        let listeners = all.get_mut(name).expect("each subscription is in both places");
+        listeners.remove(&client);
+        if listeners.is_empty() {
+            all.remove(name);
+            if kind == Kind::Pattern {
+                let at = wildcard_at(name);
+                let count = self.wildcards_at.get_mut(&at).expect("each pattern was counted");
+                *count -= 1;
+                if *count == 0 {
+                    self.wildcards_at.remove(&at);
+                }
+            }
+        }
+        self.bytes -= name_bytes(name);
+        if self.of_clients.is_empty() {
+            // Nobody is there to be told the rest.
+            self.left_at = None;
+        }
+    }
+
+    /// `end` is where the history ends now. False: at a bound, nothing was done.
+    fn begin(&mut self, kind: Kind, client: ClientId, name: &[u8], end: Position) -> bool {
+        let is_full = self.patterns.len() >= limits::PATTERNS;
+        if self.bytes + name_bytes(name) > limits::WATCHES_BYTES
+            || kind == Kind::Pattern && is_full && !self.patterns.contains_key(name)
+        {
+            return false;
+        }
+        let own = self.of_clients.entry(client).or_default();
+        let (own, all) = match kind {
+            Kind::Channel => (&mut own.channels, &mut self.channels),
+            Kind::Pattern => (&mut own.patterns, &mut self.patterns),
+        };
+        if own.insert(name.into()) {
+            let listeners = all.entry(name.into()).or_default();
+            if kind == Kind::Pattern && listeners.is_empty() {
+                *self.wildcards_at.entry(wildcard_at(name)).or_default() += 1;
+            }
+            listeners.insert(client, end);
+            self.bytes += name_bytes(name);
+        }
+        true
+    }
+
+    fn end(&mut self, kind: Kind, client: ClientId, name: &[u8]) {
+        let Some(subscriptions) = self.of_clients.get_mut(&client) else {
+            return;
+        };
+        let own = match kind {
+            Kind::Channel => &mut subscriptions.channels,
+            Kind::Pattern => &mut subscriptions.patterns,
+        };
+        let was_there = own.remove(name);
+        if subscriptions.channels.is_empty() && subscriptions.patterns.is_empty() {
+            self.of_clients.remove(&client);
+        }
+        if was_there {
+            self.leave(kind, client, name);
+        }
+    }
+
+    fn names(&self, kind: Kind, client: ClientId) -> Vec<Name> {
+        let subscriptions = self.of_clients.get(&client);
+        let names = subscriptions.map(|one| match kind {
+            Kind::Channel => &one.channels,
+            Kind::Pattern => &one.patterns,
+        });
+        names.into_iter().flatten().cloned().collect()
+    }
+
+    /// Tells everyone who listens to this channel since before `behind`, the place behind what is
+    /// told. The message comes in parts, so that it is only put together where somebody listens.
+    /// Returns what it counts towards [`limits::SUBSCRIBERS_TOLD_BYTES`].
+    fn tell(
+        &self,
+        behind: Position,
+        channel: &[u8],
+        parts: &[&[u8]],
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) -> usize {
+        let likely = self.likely_patterns(channel);
+        let mut steps = likely.len() * limits::PATTERN_COST_BYTES;
+        let mut cost = 0;
+        let by_name = self.channels.get(channel).map(|listeners| (None, listeners));
+        let matching = likely
+            .into_iter()
+            .filter(|(pattern, _)| glob::matches_counted(pattern, channel, &mut steps));
+        let by_pattern = matching.map(|(pattern, listeners)| (Some(pattern), listeners));
+        for (pattern, listeners) in by_name.into_iter().chain(by_pattern) {
+            let mut made: [Option<Bytes>; 2] = [None, None];
+            for (client, _) in listeners.iter().filter(|(_, since)| **since < behind) {
+                let Some(protocol) = clients.protocol(*client) else { continue };
+                let made = &mut made[protocol as usize];
+                let bytes =
+                    made.get_or_insert_with(|| message(protocol, pattern, channel, parts)).clone();
+                cost += limits::WATCH_BYTES + bytes.len();
+                clients.push_or_cut(*client, bytes, effects);
+            }
+        }
+        cost + steps
+    }
+
+    /// Tells everyone who listens to this channel of what is in no history.
+    pub fn announce(
+        &self,
+        channel: &[u8],
+        text: &str,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.tell(Position::END, channel, &[text.as_bytes()], clients, effects);
+    }
+
+    /// Whether the next turn has more to tell without anything happening.
+    pub fn has_more(&self) -> bool {
+        self.left_at.is_some()
+    }
+
+    /// The history is another one, behind an installed snapshot, which has no messages. Who is closed
+    /// knows that it has missed something; who is told nothing does not.
+    pub fn begin_anew(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        self.left_at = None;
+        self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
+        let audiences = self.channels.values_mut().chain(self.patterns.values_mut());
+        audiences.flat_map(Audience::values_mut).for_each(|since| *since = Position::default());
+    }
+
+    /// Tells what was published, and what has changed as far as `flags` want it told, behind `from`
+    /// or what an earlier turn has left: as much as a turn may.
+    pub fn feed(
+        &mut self,
+        history: &History,
+        from: Position,
+        flags: NotifyFlags,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        let mut position = self.left_at.take().unwrap_or(from);
+        if !history.has(position) {
+            // So much has changed since that it is gone.
+            self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
+            return;
+        }
+        let mut cost = 0;
+        while let Some(change) = history.next(&mut position) {
+            cost += self.tell_change(position, &change, flags, clients, effects);
+            if cost >= limits::SUBSCRIBERS_TOLD_BYTES {
+                self.left_at = (position < history.end()).then_some(position);
+                return;
+            }
+        }
+    }
+
+    /// The same of one change, which `behind` is the place behind.
+    fn tell_change(
+        &self,
+        behind: Position,
+        change: &Change<'_>,
+        flags: NotifyFlags,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) -> usize {
+        if change.kind == ChangeKind::Message {
+            return self.tell(behind, change.key, &[change.value], clients, effects);
+        }
+        let mut cost = 0;
+        for (event, _) in pubsub::events(change).filter(|(_, class)| flags.contains(*class)) {
+            if flags.contains(NotifyFlags::KEYSPACE) {
+                let channel = [b"__keyspace@0__:", change.key].concat();
+                cost += self.tell(behind, &channel, &[event.as_bytes()], clients, effects);
+            }
+            if flags.contains(NotifyFlags::KEYEVENT) {
+                let channel = [b"__keyevent@0__:", event.as_bytes()].concat();
+                cost += self.tell(behind, &channel, &[change.key], clients, effects);
+            }
+        }
+        cost
+    }
+
+    /// The names of channels that somebody listens to, those that match the pattern. Adds to `steps`
+    /// what it took to find them.
+    fn active(&self, pattern: Option<&[u8]>, steps: &mut usize) -> Reply {
+        *steps += self.channels.len() * limits::PASSED_WORK;
+        let wanted = |name: &&Name| {
+            pattern.is_none_or(|pattern| glob::matches_counted(pattern, name, steps))
+        };
+        Reply::Array(self.channels.keys().filter(wanted).map(|name| Reply::bulk(name)).collect())
+    }
+}
+
+impl Subscriptions {
+    /// Carries out SUBSCRIBE and its family, and PUBSUB.
+    pub fn subscription_command(
+        &mut self,
+        replica: &Replica,
+        clients: &mut Clients,
+        id: ClientId,
+        command: ConnectionCommand,
+        args: Args<'_>,
+    ) -> Reply {
+        use ConnectionCommand as C;
+        let Some(protocol) = clients.protocol(id) else {
+            return Reply::OK;
+        };
+        let end = replica.store().history().end();
+        let subscribers = &mut self.subscribers;
+        match command {
+            C::Subscribe => subscribe(subscribers, Kind::Channel, id, protocol, end, args),
+            C::PSubscribe => subscribe(subscribers, Kind::Pattern, id, protocol, end, args),
+            C::Unsubscribe => unsubscribe(subscribers, Kind::Channel, id, protocol, args),
+            C::PUnsubscribe => unsubscribe(subscribers, Kind::Pattern, id, protocol, args),
+            C::PubSubChannels => {
+                let mut steps = 0;
+                let names = subscribers.active(args.get(2), &mut steps);
+                replica.store().work().add(steps);
+                names
+            }
+            C::PubSubNumPat => Reply::count(subscribers.patterns.len()),
+            C::PubSubNumSub => {
+                let count = |channel| subscribers.channels.get(channel).map_or(0, Audience::len);
+                let pair = |channel| [Reply::bulk(channel), Reply::count(count(channel))];
+                Reply::Array(args.iter().skip(2).flat_map(pair).collect())
+            }
+            _ => unreachable!("connection_command sends only these here"),
+        }
+    }
+
+    /// Whether this client's connection takes only what concerns its subscriptions: in RESP2 a reply
+    /// and a message look alike.
+    pub fn is_restricted(
+        &mut self,
+        clients: &mut Clients,
+        id: ClientId,
+        command: Option<ConnectionCommand>,
+    ) -> bool {
+        use ConnectionCommand as C;
+        let is_allowed = matches!(
+            command,
+            Some(
+                C::Subscribe
+                    | C::PSubscribe
+                    | C::Unsubscribe
+                    | C::PUnsubscribe
+                    | C::KWatch
+                    | C::KUnwatch
+                    | C::Ping
+                    | C::Quit
+                    | C::Server(ServerCommand::Reset)
+            )
+        );
+        !is_allowed && self.listens_in_resp2(clients, id)
+    }
+
+    /// Whether messages come to this client as arrays, which replies could be taken for.
+    pub fn listens_in_resp2(&mut self, clients: &mut Clients, id: ClientId) -> bool {
+        let listens = self.subscribers.count(id) + self.watches.of_client(id) > 0;
+        listens && clients.protocol(id) == Some(Protocol::Resp2)
+    }
+}
+
+/// What each name is answered with: all of it is one command's reply.
+fn subscribe(
+    subscribers: &mut Subscribers,
+    kind: Kind,
+    id: ClientId,
+    protocol: Protocol,
+    end: Position,
+    args: Args<'_>,
+) -> Reply {
+    let mut out = Vec::new();
+    for name in args.iter().skip(1) {
+        if !subscribers.begin(kind, id, name, end) {
+            return Reply::Error("ERR too many subscriptions on this node".into());
+        }
+        confirm(&mut out, protocol, kind.begun(), Some(name), subscribers.count(id));
+    }
+    Reply::Encoded(Bytes::from(out))
+}
+
+fn unsubscribe(
+    subscribers: &mut Subscribers,
+    kind: Kind,
+    id: ClientId,
+    protocol: Protocol,
+    args: Args<'_>,
+) -> Reply {
+    let names = match args.len() {
+        1 => subscribers.names(kind, id),
+        _ => args.iter().skip(1).map(Name::from).collect(),
+    };
+    let mut out = Vec::new();
+    for name in &names {
+        subscribers.end(kind, id, name);
+        confirm(&mut out, protocol, kind.ended(), Some(name), subscribers.count(id));
+    }
+    if names.is_empty() {
+        confirm(&mut out, protocol, kind.ended(), None, subscribers.count(id));
+    }
+    Reply::Encoded(Bytes::from(out))
+}
+
+fn confirm(out: &mut Vec<u8>, protocol: Protocol, word: &[u8], name: Option<&[u8]>, count: usize) {
+    begin(out, protocol, 3);
+    push_bulk(out, word);
+    match name {
+        Some(name) => push_bulk(out, name),
+        None => push_nil(out, protocol, b"$-1\r\n"),
+    }
+    push_number(out, i64::try_from(count).expect("subscriptions are bounded"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::state::store::Store;
+    const CHANNEL: &[u8] = b"__keyspace@0__:news";
+
+    /// 300 messages to 3,000 subscribers held the loop for 160 ms.
+    #[test]
+    fn feed_tells_so_much_in_a_turn_and_all_in_the_end() {
+        // 1. Two thousand listen; more is published than one turn may tell.
+        const LISTENERS: usize = 2000;
+        const MESSAGES: usize = 50;
+        let (mut clients, mut subscribers) = (Clients::default(), Subscribers::default());
+        let (mut store, flags) = (Store::new(), NotifyFlags::parse(b"KA").unwrap());
+        let start = store.history().end();
+        for slot in 0..LISTENERS as u32 {
+            let id = clients.arrive_at(slot);
+            assert!(subscribers.begin(Kind::Channel, id, CHANNEL, start));
+        }
+        for _ in 0..MESSAGES {
+            store.set(b"news", b"text", None);
+        }
+        let mut effects = Vec::new();
+        subscribers.feed(store.history(), start, flags, &mut clients, &mut effects);
+        let message = message(Protocol::Resp2, None, CHANNEL, &[b"set"]).len();
+        let most = limits::SUBSCRIBERS_TOLD_BYTES / (limits::WATCH_BYTES + message) + LISTENERS;
+        assert!(effects.len() <= most, "{} pushes in one turn", effects.len());
+        assert!(subscribers.has_more());
+
+        // 2. Who comes now hears nothing of what was published before.
+        let end = store.history().end();
+        let late = clients.arrive_at(LISTENERS as u32);
+        assert!(subscribers.begin(Kind::Channel, late, CHANNEL, end));
+        while subscribers.has_more() {
+            subscribers.feed(store.history(), end, flags, &mut clients, &mut effects);
+        }
+        assert_eq!(effects.len(), LISTENERS * MESSAGES);
+
+        // 3. And all of what is published behind that.
+        store.set(b"news", b"text", None);
+        subscribers.feed(store.history(), end, flags, &mut clients, &mut effects);
+        assert_eq!(effects.len(), LISTENERS * MESSAGES + LISTENERS + 1);
+    }
+
+    #[test]
+    fn feed_closes_who_would_miss_something() {
+        let (mut clients, mut subscribers) = (Clients::default(), Subscribers::default());
+        let (mut store, flags) = (Store::new(), NotifyFlags::parse(b"KA").unwrap());
+        let start = store.history().end();
+        let client = clients.arrive_at(0);
+        assert!(subscribers.begin(Kind::Channel, client, CHANNEL, start));
+        for _ in 0..=limits::HISTORY_BYTES / limits::HISTORY_CHUNK_BYTES {
+            store.set(b"news", &[b'x'; limits::HISTORY_CHUNK_BYTES], None);
+        }
+        let mut effects = Vec::new();
+        subscribers.feed(store.history(), start, flags, &mut clients, &mut effects);
+        assert!(matches!(effects[..], [Effect::Close { .. }]), "{effects:?}");
+    }
+
+    #[test]
+    fn likely_patterns_are_few_and_all_that_match_in_their_order() {
+        let mut subscribers = Subscribers::default();
+        let client = ClientId { slot: 0, generation: 1 };
+        let patterns = [
+            "", "*", "**", "?ews", "[mn]ews", "\\news", "n*", "ne?s", "news", "news*", "news.*",
+            "other*", "newt*", "news*s",
+        ];
+        for pattern in patterns {
+            let pattern = pattern.as_bytes();
+            assert!(subscribers.begin(Kind::Pattern, client, pattern, Position::default()));
+        }
+        for channel in ["", "n", "news", "news.a", "news*", "news*s", "other", "\\news", "x"] {
+            let channel = channel.as_bytes();
+            let is_match = |pattern: &&[u8]| glob::matches(pattern, channel);
+            let all = subscribers.patterns.keys().map(|pattern| &**pattern).filter(is_match);
+            let likely =
+                subscribers.likely_patterns(channel).into_iter().map(|(pattern, _)| pattern);
+            assert!(all.eq(likely.filter(is_match)), "{channel:?}");
+        }
+        let likely = subscribers.likely_patterns(b"other");
+        assert_eq!(likely.len(), 6, "those that begin with a wildcard, and one: {likely:?}");
+        subscribers.end_all(client);
+        assert!(subscribers.wildcards_at.is_empty());
+    }
+
+    /// Each PUBLISH was compared with all of them: 200 past 100,000 held the loop for 1.9 s.
+    #[test]
+    fn begin_refuses_one_pattern_too_many() {
+        let mut subscribers = Subscribers::default();
+        let (one, other) =
+            (ClientId { slot: 0, generation: 1 }, ClientId { slot: 1, generation: 2 });
+        let mut begin = |client, number: usize| {
+            let pattern = format!("{number}*");
+            subscribers.begin(Kind::Pattern, client, pattern.as_bytes(), Position::default())
+        };
+        assert!((0..limits::PATTERNS).all(|number| begin(one, number)));
+        assert!(!begin(one, limits::PATTERNS));
+        assert!(begin(other, 0), "it is compared with that one already");
+    }
+}

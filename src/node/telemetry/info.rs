@@ -1,0 +1,359 @@
+//! Renders the metrics snapshot as INFO, ROLE, RAFT INFO and RAFT NODES.
+
+use std::fmt::Write;
+
+use bytes::Bytes;
+
+use super::metrics::{ClientMetrics, MemberMetrics, Metrics};
+use crate::config::Redirect;
+use crate::node::replies::split_address;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{Incarnation, LogIndex, ServerId, SnapshotId};
+
+/// Sections in the order in which INFO shows them.
+const SECTIONS: [&str; 11] = [
+    "server",
+    "clients",
+    "memory",
+    "persistence",
+    "stats",
+    "replication",
+    "cpu",
+    "raft",
+    LATENCIES,
+    "cluster",
+    "keyspace",
+];
+
+/// Shown where it is asked for by name, or all is: it grows with the commands that are used.
+const LATENCIES: &str = "latencystats";
+
+/// The version of Redis that this server answers like.
+pub const REDIS_VERSION: &str = "7.0.15";
+
+/// `INFO [section ...]`
+pub fn render(metrics: &Metrics<'_>, args: Args<'_>) -> Reply {
+    let asked = |section: &str| {
+        let is_default = section != LATENCIES;
+        args.len() == 1 && is_default
+            || args.iter().skip(1).any(|word| {
+                let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+                is("all") || is("everything") || is("default") && is_default || is(section)
+            })
+    };
+    let mut text = String::new();
+    for section in SECTIONS.into_iter().filter(|section| asked(section)) {
+        if !text.is_empty() {
+            text.push_str("\r\n");
+        }
+        let title = section[..1].to_ascii_uppercase() + &section[1..];
+        let title = if section == "cpu" { "CPU".to_owned() } else { title };
+        let _ = write!(text, "# {title}\r\n{}", section_body(metrics, section));
+    }
+    Reply::Text(Bytes::from(text))
+}
+
+fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
+    let facts = &metrics.process.facts;
+    match section {
+        "server" => {
+            let uptime = metrics.process.uptime.as_secs();
+            lines(&[
+                ("redis_version", REDIS_VERSION.to_owned()),
+                ("raftkv_version", env!("CARGO_PKG_VERSION").to_owned()),
+                ("redis_mode", "standalone".to_owned()),
+                ("os", "Linux".to_owned()),
+                ("arch_bits", "64".to_owned()),
+                ("multiplexing_api", "epoll".to_owned()),
+                ("process_id", facts.process_id.to_string()),
+                ("run_id", run_id(metrics)),
+                ("tcp_port", facts.client_port.to_string()),
+                ("uptime_in_seconds", uptime.to_string()),
+                ("uptime_in_days", (uptime / 86_400).to_string()),
+            ])
+        }
+        "clients" => lines(&[
+            ("connected_clients", metrics.clients.connected.to_string()),
+            ("maxclients", metrics.config.limits.max_clients.to_string()),
+            ("blocked_clients", metrics.clients.blocked.to_string()),
+            ("client_sessions", metrics.store.sessions.to_string()),
+            ("client_session_bytes", metrics.store.session_bytes.to_string()),
+        ]),
+        "memory" => {
+            let used = metrics.store.used_bytes;
+            lines(&[
+                ("used_memory", facts.resident_bytes.to_string()),
+                ("used_memory_human", human(facts.resident_bytes)),
+                ("used_memory_rss", facts.resident_bytes.to_string()),
+                ("used_memory_rss_human", human(facts.resident_bytes)),
+                ("used_memory_dataset", used.to_string()),
+                ("maxmemory", metrics.config.limits.max_memory.to_string()),
+                ("maxmemory_human", human(metrics.config.limits.max_memory)),
+                ("maxmemory_policy", "noeviction".to_owned()),
+            ])
+        }
+        "persistence" => persistence_section(metrics),
+        "stats" => stats_section(metrics),
+        "replication" => replication_section(metrics),
+        "cpu" => lines(&[
+            ("used_cpu_sys", seconds(facts.cpu_system_us)),
+            ("used_cpu_user", seconds(facts.cpu_user_us)),
+        ]),
+        "raft" => raft_section(metrics),
+        LATENCIES => {
+            let percentiles = metrics.process.latencies.percentiles();
+            let line = |(name, figures): &(String, String)| format!("{name}:{figures}\r\n");
+            percentiles.iter().map(line).collect()
+        }
+        "cluster" => {
+            let is_moved = metrics.config.client.redirect == Redirect::Moved;
+            lines(&[("cluster_enabled", u8::from(is_moved).to_string())])
+        }
+        _ => keyspace_section(metrics),
+    }
+}
+
+fn stats_section(metrics: &Metrics<'_>) -> String {
+    let facts = &metrics.process.facts;
+    let ClientMetrics { channels, patterns, .. } = metrics.clients;
+    lines(&[
+        ("total_connections_received", facts.connections_accepted.to_string()),
+        ("total_commands_processed", metrics.process.commands.to_string()),
+        ("total_net_input_bytes", facts.client_input_bytes.to_string()),
+        ("total_net_output_bytes", facts.client_output_bytes.to_string()),
+        ("rejected_connections", facts.connections_refused.to_string()),
+        ("evicted_keys", "0".to_owned()),
+        ("pubsub_channels", channels.to_string()),
+        ("pubsub_patterns", patterns.to_string()),
+    ])
+}
+
+fn persistence_section(metrics: &Metrics<'_>) -> String {
+    let loading = metrics.status.loading_percent;
+    let is_saving = metrics.snapshots.taking.is_some();
+    let mut text = lines(&[("loading", u8::from(loading.is_some()).to_string())]);
+    if let Some(percent) = loading {
+        text += &lines(&[("loading_loaded_perc", format!("{percent}.00"))]);
+    }
+    text + &lines(&[
+        ("aof_enabled", "1".to_owned()),
+        ("aof_rewrite_in_progress", "0".to_owned()),
+        ("rdb_bgsave_in_progress", u8::from(is_saving).to_string()),
+        ("rdb_changes_since_last_save", "0".to_owned()),
+        ("rdb_last_save_time", (metrics.snapshots.last_save.0 / 1000).to_string()),
+        (
+            "rdb_last_bgsave_status",
+            if metrics.snapshots.lacks_space { "err" } else { "ok" }.to_owned(),
+        ),
+    ])
+}
+
+fn replication_section(metrics: &Metrics<'_>) -> String {
+    let leads = metrics.is_leader();
+    let mut text = lines(&[("role", if leads { "master" } else { "slave" }.to_owned())]);
+    if leads {
+        let mut followers: Vec<_> = metrics.followers().collect();
+        let connected = followers.iter().filter(|(peer, _)| peer.is_connected).count();
+        text += &lines(&[("connected_slaves", connected.to_string())]);
+        // Who is connected comes first: a script may look at as many as were counted.
+        followers.sort_by_key(|(peer, _)| !peer.is_connected);
+        for (place, (peer, match_index)) in followers.into_iter().enumerate() {
+            let member = peer.member;
+            let (host, port) = split_address(&member.client);
+            let state = if peer.is_connected { "online" } else { "offline" };
+            let lag = peer.last_contact.map_or(0, |ago| ago.as_secs());
+            let fields =
+                format!("ip={host},port={port},state={state},offset={match_index},lag={lag}");
+            text += &format!("slave{place}:{fields}\r\n");
+        }
+    } else {
+        let (host, port) = leader_client_address(metrics).unwrap_or_default();
+        let link = if metrics.status.leader.is_some() { "up" } else { "down" };
+        text += &lines(&[
+            ("master_host", host),
+            ("master_port", port.to_string()),
+            ("master_link_status", link.to_owned()),
+        ]);
+    }
+    let offset = metrics.store.offset.to_string();
+    text + &lines(&[("master_replid", run_id(metrics)), ("master_repl_offset", offset)])
+}
+
+fn keyspace_section(metrics: &Metrics<'_>) -> String {
+    let keys = metrics.store.keys;
+    if keys == 0 {
+        return String::new();
+    }
+    let expires = metrics.store.expiring;
+    lines(&[("db0", format!("keys={keys},expires={expires},avg_ttl=0"))])
+}
+
+/// `INFO raft` and `RAFT INFO`.
+pub fn raft_section(metrics: &Metrics<'_>) -> String {
+    let status = &metrics.status;
+    let voters = metrics.members.iter().filter(|peer| peer.member.voter);
+    let learners = metrics.members.iter().filter(|peer| peer.member.is_learner());
+    let awaited: Vec<_> =
+        metrics.raft.awaited_for_upgrade.iter().map(ServerId::to_string).collect();
+    let awaited = if awaited.is_empty() { "-".to_owned() } else { awaited.join(",") };
+    lines(&[
+        ("raft_role", status.role.name().to_owned()),
+        ("raft_node_id", status.server.to_string()),
+        ("raft_cluster", metrics.config.cluster.name.clone()),
+        ("raft_term", status.current_term.to_string()),
+        ("raft_leader_id", status.leader.unwrap_or(ServerId::ZERO).to_string()),
+        ("raft_voters", voters.count().to_string()),
+        ("raft_learners", learners.count().to_string()),
+        ("raft_joint", if metrics.raft.is_joint { "yes" } else { "no" }.to_owned()),
+        ("raft_first_log_index", status.first_log_index.to_string()),
+        ("raft_last_log_index", status.last_log_index.to_string()),
+        ("raft_durable_index", metrics.raft.durable_index.to_string()),
+        ("raft_commit_index", status.commit_index.to_string()),
+        ("raft_applied_index", status.last_applied.to_string()),
+        ("raft_command_set", metrics.raft.command_set.to_string()),
+        ("raft_command_set_known", metrics.raft.known_command_set.to_string()),
+        ("raft_command_set_awaits", awaited),
+        ("raft_lineage", format!("{:016x}", metrics.raft.lineage.0)),
+        ("raft_incarnation", status.incarnation.to_string()),
+        ("raft_boot", metrics.identity.boot.to_string()),
+        ("raft_revision", metrics.store.revision.to_string()),
+        ("raft_cluster_time_ms", metrics.raft.cluster_time.to_string()),
+        ("raft_staleness_ms", metrics.raft.staleness.as_millis().to_string()),
+        ("raft_storage", metrics.process.facts.storage_engine.to_owned()),
+        ("raft_misdirected_messages", metrics.process.misdirected.to_string()),
+        ("raft_refused_messages", metrics.raft.refused_messages.to_string()),
+        ("raft_snapshot_index", snapshot_index(status.snapshot)),
+        ("raft_snapshot_term", status.snapshot.map_or(0, |(id, _)| id.term.0).to_string()),
+        ("raft_snapshot_bytes", status.snapshot.map_or(0, |(_, bytes)| bytes).to_string()),
+        ("raft_snapshot_due_after_bytes", metrics.snapshots.due_after_bytes.to_string()),
+        ("raft_disk_stalled", if metrics.raft.is_disk_stalled { "yes" } else { "no" }.to_owned()),
+        ("raft_snapshot_state", snapshot_state(metrics)),
+        ("raft_bad_snapshots", metrics.snapshots.rejected.to_string()),
+        ("raft_diverging_peers", metrics.raft.diverging_peers.to_string()),
+        ("raft_malformed_batches", metrics.raft.malformed_messages.to_string()),
+        ("raft_peer_rejects", metrics.process.facts.peer_rejects.to_string()),
+        ("raft_longest_turn_us", metrics.process.facts.longest_turn.as_micros().to_string()),
+        ("raft_recovering_reason", metrics.raft.recovering_reason.unwrap_or("-").to_owned()),
+    ])
+}
+
+/// What is being done with a snapshot now.
+fn snapshot_state(metrics: &Metrics<'_>) -> String {
+    if let Some(percent) = metrics.status.loading_percent {
+        return format!("loading,{percent}%");
+    }
+    if let Some((id, received, total)) = metrics.status.receiving {
+        let percent = received * 100 / total.max(1);
+        return format!("receiving,index={},{percent}%", id.index);
+    }
+    match metrics.snapshots.taking {
+        Some((index, percent)) => format!("taking,index={index},{percent}%"),
+        None => "idle".to_owned(),
+    }
+}
+
+/// `RAFT NODES`: a line for each member.
+pub fn nodes(metrics: &Metrics<'_>) -> Reply {
+    let last_index = metrics.status.last_log_index;
+    let is_joint = metrics.raft.is_joint;
+    let line = |peer: &MemberMetrics<'_>| {
+        let MemberMetrics { member, match_index, last_contact: contact, .. } = *peer;
+        let id = member.id;
+        let role = match (metrics.status.leader == Some(id), member.is_learner()) {
+            _ if peer.is_recovering => "recovering",
+            (true, _) => "leader",
+            (false, false) => "follower",
+            (false, true) => "learner",
+        };
+        let vote = match (member.voter, member.outgoing_voter) {
+            (true, false) if is_joint => "joining",
+            (false, true) => "leaving",
+            (true, _) => "yes",
+            (false, false) => "no",
+        };
+
+        let percent = match_index.map(|index| index.0 * 100 / last_index.0.max(1));
+        let percent = percent.map_or("-".to_owned(), |percent| format!("{percent}%"));
+        let match_index = match_index.as_ref().map_or("-".to_owned(), LogIndex::to_string);
+
+        let contact = contact.map_or("-".to_owned(), |ago| ago.as_millis().to_string());
+        let http = if member.http.is_empty() { "-" } else { &member.http };
+        format!(
+            "id={id} role={role} peer={} client={} http={http} match={match_index} link={} \
+                 vote={vote} promote={} met={} caught_up={percent} contact_ms={contact}",
+            member.peer,
+            member.client,
+            if peer.is_connected { "up" } else { "down" },
+            if member.promote { "yes" } else { "no" },
+            if member.is_met() { "yes" } else { "no" },
+        )
+    };
+    let lines: Vec<String> = metrics.members.iter().map(line).collect();
+    Reply::Text(Bytes::from(lines.join("\r\n") + "\r\n"))
+}
+
+/// `ROLE`, as Redis has it.
+pub fn role(metrics: &Metrics<'_>) -> Reply {
+    let offset = Reply::Integer(metrics.store.offset.0 as i64);
+    if metrics.is_leader() {
+        let replicas = metrics.followers().map(|(peer, match_index)| {
+            let member = peer.member;
+            let (host, port) = split_address(&member.client);
+            let words = [host, port.to_string(), match_index.to_string()];
+            Reply::Array(words.map(bulk).into())
+        });
+        return Reply::Array(vec![Reply::Word("master"), offset, Reply::Array(replicas.collect())]);
+    }
+    let (host, port) = leader_client_address(metrics).unwrap_or_default();
+    let link = if metrics.status.leader.is_some() { "connected" } else { "connect" };
+    Reply::Array(vec![
+        Reply::Word("slave"),
+        bulk(host),
+        Reply::Integer(port.into()),
+        Reply::Word(link),
+        offset,
+    ])
+}
+
+fn leader_client_address(metrics: &Metrics<'_>) -> Option<(String, u16)> {
+    let member =
+        metrics.members.iter().find(|peer| Some(peer.member.id) == metrics.status.leader)?.member;
+    Some(split_address(&member.client))
+}
+
+/// Forty hexadecimal digits, as tools expect of a run id: the process's names.
+fn run_id(metrics: &Metrics<'_>) -> String {
+    let Incarnation(incarnation) = metrics.identity.incarnation;
+    let (boot, nonce) = (metrics.identity.boot.0, metrics.identity.nonce.0);
+    format!("{incarnation:016x}{:08x}{nonce:016x}", boot & 0xffff_ffff)
+}
+
+fn snapshot_index(snapshot: Option<(SnapshotId, u64)>) -> String {
+    snapshot.map_or(LogIndex::ZERO, |(id, _)| id.index).to_string()
+}
+
+/// `name:value` lines.
+fn lines(fields: &[(&str, String)]) -> String {
+    fields.iter().map(|(name, value)| format!("{name}:{value}\r\n")).collect()
+}
+
+fn bulk(text: String) -> Reply {
+    Reply::Bulk(Bytes::from(text))
+}
+
+fn seconds(microseconds: u64) -> String {
+    format!("{}.{:06}", microseconds / 1_000_000, microseconds % 1_000_000)
+}
+
+/// Bytes as Redis shows them to people.
+fn human(bytes: u64) -> String {
+    let bytes = bytes as f64;
+    let units = [("G", 1024.0 * 1024.0 * 1024.0), ("M", 1024.0 * 1024.0), ("K", 1024.0)];
+    for (unit, size) in units {
+        if bytes >= size {
+            return format!("{:.2}{unit}", bytes / size);
+        }
+    }
+    format!("{bytes}B")
+}

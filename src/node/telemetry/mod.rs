@@ -1,0 +1,100 @@
+//! Counters, latency records and the metrics snapshot that INFO renders.
+
+pub mod info;
+pub mod latencies;
+pub mod metrics;
+pub mod slowlog;
+
+use std::time::Duration;
+
+use metrics::ProcessMetrics;
+use slowlog::Slowlog;
+
+use super::input::Facts;
+use crate::config::Settings;
+use crate::types::Instant;
+
+/// Counters and latency records. None of them is replicated.
+#[derive(Debug)]
+pub struct Telemetry {
+    started: Instant,
+    facts: Facts,
+    /// The driver's counters at the last CONFIG RESETSTAT.
+    baseline: Facts,
+    commands: u64,
+    misdirected: u64,
+    slowlog: Slowlog,
+}
+
+impl Telemetry {
+    pub fn new(now: Instant, settings: &Settings) -> Telemetry {
+        let mut telemetry = Telemetry {
+            started: now,
+            facts: Facts::default(),
+            baseline: Facts::default(),
+            commands: 0,
+            misdirected: 0,
+            slowlog: Slowlog::default(),
+        };
+        telemetry.configure(settings);
+        telemetry
+    }
+
+    /// Applies the slow log and latency monitor settings.
+    pub fn configure(&mut self, settings: &Settings) {
+        self.slowlog.slower_than_us = settings.slowlog_threshold_us;
+        self.slowlog.latency_threshold_ms = settings.latency_threshold_ms;
+        self.slowlog.set_max_len(settings.slowlog_max_len);
+    }
+
+    /// Stores the driver's latest process statistics.
+    pub fn observe(&mut self, facts: Facts) {
+        let longest_turn = self.facts.longest_turn.max(facts.longest_turn);
+        self.facts = Facts { longest_turn, ..facts };
+    }
+
+    pub fn facts(&self) -> &Facts {
+        &self.facts
+    }
+
+    pub fn count_command(&mut self) {
+        self.commands += 1;
+    }
+
+    /// Counts a packet addressed to another cluster, node or data directory.
+    pub fn count_misdirected(&mut self) {
+        self.misdirected += 1;
+    }
+
+    pub fn slowlog(&mut self) -> &mut Slowlog {
+        &mut self.slowlog
+    }
+
+    /// `CONFIG RESETSTAT`
+    pub fn reset_stats(&mut self) {
+        self.commands = 0;
+        self.slowlog.latencies.reset();
+        self.facts.longest_turn = Duration::ZERO;
+        self.baseline = self.facts.clone();
+    }
+
+    pub fn metrics(&self, now: Instant) -> ProcessMetrics<'_> {
+        let since_reset = |counter: fn(&Facts) -> u64| {
+            counter(&self.facts).saturating_sub(counter(&self.baseline))
+        };
+        let facts = Facts {
+            connections_accepted: since_reset(|facts| facts.connections_accepted),
+            connections_refused: since_reset(|facts| facts.connections_refused),
+            client_input_bytes: since_reset(|facts| facts.client_input_bytes),
+            client_output_bytes: since_reset(|facts| facts.client_output_bytes),
+            ..self.facts
+        };
+        ProcessMetrics {
+            uptime: now.since(self.started),
+            facts,
+            commands: self.commands,
+            misdirected: self.misdirected,
+            latencies: &self.slowlog.latencies,
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The order of work at the end of a turn, and the deadline for the next one.
+
+use std::time::Duration;
+
+use super::Node;
+use super::effect::Effect;
+use crate::raft::Action;
+use crate::types::{Instant, Room, SnapshotReader};
+
+impl Node {
+    /// When the next [`Input::Tick`] and [`Input::EndOfTurn`] are wanted.
+    pub fn deadline(&self, now: Instant) -> Instant {
+        let backend = &self.backend;
+        if backend.replica.has_unapplied() && backend.snapshots.may_apply(&backend.replica)
+            || backend.replica.machine().has_graveyard()
+        {
+            return Instant::ZERO;
+        }
+        // Nothing is delivered while a snapshot loads, and a past deadline would spin the loop.
+        let subscriptions = match backend.snapshots.is_loading() {
+            true => Instant::NEVER,
+            false => backend.subscriptions.deadline(),
+        };
+        let deadlines = [
+            self.frontend.deadline(backend, self.stopping.has_begun()),
+            backend.replica.raft().deadline(),
+            backend.replica.expiry_deadline(now),
+            backend.members.deadline(&backend.config),
+            backend.snapshots.deadline(backend.replica.machine().snapshot_progress()),
+            self.stopping.deadline(),
+        ];
+        deadlines.into_iter().fold(subscriptions, Instant::min)
+    }
+
+    /// A tick found something undecided for too long, or the process is about to end.
+    pub(super) fn time_out(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        let backend = &mut self.backend;
+        let is_exiting = self.stopping.is_over(now);
+        self.frontend.time_out(backend, now, is_exiting, effects);
+        let timeout =
+            if is_exiting { Duration::ZERO } else { backend.config.client.request_timeout };
+        backend.members.time_out(&mut backend.clients, now, timeout, effects);
+        if is_exiting {
+            self.stopping.abandon();
+        }
+    }
+
+    /// The end of a turn: what is committed takes effect, what is confirmed is answered, and what
+    /// came in is sent.
+    pub(super) fn end_turn(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        self.note_leadership(effects);
+        self.backend.snapshots.compact_log(&mut self.backend.replica, now);
+        self.apply_committed(now, effects);
+        self.backend.replica.stop_if_outdated(effects);
+        self.frontend.release_reads(&mut self.backend, now, effects);
+        self.frontend.release_held(&mut self.backend, now, self.stopping.has_begun(), effects);
+        self.feed_absent();
+        self.frontend.take_parked(&mut self.backend, now, effects);
+        self.frontend.advance_listings(&mut self.backend, effects);
+        self.frontend.seal_turn(&self.backend);
+        let room = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
+            Room::Exhausted.into()
+        } else {
+            self.backend.replica.room()
+        };
+        let is_over_quota = self.backend.is_over_quota();
+        self.backend.replica.raft_mut().set_room(now, room, is_over_quota);
+        if self.stopping.has_begun()
+            || self.backend.snapshots.is_loading_full(&self.backend.replica)
+        {
+            self.backend.replica.raft_mut().hand_over(now);
+        }
+        self.frontend.send_batches(&mut self.backend, now, effects);
+        self.frontend.ask_for_reads(&mut self.backend, now, effects);
+        self.backend.members.progress_admin(
+            &self.backend.config,
+            &mut self.backend.replica,
+            &mut self.backend.clients,
+            now,
+            effects,
+        );
+        self.backend.replica.expire_keys(now);
+        self.backend.members.raise_command_set(&mut self.backend.replica, now);
+        self.backend.snapshots.advance(
+            &self.backend.config,
+            &mut self.backend.replica,
+            &self.backend.members,
+            now,
+            effects,
+        );
+        self.flush_raft(now, effects);
+        self.backend.snapshots.compact_covered(effects);
+        // Where this node is its own majority, the round that was just begun is confirmed already.
+        self.frontend.release_reads(&mut self.backend, now, effects);
+        self.publish_changes(now, effects);
+        self.backend.clients.end_turn();
+    }
+
+    /// Under a new leader, or in a new term, everything pending is sent and asked again.
+    fn note_leadership(&mut self, effects: &mut Vec<Effect>) {
+        let backend = &mut self.backend;
+        let follows = (backend.replica.raft().current_term(), backend.replica.raft().leader());
+        if follows == self.followed {
+            return;
+        }
+        self.followed = follows;
+        self.frontend.leader_changed(backend);
+        backend.subscriptions.announce_leader(
+            &backend.config,
+            &backend.replica,
+            &mut backend.clients,
+            effects,
+        );
+    }
+
+    fn flush_raft(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        let backend = &mut self.backend;
+        let mut actions = std::mem::take(&mut self.actions);
+        backend.replica.raft_mut().flush(now, &mut actions);
+        for action in actions.drain(..) {
+            match action {
+                Action::Persist { seq, write } => effects.push(Effect::Persist { seq, write }),
+                Action::Send { to, message } => {
+                    backend.members.send(&backend.replica, to, message, effects)
+                }
+                Action::ReadSnapshot { to, snapshot: id, offset, length } => {
+                    let reader = SnapshotReader::Peer(to);
+                    effects.push(Effect::ReadSnapshot { id, offset, length, reader });
+                }
+                Action::WriteSnapshot(piece) => backend.snapshots.receive_piece(
+                    &mut backend.replica,
+                    &backend.members,
+                    piece,
+                    effects,
+                ),
+                Action::AbandonSnapshot => backend.snapshots.abandon_received(effects),
+            }
+        }
+        self.actions = actions;
+    }
+}

@@ -1,0 +1,50 @@
+//! Controls for membership tests: swapping disks, moving servers and forging handshakes.
+
+use super::Cluster;
+use crate::driver;
+use crate::node::{Input, Verdict};
+use crate::proto::hello::{Hello, HelloRefused};
+use crate::sim::world::media::Media;
+use crate::sim::world::process::Process;
+use crate::types::ServerId;
+
+/// A disk that was taken out of its server.
+pub struct RemovedDisk(Media);
+
+impl Cluster {
+    /// Replaces the disk of a stopped server with an empty one, and returns the old one.
+    pub fn exchange_disk(&mut self, id: ServerId) -> RemovedDisk {
+        let media = self.world.servers[&id].disk.with(|state| state.media.clone());
+        self.wipe(id);
+        RemovedDisk(media)
+    }
+
+    /// Puts a removed disk back into a stopped server.
+    pub fn put_back(&mut self, id: ServerId, disk: RemovedDisk) {
+        self.wipe(id);
+        self.world.servers[&id].disk.with(|state| state.media = disk.0);
+    }
+
+    /// Makes a server reachable at exactly these peer addresses. Each host must end in its id.
+    pub fn relocate(&mut self, id: ServerId, addresses: &[String]) {
+        self.world.servers.get_mut(&id).expect("a known server").relocated =
+            Some(addresses.to_vec());
+    }
+
+    /// The peer addresses at which a server is reachable.
+    pub fn addresses(&self, id: ServerId) -> Vec<String> {
+        self.world.servers[&id].addresses(id)
+    }
+
+    /// Presents a hello to a running server, as if from a connection that then stays silent.
+    pub fn greet(&mut self, id: ServerId, hello: &Hello) -> Result<Verdict, HelloRefused> {
+        let server = self.world.servers.get_mut(&id).expect("a known server");
+        let now = server.clock.local(self.world.now);
+        let Process { node, storage, .. } = server.process.as_mut().expect("a running server");
+        let verdict = node.judge_hello(now, hello)?;
+        driver::remember(&verdict, node, storage).expect("the disk works").map_or(Ok(()), Err)?;
+        let Verdict { peer, incarnation, .. } = verdict;
+        node.handle(now, Input::PeerUp { peer, incarnation }, &mut Vec::new());
+        Ok(verdict)
+    }
+}

@@ -1,0 +1,115 @@
+//! Data directories and backups written by released versions open whole.
+
+use crate::common::{Cluster, Options};
+use raftkv::config::SyncMode;
+use raftkv::kv::{command, in_session, loader::Loader};
+use raftkv::node::refound::replay;
+use raftkv::proto::args::{Args, push_arg};
+use raftkv::proto::batch::BatchCommand;
+use raftkv::proto::reply::Protocol;
+use raftkv::storage::{self, Storage};
+use raftkv::types::ServerId;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const VERSIONS: [&str; 1] = ["v1"];
+
+fn fixture(version: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(version).join(name)
+}
+
+fn copy_data(version: &str, to: &Path) {
+    assert!(
+        Command::new("cp")
+            .arg("-rT")
+            .arg(fixture(version, "data"))
+            .arg(to)
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+/// Commands with their escaped replies.
+fn cases(version: &str, name: &str) -> Vec<(String, String)> {
+    let text = std::fs::read_to_string(fixture(version, name)).unwrap();
+    let lines: Vec<_> = text.lines().collect();
+    assert!(!lines.is_empty());
+    lines.chunks(2).map(|pair| (pair[0][2..].to_owned(), pair[1].to_owned())).collect()
+}
+
+fn start_and_check(mut cluster: Cluster, cases: Vec<(String, String)>) {
+    cluster.restart(0);
+    cluster.wait_for_leader();
+    for (command, expected) in cases {
+        let mut client = cluster.client(0);
+        client.send_raw(format!("{command}\r\nQUIT\r\n").as_bytes()).unwrap();
+        let reply = client.read_to_end().unwrap().escape_ascii().to_string();
+        assert_eq!(reply, expected + "+OK\\r\\n", "{command}");
+    }
+}
+
+#[test]
+fn data_directories_open() {
+    for version in VERSIONS {
+        let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+        copy_data(version, &cluster.nodes[0].data);
+        start_and_check(cluster, cases(version, "data.expected"));
+    }
+}
+
+#[test]
+fn backups_restore() {
+    for version in VERSIONS {
+        let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+        let node = &cluster.nodes[0];
+        let mut restore = Command::new(env!("CARGO_BIN_EXE_raftkvd"));
+        restore.args(["snapshot", "restore"]).arg(fixture(version, "backup.snap"));
+        let output = restore
+            .arg("-c")
+            .arg(&node.file)
+            .arg("--data-dir")
+            .arg(&node.data)
+            .args(["--id", "1"])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        start_and_check(cluster, cases(version, "backup.expected"));
+    }
+}
+
+/// A running node would expire these sessions at once, so the log is replayed offline.
+#[test]
+fn sessions_keep_their_cached_replies() {
+    for version in VERSIONS {
+        let directory = tempfile::tempdir().unwrap();
+        let dir = directory.path().join("data");
+        copy_data(version, &dir);
+        let options = storage::Options {
+            dir: dir.clone(),
+            cluster: "main".to_owned(),
+            server: ServerId(1),
+            has_others: false,
+            sync: SyncMode::Thread,
+            segment_bytes: 65536,
+        };
+        let (_storage, recovered) = Storage::open(&options).unwrap();
+        let snapshot = storage::shelf::path(&dir.join("snap"), recovered.snapshot.unwrap().0.id);
+        let mut loader = Loader::new();
+        loader.feed(&std::fs::read(snapshot).unwrap()).unwrap();
+        let (_, mut machine) = loader.finish().unwrap();
+        recovered.entries.iter().for_each(|entry| replay(&mut machine, entry));
+        for (line, expected) in cases(version, "sessions.expected") {
+            let mut bytes = Vec::new();
+            line.split(' ').for_each(|word| push_arg(&mut bytes, word.as_bytes()));
+            let (mark, args) =
+                in_session::parse_do(Args::new(line.split(' ').count() as u32, &bytes)).unwrap();
+            let wrapped = in_session::InSession::new(mark, command::resolve(args).unwrap(), args);
+            let mut reply = Vec::new();
+            machine
+                .execute(BatchCommand { code: wrapped.row().code, args: wrapped.args() })
+                .encode(Protocol::Resp2, &mut reply);
+            assert_eq!(reply.escape_ascii().to_string(), expected, "{line}");
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! Tests of the library, from single components to simulated clusters.
+//!
+//! They share one executable so that generic code is compiled and linked once.
+
+mod floors;
+mod fuzz;
+mod linearizability;
+mod node;
+mod public_api;
+mod raft;
+mod raft_paper;
+mod sim;
+mod storage;
+mod store;
+mod surface;
