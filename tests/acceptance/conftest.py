@@ -1,0 +1,71 @@
+"""Black-box tests. Run them with `pytest tests/acceptance [-m "not slow"]`.
+
+RAFTKV_BIN is the directory of the binaries under test (default: target/release).
+RAFTKV_OLD_BIN is the directory of the previous release's binaries, for the upgrade tests.
+"""
+
+import itertools
+import os
+import shutil
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from harness import BIN, Cluster
+
+
+@pytest.fixture
+def cleanup(tmp_path):
+    with ExitStack() as stack:
+        yield stack
+    # pytest shows this output only for a failed test.
+    for log in sorted(tmp_path.glob("*/*.log")):
+        print(f"--- {log.relative_to(tmp_path)}", *log.read_text().splitlines()[-25:], sep="\n")
+    shutil.rmtree(tmp_path)
+
+
+@pytest.fixture
+def new_cluster(tmp_path, cleanup):
+    """A factory of clusters that are not started yet."""
+    roots = (tmp_path / f"cluster{number}" for number in itertools.count(1))
+
+    def create(size, settings=None, binaries=BIN):
+        return cleanup.enter_context(Cluster(next(roots), size, settings, binaries))
+
+    return create
+
+
+@pytest.fixture(scope="session")
+def bootstrapped_data(tmp_path_factory):
+    """A single node waits 1.6 s before it bootstraps, so tests start from a copy of this one."""
+    with Cluster(tmp_path_factory.mktemp("template") / "cluster", 1) as cluster:
+        (node,) = cluster.start().nodes
+        node.stop()
+        yield node.data
+
+
+@pytest.fixture
+def new_node(new_cluster, bootstrapped_data):
+    """A factory of running single-node clusters."""
+
+    def create(settings=None, stderr=None):
+        (node,) = new_cluster(1, settings).nodes
+        subprocess.check_call(["cp", "-a", "--sparse=always", bootstrapped_data, node.data])
+        node.start(stderr=stderr)
+        node.wait_healthy()
+        return node
+
+    return create
+
+
+@pytest.fixture
+def node(new_node):
+    return new_node()
+
+
+@pytest.fixture
+def old_bin():
+    if not os.environ.get("RAFTKV_OLD_BIN"):
+        pytest.skip("RAFTKV_OLD_BIN does not name the previous release's binaries")
+    return Path(os.environ["RAFTKV_OLD_BIN"]).resolve()

@@ -1,0 +1,185 @@
+"""A rolling upgrade from the previous release, under load."""
+
+import random
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from harness import BIN, KIB, SMALL_LOG, Node, ReplyError, wait_for
+
+HOUR_MS = 3_600_000
+
+
+class Load:
+    """Writes through random nodes and records which writes were acknowledged."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.session = cluster.nodes[0].call("SESSION", "OPEN")
+        self.lease = cluster.nodes[0].call("LEASE", "GRANT", HOUR_MS)
+        writers = (self.counter, self.multi, self.txn, self.leased, self.ttl, self.in_session)
+        self.acknowledged = {writer.__name__: [] for writer in writers}
+        self.attempts = Counter()
+        self.stopping = threading.Event()
+        self.pool = ThreadPoolExecutor(len(writers))
+        self.futures = [self.pool.submit(self.run, writer) for writer in writers]
+
+    def run(self, writer):
+        name = writer.__name__
+        while not self.stopping.wait(0.01):
+            try:
+                with random.choice(self.cluster.nodes).connect() as connection:
+                    self.attempts[name] += 1
+                    writer(connection, f"{name}:{self.attempts[name]}")
+                self.acknowledged[name].append(f"{name}:{self.attempts[name]}")
+            except ConnectionError:
+                pass
+            except ReplyError as error:
+                assert error.code in ("CLUSTERDOWN", "INDOUBT", "LOADING", "EXECABORT"), error
+
+    # Each attempt has its own key, so that a lost write cannot hide a doubled one.
+    def counter(self, connection, key):
+        connection.call("INCR", key)
+
+    def multi(self, connection, key):
+        for command in (["MULTI"], ["INCR", key], ["INCR", "total:multi"], ["EXEC"]):
+            connection.call(*command)
+
+    def txn(self, connection, key):
+        connection.call(*f"TXN IF MISSING none THEN 2 INCR {key} THEN 2 INCR total:txn".split())
+
+    def leased(self, connection, key):
+        connection.call("SET", key, 1, "LEASE", self.lease)
+        connection.call("LEASE", "KEEPALIVE", self.lease)
+        # This lease may expire before the SET, so its reply is ignored.
+        short = connection.call("LEASE", "GRANT", 300)
+        connection.pipeline(["SET", f"short:{key}", 1, "LEASE", short])
+
+    def ttl(self, connection, key):
+        connection.call("SET", key, 1, "PX", HOUR_MS)
+        connection.call("SET", f"short:{key}", 1, "PX", 100)
+
+    def in_session(self, connection, _key):
+        """Repeat the previous command, then send the next. Each reply contains an error."""
+        done = len(self.acknowledged["in_session"])
+        write = ("TXN", "THEN", 2, "INCR", "total:session", "THEN", 3, "RENAME", "none", "other")
+        for number in range(max(done, 1), done + 2):
+            reply = connection.call("SESSION", "DO", self.session, number, max(done, 1), *write)
+            assert reply[1][0] == number
+            assert isinstance(reply[1][1], ReplyError)
+
+    def advance(self):
+        """Wait for 100 more writes of each kind. Peers compare digests about once a second."""
+        goals = {name: len(keys) + 100 for name, keys in self.acknowledged.items()}
+
+        def reached():
+            for future in self.futures:
+                if future.done():
+                    future.result()
+            return all(len(self.acknowledged[name]) >= goal for name, goal in goals.items())
+
+        wait_for("the load to advance", reached)
+        for node in self.cluster.nodes:
+            assert node.info()["raft_diverging_peers"] == 0
+
+    def stop(self):
+        self.stopping.set()
+        self.pool.shutdown()
+        for future in self.futures:
+            future.result()
+
+    def check(self, node):
+        for name in ("counter", "multi", "txn", "leased", "ttl"):
+            keys = [key.decode() for key in node.call("KEYS", f"{name}:*")]
+            assert not set(self.acknowledged[name]) - set(keys), "lost writes"
+            assert set(node.call("MGET", *keys)) == {b"1"}, "doubled writes"
+            if name in ("multi", "txn"):
+                assert int(node.call("GET", f"total:{name}")) == len(keys)
+        done = len(self.acknowledged["in_session"])
+        assert int(node.call("GET", "total:session")) in (done, done + 1)
+        assert node.call("LEASE", "TTL", self.lease, "KEYS")[2] == sorted(
+            node.call("KEYS", "leased:*")
+        )
+        ttls = node.pipeline(*(("PTTL", key) for key in self.acknowledged["ttl"]))
+        assert HOUR_MS / 2 < min(ttls) <= max(ttls) <= HOUR_MS
+        wait_for("short TTLs and leases to expire", lambda: not node.call("KEYS", "short:*"))
+
+
+def upgrade(cluster, node):
+    node.stop()
+    node.bin = BIN
+    node.start()
+    cluster.wait_ready()
+
+
+def transfer_snapshot(leader, follower):
+    """Keep the follower down until the leader has discarded the entries that it needs."""
+    follower.kill()
+    leader.lead()
+    needed = leader.info()["raft_last_log_index"] + 1
+
+    def compacted():
+        leader.fill(200)
+        leader.save()
+        return leader.info()["raft_first_log_index"] > needed
+
+    wait_for("log compaction", compacted, timeout_s=60)
+    leader.lead()
+    follower.start()
+    follower.wait_healthy()
+    assert follower.info()["raft_snapshot_index"] >= needed
+
+
+def check_oversized_transaction(cluster, gateway):
+    """Its outcome depends on the command set, and must not depend on the build."""
+    gateway.call("SET", "large", b"x" * 100 * KIB)
+    reads = [["GET", "large"]] * 200
+    gateway.pipeline(["MULTI"], ["INCR", "first"], *reads, ["INCR", "last"], ["EXEC"])
+    assert len({tuple(node.call("MGET", "first", "last")) for node in cluster.nodes}) == 1
+
+
+@pytest.mark.slow
+def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
+    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    first, second, third = cluster.nodes
+    load = Load(cluster)
+    cleanup.callback(load.stop)
+    load.advance()
+
+    for upgraded in (first, second):
+        upgrade(cluster, upgraded)
+        for leader, follower in ((third, upgraded), (upgraded, third)):
+            leader.lead()
+            check_oversized_transaction(cluster, follower)
+            load.advance()
+            transfer_snapshot(leader, follower)
+            load.advance()
+
+    upgrade(cluster, third)
+    check_oversized_transaction(cluster, third)
+    load.advance()
+
+    cluster.kill()
+    cluster.start()
+    load.advance()
+
+    fourth = Node(cluster, 4)
+    fourth.bin = BIN
+    fourth.start("--join", second.peer_address)
+    second.call("RAFT", "REPLACE", first.id, fourth.id, fourth.peer_address, fourth.address)
+    wait_for("the replacement", lambda: second.voters() == {2, 3, 4})
+    cluster.nodes = [second, third, fourth]
+    first.stop()
+    cluster.wait_ready()
+    fourth.lead()
+    load.advance()
+
+    load.stop()
+    for node in cluster.nodes:
+        load.check(node)
+        info = node.info()
+        assert info["raft_command_set"] == info["raft_command_set_known"]
+        assert info["raft_diverging_peers"] == 0
+    states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
+    assert states[0] == states[1] == states[2]
