@@ -1,7 +1,6 @@
-//! Reads a snapshot file back into the state that it was taken of.
+//! Rebuilds the state machine from a snapshot, without I/O.
 //!
-//! Design page 3, §3. Called by `node/` at a start and after an install, a piece of the file at a
-//! time, so that a node that loads ten million keys still answers its peers. Opens no file.
+//! Input arrives in chunks, so a node loading ten million keys still responds to its peers.
 
 use super::machine::StateMachine;
 use crate::proto::snapshot::{SnapshotError, SnapshotFault, SnapshotHeader};

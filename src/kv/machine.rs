@@ -1,8 +1,6 @@
-//! The state machine: the store, the gateways' table, and how far the log was applied.
+//! The state machine: the store, the deduplication table and the applied log position.
 //!
-//! Design 2-client-path §2 and §4, and 3-storage §3 (snapshots). The same entries give the same
-//! state on every node. Called by `node/apply.rs`, entry by entry; decides nothing by a clock of
-//! this node.
+//! The same entries produce the same state on every node. Nothing depends on a local clock.
 
 use bytes::Bytes;
 
@@ -120,7 +118,7 @@ impl StateMachine {
     pub fn execute(&mut self, command: BatchCommand<'_>) -> Reply {
         let Some(row) = commands::by_code(command.code) else {
             // No gateway sends what is not in force, and a node that doesn't know what is has ended
-            // (`node/versions.rs`). What stands here in spite of it, all nodes skip alike.
+            // (`node/replica/versions.rs`). If one appears anyway, every node skips it.
             return Reply::Error("ERR this version does not know the command".into());
         };
         if !row.is_write() {

@@ -1,7 +1,6 @@
-//! Random numbers for commands that answer one of several right things (RANDOMKEY).
+//! Random numbers for commands with several valid replies (RANDOMKEY).
 //!
-//! SplitMix64's sequence from a seed that the node is given. Only reads draw: what changes the
-//! store is the same on every node.
+//! SplitMix64, from a seed given to the node. Only reads use it: writes must be deterministic.
 
 use std::cell::Cell;
 

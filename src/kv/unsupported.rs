@@ -1,7 +1,6 @@
-//! Commands of Redis for what raftkv does not have: other types of values, and scripts.
+//! Redis 7.0 commands that raftkv does not support: non-string types and scripting.
 //!
-//! They are answered like unknown commands, and with what would help: which kind of store this is.
-//! Redis 7.0's command list is the source. Called by `error.rs` alone.
+//! They return the unknown-command error with a hint about what this store supports.
 
 /// Commands on values that are no strings, in the order of their names.
 #[rustfmt::skip] // One line for each would hide the file's point.

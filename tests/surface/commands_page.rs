@@ -12,25 +12,28 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/COMMANDS.md");
 const HEAD: &str = "\
 # Commands
 
-Made from the command table by `RAFTKV_WRITE=1 cargo test --test library commands_page`: don't edit. Where a
-command says nothing of Redis, it answers as Redis 7.0 does, errors to the letter.
+Generated from the command table by `RAFTKV_WRITE=1 cargo test --test library commands_page`;
+do not edit. Unless a difference is noted, replies and error messages match Redis 7.0 exactly.
 
-Every command can be sent to every node. These errors can come from many of them:
+Any node accepts any command. These errors are common to many commands:
 
-| error | when |
+| error | cause |
 |---|---|
-| `ERR unknown command ...` | there is none of that name; for commands on other types than strings, and for scripts, it says so |
-| `ERR wrong number of arguments for '...' command` | |
-| `ERR a command of ... arguments: at most 16384 at once` | more would keep all other clients waiting; a transaction has no more in all |
-| `ERR key exceeds maximum allowed size (65536 bytes)` | a key is too long |
-| `CLUSTERDOWN ...` | no majority could be reached, or not every node knows the command yet: surely not done |
-| `INDOUBT ...` | a write may have been done, or be done yet |
-| `LOADING ... (NN%)` | this node is loading a snapshot; another one may serve |
-| `OOM ...` | the store is at its quota: commands marked *grows* are refused |
-| `MISCONF ...` | too many of the nodes' disks are full: likewise |
+| `ERR unknown command ...` | No such command. For non-string types and scripting, the message \
+says they are unsupported. |
+| `ERR wrong number of arguments for '...' command` | Too few or too many arguments. |
+| `ERR a command of ... arguments: at most 16384 at once` | A larger command would block other \
+clients. The limit also applies to a whole transaction. |
+| `ERR key exceeds maximum allowed size (65536 bytes)` | A key is too long. |
+| `CLUSTERDOWN ...` | No majority is reachable, or not every node supports the command yet. The \
+command was not executed. |
+| `INDOUBT ...` | The write may have been applied, or may still be applied later. |
+| `LOADING ... (NN%)` | This node is loading a snapshot. Try another node. |
+| `OOM ...` | The store has reached its quota. Commands marked *grows* are rejected. |
+| `MISCONF ...` | Too many nodes have full disks. Commands marked *grows* are rejected. |
 
-Marks: *write*, *read*: through the log, linearizably. *grows*: may make the store larger. *node*:
-answered by the node that is asked, without the log.
+Labels: *write* and *read* commands are linearizable, ordered by the log. *grows* commands may
+enlarge the store. *node* commands are handled by the receiving node, without the log.
 ";
 
 fn runnable() -> Vec<&'static Command> {
@@ -100,7 +103,7 @@ fn manual_and_table_name_the_same_commands() {
     let entries: Vec<&str> = manual::ENTRIES.iter().map(|entry| entry.name).collect();
     let without: Vec<_> = rows.iter().filter(|name| !entries.contains(name)).collect();
     let stray: Vec<_> = entries.iter().filter(|name| !rows.contains(name)).collect();
-    assert!(without.is_empty(), "commands without an entry in kv/manual.rs: {without:?}");
+    assert!(without.is_empty(), "commands without help text: {without:?}");
     assert!(stray.is_empty(), "entries without a command: {stray:?}");
     let mut sorted = entries.clone();
     sorted.sort_unstable();

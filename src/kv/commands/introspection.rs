@@ -1,7 +1,6 @@
-//! What COMMAND and its subcommands answer, made from the table alone.
+//! Builds the replies of COMMAND and its subcommands from the command table.
 //!
-//! The shapes are those of Redis 7: ten fields a command, maps for the documentation. Called by
-//! `node/` with the whole command as it was sent.
+//! The format is Redis 7's: ten fields per command, and maps for documentation.
 
 use super::server::connection;
 use super::{Command, Flags, Group, Keys, Target};

@@ -22,20 +22,20 @@ pub fn entry(name: &str) -> Option<&'static Entry> {
 }
 
 pub(super) const OK: &str = "`OK`.";
-pub(super) const VALUE: &str = "The value, or nil where there is no such key.";
+pub(super) const VALUE: &str = "The value, or nil if the key does not exist.";
 pub(super) const NOT_AN_INTEGER: &str = "`ERR value is not an integer or out of range`";
 pub(super) const TOO_LONG: &str = "`ERR string exceeds maximum allowed size (proto-max-bulk-len)`";
 pub(super) const INVALID_EXPIRE: &str =
     "`ERR invalid expire time in '...' command`, `ERR syntax error`";
-pub(super) const NOT_IN_REDIS: &str = "Redis doesn't have it.";
+pub(super) const NOT_IN_REDIS: &str = "Not in Redis.";
 pub(super) const CLUSTER_OFF: &str =
     "`ERR This instance has cluster support disabled`, unless `client.redirect = \"moved\"`";
 pub(super) const NO_LEASE: &str =
     "`NOLEASE no such lease`, `ERR value is not an integer or out of range`";
 pub(super) const ONE_SHARD: &str = "There is one shard: the leader is the master of all slots.";
 pub(super) const ANY_NODE_IS_SENTINEL: &str =
-    "Every node answers it on its client port; the master's name is `cluster.name`.";
-pub(super) const PER_NODE: &str = "It is about the node that is asked, not about the cluster.";
+    "Every node serves it on its client port; the master name is `cluster.name`.";
+pub(super) const PER_NODE: &str = "Applies to this node only, not to the cluster.";
 
 /// The entry of every command that a client can run, in table order.
 pub const ENTRIES: &[Entry] = {

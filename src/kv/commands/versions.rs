@@ -1,8 +1,7 @@
-//! Versions of the command set: what a build knows, and what a command needs.
+//! Command set versions: which a build supports and which a command requires.
 //!
-//! Design 3-storage §5. The version in force is part of the state, raised by an entry of its own
-//! once every member knows it (`node/versions.rs`), so that no node ever meets a command in the log
-//! that it cannot carry out. Called by `node/` and the state machine.
+//! The version in force is replicated state. A log entry raises it only once every member supports
+//! the new version, so no node finds a command in the log that it cannot execute.
 
 use super::data::{session, txn};
 use super::table::SPECS;

@@ -1,10 +1,9 @@
-//! A hint where a key's record stands: a hash table that may know a key or not.
+//! A best-effort hash index from keys to record handles.
 //!
-//! The tree knows every key, in some five steps, each of which waits for memory; the hint takes
-//! one. Linear hashing (Litwin, VLDB 1980): the table grows by one bucket at a time, so that no
-//! command ever waits for all of it to be hashed again. A bucket is one cache line, and what finds
-//! it full is not in the table: so keys that are chosen to meet cost the tree's time, no more.
-//! Called by `records.rs`; holds no key. Its order reaches nobody.
+//! A tree lookup costs about five cache misses; this costs one. Linear hashing (Litwin, VLDB 1980)
+//! adds one bucket at a time, so no command waits for a full rehash. A bucket is one cache line and
+//! overflow is not indexed, so deliberate collisions cost only a tree lookup. The index stores no
+//! keys, and its order is never observable.
 
 use super::slab::Handle;
 use crate::limits;

@@ -1,10 +1,9 @@
-//! Where a key stands among the sorted keys of a tree's node, mostly without looking at the keys.
+//! Searches a tree node's sorted keys while reading few of them.
 //!
-//! Of each key the node keeps the *head*: four bytes as one number, those behind the beginning
-//! that all its keys share. So a search goes through one short array, and looks at the one key that
-//! it ends at; comparing whole keys costs a cache miss each. Known from B-trees of databases as
-//! prefix truncation and poor man's normalized keys (Graefe, "Modern B-Tree Techniques", 2011,
-//! §3.4 to §3.6). Called by `tree.rs`; never holds a key.
+//! For each key the node stores a *head*: the four bytes after the node's common prefix, as an
+//! integer. A search scans that array and reads only the final candidate, because each full
+//! comparison costs a cache miss. See prefix truncation and poor man's normalized keys in Graefe,
+//! "Modern B-Tree Techniques", 2011, §3.4 to §3.6.
 
 /// Bytes of the shared beginning that are skipped at most: they are kept here, so that a search
 /// compares them without a look at a key.

@@ -1,9 +1,8 @@
-//! What left the store all at once: its memory is given back in slices, a bounded one a turn.
+//! The lazy-free queue: releases a bounded amount of memory per turn.
 //!
-//! To free ten million records takes a second, in which a node would answer nobody; so FLUSHALL, a
-//! state that a snapshot replaces and a snapshot that is given up are put here, and large values,
-//! of which one command can delete thousands. Called by `store.rs`, `machine.rs` and
-//! `node/snapshots.rs`. Nothing in it is part of the state.
+//! Freeing ten million records at once would block the node for a second. Flushed or replaced
+//! state, abandoned snapshots and large deleted values are queued here instead. The queue is not
+//! part of the replicated state.
 
 use std::fmt;
 

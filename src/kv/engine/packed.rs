@@ -1,9 +1,7 @@
-//! How a small record stands in its slot: a head, the key, the value, in one run of bytes.
+//! The layout of a small record in its slot: header, key and value, stored contiguously.
 //!
-//! What most records don't have takes nothing: a record without a deadline, of short key and value
-//! and of one of the first four thousand million revisions has a head of six bytes. Only `slab.rs`
-//! calls this; what it writes never leaves the process, so that it may change from version to
-//! version. Knows no slot and no page; is given whole records alone.
+//! Absent fields take no space: with a short key and value, a 32-bit revision and no deadline, the
+//! header is six bytes. The format never leaves the process, so it may change between versions.
 //!
 //! ```text
 //! short   key length u8 (below 248), value length u8, revision u32

@@ -1,11 +1,9 @@
-//! The keys at which a page of SCAN may end: a sample that is the same on every node.
+//! SCAN page boundaries: a sample of keys, chosen by hash, that is the same on every node.
 //!
-//! A cursor is a number, and the keys are in the order of their bytes. A key is a pivot if its hash
-//! says so; a page ends in front of one, and the cursor is that pivot's hash. So any node goes on
-//! where another one stopped, with nothing kept for a client. A pivot that goes is remembered for a
-//! while: else a scan that takes longer than the keys live would begin anew again and again. Called by
-//! `records.rs`, which tells it of every key that comes, moves or goes, and where it is. In no snapshot:
-//! it follows from the keys, and where a node doesn't remember, the scan begins anew.
+//! A page ends before a pivot and the cursor is that pivot's hash, so any node can resume a scan
+//! without per-client state. Deleted pivots are remembered for a while; otherwise a scan over
+//! short-lived keys would keep restarting. Pivots are derived from the keys and are not in
+//! snapshots. An unknown pivot restarts the scan.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,6 +1,4 @@
-//! What is stored of one key, kept by someone or seen where it stands.
-//!
-//! Called by `store.rs`, `slab.rs` and `capture.rs`. Knows nothing of how records are found.
+//! Owned and borrowed forms of the data stored for one key.
 
 use crate::proto::snapshot::SnapshotRecord;
 use crate::types::{ClusterTime, Revision};

@@ -1,9 +1,7 @@
-//! The records: in order, and found fast by key.
+//! Ordered records with fast lookup by key.
 //!
-//! Three structures, each with one task: a slab has the bytes, a tree of handles the order, an index
-//! of handles the short way to a key that is there. The tree is the truth; what the index doesn't
-//! know is looked up in it. Beside them are the pivots, which are a few of the handles.
-//! Called by `store.rs` and `capture.rs`; knows no clock.
+//! A slab holds the bytes, a tree of handles gives the order, a hash index speeds up lookups, and
+//! pivots sample the handles for SCAN. The tree is authoritative: an index miss falls back to it.
 
 use super::index::{self, Index};
 use super::pivots::{self, Pivots};

@@ -1,5 +1,4 @@
-//! The records against the standard library's map: whatever moves or leaves, all three structures
-//! agree on where each record is.
+//! Tests records against the standard map: slab, tree and index must agree after every change.
 
 use std::collections::BTreeMap;
 

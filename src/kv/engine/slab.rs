@@ -1,11 +1,8 @@
-//! Where records are kept: each in one run of bytes, in pages of slots of one length.
+//! Slab allocator for records (Bonwick, "The Slab Allocator", 1994).
 //!
-//! A record of its own allocation costs the allocator's header and rounding, and two of them if key
-//! and value are apart; here a small one costs what it is long, rounded up by a 32nd or so. Follows
-//! Bonwick, "The Slab Allocator", 1994: a page has slots of one length, knows its free ones, and is
-//! given back when all are free. What is too long for a page stands alone. How a record is written
-//! into its slot is `packed.rs`'s business. Called by `records.rs`; knows no order and finds nothing
-//! by key.
+//! A page holds slots of one size and is released when all are free. A small record costs its
+//! length rounded up by about 1/32, with no allocator header. Records too large for a page are
+//! allocated separately. `packed.rs` defines the slot layout.
 
 use byteorder::{ByteOrder, LittleEndian};
 

@@ -1,4 +1,4 @@
-//! The slab: what is put in comes out, places are used again, and empty pages are given back.
+//! Slab tests: round trips, slot reuse and release of empty pages.
 
 use proptest::prelude::*;
 

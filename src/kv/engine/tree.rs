@@ -1,10 +1,8 @@
-//! The records in the order of their keys: a B+tree of handles.
+//! A B+tree of record handles in key order (Bayer and Unterauer, "Prefix B-Trees", 1977).
 //!
-//! Leaves hold handles; a branch holds children, and between two of them a *fence*: a key, as short
-//! as can be, above all of the left one's keys and not above the right one's. Follows Bayer and
-//! Unterauer, "Prefix B-Trees", 1977. A node compares heads instead of keys (`heads.rs`), so that it
-//! looks at one record where it ends, and at none on the way. Called by `records.rs`, whose slab
-//! knows the keys; knows nothing of what else a record is.
+//! Adjacent children are separated by a *fence*: the shortest key greater than every key on the
+//! left and not greater than any on the right. Nodes compare heads instead of keys
+//! (`key_prefixes.rs`), so a search reads only the record where it ends.
 
 use super::key_prefixes::{Heads, grow, shared_bytes};
 use super::slab::{Handle, Slab};

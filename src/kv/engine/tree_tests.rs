@@ -1,5 +1,4 @@
-//! The tree against the standard library's map, with keys that share beginnings or don't, heads or
-//! not, in every order.
+//! Tests the tree against the standard map, varying shared prefixes, heads and key order.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

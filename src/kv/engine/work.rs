@@ -1,10 +1,8 @@
-//! How much commands have looked through and copied: by it a turn of the loop is bounded, and a
-//! transaction.
+//! Deterministic work accounting, which bounds event loop turns and transactions.
 //!
-//! Arguments say little of what a command costs: `BITCOUNT a` looks through 8 MiB. So the store counts,
-//! in bytes, about a nanosecond each, the values that are looked up and given, and
-//! [`limits::LOOKUP_WORK`] for each key. The same commands on the same state count the same on every
-//! node. Called by `store.rs` and whoever does more than the store sees.
+//! Arguments do not predict cost: `BITCOUNT a` may scan 8 MiB. The store therefore counts value
+//! bytes read and written (about a nanosecond each), plus [`limits::LOOKUP_WORK`] per key. The
+//! count is the same on every node.
 
 use std::cell::Cell;
 

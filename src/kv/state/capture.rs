@@ -1,10 +1,9 @@
-//! A snapshot in the making: the state at one log index, taken in slices while it changes.
+//! Captures the state at one log index incrementally while writes continue.
 //!
-//! Design page 3, §3. A cursor walks the records in the order of their keys. A change of a record
-//! that the cursor has not reached keeps what it was, in a queue that the next slice writes first:
-//! moved there where the change drops it, copied where it is small; of a large value that stays a
-//! part of the new one only the length is kept. Which records belong is told by their revisions.
-//! Called by `store.rs`, which tells it every change; reads no clock.
+//! A cursor walks the records in key order; revisions decide which belong to the snapshot. When a
+//! record ahead of the cursor changes, its old version is queued for the next slice: moved if the
+//! write discards it, copied if small. If a large value remains part of the new one, only its
+//! length is saved. The store must report every change.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,8 +1,7 @@
-//! Exactly once: which batches of which gateways were applied.
+//! Replicated deduplication of gateway batches.
 //!
-//! Design 2-client-path §2. Part of the state machine: the same on every node. A gateway numbers
-//! its batches 1, 2, 3 ... from each boot and sends them as often as it must; here each takes
-//! effect once, in order. Called by `machine.rs` for every batch of the log.
+//! A gateway numbers its batches from 1 after each boot and may resend them. Each takes effect
+//! exactly once, in order.
 
 use std::collections::BTreeMap;
 

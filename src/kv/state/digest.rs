@@ -1,9 +1,8 @@
-//! The running digest: one number that tells whether two nodes have applied the same, and come to
-//! the same.
+//! A running digest that detects divergence between nodes.
 //!
-//! Design page 3, §4. Every entry is folded in, and what the store is after it. Called by
-//! `machine.rs`; part of snapshots. Defends against faults, not against an attacker. What is folded
-//! and how may never change: nodes of different versions compare it.
+//! It covers every applied entry and the resulting store, and is saved in snapshots. It detects
+//! faults, not attacks. Its inputs and algorithm must never change, because nodes of different
+//! versions compare it.
 
 use super::store::Store;
 use crate::proto::entry::Entry;

@@ -1,8 +1,7 @@
-//! The store's last changes in their order: what watches, notifications and tracking are fed from.
+//! Recent changes in revision order, for watches, notifications and client tracking.
 //!
-//! Design 2-client-path §5: each mutation has a revision. Every node applies the log and so has the
-//! same changes, whoever watches where. Written by `store.rs`, read by `node/`. It is no part of
-//! the state: it is in no snapshot and no digest, and begins anew behind an installed snapshot.
+//! Every node derives the same changes from the log. The history is excluded from snapshots and the
+//! digest, and restarts after a snapshot is installed.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,7 @@
-//! Leases: keys that die together, when the lease that they are attached to ends.
+//! Leases, modelled on etcd's: groups of keys that expire together.
 //!
-//! Ours; etcd's leases are the model. A lease ends by the store's clock, as a key does: from then on
-//! its keys are invisible, and they are removed a few with each entry. Who is attached to what
-//! stands in a table of its own, because few keys are: a record has no field for it. Called by
-//! `store.rs` and by the commands in `lease.rs`; reads no clock of its own.
+//! A lease expires by the store's clock. Its keys become invisible at once and are removed a few
+//! per entry. Few keys have a lease, so attachments are in a separate table instead of each record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,6 +1,4 @@
-//! Leases and the keys of them, by what the store shows.
-//!
-//! Called by `cargo test`.
+//! Tests leases and their keys through the store's interface.
 
 use super::*;
 use crate::kv::state::history::{Change, ChangeKind};

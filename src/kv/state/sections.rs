@@ -1,7 +1,6 @@
-//! Tables beside the records, as a snapshot has them: sessions and leases, in sections.
+//! Snapshot sections for the session and lease tables.
 //!
-//! Design 3-storage §3. A section begins with the table's running number, and holds whole rows. Called by
-//! `sessions.rs` and `leases.rs`, which know what a row is, and by `capture.rs`, which takes the pieces.
+//! Each section starts with the table's counter and contains only whole rows.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

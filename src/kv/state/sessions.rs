@@ -1,9 +1,7 @@
-//! Client sessions: which commands of which clients were carried out, and what they answered.
+//! Client sessions: executed sequence numbers and cached replies (dissertation §6.3).
 //!
-//! Design 2-client-path §2; the dissertation's §6.3. Part of the state machine and of snapshots: the
-//! same on every node, so that a client may ask any of them again. A session numbers its commands
-//! 1, 2, 3 ...; here each takes effect once, in order. Called by `in_session.rs` for every command
-//! of a session, and by `store.rs`. Knows no command and reads no clock of its own.
+//! A session numbers its commands from 1, and each takes effect once, in order. The table is
+//! replicated and included in snapshots, so a client can retry on any node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

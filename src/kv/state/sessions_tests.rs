@@ -1,7 +1,4 @@
-//! The table of sessions by itself: numbers, kept replies, bounds, the clock, and what a snapshot
-//! has of it.
-//!
-//! Called by `cargo test`.
+//! Session table tests: sequence numbers, cached replies, limits, expiry and snapshots.
 
 use super::*;
 

@@ -1,10 +1,7 @@
-//! The store: keys in order, each with its value, its revision and perhaps a deadline.
+//! The store: ordered keys, each with a value, a revision and an optional deadline.
 //!
-//! Follows design 2-client-path §4 (the cluster clock) and §5 (revisions). Called by the commands
-//! beside it and by the state machine, with nothing but what the log says; it reads no clock. A
-//! key is dead, and invisible to every method, once the store's clock has reached its deadline.
-//! How records are kept and found is `records.rs`'s business; `store/snapshots.rs` is what a snapshot
-//! asks of a store, `store/random.rs` what RANDOMKEY does.
+//! Time comes from the log, never from a local clock. A key is invisible to every method once the
+//! store's clock reaches its deadline.
 
 mod random;
 mod snapshots;

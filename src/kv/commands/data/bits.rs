@@ -1,6 +1,6 @@
-//! Values as rows of bits: SETBIT, GETBIT, BITCOUNT.
+//! Bit operations: SETBIT, GETBIT, BITCOUNT.
 //!
-//! Redis's semantics: bit 0 is the highest bit of the first byte. Called through the command table.
+//! As in Redis, bit 0 is the most significant bit of the first byte.
 
 use super::substrings::clamp;
 use crate::config::NotifyFlags;
@@ -28,7 +28,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Write { check: |args| parse_setbit(args).map(drop), apply: setbit },
         ..BITS
     }
-    .replies("The bit that was there.")
+    .replies("The previous bit.")
     .errors(
         "`ERR bit offset is not an integer or out of range`, `ERR bit is not an integer or out \
          of range`",
@@ -45,7 +45,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Read { check: |args| bit_offset(args).map(drop), run: getbit },
         ..BITS
     }
-    .replies("The bit, 0 behind the end.")
+    .replies("The bit, or 0 past the end of the value.")
     .errors("`ERR bit offset is not an integer or out of range`"),
     Command {
         name: "bitcount",
@@ -60,9 +60,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Read { check: |args| parse_span(args).map(drop), run: bitcount },
         ..BITS
     }
-    .replies("How many bits are 1.")
+    .replies("The number of set bits.")
     .errors(manual::NOT_AN_INTEGER)
-    .differs("The arguments are looked at before the key, also where that is missing."),
+    .differs("Arguments are validated first, even if the key does not exist."),
 ];
 
 /// The offset of a bit within the largest value.

@@ -1,6 +1,4 @@
-//! Our own compare-and-set commands: CAS, CAD, DELIFEQ; and GETREV, which shows what IFREV compares with.
-//!
-//! Design 4-surface §3. Called through the command table.
+//! Compare-and-set commands (CAS, CAD, DELIFEQ), and GETREV, which returns the revision for IFREV.
 
 use super::expiry::{Lifetime, Unit};
 use crate::kv::commands::{
@@ -19,12 +17,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         keys: Keys::one(&["RW", "access", "update"]),
         group: Group::String,
         since: "0.1.0",
-        summary: "Set the value of a key, only if it has the given one",
+        summary: "Set a key only if its current value matches",
         usage: "key old new [EX seconds | PX milliseconds]",
         handler: Handler::Write { check: |args| parse_cas(args).map(drop), apply: cas },
         ..ROW
     }
-    .replies("1 swapped, 0 another value, -1 no such key.")
+    .replies("1 if swapped, 0 if the value differs, -1 if the key does not exist.")
     .errors(manual::INVALID_EXPIRE)
     .differs(manual::NOT_IN_REDIS)
     .notifies_expire(),
@@ -41,7 +39,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Write { check: |_| Ok(()), apply: cad },
         ..ROW
     }
-    .replies("1 deleted, 0 another value, -1 no such key.")
+    .replies("1 if deleted, 0 if the value differs, -1 if the key does not exist.")
     .differs(manual::NOT_IN_REDIS),
     Command {
         name: "delifeq",
@@ -56,8 +54,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Write { check: |_| Ok(()), apply: delifeq },
         ..ROW
     }
-    .replies("1 deleted, 0 not.")
-    .differs("Valkey's."),
+    .replies("1 if deleted, otherwise 0.")
+    .differs("A Valkey command."),
     Command {
         name: "getrev",
         code: 15,

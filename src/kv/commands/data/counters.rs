@@ -1,7 +1,6 @@
-//! Values that count: INCR, DECR, INCRBY, DECRBY, INCRBYFLOAT.
+//! Counters: INCR, DECR, INCRBY, DECRBY, INCRBYFLOAT.
 //!
-//! Redis's semantics: a missing key counts from 0, a key keeps its time to live. Called through the
-//! command table.
+//! As in Redis, a missing key starts at 0 and an existing key keeps its time to live.
 
 use super::decimal::Decimal;
 use crate::config::NotifyFlags;
@@ -33,7 +32,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "`ERR value is not an integer or out of range`, `ERR increment or decrement would \
          overflow`",
     )
-    .differs("A retry through a fail-over counts once.")
+    .differs("A retry during failover is applied only once.")
     .notifies("incrby", NotifyFlags::STRING),
     Command {
         name: "decr",
@@ -99,8 +98,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .replies("The new value as a string.")
     .errors("`ERR value is not a valid float`, `ERR increment would produce NaN or Infinity`")
     .differs(
-        "It is computed in decimal digits, alike on every node; Redis computes in the \
-         processor's long doubles. Hexadecimal floats are no floats here.",
+        "Uses decimal arithmetic, so every node gets the same result; Redis uses the platform's \
+         long double. Hexadecimal floats are rejected.",
     )
     .notifies("incrbyfloat", NotifyFlags::STRING),
 ];

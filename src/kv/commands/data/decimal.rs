@@ -1,8 +1,7 @@
-//! Numbers with a fraction, as INCRBYFLOAT reads, adds and writes them.
+//! Decimal parsing, addition and formatting for INCRBYFLOAT.
 //!
-//! Redis uses the C library's `long double`, whose result depends on the machine; every node has to
-//! come to the same, so that sums here are exact decimals, rounded to Redis's 17 places. Called by
-//! `counters.rs`.
+//! Redis uses `long double`, which is platform-dependent. Every node must get the same result, so
+//! sums here are exact decimals, rounded to Redis's 17 places.
 
 use bigdecimal::{BigDecimal, RoundingMode, Zero};
 

@@ -1,8 +1,6 @@
-//! The commands about a key's time to live, and how a lifetime is written in any command.
+//! EXPIRE, TTL and related commands, and the shared parsing of expiry arguments.
 //!
-//! Redis's EXPIRE, TTL and their family. A deadline is a time of the cluster clock (design
-//! 2-client-path §4): what is relative counts from the time of the entry that is applied. Called
-//! through the command table.
+//! Deadlines use the cluster clock. Relative times count from the applied entry's timestamp.
 
 use crate::kv::commands::{
     Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext,
@@ -41,14 +39,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         },
         ..EXPIRE
     }
-    .replies("1 set, 0 not.")
+    .replies("1 if the expiry was set, otherwise 0.")
     .errors(
         "`ERR invalid expire time in 'expire' command`, `ERR Unsupported option ...`, `ERR NX \
          and XX, GT or LT options at the same time are not compatible`",
     )
     .differs(
-        "A key expires by the cluster's clock, when an entry of the log says so: on all nodes \
-         at the same place of the order, up to a round trip after its deadline.",
+        "Expiry uses the cluster clock and is driven by log entries: a key expires at the same log \
+         position on every node, up to one round trip after its deadline.",
     ),
     Command {
         name: "pexpire",
@@ -62,7 +60,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         },
         ..EXPIRE
     }
-    .replies("1 set, 0 not.")
+    .replies("1 if the expiry was set, otherwise 0.")
     .errors("As EXPIRE.")
     .differs("As EXPIRE."),
     Command {
@@ -77,7 +75,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         },
         ..EXPIRE
     }
-    .replies("1 set, 0 not.")
+    .replies("1 if the expiry was set, otherwise 0.")
     .errors("As EXPIRE.")
     .differs("As EXPIRE."),
     Command {
@@ -92,7 +90,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         },
         ..EXPIRE
     }
-    .replies("1 set, 0 not.")
+    .replies("1 if the expiry was set, otherwise 0.")
     .errors("As EXPIRE.")
     .differs("As EXPIRE."),
     Command {
@@ -107,7 +105,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         },
         ..TTL
     }
-    .replies("Seconds; -1 without a deadline, -2 without the key."),
+    .replies("Seconds remaining; -1 if the key has no expiry, -2 if it does not exist."),
     Command {
         name: "pttl",
         code: 21,
@@ -120,7 +118,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         },
         ..TTL
     }
-    .replies("Milliseconds; -1 without a deadline, -2 without the key."),
+    .replies("Milliseconds remaining; -1 if the key has no expiry, -2 if it does not exist."),
     Command {
         name: "expiretime",
         code: 52,
@@ -132,7 +130,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         },
         ..TTL
     }
-    .replies("The deadline as Unix time in seconds; -1, -2 as TTL."),
+    .replies("The expiry as Unix time in seconds; -1 or -2 as for TTL."),
     Command {
         name: "pexpiretime",
         code: 53,
@@ -144,7 +142,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         },
         ..TTL
     }
-    .replies("The deadline in milliseconds; -1, -2 as TTL."),
+    .replies("The expiry as Unix time in milliseconds; -1 or -2 as for TTL."),
     Command {
         name: "persist",
         code: 22,
@@ -158,7 +156,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Write { check: |_| Ok(()), apply: persist },
         ..ROW
     }
-    .replies("1 if there was a deadline, else 0."),
+    .replies("1 if an expiry was removed, otherwise 0."),
 ];
 
 /// What a time is written in.

@@ -1,6 +1,4 @@
-//! Commands that answer a value and change its key in one step: GETSET, GETDEL, GETEX.
-//!
-//! Redis's semantics. Called through the command table.
+//! GETSET, GETDEL and GETEX: atomically return a value and modify its key, as in Redis.
 
 use super::expiry::{Lifetime, Unit};
 use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, Spec, WriteContext, manual};
@@ -50,7 +48,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     }
     .replies(manual::VALUE)
     .errors(manual::INVALID_EXPIRE)
-    .differs("The arguments are looked at before the key, also where that is missing."),
+    .differs("Arguments are validated first, even if the key does not exist."),
 ];
 
 fn value_of(item: Option<Item<'_>>) -> Reply {

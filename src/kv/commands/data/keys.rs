@@ -1,6 +1,4 @@
-//! Commands about keys whatever their value: DEL, UNLINK, EXISTS, TOUCH, DBSIZE, FLUSHALL, FLUSHDB.
-//!
-//! Redis's semantics. Called through the command table.
+//! Generic Redis key commands: DEL, UNLINK, EXISTS, TOUCH, DBSIZE, FLUSHALL, FLUSHDB.
 
 use super::strings::MANY_KEYS;
 use crate::kv::commands::{
@@ -40,7 +38,7 @@ const FLUSH: Command = Command {
     arity: -1,
     flags: Flags::WRITE.and(Flags::CATEGORY_DANGEROUS).and(Flags::CATEGORY_KEYSPACE),
     group: Group::Server,
-    complexity: "O(1): what is removed is given back to the system a slice at a time.",
+    complexity: "O(1); memory is freed incrementally.",
     summary: "Remove all keys",
     usage: "[ASYNC | SYNC]",
     tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
@@ -49,7 +47,7 @@ const FLUSH: Command = Command {
 };
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command { name: "del", code: 3, ..DELETE }.replies("How many were there."),
+    Command { name: "del", code: 3, ..DELETE }.replies("The number of keys deleted."),
     Command {
         name: "unlink",
         code: 47,
@@ -57,19 +55,19 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         flags: DELETE.flags.and(Flags::FAST),
         ..DELETE
     }
-    .replies("How many were there.")
-    .differs("DEL frees no more at once than this does."),
+    .replies("The number of keys deleted.")
+    .differs("DEL frees memory as lazily as UNLINK."),
     Command { name: "exists", code: 4, ..EXISTS }
-        .replies("How many are there; one named twice counts twice."),
+        .replies("The number of keys that exist; a key given twice counts twice."),
     Command {
         name: "touch",
         code: 48,
         since: "3.2.1",
-        summary: "Count the keys that exist; when a key was last used is not kept",
+        summary: "Count the keys that exist; access times are not tracked",
         ..EXISTS
     }
-    .replies("How many are there.")
-    .differs("When a key was last used is not kept."),
+    .replies("The number of keys that exist.")
+    .differs("Access times are not tracked."),
     Command {
         name: "dbsize",
         code: 23,
@@ -81,15 +79,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Read { check: |_| Ok(()), run: dbsize },
         ..ROW
     }
-    .replies("How many keys there are.")
-    .differs(
-        "Where very many have expired at once, those that are not yet removed count, as in \
-         Redis.",
-    ),
+    .replies("The number of keys.")
+    .differs("After a mass expiry, the count includes expired keys not yet removed, as in Redis."),
     Command { name: "flushall", code: 25, ..FLUSH }
         .replies(manual::OK)
         .errors("`ERR syntax error`")
-        .differs("Memory is given back in slices, whether ASYNC or SYNC."),
+        .differs("Memory is freed incrementally with both ASYNC and SYNC."),
     Command { name: "flushdb", code: 49, ..FLUSH }
         .replies(manual::OK)
         .errors("`ERR syntax error`")

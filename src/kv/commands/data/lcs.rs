@@ -1,8 +1,7 @@
-//! LCS: the longest common subsequence of two values.
+//! LCS: the longest common subsequence of two values, with Redis's replies.
 //!
-//! Redis's command and replies; the algorithm is the textbook table of lengths (Cormen et al.,
-//! *Introduction to Algorithms*, "Longest common subsequence"), walked back from its end. The
-//! table's size is bounded by [`limits::LCS_CELLS`]. Called through the command table.
+//! Uses the standard dynamic programming table (Cormen et al., *Introduction to Algorithms*),
+//! bounded by [`limits::LCS_CELLS`].
 
 use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec};
 use crate::kv::error::CommandError;
@@ -30,7 +29,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     "`ERR If you want both the length and indexes, please just use IDX.`, `ERR \
          Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len`",
 )
-.differs("The table of two long values is bounded.")];
+.differs("The size of the working table is limited, which restricts long values.")];
 
 /// What a cell of the table counts, in bytes of [`Work`](crate::kv::engine::work::Work): its nanoseconds.
 const CELL_BYTES: usize = 4;

@@ -1,8 +1,7 @@
-//! LEASE and its subcommands.
+//! LEASE and its subcommands, with etcd's semantics.
 //!
-//! Ours; the semantics are those of etcd's leases: `SET key value LEASE id` attaches a key, a write
-//! of another value without LEASE detaches it, and with the lease's end all of its keys die at one
-//! moment. What a lease is stands in `leases.rs`. Called through the command table.
+//! `SET key value LEASE id` attaches a key; writing another value without LEASE detaches it. All
+//! attached keys expire atomically with the lease. The lease table is in `state/leases.rs`.
 
 use super::expiry::{Lifetime, Unit};
 use crate::kv::commands::{
@@ -23,7 +22,7 @@ const CHANGES: Flags = Flags::WRITE.and(Flags::FAST);
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     name: "lease",
     arity: -2,
-    summary: "A container for commands of leases",
+    summary: "A container for lease commands",
     complexity: "Depends on subcommand.",
     subcommands: commands_of!(SUBCOMMANDS),
     ..LEASE
@@ -38,59 +37,82 @@ const SUBCOMMANDS: &[Spec] = &[
         arity: -3,
         flags: CHANGES.and(Flags::DENYOOM),
         complexity: "O(log N) where N is the number of leases.",
-        summary: "Begin a lease, and answer its number",
+        summary: "Create a lease and return its ID",
         usage: "milliseconds [lease]",
         handler: Handler::Write { check: |args| parse_grant(args).map(drop), apply: grant },
         ..LEASE
-    }.replies("The lease's number: the one that is given, or a new one.").errors("`ERR invalid expire time in 'lease|grant' command`, `ERR there is a lease of that \
-         number`, `ERR too many leases` (65,536)").differs("Redis doesn't have it. The lease ends by the cluster clock, and its keys die with it, \
-         all at one moment. A second or more in which nobody led, and it could not be kept \
-         alive, is given back to it."),
+    }
+    .replies("The lease ID: the one requested, or a new one.")
+    .errors(
+        "`ERR invalid expire time in 'lease|grant' command`, `ERR there is a lease of that \
+         number`, `ERR too many leases` (65,536)",
+    )
+    .differs(
+        "Not in Redis. The lease expires by the cluster clock, and all its keys expire with it \
+         atomically. It is extended by any leaderless period of a second or more, during which it \
+         could not be renewed.",
+    ),
     Command {
         name: "lease|keepalive",
         code: 96,
         arity: 3,
         flags: CHANGES,
         complexity: "O(log N) where N is the number of leases.",
-        summary: "Have a lease last its whole time from now on",
+        summary: "Renew a lease for its full duration",
         usage: "lease",
         handler: Handler::Write { check: |args| parse_id(args).map(drop), apply: keep_alive },
         ..LEASE
-    }.replies("The milliseconds that it lasts from now on.").errors(manual::NO_LEASE).differs(manual::NOT_IN_REDIS),
+    }
+    .replies("The new time to live in milliseconds.")
+    .errors(manual::NO_LEASE)
+    .differs(manual::NOT_IN_REDIS),
     Command {
         name: "lease|revoke",
         code: 97,
         arity: 3,
         flags: Flags::WRITE,
-        complexity: "O(N log M) where N is the number of keys of the lease, and M that of all keys.",
-        summary: "End a lease, and delete the keys that are attached to it",
+        complexity: "O(N log M) where N is the number of attached keys and M the total number of \
+                     keys.",
+        summary: "Revoke a lease and delete its keys",
         usage: "lease",
         handler: Handler::Write { check: |args| parse_id(args).map(drop), apply: revoke },
         ..LEASE
-    }.replies("How many keys were deleted.").errors(manual::NO_LEASE).differs(manual::NOT_IN_REDIS),
+    }
+    .replies("The number of keys deleted.")
+    .errors(manual::NO_LEASE)
+    .differs(manual::NOT_IN_REDIS),
     Command {
         name: "lease|ttl",
         code: 98,
         arity: -3,
         flags: Flags::READONLY.and(Flags::FAST),
-        complexity: "O(N) where N is the number of keys of the lease, with KEYS.",
-        summary: "Get the time that a lease has left, the time that it was granted for, and its keys",
+        complexity: "O(N) with KEYS, where N is the number of attached keys.",
+        summary: "Get a lease's remaining time, granted duration and keys",
         usage: "lease [KEYS]",
         handler: Handler::Read { check: |args| parse_ttl(args).map(drop), run: ttl },
         ..LEASE
-    }.replies("An array: the milliseconds that it has left, those that it was granted for and, with \
-         KEYS, an array of its keys in their order.").errors(manual::NO_LEASE).differs("Redis doesn't have it. A key that is attached to a lease has no time to live of its \
-         own: TTL is -1 unless EXPIRE gave it one, and it dies by what comes first."),
+    }
+    .replies(
+        "An array: milliseconds remaining, milliseconds granted and, with KEYS, a sorted array of \
+         the attached keys.",
+    )
+    .errors(manual::NO_LEASE)
+    .differs(
+        "Not in Redis. A lease does not set a key's own time to live: TTL returns -1 unless EXPIRE \
+         set one. A key with both expires at the earlier deadline.",
+    ),
     Command {
         name: "lease|list",
         code: 99,
         arity: 2,
         flags: Flags::READONLY,
         complexity: "O(N) where N is the number of leases.",
-        summary: "Get the numbers of all leases",
+        summary: "List all lease IDs",
         handler: Handler::Read { check: |_| Ok(()), run: list },
         ..LEASE
-    }.replies("An array of the numbers of all leases, in their order.").differs(manual::NOT_IN_REDIS),
+    }
+    .replies("A sorted array of lease IDs.")
+    .differs(manual::NOT_IN_REDIS),
     Command {
         name: "lease|help",
         arity: 2,
@@ -98,7 +120,9 @@ const SUBCOMMANDS: &[Spec] = &[
         summary: "Show helpful text about the different subcommands",
         handler: Handler::Connection { check: |_| Ok(()), command: ConnectionCommand::Help },
         ..LEASE
-    }.replies("An array of lines.").differs(manual::NOT_IN_REDIS),
+    }
+    .replies("An array of lines.")
+    .differs(manual::NOT_IN_REDIS),
 ];
 
 /// Reads a lease's number: 1 and up.

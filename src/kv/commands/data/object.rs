@@ -1,7 +1,6 @@
-//! What a value is and takes: TYPE, OBJECT, MEMORY USAGE.
+//! Value introspection: TYPE, OBJECT, MEMORY USAGE.
 //!
-//! Redis's commands, answered for a store that knows strings only. Nothing is kept of when or how
-//! often a key was used, and whoever asks is told so. Called through the command table.
+//! All values are strings. Access time and frequency are not tracked; querying them is an error.
 
 use crate::kv::commands::server::general;
 use crate::kv::commands::{
@@ -35,7 +34,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..ROW
     }
     .replies("`string` or `none`.")
-    .differs("There is one type."),
+    .differs("Strings are the only type."),
     Command {
         name: "object",
         arity: -2,
@@ -72,7 +71,7 @@ const OBJECT_SUBCOMMANDS: &[Spec] = &[
         ..OBJECT
     }
     .replies("`int`, `embstr` or `raw`, or nil.")
-    .differs("It is what Redis would say."),
+    .differs("Reports the encoding that Redis would use."),
     Command {
         name: "object|refcount",
         code: 45,
@@ -81,33 +80,33 @@ const OBJECT_SUBCOMMANDS: &[Spec] = &[
         ..OBJECT
     }
     .replies("1 or nil.")
-    .differs("Nothing is shared."),
+    .differs("Values are never shared."),
     Command {
         name: "object|idletime",
         code: 59,
-        summary: "Refused: when a key was last used is not kept",
+        summary: "Unsupported: access times are not tracked",
         handler: Handler::Read {
             check: |_| Ok(()),
             run: |context, args| nil_or(context, args, CommandError::IdleTime),
         },
         ..OBJECT
     }
-    .replies("Nil where there is no such key.")
+    .replies("Nil if the key does not exist.")
     .errors("`ERR when a key was last used is not kept`")
-    .differs("Refused for every key that is there."),
+    .differs("Returns an error for any existing key."),
     Command {
         name: "object|freq",
         code: 60,
-        summary: "Refused: how often a key is used is not kept",
+        summary: "Unsupported: access frequency is not tracked",
         handler: Handler::Read {
             check: |_| Ok(()),
             run: |context, args| nil_or(context, args, CommandError::Frequency),
         },
         ..OBJECT
     }
-    .replies("Nil where there is no such key.")
-    .errors("Redis's error where no LFU policy is selected.")
-    .differs("Refused for every key that is there."),
+    .replies("Nil if the key does not exist.")
+    .errors("The error Redis returns when no LFU policy is selected.")
+    .differs("Returns an error for any existing key."),
 ];
 
 const MEMORY_SUBCOMMANDS: &[Spec] = &[USAGE, general::MEMORY_DOCTOR, general::MEMORY_STATS];
@@ -127,7 +126,7 @@ const USAGE: Spec = Command {
 }
 .replies("Bytes, or nil.")
 .errors("`ERR syntax error`")
-.differs("SAMPLES changes nothing.");
+.differs("SAMPLES is ignored.");
 
 fn type_of(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let is_there = context.store.contains(args.get(1).unwrap_or_default());

@@ -1,8 +1,7 @@
-//! Our own commands for a run of keys in their order: KRANGE reads one, KDEL deletes one.
+//! KRANGE and KDEL: raftkv's atomic range read and range delete.
 //!
-//! A range is `start` up to `end`, `end` not included; an empty `end` is the end of all keys. The
-//! keys that begin with `user:` are the range from `user:` to `user;` (the last byte one higher).
-//! One command sees, or changes, one moment's state. Called through the command table.
+//! A range includes `start` and excludes `end`; an empty `end` means no upper bound. The prefix
+//! `user:` is the range from `user:` to `user;` (last byte incremented).
 
 use crate::kv::commands::{
     Access, Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, Target, WriteContext,
@@ -25,14 +24,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         group: Group::Generic,
         since: "0.1.0",
         complexity: "O(log N + M) with M being the number of keys returned.",
-        summary: "Get the keys of a range in order, and the revision of the state they are of",
+        summary: "Get a range of keys in order, with the store revision",
         usage: "start end [LIMIT count] [REV] [VALUES]",
         handler: Handler::Read { check: |args| parse_krange(args).map(drop), run: krange },
         ..ROW
     }
     .replies(
-        "An array of the store's revision and the keys from `start` up to `end`, without the \
-         latter (empty: to the last), in order; with VALUES, each as key, value, revision.",
+        "An array of the store revision and the sorted keys from `start` (inclusive) to `end` \
+         (exclusive; empty means no upper bound). With VALUES, each item is key, value, revision.",
     )
     .errors(
         "`ERR the range has more than 65536 keys: use LIMIT, and go on`, `ERR the range's \
@@ -50,12 +49,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         group: Group::Generic,
         since: "0.1.0",
         complexity: "O(log N + M) with M being the number of keys deleted.",
-        summary: "Delete the keys of a range, all at once or, with LIMIT, the first so many",
+        summary: "Atomically delete a range of keys, or its first LIMIT keys",
         usage: "start end [LIMIT count]",
         handler: Handler::Write { check: |args| parse_kdel(args).map(drop), apply: kdel },
         ..ROW
     }
-    .replies("How many were deleted.")
+    .replies("The number of keys deleted.")
     .errors(
         "`ERR one KDEL deletes at most ... keys: use LIMIT, and repeat`, `ERR the range has \
          more than 65536 expired keys: repeat in a moment`",

@@ -1,7 +1,6 @@
-//! Values that go from one key to another: RENAME, RENAMENX, COPY.
+//! RENAME, RENAMENX and COPY, with Redis semantics.
 //!
-//! Redis's semantics; the time to live goes with the value, and so does its lease. Called through the
-//! command table.
+//! The destination inherits the source's time to live and lease.
 
 use crate::config::NotifyFlags;
 use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, Spec, WriteContext, manual};
@@ -25,10 +24,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     }
     .replies(manual::OK)
     .errors("`ERR no such key`")
-    .differs(
-        "The notification `rename_to` comes before `rename_from`. A key's lease goes with its \
-         value.",
-    )
+    .differs("The `rename_to` notification precedes `rename_from`. The lease moves with the value.")
     .notifies("rename_to", NotifyFlags::GENERIC)
     .notifies_on_delete("rename_from"),
     Command {
@@ -40,9 +36,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Write { check: |_| Ok(()), apply: renamenx },
         ..MOVE
     }
-    .replies("1 renamed, 0 if the new name was there.")
+    .replies("1 if renamed, 0 if the new key already exists.")
     .errors("`ERR no such key`")
-    .differs("A key's lease goes with its value.")
+    .differs("The lease moves with the value.")
     .notifies("rename_to", NotifyFlags::GENERIC)
     .notifies_on_delete("rename_from"),
     Command {
@@ -58,9 +54,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Write { check: |args| parse_copy(args).map(drop), apply: copy },
         ..MOVE
     }
-    .replies("1 copied, 0 not.")
+    .replies("1 if copied, otherwise 0.")
     .errors("`ERR source and destination objects are the same`, `ERR DB index is out of range`")
-    .differs("There is one database. A copy has the lease of its source.")
+    .differs("There is one database. The copy inherits the source's lease.")
     .notifies("copy_to", NotifyFlags::GENERIC),
 ];
 

@@ -1,9 +1,9 @@
-//! Looking at many keys: KEYS, SCAN, RANDOMKEY.
+//! Keyspace iteration: KEYS, SCAN, RANDOMKEY.
 //!
-//! Redis's commands and promises: a SCAN from cursor 0 back to 0 returns each key that was there
-//! throughout, on whichever nodes it runs; one that came or went meanwhile, perhaps; one may come
-//! twice. A page ends at a pivot ([`crate::kv::engine::pivots`]); where the pivot of a cursor has long been gone,
-//! the scan begins anew. Called through the command table.
+//! A full SCAN gives Redis's guarantees, even across nodes: it returns every key present
+//! throughout, may return keys added or removed meanwhile, and may return duplicates. Pages end at
+//! pivots ([`crate::kv::engine::pivots`]); a cursor whose pivot was deleted long ago restarts the
+//! scan.
 
 use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, ReadContext, Spec};
 use crate::kv::error::CommandError;
@@ -20,8 +20,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         code: 24,
         arity: 2,
         flags: Flags::READONLY.and(Flags::CATEGORY_DANGEROUS),
-        complexity: "O(N) with N being the number of keys in the database that begin as the \
-                     pattern does.",
+        complexity: "O(N) where N is the number of keys that share the pattern's literal prefix.",
         summary: "Find all keys matching the given pattern",
         usage: "pattern",
         tips: &["request_policy:all_shards", "nondeterministic_output_order"],
@@ -35,8 +34,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
          there are more than 65536 keys: KEYS outside a transaction, or SCAN`",
     )
     .differs(
-        "Over many keys it takes several turns, so that no one else waits: a key that comes or \
-         goes meanwhile may be listed or not.",
+        "Runs incrementally over many keys, so other clients are not blocked. Keys created or \
+         deleted meanwhile may or may not be listed.",
     ),
     Command {
         name: "scan",
@@ -53,14 +52,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Read { check: |args| parse_scan(args).map(drop), run: scan },
         ..ROW
     }
-    .replies("An array of the next cursor, 0 at the end, and an array of names.")
+    .replies("An array of the next cursor (0 when done) and an array of keys.")
     .errors(
         "`ERR invalid cursor`, `ERR syntax error`, `ERR the pattern is longer than 1024 \
          bytes`",
     )
     .differs(
-        "A cursor is good on every node and after a restart. Keys come in an order of their \
-         own. A cursor that is none of ours, as -1, is an error.",
+        "A cursor is valid on every node and across restarts. Key order differs from Redis. An \
+         invalid cursor, such as -1, is an error.",
     ),
     Command {
         name: "randomkey",
@@ -68,17 +67,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         arity: 1,
         flags: Flags::READONLY,
         complexity: "O(log N)",
-        summary: "Return a random key from the keyspace; any can come, some more often than others",
+        summary: "Return a random key; any key is possible, but the distribution is not uniform",
         tips: &["request_policy:all_shards", "nondeterministic_output"],
         handler: Handler::Read { check: |_| Ok(()), run: randomkey },
         keys: Keys::NONE,
         ..ROW
     }
-    .replies("A name, or nil.")
-    .differs(
-        "Where very many keys have expired at once, it may be one of them, as on a replica of \
-         Redis.",
-    ),
+    .replies("A key, or nil.")
+    .differs("After a mass expiry it may return an expired key, as a Redis replica can."),
 ];
 
 /// Matching takes so many times as long as copying, a byte.

@@ -1,9 +1,7 @@
-//! Commands of a client session: the rows of SESSION, and what a session's command is in the log.
+//! SESSION declarations and the log encoding of session commands.
 //!
-//! Design 2-client-path §2. Such a command is one command of a batch that carries another: its
-//! first argument says which session, number and command, the rest is that command as it was sent.
-//! `sessions.rs` decides whether it takes effect. Called through the command table; `node/` wraps
-//! what a client sends, and unwraps what is to be shown.
+//! A session command wraps another: the first argument identifies the session, sequence number and
+//! command, and the rest is the command as sent. `state/sessions.rs` decides whether it runs.
 
 use byteorder::{ByteOrder, LittleEndian};
 
@@ -39,7 +37,7 @@ const SESSION: Command = Command { group: Group::Connection, since: "0.1.0", ..R
 const CONTAINER: Spec = Command {
     name: "session",
     arity: -2,
-    summary: "A container for commands of client sessions",
+    summary: "A container for client session commands",
     complexity: "Depends on subcommand.",
     subcommands: commands_of!(SUBCOMMANDS),
     ..SESSION
@@ -56,20 +54,20 @@ const SUBCOMMANDS: &[Spec] = &[
         arity: -2,
         flags: Flags::WRITE.and(Flags::NOSCRIPT).and(Flags::FAST),
         complexity: "O(log N) where N is the number of sessions.",
-        summary: "Begin a client session and answer its number",
+        summary: "Open a client session and return its ID",
         usage: "[token]",
         handler: Handler::Write { check: |args| token_of(args).map(drop), apply: open },
         ..SESSION
     }
     .replies(
-        "The session's number. Opened again under the same token before its first command, it \
-         is the same session.",
+        "The session ID. Reopening with the same token before the session's first command returns \
+         the same session.",
     )
-    .errors("`ERR syntax error`: a token is 64 bytes at most")
+    .errors("`ERR syntax error` if the token exceeds 64 bytes")
     .differs(
-        "Redis doesn't have it. A session is in the state machine, with what its last commands \
-         answered, and is over after an hour of silence by the cluster clock. There are at most \
-         16,384 of them: at the bound the one that was silent for longest is over.",
+        "Not in Redis. A session and its recent replies are stored in the state machine. It \
+         expires after an hour idle by the cluster clock. At the limit of 16,384 sessions, the \
+         longest-idle one is evicted.",
     ),
     Command {
         name: "session|close",
@@ -77,20 +75,20 @@ const SUBCOMMANDS: &[Spec] = &[
         arity: 3,
         flags: Flags::WRITE.and(Flags::NOSCRIPT).and(Flags::FAST),
         complexity: "O(log N) where N is the number of sessions.",
-        summary: "End a client session",
+        summary: "Close a client session",
         usage: "session",
         handler: Handler::Write { check: |args| parse_id(args).map(drop), apply: close },
         ..SESSION
     }
-    .replies("1 if there was such a session, 0 if not.")
+    .replies("1 if the session existed, otherwise 0.")
     .errors(manual::NOT_AN_INTEGER)
     .differs(manual::NOT_IN_REDIS),
     Command {
         name: "session|do",
         arity: -6,
         flags: Flags::NOSCRIPT,
-        complexity: "That of the command.",
-        summary: "Carry out a command of a session, exactly once however often it is sent",
+        complexity: "Same as the wrapped command.",
+        summary: "Execute a session command exactly once, even if it is retried",
         usage: "session number awaited command [arg ...]",
         handler: Handler::Connection {
             check: |args| parse_do(args).map(drop).ok_or(CommandError::NotAnInteger),
@@ -99,20 +97,20 @@ const SUBCOMMANDS: &[Spec] = &[
         ..SESSION
     }
     .replies(
-        "What the command answers. One that comes again under its number is not executed \
-         again, and is answered as it was, on any node.",
+        "The command's reply. A retry with the same sequence number, on any node, returns the \
+         original reply without executing again.",
     )
     .errors(
-        "`ERR value is not an integer or out of range`; `SESSIONGAP next ...` where a number \
-         before it is missing, and `INDOUBT ...` where the session is over or the reply not \
-         kept any more: it is not executed",
+        "`ERR value is not an integer or out of range`; `SESSIONGAP next ...` if an earlier \
+         sequence number is missing; `INDOUBT ...` if the session has ended or the reply is no \
+         longer cached. This attempt is not executed.",
     )
     .differs(
-        "Redis doesn't have it; rkv-cli and the Rust client say the same in frames. Numbers \
-         count 1, 2, 3 ... of the commands that write; `awaited` is the lowest number whose \
-         reply is still awaited: those below are not kept, and of the others the last 1,024 and \
-         1 MiB. A command that only reads is carried out as without a session. A command that \
-         is refused before it enters the log uses no number.",
+        "Not in Redis; rkv-cli and the Rust client send the equivalent in frames. Writes are \
+         numbered 1, 2, 3 ... `awaited` is the lowest number whose reply is outstanding. Earlier \
+         replies are discarded; of the rest, the last 1,024 are cached, up to 1 MiB. Reads run as \
+         they do without a session. A command rejected before it enters the log does not consume a \
+         number.",
     ),
     Command {
         name: "session|help",

@@ -1,7 +1,6 @@
-//! SET and its options.
+//! SET with Redis 7's options, plus IFEQ, IFREV, REV and LEASE.
 //!
-//! Redis 7's SET, with the conditions IFEQ and IFREV of design 4-surface §3. Called through the
-//! row in [`super::strings`].
+//! The command is declared in [`super::strings`].
 
 use super::expiry::{Lifetime, Unit};
 use super::lease::lease_id;

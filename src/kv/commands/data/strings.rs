@@ -1,7 +1,6 @@
-//! Strings: GET, MGET, MSET, MSETNX, SETNX, SETEX, PSETEX, APPEND, STRLEN; SET has options enough for
-//! a file of its own, [`super::set`].
+//! Redis string commands: GET, MGET, MSET, MSETNX, SETNX, SETEX, PSETEX, APPEND, STRLEN.
 //!
-//! Redis's semantics. Called through the command table.
+//! SET is declared here and implemented in [`super::set`].
 
 use bytes::Bytes;
 
@@ -30,12 +29,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
                 PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         handler: Handler::Write { check: |args| set::parse(args).map(drop), apply: set::apply },
         ..STRING
-    }.replies("`OK`, or nil where a condition doesn't hold; with GET, the old value or nil.").errors("`ERR syntax error`, `ERR invalid expire time in 'set' command`").differs("`IFEQ value` is Valkey's; `IFREV revision` sets only where the key has that revision, \
-         0 for \"must not exist\". Where the key is missing, both are nil. With `REV` it \
-         answers the revision that the value got, a fencing token, in place of `OK`. `LEASE \
-         lease` attaches the key to a lease (`NOLEASE no such lease` where there is none; at \
-         most 10,000 keys each): it dies when that ends. A write of another value without LEASE \
-         detaches it, also one that keeps the time to live (APPEND, INCR, KEEPTTL).").notifies_expire(),
+    }.replies(
+        "`OK`, or nil if a condition fails; with GET, the old value or nil.").errors("`ERR syntax error`, `ERR invalid expire time in 'set' command`").differs(
+        "`IFEQ value` comes from Valkey. `IFREV revision` sets the key only if it has that \
+         revision; 0 means \"must not exist\". Otherwise both return nil for a missing key. `REV` \
+         returns the new revision, a fencing token, instead of `OK`. `LEASE lease` attaches the \
+         key to a lease, so it is deleted when the lease ends (at most 10,000 keys per lease; \
+         `NOLEASE no such lease` if it does not exist). Writing another value without LEASE \
+         detaches the key, even if the write keeps the time to live (APPEND, INCR, KEEPTTL).").notifies_expire(),
     Command {
         name: "get",
         code: 2,
@@ -59,7 +60,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         tips: &["request_policy:multi_shard"],
         handler: Handler::Read { check: |_| Ok(()), run: mget },
         ..STRING
-    }.replies("An array: each value, nil for a key that is missing.").errors("`ERR the values exceed 16 MiB together: ask for fewer keys`").differs("All are read at one moment; a reply has at most 16 MiB."),
+    }.replies(
+        "An array of values, with nil for each missing key.").errors("`ERR the values exceed 16 MiB together: ask for fewer keys`").differs(
+        "All keys are read atomically. The reply is limited to 16 MiB."),
     Command {
         name: "mset",
         code: 6,
@@ -84,7 +87,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         usage: "key value",
         handler: Handler::Write { check: |_| Ok(()), apply: setnx },
         ..STRING
-    }.replies("1 if it was set, 0 if there was a key."),
+    }.replies(
+        "1 if set, 0 if the key already exists."),
     Command {
         name: "setex",
         code: 55,
@@ -128,7 +132,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         tips: &["request_policy:multi_shard", "response_policy:agg_min"],
         handler: Handler::Write { check: |args| check_pairs(args, "msetnx"), apply: msetnx },
         ..STRING
-    }.replies("1 if all were set, 0 if one of the keys was there and nothing was."),
+    }.replies(
+        "1 if all keys were set; 0 if any already exists, in which case none is set."),
     Command {
         name: "append",
         code: 8,
@@ -153,7 +158,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         usage: "key",
         handler: Handler::Read { check: |_| Ok(()), run: strlen },
         ..STRING
-    }.replies("The length, 0 where there is no such key."),
+    }.replies(
+        "The length, or 0 if the key does not exist."),
 ];
 
 fn get(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {

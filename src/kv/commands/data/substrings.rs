@@ -1,7 +1,6 @@
-//! Parts of a value: GETRANGE, its old name SUBSTR, and SETRANGE.
+//! GETRANGE, its alias SUBSTR, and SETRANGE.
 //!
-//! Redis's semantics: positions count from 0, negative ones from the end. Called through the
-//! command table; [`clamp`] also by BITCOUNT and LCS's neighbours.
+//! As in Redis, offsets start at 0 and negative offsets count from the end.
 
 use crate::config::NotifyFlags;
 use crate::kv::commands::{
@@ -27,7 +26,7 @@ const GETRANGE: Command = Command {
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command { name: "getrange", code: 29, since: "2.4.0", ..GETRANGE }
-        .replies("That part of the value; empty where there is none.")
+        .replies("The substring, or an empty string if there is none.")
         .errors(manual::NOT_AN_INTEGER),
     Command { name: "substr", code: 30, ..GETRANGE }
         .replies("As GETRANGE.")

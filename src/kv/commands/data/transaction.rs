@@ -1,9 +1,7 @@
-//! Transactions: the rows of MULTI and its family, and what EXEC becomes in the log.
+//! Redis transactions: MULTI and related declarations, and the log encoding of EXEC.
 //!
-//! Redis's semantics. A node queues a connection's commands and makes one command of them all: the
-//! keys that were watched with their revisions, then each command. It is carried out at one place
-//! of the log, or, where nothing in it writes, evaluated as one read. Called through the command
-//! table; `node/transactions.rs` builds it.
+//! The watched keys, their revisions and the queued commands are encoded as one command. It runs at
+//! one log position, or as a single read if it contains no writes.
 
 use std::collections::BTreeMap;
 
@@ -55,13 +53,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: plain(ConnectionCommand::Exec),
         ..TRANSACTION
     }
-    .replies("An array of each command's reply; nil where a watched key has changed.")
+    .replies("An array of replies, one per command; nil if a watched key changed.")
     .errors("`ERR EXEC without MULTI`, `EXECABORT ...`")
     .differs(
-        "A transaction is one entry of the log: all of it is done or nothing, also when nodes \
-         die meanwhile. SUBSCRIBE and its like, and CLIENT REPLY, can't be in it. Once its \
-         commands have read and written 16 MiB, each of the others is answered with an error \
-         and not carried out.",
+        "A transaction is one log entry, so it is atomic even if nodes fail. It cannot contain \
+         CLIENT REPLY, SUBSCRIBE or similar commands. Once it has read and written 16 MiB, each \
+         remaining command returns an error and is not executed.",
     ),
     Command {
         name: "discard",
@@ -87,8 +84,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .replies(manual::OK)
     .errors("`ERR WATCH inside MULTI is not allowed`, `ERR a client watches 16384 keys at most`")
     .differs(
-        "Keys are watched by revision: setting a key to the value that it has counts as a \
-         change.",
+        "Keys are watched by revision: setting a key to its current value counts as a change.",
     ),
     Command {
         name: "unwatch",

@@ -1,8 +1,7 @@
-//! `TXN`: compares, and what is done where they hold or where they don't, in one command.
+//! TXN: a compare/then/else transaction, modelled on etcd's.
 //!
-//! Ours; etcd's transactions are the model. One round trip and one place in the log: nothing comes
-//! between the compares and the commands, and it is done exactly once, like every write. Called
-//! through the command table.
+//! It takes one round trip and one log position, so nothing runs between the comparisons and the
+//! commands. Like every write, it is applied exactly once.
 
 use super::scan;
 use super::transaction::{allowance, may_go_on};
@@ -30,14 +29,16 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     group: Group::Transactions,
     since: "0.1.0",
     complexity: "Depends on commands in the transaction",
-    summary: "Carry out commands if all compares hold, and others if not, at once",
+    summary: "Atomically run one list of commands if all comparisons hold, otherwise another",
     usage: "[IF VALUE key value | IF REV key revision | IF EXISTS key | IF MISSING key [IF ...]] \
             [THEN numargs command [arg ...] [THEN ...]] [ELSE numargs command [arg ...] [ELSE ...]]",
     handler: Handler::Write { check, apply },
     ..ROW
-}.replies("`[1, [reply, ...]]` where all compares hold, else `[0, [reply, ...]]`: of the \
-         commands behind THEN or ELSE, each with the count of its words.").errors("`ERR syntax error`, `ERR Command not allowed inside a transaction`, and what is wrong \
-         with a command in it: nothing is done then.").differs(manual::NOT_IN_REDIS).targets(targets)];
+}.replies(
+        "`[1, [reply, ...]]` for the THEN commands if all comparisons hold, otherwise `[0, [reply, \
+         ...]]` for the ELSE commands. In the request, each command is preceded by its word count.").errors(
+        "`ERR syntax error`, `ERR Command not allowed inside a transaction`, or a nested command's \
+         validation error. Nothing is executed in these cases.").differs(manual::NOT_IN_REDIS).targets(targets)];
 
 /// What must be true of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

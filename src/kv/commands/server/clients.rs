@@ -1,8 +1,6 @@
-//! The rows of CLIENT's subcommands about other connections, and the reading of their arguments.
+//! Declarations and parsers for CLIENT LIST, KILL, PAUSE, REPLY, UNBLOCK and related subcommands.
 //!
-//! Redis 7's CLIENT LIST, KILL, PAUSE, REPLY, UNBLOCK and their like. None ever travels through the
-//! log: they are about the clients of the node that they are sent to. `node/operators.rs` carries
-//! them out; nothing here knows a connection.
+//! They follow Redis 7, affect only the receiving node's clients and never enter the log.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +64,7 @@ pub(in crate::kv) const LIST: Spec = Command {
 }
 .replies("A line for each connection.")
 .errors("`ERR Unknown client type '...'`, `ERR Invalid client ID`")
-.differs("The clients of the node that is asked, with the fields that mean something here.");
+.differs("Lists this node's clients, with only the fields that apply to raftkv.");
 
 /// `CLIENT KILL`
 pub(in crate::kv) const KILL: Spec = Command {
@@ -78,12 +76,12 @@ pub(in crate::kv) const KILL: Spec = Command {
             [SKIPME yes | no]",
     ..row("client|kill", |args| kill(args).map(drop), ClientCommand::Kill)
 }
-.replies("`OK` for an address, else how many were ended.")
+.replies("`OK` for the address form, otherwise the number of connections closed.")
 .errors(
     "`ERR No such client`, `ERR No such user '...'`, `ERR client-id should be greater than \
          0`",
 )
-.differs("The clients of the node that is asked. A write that was sent before may be done.");
+.differs("Affects only this node's clients. A write already sent may still be applied.");
 
 /// `CLIENT PAUSE`
 pub(in crate::kv) const PAUSE: Spec = Command {
@@ -96,8 +94,8 @@ pub(in crate::kv) const PAUSE: Spec = Command {
 .replies(manual::OK)
 .errors("`ERR timeout is negative`, `ERR CLIENT PAUSE mode must be WRITE or ALL`")
 .differs(
-    "The clients of the node that is asked; keys expire meanwhile. A packet with a write \
-         in it is held as a whole.",
+    "Affects only this node's clients; keys continue to expire. A packet that contains a write \
+         is held in full.",
 );
 
 /// `CLIENT UNPAUSE`
@@ -109,7 +107,7 @@ pub(in crate::kv) const UNPAUSE: Spec = Command {
     ..row("client|unpause", |_| Ok(()), ClientCommand::Unpause)
 }
 .replies(manual::OK)
-.differs("During a pause of ALL it is held as well, as in Redis.");
+.differs("An ALL pause also blocks this command, as in Redis.");
 
 /// `CLIENT REPLY`
 pub(in crate::kv) const REPLY: Spec = Command {
@@ -128,19 +126,19 @@ pub(in crate::kv) const UNBLOCK: Spec = Command {
     arity: -3,
     since: "5.0.0",
     complexity: "O(log N) where N is the number of client connections",
-    summary: "Unblock a client that waits in WAIT, from a different connection",
+    summary: "Unblock a client blocked in WAIT, from a different connection",
     usage: "client-id [TIMEOUT | ERROR]",
     ..row("client|unblock", |args| unblock(args).map(drop), ClientCommand::Unblock)
 }
-.replies("1 if the client waited, else 0.")
+.replies("1 if the client was blocked, otherwise 0.")
 .errors("`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`")
-.differs("What blocks is WAIT alone.");
+.differs("WAIT is the only blocking command.");
 
 /// `CLIENT NO-EVICT`
 pub(in crate::kv) const NO_EVICT: Spec = Command {
     arity: 3,
     since: "7.0.0",
-    summary: "Set client eviction mode for the current connection; nothing is evicted here",
+    summary: "Set client eviction mode for the current connection; has no effect",
     usage: "ON | OFF",
     ..row("client|no-evict", check_switch, ClientCommand::Nothing)
 }
@@ -153,13 +151,13 @@ pub(in crate::kv) const NO_TOUCH: Spec = Command {
     arity: 3,
     flags: NOSCRIPT_LOADING_STALE,
     since: "7.2.0",
-    summary: "Whether commands of this connection count as use of a key; no use is noted here",
+    summary: "Set whether this connection updates key access times; has no effect",
     usage: "ON | OFF",
     ..row("client|no-touch", check_switch, ClientCommand::Nothing)
 }
 .replies(manual::OK)
 .errors("`ERR syntax error`")
-.differs("When a key was last used is not kept.");
+.differs("Access times are not tracked.");
 
 /// `CLIENT GETREDIR`
 pub(in crate::kv) const GETREDIR: Spec = Command {
@@ -170,8 +168,8 @@ pub(in crate::kv) const GETREDIR: Spec = Command {
     ..row("client|getredir", |_| Ok(()), ClientCommand::GetRedir)
 }
 .replies(
-    "The number of the client that is told, 0 where it is this one, -1 where nothing is \
-         tracked.",
+    "The ID of the client that receives invalidations; 0 if not redirected, -1 if tracking is \
+         off.",
 );
 
 /// `CLIENT TRACKINGINFO`
@@ -189,14 +187,14 @@ pub(in crate::kv) const CAPA: Spec = Command {
     arity: -3,
     flags: NOSCRIPT_LOADING_STALE,
     since: "0.1.0",
-    summary: "Tell what the client can do: with redirect, it is told where the leader is",
+    summary: "Declare client capabilities; redirect enables redirection to the leader",
     usage: "capability [capability ...]",
     ..row("client|capa", |_| Ok(()), ClientCommand::Capa)
 }
 .replies(manual::OK)
 .differs(
-    "Valkey's. With `redirect`, a node that doesn't lead answers `REDIRECT host:port` to \
-         this connection's commands on keys; after READONLY, to its writes alone.",
+    "A Valkey command. With `redirect`, a non-leader returns `REDIRECT host:port` for this \
+         connection's key commands; after READONLY, only for writes.",
 );
 
 /// Whether a CLIENT CAPA names `redirect`. What is unknown is passed over, as in Valkey.

@@ -1,9 +1,7 @@
-//! The rows of CLUSTER and SENTINEL, for clients that ask where the leader is.
+//! CLUSTER and SENTINEL declarations, for leader discovery.
 //!
-//! Any node serves any client here, so nobody has to ask. Who wants to save the hop can: where the
-//! configuration says `redirect = "moved"`, the leader is the one master that has all of Redis
-//! Cluster's slots, and CLUSTER names it; SENTINEL names it anywhere. `node/redirects.rs` carries
-//! them out; nothing here knows who leads.
+//! Any node serves any client, so discovery only saves a hop. With `redirect = "moved"`, CLUSTER
+//! reports the leader as master of all slots. SENTINEL reports it in any configuration.
 
 use super::connection::{ADMIN, LOADING_STALE};
 use crate::kv::commands::{
@@ -74,7 +72,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         group: Group::Sentinel,
         since: "2.8.4",
         complexity: "Depends on subcommand.",
-        summary: "A container for Sentinel commands, which name the leader",
+        summary: "A container for Sentinel commands, for leader discovery",
         subcommands: commands_of!(SENTINEL),
         ..ROW
     }
@@ -85,7 +83,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
 const CLUSTER: &[Spec] = &[
     Command {
         since: "3.0.0",
-        summary: "Provides info about the cluster's state, in the words of Redis Cluster",
+        summary: "Get the cluster state in Redis Cluster format",
         ..row("cluster|info", 2, ClusterCommand::Info)
     }
     .replies("`name:value` lines.")
@@ -93,7 +91,7 @@ const CLUSTER: &[Spec] = &[
     .differs(manual::ONE_SHARD),
     Command {
         since: "3.0.0",
-        summary: "Return this node's name in Redis Cluster's form",
+        summary: "Return this node's ID in Redis Cluster format",
         ..row("cluster|myid", 2, ClusterCommand::MyId)
     }
     .replies("Forty hexadecimal digits.")
@@ -101,7 +99,7 @@ const CLUSTER: &[Spec] = &[
     Command {
         since: "3.0.0",
         complexity: "O(N) where N is the total number of nodes",
-        summary: "Get the members, the leader as the master of all slots",
+        summary: "List the members, with the leader as master of all slots",
         ..row("cluster|nodes", 2, ClusterCommand::Nodes)
     }
     .replies("A line for each member.")
@@ -110,17 +108,17 @@ const CLUSTER: &[Spec] = &[
     Command {
         since: "3.0.0",
         complexity: "O(N) where N is the total number of nodes",
-        summary: "Get which node has which slots: the leader has all of them",
+        summary: "Get the slot assignment; the leader owns all slots",
         tips: &["nondeterministic_output"],
         ..row("cluster|slots", 2, ClusterCommand::Slots)
     }
-    .replies("One range of slots: the leader, then the others.")
+    .replies("One slot range, listing the leader first and then the other members.")
     .errors(manual::CLUSTER_OFF)
     .differs(manual::ONE_SHARD),
     Command {
         since: "7.0.0",
         complexity: "O(N) where N is the total number of nodes",
-        summary: "Get which nodes have which slots: there is one shard",
+        summary: "Get the slots and nodes of the only shard",
         tips: &["nondeterministic_output"],
         ..row("cluster|shards", 2, ClusterCommand::Shards)
     }
@@ -146,13 +144,13 @@ const fn sentinel(name: &'static str, arity: i32, command: ClusterCommand) -> Co
 
 const SENTINEL: &[Spec] = &[
     Command {
-        summary: "Get the leader's address for clients; the name is the cluster's",
+        summary: "Get the leader's client address, given the cluster name",
         ..sentinel("sentinel|get-master-addr-by-name", 3, ClusterCommand::MasterAddress)
     }
     .replies("The leader's host and port, or nil.")
     .differs(manual::ANY_NODE_IS_SENTINEL),
     Command {
-        summary: "Show the leader, as the one master that is monitored",
+        summary: "Show the leader as the only monitored master",
         ..sentinel("sentinel|masters", 2, ClusterCommand::Masters)
     }
     .replies("An array of one map.")
@@ -165,21 +163,21 @@ const SENTINEL: &[Spec] = &[
     .errors("`ERR No such master with that name`")
     .differs(manual::ANY_NODE_IS_SENTINEL),
     Command {
-        summary: "Show the members that don't lead",
+        summary: "Show the members other than the leader",
         ..sentinel("sentinel|replicas", 3, ClusterCommand::Replicas)
     }
     .replies("An array of maps.")
     .errors("`ERR No such master with that name`")
     .differs(manual::ANY_NODE_IS_SENTINEL),
     Command {
-        summary: "Show the members that don't lead",
+        summary: "Show the members other than the leader",
         ..sentinel("sentinel|slaves", 3, ClusterCommand::Replicas)
     }
     .replies("As SENTINEL REPLICAS.")
     .errors("`ERR No such master with that name`")
     .differs(manual::ANY_NODE_IS_SENTINEL),
     Command {
-        summary: "Show the other members, each of which answers SENTINEL too",
+        summary: "Show the other members, which also act as Sentinels",
         ..sentinel("sentinel|sentinels", 3, ClusterCommand::Sentinels)
     }
     .replies("An array of maps.")

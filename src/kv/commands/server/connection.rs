@@ -1,8 +1,6 @@
-//! The commands that `node/` answers by itself: their rows, and the reading of their arguments.
+//! Declarations and parsers for RAFT and the Redis commands that client libraries need to connect.
 //!
-//! Redis's connection and server commands as far as client libraries need them, and RAFT (design
-//! 4-surface §3). The rows carry no code: none of these ever travels through the log. Nothing here
-//! knows a connection; `node/` carries them out.
+//! The node handles these commands itself. They never enter the log, so they have no log code.
 
 use super::{clients, export, general, membership, tracking};
 use crate::kv::commands::{
@@ -46,7 +44,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..CONNECTION
     }
     .replies("`PONG`, or the message.")
-    .differs("It is answered without a leader: RAFT HEALTH tells whether writes are."),
+    .differs("Succeeds even without a leader. Use RAFT HEALTH to check write availability."),
     Command {
         name: "echo",
         arity: 2,
@@ -77,7 +75,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     }
     .replies(manual::OK)
     .errors("`ERR DB index is out of range`")
-    .differs("There is database 0 alone."),
+    .differs("Only database 0 exists."),
     Command {
         name: "hello",
         arity: -1,
@@ -96,7 +94,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "`NOPROTO unsupported protocol version`, `WRONGPASS ...`, `ERR Syntax error in HELLO \
          option '...'`",
     )
-    .differs("There are no passwords: AUTH takes any one for the user `default`."),
+    .differs("There are no passwords: AUTH accepts any password for the user `default`."),
     Command {
         name: "command",
         arity: -1,
@@ -135,8 +133,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     }
     .replies("Text in sections.")
     .differs(
-        "It has the fields that mean something here, and a section `raft`. `latencystats` has \
-         p50, p99 and p99.9 of each command as the ends of its LATENCY HISTOGRAM's buckets.",
+        "Includes only the fields that apply to raftkv, plus a `raft` section. `latencystats` \
+         reports each command's p50, p99 and p99.9 as upper bounds of its LATENCY HISTOGRAM \
+         buckets.",
     ),
     Command {
         name: "config",
@@ -161,25 +160,25 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: plain(ConnectionCommand::Role),
         ..SERVER
     }
-    .replies("As Redis: the leader is the master, others are replicas of it.")
-    .differs("The offset is an index of the log."),
+    .replies("As in Redis, with the leader as master and the other members as replicas.")
+    .differs("The offset is a log index."),
     Command {
         name: "readonly",
         flags: LOADING_STALE_FAST.and(Flags::CATEGORY_CONNECTION),
         group: Group::Cluster,
         since: "3.0.0",
-        summary: "Read this node's state as it is, for this connection; writes stay allowed",
+        summary: "Enable stale local reads on this connection; writes are still allowed",
         handler: plain(ConnectionCommand::ReadOnly),
         ..ROW
     }
-    .replies("`OK`; this connection reads the node's own state from now on.")
-    .differs("Writes stay allowed."),
+    .replies("`OK`; the connection now reads this node's local state.")
+    .differs("Writes are still allowed."),
     Command {
         name: "readwrite",
         flags: LOADING_STALE_FAST.and(Flags::CATEGORY_CONNECTION),
         group: Group::Cluster,
         since: "3.0.0",
-        summary: "Read linearizably again, for this connection",
+        summary: "Restore linearizable reads on this connection",
         handler: plain(ConnectionCommand::ReadWrite),
         ..ROW
     }
@@ -189,7 +188,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         arity: -2,
         flags: Flags::NONE,
         complexity: "Depends on subcommand.",
-        summary: "A container for commands about consensus",
+        summary: "A container for Raft commands",
         subcommands: commands_of!(RAFT_SUBCOMMANDS),
         ..RAFT
     }
@@ -212,7 +211,7 @@ const COMMAND_SUBCOMMANDS: &[Spec] = &[
         },
         ..COMMAND
     }
-    .replies("An array of each one's fields, nil for what is unknown.")
+    .replies("An array of each command's fields, with nil for unknown commands.")
     .errors("`ERR more names than there are commands`"),
     Command {
         name: "command|getkeys",
@@ -234,7 +233,7 @@ const COMMAND_SUBCOMMANDS: &[Spec] = &[
         handler: plain(ConnectionCommand::CommandCount),
         ..COMMAND
     }
-    .replies("How many commands there are."),
+    .replies("The number of commands."),
     Command {
         name: "command|list",
         arity: -2,
@@ -267,7 +266,7 @@ const COMMAND_SUBCOMMANDS: &[Spec] = &[
     }
     .replies("A map from names to documentation.")
     .errors("`ERR more names than there are commands`")
-    .differs("Arguments in brackets are shown as one."),
+    .differs("A bracketed group is shown as one argument."),
 ];
 
 const CONFIG_SUBCOMMANDS: &[Spec] = &[
@@ -290,7 +289,10 @@ const CONFIG_SUBCOMMANDS: &[Spec] = &[
     }
     .replies("A map of parameters.")
     .errors("`ERR the request is longer than 8192 bytes`")
-    .differs("It has few of Redis's parameters: those that clients and harnesses ask for."),
+    .differs(
+        "Of Redis's parameters, only the few that clients and test harnesses request are \
+         supported.",
+    ),
     general::CONFIG_SET,
     general::CONFIG_RESETSTAT,
     general::CONFIG_REWRITE,
@@ -304,8 +306,8 @@ const CLIENT_SUBCOMMANDS: &[Spec] = &[
         handler: plain(ConnectionCommand::ClientId),
         ..CLIENT
     }
-    .replies("The connection's number.")
-    .differs("Numbers are each node's own."),
+    .replies("The connection ID.")
+    .differs("IDs are local to each node."),
     Command {
         name: "client|setname",
         arity: 3,
@@ -366,7 +368,7 @@ const CLIENT_SUBCOMMANDS: &[Spec] = &[
         name: "client|readmode",
         arity: 3,
         since: "0.1.0",
-        summary: "Choose how this connection reads",
+        summary: "Set this connection's read mode",
         usage: "linearizable | lease | stale",
         handler: Handler::Connection {
             check: |args| read_mode(args).map(drop),
@@ -387,7 +389,7 @@ const CLIENT_SUBCOMMANDS: &[Spec] = &[
 const RAFT_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "raft|info",
-        summary: "Show this node's view of consensus, one name:value a line",
+        summary: "Show this node's Raft state as name:value lines",
         handler: plain(ConnectionCommand::RaftInfo),
         ..RAFT
     }
@@ -395,7 +397,7 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
     .differs(manual::NOT_IN_REDIS),
     Command {
         name: "raft|nodes",
-        summary: "Show the members of the cluster, one a line",
+        summary: "List the cluster members, one per line",
         handler: plain(ConnectionCommand::RaftNodes),
         ..RAFT
     }
@@ -403,20 +405,20 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
     .differs(manual::NOT_IN_REDIS),
     Command {
         name: "raft|health",
-        summary: "Tell whether this node can serve a linearizable write now",
+        summary: "Check whether this node can serve a linearizable write now",
         handler: plain(ConnectionCommand::RaftHealth),
         ..RAFT
     }
-    .replies("`OK` where this node can serve a linearizable write now.")
-    .errors("`CLUSTERDOWN ...`, `LOADING ...`, `MISCONF ...`: why not.")
+    .replies("`OK` if this node can serve a linearizable write now.")
+    .errors("`CLUSTERDOWN ...`, `LOADING ...`, `MISCONF ...` or `OOM ...`, with the reason.")
     .differs(manual::NOT_IN_REDIS),
     Command {
         name: "raft|snapshot",
-        summary: "Begin to take a snapshot of this node's state, which lets its log be shorter",
+        summary: "Start a snapshot on this node so that its log can be compacted",
         handler: plain(ConnectionCommand::RaftSnapshot),
         ..RAFT
     }
-    .replies("`OK` once it is begun.")
+    .replies("`OK` once the snapshot has started.")
     .errors("`ERR a snapshot at index ... is being taken already`")
     .differs(manual::NOT_IN_REDIS),
     export::EXPORT,
@@ -543,7 +545,7 @@ pub fn client_attribute(args: Args<'_>) -> Result<ClientAttribute<'_>, CommandEr
     }
 }
 
-/// How a connection reads (design 2-client-path §3).
+/// How a connection reads.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum ReadMode {
     /// A read sees every write that was acknowledged before it was sent.

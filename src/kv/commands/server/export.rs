@@ -1,7 +1,4 @@
-//! `RAFT EXPORT`: the row, and the reading of its words.
-//!
-//! Ours: how a backup leaves a node, piece by piece, as its reader asks. Called by the table, for
-//! the check, and by `node/export.rs`, which answers. Knows no snapshot.
+//! Declaration and parser for `RAFT EXPORT`, with which a client pulls a backup in chunks.
 
 use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, manual};
 use crate::kv::error::CommandError;
@@ -16,7 +13,7 @@ pub(in crate::kv) const EXPORT: Spec = Command {
     group: Group::Raft,
     flags: Flags::ADMIN.and(Flags::NOSCRIPT).and(Flags::STALE),
     since: "0.1.0",
-    summary: "Read a piece of the file of a durable snapshot, or nil if that is gone",
+    summary: "Read a chunk of a durable snapshot file, or nil if it no longer exists",
     usage: "index term offset length",
     handler: Handler::Connection {
         check: |args| parse(args).map(drop),
@@ -24,7 +21,10 @@ pub(in crate::kv) const EXPORT: Spec = Command {
     },
     ..ROW
 }
-.replies("Pieces of a snapshot's file, for `rkv-cli snapshot save FILE`; nil where it is gone.")
+.replies(
+    "Chunks of a snapshot file, for `rkv-cli snapshot save FILE`; nil if the snapshot no \
+         longer exists.",
+)
 .differs(manual::NOT_IN_REDIS);
 
 /// A piece of a snapshot's file.

@@ -1,8 +1,6 @@
-//! The rows of the commands about the server as a whole, and the reading of their arguments.
+//! Declarations and parsers for TIME, WAIT, CONFIG SET, DEBUG, SHUTDOWN, SLOWLOG and similar.
 //!
-//! Redis 7's TIME, WAIT, CONFIG SET, DEBUG, SHUTDOWN, SLOWLOG and their like, as far as
-//! they can be true of a replicated store of strings. None ever travels through the log. `node/`
-//! carries them out (`node/server.rs`); nothing here knows a node.
+//! They follow Redis 7 as far as it applies to a replicated string store, and never enter the log.
 
 use super::connection::{ADMIN, LOADING_STALE, NOSCRIPT_LOADING_STALE};
 use crate::kv::commands::{
@@ -92,34 +90,34 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         name: "time",
         flags: LOADING_STALE.and(Flags::FAST),
         since: "2.6.0",
-        summary: "Return the cluster's time as this node knows it",
+        summary: "Return this node's view of the cluster time",
         tips: &["nondeterministic_output"],
         handler: plain(ServerCommand::Time),
         ..SERVER
     }
     .replies("An array of seconds and microseconds.")
-    .differs("It is the cluster's clock, by which keys expire, to the millisecond."),
+    .differs("Returns the cluster clock, which drives key expiry, at millisecond resolution."),
     Command {
         name: "wait",
         arity: 3,
         flags: Flags::NOSCRIPT.and(Flags::CATEGORY_CONNECTION),
         since: "3.0.0",
-        summary: "Wait until this connection's last write is durable on so many other nodes",
+        summary: "Wait until this connection's last write is durable on N other nodes",
         usage: "numreplicas timeout",
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
         handler: checked(|args| wait(args).map(drop), ServerCommand::Wait),
         ..ROW
     }
     .replies(
-        "How many nodes besides the leader surely have this connection's last write on disk; \
-         where it has written nothing, all that the leader's log has.",
+        "The number of nodes, excluding the leader, known to have this connection's last write on \
+         disk (or the leader's whole log, if the connection has not written).",
     )
     .errors("`ERR timeout is not an integer or out of range`, `ERR timeout is negative`")
     .differs(
-        "A write is on the disks of a majority before it is answered, so WAIT is needed for \
-         more than that only. On the leader the number is exact; a follower answers the \
-         majority that it knows of: after the whole time-out where more is asked, at once where \
-         that is 0. It may be sent to any node.",
+        "Writes are durable on a majority before they are acknowledged, so WAIT is needed only for \
+         more copies. Any node accepts it. The leader's count is exact. A follower reports only \
+         the majority it knows of; if more is requested, it replies after the full timeout, or \
+         immediately if the timeout is 0.",
     ),
     Command {
         name: "auth",
@@ -137,7 +135,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "`ERR AUTH <password> called without any password configured for the default user. \
          ...`, `WRONGPASS ...`",
     )
-    .differs("There are no passwords: it answers as Redis without one."),
+    .differs("There are no passwords: behaves like Redis with none configured."),
     Command {
         name: "reset",
         flags: NOSCRIPT_LOADING_STALE.and(Flags::FAST).and(Flags::NO_AUTH).and(Flags::ALLOW_BUSY),
@@ -148,7 +146,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..ROW
     }
     .replies("`RESET`.")
-    .differs("It ends watches, subscriptions and tracking too."),
+    .differs("Also cancels watches, subscriptions and tracking."),
     Command {
         name: "swapdb",
         arity: 3,
@@ -161,26 +159,26 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     }
     .replies(manual::OK)
     .errors("`ERR invalid first DB index`, `ERR DB index is out of range`")
-    .differs("There is database 0 alone."),
+    .differs("Only database 0 exists."),
     Command {
         name: "move",
         arity: 3,
         flags: Flags::FAST,
         keys: Keys::one(&["RW", "access", "delete"]),
-        summary: "Refused: there is one database",
+        summary: "Unsupported: there is one database",
         usage: "key db",
         handler: checked(check_move, ServerCommand::Nothing),
         ..ROW
     }
     .replies("")
     .errors("`ERR DB index is out of range`, `ERR source and destination objects are the same`")
-    .differs("Refused always: there is one database."),
+    .differs("Always fails: there is one database."),
     Command {
         name: "shutdown",
         arity: -1,
         flags: ADMIN.and(Flags::ALLOW_BUSY),
-        complexity: "O(1), and the time to hand leadership over",
-        summary: "Hand over leadership, answer what is under way and end this node",
+        complexity: "O(1), plus the time to transfer leadership",
+        summary: "Transfer leadership, finish in-flight requests and stop this node",
         usage: "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
         handler: checked(check_shutdown, ServerCommand::Shutdown),
         ..SERVER
@@ -188,8 +186,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .replies("None: the connection is closed.")
     .errors("`ERR No shutdown in progress.`, `ERR syntax error`")
     .differs(
-        "The node hands leadership over, answers what is under way and ends. There is nothing \
-         to be saved, so its options change nothing.",
+        "The node transfers leadership, finishes in-flight requests and exits. Options are ignored \
+         because nothing needs saving.",
     ),
     Command {
         name: "lastsave",
@@ -207,34 +205,34 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         name: "save",
         flags: Flags::ADMIN.and(Flags::NOSCRIPT),
         complexity: "O(N) where N is the number of keys",
-        summary: "Take a snapshot of this node's state, and answer once it is durable",
+        summary: "Take a snapshot on this node and wait until it is durable",
         handler: plain(ServerCommand::Save),
         ..SERVER
     }
     .replies("`OK`, once the snapshot is durable.")
     .errors("`ERR a snapshot at index ... is being taken already`")
     .differs(
-        "It takes a snapshot of this node's state while others are served. No write depends on \
+        "Snapshots this node without blocking other clients. Write durability does not depend on \
          it.",
     ),
     Command {
         name: "bgsave",
         arity: -1,
         flags: Flags::ADMIN.and(Flags::NOSCRIPT),
-        summary: "Begin to take a snapshot of this node's state, as RAFT SNAPSHOT does",
+        summary: "Start a snapshot on this node, like RAFT SNAPSHOT",
         usage: "[SCHEDULE]",
         handler: checked(check_save, ServerCommand::BackgroundSave),
         ..SERVER
     }
     .replies("`Background saving started`.")
     .errors("`ERR a snapshot at index ... is being taken already`")
-    .differs("As SAVE, answered at once."),
+    .differs("Like SAVE, but replies immediately."),
     Command {
         name: "debug",
         arity: -2,
         flags: ADMIN,
         complexity: "Depends on subcommand.",
-        summary: "For tests; refused unless client.debug_commands is on",
+        summary: "Testing commands; requires client.debug_commands",
         usage: "subcommand [argument ...]",
         handler: plain(ServerCommand::Debug),
         ..SERVER
@@ -242,8 +240,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .replies("Depends on the subcommand: SLEEP, PROTOCOL, ERROR, LOG, SET-ACTIVE-EXPIRE.")
     .errors("`ERR DEBUG command not allowed. ...`")
     .differs(
-        "Refused unless `client.debug_commands` is on. SLEEP holds this node's clients; \
-         consensus goes on. SET-ACTIVE-EXPIRE changes nothing: keys expire by the log.",
+        "Requires `client.debug_commands`. SLEEP blocks this node's clients, but Raft keeps \
+         running. SET-ACTIVE-EXPIRE has no effect because the log drives expiry.",
     ),
     Command {
         name: "slowlog",
@@ -287,17 +285,17 @@ const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
         name: "slowlog|get",
         arity: -2,
         complexity: "O(N) where N is the number of entries returned",
-        summary: "Get the slow log's entries: commands that took long from arrival to answer",
+        summary: "Get the slow log's entries, timed from arrival to reply",
         usage: "[count]",
         tips: &["request_policy:all_nodes", "nondeterministic_output"],
         handler: checked(|args| slowlog_count(args).map(drop), ServerCommand::SlowlogGet),
         ..SLOWLOG
     }
-    .replies("An array of entries: number, Unix time, microseconds, arguments, address, name.")
+    .replies("An array of entries: ID, Unix time, microseconds, arguments, address, name.")
     .errors("`ERR count should be greater than or equal to -1`")
     .differs(
-        "A command's time is counted from its arrival to its answer, the way to a majority and \
-         their disks included. Commands that a node answers by itself are not in it.",
+        "Commands are timed from arrival to reply, including replication and disk writes on a \
+         majority. Node-local commands are not logged.",
     ),
     Command {
         name: "slowlog|len",
@@ -306,7 +304,7 @@ const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
         handler: plain(ServerCommand::SlowlogLen),
         ..SLOWLOG
     }
-    .replies("How many entries there are.")
+    .replies("The number of entries.")
     .differs(manual::PER_NODE),
     Command {
         name: "slowlog|reset",
@@ -325,7 +323,7 @@ const FUNCTION_SUBCOMMANDS: &[Spec] = &[
         name: "function|flush",
         arity: -2,
         since: "7.0.0",
-        summary: "Deletes all functions, of which there are none",
+        summary: "Delete all functions; has no effect",
         usage: "[ASYNC | SYNC]",
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         handler: checked(check_function_flush, ServerCommand::Nothing),
@@ -333,41 +331,41 @@ const FUNCTION_SUBCOMMANDS: &[Spec] = &[
     }
     .replies(manual::OK)
     .errors("`ERR FUNCTION FLUSH only supports SYNC|ASYNC option`")
-    .differs("There are no functions; it is answered because test harnesses send it."),
+    .differs("Functions are unsupported; the command is accepted because test harnesses send it."),
     Command {
         name: "function|list",
         arity: -2,
         since: "7.0.0",
-        summary: "List information about all the functions, of which there are none",
+        summary: "List all functions; always empty",
         usage: "[LIBRARYNAME library-name-pattern] [WITHCODE]",
         tips: &["nondeterministic_output_order"],
         handler: plain(ServerCommand::NoFunctions),
         ..SCRIPTING
     }
     .replies("An empty array.")
-    .differs("There are no functions."),
+    .differs("Functions are unsupported."),
     Command {
         name: "function|stats",
         since: "7.0.0",
         flags: Flags::NOSCRIPT.and(Flags::ALLOW_BUSY),
-        summary: "Return information about the function currently running: none",
+        summary: "Report that no function is running",
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
         handler: plain(ServerCommand::FunctionStats),
         ..SCRIPTING
     }
     .replies("A map.")
-    .differs("There are no functions."),
+    .differs("Functions are unsupported."),
     Command {
         name: "function|kill",
         since: "7.0.0",
         flags: Flags::NOSCRIPT.and(Flags::ALLOW_BUSY),
-        summary: "Refused: no function runs",
+        summary: "Always fails: no function is running",
         handler: checked(|_| Err(CommandError::NotBusy), ServerCommand::Nothing),
         ..SCRIPTING
     }
     .replies("")
     .errors("`NOTBUSY No scripts in execution right now.`")
-    .differs("There are no functions."),
+    .differs("Functions are unsupported."),
 ];
 
 const SCRIPT_SUBCOMMANDS: &[Spec] = &[
@@ -383,7 +381,7 @@ const SCRIPT_SUBCOMMANDS: &[Spec] = &[
     }
     .replies(manual::OK)
     .errors("`ERR SCRIPT FLUSH only support SYNC|ASYNC option`")
-    .differs("There are no scripts."),
+    .differs("Scripts are unsupported."),
     Command {
         name: "script|exists",
         arity: -3,
@@ -396,18 +394,18 @@ const SCRIPT_SUBCOMMANDS: &[Spec] = &[
         ..SCRIPTING
     }
     .replies("An array of zeros.")
-    .differs("There are no scripts."),
+    .differs("Scripts are unsupported."),
     Command {
         name: "script|kill",
         since: "2.6.0",
         flags: Flags::NOSCRIPT.and(Flags::ALLOW_BUSY),
-        summary: "Refused: no script runs",
+        summary: "Always fails: no script is running",
         handler: checked(|_| Err(CommandError::NotBusy), ServerCommand::Nothing),
         ..SCRIPTING
     }
     .replies("")
     .errors("`NOTBUSY No scripts in execution right now.`")
-    .differs("There are no scripts."),
+    .differs("Scripts are unsupported."),
 ];
 
 /// `CONFIG SET`
@@ -417,7 +415,7 @@ pub(in crate::kv) const CONFIG_SET: Spec = Command {
     flags: ADMIN,
     since: "2.0.0",
     complexity: "O(N) when N is the number of configuration parameters provided",
-    summary: "Set parameters of this node until it ends",
+    summary: "Set parameters on this node until it restarts",
     usage: "parameter value [parameter value ...]",
     tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
     handler: checked(
@@ -435,11 +433,11 @@ pub(in crate::kv) const CONFIG_SET: Spec = Command {
          failed (possibly related to argument '...') - ...`",
 )
 .differs(
-    "`maxmemory`, `notify-keyspace-events`, `slowlog-log-slower-than`, `slowlog-max-len`, \
-         `latency-monitor-threshold`, `timeout` and `maxclients` can change, on the node that \
-         is asked and until it ends; `maxclients` not beyond what the node was started with. \
-         The leader's `maxmemory` holds for the clients of all nodes, and a node's own for its \
-         clients too: set it on every node. Others may be set to what they are.",
+    "Changes apply to this node until it restarts. `maxmemory`, `notify-keyspace-events`, \
+         `slowlog-log-slower-than`, `slowlog-max-len`, `latency-monitor-threshold`, `timeout` and \
+         `maxclients` can change; `maxclients` cannot exceed its startup value. A client is \
+         subject to both the leader's `maxmemory` and its own node's, so set it on every node. \
+         Other parameters accept only their current value.",
 );
 
 /// `CONFIG RESETSTAT`
@@ -448,7 +446,7 @@ pub(in crate::kv) const CONFIG_RESETSTAT: Spec = Command {
     arity: 2,
     flags: ADMIN,
     since: "2.0.0",
-    summary: "Reset the counters of INFO's section stats, and raft_longest_turn_us",
+    summary: "Reset the INFO stats counters and raft_longest_turn_us",
     tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
     handler: plain(ServerCommand::ConfigResetStat),
     ..SERVER
@@ -462,13 +460,13 @@ pub(in crate::kv) const CONFIG_REWRITE: Spec = Command {
     arity: 2,
     flags: ADMIN,
     since: "2.8.0",
-    summary: "Refused: node.toml is its author's",
+    summary: "Unsupported: the server never rewrites node.toml",
     handler: checked(|_| Err(CommandError::NoRewrite), ServerCommand::ConfigRewrite),
     ..SERVER
 }
 .replies("")
 .errors("`ERR node.toml is never written by the server: ...`")
-.differs("Refused always.");
+.differs("Always fails.");
 
 /// `MEMORY DOCTOR`
 pub(in crate::kv) const MEMORY_DOCTOR: Spec = Command {
@@ -481,7 +479,7 @@ pub(in crate::kv) const MEMORY_DOCTOR: Spec = Command {
     handler: plain(ServerCommand::MemoryDoctor),
     ..SERVER
 }
-.replies("Text for people.")
+.replies("A human-readable report.")
 .differs(manual::PER_NODE);
 
 /// `MEMORY STATS`
@@ -495,8 +493,8 @@ pub(in crate::kv) const MEMORY_STATS: Spec = Command {
     handler: plain(ServerCommand::MemoryStats),
     ..SERVER
 }
-.replies("A map of figures.")
-.differs("It has few of Redis's fields.");
+.replies("A map of statistics.")
+.differs("Includes only a few of Redis's fields.");
 
 fn is(word: &[u8], name: &[u8]) -> bool {
     word.eq_ignore_ascii_case(name)

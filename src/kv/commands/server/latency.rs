@@ -1,6 +1,4 @@
-//! LATENCY's rows, and the buckets of its histograms.
-//!
-//! Redis 7's. Called by the table, and by `node/latencies.rs`, which counts. Knows no clock.
+//! LATENCY declarations and histogram buckets, following Redis 7.
 
 use std::time::Duration;
 
@@ -31,8 +29,8 @@ const LATENCY_SUBCOMMANDS: &[Spec] = &[
         handler: plain(ServerCommand::LatencyLatest),
         ..LATENCY
     }
-    .replies("An array: event, Unix time, latest and longest in milliseconds.")
-    .differs("There is the event `command` alone."),
+    .replies("An array: event, Unix time, latest and maximum latency in milliseconds.")
+    .differs("The only event is `command`."),
     Command {
         name: "latency|history",
         arity: 3,
@@ -43,7 +41,7 @@ const LATENCY_SUBCOMMANDS: &[Spec] = &[
         ..LATENCY
     }
     .replies("An array of pairs: Unix time and milliseconds.")
-    .differs("There is the event `command` alone."),
+    .differs("The only event is `command`."),
     Command {
         name: "latency|reset",
         arity: -2,
@@ -53,7 +51,7 @@ const LATENCY_SUBCOMMANDS: &[Spec] = &[
         handler: plain(ServerCommand::LatencyReset),
         ..LATENCY
     }
-    .replies("How many events were forgotten."),
+    .replies("The number of events reset."),
     Command {
         name: "latency|doctor",
         summary: "Return a human readable latency analysis report.",
@@ -61,7 +59,7 @@ const LATENCY_SUBCOMMANDS: &[Spec] = &[
         handler: plain(ServerCommand::LatencyDoctor),
         ..LATENCY
     }
-    .replies("Text for people."),
+    .replies("A human-readable report."),
     Command {
         name: "latency|histogram",
         arity: -2,
@@ -75,12 +73,12 @@ const LATENCY_SUBCOMMANDS: &[Spec] = &[
         ..LATENCY
     }
     .replies(
-        "A map from each command that was used to its calls, and to a map of microseconds: how \
-         many calls took at most so long.",
+        "A map from each command used to its call count and cumulative histogram (microseconds to \
+         the number of calls that took at most that long).",
     )
     .differs(
-        "A command's time is counted from its arrival to its answer, the way to a majority and \
-         their disks included. Commands that a node answers by itself are not counted.",
+        "Commands are timed from arrival to reply, including replication and disk writes on a \
+         majority. Node-local commands are not counted.",
     ),
 ];
 

@@ -1,7 +1,4 @@
-//! The RAFT commands that change who is a member: their rows, and the reading of their words.
-//!
-//! Design page 4, §3. Nothing here knows a membership; `node/` carries the requests out, on the
-//! leader. Called by the table, for the check, and by `node/admin.rs`.
+//! Declarations and parsers for the RAFT membership commands, which execute on the leader.
 
 use crate::config::address_problem;
 use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, manual};
@@ -27,12 +24,12 @@ const ADMIN: Command = Command {
 pub(in crate::kv) const ADD: Spec = Command {
     name: "raft|add",
     arity: -3,
-    summary: "Add a member: a learner that is promoted by itself once it has caught up",
+    summary: "Add a member as a learner, promoted automatically once it has caught up",
     usage: "id [peer-address client-address [http-address]] [LEARNER] [DRYRUN]",
     ..ADMIN
 }
-.replies("`OK` once the member is in the log; with DRYRUN what would be done.")
-.errors("Why the membership can't change so.")
+.replies("`OK` once the member is in the log; with DRYRUN, the planned change.")
+.errors("The reason the membership change was rejected.")
 .differs(manual::NOT_IN_REDIS);
 
 pub(in crate::kv) const REMOVE: Spec = Command {
@@ -42,36 +39,39 @@ pub(in crate::kv) const REMOVE: Spec = Command {
     usage: "id [FORCE] [DRYRUN]",
     ..ADMIN
 }
-.replies("`OK` once it is no member, and where it was none; with DRYRUN what would be done.")
-.errors("Why the membership can't change so.")
+.replies(
+    "`OK` once the node is removed, or if it was not a member; with DRYRUN, the planned \
+         change.",
+)
+.errors("The reason the membership change was rejected.")
 .differs(manual::NOT_IN_REDIS);
 
 pub(in crate::kv) const PROMOTE: Spec = Command {
     name: "raft|promote",
     arity: -3,
-    summary: "Let a learner vote once it has caught up",
+    summary: "Promote a learner to voter once it has caught up",
     usage: "id [DRYRUN]",
     ..ADMIN
 }
-.replies("`OK` once the request is in the log; with DRYRUN what would be done.")
-.errors("Why the membership can't change so.")
+.replies("`OK` once the request is in the log; with DRYRUN, the planned change.")
+.errors("The reason the membership change was rejected.")
 .differs(
-    "Redis doesn't have it. The learner votes later, once it has caught up: `vote=yes` in \
-         RAFT NODES.",
+    "Not in Redis. The learner becomes a voter only after it catches up; RAFT NODES then shows \
+         `vote=yes`.",
 );
 
 pub(in crate::kv) const REPLACE: Spec = Command {
     name: "raft|replace",
     arity: -6,
-    summary: "Let a new member take another's place once it has caught up",
+    summary: "Replace a member once its replacement has caught up",
     usage: "old-id new-id peer-address client-address [http-address] [DRYRUN]",
     ..ADMIN
 }
-.replies("`OK` once the new member is in the log; with DRYRUN what would be done.")
-.errors("Why the membership can't change so.")
+.replies("`OK` once the new member is in the log; with DRYRUN, the planned change.")
+.errors("The reason the membership change was rejected.")
 .differs(
-    "Redis doesn't have it. The old member votes until the new one has caught up: keep it \
-         running until RAFT NODES doesn't list it any more.",
+    "Not in Redis. The old member votes until the new one has caught up: keep it running until \
+         RAFT NODES no longer lists it.",
 );
 
 pub(in crate::kv) const MOVE: Spec = Command {
@@ -81,19 +81,19 @@ pub(in crate::kv) const MOVE: Spec = Command {
     usage: "id peer-address client-address [http-address] [DRYRUN]",
     ..ADMIN
 }
-.replies("`OK` once the address is in the log; with DRYRUN what would be done.")
-.errors("Why the membership can't change so.")
+.replies("`OK` once the address is in the log; with DRYRUN, the planned change.")
+.errors("The reason the membership change was rejected.")
 .differs(manual::NOT_IN_REDIS);
 
 pub(in crate::kv) const TRANSFER: Spec = Command {
     name: "raft|transfer",
     arity: -2,
-    summary: "Hand leadership to another voter",
+    summary: "Transfer leadership to another voter",
     usage: "[id] [DRYRUN]",
     ..ADMIN
 }
-.replies("`OK` once another node leads.")
-.errors("Why nobody can take over.")
+.replies("`OK` once another node is leader.")
+.errors("The reason no node can take over.")
 .differs(manual::NOT_IN_REDIS);
 
 /// The words behind the fixed ones, each an option or, in their order, an address.

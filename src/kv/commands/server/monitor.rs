@@ -1,8 +1,6 @@
-//! MONITOR: its row, and how a command that a client sent is shown.
+//! MONITOR: declaration and output format.
 //!
-//! Redis 7's line, to the letter: the time, whose command it is, and its words in quotes; what a
-//! client proves itself with is never shown. Called by the table, and by `node/monitors.rs`, which
-//! keeps who is shown them. Knows no connection.
+//! Lines match Redis 7 exactly: time, client and quoted arguments. Credentials are never shown.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -16,19 +14,19 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     name: "monitor",
     flags: ADMIN,
     group: Group::Server,
-    summary: "Show every command that this node's clients send, as it is taken",
+    summary: "Stream every command that this node accepts from its clients",
     handler: Handler::Connection { check: |_| Ok(()), command: ConnectionCommand::Monitor },
     ..ROW
 }
 .replies(
-    "`OK`, then a line for each command that is taken: `+1700000000.123000 [0 \
-         127.0.0.1:5000] \"SET\" \"a\" \"1\"`.",
+    "`OK`, then one line per accepted command: `+1700000000.123000 [0 127.0.0.1:5000] \"SET\" \
+         \"a\" \"1\"`.",
 )
 .errors("`ERR too many monitors on this node`: at most 8")
 .differs(
-    "It shows what the clients of the node that is asked send, when it is taken: before it \
-         is decided, so what a transaction has queued is shown at EXEC even where a WATCH lets \
-         it do nothing. Who has not taken 8 MiB of it is closed.",
+    "Shows commands from this node's clients when they are accepted, before the outcome is \
+         known. Queued commands therefore appear at EXEC even if WATCH aborts the transaction. A \
+         monitor with 8 MiB of unread output is disconnected.",
 )];
 
 /// Whether monitors are shown this command: not those of administrators, which may hold what only

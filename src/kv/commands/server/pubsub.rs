@@ -1,8 +1,7 @@
-//! Publish and subscribe: the rows, and the names of what happens to keys.
+//! Pub/Sub declarations and keyspace event names.
 //!
-//! Redis's commands and keyspace notifications. A message is published through the log, so that
-//! subscribers of every node get it, in one order; it leaves no trace in the store. Called by the
-//! table, and by `node/subscribers.rs`, which keeps who listens to what.
+//! Messages go through the log, so subscribers on every node receive them in the same order.
+//! Publishing does not change the store.
 
 use crate::config::NotifyFlags;
 use crate::kv::commands::data::{transaction, txn};
@@ -42,7 +41,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     }
     .replies("A message for each channel.")
     .errors("`ERR too many subscriptions on this node`")
-    .differs("A client that doesn't take its messages is closed at 8 MiB."),
+    .differs("A client with 8 MiB of unread messages is disconnected."),
     Command {
         name: "psubscribe",
         arity: -2,
@@ -101,9 +100,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         },
         ..SUBSCRIBING
     }
-    .replies("How many subscribers of the node that is asked get it.")
+    .replies("The number of subscribers on this node that receive the message.")
     .errors("`ERR channel exceeds maximum allowed size (65536 bytes)`")
-    .differs("It goes through the log: subscribers of every node get all messages in one order."),
+    .differs(
+        "Messages go through the log, so subscribers on every node receive all of them in the same \
+         order.",
+    ),
     Command {
         name: "pubsub",
         arity: -2,
@@ -146,7 +148,7 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         handler: plain(ConnectionCommand::PubSubNumSub),
         ..SUBSCRIBING
     }
-    .replies("An array: each channel, and how many subscribers it has.")
+    .replies("An array of channels, each followed by its subscriber count.")
     .differs(manual::PER_NODE),
     Command {
         name: "pubsub|numpat",
@@ -156,7 +158,7 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         handler: plain(ConnectionCommand::PubSubNumPat),
         ..SUBSCRIBING
     }
-    .replies("How many patterns.")
+    .replies("The number of patterns.")
     .differs(manual::PER_NODE),
 ];
 

@@ -1,7 +1,4 @@
-//! `CLIENT TRACKING` and `CLIENT CACHING`: the rows, and the reading of their words.
-//!
-//! Redis's client-side caching. Called by the table, for the check, and by `node/tracking.rs`,
-//! which remembers who has read what. Knows no connection.
+//! Declarations and parsers for client-side caching: `CLIENT TRACKING` and `CLIENT CACHING`.
 
 use crate::kv::commands::data::{transaction, txn};
 use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, manual};
@@ -33,12 +30,12 @@ pub(in crate::kv) const TRACKING: Spec = Command {
 }
 .replies(manual::OK)
 .errors(
-    "`ERR syntax error`, `ERR The client ID you want redirect to does not exist`, and \
-         Redis's about options that don't go together",
+    "`ERR syntax error`, `ERR The client ID you want redirect to does not exist`, and Redis's \
+         errors for incompatible options",
 )
 .differs(
-    "A node tells its own clients, whoever wrote where. At most 64 prefixes. A snapshot \
-         from the leader invalidates everything.",
+    "Each node notifies its own clients of writes made through any node. At most 64 prefixes. \
+         Installing a snapshot from the leader invalidates all keys.",
 );
 
 pub(in crate::kv) const CACHING: Spec = Command {

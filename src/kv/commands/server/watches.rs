@@ -1,8 +1,7 @@
-//! `KWATCH` and `KUNWATCH`: the rows, the reading of their words, and what a watcher is told.
+//! KWATCH and KUNWATCH: declarations, parsing and event format.
 //!
-//! Ours; etcd's watches are the model: every change behind a revision, in order, and a clear word
-//! where some are gone. Called by the table, for the check, and by `node/watches.rs`, which feeds
-//! the watchers from [`crate::kv::state::history`]. Knows no connection.
+//! As in etcd, a watcher receives every change after a revision, in order, and is notified if some
+//! have already left [`crate::kv::state::history`].
 
 use crate::kv::commands::{
     Access, Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, Target, manual,
@@ -26,7 +25,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
         name: "kwatch",
         arity: -2,
-        summary: "Stream every change of the keys with a prefix, in order, from a revision on",
+        summary: "Stream changes to keys with a prefix, in order, starting from a revision",
         usage: "prefix [FROM revision]",
         handler: Handler::Connection {
             check: |args| parse(args).map(drop),
@@ -35,33 +34,33 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..WATCHING
     }
     .replies(
-        "The revision behind which the changes follow, in RESP2 as arrays: `kwatch`, the \
-         prefix, the event (`set`, `append`, `expire`, `persist`, `del`, `expired`, `clear`, \
-         `progress`, `compacted`), the revision, and what the event has: key, value, deadline \
-         in milliseconds.",
+        "The starting revision, then the changes after it. In RESP2 each is an array: `kwatch`, \
+         the prefix, the event (`set`, `append`, `expire`, `persist`, `del`, `expired`, `clear`, \
+         `progress`, `compacted`), the revision and, depending on the event, key, value and \
+         deadline in milliseconds.",
     )
     .errors(
-        "`COMPACTED revision ...`: changes up to there are gone; `CLUSTERDOWN ...`: this node \
-         is told nothing, as it was removed or has lost its disk; `ERR too many watches on this \
-         node`, `... of this client`: at most 16,384",
+        "`COMPACTED revision ...`: changes up to that revision were discarded; `CLUSTERDOWN ...`: \
+         this node receives no updates because it was removed or lost its disk; `ERR too many \
+         watches on this node`, `... of this client`: at most 16,384",
     )
     .differs(
-        "Redis doesn't have it. Every change is told once and in order; `FROM` the last \
-         revision that was told goes on, on any node. `progress` comes after five seconds \
-         without a change, but not from a node that may lag because it has lost touch with the \
-         others: who hears nothing for longer should go to another one. In RESP2 the connection \
-         takes only what subscribers may send, and KUNWATCH.",
+        "Not in Redis. Each change is delivered once, in order. To resume on any node, pass the \
+         last revision received to `FROM`. A node sends `progress` after five seconds without a \
+         change, unless it has lost contact with the cluster and may be stale; after a longer \
+         silence, switch nodes. In RESP2 the connection accepts only subscriber commands and \
+         KUNWATCH.",
     )
     .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read)),
     Command {
         name: "kunwatch",
         arity: -1,
-        summary: "End the watches of these prefixes, or all of this connection",
+        summary: "Cancel this connection's watches on the given prefixes, or all of them",
         usage: "[prefix ...]",
         handler: Handler::Connection { check: |_| Ok(()), command: ConnectionCommand::KUnwatch },
         ..WATCHING
     }
-    .replies("How many watches were ended.")
+    .replies("The number of watches cancelled.")
     .differs(manual::NOT_IN_REDIS),
 ];
 

@@ -1,6 +1,6 @@
-//! Some key of a store, without a look at all of them.
+//! Picks a random key without scanning the store.
 //!
-//! Called by RANDOMKEY. Draws nothing itself: on every node the same draws find the same key.
+//! The caller supplies the random numbers; the same numbers select the same key on every node.
 
 use super::Store;
 use crate::limits;

@@ -1,8 +1,6 @@
-//! What a snapshot asks of a store: to be captured, to be made anew from a file, and to give back what
-//! has left, a slice at a time.
+//! The store's snapshot operations: incremental capture, restore and freeing.
 //!
-//! Design 3-storage; `capture.rs` says how a state is captured while it changes, `graveyard.rs` how
-//! memory is given back. Called by the state machine and the loader. Decides nothing.
+//! See `state/capture.rs` and `engine/lazy_free.rs` for the mechanisms.
 
 use std::collections::BTreeSet;
 
