@@ -25,18 +25,23 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         flags: Flags::WRITE.and(Flags::DENYOOM),
         keys: Keys::one(&["RW", "access", "update", "variable_flags"]),
         summary: "Set the string value of a key",
-        usage: "key value [NX | XX | IFEQ old | IFREV revision] [GET | REV] [LEASE lease] [EX seconds | \
+        usage: "key value [NX | XX | IFEQ old | IFREV revision] [GET | REV] \
+                [LEASE lease] [EX seconds | \
                 PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         handler: Handler::Write { check: |args| set::parse(args).map(drop), apply: set::apply },
         ..STRING
-    }.replies(
-        "`OK`, or nil if a condition fails; with GET, the old value or nil.").errors("`ERR syntax error`, `ERR invalid expire time in 'set' command`").differs(
+    }
+    .replies("`OK`, or nil if a condition fails; with GET, the old value or nil.")
+    .errors("`ERR syntax error`, `ERR invalid expire time in 'set' command`")
+    .differs(
         "`IFEQ value` comes from Valkey. `IFREV revision` sets the key only if it has that \
          revision; 0 means \"must not exist\". Otherwise both return nil for a missing key. `REV` \
          returns the new revision, a fencing token, instead of `OK`. `LEASE lease` attaches the \
          key to a lease, so it is deleted when the lease ends (at most 10,000 keys per lease; \
          `NOLEASE no such lease` if it does not exist). Writing another value without LEASE \
-         detaches the key, even if the write keeps the time to live (APPEND, INCR, KEEPTTL).").notifies_expire(),
+         detaches the key, even if the write keeps the time to live (APPEND, INCR, KEEPTTL).",
+    )
+    .notifies_expire(),
     Command {
         name: "get",
         code: 2,
@@ -47,7 +52,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         usage: "key",
         handler: Handler::Read { check: |_| Ok(()), run: get },
         ..STRING
-    }.replies(manual::VALUE),
+    }
+    .replies(manual::VALUE),
     Command {
         name: "mget",
         code: 5,
@@ -60,9 +66,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         tips: &["request_policy:multi_shard"],
         handler: Handler::Read { check: |_| Ok(()), run: mget },
         ..STRING
-    }.replies(
-        "An array of values, with nil for each missing key.").errors("`ERR the values exceed 16 MiB together: ask for fewer keys`").differs(
-        "All keys are read atomically. The reply is limited to 16 MiB."),
+    }
+    .replies("An array of values, with nil for each missing key.")
+    .errors("`ERR the values exceed 16 MiB together: ask for fewer keys`")
+    .differs("All keys are read atomically. The reply is limited to 16 MiB."),
     Command {
         name: "mset",
         code: 6,
@@ -76,7 +83,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
         handler: Handler::Write { check: |args| check_pairs(args, "mset"), apply: mset },
         ..STRING
-    }.replies(manual::OK).differs("At most 12 MiB in one command."),
+    }
+    .replies(manual::OK)
+    .differs("At most 12 MiB in one command."),
     Command {
         name: "setnx",
         code: 7,
@@ -87,8 +96,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         usage: "key value",
         handler: Handler::Write { check: |_| Ok(()), apply: setnx },
         ..STRING
-    }.replies(
-        "1 if set, 0 if the key already exists."),
+    }
+    .replies("1 if set, 0 if the key already exists."),
     Command {
         name: "setex",
         code: 55,
@@ -103,7 +112,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             apply: |context, args| setex(context, args, Unit::Seconds, "setex"),
         },
         ..STRING
-    }.replies(manual::OK).errors(manual::INVALID_EXPIRE).notifies_expire(),
+    }
+    .replies(manual::OK)
+    .errors(manual::INVALID_EXPIRE)
+    .notifies_expire(),
     Command {
         name: "psetex",
         code: 56,
@@ -118,7 +130,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             apply: |context, args| setex(context, args, Unit::Milliseconds, "psetex"),
         },
         ..STRING
-    }.replies(manual::OK).errors(manual::INVALID_EXPIRE).notifies_expire(),
+    }
+    .replies(manual::OK)
+    .errors(manual::INVALID_EXPIRE)
+    .notifies_expire(),
     Command {
         name: "msetnx",
         code: 57,
@@ -132,8 +147,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         tips: &["request_policy:multi_shard", "response_policy:agg_min"],
         handler: Handler::Write { check: |args| check_pairs(args, "msetnx"), apply: msetnx },
         ..STRING
-    }.replies(
-        "1 if all keys were set; 0 if any already exists, in which case none is set."),
+    }
+    .replies("1 if all keys were set; 0 if any already exists, in which case none is set."),
     Command {
         name: "append",
         code: 8,
@@ -146,7 +161,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         usage: "key value",
         handler: Handler::Write { check: |_| Ok(()), apply: append },
         ..STRING
-    }.replies("The new length.").errors(manual::TOO_LONG).notifies("append", NotifyFlags::STRING),
+    }
+    .replies("The new length.")
+    .errors(manual::TOO_LONG)
+    .notifies("append", NotifyFlags::STRING),
     Command {
         name: "strlen",
         code: 16,
@@ -158,8 +176,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         usage: "key",
         handler: Handler::Read { check: |_| Ok(()), run: strlen },
         ..STRING
-    }.replies(
-        "The length, or 0 if the key does not exist."),
+    }
+    .replies("The length, or 0 if the key does not exist."),
 ];
 
 fn get(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {

@@ -31,14 +31,21 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     complexity: "Depends on commands in the transaction",
     summary: "Atomically run one list of commands if all comparisons hold, otherwise another",
     usage: "[IF VALUE key value | IF REV key revision | IF EXISTS key | IF MISSING key [IF ...]] \
-            [THEN numargs command [arg ...] [THEN ...]] [ELSE numargs command [arg ...] [ELSE ...]]",
+            [THEN numargs command [arg ...] [THEN ...]] \
+            [ELSE numargs command [arg ...] [ELSE ...]]",
     handler: Handler::Write { check, apply },
     ..ROW
-}.replies(
-        "`[1, [reply, ...]]` for the THEN commands if all comparisons hold, otherwise `[0, [reply, \
-         ...]]` for the ELSE commands. In the request, each command is preceded by its word count.").errors(
-        "`ERR syntax error`, `ERR Command not allowed inside a transaction`, or a nested command's \
-         validation error. Nothing is executed in these cases.").differs(manual::NOT_IN_REDIS).targets(targets)];
+}
+.replies(
+    "`[1, [reply, ...]]` for the THEN commands if all comparisons hold, otherwise `[0, [reply, \
+         ...]]` for the ELSE commands. In the request, each command is preceded by its word count.",
+)
+.errors(
+    "`ERR syntax error`, `ERR Command not allowed inside a transaction`, or a nested command's \
+         validation error. Nothing is executed in these cases.",
+)
+.differs(manual::NOT_IN_REDIS)
+.targets(targets)];
 
 /// What must be true of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
