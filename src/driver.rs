@@ -1,9 +1,9 @@
 //! What every driver of a node does alike: its effects on snapshot files, what they come to, what a
 //! hello asks to be remembered, and when a peer is dialled.
 //!
-//! Design page 3, §3. The order of a turn is in [`turn`], what connections say in [`conversation`] and
-//! [`peers`]. Called by `loop/` and by `sim/`, so that
-//! the simulator runs what the server runs. Nothing here blocks but [`remember`]. Decides nothing.
+//! The order of a turn is in [`turn`], what connections say in [`conversation`] and [`peers`].
+//! Called by `loop/` and by `sim/`, so that the simulator runs what the server runs. Nothing here
+//! blocks but [`remember`]. Decides nothing.
 
 pub mod conversation;
 pub mod peers;

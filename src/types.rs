@@ -307,7 +307,7 @@ pub enum SnapshotReader {
 }
 
 /// A version of the command set: which commands, and which meanings of them, the log may hold. It
-/// lives in the log and grows only (design 3-storage §5).
+/// lives in the log and grows only.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CommandSet(pub u32);
 

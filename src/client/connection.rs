@@ -1,7 +1,7 @@
 //! One connection to one node: commands out, replies in, each with a deadline.
 //!
-//! Speaks frames (design page 4 §5) or plain RESP. Called by the fail-over beside it, and by
-//! `rkv-bench failover`, which must see each broken connection. Never retries and never reconnects.
+//! Speaks frames or plain RESP. Called by the fail-over beside it, and by `rkv-bench failover`,
+//! which must see each broken connection. Never retries and never reconnects.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};

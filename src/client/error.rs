@@ -1,7 +1,7 @@
 //! What can go wrong for a client, parted by what it may do next.
 //!
-//! The line that matters (design page 2 §2): *surely not done*, or *maybe*. Called by the
-//! connection and the fail-over beside it.
+//! The line that matters: *surely not done*, or *maybe*. Called by the connection and the fail-over
+//! beside it.
 
 use std::error::Error;
 use std::fmt;

@@ -1,8 +1,8 @@
 //! One client over several nodes: goes to the next when one fails, and knows what it may repeat.
 //!
-//! Design page 2 §2: what was surely not done may be sent again, a read too; and a write whose reply
-//! was lost, where it is one of a client session: the state machine carries it out once. Any other
-//! is returned as in doubt. Called by `rkv-cli` and by programs.
+//! What was surely not done may be sent again, a read too; and a write whose reply was lost, where
+//! it is one of a client session: the state machine carries it out once. Any other is returned as
+//! in doubt. Called by `rkv-cli` and by programs.
 
 use std::time::{Duration, Instant};
 

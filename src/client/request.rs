@@ -1,8 +1,8 @@
 //! What is sent and answered as one: a command, or a transaction from MULTI to EXEC.
 //!
-//! Design page 2 §2: in a session the EXEC alone has a number; MULTI and what it queues are sent
-//! with it on whichever connection it is tried, and are nothing without it. Called by the fail-over
-//! beside it, which decides whether something is sent again.
+//! In a session the EXEC alone has a number; MULTI and what it queues are sent with it on whichever
+//! connection it is tried, and are nothing without it. Called by the fail-over beside it, which
+//! decides whether something is sent again.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,8 @@
 //! The client's end of its session: which commands it numbers, and what their replies say.
 //!
-//! Design page 2 §2. A command that goes through the log is sent as one of a session; when its reply
-//! is lost it is sent again under the same number, to another node, and takes effect once. Called
-//! by the fail-over beside it. Opens no connection and waits for nothing.
+//! A command that goes through the log is sent as one of a session; when its reply is lost it is
+//! sent again under the same number, to another node, and takes effect once. Called by the
+//! fail-over beside it. Opens no connection and waits for nothing.
 
 use super::command::resolve;
 use super::error::ErrorReply;

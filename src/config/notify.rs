@@ -1,7 +1,8 @@
 //! Which changes are told to subscribers: the letters of Redis's `notify-keyspace-events`.
 //!
-//! Called for node.toml's `[client] notify_keyspace_events`, and by `node/subscribers.rs`. Letters
-//! of what raftkv doesn't have (other types, evictions) are taken, as Redis does, and mean nothing.
+//! Called for node.toml's `[client] notify_keyspace_events`, and by `node/subscriptions/pubsub.rs`.
+//! Letters of what raftkv doesn't have (other types, evictions) are taken, as Redis does, and mean
+//! nothing.
 
 use std::fmt;
 

@@ -1,9 +1,9 @@
 //! `raftkvd recover-quorum`: one server goes on alone, when the majority is gone for good.
 //!
-//! Ours; design page 3 §3. Everything that this server's log holds is kept, committed or not: what
-//! was acknowledged and is not in it is lost, and nobody can say whether there was any. So it asks
-//! first, keeps the old files, and starts a new lineage, so that no server of the old cluster that
-//! turns up is ever heard again. Called by `main`, with the node stopped.
+//! Everything that this server's log holds is kept, committed or not: what was acknowledged and is
+//! not in it is lost, and nobody can say whether there was any. So it asks first, keeps the old
+//! files, and starts a new lineage, so that no server of the old cluster that turns up is ever
+//! heard again. Called by `main`, with the node stopped.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;

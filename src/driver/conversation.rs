@@ -1,8 +1,8 @@
 //! What one client connection says and is told: bytes in, commands out; replies in, bytes out.
 //!
-//! Design page 4, §3: the first byte tells frames from text. Commands go straight into the turn's
-//! [`Requests`], replies straight into the connection's output. Called by `loop/client.rs` and
-//! `sim/link.rs`; never touches the socket.
+//! The first byte tells frames from text. Commands go straight into the turn's [`Requests`],
+//! replies straight into the connection's output. Called by `loop/client.rs` and
+//! `sim/world/link.rs`; never touches the socket.
 
 use std::collections::VecDeque;
 

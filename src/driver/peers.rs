@@ -1,7 +1,7 @@
 //! What a connection between servers says, when one is dialled, and which of two gives way.
 //!
-//! Design pages 1 §4 and 4 §5. Checks what can be checked without the node (frames, checksums, the
-//! order hello before messages). Called by `loop/` and `sim/`. Judges no hello; holds no connection.
+//! Checks what can be checked without the node (frames, checksums, the order hello before
+//! messages). Called by `loop/` and `sim/`. Judges no hello; holds no connection.
 
 use std::fmt;
 use std::time::Duration;

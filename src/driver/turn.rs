@@ -1,8 +1,8 @@
 //! The order of a turn, for the server's loop and for the simulator: what is heard before time is
 //! acted upon, when the clock is read, and what leaves before what.
 //!
-//! Design page 1, §5; §6.4.1 for the clock. Called by `loop/turn.rs` and `sim/process/`, which do the
-//! steps. Does none of them itself, and reads no clock.
+//! See dissertation §6.4.1 for the clock. Called by `loop/turn.rs` and `sim/world/process/`, which
+//! do the steps. Does none of them itself, and reads no clock.
 
 use crate::testing::{Mutation, is_on};
 use crate::types::Instant;

@@ -1,7 +1,7 @@
 //! The bounds of who is told of changes: watches, subscriptions and tracking.
 //!
 //! A part of [`super`], which names them all; checked against the others here. What they bound is
-//! in `kv/history.rs` and `node/listeners.rs`. Nothing is decided here.
+//! in `kv/state/history.rs` and `node/subscriptions/`. Nothing is decided here.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! The bounds of what the state machine keeps for clients beside keys: sessions and leases.
 //!
 //! A part of [`super`], which names them all; checked against the others here. What they bound is
-//! in `kv/sessions.rs` and `kv/leases.rs`; every node of a cluster has to have the same. Nothing is
-//! decided here.
+//! in `kv/state/sessions.rs` and `kv/state/leases.rs`; every node of a cluster has to have the
+//! same. Nothing is decided here.
 
 use super::{KEY_BYTES, SNAPSHOT_BLOCK_BYTES, SNAPSHOT_RECORD_BYTES};
 

@@ -1,7 +1,8 @@
 //! The bounds of snapshots: when one is taken and how fast, on the disk, between peers, and in it.
 //!
-//! A part of [`super`], which names them all; checked against the others there. What they bound is in
-//! `node/snapshots.rs`, `storage/snapshots.rs` and `proto/snapshot.rs`. Nothing is decided here.
+//! A part of [`super`], which names them all; checked against the others there. What they bound is
+//! in `node/snapshots/`, `storage/snapshot/files.rs` and `proto/snapshot.rs`. Nothing is decided
+//! here.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! All client connections: who is to be read, who is to be flushed, who is to be forgotten.
 //!
-//! Design page 1, §5: fairness and backpressure; 10,000 idle connections cost memory only. Called
-//! by the turn. Never walks all connections at once: each list holds only those it concerns.
+//! Provides fairness and backpressure; 10,000 idle connections cost memory only. Called by the
+//! turn. Never walks all connections at once: each list holds only those it concerns.
 
 use std::collections::VecDeque;
 use std::io::Write;

@@ -1,8 +1,8 @@
 //! Listening sockets that go on accepting, come what may.
 //!
-//! Design page 5, "Bad input": accept errors (EMFILE, aborted connections) never stop the
-//! accepting. Called by the turn. Never spins: what cannot be accepted now is tried again after a
-//! pause, and what cannot be served is closed at once.
+//! Accept errors (EMFILE, aborted connections) never stop the accepting. Called by the turn. Never
+//! spins: what cannot be accepted now is tried again after a pause, and what cannot be served is
+//! closed at once.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

@@ -1,7 +1,7 @@
 //! One connection on the peer port: being dialled, greeting, established.
 //!
-//! Design pages 1 §4 and 4 §5. What the bytes say is `driver/peers.rs`'s; what a hello means is the
-//! node's to judge. Called by `peers`. A violation closes the connection and changes no state.
+//! What the bytes say is `driver/peers.rs`'s; what a hello means is the node's to judge. Called by
+//! `peers`. A violation closes the connection and changes no state.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read};

@@ -1,7 +1,7 @@
 //! The connections with the other servers: one for each pair, dialled as a rule by the smaller id.
 //!
-//! Design page 1, §4: a closed connection is a failure detector, so every end of an established one
-//! is told to the caller at once. Called by the turn. Never logs a peer's absence twice.
+//! A closed connection is a failure detector, so every end of an established one is told to the
+//! caller at once. Called by the turn. Never logs a peer's absence twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! One turn of the loop, in the order of design page 1, §5.
+//! One turn of the loop.
 //!
 //! [`Server::turn`] is the plot, with [`turn`], which the simulator has in common with it; each step
 //! is a function below it, those of [`Steps`] last. Called by [`Server::run`]. Never waits for

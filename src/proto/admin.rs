@@ -1,7 +1,7 @@
 //! What an operator asks of the cluster's members, and what is answered: RAFT ADD and its like.
 //!
-//! Design page 4, §3. A request travels to the leader as its words, so that the leader reads it as
-//! if a client of its own had sent it. Called by `kv/admin.rs`, which reads the words, `node/`,
+//! A request travels to the leader as its words, so that the leader reads it as if a client of its
+//! own had sent it. Called by `kv/commands/server/membership.rs`, which reads the words, `node/`,
 //! which carries them out, and [`super::peer_message`].
 
 use bytes::Bytes;

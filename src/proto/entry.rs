@@ -20,7 +20,7 @@ pub enum EntryKind {
     Batch = 1,
     /// The membership from here on: see [`super::membership`](crate::raft::membership).
     Membership = 2,
-    /// The version of the command set from here on, as four bytes: see `kv/command_set.rs`.
+    /// The version of the command set from here on, as four bytes: see `kv/commands/versions.rs`.
     CommandSet = 3,
 }
 

@@ -1,4 +1,4 @@
-//! Frames: what peers, `rkv-cli` and the Rust client exchange (design page 4, §5).
+//! Frames: what peers, `rkv-cli` and the Rust client exchange.
 //!
 //! Each direction of a connection begins with the preface `00 'R' 'K' 'V' version`; after it come
 //! frames, all integers little-endian: `length u32` (of the payload), `crc32 u32` (of all that

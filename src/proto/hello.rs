@@ -1,4 +1,4 @@
-//! The hello: who speaks, to whom, and in which version (design pages 1 §4 and 4 §5).
+//! The hello: who speaks, to whom, and in which version.
 //!
 //! The payload of a connection's first frame in each direction. Called by `loop/` for peers and
 //! framed clients, and by `client/`. It says what was sent; whether that is acceptable is its

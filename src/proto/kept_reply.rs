@@ -1,9 +1,8 @@
 //! A reply as a session keeps it: in the state machine and in snapshots, whatever protocol the
 //! client speaks that asks for it again.
 //!
-//! Design 2-client-path §2. Every node makes the same bytes of the same reply. Called by
-//! `kv/sessions.rs`. A reply is its kind (u8) and what follows on it; integers are little-endian,
-//! lengths and counts u32.
+//! Every node makes the same bytes of the same reply. Called by `kv/state/sessions.rs`. A reply is
+//! its kind (u8) and what follows on it; integers are little-endian, lengths and counts u32.
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;

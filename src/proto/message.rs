@@ -88,7 +88,8 @@ pub enum Message {
         /// Reads may be served by whoever has applied this far.
         index: LogIndex,
     },
-    /// What the sender has come to by applying the log up to an index; see `node/divergence.rs`.
+    /// What the sender has come to by applying the log up to an index; see
+    /// `node/replica/divergence.rs`.
     Checkpoint {
         /// The last entry applied.
         index: LogIndex,

@@ -1,8 +1,8 @@
 //! The snapshot file: what it says, and how it is laid out; its two ends stand beside it.
 //!
-//! Design page 3, §3. [`super::snapshot_encoder`] fills a file, [`super::snapshot_decoder`] reads
-//! one; called by `kv/` (captures and loads), by `node/` (checks what a leader sends) and by
-//! `storage/` (checks files at open). Never opens a file, never allocates by a declared length.
+//! [`super::snapshot_encoder`] fills a file, [`super::snapshot_decoder`] reads one; called by `kv/`
+//! (captures and loads), by `node/` (checks what a leader sends) and by `storage/` (checks files at
+//! open). Never opens a file, never allocates by a declared length.
 //!
 //! A file is blocks, each a header of 16 bytes and a payload; integers are little-endian:
 //!

@@ -1,8 +1,8 @@
 //! Reads a snapshot file in pieces of any size, and checks every byte of it.
 //!
-//! The layout stands in [`super::snapshot`] (design page 3, §3). Called by `kv/` (loads), `node/`
-//! (checks what a leader sends) and `storage/` (checks files at open). Holds one block at a time,
-//! and what [`super::snapshot_order`] keeps; never allocates by a declared length.
+//! The layout stands in [`super::snapshot`]. Called by `kv/` (loads), `node/` (checks what a leader
+//! sends) and `storage/` (checks files at open). Holds one block at a time, and what
+//! [`super::snapshot_order`] keeps; never allocates by a declared length.
 
 use std::ops::Range;
 

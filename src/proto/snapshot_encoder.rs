@@ -1,7 +1,7 @@
 //! Fills a snapshot file: header, records, footer.
 //!
-//! The layout stands in [`super::snapshot`] (design page 3, §3). Called by `kv/`, a slice at a
-//! time. Appends whole blocks to a buffer of its caller and forgets them; writes no file.
+//! The layout stands in [`super::snapshot`]. Called by `kv/`, a slice at a time. Appends whole
+//! blocks to a buffer of its caller and forgets them; writes no file.
 
 use byteorder::{ByteOrder, LittleEndian};
 

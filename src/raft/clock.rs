@@ -1,9 +1,9 @@
 //! The cluster clock: milliseconds that the leader sets and the log carries.
 //!
-//! Design: expiry is decided by the log, never by a replica's own clock. Each server keeps a
-//! running estimate, the last cluster time it received plus what its monotonic clock has counted
-//! since; a new leader continues from the highest estimate of its majority. So a wrong or jumping
-//! wall clock never expires a key early and never brings one back. Called by `raft/`.
+//! Expiry is decided by the log, never by a replica's own clock. Each server keeps a running
+//! estimate, the last cluster time it received plus what its monotonic clock has counted since; a
+//! new leader continues from the highest estimate of its majority. So a wrong or jumping wall clock
+//! never expires a key early and never brings one back. Called by `raft/`.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The tester tested: which seed fails when a rule is broken on purpose, and by which invariant.
 //!
-//! Called by `rkv-sim --mutants` and `tests/mutants.rs`. A search that ran out of its budget has
-//! shown nothing, so it is no catch. Exists only with the feature `testing`.
+//! Called by `rkv-sim --mutants` and `tests/sim/mutants.rs`. A search that ran out of its budget
+//! has shown nothing, so it is no catch. Exists only with the feature `testing`.
 
 pub use super::run::INVARIANTS;
 use super::run::{Failure, run_seed};

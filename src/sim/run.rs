@@ -130,7 +130,7 @@ pub struct Outcome {
     pub convergence: (Duration, Duration),
 }
 
-/// The invariants of design page 5, in its order, by the names that assertions begin with.
+/// The invariants, by the names that assertions begin with.
 pub const INVARIANTS: &[&str] = &[
     "election-safety",
     "log-matching",

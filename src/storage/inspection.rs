@@ -1,9 +1,9 @@
 //! What a stopped data directory holds, and what a start would do with it.
 //!
-//! Design page 3 §2: it tells the truth, with the offset of the first bad byte. It runs the recovery
-//! of a start on a disk whose changes go nowhere ([`super::io::read_only`]), so it cannot say anything
-//! else than a start would; beyond that it reads what a start skips. Called by `raftkvd verify` and
-//! `inspect`. Never changes anything, and never looks at a directory that is in use.
+//! Inspection reports the offset of the first bad byte. It runs the recovery of a start on a disk
+//! whose changes go nowhere ([`super::io::read_only`]), so it cannot say anything else than a start
+//! would; beyond that it reads what a start skips. Called by `raftkvd verify` and `inspect`. Never
+//! changes anything, and never looks at a directory that is in use.
 
 use std::path::{Path, PathBuf};
 

@@ -1,17 +1,11 @@
-//! The data directory: the log and meta, made durable, and recovered after a stop of any kind.
+//! The data directory: durable WAL, snapshots and metadata, and their recovery after any stop.
 //!
-//! This is the front door; behind it, in reading order: [`segment`] (a file of the log),
-//! [`writer`] (one disk write at a time), [`ahead`] (zeros and the next segment, before they are
-//! needed), [`compaction`] (segments that are no longer needed), [`snapshots`] with
-//! [`snapshot_reads`], [`sweep`] and [`shelf`] (their files while the node runs, and at the start),
-//! [`founding`] (a directory made from one), [`recovery`] with [`replay`], [`scan`] and [`terms`],
-//! [`aside`] (what becomes of a corrupt directory), [`inspection`] (looking without touching, on
-//! [`read_only`]), [`meta`], [`lock`], and below them [`disk`], the trait that all of these stand
-//! on, with [`real`] (the filesystem) on [`uring`] or [`thread`].
+//! `wal` holds the log and `snapshot` the snapshot files; both use the disk abstraction in `io`.
+//! [`recovery`] reads them at startup, [`quarantine`] handles a corrupt directory, [`restore`]
+//! builds one from a snapshot, and [`inspection`] checks one without modifying it.
 //!
-//! Called by the loop and by main. A failed write or sync is final: the error is printed, and the
-//! process exits. Nothing here is ever retried, and nothing that is wrong is ever repaired
-//! silently.
+//! A failed write or sync is fatal: the process reports it and exits. It is never retried, and
+//! corruption is never repaired silently.
 
 mod compat;
 pub mod error;

@@ -1,20 +1,19 @@
-//! Setting a data directory's files aside, when they can no longer be believed.
+//! Quarantines the files of a data directory that can no longer be trusted.
 //!
-//! Design page 3 §2 and page 1 §4: a server whose log is corrupt, or an old copy, has forgotten
-//! promises. It is treated as one that lost its disk: the files are kept for inspection, and the
-//! directory begins anew under another incarnation. Called when a directory is opened. Never does so
-//! where no other server is known that could hold the data, and never removes a byte.
+//! A node with a corrupt or stale log may have forgotten votes and acknowledgements, so it is
+//! treated as having lost its disk: it restarts empty, with a new incarnation. The files are kept
+//! for inspection. Quarantine requires another known node that could hold the data.
 //!
-//! The steps, each durable before the next begins:
+//! Each step is durable before the next starts:
 //!
-//! 1. The meta file says that the files are being set aside, where to and why. From here on nothing
-//!    that is left in its place is looked at: without its damaged part the rest may look whole.
-//! 2. The files are moved, in any order.
-//! 3. A copy of the meta file follows them.
-//! 4. The meta file has a new incarnation, no boot, and says that the server is recovering.
+//! 1. Record the quarantine, its destination and its reason in the meta file. The remaining files
+//!    are ignored from then on, because they could look valid without the corrupt part.
+//! 2. Move the files, in any order.
+//! 3. Copy the meta file to the destination.
+//! 4. Write a meta file with a new incarnation, no boot, and the recovering flag.
 //!
-//! A crash before 1 leaves the damaged directory; one between 1 and 4 is gone on with at the next
-//! start; behind 4 the directory is a new one, whose log is made as any new one's is.
+//! A crash before step 1 leaves the directory unchanged. Between steps 1 and 4, the next startup
+//! resumes the quarantine. After step 4, the directory is initialised like any new one.
 
 use std::path::{Path, PathBuf};
 

@@ -1,9 +1,8 @@
-//! A data directory made from a snapshot: by a restore, and where a quorum is lost for good.
+//! Builds a data directory from a snapshot, for a restore or after permanent loss of quorum.
 //!
-//! Ours; design page 3, §3. The directory says that it is unfinished from before the first byte
-//! until the snapshot is durable under its name, so that a start in between refuses it: it must
-//! never pass for an empty one. What was in it before is set aside, never removed. Called by
-//! `daemon/`, with no node running; blocks.
+//! The directory is marked unfinished until the snapshot is durable under its final name, so
+//! startup cannot mistake an interrupted restore for an empty directory. Previous contents are
+//! quarantined, never deleted. These operations block and require the node to be stopped.
 
 use std::path::{Path, PathBuf};
 

@@ -1,8 +1,7 @@
-//! The C library's allocator: what it keeps of memory that was freed, and when that goes back.
+//! Controls when the C allocator returns freed memory to the operating system.
 //!
-//! See mallopt(3) and malloc_trim(3). Called by the program at its start, and by the loop behind a
-//! snapshot. Never called where a turn is in a hurry; with another C library only the buffers of large
-//! writes go back.
+//! See mallopt(3) and malloc_trim(3). Trimming must stay off latency-sensitive paths. With a C
+//! library that lacks them, only large write buffers are released.
 #![cfg_attr(
     target_env = "gnu",
     allow(unsafe_code, reason = "the allocator's settings are functions of the C library")

@@ -1,7 +1,6 @@
-//! The clocks of the machine as the crate's own numbers.
+//! Converts the system clocks to the crate's time types.
 //!
-//! Nothing else in the server reads a clock: the core is given [`Instant`]s and, with each tick, a
-//! [`WallClock`]. Called by `main` (recovery needs a first instant) and by the loop.
+//! The core never reads a clock: it receives [`Instant`]s and, with each tick, a [`WallClock`].
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,10 +1,8 @@
-//! Memory for large reads and writes of the disk: each buffer is one piece for the device too.
+//! Physically contiguous buffers for large direct reads and writes.
 //!
-//! A direct read or write goes into the buffer itself, or out of it, and the device is told where each
-//! of its pages lies. Pages of 4 KiB lie anywhere, and cost it some for each; a *huge page* (2 MiB)
-//! lies in one piece. docs/DESIGN.md has what that brings. Called by `buffer.rs`, which asks for
-//! such memory, and by the program's allocator, which has it; where another allocator is installed,
-//! these buffers are like any others.
+//! Direct I/O has a cost for each scattered 4 KiB page of a buffer; a 2 MiB huge page is one
+//! contiguous range. Unless [`super::pages`] is the global allocator, these buffers are ordinary
+//! allocations.
 #![allow(unsafe_code, reason = "allocators are an unsafe interface")]
 
 use std::alloc::Layout;

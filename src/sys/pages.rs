@@ -1,10 +1,9 @@
-//! The program's allocator: the store's pages apart from everything else, and large buffers.
+//! The server's global allocator, which keeps store pages and large I/O buffers off the C heap.
 //!
-//! Records and their index lie in pieces of one length (`kv/slab.rs`, `kv/index.rs`), and are most of
-//! what a node has. In the C library's heap they would stand between pieces of the log and of
-//! buffers, and hold what those leave behind. Here they have an address space of their own, and what
-//! is free of it goes back, page by page. The buffers of large reads and writes are [`super::huge_pages`]'s.
-//! Everything else is the C library's. Installed by `main.rs`; never used by what links the library.
+//! Fixed-size record and index pages make up most of a node's memory. On the C heap they would be
+//! interleaved with log entries and buffers and pin the space those free. Here they have their own
+//! address range and are released page by page. Large I/O buffers come from [`super::huge_pages`],
+//! and everything else from the C allocator. Linking the library does not install this allocator.
 #![allow(unsafe_code, reason = "allocators are an unsafe interface")]
 
 use std::alloc::{GlobalAlloc, Layout, System};

@@ -1,8 +1,7 @@
-//! What the process knows of itself: memory and processor time for `INFO`, and whether it is to outlive
-//! its terminal.
+//! Process information from `/proc/self`: memory use, CPU time, and whether the process should
+//! outlive its terminal.
 //!
-//! From `/proc/self`, about once a second. Called by the turn, and where signals are arranged. A
-//! figure that cannot be read is zero, never an error.
+//! A value that cannot be read is reported as zero, never as an error.
 
 use std::fs;
 

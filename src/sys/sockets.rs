@@ -1,7 +1,7 @@
-//! Socket options of client and peer connections.
+//! Socket options for client and peer connections.
 //!
-//! Called where connections are taken in. A failure is not an error: a socket without
-//! an option works, only less promptly; a socket that is already reset fails all of them.
+//! Failures are not errors: a socket still works without these options, only less promptly, and one
+//! that was already reset rejects all of them.
 
 use std::time::Duration;
 

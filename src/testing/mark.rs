@@ -1,9 +1,9 @@
 //! The coverage marks: a rare branch says that it was reached.
 //!
 //! A test that passes because its scenario never came about proves nothing; so each mark must be
-//! reached by the seeds of `cargo test` or by a scenario of its own (`tests/marks.rs`, `rkv-sim
-//! --seeds`). Counters are one thread's. Called on the branches (`reached`) and by the runner
-//! (`take`). Nothing of it is in a shipped build.
+//! reached by the seeds of `cargo test` or by a scenario of its own (`tests/sim/marks.rs`,
+//! `rkv-sim --seeds`). Counters are one thread's. Called on the branches (`reached`) and by the
+//! runner (`take`). Nothing of it is in a shipped build.
 
 #[cfg(feature = "testing")]
 use std::cell::RefCell;

@@ -1,8 +1,8 @@
-//! The mutations: each breaks one rule of the design, in the place where the rule is kept.
+//! The mutations: each breaks one correctness rule, in the place where the rule is kept.
 //!
 //! A simulator is worth what it catches, so each is switched on for some seeds, which must fail
-//! (`rkv-sim --mutants`, `tests/mutants.rs`). One at a time, on one thread. Called where the rule is
-//! kept (`is_on`) and by the runner (`with`). Nothing of it is in a shipped build.
+//! (`rkv-sim --mutants`, `tests/sim/mutants.rs`). One at a time, on one thread. Called where the
+//! rule is kept (`is_on`) and by the runner (`with`). Nothing of it is in a shipped build.
 
 #[cfg(feature = "testing")]
 use std::cell::Cell;

@@ -4,7 +4,7 @@
 //!
 //! Needs root, `ip` and `nft`. `RAFTKV_CHAOS_SECONDS` is how long each test breaks things,
 //! `RAFTKV_CHAOS_SEED` what it draws from; the times are the machine's, so a seed gives the same
-//! draws and not the same run. `soak` takes minutes, and runs when asked for.
+//! draws and not the same run. `soak` takes minutes; `.ci/extended soak` runs it.
 
 mod faults;
 mod gauge;

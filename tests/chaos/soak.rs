@@ -3,7 +3,7 @@
 //! nothing is done twice, and no node takes more and more of the machine.
 //!
 //! Needs root, `ip` and `nft`. `RAFTKV_SOAK_SECONDS` is how long (default 60; a thorough run takes
-//! 1800), `RAFTKV_CHAOS_SEED` what the faults are drawn from. `.ci/soak` runs it.
+//! 1800), `RAFTKV_CHAOS_SEED` what the faults are drawn from. `.ci/extended soak` runs it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! hiredis, against every node of a real cluster, and on surviving nodes while the leader dies.
 //!
-//! The program is tests/clients/hiredis.c, made with the system's compiler. Where that or the
-//! library (Debian: libhiredis-dev) is missing, the tests say that they were skipped.
+//! The program is tests/clients/hiredis.c, made with the system's compiler. The tests are
+//! `#[ignore]`d because they need it and the library (Debian: libhiredis-dev).
 
 use std::process::Command;
 

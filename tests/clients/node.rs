@@ -2,8 +2,8 @@
 //! leader dies.
 //!
 //! The sessions are in tests/clients: ioredis.js and node_redis.js. The packages are looked for in
-//! target/ci-node (`npm install --prefix target/ci-node ioredis redis`); where they are not there,
-//! the tests say that they were skipped.
+//! target/ci-node (`npm install --prefix target/ci-node ioredis redis`). The tests are `#[ignore]`d
+//! because they need these packages.
 
 use std::process::Command;
 

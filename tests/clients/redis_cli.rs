@@ -1,6 +1,6 @@
 //! redis-cli and redis-benchmark, as Debian ships them, against a real cluster.
 //!
-//! Where they are not installed the tests say that they were skipped.
+//! The tests are `#[ignore]`d because they need these tools.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Output, Stdio};

@@ -1,7 +1,8 @@
 //! redis-py, with RESP3 and RESP2, against every node of a real cluster.
 //!
 //! The sessions themselves are in tests/clients: redis_py.py, redis_py_asyncio.py, and
-//! redis_py_cluster.py for its cluster and Sentinel modes. Where redis-py is not installed the tests say that they were skipped.
+//! redis_py_cluster.py for its cluster and Sentinel modes. The tests are `#[ignore]`d because they
+//! need redis-py.
 
 use std::process::Command;
 

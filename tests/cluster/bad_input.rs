@@ -1,6 +1,6 @@
-//! What strangers, broken programs and absent-minded clients do to a real node's ports (design
-//! 5-faults, "Bad input"): every such connection ends as Redis ends it or stays harmless, nothing of
-//! it is run, and the node goes on serving the others.
+//! What strangers, broken programs and absent-minded clients do to a real node's ports: every such
+//! connection ends as Redis ends it or stays harmless, nothing of it is run, and the node goes on
+//! serving the others.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};

@@ -2,7 +2,7 @@
 //! is lost, and writing resumes once there is room.
 //!
 //! Each node gets a small file system of its own, or strace around it, which has calls find no
-//! space; where neither is allowed the test says that it was skipped.
+//! space. The tests are `#[ignore]`d because they need mount privileges or strace.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Members of a running cluster come and go: real processes, asked as an operator asks them.
 //!
-//! The same with a virtual clock, and in bad weather, is in `membership.rs`.
+//! The same with a virtual clock, and in bad weather, is in `tests/raft/membership.rs`.
 
 use std::collections::BTreeMap;
 use std::process::Command;

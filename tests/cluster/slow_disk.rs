@@ -1,7 +1,7 @@
 //! A disk that hangs on one node: a leader hands over, a follower is not waited for.
 //!
-//! strace attaches to the running node and delays each of its syncs by seconds; where it cannot be
-//! used the tests say that they were skipped.
+//! strace attaches to the running node and delays each of its syncs by seconds. The tests are
+//! `#[ignore]`d because they need strace.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

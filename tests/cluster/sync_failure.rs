@@ -1,6 +1,6 @@
 //! A failed fdatasync is final: the node says so and ends, and the cluster goes on without it.
 //!
-//! strace makes the calls fail; where it cannot be used the tests say that they were skipped.
+//! strace makes the calls fail. The tests are `#[ignore]`d because they need strace.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Durability is counted, not claimed: before each acknowledgement a majority has synced.
 //!
-//! One client, one command at a time. strace writes down every fdatasync of every node; where it
-//! cannot be used the test says that it was skipped.
+//! One client, one command at a time. strace writes down every fdatasync of every node. The test is
+//! `#[ignore]`d because it needs strace.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

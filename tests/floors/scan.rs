@@ -1,7 +1,7 @@
 //! Rust's text as far as the rules need it: words and paths with their lines, without comments and
 //! literals, grouped imports written out, `self` and `super` resolved.
 //!
-//! Called by `floors.rs`. No parser: macros are read as if they were code, which is stricter.
+//! Called by `mod.rs`. No parser: macros are read as if they were code, which is stricter.
 
 /// A path as it was written, in full.
 #[derive(Debug)]

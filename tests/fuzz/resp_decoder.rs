@@ -1,5 +1,5 @@
 //! The request decoder against bytes from outside: Redis's errors to the letter, the fuzz corpus,
-//! and the same result however the input is cut (design 5-faults, "Bad input").
+//! and the same result however the input is cut.
 
 use proptest::prelude::*;
 use raftkv::limits;

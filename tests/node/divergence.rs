@@ -1,4 +1,4 @@
-//! Divergence (design page 3, §4): a server whose state is wrong is found out by the others.
+//! Divergence: a server whose state is wrong is found out by the others.
 //!
 //! Whole clusters in memory, with one server that applies others' writes to nothing. The checkers
 //! of the simulator are told to look away from it, so that it is the servers who have to see.

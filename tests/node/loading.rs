@@ -1,7 +1,7 @@
 //! A node that loads a snapshot: what it takes meanwhile is bounded, in memory and by the quota; and
 //! what it would not be able to load it doesn't take in the first place.
 //!
-//! One real node; the disk, the clock and the leader are played. Design page 3, §3.
+//! One real node; the disk, the clock and the leader are played.
 
 use std::time::Duration;
 

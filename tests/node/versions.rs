@@ -1,5 +1,5 @@
 //! Versions of the command set: in force once every member knows one, refused before, and fatal to
-//! a build that is too old. Design page 3, §5.
+//! a build that is too old.
 //!
 //! Single nodes and hellos, by hand; whole upgrades are in the simulator's seeds.
 

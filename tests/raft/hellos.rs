@@ -1,8 +1,8 @@
 //! What a server makes of a hello: whom it lets in, whom it takes for an old copy, and when it learns
 //! that it is not whom the others know.
 //!
-//! Design 1-architecture §4. Single nodes, and clusters in which one is greeted by somebody who isn't
-//! there. What follows from it for the links of a whole cluster is in `membership_links.rs`.
+//! Single nodes, and clusters in which one is greeted by somebody who isn't there. What follows
+//! from it for the links of a whole cluster is in `membership_links.rs`.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Members come and go: whole nodes in memory with a virtual clock, asked as operators ask them.
 //!
 //! The scenarios of single servers are in `raft_paper`, those of real processes in
-//! `cluster/membership.rs`. The cluster in memory checks election-safety, state-machine-safety and
+//! `cluster/membership.rs`. `sim::Cluster` checks election-safety, state-machine-safety and
 //! durable-before-ack all the time. Storms are in `membership_storm`.
 
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Who is linked with whom while members come and go: nodes in memory that dial as real ones do.
 //!
-//! Design 1-architecture §4. A member that was away, was removed, or sits on an uncommitted
-//! membership knows others than there are; whoever it has to hear must reach it all the same. What
-//! is asked of the membership itself is in `membership.rs`.
+//! A member that was away, was removed, or sits on an uncommitted membership knows others than
+//! there are; whoever it has to hear must reach it all the same. What is asked of the membership
+//! itself is in `membership.rs`.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Members come and go while nodes die, lose their disks, move and are cut off, all at once.
 //!
-//! Whole nodes in memory, one seed each, of clusters that begin with one to three servers. The
-//! cluster in memory checks election-safety, state-machine-safety and durable-before-ack all the
-//! time; the end checks that everything healed comes to agree. `SIM_SEEDS=from..to` draws anew.
+//! Whole nodes in memory, one seed each, of clusters that begin with one to three servers.
+//! `sim::Cluster` checks election-safety, state-machine-safety and durable-before-ack all the time;
+//! the end checks that everything healed comes to agree. `SIM_SEEDS=from..to` draws anew.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

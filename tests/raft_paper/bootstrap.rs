@@ -1,4 +1,4 @@
-//! Founding a cluster, and lost disks: design 1-architecture §4, for want of a section.
+//! Cluster bootstrap and lost disks; these tests follow no dissertation section.
 
 use raftkv::proto::entry::EntryKind;
 use raftkv::proto::message::{Message, RequestVote};

@@ -1,5 +1,4 @@
-//! The closed connection as a failure detector, and the cluster clock: design 1-architecture §4 and
-//! 2-client-path §4.
+//! The closed connection as a failure detector, and the cluster clock.
 
 use std::time::Duration;
 

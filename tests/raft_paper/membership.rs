@@ -1,5 +1,5 @@
-//! Membership changes: §4.1 (when), §4.2.1 (catching up), §4.2.3 (disruptive servers), and what the
-//! design adds: a member's data directory is recorded when it first says hello.
+//! Membership changes: §4.1 (when), §4.2.1 (catching up), §4.2.3 (disruptive servers), and what
+//! raftkv adds: a member's data directory is recorded when it first says hello.
 //!
 //! §4.2.2 and §4.3, where the voters change, are in `membership_joint.rs`, which uses the helpers
 //! of this file.

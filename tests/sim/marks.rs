@@ -5,7 +5,8 @@
 //! it `Reaches:`, mutations that it `Fails with:`. Another change of the server may make a script pass
 //! by the moment that it was found for.
 //!
-//! Prints which scenario reached which mark first (`cargo test --test library marks -- --ignored --nocapture`).
+//! Prints which scenario reached which mark first
+//! (`cargo test --test library marks -- --ignored --nocapture`).
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Snapshots against a replay of the log: whatever happens while one is taken, it is the state at
-//! its index, record by record (design page 3, §3).
+//! its index, record by record.
 
 use bytes::Bytes;
 use proptest::prelude::*;

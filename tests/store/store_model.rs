@@ -1,5 +1,4 @@
-//! The store against a model so simple that it is obviously right, with any sequence of operations
-//! (design 2-client-path §4 and §5).
+//! The store against a model so simple that it is obviously right, with any sequence of operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 

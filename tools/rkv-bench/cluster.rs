@@ -1,7 +1,7 @@
 //! Three real nodes on this machine: started, killed, stopped, continued, and asked how they are.
 //!
-//! Called by `failover`. Uses only what an operator has: a configuration file (design page 4 §2),
-//! signals, `INFO raft` and `RAFT HEALTH`. Whatever happens, dropping it ends its processes.
+//! Called by `failover`. Uses only what an operator has: a configuration file, signals, `INFO raft`
+//! and `RAFT HEALTH`. Whatever happens, dropping it ends its processes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,9 +1,9 @@
 //! `rkv-cli snapshot save FILE`: a backup of a cluster that runs, from any of its nodes.
 //!
-//! Ours; design page 3, §3. A read that is linearizable comes first, so that the node has applied
-//! whatever was acknowledged before; then the node takes a snapshot, and its file is read piece by
-//! piece, verified as it comes, and gets its name only once it is whole and on the disk. Called by
-//! `main`. Holds a few pieces in memory, never the file.
+//! A read that is linearizable comes first, so that the node has applied whatever was acknowledged
+//! before; then the node takes a snapshot, and its file is read piece by piece, verified as it
+//! comes, and gets its name only once it is whole and on the disk. Called by `main`. Holds a few
+//! pieces in memory, never the file.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;

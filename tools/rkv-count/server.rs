@@ -1,8 +1,8 @@
 //! One server in memory: the unchanged `Node`, `Storage` and codecs, and one turn of them.
 //!
-//! The order of a turn is that of `loop/turn.rs` (design page 1, §5), with buffers in place of
-//! sockets. Called by `cluster`. Contains no system call, so that a count of its instructions is
-//! the same in every run.
+//! The order of a turn is that of `loop/turn.rs`, with buffers in place of sockets. Called by
+//! `cluster`. Contains no system call, so that a count of its instructions is the same in every
+//! run.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -128,7 +128,7 @@ mod with_mutations {
         format!("{by}: {}", what.chars().take(100).collect::<String>())
     }
 
-    /// What `tests/mutants.rs` reads.
+    /// What `tests/sim/mutants.rs` reads.
     fn recorded(caught: &BTreeMap<Mutation, Option<Caught>>) -> String {
         let mut text = String::from(
             "# mutation, a seed that catches it, and by which invariant; written by\n\

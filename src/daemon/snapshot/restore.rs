@@ -1,8 +1,8 @@
 //! `raftkvd snapshot restore FILE`: a data directory of a new cluster from a backup.
 //!
-//! Ours; design page 3, §3. The file is verified as a whole before the directory is touched. The
-//! new cluster has one voter, this server, a lineage of its own, and a revision that is higher than
-//! any that a client has ever seen. Called by `main`.
+//! The file is verified as a whole before the directory is touched. The new cluster has one voter,
+//! this server, a lineage of its own, and a revision that is higher than any that a client has ever
+//! seen. Called by `main`.
 
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,9 +1,7 @@
-//! Whether all servers agree what time the cluster's clock shows.
+//! Tracks whether servers agree on the cluster clock in runs where wall clocks jump.
 //!
-//! Design 2 (cluster clock): a new leader goes on from the highest estimate of those who elected it,
-//! and asks its wall clock only where none of them has any. Wall clocks that jump then move the
-//! cluster's, and what was said of deadlines before does not hold; in every other case it must. Called
-//! by the world after each turn of a run whose wall clocks jump, and tells the recorder.
+//! A new leader continues from the highest estimate among the nodes that elected it, and uses its
+//! wall clock only if none has one. Only then may a wall clock jump invalidate earlier deadlines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

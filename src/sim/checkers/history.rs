@@ -1,8 +1,6 @@
-//! What all clients asked and were told: the history that the checkers judge.
+//! The history of client requests and replies, and the checks that need no linearizability search.
 //!
-//! Checks of the whole are `linearizability`'s; here is what can be said without a search:
-//! *exactly-once* by tokens that are appended to one key, and keys that expire neither early nor
-//! twice. Called by the clients.
+//! Tokens appended to one key verify *exactly-once*. Keys must expire neither early nor twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

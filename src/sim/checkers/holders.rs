@@ -18,10 +18,10 @@ pub(super) struct Holders {
 }
 
 impl Holders {
-    /// The directory may have forgotten what it held. What it acknowledged before that was true, and
-    /// may be on its way to the leader yet, or be counted already; it stands, as the directory gets no
-    /// vote any more by which another leader could come to be without those entries (design page 1,
-    /// §4). What its media say from here on counts for nothing: neither an entry that is back, nor a
+    /// The directory may have forgotten what it held. What it acknowledged before that was true,
+    /// and may be on its way to the leader yet, or be counted already; it stands, as the directory
+    /// gets no vote any more by which another leader could come to be without those entries. What
+    /// its media say from here on counts for nothing: neither an entry that is back, nor a
     /// truncation out of its past that is read once more.
     pub fn forgets(&mut self, directory: Directory) {
         self.forgetful.insert(directory);

@@ -1,4 +1,4 @@
-//! The invariants of design page 5 that need to see every server, asserted after every turn.
+//! The invariants that need to see every server, asserted after every turn.
 //!
 //! Each assertion bears the invariant's name. They rest on three things: the logs and stores as the
 //! nodes hold them ([`log`], [`once`], [`leaders`], [`members`], [`bounds`],

@@ -1,8 +1,7 @@
-//! Rules whose breach does harm only if further rare faults follow, checked where they are broken.
+//! Checks rules whose violation would break an invariant only after further rare faults.
 //!
-//! [`crate::sim::checkers`] asserts the invariants of design page 5 as they are stated; here is what they
-//! rest on, from outside and without a look at how a node keeps it. Each assertion bears the name
-//! of the invariant that would fall in the end. Called by the checkers, turn by turn.
+//! The checks observe nodes from outside and fail at the violation itself. Each assertion is named
+//! after the invariant that depends on it.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,6 @@
-//! What breaks between clients and servers: paths that carry nothing one way, or little, connections
-//! that are reset in the middle of a reply; and kernels that take no more.
+//! Client network faults: one-way or slow paths, resets during a reply, and full socket buffers.
 //!
-//! Drawn from a generator of its own, so that a seed without any of it is what it was before there
-//! was such a part. Called by [`crate::sim::swarm`], and by [`crate::sim::faults`] when such a fault strikes.
-//! Draws from the seed alone.
+//! A separate RNG derived from the seed keeps runs without these faults unchanged.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! How a simulated disk lies: bits that flip, sectors that are old or another's, files cut short.
+//! Disk corruption: bit flips, stale or misdirected sectors, and truncated files.
 //!
-//! Design page 5, disk. In the log only before the newest acknowledged write: damage there can be
-//! told from a torn write and must be. Called by the faults, and by the storage's tests on the
-//! simulated disk. Decides nothing about what a server may do then.
+//! The WAL is corrupted only before the latest acknowledged write, where recovery can and must
+//! distinguish corruption from a torn write.
 
 use std::path::{Path, PathBuf};
 

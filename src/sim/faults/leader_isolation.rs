@@ -1,9 +1,8 @@
-//! The part of a seed in which a leader is cut off again and again while clients read from it, and
-//! that in which thousands of clients connect and say nothing.
+//! Scenarios that repeatedly isolate a leader serving reads, or open thousands of idle connections.
 //!
-//! A lease holds for a fraction of a second, so what breaks it has to come just then; by chance it
-//! hardly ever would. Drawn from a generator of its own, so that a seed without any of it is what it
-//! was before there was such a part. Called by [`crate::sim::swarm`]. Draws from the seed alone.
+//! A lease lasts a fraction of a second, so randomly timed faults would rarely test it.
+//!
+//! A separate RNG derived from the seed keeps runs without these faults unchanged.
 
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;

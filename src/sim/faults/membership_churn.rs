@@ -1,8 +1,6 @@
-//! The part of a seed in which members come and go (spares, operators' requests, lost disks), and
-//! in which snapshots are sent and damaged more than by chance.
+//! Scenarios with membership changes, lost disks, and frequent snapshot transfer and corruption.
 //!
-//! Drawn from a generator of its own, so that a seed without any of it is what it was before there
-//! was such a part. Called by [`crate::sim::swarm`]. Draws from the seed alone.
+//! A separate RNG derived from the seed keeps runs without these faults unchanged.
 
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;

@@ -1,9 +1,8 @@
-//! How each kind of fault strikes the world.
+//! Fault injection and healing.
 //!
-//! Damage that makes a server forget what it promised (a lost, old or rotten disk) is dealt to less
-//! than half of the servers of a run: past that Raft promises nothing, and neither would a checker
-//! be right to complain. A fault that finds nothing to strike does nothing and isn't counted.
-//! Called by the world when a fault's time has come, and once at the end to heal everything.
+//! Faults that lose persistent state (a wiped, stale or corrupt disk) affect fewer than half of a
+//! run's servers, because Raft guarantees nothing beyond that. A fault with no target has no effect
+//! and is not counted.
 
 pub(super) mod client_outages;
 pub(super) mod corruption;
@@ -315,8 +314,8 @@ impl World {
     }
 
     /// Only where every other server has met a later boot than the copy would come back with: one
-    /// that nobody can tell is out of reach of any check (design page 1, §4). So is one that decides
-    /// alone: it needs to hear nobody, who could tell it that there are others now.
+    /// that nobody can tell is out of reach of any check. So is one that decides alone: it needs to
+    /// hear nobody, who could tell it that there are others now.
     fn old_copy(&mut self, id: ServerId) -> bool {
         let Some(Saved { media, boot, votes_alone }) = self.servers[&id].saved.clone() else {
             return false;

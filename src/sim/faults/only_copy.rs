@@ -1,8 +1,7 @@
-//! The only copy: at the end of a run the disk of a server that is alone is damaged.
+//! Corrupts the disk of a single-node cluster.
 //!
-//! Design page 3, §2: where no other server holds the data, a start refuses the directory, and leaves
-//! every file as it is for whoever can read more of it. Called by [`crate::sim::run`] behind everything
-//! else, because nothing can follow.
+//! With no other copy of the data, startup must reject the directory and leave every file unchanged
+//! for manual recovery. This fault comes last, because the run cannot continue after it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,7 @@
-//! *convergence* where a majority alone is healed: the rest is half dead, and must not hold it up.
+//! Checks *convergence* when only a majority is healed, in the seeds that [`settle`] selects.
 //!
-//! A server that hears nothing and is heard, or the other way round, hangs, flaps or restarts again
-//! and again asks for votes and answers late; pre-vote and check-quorum (dissertation §9.6, §6.2) are
-//! there so that the others go on all the same. Called by [`crate::sim::run`] between the faults and the
-//! healing of everything, in the seeds that [`settle`] draws.
+//! The other servers have one-way links, hang, flap or keep restarting, so they request votes and
+//! reply late. Pre-vote and check-quorum (dissertation §9.6, §6.2) must let the majority progress.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! Faults that wait for a role: whom they strike, and with what, depends on who leads just then.
+//! Faults that choose their target by its current Raft role.
 //!
-//! A rule that guards one moment (a lease, an answer from a former term) is tested only by what comes
-//! in that moment; servers drawn beforehand are hardly ever the right ones. Called by
-//! [`crate::sim::faults`] when such a fault strikes, and by a turn for each answer that is sent. Judges nothing.
+//! Rules about leases or replies from an earlier term matter only in a short window, which a target
+//! chosen in advance would almost always miss.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,11 +1,10 @@
-//! Seeds in which servers run builds of two versions: they begin with the older one, and each is
-//! stopped and started as the newer one, at a time of its own.
+//! Rolling upgrades: each server restarts from an older build into a newer one at its own time.
 //!
-//! There has been one version, and the rules of a change have to be seen at work before there is a
-//! second: two plain commands are played as new ones. What must hold is *known-commands*: a version of
-//! the command set is in force only once every member knows it, and before that its commands are not
-//! in the log. Drawn from a generator of its own, so that the other seeds are what they were before.
-//! Called by [`crate::sim::swarm`] and by the world.
+//! Only one command set version exists so far, so two ordinary commands are treated as new. The
+//! *known-commands* invariant requires that a version activates only once every member supports it,
+//! and that its commands are not logged before then.
+//!
+//! A separate RNG derived from the seed keeps runs without these faults unchanged.
 
 use std::time::Duration;
 

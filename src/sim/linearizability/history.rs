@@ -22,7 +22,7 @@ pub struct OperationId(pub u32);
 /// A key or a value.
 pub type Word = Vec<u8>;
 
-/// A command as Redis understands it (CAS and CAD as design 4-surface §3 has them).
+/// A command as Redis understands it, plus raftkv's CAS and CAD.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[allow(missing_docs)] // The fields are Redis's arguments, by their names there.
 pub enum Command {

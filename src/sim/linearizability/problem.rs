@@ -31,10 +31,10 @@ pub(super) struct Unknown {
     pub end: End,
 }
 
-/// Known operations, which change something, that a write of unknown outcome comes before if it takes
-/// effect at all. Once a later write of its own connection was answered it is either done or never
-/// will be: a gateway's writes are applied in the order in which they came, and one that is given up
-/// isn't sent again (design 2-client-path §2).
+/// Known operations, which change something, that a write of unknown outcome comes before if it
+/// takes effect at all. Once a later write of its own connection was answered it is either done or
+/// never will be: a gateway's writes are applied in the order in which they came, and one that is
+/// given up isn't sent again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct End {
     /// The next of its own connection.

@@ -1,8 +1,8 @@
 //! A transaction in a history: compares, and what is done where all hold or where one doesn't.
 //!
-//! Design 4-surface §3 (TXN). MULTI ... EXEC is one too: its compares are what was read of a watched
-//! key behind WATCH, as it is carried out only if nothing has changed since. Called by `history`.
-//! Takes only commands whose effect a search can follow: GET, SET, DEL.
+//! MULTI ... EXEC is modelled as a TXN: its compares are what was read of a watched key behind
+//! WATCH, as it is carried out only if nothing has changed since. Called by `history`. Takes only
+//! commands whose effect a search can follow: GET, SET, DEL.
 
 use std::fmt;
 

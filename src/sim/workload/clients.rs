@@ -1,9 +1,7 @@
-//! Simulated clients: pipelines of RESP bytes, time-outs, retries elsewhere, moves; and the history
-//! of what they were told.
+//! Simulated clients that send RESP pipelines and record the replies in the history.
 //!
-//! A client sends the next pipeline once the last one is answered. One that waits too long drops its
-//! connection, doesn't know what became of its commands, and goes to another server. Called by the
-//! world. Speaks through the real codecs; never looks into a server.
+//! Each client has one pipeline in flight. On a timeout it disconnects, treats the outcomes as
+//! unknown and tries another server. Clients use the real codecs and never inspect server state.
 
 use std::collections::VecDeque;
 use std::time::Duration;

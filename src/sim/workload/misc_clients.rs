@@ -1,11 +1,10 @@
-//! Simulated visitors: clients that say what no other client says. They lease keys, let them expire,
-//! rename, copy, list, publish, subscribe and track, with keys that are their own. Some send what is too
-//! long, and some close sessions, whosever these are.
+//! Simulated clients for commands that the other workloads do not cover.
 //!
-//! No model says what each of their replies has to be. They are judged by what holds for every
-//! command: each has one reply, in the words of the command table; all servers make the same of it
-//! (*state-machine-safety*), once (*exactly-once*); and whoever watches is told (*watch-lossless*).
-//! Called by the world for each event that concerns a visitor.
+//! They lease, expire, rename, copy, list and track their own keys, and publish and subscribe. Some
+//! send oversized requests or close other clients' sessions.
+//!
+//! No model predicts their replies. Each command must get one reply consistent with the command
+//! table and satisfy *state-machine-safety*, *exactly-once* and *watch-lossless*.
 
 use std::time::Duration;
 

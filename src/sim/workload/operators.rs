@@ -1,8 +1,7 @@
-//! Operators: they launch servers and change the membership, over clients' connections, and insist.
+//! Simulated operators that launch servers, change membership and repair the cluster after a run.
 //!
-//! A request that is not answered in time, or answered by something that passes, is said again to
-//! another server, as `rkv-cli` and its user do. Called by the world for the faults that are
-//! requests, and at the end to repair what was damaged. Looks into no server: it is told replies.
+//! They use client connections and never inspect server state. After a timeout or a transient error
+//! they retry on another server, as an `rkv-cli` user would.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! A simulated client's session: it numbers its writes, and says again what was not answered.
+//! Simulated client sessions: numbered writes and their retries.
 //!
-//! Design 2-client-path §2. A write of a session whose reply is lost is asked for again elsewhere,
-//! until it is known what became of it: the history then has it once, from when it was first said
-//! to its answer. Called by the clients; decides nothing about a reply's truth.
+//! A write whose reply is lost is retried on other servers until its outcome is known. The history
+//! records it once, from the first attempt to the reply.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,6 @@
-//! How clients act in the world: they connect, send, wait, give up and go elsewhere.
+//! Network events of simulated clients: connecting, sending, timing out and failing over.
 //!
-//! Called by the world for each event that concerns a client. What they say is in
-//! [`super::clients`].
+//! [`super::clients`] generates the commands.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! What simulated clients do with transactions: TXN, MULTI ... EXEC, and EXEC behind WATCH and a read.
+//! The transaction workload: TXN, and MULTI ... EXEC with or without WATCH.
 //!
-//! They have two keys of their own, which are read and written alone too. An EXEC behind WATCH is
-//! carried out only if what was read behind WATCH is still so: in the history it is a TXN that
-//! compares. Called by [`super::clients`]. Judges no answer.
+//! It uses two dedicated keys, which are also accessed outside transactions. An EXEC after WATCH
+//! succeeds only if the values read are unchanged, so the history records it as a conditional TXN.
 
 use std::time::Duration;
 

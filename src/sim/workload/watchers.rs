@@ -1,9 +1,7 @@
-//! Simulated watchers: they watch a prefix at one server, are cut off or move on, and go on at
-//! another one behind the last revision that they were told.
+//! Simulated clients that watch a prefix and resume on another server after the last revision seen.
 //!
-//! What they are told is judged word by word by [`crate::sim::checkers`] (*watch-lossless*). Called by
-//! the world for each event that concerns a watcher. Speaks through the real codecs; never looks
-//! into a server.
+//! [`crate::sim::checkers`] verifies every notification (*watch-lossless*). Watchers use the real
+//! codecs and never inspect server state.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! The simulated disk: storage's [`Disk`] on [`Media`], with latency, errors and an end of space.
+//! A simulated [`Disk`] on [`Media`], with latency, errors and limited space.
 //!
-//! Handed to the unchanged `Storage::open_on`; the world keeps a second handle, lets submitted
-//! operations end when their time has come, and crashes it. Submitted operations end in any order;
-//! blocking ones take their effect at once. Never reads a clock.
+//! The world keeps a second handle to complete operations and inject crashes. Submitted operations
+//! complete in any order; blocking ones take effect immediately. The disk never reads a clock.
 
 use std::cell::RefCell;
 use std::os::fd::BorrowedFd;

@@ -1,8 +1,7 @@
-//! The works of a simulated disk: what is under way, what it comes to, and what goes wrong with it.
+//! A simulated disk's in-flight operations and their outcomes.
 //!
-//! Every operation of the storage may fail, find no space, be done in part, or take its time, as the
-//! faults of a run have set it. Called by [`super::disk`], which is the storage's side of it, and by
-//! the faults. Never reads a clock.
+//! Depending on the injected faults, any operation may fail, run out of space, complete partially
+//! or be delayed. The drive never reads a clock.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
-//! What is going to happen, in the order of its time; of one time, in the order of its planning.
+//! Pending events, ordered by time and then by insertion.
 //!
-//! Called by [`crate::sim::world`] a few times for each turn of a server, so only small keys are kept in
-//! order, and what they stand for stays in its place. Never looks at an event.
+//! The queue is used several times per turn, so it orders small keys and leaves the events in
+//! place.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,6 +1,4 @@
-//! The lives of a server's processes: started from a disk, ended, killed, dead of a fault.
-//!
-//! Called by `world.rs` and `faults.rs`. What a process does while it lives is in `process/`.
+//! The lifecycle of a simulated process: startup from disk, shutdown, kills and fatal faults.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -151,8 +149,8 @@ impl World {
         }
     }
 
-    /// Whether every other server has met that boot of `id`, or a later one: only then is an old copy
-    /// that comes back with it told from the directory itself (design page 1, §4).
+    /// Whether every other server has met that boot of `id`, or a later one: only then is an old
+    /// copy that comes back with it told from the directory itself.
     pub(crate) fn would_be_told(&self, id: ServerId, boot: Boot) -> bool {
         let own = self.checkers.directory(id);
         let mut others = self.servers.iter().filter(|(other, _)| **other != id);

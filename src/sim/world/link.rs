@@ -1,8 +1,7 @@
-//! The ends of a server's connections: what has come and was not read, what waits to be sent.
+//! A simulated server's connection endpoints, with their input and output buffers.
 //!
-//! What the bytes say is `driver/peers.rs`'s and `driver/conversation.rs`'s, as for the real server;
-//! here is what `loop/peer.rs` and `loop/client.rs` are around them, without sockets. Called by
-//! [`super::process`]. Judges no hello.
+//! These replace `loop/peer.rs` and `loop/client.rs`. Protocol handling is shared with the real
+//! server through [`crate::driver`].
 
 use std::collections::VecDeque;
 

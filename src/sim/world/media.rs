@@ -1,8 +1,7 @@
-//! What a simulated disk's platters and page cache hold, sector by sector, and what a crash leaves.
+//! Sector-level model of stable storage and the page cache, and of what survives a crash.
 //!
-//! Crash model of design page 3: a file has cached bytes, stable bytes, and writes that are in the
-//! cache only; a name counts once its directory was synced. Called by [`super::disk`], which puts
-//! the storage's operations on top, and by the faults. Never fails and knows no time.
+//! A file has cached contents, stable contents and unsynced writes. A name is durable once its
+//! directory is synced. Errors and latency are modelled in [`super::drive`].
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

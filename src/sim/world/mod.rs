@@ -1,9 +1,7 @@
-//! The world: servers, network, disks, clocks and clients on one queue of events, from one seed.
+//! The simulated world: servers, network, disks, clocks and clients on one event queue.
 //!
-//! [`World::step`] goes to the next event and lets it happen; a server's turn ([`turns`])
-//! follows on its mail.
-//! All chance comes from the script's seed, so the same script gives the same trace. Called by
-//! [`super::run`] and by tests that steer a cluster by hand. The faults are in [`super::faults`].
+//! [`World::step`] executes the next event; pending messages trigger a server's turn ([`turns`]).
+//! All randomness comes from the script's seed, so the same script produces the same trace.
 
 pub(super) mod disk;
 pub(super) mod drive;

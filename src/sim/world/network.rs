@@ -1,8 +1,7 @@
-//! The simulated network: connections that carry bytes in order, and everything that breaks them.
+//! The simulated network: ordered streams of opaque bytes, and their failures.
 //!
-//! A connection is two lanes; bytes arrive in order or not at all, as TCP has it. A cut path holds
-//! what is sent until it heals or the sender's kernel gives the connection up. What arrives when is
-//! said to the world, which owns time. Never looks into the bytes.
+//! As with TCP, bytes in each direction arrive in order or not at all. A partitioned path holds
+//! data until it heals or the sender's kernel drops the connection. The world schedules deliveries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

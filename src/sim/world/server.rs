@@ -1,7 +1,4 @@
-//! A server as the world knows it: its machine with disk and clocks, and its process if one runs.
-//!
-//! Called by the world, which owns it. Knows how its clocks differ from the world's time, and
-//! nothing of what its process does: that is `process/`.
+//! A simulated machine: its disk, its clocks relative to world time, and its process, if running.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

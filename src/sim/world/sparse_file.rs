@@ -1,8 +1,6 @@
-//! A file's bytes, of which the zeros that were filled in ahead take no memory.
+//! File contents in which preallocated zeros take no memory.
 //!
-//! A segment of the log is a few records and, behind them, zeros for the whole length that it will
-//! have; every start reads it and every crash copies it. Called by [`super::media`] and by whoever
-//! reads a disk from outside. Knows nothing of sectors, caches and crashes.
+//! A WAL segment is mostly trailing zeros, and it is read at every start and copied at every crash.
 
 /// So many bytes are compared at once.
 const COMPARED: usize = 512;

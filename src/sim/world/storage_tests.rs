@@ -1,9 +1,7 @@
-//! The storage alone on the simulated disk: power that goes at any moment, names and sectors that
-//! were not synced, and then a damaged snapshot.
+//! Seeded tests of storage on the simulated disk, under power loss and snapshot corruption.
 //!
-//! Design page 5, disk: a crash at every step of snapshot and compaction, any subset of what was not
-//! synced. What must be there then is told by [`crate::storage::tests::crash_model`]; here it is chosen what
-//! happens, from a seed.
+//! A crash may occur at any step of a snapshot or compaction and lose any subset of unsynced names
+//! and sectors. [`crate::storage::tests::crash_model`] defines what must survive.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,6 @@
-//! One turn of one server: its mail goes in, the checkers look, and what it wants is carried out.
+//! Runs one server turn: delivers pending messages, checks invariants and executes effects.
 //!
-//! Called by the world when a turn is due. The turn's inner order is `process/`'s; here is what
-//! stands around a process: the invariants, kills in the middle, lost and doubled frames.
+//! Mid-turn kills and dropped or duplicated frames are injected here.
 
 use std::time::Duration;
 

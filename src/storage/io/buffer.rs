@@ -1,7 +1,6 @@
-//! Memory that direct reads and writes of the disk take: aligned to the disk's block.
+//! Block-aligned buffers for direct I/O.
 //!
-//! Called by the log writer, which encodes records into it, by both engines, and by recovery, which
-//! reads through it. Never reallocates while it is filled, which would lose the alignment.
+//! A buffer never reallocates while it is being filled, because that would lose the alignment.
 
 use crate::sys::huge_pages;
 
@@ -9,7 +8,8 @@ use crate::sys::huge_pages;
 pub const BLOCK_BYTES: usize = 4096;
 
 /// Empty memory with room for so many bytes behind the address that is returned with it, the first
-/// one that is aligned. More than a block is in one piece of the machine's memory ([`crate::sys::huge_pages`]).
+/// one that is aligned. More than a block is in one piece of the machine's memory
+/// ([`crate::sys::huge_pages`]).
 fn aligned(bytes: usize) -> (Vec<u8>, usize) {
     let capacity = bytes.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES;
     let memory: Vec<u8> = match bytes > BLOCK_BYTES {

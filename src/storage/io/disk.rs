@@ -1,8 +1,7 @@
-//! Every operation on files that the storage makes, as one trait.
+//! The [`Disk`] trait: the file operations that storage needs.
 //!
-//! The log, meta and recovery stand on it and on nothing else, so that they run unchanged on a real
-//! filesystem ([`super::real`]) and on a simulated one. Blocking operations are for the start, the
-//! stop and rare changes; what happens while the node serves goes through [`Disk::submit`].
+//! It lets the WAL, metadata and recovery run unchanged on real and simulated filesystems. Blocking
+//! operations are for startup, shutdown and rare changes; all others go through [`Disk::submit`].
 
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};

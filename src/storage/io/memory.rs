@@ -1,7 +1,7 @@
-//! A disk in memory for the storage's own tests: every byte can be looked at, flipped and torn.
+//! An in-memory disk for tests, which can inspect or corrupt any byte and tear writes.
 //!
-//! Called by the tests beside it. Submitted operations take effect when the test lets them end, in
-//! the order that it chooses; blocking ones are durable at once.
+//! Submitted operations take effect when the test completes them, in any order. Blocking operations
+//! are durable immediately.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

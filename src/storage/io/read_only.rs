@@ -1,7 +1,6 @@
-//! A disk whose changes go nowhere: what a start does to a directory, without doing it.
+//! A disk that discards all modifications and reports them as successful.
 //!
-//! `raftkvd verify` and `inspect` run the recovery that a start runs, on this. Called by
-//! [`crate::storage::inspection`]. Never writes, makes, renames or removes anything, and pretends that it did.
+//! It lets offline checks run the real recovery code without changing the directory.
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;

@@ -1,7 +1,6 @@
-//! The real filesystem: blocking operations by std, submitted ones by one of two engines.
+//! [`Disk`] on the real filesystem.
 //!
-//! Called by `storage/` through [`Disk`], which says what each method promises. The only file
-//! besides its two engines and the lock that touches std's files. Never decides what is written.
+//! Blocking operations use `std`; submitted operations use io_uring or helper threads.
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io;

@@ -1,5 +1,4 @@
-//! The real disk: what is written past the page cache and what is not meet in one file; a segment is
-//! read the same directly and through memory.
+//! Tests that direct and buffered I/O on the same real file see the same contents.
 
 use super::*;
 use crate::storage::io::buffer::Window;

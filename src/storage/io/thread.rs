@@ -1,9 +1,9 @@
-//! The helper threads: where the kernel refuses io_uring, one thread writes and syncs the log, and
-//! another one does what no client waits for. Beside io_uring, one for the log alone.
+//! The thread-based I/O engine.
 //!
-//! Called by [`super::real`]. The contract is that of io_uring: a job goes in by a channel, its end
-//! comes back by another, and an eventfd wakes the loop. Never retries: `fdatasync` is called once
-//! for each durable write, if the file's writes are not synced by themselves.
+//! Without io_uring, one thread writes and syncs the WAL and another does background work.
+//! Alongside io_uring, only the WAL thread is used. Jobs and completions travel over channels, and
+//! an eventfd wakes the event loop. Nothing is retried: each durable write gets one `fdatasync`,
+//! unless the file's writes are already synchronous.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -1,10 +1,9 @@
-//! io_uring: a synced write is submitted, the loop goes on, and an eventfd says when it has ended.
+//! The io_uring I/O engine. An eventfd signals completions, so an idle node never polls.
 //!
-//! Called by [`super::real`]. Where the device writes through its cache a durable write is one
-//! `O_DIRECT|O_DSYNC` write; else a write, direct if the filesystem allows it, with a linked
-//! fdatasync: there the kernel would end a synced write in a work queue, which waits milliseconds
-//! for a busy processor. (The log's writes are the thread's there, see [`super::real`].) Never
-//! retries, and never polls: an idle node costs nothing.
+//! On a write-through device, a durable write is one write with `O_DIRECT` and `O_DSYNC`. Otherwise
+//! it is a write (direct if possible) with a linked `fdatasync`, because the kernel would complete
+//! a synchronous write in a work queue, which can wait milliseconds for a busy CPU. WAL writes use
+//! a thread on such devices; see [`super::real`]. Nothing is retried.
 #![allow(
     unsafe_code,
     reason = "the kernel uses a submitted operation's memory after submit has returned; the \

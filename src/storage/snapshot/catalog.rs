@@ -1,8 +1,7 @@
-//! The snapshots that a directory holds when it is opened: their names, and which one counts.
+//! The snapshot catalog: lists a directory's snapshots at startup and selects the one to load.
 //!
-//! Design page 3 §2 and §3. Called when a directory is opened; what recovery makes of the choice is
-//! argued in [`crate::storage::recovery`]. Reads a snapshot from its beginning to its end in windows of a
-//! fixed size. Never removes or renames a snapshot, damaged or not, before recovery has ended well.
+//! Snapshots are read in full, in fixed-size windows. No snapshot, even a corrupt one, is removed
+//! or renamed until [`crate::storage::recovery`] has succeeded.
 
 use std::path::{Path, PathBuf};
 

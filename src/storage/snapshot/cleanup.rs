@@ -1,9 +1,8 @@
-//! Files that are no longer wanted, removed one after the other; the space of a large one in steps.
+//! Removes obsolete files one at a time, freeing large ones incrementally.
 //!
-//! Called by [`super::files`]. To remove a gigabyte at once keeps a filesystem from all else for
-//! as long as that takes, the log's syncs included. So a large file loses its name first, durably,
-//! while it is held open; then its space is given back piece by piece, each of them durably before
-//! the next, which lets others in between. Whatever a crash interrupts is whole or has no name.
+//! Freeing a gigabyte at once stalls the filesystem, including WAL syncs. A large file is therefore
+//! durably unlinked while held open, then freed in chunks with a sync after each so that other I/O
+//! can proceed. After a crash, each file is either intact or unlinked.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;

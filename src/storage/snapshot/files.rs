@@ -1,8 +1,8 @@
-//! Snapshot files while the node runs: written, made durable, read, and the older ones removed.
+//! Writes, syncs, reads and retires snapshot files without blocking or parsing them.
 //!
-//! Design page 3 §2 and §3. Called by [`crate::storage::Storage`]. One operation for each kind of snapshot is
-//! under way at a time, and one of reading; nothing here blocks. A snapshot bears its final name only once all of its bytes are durable, and counts only once the name is. A full disk
-//! is no error: the unfinished file goes, and the caller is told. Never looks into a snapshot.
+//! At most one operation per snapshot kind and one read are in flight. A snapshot gets its final
+//! name only after its contents are durable, and is valid only once that name is durable. A full
+//! disk is not fatal: the partial file is removed and the caller is notified.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,7 @@
-//! Reading snapshots while the node runs: one piece after another, none of them blocking.
+//! Non-blocking reads of snapshot chunks while the node runs.
 //!
-//! Design page 3 §2: a slow disk must not silence a node, so even what is most often in memory is
-//! read by [`Disk::submit`]. Called by [`super::files`]. Pieces are read in the order in which
-//! they were asked for; one operation is under way at a time. Never looks into a snapshot.
+//! A slow disk must not make the node unresponsive, so even data that is probably cached is read
+//! through [`Disk::submit`]. Chunks are read one at a time, in request order, and are not parsed.
 
 use std::collections::VecDeque;
 use std::path::Path;

@@ -1,8 +1,7 @@
-//! Every byte of every file of a small data directory flipped, and every file cut at every length:
-//! it recovers with all that was acknowledged, or names file and offset, and `verify` says the same.
+//! Tests bit flips and truncation in every file of a small in-memory data directory.
 //!
-//! Design page 5, files. On a disk in memory. Every 23rd byte and length gets its turn, all of them
-//! where RAFTKV_EVERY_BYTE is set.
+//! Recovery must keep all acknowledged data or report the file and offset, and `verify` must agree.
+//! Every 23rd offset and length is tested; set `RAFTKV_EVERY_BYTE` to test all of them.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! What a sweep leaves behind at each of its steps, on a disk in memory.
+//! Tests each intermediate state of [`crate::storage::snapshot::cleanup`].
 //!
-//! Beside [`crate::storage::snapshot::cleanup`]. A crash between any two steps must find each file whole or without a
-//! name: another start may take a snapshot for what its name says.
+//! After a crash, each file must be intact or unlinked, because startup may trust a snapshot's
+//! name.
 
 use std::path::{Path, PathBuf};
 

@@ -1,8 +1,7 @@
-//! What a data directory must hold after a crash, for tests: a log, snapshots and what of both was
-//! acknowledged.
+//! A test model of what must survive a crash, given the acknowledged entries and snapshots.
 //!
-//! Called by the storage's tests and the simulator's, which choose what happens when. An entry is
-//! its term here; its index and term make its bytes. Never looks at files.
+//! An entry is modelled by its term; its payload derives from its index and term. The model never
+//! reads files.
 
 use bytes::Bytes;
 

@@ -1,6 +1,6 @@
-//! What a crash, a full disk and an error do to a small data directory: it recovers with all that
-//! was acknowledged, and what fails is named. On a disk in memory. What damage does to it is in
-//! [`super::bit_flips`].
+//! Tests crashes, a full disk and I/O errors on a small in-memory data directory.
+//!
+//! Recovery must keep all acknowledged data, and errors must identify what failed.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! What a disk does that has no room for a name, or none for a meta file: nothing but to say so.
+//! Tests a disk with no space for a directory entry or a meta file.
 //!
-//! Beside [`super::faults`], on a disk in memory. A rename can need a block for its directory,
-//! and a peer's restart has a meta file written: neither may end a node whose disk is full.
+//! A rename can need a new directory block, and a peer's restart causes a meta file write. Neither
+//! may terminate a node whose disk is full.
 
 use std::collections::BTreeMap;
 use std::path::Path;

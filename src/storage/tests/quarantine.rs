@@ -1,7 +1,6 @@
-//! What becomes of a directory that cannot be believed: set aside where others hold the data, left
-//! as it is where nobody does.
+//! Tests that an untrusted directory is quarantined only if other nodes may hold the data.
 //!
-//! On a disk in memory; a crash at every operation is in the simulator's tests of the storage.
+//! The simulator's storage tests cover a crash at each step.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,6 @@
-//! Snapshots read while the node runs, and files that no reader may take.
+//! Tests snapshot reads on a running node, and files that readers must reject.
 //!
-//! Beside [`super::snapshots`], on the same disk in memory. What a hung disk means is told here:
-//! an operation that was submitted and doesn't end leaves everything else as it is.
+//! A submitted operation that never completes must not affect other operations.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
-//! What crashes, flipped bytes, lost files and a full disk do to a directory with snapshots.
+//! Tests crashes, corruption, missing files and a full disk in a directory with snapshots.
 //!
-//! Beside [`super::faults`], and like those on a disk in memory: every operation is failed at
-//! once, every byte of a small snapshot flipped, every length cut. What must be there then is told by
-//! [`super::crash_model`].
+//! Faults are injected at every operation, and at every byte and length of a small snapshot.
+//! [`super::crash_model`] defines what must survive.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,8 @@
-//! Compaction: segments whose entries a snapshot covers are removed, the oldest first.
+//! WAL compaction: removes segments covered by a snapshot, oldest first.
 //!
-//! Design page 3 §2. One segment at a time, and its removal is durable before the next one's
-//! begins: so whatever a crash leaves is the log's end in one piece, which begins with a segment
-//! that says what came before it. Called by the writer. Never removes the segment that is written,
-//! nor one before a segment that doesn't yet bear the hard state durably.
+//! Each removal is durable before the next starts, so a crash leaves a contiguous log suffix whose
+//! first segment records what preceded it. The active segment is never removed, nor is a segment
+//! whose successor does not yet hold the hard state durably.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
-//! What is done ahead of the log's writes: filling space with zeros and making the next segment.
+//! WAL preallocation: zero-fills space and creates the next segment ahead of the writer.
 //!
-//! A sync over space that was written before has no metadata to write. Both go in small steps that
-//! never block the loop and that no log write waits for, but for a slice in its very place. Called
-//! by the writer. A full disk is no error here: it is what [`Room`](crate::types::Room) tells.
+//! Syncing previously written space needs no metadata update. The work runs in small non-blocking
+//! steps; a WAL write waits only for a fill that overlaps it. A full disk is reported through
+//! [`Room`](crate::types::Room), not as an error.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
-//! Replay: what the records of a log say, one after the other, from the first segment that is there.
+//! Replays WAL records in order, starting at the oldest remaining segment.
 //!
-//! Called by recovery, which decides what a stop means. Refuses a record that doesn't follow on what
-//! was read before it; a write counts only as a whole. Keeps only the entries behind the snapshot.
+//! A record that does not follow from the preceding ones is rejected, and a write takes effect only
+//! if it is complete. Only entries after the snapshot are kept.
 
 use super::compaction::Held;
 use super::scan::{Records, Step};

@@ -1,7 +1,6 @@
-//! Reading a segment: its records in order, and what lies behind the place where they stop.
+//! Reads a segment's records in order and reports what follows the last valid one.
 //!
-//! Called by recovery. Reads in windows of a fixed size, so that a segment of any length takes
-//! little memory. Judges nothing: what a stop means is decided in [`crate::storage::recovery`].
+//! Fixed-size read windows bound memory use. [`crate::storage::recovery`] interprets the result.
 
 use byteorder::{ByteOrder, LittleEndian};
 

@@ -1,8 +1,7 @@
-//! A segment of the log: its name, its header block, and how one comes to be.
+//! WAL segment files: naming, header block and creation.
 //!
-//! A segment bears its final name only once its header is durable and its space allocated, so that
-//! a bad header is never the trace of a crash. Called by the writer and by recovery. Records are
-//! none of its business.
+//! A segment gets its final name only after its header is durable and its space is allocated, so a
+//! crash cannot produce a bad header.
 
 use std::path::{Path, PathBuf};
 

@@ -1,8 +1,7 @@
-//! Where a log begins and ends, and the terms of its entries, without the entries.
+//! The log's index range and entry terms, without the entries.
 //!
-//! Called by recovery, which builds it up record by record, and by the writer, which goes on with
-//! it: a new segment begins with the log's last entry. Takes memory by the number of terms, not of
-//! entries. Never judges what it is told.
+//! A new segment needs these to identify the log's last entry. Memory use grows with the number of
+//! terms, not of entries. Input is not validated here.
 
 use crate::types::{LogIndex, SnapshotId, Term};
 

@@ -1,8 +1,7 @@
-//! The log's writer: gathers what is to be written, and has one durable write under way at a time.
+//! The WAL writer: batches records and keeps at most one durable write in flight.
 //!
-//! The last, partly filled block is written again with its old bytes unchanged, and a write never
-//! spans two segments. Called by [`crate::storage::Storage`]; making and filling segments ahead is in
-//! [`super::preallocate`]. Never blocks on a log write, and never repeats a failed one.
+//! The last, partly filled block is rewritten with its existing bytes unchanged, and a write never
+//! spans two segments. The writer never blocks on a log write or retries a failed one.
 
 use std::collections::VecDeque;
 

@@ -1,8 +1,7 @@
-//! One server process: the unchanged `Node` and `Storage`, and what stands around them in a turn.
+//! A simulated server process around the unmodified `Node` and `Storage`.
 //!
-//! The order of a turn is the server's own, `driver/turn.rs` (design page 1, §5), with mail in place
-//! of sockets; between its stages the process may stand still. Called by the world. Decides nothing,
-//! and knows only its own server's clock.
+//! Turns follow `driver/turn.rs`, with message queues in place of sockets, and may pause between
+//! stages. A process sees only its own server's clock.
 
 mod peers;
 mod steps;

@@ -1,7 +1,7 @@
-//! A process and its peers: whom it dials, whose hello it takes, and how a connection ends.
+//! A simulated process's peer connections: dialling, handshakes and disconnects.
 //!
-//! The same order as `loop/peers.rs`, with the world in place of sockets; what both decide is in
-//! `driver/peers.rs`. Called by the process in its turn. Judges no hello: the node does.
+//! This mirrors `loop/peers.rs`; the shared logic is in `driver/peers.rs`. The node validates
+//! hellos.
 
 use super::{Callee, Output, Process};
 use crate::driver::peers::{News, dial_pause, first_dial, gives_way};

@@ -1,6 +1,6 @@
-//! The steps of a simulated server's turn, in the order that `driver/turn.rs` has them done.
+//! The steps of a simulated turn, in the order defined by `driver/turn.rs`.
 //!
-//! Design page 1, §5. What `loop/turn.rs` does with sockets and timers. Called by that order alone.
+//! This is the counterpart of `loop/turn.rs`, without sockets or timers.
 
 use super::{Output, Process};
 use crate::driver::conversation::Flow;
