@@ -112,7 +112,7 @@ impl Client {
         let mut connection = Connection::open(&endpoints[place], *wire, *connect_timeout)?;
         if let Some(database) = &self.database
             && let Value::Error(text) =
-                connection.call(&[b"SELECT", &database[..]], *connect_timeout)?
+                connection.call(&[&b"SELECT"[..], &database[..]], *connect_timeout)?
         {
             return Err(LinkError::Io(std::io::Error::other(text)));
         }
