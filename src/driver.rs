@@ -71,3 +71,11 @@ pub fn input(event: SnapshotEvent) -> Input {
         }
     }
 }
+
+/// Exchanges the state that node and storage share. Drivers call it once per turn, after the
+/// snapshot events; a disk error surfaces in [`Storage::check`].
+pub(crate) fn align(node: &mut Node, storage: &mut Storage) {
+    storage.store_identity(node.lineage());
+    let is_tight = storage.make_space(node.machine().store().used_bytes() as u64);
+    node.set_disk_tight(is_tight);
+}

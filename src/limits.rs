@@ -19,20 +19,24 @@ pub use snapshots::*;
 /// A key's length in bytes. A longer one is an error reply; the connection stays.
 pub const KEY_BYTES: usize = 64 * 1024;
 
-/// A value's length in bytes, and that of any one argument. A longer bulk is a protocol error and
-/// closes the connection, as in Redis with `proto-max-bulk-len`.
+/// A value's length in bytes, and that of any one argument. A command with a longer one is refused.
 pub const VALUE_BYTES: usize = 8 * 1024 * 1024;
 
 /// An inline command's line in bytes. A longer one without an end is a protocol error.
 pub const INLINE_BYTES: usize = 64 * 1024;
 
-/// Arguments of one command. A larger count is a protocol error; nothing is reserved for it.
+/// Arguments of one command or transaction. A command with more is refused.
 pub const ARGS: usize = 1024 * 1024;
 
-/// Arguments of one command that is carried out, and of all commands of a transaction together. More
-/// are an error: a command takes effect at one moment, and a key takes up to two microseconds,
-/// for which the loop has to let everybody else wait.
+/// Arguments of one command or transaction under command set 1. Later versions allow [`ARGS`].
 pub const COMMAND_ARGS: usize = 16 * 1024;
+
+/// Arguments of a command that a node answers itself, and keys under WATCH. Such commands are not
+/// sliced, so more would delay heartbeats.
+pub(crate) const LOCAL_COMMAND_ARGS: usize = 64 * 1024;
+
+/// Arguments of a multi-key command that are processed between two checks of the work budget.
+pub(crate) const CHUNK_ARGS: usize = 512;
 
 /// What an argument counts beside its bytes, where the commands of a turn are bounded by bytes.
 pub const ARG_COST_BYTES: usize = 64;
@@ -193,9 +197,13 @@ pub const LOOKUP_WORK: usize = 256;
 /// much for what was left, at the end of each turn.
 pub const PASSED_WORK: usize = 64;
 
-/// What the commands of one transaction may look through and copy: all of it is one moment, and so one
-/// turn. Those behind it are answered with an error each, and not carried out.
+/// The work allowed for the local commands (INFO, CLIENT LIST) of one transaction. Under command
+/// set 1 it also limits the data commands. Commands past it get an error.
 pub const TRANSACTION_WORK: u64 = 16 * 1024 * 1024;
+
+/// Bytes of one transaction's replies. Past it reads get an error, and writes still run but
+/// return no stored values.
+pub(crate) const TRANSACTION_REPLY_BYTES: usize = 64 * 1024 * 1024;
 
 /// Bytes of the commands that all clients of a node have queued between MULTI and EXEC, and of the
 /// keys that they watch. A command that would exceed it is an error, and its transaction is aborted.
@@ -279,13 +287,19 @@ pub const LISTINGS: usize = 16;
 /// Client connections, unless configured. Further ones get an error reply and are closed.
 pub const CLIENTS: usize = 10_000;
 
-/// Bytes of replies that wait for one client. A client past it is closed.
+/// Bytes of one client's unread replies above which further large ones are replaced by an error.
+/// A client for which the core alone holds more is closed.
 pub const CLIENT_OUTPUT_BYTES: usize = 64 * 1024 * 1024;
 
-/// Bytes of replies beyond which a client's commands are no longer read. Client libraries write a
-/// whole pipeline before they read: one whose replies pass this while its commands fill the socket
-/// waits for ever, so this leaves room for the pipelines that people write.
+/// Bytes of unread replies above which a client's further requests are buffered, not executed.
 pub const CLIENT_OUTPUT_PAUSE_BYTES: usize = 16 * 1024 * 1024;
+
+/// The same threshold while more than half of the client buffer budget is in use.
+pub(crate) const CLIENT_OUTPUT_PAUSE_BYTES_LOW: usize = 256 * 1024;
+
+/// The default and the minimum of `limits.max_client_buffers`.
+pub(crate) const CLIENT_BUFFERS_BYTES: usize = 256 * 1024 * 1024;
+pub(crate) const CLIENT_BUFFERS_BYTES_MIN: u64 = 32 * 1024 * 1024;
 
 /// Commands of one client that are not yet answered. At the bound its socket is not read: behind
 /// one that takes long, cheap ones would otherwise pile up without end.

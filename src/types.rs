@@ -50,9 +50,8 @@ number! {
     ClusterId
 }
 number! {
-    /// Which of the clusters of one name: 0 is the one that was founded; each restore from a backup
-    /// and each recovery of a lost quorum draws a random number, so that nothing of the cluster
-    /// before it is ever heard in the new one.
+    /// The random identity that tells clusters of one name apart. A restore or quorum recovery
+    /// draws a new one. A bootstrapped cluster has 0 until command set 2 is in force.
     Lineage
 }
 number! {
@@ -146,6 +145,7 @@ impl ClusterId {
     pub const fn of_lineage(self, lineage: Lineage) -> ClusterId {
         match lineage.0 {
             0 => self,
+            _ if lineage.is_bootstrapped() => self,
             number => ClusterId(fnv(self.0, &number.to_le_bytes())),
         }
     }
@@ -314,6 +314,10 @@ pub struct CommandSet(pub u32);
 impl CommandSet {
     /// What every build knows, and every log begins with.
     pub const FIRST: CommandSet = CommandSet(1);
+
+    /// Transactions are never split, commands take up to a million arguments, leases are credited
+    /// exact outages, and the cluster has an identity and a wall clock offset.
+    pub(crate) const SECOND: CommandSet = CommandSet(2);
 }
 
 impl Default for CommandSet {
@@ -325,6 +329,27 @@ impl Default for CommandSet {
 impl fmt::Display for CommandSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl Lineage {
+    /// Marks the identity of a bootstrapped cluster. The other 40 bits are random.
+    const BOOTSTRAPPED: u64 = 0x00b0_07ed;
+
+    /// The identity that a bootstrapped cluster derives from a random `seed`.
+    pub(crate) const fn bootstrapped(seed: u64) -> Lineage {
+        Lineage(Lineage::BOOTSTRAPPED << 40 | seed >> 24)
+    }
+
+    /// Whether this is such an identity. A cluster acquires it while running, so unlike the lineage
+    /// of a restore it does not change the [`ClusterId`] in messages and files.
+    pub(crate) const fn is_bootstrapped(self) -> bool {
+        self.0 >> 40 == Lineage::BOOTSTRAPPED
+    }
+
+    /// Whether a restore or a quorum recovery started this lineage.
+    pub(crate) const fn is_restored(self) -> bool {
+        self.0 != 0 && !self.is_bootstrapped()
     }
 }
 

@@ -15,7 +15,7 @@ use crate::proto::frame::{
 };
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
-use crate::types::{RequestSeq, SessionId};
+use crate::types::{Lineage, RequestSeq, SessionId};
 
 /// What a connection speaks.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -53,6 +53,8 @@ pub struct Connection {
     last_sent: RequestSeq,
     /// What the replies bear that are to come, the next one first; of frames only.
     expected: VecDeque<ClientTag>,
+    /// From the server's hello; zero if unknown.
+    pub(super) lineage: Lineage,
 }
 
 impl Connection {
@@ -85,6 +87,7 @@ impl Connection {
             output: Vec::new(),
             last_sent: RequestSeq::ZERO,
             expected: VecDeque::new(),
+            lineage: Lineage::ZERO,
         };
         if wire == Wire::Frames {
             connection.output.extend_from_slice(&frame::PREFACE);
@@ -205,7 +208,10 @@ impl Connection {
             if let Some(frame) = self.frames.decode(&mut rest)? {
                 self.input_used += unread.len() - rest.len();
                 return match frame.kind {
-                    FrameKind::Hello => Ok(Hello::decode(frame.payload).map(|_| ())?),
+                    FrameKind::Hello => {
+                        self.lineage = Hello::decode(frame.payload)?.lineage;
+                        Ok(())
+                    }
                     FrameKind::HelloRefused => {
                         Err(LinkError::Refused(HelloRefused::decode(frame.payload)?))
                     }

@@ -10,7 +10,9 @@ use super::connection::{Connection, is_endpoint};
 use super::error::{ClientError, LinkError};
 use super::failover::{Client, Options, PAUSE_FIRST, PAUSE_LONGEST};
 use crate::limits;
+use crate::proto::hello::{HelloRefused, Refusal};
 use crate::proto::reply_decoder::Value;
+use crate::types::Lineage;
 
 impl Client {
     /// The endpoint that is connected to, or tried next; empty if there is none.
@@ -89,6 +91,10 @@ impl Client {
                 }
             }
             if !self.was_connected || Instant::now() + pause >= give_up {
+                // The cluster was replaced. This request fails, and the next one opens a new session.
+                if attempts.iter().all(|(_, error)| is_foreign_cluster(error)) {
+                    self.session = None;
+                }
                 return Err(ClientError::Unreachable { attempts });
             }
             // Likewise blocking: asking all servers again at once would only burden them.
@@ -110,6 +116,17 @@ impl Client {
     fn open(&mut self, place: usize) -> Result<(), LinkError> {
         let Options { endpoints, wire, connect_timeout, .. } = &self.options;
         let mut connection = Connection::open(&endpoints[place], *wire, *connect_timeout)?;
+        // Session ids are revisions, so another cluster may have a session with the same id.
+        // A restore skips revisions and is safe.
+        let is_foreign = connection.lineage.is_bootstrapped()
+            && ![Lineage::ZERO, connection.lineage].contains(&self.lineage);
+        if is_foreign && self.session.is_some() {
+            let text = "this server belongs to another cluster than the session".to_owned();
+            return Err(LinkError::Refused(HelloRefused { code: Refusal::Lineage, text }));
+        }
+        if connection.lineage != Lineage::ZERO {
+            self.lineage = connection.lineage;
+        }
         if let Some(database) = &self.database
             && let Value::Error(text) =
                 connection.call(&[&b"SELECT"[..], &database[..]], *connect_timeout)?
@@ -165,4 +182,8 @@ pub(super) fn leader_of(error: &ClientError) -> Option<String> {
         }),
         _ => None,
     }
+}
+
+fn is_foreign_cluster(error: &LinkError) -> bool {
+    matches!(error, LinkError::Refused(refused) if refused.code == Refusal::Lineage)
 }

@@ -19,7 +19,7 @@ use super::session::{Session, gap, has_number, is_forgotten, is_of_node, is_over
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
-use crate::types::SessionId;
+use crate::types::{Lineage, SessionId};
 
 /// How a client behaves.
 #[derive(Clone, Debug)]
@@ -82,6 +82,8 @@ pub struct Client {
     retries: u64,
     /// Whether any node was ever reached.
     pub(super) was_connected: bool,
+    /// The cluster that the session belongs to; zero if unknown.
+    pub(super) lineage: Lineage,
     /// Which endpoint the connection leads to, or is tried next.
     pub(super) current: usize,
     /// Where a node has sent this client: tried before the next one.
@@ -117,6 +119,7 @@ impl Client {
             token: None,
             retries: 0,
             was_connected: false,
+            lineage: Lineage::ZERO,
             current: 0,
             leader: None,
         }

@@ -174,7 +174,8 @@ impl Default for RaftConfig {
 impl Default for ClientConfig {
     fn default() -> ClientConfig {
         ClientConfig {
-            request_timeout: Duration::from_secs(5),
+            // Below the 5 s after which redis-py and go-redis resend a command.
+            request_timeout: Duration::from_millis(2500),
             idle_timeout: Duration::ZERO,
             notify_keyspace_events: NotifyFlags::default(),
             debug_commands: false,

@@ -121,6 +121,11 @@ pub struct RestoreArguments {
     /// The backup
     pub file: PathBuf,
 
+    /// Form one cluster of all nodes in the configuration. The node with the lowest id gets the data,
+    /// and the others copy it when they start; the same command is safe on every node
+    #[arg(long, requires = "config")]
+    pub cluster: bool,
+
     #[command(flatten)]
     pub node: NodeArguments,
 }

@@ -15,6 +15,8 @@ use raftkv::config::Config;
 use signal_hook::consts::SIGHUP;
 use simplelog::{ConfigBuilder, WriteLogger};
 
+use super::log_queue::LogQueue;
+
 /// Starts logging as `config` says. SIGHUP has a log file opened anew by its name: it was moved away, to
 /// begin another one.
 ///
@@ -32,7 +34,12 @@ pub fn start(config: &Config) -> Result<(), String> {
         }
     };
     let prefix = format!("n{} ", config.id);
-    let lines = Lines { prefix, line: Vec::new(), target, is_moved, has_complained: false };
+    let mut lines = Lines { prefix, line: Vec::new(), target, is_moved, has_complained: false };
+    let queue = LogQueue::start(move |time, line| {
+        lines.start_line(time);
+        let _lost = lines.write_all(line);
+    })
+    .map_err(|error| format!("cannot start the logger thread: {error}"))?;
     // The time is written by `Lines`: the logger's own formats have no milliseconds.
     let format = ConfigBuilder::new()
         .set_time_level(LevelFilter::Off)
@@ -40,7 +47,7 @@ pub fn start(config: &Config) -> Result<(), String> {
         .set_thread_level(LevelFilter::Off)
         .set_location_level(LevelFilter::Off)
         .build();
-    WriteLogger::init(config.log.level, format, lines)
+    WriteLogger::init(config.log.level, format, queue)
         .map_err(|_| "a logger was set already".to_owned())
 }
 
@@ -116,16 +123,20 @@ impl Lines {
             }
         }
     }
+
+    fn start_line(&mut self, time: SystemTime) {
+        self.line.extend_from_slice(self.prefix.as_bytes());
+        self.line
+            .extend_from_slice(utc(time.duration_since(UNIX_EPOCH).unwrap_or_default()).as_bytes());
+        self.line.push(b' ');
+    }
 }
 
 impl Write for Lines {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.line.is_empty() {
             // A clock before 1970 is wrong anyway: the line matters, not its date.
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            self.line.extend_from_slice(self.prefix.as_bytes());
-            self.line.extend_from_slice(utc(now).as_bytes());
-            self.line.push(b' ');
+            self.start_line(SystemTime::now());
         }
         self.line.extend_from_slice(bytes);
         if self.line.ends_with(b"\n") {

@@ -8,6 +8,7 @@ pub mod check;
 pub mod demo;
 pub mod inspect;
 mod journal;
+mod log_queue;
 
 mod progress;
 pub mod recover_quorum;

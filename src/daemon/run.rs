@@ -24,7 +24,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_shutdown;
 
 use super::arguments::Arguments;
-use super::{FAULT, USAGE, configuration, fail, journal, storage_options};
+use super::{FAULT, USAGE, configuration, fail, journal, log_queue, storage_options};
 
 /// Runs a node until it is asked to end.
 pub fn run(arguments: &Arguments) -> ExitCode {
@@ -59,13 +59,12 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     match ended {
         Ok(_) => {
             info!("ended");
+            log_queue::drain(None);
             ExitCode::SUCCESS
         }
         Err(problem) => {
             log::error!("{problem}");
-            if config.log.file.is_some() {
-                eprintln!("raftkvd: {problem}");
-            }
+            log_queue::drain(config.log.file.is_some().then_some(problem));
             ExitCode::from(FAULT)
         }
     }
@@ -98,7 +97,8 @@ fn serve(config: &Settings, ends_at_once: &AtomicBool) -> Result<Ended, String> 
     let server = Server::new(config, clock, node, storage, listeners);
     // From here on the loop hears them.
     ends_at_once.store(false, Ordering::Relaxed);
-    let ended = server.and_then(Server::run);
+    let ended =
+        server.and_then(|server| server.with_dropped_log_lines(log_queue::dropped_lines).run());
     let (ended, storage) = ended.map_err(|error| loop_fault(config, &error))?;
     ends_at_once.store(true, Ordering::Relaxed);
     close(storage).map_err(|error| error.to_string())?;
@@ -119,6 +119,7 @@ fn close(storage: Storage) -> Result<(), StorageError> {
                  answered is lost",
                 limits::STOP_TIMEOUT.as_secs()
             );
+            log_queue::drain(None);
             std::process::exit(i32::from(FAULT));
         }
     });
@@ -143,10 +144,10 @@ fn loop_fault(config: &Config, error: &LoopError) -> String {
 fn exit_on_panic(log_too: bool) {
     std::panic::set_hook(Box::new(move |panic| {
         let backtrace = std::backtrace::Backtrace::capture();
-        eprintln!("raftkvd: {panic}\n{backtrace}");
         if log_too {
             log::error!("{panic}");
         }
+        log_queue::drain(Some(format!("{panic}\n{backtrace}")));
         std::process::exit(i32::from(FAULT));
     }));
 }

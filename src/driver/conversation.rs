@@ -126,6 +126,38 @@ impl Conversation {
         matches!(&self.wire, Wire::Framed(framed) if !framed.greeted)
     }
 
+    pub(crate) fn is_text(&self) -> bool {
+        matches!(self.wire, Wire::Text)
+    }
+
+    /// Bytes of an incomplete request.
+    pub(crate) fn held_bytes(&self) -> usize {
+        match &self.wire {
+            Wire::Framed(framed) => framed.frames.pending_bytes(),
+            _ => self.commands.held_bytes(),
+        }
+    }
+
+    /// Discards text commands and returns how many ended in `bytes`. Each is owed a `refuse`.
+    pub(crate) fn skip(&mut self, mut bytes: &[u8]) -> u64 {
+        let (mut count, mut args) = (0, Vec::new());
+        loop {
+            let (consumed, decoded) = self.commands.decode(bytes, &mut args);
+            if decoded == Decoded::Incomplete {
+                return count;
+            }
+            bytes = &bytes[consumed..];
+            args.clear();
+            count += 1;
+        }
+    }
+
+    /// Queues an error as the reply to one skipped command.
+    pub(crate) fn refuse(&mut self, error: &str, inbox: &mut Inbox<'_>) {
+        inbox.requests.push_refused(inbox.client, error);
+        self.awaited += 1;
+    }
+
     fn receive_text(&mut self, mut bytes: &[u8], inbox: &mut Inbox<'_>) -> Flow {
         loop {
             let (consumed, decoded) = self.commands.decode(bytes, inbox.requests.arena());
@@ -139,7 +171,9 @@ impl Conversation {
                     continue;
                 }
                 Decoded::Refused(refusal) => {
-                    inbox.requests.push_refused(inbox.client, error_text(&refusal.reply()));
+                    inbox
+                        .requests
+                        .push_refused(inbox.client, error_text(&self.commands.explain(refusal)));
                     self.awaited += 1;
                     continue;
                 }
@@ -227,8 +261,10 @@ fn take_one_command(
             }
             return true;
         }
-        Decoded::Refused(refusal) if whole => {
-            inbox.requests.push_refused(inbox.client, error_text(&refusal.reply()));
+        Decoded::Refused(refusal) => {
+            inbox.requests.push_refused(inbox.client, error_text(&commands.explain(refusal)));
+            // The frame delimits the command, so nothing is left to skip.
+            *commands = RequestDecoder::new();
             return true;
         }
         _ => {}

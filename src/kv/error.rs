@@ -42,7 +42,7 @@ pub enum CommandError {
     /// As many arguments as the command table allows, and yet a count that means nothing. Redis
     /// says the same then, but only when the command is carried out.
     WrongCount(&'static str),
-    /// So many arguments, which are more than [`limits::COMMAND_ARGS`].
+    /// So many arguments, which is over the limit.
     TooManyArguments(usize),
     /// An option that is unknown, twice there or in conflict with another.
     Syntax,
@@ -165,9 +165,9 @@ pub enum CommandError {
     Aborted,
     /// A transaction that is longer than [`limits::COMMAND_BYTES`].
     TransactionTooLong,
-    /// A client watches [`limits::COMMAND_ARGS`] keys already.
+    /// A client watches as many keys as it may.
     WatchTooWide,
-    /// A transaction of more than [`limits::COMMAND_ARGS`] in all.
+    /// A transaction of more than [`limits::ARGS`] arguments in all.
     TransactionTooWide,
     /// KEYS in a transaction, over more than [`limits::TRANSACTION_KEYS`].
     TransactionKeys,
@@ -270,7 +270,9 @@ impl CommandError {
                 format!("ERR wrong number of arguments for '{name}' command").into()
             }
             CommandError::TooManyArguments(count) => {
-                let most = limits::COMMAND_ARGS;
+                let limits = [limits::ARGS, limits::LOCAL_COMMAND_ARGS];
+                let exceeded = limits.into_iter().find(|most| count > most);
+                let most = exceeded.unwrap_or(limits::COMMAND_ARGS);
                 format!("ERR a command of {count} arguments: at most {most} at once").into()
             }
             CommandError::Syntax => "ERR syntax error".into(),
@@ -347,8 +349,14 @@ impl CommandError {
             CommandError::NoSuchKey => "ERR no such key".into(),
             CommandError::NoLease => "NOLEASE no such lease".into(),
             CommandError::LeaseExists => "ERR there is a lease of that number".into(),
-            CommandError::TooManyLeases => "ERR too many leases".into(),
-            CommandError::TooManyLeasedKeys => "ERR too many keys are attached to leases".into(),
+            CommandError::TooManyLeases => {
+                format!("ERR too many leases (at most {})", limits::LEASES).into()
+            }
+            CommandError::TooManyLeasedKeys => {
+                let (keys, mib) = (limits::LEASE_KEYS, limits::LEASES_BYTES >> 20);
+                let limit = format!("at most {keys} per lease, {mib} MiB in all");
+                format!("ERR too many keys are attached to leases ({limit})").into()
+            }
             CommandError::SameKey => "ERR source and destination objects are the same".into(),
             CommandError::NestedMulti => "ERR MULTI calls can not be nested".into(),
             CommandError::ExecWithoutMulti => "ERR EXEC without MULTI".into(),
@@ -417,10 +425,10 @@ impl CommandError {
                 format!("ERR the transaction is longer than {} bytes", limits::COMMAND_BYTES).into()
             }
             CommandError::WatchTooWide => {
-                format!("ERR a client watches {} keys at most", limits::COMMAND_ARGS).into()
+                format!("ERR a client watches {} keys at most", limits::LOCAL_COMMAND_ARGS).into()
             }
             CommandError::TransactionTooWide => {
-                let most = limits::COMMAND_ARGS;
+                let most = limits::ARGS;
                 format!("ERR the transaction has more than {most} arguments in all").into()
             }
             CommandError::TransactionKeys => {
@@ -566,6 +574,20 @@ impl CommandError {
     /// The error as a reply.
     pub fn reply(&self) -> Reply {
         Reply::Error(self.message())
+    }
+
+    /// The reply to a command applied under `set`. Command set 1 counts the length of a cached error
+    /// towards the session limits, so a reworded apply-time error must keep its first text here.
+    pub(super) fn reply_under(&self, set: CommandSet) -> Reply {
+        match (set, self) {
+            (CommandSet::FIRST, CommandError::TooManyLeases) => {
+                Reply::Error("ERR too many leases".into())
+            }
+            (CommandSet::FIRST, CommandError::TooManyLeasedKeys) => {
+                Reply::Error("ERR too many keys are attached to leases".into())
+            }
+            _ => self.reply(),
+        }
     }
 
     /// The error for a name that the table does not have: Redis shows what was sent, within

@@ -6,19 +6,21 @@ use bytes::Bytes;
 
 use super::commands;
 use super::commands::data::session;
-use super::commands::dispatch;
+use super::commands::dispatch::{Executor, Resume};
+use super::engine::work::Until;
 use super::state::capture::SnapshotProgress;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
 use super::state::store::Store;
 use crate::limits;
 use crate::proto::batch::BatchCommand;
+use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::Entry;
 use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::reply::Reply;
-use crate::proto::snapshot::{Section, SnapshotEnd, SnapshotHeader, SnapshotRecord};
+use crate::proto::snapshot::{ClusterRecord, Section, SnapshotEnd, SnapshotHeader, SnapshotRecord};
 use crate::testing::{Mutation, is_on};
-use crate::types::{ClusterId, CommandSet, LogIndex, SnapshotId};
+use crate::types::{ClusterId, CommandSet, Lineage, LogIndex, SnapshotId};
 
 /// What the log has made of nothing.
 #[derive(Default, Debug)]
@@ -28,7 +30,10 @@ pub struct StateMachine {
     /// The last entry applied.
     last: SnapshotId,
     digest: Digest,
-    command_set: CommandSet,
+    /// Derived when command set 2 comes into force.
+    identity: Lineage,
+    /// The command that an earlier call to `execute_slice` left unfinished.
+    unfinished: Resume,
 }
 
 /// What a snapshot's header holds and the state machine does not know.
@@ -61,23 +66,32 @@ impl StateMachine {
 
     /// The version of the command set that is in force.
     pub fn command_set(&self) -> CommandSet {
-        self.command_set
+        self.store.command_set()
+    }
+
+    /// The random identity of this history, or zero before command set 2.
+    pub(crate) fn identity(&self) -> Lineage {
+        self.identity
     }
 
     /// An entry says that this version of the command set is in force from here on. It never falls.
     pub fn raise(&mut self, set: CommandSet) {
-        self.command_set = self.command_set.max(set);
+        if self.command_set() == CommandSet::FIRST && set > CommandSet::FIRST {
+            // The digest covers the random incarnations of the first membership.
+            self.identity = Lineage::bootstrapped(self.digest());
+        }
+        self.store.raise(set.max(self.command_set()));
     }
 
     /// Begins with an entry: moves the clock, and removes some of the keys that are dead by it.
     pub fn begin(&mut self, entry: &Entry) {
         assert_eq!(entry.index, self.last.index.next(), "monotone: entries are applied in order");
         self.digest.begin(entry, &self.store);
-        let (before, is_new_term) = (self.store.clock(), entry.term > self.last.term);
+        self.store.credit_leases(entry, entry.term > self.last.term);
         self.last = SnapshotId { index: entry.index, term: entry.term };
         self.store.advance_clock(entry.time);
-        if is_new_term {
-            self.store.make_up_leases(before);
+        if let Some(ClockNote::WallOffset(ms)) = ClockNote::of(entry) {
+            self.store.wall_offset_ms = ms;
         }
         self.store.expire_due(limits::EXPIRE_KEYS);
         self.store.sessions.expire(self.store.clock());
@@ -116,15 +130,31 @@ impl StateMachine {
 
     /// Carries out one command of a batch that takes effect.
     pub fn execute(&mut self, command: BatchCommand<'_>) -> Reply {
-        let Some(row) = commands::by_code(command.code) else {
+        self.execute_slice(command, Until::UNLIMITED).expect("nothing interrupts it")
+    }
+
+    /// Whether a command has run only in part. The store must not be shown to any client then.
+    pub(crate) fn is_mid_command(&self) -> bool {
+        self.unfinished.is_some()
+    }
+
+    /// Runs a command until it ends or the work budget is spent. After `None`, the next call must
+    /// pass the same command.
+    #[inline]
+    pub(crate) fn execute_slice(
+        &mut self,
+        command: BatchCommand<'_>,
+        until: Until,
+    ) -> Option<Reply> {
+        let Some(spec) = commands::spec_by_code(command.code) else {
             // No gateway sends what is not in force, and a node that doesn't know what is has ended
             // (`node/replica/versions.rs`). If one appears anyway, every node skips it.
-            return Reply::Error("ERR this version does not know the command".into());
+            return Some(Reply::Error("ERR this version does not know the command".into()));
         };
-        if !row.is_write() {
-            return Reply::Error("ERR a batch carries only writes".into());
+        if !spec.command.is_write() {
+            return Some(Reply::Error("ERR a batch carries only writes".into()));
         }
-        dispatch::execute(&mut self.store, row, command.args).unwrap_or_else(|error| error.reply())
+        Executor::for_log(&mut self.store, until).run(spec, command.args, &mut self.unfinished)
     }
 
     /// Begins a snapshot of the state as it is, between two entries; appends the file's first
@@ -143,6 +173,8 @@ impl StateMachine {
             true => Vec::new(),
             false => self.gateways.rows(),
         };
+        let record =
+            ClusterRecord { identity: self.identity, wall_offset_ms: self.store.wall_offset_ms };
         let header = SnapshotHeader {
             cluster,
             id,
@@ -152,8 +184,8 @@ impl StateMachine {
             revision: self.store.revision(),
             digest: self.digest(),
             used_bytes: self.store.used_bytes() as u64,
-            command_set: self.command_set,
-            gateways,
+            command_set: self.command_set(),
+            gateways: record.row().into_iter().chain(gateways).collect(),
         };
         self.store.begin_capture(&header, out);
         id
@@ -211,9 +243,10 @@ impl StateMachine {
     pub(super) fn of_snapshot(header: &SnapshotHeader) -> StateMachine {
         StateMachine {
             store: Store::of_snapshot(header),
-            gateways: Gateways::of_rows(&header.gateways),
+            gateways: Gateways::of_rows(header.member_gateways()),
             last: header.id,
-            command_set: header.command_set,
+            identity: header.cluster_record().identity,
+            unfinished: None,
             digest: match is_on(Mutation::SnapshotWithoutDigest) {
                 true => Digest::default(),
                 false => Digest::of_snapshot(header.digest),

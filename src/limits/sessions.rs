@@ -45,9 +45,15 @@ pub const KEPT_REPLY_DEPTH: usize = 16;
 /// Leases of a cluster. At the bound no other is granted.
 pub const LEASES: usize = 65_536;
 
-/// Milliseconds without a leader that are given back to leases: a change of leader takes less, and who
-/// keeps a lease alive has to have more to spare.
+/// The shortest stall within a term that is credited to leases. Under command set 1: the shortest
+/// gap between two terms' entries that is.
 pub const LEASE_OUTAGE_MS: u64 = 1000;
+
+/// While leases exist, an idle leader logs the time at intervals of this fraction of the shortest
+/// remaining lease, within the two bounds below.
+pub(crate) const LEASE_TICK_SHARE: u64 = 100;
+pub(crate) const LEASE_TICK_MS_MIN: u64 = 200;
+pub(crate) const LEASE_TICK_MS_MAX: u64 = 10_000;
 
 /// Keys that are attached to one lease: revoking it deletes them all at once. At the bound another
 /// one is an error.

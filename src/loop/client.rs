@@ -3,6 +3,7 @@
 //! Called by `clients`, which decides when to read. Redis's names: `read_query` takes the bytes of
 //! one turn, `flush` is its `writeToClient`. Never reads past its budget, never blocks.
 
+use std::borrow::Cow;
 use std::io::{ErrorKind, Read};
 use std::net::Shutdown;
 use std::time::Duration;
@@ -10,12 +11,23 @@ use std::time::Duration;
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 
+use super::backlog::Backlog;
 use super::output::{Flushed, Output, Spares};
 use crate::driver::conversation::{Conversation, Flow, Inbox};
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply};
 use crate::sys::sockets;
 use crate::types::{ClientId, Instant};
+
+const OVER_BUDGET: &str =
+    "ERR not executed: client buffers exceed limits.max_client_buffers; reconnect and send less";
+
+/// Replies up to this size are never dropped; the number of awaited commands bounds them.
+const SMALL_REPLY_BYTES: usize = 1024;
+static REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
+    "ERR reply dropped: more than 64 MiB of replies are unread; the command was executed",
+));
+const _: () = assert!(limits::CLIENT_OUTPUT_BYTES == 64 << 20, "REPLY_DROPPED names it");
 
 /// How far a connection is on its way from open to closed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -41,6 +53,12 @@ pub(super) struct Client {
     stream: TcpStream,
     conversation: Conversation,
     output: Output,
+    backlog: Backlog,
+    /// Set once its backlog has exceeded the budget: the commands skipped and not yet answered. No
+    /// later command runs either, because a skipped one may have been a MULTI.
+    skipped: Option<u64>,
+    /// Its part of the total that is checked against the budget.
+    pub(super) counted_bytes: usize,
     phase: Phase,
     /// The kernel may have bytes for us: readiness is reported once, and kept here.
     pub(super) readable: bool,
@@ -88,6 +106,9 @@ impl Client {
             stream,
             conversation: Conversation::default(),
             output: Output::default(),
+            backlog: Backlog::default(),
+            skipped: None,
+            counted_bytes: 0,
             phase: Phase::Open,
             // Bytes may have come before the socket was registered; the first read tells.
             readable: true,
@@ -114,18 +135,86 @@ impl Client {
         self.output.pending_bytes() == 0
     }
 
-    /// Whether reading it now would bring something, and what it would bring is wanted.
+    /// Whether `read_query` has anything to do.
     pub(super) fn wants_read(&self) -> bool {
-        let wanted = match self.phase {
-            Phase::Open => {
-                !self.is_behind
-                    && self.output.pending_bytes() <= limits::CLIENT_OUTPUT_PAUSE_BYTES
-                    && self.conversation.awaited() < limits::CLIENT_AWAITED_COMMANDS
-            }
-            Phase::Lingering => true,
+        match self.phase {
+            Phase::Open => match self.skipped {
+                Some(owed) => {
+                    self.readable || !self.backlog.is_empty() || owed > 0 && self.may_execute()
+                }
+                None if self.is_paused() => self.readable,
+                None => self.may_execute() && (self.readable || !self.backlog.is_empty()),
+            },
+            Phase::Lingering => self.readable,
             Phase::Finishing | Phase::Closing | Phase::Gone => false,
+        }
+    }
+
+    /// Whether it must read replies before more of its requests are executed.
+    fn is_paused(&self) -> bool {
+        self.is_behind || self.output.pending_bytes() > limits::CLIENT_OUTPUT_PAUSE_BYTES
+    }
+
+    fn may_execute(&self) -> bool {
+        !self.is_paused() && self.conversation.awaited() < limits::CLIENT_AWAITED_COMMANDS
+    }
+
+    /// The bytes that count towards the budget. A backlog that is being discarded does not.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        let backlog = if self.skipped.is_some() { 0 } else { self.backlog.held_bytes() };
+        match self.phase {
+            Phase::Gone => 0,
+            _ => backlog + self.output.pending_bytes() + self.conversation.held_bytes(),
+        }
+    }
+
+    /// Frees buffers because the budget is exceeded. The client gets errors where that is possible:
+    /// after a bare disconnect, client libraries resend commands that have already run.
+    pub(super) fn evict(&mut self, now: Instant, shared: &mut Shared) {
+        let (id, bytes) = (self.id.generation, self.buffered_bytes());
+        log::warn!("client evicted: limits.max_client_buffers exceeded client={id} bytes={bytes}");
+        let can_explain = self.phase == Phase::Open && self.conversation.is_text();
+        if can_explain && self.skipped.is_none() && !self.backlog.is_empty() {
+            self.skipped = Some(0);
+            return;
+        }
+        if can_explain && self.is_flushed() && self.conversation.awaited() == 0 {
+            Reply::Error(OVER_BUDGET.into())
+                .encode(Protocol::Resp2, self.output.buffer(&mut shared.spares));
+            self.close(now);
+        } else {
+            self.output.discard(&mut shared.spares);
+            self.phase = Phase::Gone;
+        }
+        self.backlog = Backlog::default();
+        self.conversation = Conversation::default();
+    }
+
+    /// Handles input that was read earlier. Returns its cost in bytes, or `None` if none is due.
+    fn work_off_backlog(
+        &mut self,
+        now: Instant,
+        inbox: &mut Inbox<'_>,
+        shared: &mut Shared,
+    ) -> Option<usize> {
+        if self.phase != Phase::Open || self.skipped.is_none() && self.is_paused() {
+            return None;
+        }
+        let cost = if let Some(chunk) = self.backlog.pop() {
+            self.receive(now, &chunk, inbox, shared);
+            chunk.len()
+        } else {
+            self.skipped = Some(self.skipped.filter(|_| self.may_execute())?.checked_sub(1)?);
+            self.conversation.refuse(OVER_BUDGET, inbox);
+            OVER_BUDGET.len()
         };
-        wanted && self.readable
+        // An end of input that had to wait is read again.
+        self.readable |= self.read_ended;
+        Some(cost)
+    }
+
+    fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty() || self.skipped.is_some_and(|owed| owed > 0)
     }
 
     /// Whether a flush would bring something about. While the socket takes no bytes it would not.
@@ -149,6 +238,10 @@ impl Client {
     ) {
         let mut budget = limits::READ_BUDGET_BYTES;
         while budget > 0 && self.wants_read() {
+            if let Some(cost) = self.work_off_backlog(now, inbox, shared) {
+                budget = budget.saturating_sub(cost);
+                continue;
+            }
             let window = scratch.len().min(budget);
             match self.stream.read(&mut scratch[..window]) {
                 Ok(0) => {
@@ -156,6 +249,7 @@ impl Client {
                     self.read_ended = true;
                     match self.phase {
                         Phase::Lingering => self.phase = Phase::Gone,
+                        _ if self.has_backlog() => {}
                         _ => self.finish_reading(),
                     }
                 }
@@ -166,6 +260,12 @@ impl Client {
                     // known to have come, still wants to be read.
                     self.readable = count == window || self.read_closed;
                     match self.phase {
+                        Phase::Open if self.skipped.is_none() && self.is_paused() => {
+                            self.backlog.push(&scratch[..count]);
+                            if count >= limits::CLIENT_PROGRESS_BYTES {
+                                self.last_active = now;
+                            }
+                        }
                         Phase::Open => self.receive(now, &scratch[..count], inbox, shared),
                         _ => shared.has_discarded = true,
                     }
@@ -178,6 +278,10 @@ impl Client {
     }
 
     fn receive(&mut self, now: Instant, bytes: &[u8], inbox: &mut Inbox<'_>, shared: &mut Shared) {
+        if let Some(owed) = &mut self.skipped {
+            *owed += self.conversation.skip(bytes);
+            return;
+        }
         let commands = inbox.requests.len();
         let awaited_hello = self.conversation.awaits_hello();
         let pending = self.output.pending_bytes();
@@ -221,9 +325,13 @@ impl Client {
         if self.phase >= Phase::Closing {
             return;
         }
+        // Commands that are already in the log cannot be paused, and a disconnect would make
+        // the client resend them.
+        let is_dropped = self.output.pending_bytes() > limits::CLIENT_OUTPUT_BYTES
+            && reply.held_bytes() > SMALL_REPLY_BYTES;
+        let reply = if is_dropped { &REPLY_DROPPED } else { reply };
         let output = self.output.buffer(&mut shared.spares);
         self.conversation.answer(protocol, reply, output);
-        self.bound_output(shared);
     }
 
     /// Tells it something that it didn't ask for.
@@ -236,7 +344,6 @@ impl Client {
         self.pushed_bytes += bytes.len();
         let output = self.output.buffer(&mut shared.spares);
         self.conversation.push(bytes, output);
-        self.bound_output(shared);
     }
 
     /// How many bytes of what it was told its socket has taken since the last call, where that is
@@ -253,19 +360,10 @@ impl Client {
 
     /// Whether its output has come to be so much that its reads should wait, or little again; `None`
     /// where that is as it was.
-    pub(super) fn take_behind(&mut self) -> Option<bool> {
-        let most = limits::CLIENT_OUTPUT_PAUSE_BYTES;
+    pub(super) fn take_behind(&mut self, most: usize) -> Option<bool> {
         let most = if self.is_behind { most / 2 } else { most };
         let is_behind = self.output.pending_bytes() > most;
         (std::mem::replace(&mut self.is_behind, is_behind) != is_behind).then_some(is_behind)
-    }
-
-    fn bound_output(&mut self, shared: &mut Shared) {
-        if self.output.pending_bytes() > limits::CLIENT_OUTPUT_BYTES {
-            log::info!("client {} is cut off: it does not read its replies", self.id.generation);
-            self.output.discard(&mut shared.spares);
-            self.phase = Phase::Gone;
-        }
     }
 
     /// Begins to close: what was answered is still written.
@@ -327,6 +425,9 @@ impl Client {
 
     /// Everything is written: if nothing is owed any more, the end begins.
     fn finish(&mut self, now: Instant) {
+        if self.skipped.is_some() && !self.has_backlog() && self.conversation.awaited() == 0 {
+            self.deadline = self.deadline.min(now.after(limits::CLIENT_CLOSE_TIMEOUT));
+        }
         let owed = self.phase == Phase::Finishing && self.conversation.awaited() > 0;
         if self.phase == Phase::Open || owed {
             return;

@@ -21,7 +21,7 @@ use crate::node::{ClientInfo, Requests};
 use crate::proto::hello::Hello;
 use crate::proto::reply::{Protocol, Reply};
 use crate::sys::sockets;
-use crate::types::{ClientId, Instant};
+use crate::types::{ClientId, Instant, Lineage};
 
 /// What Redis says to one client too many.
 const TOO_MANY: &[u8] = b"-ERR max number of clients reached\r\n";
@@ -33,6 +33,9 @@ pub(super) struct Clients {
     /// The token of slot 0.
     first_token: usize,
     max_clients: usize,
+    /// The buffers of all clients, and their limit.
+    buffered_bytes: usize,
+    budget_bytes: usize,
     idle_timeout: Duration,
     /// What this server says to a framed client.
     host: Hello,
@@ -83,6 +86,8 @@ impl Clients {
             idle_timeout: config.client.idle_timeout,
             host,
             accepted: 0,
+            buffered_bytes: 0,
+            budget_bytes: limits::CLIENT_BUFFERS_BYTES,
             refused: 0,
             ready: VecDeque::new(),
             dirty: VecDeque::new(),
@@ -94,6 +99,37 @@ impl Clients {
             shared: Shared::default(),
             sweep_at: Instant::ZERO,
             sweep_from: 0,
+        }
+    }
+
+    pub(super) fn with_budget(self, budget_bytes: usize) -> Clients {
+        Clients { budget_bytes, ..self }
+    }
+
+    /// Updates the lineage that framed clients are greeted with.
+    pub(super) fn set_lineage(&mut self, lineage: Lineage) {
+        self.host.lineage = lineage;
+    }
+
+    /// Evicts the largest consumers until the buffers fit the budget.
+    pub(super) fn enforce_budget(&mut self, now: Instant) {
+        while self.buffered_bytes > self.budget_bytes {
+            let (_, client) = self
+                .slots
+                .iter_mut()
+                .max_by_key(|(_, client)| client.counted_bytes)
+                .expect("the bytes belong to clients");
+            client.evict(now, &mut self.shared);
+            let id = client.id;
+            self.settle(id);
+        }
+    }
+
+    /// The unread bytes above which a client is paused.
+    fn pause_bytes(&self) -> usize {
+        match self.buffered_bytes > self.budget_bytes / 2 {
+            true => limits::CLIENT_OUTPUT_PAUSE_BYTES_LOW,
+            false => limits::CLIENT_OUTPUT_PAUSE_BYTES,
         }
     }
 
@@ -203,15 +239,17 @@ impl Clients {
             let mut inbox = Inbox { client: id, requests: &mut *requests, host: &self.host };
             client.read_query(now, scratch, &mut inbox, &mut self.shared);
             self.settle(id);
+            self.enforce_budget(now);
         }
     }
 
     /// Answers a client's oldest unanswered command; a client that has gone is owed nothing.
     pub(super) fn reply(&mut self, id: ClientId, protocol: Protocol, reply: &Reply) {
+        let pause_bytes = self.pause_bytes();
         if let Some(client) = lookup(&mut self.slots, id) {
             client.reply(protocol, reply, &mut self.shared);
             // Its socket may take nothing, so that no flush would find out.
-            self.behind.extend(client.take_behind().map(|is_behind| (id, is_behind)));
+            self.behind.extend(client.take_behind(pause_bytes).map(|is_behind| (id, is_behind)));
             // Who is owed a reply waits with nobody.
             if client.wants_flush() && !client.in_dirty {
                 client.in_dirty = true;
@@ -230,6 +268,7 @@ impl Clients {
                 self.told.push_back(id);
             }
             self.settle(id);
+            self.enforce_budget(now);
         }
     }
 
@@ -284,6 +323,7 @@ impl Clients {
     }
 
     fn flush_client(&mut self, id: ClientId, now: Instant, registry: &Registry) {
+        let pause_bytes = self.pause_bytes();
         let Some(client) = lookup(&mut self.slots, id) else {
             return;
         };
@@ -294,7 +334,7 @@ impl Clients {
             // What is less leaves the core's window open.
             self.has_drained_much |= taken >= limits::PUSH_WINDOW_BYTES / 2;
         }
-        if let Some(is_behind) = client.take_behind() {
+        if let Some(is_behind) = client.take_behind(pause_bytes) {
             self.behind.push((id, is_behind));
             self.has_drained_much |= !is_behind;
         }
@@ -365,6 +405,9 @@ impl Clients {
         let Some(client) = lookup(&mut self.slots, id) else {
             return;
         };
+        let bytes = client.buffered_bytes();
+        self.buffered_bytes += bytes;
+        self.buffered_bytes -= std::mem::replace(&mut client.counted_bytes, bytes);
         if client.phase() == Phase::Gone {
             if !client.in_gone {
                 client.in_gone = true;

@@ -169,8 +169,10 @@ fn client_that_does_not_read_is_paused_and_past_the_limit_cut_off() {
     assert_eq!(resumed, 1);
 
     // 3. It never reads again: the limit ends it.
+    bench.clients.budget_bytes = limits::CLIENT_OUTPUT_BYTES;
     for _ in 0..13 {
         bench.answer(id, reply.clone());
+        bench.clients.enforce_budget(Instant::ZERO);
     }
     assert_eq!(bench.gone(), [id]);
 }

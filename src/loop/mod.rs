@@ -4,6 +4,7 @@
 //! happens again and again from there on. Nothing here decides anything that the simulator would
 //! have to repeat: what a message or a command means is the node's.
 
+mod backlog;
 mod client;
 mod clients;
 mod listener;
@@ -144,6 +145,7 @@ pub struct Server {
     has_appended: bool,
     /// Whether memory may have been freed since it last went back.
     has_freed: bool,
+    dropped_log_lines: fn() -> u64,
     /// The state of the node for which the peers were taken over.
     peers_stamp: PeersStamp,
     /// A signal asked for the end, and by this instant it comes in any case.
@@ -210,8 +212,9 @@ impl Server {
         let mut host = node.hello_to(ServerId::ZERO);
         host.role = hello::Role::Client;
         let now = clock.now();
-        let server = Server {
-            clients: Clients::new(config, host, FIRST_CLIENT),
+        let mut server = Server {
+            clients: Clients::new(config, host, FIRST_CLIENT)
+                .with_budget(node.client_buffer_budget()),
             peers: Peers::new(config.id, FIRST_PEER),
             leadership: Leadership::of(&node),
             disk_is_stalled: false,
@@ -238,14 +241,23 @@ impl Server {
             longest_turn_lately: Duration::ZERO,
             has_appended: false,
             has_freed: true,
+            dropped_log_lines: || 0,
             peers_stamp: PeersStamp::default(),
             stop: None,
             goodbye: None,
             is_signalled: false,
             is_old_copy: false,
         };
+        // A vote can be requested before the first tick, and must carry the wall clock.
+        server.observe_wall();
         server.log_start();
         Ok(server)
+    }
+
+    /// Sets the source of `log_lines_dropped` in INFO.
+    #[must_use]
+    pub fn with_dropped_log_lines(self, count: fn() -> u64) -> Server {
+        Server { dropped_log_lines: count, ..self }
     }
 
     /// Turns until a signal asks for the end and the node had its chance to leave well. Returns the

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::driver::peers::News;
 use crate::driver::turn::{self, Steps};
-use crate::node::{Effect, Facts, Input};
+use crate::node::{CLUSTER_MISMATCH, Effect, Facts, Input};
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::storage::SnapshotEvent;
 use crate::sys::{allocator, process};
@@ -37,7 +37,12 @@ impl Server {
         self.has_appended |= has_appended;
         turn::send_out(self, !has_appended && self.node.raft().is_leader())?;
         for notice in self.node.take_notices() {
-            log::warn!("{notice}");
+            let level = if notice.starts_with(CLUSTER_MISMATCH) {
+                log::Level::Error
+            } else {
+                log::Level::Warn
+            };
+            log::log!(level, "{notice}");
         }
         self.log_leadership();
         self.log_disk();
@@ -260,6 +265,9 @@ impl Server {
 
     fn observe(&mut self) {
         self.observe_at = self.now.after(limits::OBSERVE_INTERVAL);
+        self.observe_wall();
+        self.storage.maintain();
+        self.node.note_dropped_log_lines((self.dropped_log_lines)());
         self.give_back_in_a_quiet_moment();
         self.update_peers();
         if self.room.is_starved() {
@@ -286,6 +294,12 @@ impl Server {
         self.handle(Input::Observed { facts });
     }
 
+    pub(super) fn observe_wall(&mut self) {
+        let wall = self.clock.wall();
+        self.read_clock();
+        self.node.observe_wall(self.now, wall, &mut self.effects);
+    }
+
     /// Where nothing was written for a while, what the writing took and left goes back, once.
     fn give_back_in_a_quiet_moment(&mut self) {
         if std::mem::take(&mut self.has_appended) {
@@ -302,7 +316,7 @@ impl Server {
             self.peers.dial_soon(self.now);
         }
         self.peers.update(&self.node.peers(), self.now);
-        self.peers.ask_at(self.node.asks_to_join());
+        self.peers.ask_at(&self.node.addresses_to_probe());
         let node = &self.node;
         self.peers.forget(|peer| node.knows(peer), self.now);
     }
@@ -337,6 +351,7 @@ impl Server {
                 Effect::Send { packet } => self.peers.send(&packet, self.now),
                 Effect::Reply { client, protocol, reply } => {
                     self.clients.reply(client, protocol, &reply);
+                    self.clients.enforce_budget(self.now);
                 }
                 Effect::Push { client, bytes } => self.clients.push(client, &bytes, self.now),
                 Effect::Close { client } => self.clients.close(client, self.now),
@@ -465,6 +480,8 @@ impl Steps for Server {
         self.peers.keep_up(self.poll.registry(), self.now);
         self.clients.set_bounds(self.node.client_bounds());
         self.clients.sweep(self.now, |client| self.node.listens(client));
+        driver::align(&mut self.node, &mut self.storage);
+        self.clients.set_lineage(self.node.lineage());
         self.note_room();
         if turn::is_due(self.looked_at, |then| self.node.deadline(then)) {
             // The wall clock first: who then stands still takes it for older than it is, which puts

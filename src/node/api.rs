@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use super::backend::Backend;
+use super::effect::Effect;
 use super::queues::Queue;
 use super::status::{Peer, PeersStamp, Status};
 use super::{Node, Verdict};
@@ -9,12 +11,25 @@ use crate::kv::commands::versions::Build;
 use crate::kv::machine::StateMachine;
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::raft::Raft;
-use crate::types::{ClientId, Instant, LogIndex, ServerId};
+use crate::types::{ClientId, Instant, Lineage, LogIndex, ServerId, WallClock};
 
 impl Node {
     /// Lines for the log since the last call.
     pub fn take_notices(&mut self) -> Vec<String> {
         self.backend.notices.take()
+    }
+
+    /// Takes a reading of the wall clock: at start-up, then about once a second.
+    pub(crate) fn observe_wall(
+        &mut self,
+        now: Instant,
+        wall: WallClock,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Backend { replica, members, notices, .. } = &mut self.backend;
+        if let Some((leader, report)) = replica.observe_wall(notices, now, wall) {
+            members.send(replica, leader, report, effects);
+        }
     }
 
     /// The same node as of another build; for simulations of an upgrade.
@@ -28,6 +43,22 @@ impl Node {
     /// driver goes by, and CONFIG SET changes.
     pub fn client_bounds(&self) -> (usize, Duration) {
         (self.backend.config.limits.max_clients, self.backend.config.client.idle_timeout)
+    }
+
+    pub(crate) fn client_buffer_budget(&self) -> usize {
+        self.backend.config.max_client_buffers
+    }
+
+    pub(crate) fn lineage(&self) -> Lineage {
+        self.backend.members.lineage()
+    }
+
+    pub(crate) fn set_disk_tight(&mut self, is_tight: bool) {
+        self.backend.snapshots.set_disk_tight(is_tight);
+    }
+
+    pub(crate) fn note_dropped_log_lines(&mut self, count: u64) {
+        self.backend.telemetry.set_dropped_log_lines(count);
     }
 
     /// Whether a client has asked this node to end: the driver is to give it
@@ -110,6 +141,11 @@ impl Node {
     pub fn asks_to_join(&self) -> &[String] {
         let backend = &self.backend;
         backend.members.asks_to_join(&backend.config, &backend.replica)
+    }
+
+    /// The addresses that the driver dials without knowing who answers.
+    pub(crate) fn addresses_to_probe(&self) -> Vec<String> {
+        self.backend.members.addresses_to_probe(&self.backend.config, &self.backend.replica)
     }
 
     /// What this node says to `peer` first.

@@ -3,6 +3,7 @@
 //! The work per turn is bounded, so a node that is catching up still answers its peers.
 
 use super::Node;
+use super::backend::Backend;
 use super::effect::Effect;
 use super::replica::{Applying, gateways};
 use super::snapshots::snapshot_of;
@@ -25,6 +26,7 @@ impl Node {
             !self.backend.subscriptions.is_empty() || self.backend.clients.watches_absent_keys();
         self.backend.replica.machine_mut().bound_history(is_followed);
         while self.backend.replica.can_apply(&budget)
+            && !self.frontend.has_long_read()
             && self.backend.snapshots.may_apply(&self.backend.replica)
         {
             match self.backend.replica.take_interrupted() {
@@ -47,6 +49,7 @@ impl Node {
     ) {
         let entry = &applying.entry;
         self.backend.snapshots.note_applied(entry);
+        self.backend.replica.note_offset(entry.index);
         match entry.kind {
             EntryKind::Empty => {}
             EntryKind::CommandSet => {
@@ -88,12 +91,17 @@ impl Node {
         total: u64,
         effects: &mut Vec<Effect>,
     ) {
-        if !self.backend.replica.raft_mut().install(now, &snapshot_of(header, total)) {
+        let Backend { replica, snapshots, .. } = &mut self.backend;
+        let has_replaced_log = replica.raft_mut().install(now, &snapshot_of(header, total));
+        // A new snapshot lets storage remove the files that the state is still being built from.
+        let is_newer = snapshots.loading_index().is_some_and(|index| header.id.index > index);
+        if !has_replaced_log && !is_newer {
             return;
         }
+        replica.adopt_snapshot(header);
+        self.frontend.abort_long_read(&mut self.backend, effects);
         if let Some(applying) = self.backend.replica.take_interrupted() {
-            let until = self.backend.replica.store().work().until(u64::MAX);
-            self.resume_entry(now, applying, until, effects);
+            self.resume_entry(now, applying, Until::UNLIMITED, effects);
         }
         self.backend.snapshots.begin_loading(&mut self.backend.replica, header, total, effects);
         self.frontend.overtaken_by(&mut self.backend, header, effects);
@@ -158,7 +166,7 @@ impl Node {
 
     /// Notifies subscribers of everything applied since the last call.
     pub(super) fn publish_changes(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        if !self.backend.snapshots.is_loading() {
+        if self.backend.has_visible_state() {
             self.feed_absent();
             self.backend.subscriptions.deliver(
                 &self.backend.config,
@@ -177,7 +185,7 @@ impl Node {
         backend.clients.reset_absent_keys(backend.replica.store().history());
         self.frontend.rename_gateway(
             backend,
-            header.gateways.iter().map(|(gateway, ..)| *gateway),
+            header.member_gateways().iter().map(|(gateway, ..)| *gateway),
             false,
             effects,
         );

@@ -86,6 +86,11 @@ impl Backend {
         }
     }
 
+    /// Whether the store holds a state that clients may see.
+    pub fn has_visible_state(&self) -> bool {
+        !self.snapshots.is_loading() && !self.replica.machine().is_mid_command()
+    }
+
     /// Collects the metrics of all components. `blocked` is the frontend's count of blocked clients.
     pub fn metrics(&self, now: Instant, blocked: usize) -> Metrics<'_> {
         let (raft, store) = (self.replica.raft(), self.replica.store());
@@ -112,7 +117,8 @@ impl Backend {
                 known_command_set: self.replica.known_command_set(),
                 awaited_for_upgrade: self.members.awaited_for_upgrade(&self.replica),
                 lineage: self.members.lineage(),
-                cluster_time: self.replica.estimate(now),
+                cluster_time: self.replica.unix_time(now),
+                clock_skew_ms: self.replica.clock_skew_ms(now),
                 staleness: raft.staleness(now),
                 refused_messages: raft.refused_messages(),
                 malformed_messages: self.replica.malformed_batches()

@@ -33,9 +33,10 @@ use frontend::Frontend;
 pub use input::{ClientInfo, Facts, Input};
 use membership::Members;
 pub use membership::Verdict;
+pub(crate) use notices::CLUSTER_MISMATCH;
 use notices::Notices;
 pub use queues::Queue;
-use replica::Replica;
+use replica::{Replica, recovered_wall_offset};
 pub use requests::{Request, Requests};
 use shutdown::Stopping;
 #[doc(hidden)]
@@ -50,7 +51,7 @@ use crate::proto::entry::Recovered;
 use crate::proto::message::{Message, Packet};
 use crate::raft::{Action, Founder, Setup};
 pub use crate::types::SnapshotReader;
-use crate::types::{Incarnation, Instant, ServerId, SnapshotId, Term};
+use crate::types::{Incarnation, Instant, LogIndex, ServerId, SnapshotId, Term};
 
 /// One node of the cluster.
 #[derive(Debug)]
@@ -84,6 +85,7 @@ impl Node {
         let founders = config.cluster.nodes.iter().filter(|_| may_found);
         let identity = recovered.identity;
         let mut snapshots = Snapshots::new(recovered.snapshot.as_ref());
+        let wall_offset = recovered_wall_offset(&recovered);
         let snapshot = recovered.snapshot.map(|(header, bytes)| snapshot_of(&header, bytes));
         let setup = Setup {
             id: identity.server,
@@ -97,6 +99,7 @@ impl Node {
             seed,
         };
         let mut replica = Replica::new(setup, now);
+        replica.raft_mut().clock.set_offset(wall_offset.0, wall_offset.1);
         snapshots.note_log_bytes(replica.raft().log().bytes() as u64);
         let mut members = Members::new(identity, recovered.lineage, recovered.known_peers);
         if let Some(reason) = recovered.recovering {
@@ -272,6 +275,9 @@ impl Node {
             }
             Message::AdminResponse { id, answer } => {
                 backend.members.receive_admin_response(&mut backend.clients, id, &answer, effects);
+            }
+            Message::Checkpoint { index: LogIndex::ZERO, digest } => {
+                backend.replica.skew_reported(now, from, digest.cast_signed());
             }
             Message::Checkpoint { index, digest } => {
                 backend.replica.receive_checkpoint(

@@ -20,3 +20,6 @@ impl Notices {
         std::mem::take(&mut self.lines)
     }
 }
+
+/// Starts a notice that drivers log as an error.
+pub const CLUSTER_MISMATCH: &str = "cluster mismatch";

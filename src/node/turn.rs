@@ -16,10 +16,10 @@ impl Node {
         {
             return Instant::ZERO;
         }
-        // Nothing is delivered while a snapshot loads, and a past deadline would spin the loop.
-        let subscriptions = match backend.snapshots.is_loading() {
-            true => Instant::NEVER,
-            false => backend.subscriptions.deadline(),
+        // Nothing is delivered without a visible state, and a past deadline would spin the loop.
+        let subscriptions = match backend.has_visible_state() {
+            false => Instant::NEVER,
+            true => backend.subscriptions.deadline(),
         };
         let deadlines = [
             self.frontend.deadline(backend, self.stopping.has_begun()),
@@ -50,7 +50,9 @@ impl Node {
     pub(super) fn end_turn(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.note_leadership(effects);
         self.backend.snapshots.compact_log(&mut self.backend.replica, now);
+        self.frontend.advance_long_read(&mut self.backend, now, effects);
         self.apply_committed(now, effects);
+        self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);
         self.frontend.release_reads(&mut self.backend, now, effects);
         self.frontend.release_held(&mut self.backend, now, self.stopping.has_begun(), effects);
@@ -70,6 +72,7 @@ impl Node {
         {
             self.backend.replica.raft_mut().hand_over(now);
         }
+        self.backend.members.raise_command_set(&mut self.backend.replica, now);
         self.frontend.send_batches(&mut self.backend, now, effects);
         self.frontend.ask_for_reads(&mut self.backend, now, effects);
         self.backend.members.progress_admin(
@@ -80,7 +83,6 @@ impl Node {
             effects,
         );
         self.backend.replica.expire_keys(now);
-        self.backend.members.raise_command_set(&mut self.backend.replica, now);
         self.backend.snapshots.advance(
             &self.backend.config,
             &mut self.backend.replica,
@@ -93,6 +95,7 @@ impl Node {
         // Where this node is its own majority, the round that was just begun is confirmed already.
         self.frontend.release_reads(&mut self.backend, now, effects);
         self.publish_changes(now, effects);
+        self.backend.clients.prevent_resends(effects);
         self.backend.clients.end_turn();
     }
 

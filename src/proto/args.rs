@@ -82,6 +82,16 @@ impl<'a> Args<'a> {
     pub fn encoded(&self) -> &'a [u8] {
         self.bytes
     }
+
+    /// Locates these arguments within any list that ends with them.
+    pub(crate) fn as_suffix(&self) -> Suffix {
+        Suffix { count: self.count, bytes: self.bytes.len() }
+    }
+
+    /// The last arguments, located earlier by [`as_suffix`](Args::as_suffix).
+    pub(crate) fn suffix(&self, suffix: Suffix) -> Args<'a> {
+        Args { count: suffix.count, bytes: &self.bytes[self.bytes.len() - suffix.bytes..] }
+    }
 }
 
 /// Walks [`Args`].
@@ -99,6 +109,13 @@ impl<'a> Iterator for ArgsIter<'a> {
         self.bytes = rest;
         Some(arg)
     }
+}
+
+/// A position in an argument list that does not borrow the list.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Suffix {
+    count: u32,
+    bytes: usize,
 }
 
 #[cfg(test)]

@@ -61,6 +61,42 @@ pub fn decode_reply(mut bytes: &[u8]) -> Option<Reply> {
     bytes.is_empty().then_some(reply)
 }
 
+/// The encoded size of `reply`, with every error message counted as the same length.
+///
+/// Replicated limits use it, so that nodes whose builds word an error differently still agree.
+pub(crate) fn stable_size(reply: &Reply) -> usize {
+    const HEAD_BYTES: usize = 5;
+    const ERROR_BYTES: usize = 64;
+    match reply {
+        Reply::Nil | Reply::NilArray => 1,
+        Reply::Integer(_) => 9,
+        Reply::Error(_) => HEAD_BYTES + ERROR_BYTES,
+        Reply::Simple(text) | Reply::Word(text) => HEAD_BYTES + text.len(),
+        Reply::Bulk(bytes) | Reply::Text(bytes) | Reply::Encoded(bytes) => HEAD_BYTES + bytes.len(),
+        Reply::Items { encoded, .. } => HEAD_BYTES + 4 + encoded.len(),
+        Reply::Array(replies) | Reply::Set(replies) => {
+            HEAD_BYTES + replies.iter().map(stable_size).sum::<usize>()
+        }
+        Reply::Map(pairs) => {
+            HEAD_BYTES
+                + pairs
+                    .iter()
+                    .map(|(key, value)| stable_size(key) + stable_size(value))
+                    .sum::<usize>()
+        }
+    }
+}
+
+/// [`stable_size`] of a reply that is already encoded.
+pub(crate) fn stable_size_of_encoded(bytes: &[u8]) -> usize {
+    match bytes.first() {
+        Some(&(ERROR | ARRAY | SET | MAP)) => {
+            decode_reply(bytes).map_or(bytes.len(), |reply| stable_size(&reply))
+        }
+        _ => bytes.len(),
+    }
+}
+
 fn length(length: usize) -> [u8; 4] {
     u32::try_from(length).expect("a reply is far below 4 GiB: limits::FRAME_BYTES").to_le_bytes()
 }

@@ -12,6 +12,7 @@
 pub mod admin;
 pub mod args;
 pub mod batch;
+pub(crate) mod clock_note;
 pub mod entry;
 pub mod frame;
 pub mod hello;

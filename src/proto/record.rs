@@ -55,7 +55,8 @@ pub enum Body {
     Truncation(LogIndex),
     /// The log goes on in the next segment, and nothing follows in this one.
     Continues,
-    /// A clean stop of the process with this boot counter.
+    /// A clean stop of the process with this boot counter. With boot 0: the writes before it are
+    /// complete, and more may follow.
     Seal(Boot),
     /// The log is empty from here on, and goes on behind the last entry of this snapshot.
     Reset(SnapshotId),

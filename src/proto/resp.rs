@@ -89,7 +89,7 @@ impl ProtocolError {
             ProtocolError::ExpectedBulkEnd => "expected CRLF after bulk",
             ProtocolError::TooBigCountLine => "too big mbulk count string",
             ProtocolError::TooBigBulkLine => "too big bulk count string",
-            ProtocolError::TooBigInline => "too big inline request",
+            ProtocolError::TooBigInline => "too big inline request (at most 65536 bytes)",
             ProtocolError::UnbalancedQuotes => "unbalanced quotes in request",
             ProtocolError::ZeroByte => "zero byte in inline request",
             ProtocolError::Http | ProtocolError::NotText => return None,
@@ -118,6 +118,19 @@ enum State {
     Closed,
 }
 
+/// A limit that a length line exceeds. The command is refused at once and the connection stays
+/// open, because client libraries resend a whole pipeline after a disconnect.
+#[derive(Clone, Copy, Debug)]
+enum Exceeded {
+    Value,
+    Args,
+}
+
+/// The longest argument that is skipped. As in Redis, a longer one is a protocol error.
+const SKIPPED_BYTES: usize = 512 * 1024 * 1024;
+
+const _: () = assert!(limits::INLINE_BYTES == 65536, "an error message names it");
+
 /// The parser of one connection's input. See the file's head.
 #[derive(Clone, Default, Debug)]
 pub struct RequestDecoder {
@@ -131,6 +144,8 @@ pub struct RequestDecoder {
     left: u32,
     /// Bytes that the arguments take in their encoded form.
     command_bytes: usize,
+    /// Set while the rest of a command that was already refused is skipped.
+    exceeded: Option<Exceeded>,
 }
 
 /// What one step came to: on to the next, a result, or an error.
@@ -280,11 +295,14 @@ impl RequestDecoder {
         }
         self.count = u32::try_from(count)
             .ok()
-            .filter(|count| *count as usize <= limits::ARGS)
+            .filter(|count| i32::try_from(*count).is_ok())
             .ok_or(ProtocolError::InvalidMultibulkLength)?;
         self.left = self.count;
         self.command_bytes = 0;
         self.state = State::BulkLine;
+        if self.count as usize > limits::ARGS {
+            return self.refuse_now(Exceeded::Args);
+        }
         ON
     }
 
@@ -304,9 +322,13 @@ impl RequestDecoder {
             .strip_suffix(b"\r")
             .and_then(parse_integer)
             .and_then(|length| usize::try_from(length).ok())
-            .filter(|length| *length <= limits::VALUE_BYTES)
+            .filter(|length| *length <= SKIPPED_BYTES)
             .ok_or(ProtocolError::InvalidBulkLength)?;
         self.line = Vec::new();
+        if length > limits::VALUE_BYTES && self.exceeded.is_none() {
+            self.state = State::Bulk { left: length };
+            return self.refuse_now(Exceeded::Value);
+        }
         self.count_bytes(length, target);
         if !self.is_refused() {
             if let [b'\r', b'\n', ..] = input.rest().get(length..).unwrap_or_default() {
@@ -358,6 +380,10 @@ impl RequestDecoder {
             return ON;
         }
         self.state = State::Start;
+        if self.exceeded.take().is_some() {
+            self.command_bytes = 0;
+            return ON;
+        }
         if self.is_refused() {
             return Ok(Some(Decoded::Refused(Refusal::CommandTooLarge)));
         }
@@ -375,6 +401,25 @@ impl RequestDecoder {
 
     fn is_refused(&self) -> bool {
         self.command_bytes > limits::COMMAND_BYTES
+    }
+
+    fn refuse_now(&mut self, limit: Exceeded) -> Step {
+        self.exceeded = Some(limit);
+        self.command_bytes = usize::MAX;
+        Ok(Some(Decoded::Refused(Refusal::CommandTooLarge)))
+    }
+
+    /// The error for the refusal that `decode` has just returned. It names the exceeded limit.
+    pub(crate) fn explain(&self, refusal: Refusal) -> Reply {
+        Reply::Error(match self.exceeded {
+            None => return refusal.reply(),
+            Some(Exceeded::Value) => {
+                format!("ERR argument is larger than {} bytes", limits::VALUE_BYTES).into()
+            }
+            Some(Exceeded::Args) => {
+                format!("ERR command has more than {} arguments", limits::ARGS).into()
+            }
+        })
     }
 
     /// The next line, without its LF; `None` if its end is still to come. `too_big` is the error

@@ -28,8 +28,8 @@ use bytes::Bytes;
 use super::message::GatewayId;
 use crate::limits;
 use crate::types::{
-    BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, LogIndex, Revision, ServerId,
-    SnapshotId, Term,
+    BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, Lineage, LogIndex, Revision,
+    ServerId, SnapshotId, Term,
 };
 
 /// What a header's payload begins with.
@@ -228,7 +228,7 @@ impl SnapshotHeader {
     /// # Panics
     /// The membership or the gateways are more than a cluster can have.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        assert!(self.gateways.len() <= limits::MEMBERS, "only members have gateways");
+        assert!(self.gateways.len() <= limits::MEMBERS + 1, "only members have gateways");
         let start = out.len();
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
@@ -283,7 +283,7 @@ impl SnapshotHeader {
 
 fn decode_gateways(bytes: &[u8]) -> Result<Vec<(GatewayId, Boot, BatchSeq)>, SnapshotFault> {
     let (rows, rest) = bytes.as_chunks::<GATEWAY_BYTES>();
-    if !rest.is_empty() || rows.len() > limits::MEMBERS {
+    if !rest.is_empty() || rows.len() > limits::MEMBERS + 1 {
         return Err(SnapshotFault::BadHeader);
     }
     let gateway = |row: &[u8; GATEWAY_BYTES]| {
@@ -309,4 +309,47 @@ pub(super) fn checksum(before: u32, head: &[u8; BLOCK_HEADER_BYTES], payload: &[
     hasher.update(&head[8..]);
     payload.iter().for_each(|part| hasher.update(part));
     hasher.finalize()
+}
+
+/// Cluster-wide state that a header stores as the gateway row of server 0, which no member can be.
+/// It exists from command set 2, so the header's layout is the same in both versions.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct ClusterRecord {
+    /// The identity of a bootstrapped cluster, or zero.
+    pub identity: Lineage,
+    pub wall_offset_ms: i64,
+}
+
+impl ClusterRecord {
+    /// Its row, which sorts first; none if there is nothing to record.
+    pub fn row(self) -> Option<(GatewayId, Boot, BatchSeq)> {
+        let id = GatewayId {
+            server: ServerId::ZERO,
+            incarnation: Incarnation(self.identity.0),
+            admitted: LogIndex::ZERO,
+        };
+        (self != ClusterRecord::default()).then_some((
+            id,
+            Boot::ZERO,
+            BatchSeq(self.wall_offset_ms.cast_unsigned()),
+        ))
+    }
+}
+
+impl SnapshotHeader {
+    pub(crate) fn cluster_record(&self) -> ClusterRecord {
+        let Some(&row @ (id, _, offset)) = self.gateways.first() else {
+            return ClusterRecord::default();
+        };
+        let record = ClusterRecord {
+            identity: Lineage(id.incarnation.0),
+            wall_offset_ms: offset.0.cast_signed(),
+        };
+        if record.row() == Some(row) { record } else { ClusterRecord::default() }
+    }
+
+    /// The rows of `gateways` that belong to members.
+    pub fn member_gateways(&self) -> &[(GatewayId, Boot, BatchSeq)] {
+        &self.gateways[usize::from(self.cluster_record().row().is_some())..]
+    }
 }

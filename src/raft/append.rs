@@ -7,6 +7,7 @@
 use super::log::entry_bytes;
 use super::membership::Membership;
 use super::server::{Raft, Role};
+use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, InstallOutcome, InstallSnapshotResponse,
@@ -124,6 +125,7 @@ impl Raft {
         self.leader_spoke = now;
         self.leader_contact = now;
         self.hurry_until = Instant::ZERO;
+        self.leader_seen = self.leader_seen.max(Some(cluster_time));
         // Without an estimate only the log can tell that words are old, however well they agree.
         if self.clock.estimate(now).is_some() || cluster_time >= self.log.last_time() {
             self.clock.hear(now, term, cluster_time);
@@ -303,7 +305,8 @@ impl Raft {
     /// fits where terms and votes do; without it a full cluster's new leader could serve no read.
     fn begins_term(&self, entry: &Entry) -> bool {
         let before = self.log.term_at(entry.index.prev());
-        let is_empty = entry.kind == EntryKind::Empty && entry.payload.is_empty();
+        let is_empty = entry.kind == EntryKind::Empty && entry.payload.is_empty()
+            || ClockNote::of(entry).is_some();
         is_empty && before.is_some_and(|before| entry.term > before)
     }
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::{ClusterTime, Instant, Term, WallClock};
+use crate::types::{ClusterTime, Instant, LogIndex, Term, WallClock};
 
 /// A leader moves towards its wall clock by one part in this many: 0.05 %.
 const SLEW: u64 = 2000;
@@ -33,6 +33,8 @@ pub struct ClusterClock {
     unproven: Option<Word>,
     /// How much later that has to be.
     proof: Duration,
+    /// The cluster clock minus a correct wall clock, and the log index that says so.
+    offset: (LogIndex, i64),
 }
 
 /// What time it was by the leader of a term, and when that was heard.
@@ -55,6 +57,7 @@ impl ClusterClock {
             slewed: now,
             unproven: None,
             proof,
+            offset: (LogIndex::ZERO, 0),
         }
     }
 
@@ -119,6 +122,22 @@ impl ClusterClock {
         (self.wall > WallClock::ZERO).then(|| WallClock(self.wall.0.saturating_add(elapsed_ms)))
     }
 
+    /// What the cluster clock should show when a correct wall clock shows `wall`.
+    fn at_wall(&self, wall: WallClock) -> ClusterTime {
+        ClusterTime(wall.0.saturating_add_signed(self.offset.1))
+    }
+
+    pub(crate) fn offset_ms(&self) -> i64 {
+        self.offset.1
+    }
+
+    /// Adopts the wall clock offset that the log has at `index`, unless a later one is known.
+    pub(crate) fn set_offset(&mut self, index: LogIndex, ms: i64) {
+        if index >= self.offset.0 {
+            self.offset = (index, ms);
+        }
+    }
+
     /// This server leads from now on. `voted` is the highest estimate among its votes, `walls` are the
     /// wall clocks of the voters that had none, `logged` is the time of its last entry.
     ///
@@ -136,7 +155,7 @@ impl ClusterClock {
         walls.extend(self.wall(now));
         walls.sort_unstable();
         let middle = walls.get(walls.len().saturating_sub(1) / 2);
-        let wall = middle.map_or(ClusterTime::ZERO, |wall| ClusterTime(wall.0));
+        let wall = middle.map_or(ClusterTime::ZERO, |wall| self.at_wall(*wall));
         let time = match known {
             Some(known) if is_on(Mutation::LeadsByWallClock) => known.max(wall),
             Some(known) => known,
@@ -156,8 +175,9 @@ impl ClusterClock {
             return;
         }
         self.slewed = now;
-        let ahead_ms = self.wall.0.abs_diff(time.0).min(step_ms);
-        let time = if self.wall.0 > time.0 { time.0 + ahead_ms } else { time.0 - ahead_ms };
+        let target = self.at_wall(self.wall);
+        let ahead_ms = target.0.abs_diff(time.0).min(step_ms);
+        let time = if target > time { time.0 + ahead_ms } else { time.0 - ahead_ms };
         self.set(now, ClusterTime(time));
     }
 

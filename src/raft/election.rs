@@ -11,6 +11,7 @@ use super::membership::{Member, Membership};
 use super::replication::Leading;
 use super::server::{Raft, Role};
 use crate::limits;
+use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::EntryKind;
 use crate::proto::message::{Message, RequestVote, Vote};
 use crate::testing::{Mark, Mutation, is_on, reached};
@@ -294,7 +295,9 @@ impl Raft {
             let membership = self.founding_membership(&ballot.granted);
             self.append_own(now, EntryKind::Membership, membership.encode());
         } else if !is_on(Mutation::LeadsWithoutEntry) {
-            self.append_own(now, EntryKind::Empty, bytes::Bytes::new());
+            let seen = self.leader_seen.filter(|_| self.logs_leader_seen);
+            let note = seen.map(|time| ClockNote::LeaderLastSeen(time).encode());
+            self.append_own(now, EntryKind::Empty, note.unwrap_or_default());
         }
         self.track_members(now);
     }

@@ -151,7 +151,11 @@ pub struct Raft {
     /// Memberships in the log, oldest first; the last one is in force.
     pub(super) memberships: Vec<(LogIndex, Membership)>,
 
-    pub(super) clock: ClusterClock,
+    pub(crate) clock: ClusterClock,
+    /// The latest cluster time at which a leader is known to have been serving.
+    pub(super) leader_seen: Option<ClusterTime>,
+    /// Whether a new leader logs `leader_seen`. Leases need it, from command set 2.
+    pub(crate) logs_leader_seen: bool,
     pub(super) election_deadline: Instant,
     /// When the current leader was last heard; `None` once its connection closed.
     pub(super) leader_heard: Option<Instant>,
@@ -209,6 +213,8 @@ impl Raft {
             leader: None,
             election_deadline: now,
             leader_heard: None,
+            leader_seen: None,
+            logs_leader_seen: false,
             leader_spoke: now,
             leader_contact: now,
             up_to_date: now,

@@ -436,7 +436,7 @@ fn read_segment(
                 *last = id;
             }
             Body::HardState(state) => report.hard_state = Some(*state),
-            Body::Seal(boot) => report.sealed = Some(*boot),
+            Body::Seal(boot) => report.sealed = Some(*boot).filter(|boot| *boot != Boot::ZERO),
             Body::Continues => report.continues = true,
             Body::Truncation(_) | Body::Reset(_) | Body::Continued(_) => {}
         }

@@ -93,6 +93,10 @@ fn check_mounts(directory: &Path) -> Result<(), StorageError> {
     let device = |path: &Path| path.symlink_metadata().ok().map(|file| file.dev());
     for name in ["log", "snap"] {
         let path = directory.join(name);
+        if path.is_symlink() {
+            let what = "it is a symbolic link: link the whole data directory instead";
+            return Err(DiskError::new("open", &path, io::Error::other(what)).into());
+        }
         if device(&path).is_some_and(|own| device(directory) != Some(own)) {
             let what =
                 "it is a filesystem of its own: mount the whole data directory there instead";

@@ -21,6 +21,7 @@ pub mod restore;
 pub(crate) mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
+mod upkeep;
 pub(crate) mod wal;
 
 use std::os::fd::BorrowedFd;
@@ -92,6 +93,7 @@ pub struct Storage {
     engine: (&'static str, String),
     /// A fatal error that came up where none could be returned; the next call returns it.
     failed: Option<StorageError>,
+    upkeep: upkeep::Upkeep,
     /// Held until the process ends or the storage is closed. After `disk`, so that it falls last.
     _lock: Option<lock::Lock>,
 }
@@ -204,6 +206,7 @@ impl Storage {
             meta,
             engine: ("simulated", String::new()),
             failed: None,
+            upkeep: upkeep::Upkeep::default(),
             _lock: None,
         };
         storage.begin()?;
@@ -276,6 +279,7 @@ impl Storage {
         let mut done = std::mem::take(&mut self.done);
         self.disk.reap(&mut done)?;
         for Done { token, result } in done.drain(..) {
+            self.upkeep.note_completion(token);
             let disk = &mut *self.disk;
             match token {
                 Token::Snapshot(kind) => self.snapshots.ended(disk, kind, result)?,

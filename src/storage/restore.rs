@@ -49,6 +49,14 @@ impl Founding {
         Founding::go_on(disk, options, lock)
     }
 
+    /// Checks that `directory` is missing or empty.
+    ///
+    /// # Errors
+    /// [`StorageError::NotEmpty`], or a disk error.
+    pub fn check_empty(directory: &Path) -> Result<(), StorageError> {
+        if directory.exists() { expect_empty(directory) } else { Ok(()) }
+    }
+
     /// Makes a directory of that lineage in the place of an open one, whose files are kept in a
     /// directory inside it, which is returned too.
     ///

@@ -2,6 +2,7 @@
 
 pub mod allocator;
 pub(crate) mod clock;
+pub(crate) mod files;
 pub(crate) mod huge_pages;
 pub mod pages;
 pub(crate) mod process;

@@ -5,9 +5,6 @@
 
 use std::fs;
 
-/// Memory pages' size; what Linux has on every processor that this is built for.
-const PAGE_BYTES: u64 = 4096;
-
 /// The kernel's clock ticks in `/proc` are hundredths of a second on Linux (`USER_HZ`).
 const TICK_US: u64 = 10_000;
 
@@ -15,7 +12,7 @@ const TICK_US: u64 = 10_000;
 pub(crate) fn resident_bytes() -> u64 {
     let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
-    pages.unwrap_or(0) * PAGE_BYTES
+    pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
 
 /// User and system time that the process has used, in microseconds.

@@ -162,8 +162,9 @@ class Node:
     def back_up(self, path: Path) -> None:
         assert self.run("rkv-cli", "-c", self.address, "snapshot", "save", path) == 0
 
-    def restore(self, path: Path) -> None:
-        assert self.run("raftkvd", "snapshot", "restore", path, "-c", self.write_config()) == 0
+    def restore(self, path: Path, *flags: str) -> None:
+        config = self.write_config()
+        assert self.run("raftkvd", "snapshot", "restore", path, "-c", config, *flags) == 0
 
     def connect(self) -> Connection:
         connection = self._cleanup.enter_context(Connection())

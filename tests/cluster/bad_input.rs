@@ -103,14 +103,14 @@ fn bad_text_gets_redis_errors_and_the_end() {
         (b"*1\r\n$04\r\nPING\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
         (b"*1\r\n$536870913\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
         (
-            b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$8388609\r\n",
+            b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$536870913\r\n",
             "-ERR Protocol error: invalid bulk length\r\n",
         ),
         (b"*1\r\n:4\r\n", "-ERR Protocol error: expected '$', got ':'\r\n"),
         (b"*1\r\n*1\r\n$4\r\nPING\r\n", "-ERR Protocol error: expected '$', got '*'\r\n"),
         (b"*1\r\n$4\r\nPINGxx", "-ERR Protocol error: expected CRLF after bulk\r\n"),
         (b"SET a \"b\r\n", "-ERR Protocol error: unbalanced quotes in request\r\n"),
-        (&long_line, "-ERR Protocol error: too big inline request\r\n"),
+        (&long_line, "-ERR Protocol error: too big inline request (at most 65536 bytes)\r\n"),
         (b"*0\r\n*-1\r\n\r\nPING\r\nQUIT\r\n", "+PONG\r\n+OK\r\n"),
         (b"QUIT\r\nSET evil 1\r\n", "+OK\r\n"),
         (
@@ -318,16 +318,16 @@ fn packet_of_large_reads_costs_a_bounded_amount_of_memory() {
     let length = (format!("${LARGE_BYTES}\r\n\r\n").len() + LARGE_BYTES) as u64 * 1000;
     let taken = std::io::copy(&mut greedy.take(length), &mut std::io::sink());
     assert_eq!(taken.expect("nobody is cut off"), length);
-    // 2. Behind a write they are part of its entry, which waits for nobody: who has yet to take so much is
-    //    cut off.
+    // 2. After a write they are part of its entry and cannot wait: the excess becomes errors.
     let mut greedy = connect(&cluster.nodes[0].client);
-    greedy.write_all(b"CLIENT SETNAME greedy\r\n").unwrap();
-    greedy.read_exact(&mut [0; 5]).unwrap();
-    greedy.write_all(&[&b"SET a 1\r\n"[..], &reads].concat()).unwrap();
-    eventually("it is cut off", PATIENCE, || {
-        (!other.must(&["CLIENT", "LIST"]).text().contains("name=greedy")).then_some(())
+    greedy.write_all(&[&b"SET a 1\r\n"[..], &reads, b"SET done 1\r\n"].concat()).unwrap();
+    eventually("the pipeline has run", PATIENCE, || {
+        (other.must(&["EXISTS", "done"]) == Reply::Integer(1)).then_some(())
     });
-    rest(&mut greedy);
+    greedy.write_all(b"QUIT\r\n").unwrap();
+    let replies = String::from_utf8(rest(&mut greedy)).unwrap();
+    assert_eq!(replies.matches('$').count() + replies.matches("-ERR reply dropped").count(), 1000);
+    assert!(replies.ends_with("+OK\r\n+OK\r\n"));
     assert_eq!(other.must(&["PING"]), Reply::Simple("PONG".to_owned()));
     assert_peak_within(&cluster, before, 4);
 }

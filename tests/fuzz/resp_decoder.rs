@@ -68,7 +68,7 @@ fn decode_keeps_binary_arguments() {
 fn decode_closes_with_the_errors_of_redis() {
     for (input, error) in [
         (&b"*2147483648\r\n"[..], "invalid multibulk length"),
-        (b"*1048577\r\n", "invalid multibulk length"),
+        (b"*2147483649\r\n", "invalid multibulk length"),
         (b"*+1\r\n", "invalid multibulk length"),
         (b"*01\r\n", "invalid multibulk length"),
         (b"*\r\n", "invalid multibulk length"),
@@ -79,7 +79,7 @@ fn decode_closes_with_the_errors_of_redis() {
         (b"*1\r\n$04\r\n", "invalid bulk length"),
         (b"*1\r\n$\r\n", "invalid bulk length"),
         (b"*1\r\n$4\nPING\r\n", "invalid bulk length"),
-        (b"*1\r\n$8388609\r\n", "invalid bulk length"),
+        (b"*1\r\n$536870913\r\n", "invalid bulk length"),
         (b"*1\r\n$536870913\r\n", "invalid bulk length"),
         (b"*1\r\n:4\r\n", "expected '$', got ':'"),
         (b"*1\r\n*1\r\n", "expected '$', got '*'"),
@@ -99,9 +99,21 @@ fn decode_closes_with_the_errors_of_redis() {
 }
 
 #[test]
+fn oversized_command_is_refused_once_and_skipped() {
+    let value = [&b"*3\r\n$1\r\na\r\n$8388609\r\n"[..], &vec![b'x'; 8_388_609], b"\r\n$1\r\nb\r\n"]
+        .concat();
+    let args = [&b"*1048577\r\n"[..], &b"$0\r\n\r\n".repeat(1_048_577)].concat();
+    for command in [value, args] {
+        let decoded = story(&[&command[..], b"PING\r\n"].concat());
+        assert!(decoded[0].starts_with("-ERR "));
+        assert_eq!(decoded[1..], story(b"PING\r\n"));
+    }
+}
+
+#[test]
 fn decode_closes_on_lines_without_an_end() {
     for (start, error) in [
-        (&b"a"[..], "too big inline request"),
+        (&b"a"[..], "too big inline request (at most 65536 bytes)"),
         (b"*1", "too big mbulk count string"),
         (b"*1\r\n$1", "too big bulk count string"),
     ] {

@@ -175,7 +175,7 @@ fn one_monitor_too_many_is_refused_until_another_ends() {
     let (mut cluster, leader) = founded(6);
     let monitors: Vec<_> = (0..limits::MONITORS).map(|_| monitor(&mut cluster, leader)).collect();
     let late = cluster.connect(leader);
-    let refused = Value::Error("ERR too many monitors on this node".to_owned());
+    let refused = Value::Error("ERR too many monitors on this node (at most 8)".to_owned());
     assert_eq!(say(&mut cluster, late, &["MONITOR"]), [refused]);
     assert_eq!(say(&mut cluster, monitors[0], &["RESET"]).last(), Some(&simple("RESET")));
     assert_eq!(say(&mut cluster, late, &["MONITOR"]), [simple("OK")]);

@@ -358,31 +358,32 @@ fn exec_that_is_wrong_ends_its_transaction_as_in_redis() {
 fn what_would_hold_the_loop_is_refused_and_nothing_of_it_is_done() {
     let (mut cluster, leader) = founded(24);
     let client = cluster.connect(leader);
-    let too_many =
-        |count: usize| error(&format!("ERR a command of {count} arguments: at most 16384 at once"));
+
     let mset = |pairs: usize| {
         let pairs: String = (0..pairs).map(|number| format!(" k{number} v")).collect();
         format!("MSET{pairs}")
     };
 
-    // 1. One command: the last one that fits, and one more argument.
+    // 1. A data command is sliced, so it may be wider than one that the node answers itself.
     let last = mset(8191);
     assert_eq!(say(&mut cluster, client, &[&last]), [ok()]);
-    let words = format!("{} k0 k0", "DEL".to_owned() + &" k".repeat(16_382));
+    let keys = " k0".repeat(65_536);
+    let (exists, subscribe) = (format!("EXISTS{keys}"), format!("SUBSCRIBE{keys}"));
+    let too_many = error("ERR a command of 65537 arguments: at most 65536 at once");
     assert_eq!(
-        say(&mut cluster, client, &[&words, "EXISTS k0"]),
-        [too_many(16_385), Value::Integer(1)]
+        say(&mut cluster, client, &[&exists, &subscribe]),
+        [Value::Integer(65_536), too_many]
     );
 
-    // 2. A transaction has no more in all, and is aborted.
-    let wide = error("ERR the transaction has more than 16384 arguments in all");
+    // 2. A transaction has no more in all than one command, and is aborted.
+    let widest = format!("DEL{}", " k0".repeat(1_048_575));
+    let wide = error("ERR the transaction has more than 1048576 arguments in all");
     let aborted = error("EXECABORT Transaction discarded because of previous errors.");
-    let queued = simple("QUEUED");
-    let lines = ["MULTI", &last, "SET k0 w", "EXEC", "GET k0"];
-    let expected = [ok(), queued, wide, aborted.clone(), bulk("v")];
-    assert_eq!(say(&mut cluster, client, &lines), expected);
-    let lines = ["MULTI", &words, "EXEC"];
-    assert_eq!(say(&mut cluster, client, &lines), [ok(), too_many(16_385), aborted]);
+    let lines = ["MULTI", &widest, "SET k0 w", "EXEC", "GET k0"];
+    assert_eq!(
+        say(&mut cluster, client, &lines),
+        [ok(), simple("QUEUED"), wide, aborted, bulk("v")]
+    );
 
     // 3. Many keys: KEYS takes turns, but not in a transaction; KRANGE and KDEL want LIMIT.
     for start in (8191..65_537).step_by(8000) {
@@ -405,17 +406,18 @@ fn what_would_hold_the_loop_is_refused_and_nothing_of_it_is_done() {
 fn watched_keys_are_bounded_as_arguments_are() {
     let (mut cluster, leader) = founded(28);
     let client = cluster.connect(leader);
-    let keys: String = (1..16_384).map(|number| format!(" k{number}")).collect();
+    let keys: String = (1..65_536).map(|number| format!(" k{number}")).collect();
     let watch = format!("WATCH{keys}");
 
     // 1. They count towards what a transaction may have.
-    let lines = [&watch, "MULTI", "SET a 1", "EXEC"];
-    let wide = error("ERR the transaction has more than 16384 arguments in all");
+    let delete = format!("DEL{}", " k".repeat(1_000_000));
+    let lines = [&watch, "MULTI", &delete, "EXEC"];
+    let wide = error("ERR the transaction has more than 1048576 arguments in all");
     let aborted = error("EXECABORT Transaction discarded because of previous errors.");
     assert_eq!(say(&mut cluster, client, &lines), [ok(), ok(), wide, aborted]);
 
     // 2. One more than that many can't be watched, one that is watched already can.
     let lines = [&watch, "WATCH a", "WATCH b", "WATCH a", "UNWATCH", "WATCH b"];
-    let refused = error("ERR a client watches 16384 keys at most");
+    let refused = error("ERR a client watches 65536 keys at most");
     assert_eq!(say(&mut cluster, client, &lines), [ok(), ok(), refused, ok(), ok(), ok()]);
 }

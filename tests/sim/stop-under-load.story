@@ -27,11 +27,11 @@ t=480.557ms n3 votes for n4, term 2
 t=480.587ms n4 is leader, term 2
 t=480.667ms n1 votes for n4, term 2
 t=500.000ms -- at 500 power-loss 3
-t=900.000ms n3 starts (boot 2, term 2, 12 entries)
+t=900.000ms n3 starts (boot 2, term 2, 13 entries)
 t=900.000ms -- at 900 start
 t=1300.000ms n2 is follower, term 2
 t=1300.000ms n2 votes for n4, term 2 (waiting for disk)
 t=1300.000ms n2 is killed in its turn, behind 0 steps of it
 t=3000.000ms -- everything heals
-t=3000.000ms n2 starts (boot 2, term 1, 10 entries)
-trace f6300bbacd9cc4ac
+t=3000.000ms n2 starts (boot 2, term 1, 11 entries)
+trace 87f3475acded6bc9

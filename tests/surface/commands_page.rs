@@ -22,8 +22,8 @@ Any node accepts any command. These errors are common to many commands:
 | `ERR unknown command ...` | No such command. For non-string types and scripting, the message \
 says they are unsupported. |
 | `ERR wrong number of arguments for '...' command` | Too few or too many arguments. |
-| `ERR a command of ... arguments: at most 16384 at once` | A larger command would block other \
-clients. The limit also applies to a whole transaction. |
+| `ERR command has more than 1048576 arguments` | The limit also applies to a whole transaction. \
+Commands that do not access data take at most 65,536. |
 | `ERR key exceeds maximum allowed size (65536 bytes)` | A key is too long. |
 | `CLUSTERDOWN ...` | No majority is reachable, or not every node supports the command yet. The \
 command was not executed. |

@@ -46,7 +46,7 @@ fn parse_empty_file_is_a_single_node_with_the_defaults() {
     assert_eq!(config.raft.election_timeout.1, Duration::from_millis(300));
     assert_eq!(config.raft.heartbeat, Duration::from_millis(50));
     assert!(!config.raft.lease);
-    assert_eq!(config.client.request_timeout, Duration::from_secs(5));
+    assert_eq!(config.client.request_timeout, Duration::from_millis(2500));
     assert_eq!(config.client.idle_timeout, Duration::ZERO);
     assert_eq!(config.storage.sync, SyncMode::Auto);
     assert_eq!(config.storage.segment_bytes, 64 << 20);

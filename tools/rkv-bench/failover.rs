@@ -139,7 +139,7 @@ fn run_round(
     let writer = match leader == through {
         true => Writer::in_session(cluster, through),
         false => Connection::open(cluster.endpoint(through), Wire::Text, WRITE_TIMEOUT)
-            .map(Writer::Stock)
+            .map(|connection| Writer::Stock(Box::new(connection)))
             .map_err(|error| io::Error::other(format!("node {}: {error}", through + 1)))?,
     };
     let before = *count;
@@ -197,9 +197,9 @@ fn take_away(cluster: &mut Cluster, leader: usize, stop: bool) -> io::Result<Ins
 /// Who writes.
 enum Writer {
     /// One connection; its loss ends the run.
-    Stock(Connection),
+    Stock(Box<Connection>),
     /// A client of all nodes, in a session.
-    InSession(Client),
+    InSession(Box<Client>),
 }
 
 impl Writer {
@@ -209,7 +209,7 @@ impl Writer {
         let endpoints = nodes.map(|node| cluster.endpoint(node).to_owned()).collect();
         let mut options = Options::new(endpoints);
         options.retry_timeout = WRITE_TIMEOUT;
-        Writer::InSession(Client::new(options))
+        Writer::InSession(Box::new(Client::new(options)))
     }
 
     fn write(&mut self) -> Result<Value, String> {

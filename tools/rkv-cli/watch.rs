@@ -70,6 +70,7 @@ pub fn run(options: &Options, watch: Watch, look: Look) -> io::Result<Outcome> {
         left: watch.count.unwrap_or(u64::MAX),
         look,
         was_connected: false,
+        lineage: None,
     };
     for turn in 0.. {
         let place = turn % endpoints.len();
@@ -100,6 +101,8 @@ struct Watching {
     left: u64,
     look: Look,
     was_connected: bool,
+    /// The history that `position` refers to.
+    lineage: Option<u64>,
 }
 
 impl Watching {
@@ -117,6 +120,16 @@ impl Watching {
             Ok(connection) => connection,
             Err(error) => return Ok(End::Lost(error.to_string())),
         };
+        let lineage = match connection.call(&["INFO", "raft"], options.reply_timeout) {
+            Ok(info) => lineage_in(&info),
+            Err(error) => return Ok(End::Lost(error.to_string())),
+        };
+        if self.lineage.zip(lineage).is_some_and(|(own, theirs)| own != theirs) {
+            return Ok(End::Refused(format!(
+                "COMPACTED {endpoint} belongs to another cluster or was restored: read the keys \
+                 again and watch from their revision"
+            )));
+        }
         let mut words = vec![b"KWATCH".to_vec(), self.prefix.clone()];
         if let Some(position) = self.position {
             words.extend([b"FROM".to_vec(), position.to_string().into_bytes()]);
@@ -124,6 +137,7 @@ impl Watching {
         match connection.call(&words, options.reply_timeout) {
             Ok(Value::Integer(revision)) => {
                 self.was_connected = true;
+                self.lineage = self.lineage.or(lineage);
                 self.position.get_or_insert(revision.unsigned_abs());
             }
             // This node can't serve for now, or was removed; others may.
@@ -178,6 +192,14 @@ impl Watching {
 
 fn is_passing(text: &str) -> bool {
     ErrorReply { text: text.to_owned() }.is_passing()
+}
+
+/// The lineage in an INFO reply, if the cluster has one.
+fn lineage_in(info: &Value) -> Option<u64> {
+    let Value::Bulk(text) = info else { return None };
+    let digits =
+        str::from_utf8(text).ok()?.lines().find_map(|line| line.strip_prefix("raft_lineage:"))?;
+    u64::from_str_radix(digits, 16).ok().filter(|lineage| *lineage != 0)
 }
 
 /// A node without a majority has nothing to tell, and doesn't know it: it is asked where it was quiet.

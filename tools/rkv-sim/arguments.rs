@@ -41,6 +41,10 @@ pub struct Arguments {
     /// Leaves a failing seed as it is.
     #[arg(long)]
     pub no_shrink: bool,
+
+    /// Does not require every fault and branch to occur, which takes thousands of seeds
+    #[arg(long, requires = "seeds")]
+    pub no_coverage: bool,
 }
 
 fn processors() -> usize {

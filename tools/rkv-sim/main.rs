@@ -27,7 +27,12 @@ fn main() -> ExitCode {
         return mutants::check(&seeds, arguments.jobs, only, record);
     }
     if let Some(range) = &arguments.seeds {
-        return sweep::sweep(range.clone(), arguments.jobs, !arguments.no_shrink);
+        return sweep::sweep(
+            range.clone(),
+            arguments.jobs,
+            !arguments.no_shrink,
+            !arguments.no_coverage,
+        );
     }
     let script = match (&arguments.script, arguments.seed) {
         (Some(path), _) => match read(path) {

@@ -72,7 +72,7 @@ impl Sum {
 }
 
 /// Runs all seeds of the range, or until enough have failed.
-pub fn sweep(range: Range<u64>, jobs: usize, shrinks: bool) -> ExitCode {
+pub fn sweep(range: Range<u64>, jobs: usize, shrinks: bool, needs_coverage: bool) -> ExitCode {
     let began = Instant::now();
     let next = AtomicU64::new(range.start);
     let sum = Mutex::new(Sum::default());
@@ -88,6 +88,9 @@ pub fn sweep(range: Range<u64>, jobs: usize, shrinks: bool) -> ExitCode {
             super::report(&swarm::script(*seed), failure);
         }
         return ExitCode::FAILURE;
+    }
+    if !needs_coverage {
+        return ExitCode::SUCCESS;
     }
     let names = Kind::ALL.iter().map(|kind| kind.name()).chain(STRIKES.iter().copied());
     let missing: Vec<&str> =

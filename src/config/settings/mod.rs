@@ -29,6 +29,8 @@ pub struct Settings {
     pub(crate) slowlog_threshold_us: i64,
     pub(crate) slowlog_max_len: usize,
     pub(crate) latency_threshold_ms: u64,
+    /// The budget in bytes for the buffers of all client connections.
+    pub(crate) max_client_buffers: usize,
 }
 
 impl Settings {
@@ -57,6 +59,7 @@ impl From<Config> for Settings {
             slowlog_threshold_us: 10_000,
             slowlog_max_len: limits::SLOWLOG_DEFAULT,
             latency_threshold_ms: 0,
+            max_client_buffers: limits::CLIENT_BUFFERS_BYTES,
         }
     }
 }

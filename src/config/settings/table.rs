@@ -237,6 +237,20 @@ pub(super) static TABLE: &[Setting] = &[
     },
     Setting {
         key: Some(Key {
+            name: "limits.max_client_buffers",
+            show: |s| s.max_client_buffers.to_string(),
+            assign: |s, value| {
+                s.max_client_buffers =
+                    value.number(limits::CLIENT_BUFFERS_BYTES_MIN..=1 << 40)? as usize;
+                Ok(())
+            },
+        }),
+        parameter: None,
+        help: "The bytes of unread replies and undecoded requests of all clients together, at \
+               least 32 MiB. Above it the largest consumer is disconnected.",
+    },
+    Setting {
+        key: Some(Key {
             name: "limits.max_clients",
             show: |s| s.limits.max_clients.to_string(),
             assign: |s, value| {

@@ -152,7 +152,7 @@ fn header(header: &SnapshotHeader) -> Value {
         "revision": header.revision.0,
         "digest": hex(header.digest),
         "command_set": header.command_set.0,
-        "gateways": header.gateways.len(),
+        "gateways": header.member_gateways().len(),
     })
 }
 

@@ -226,6 +226,7 @@ pub fn record(segment: u64, offset: u64, record: &Record) -> String {
         Body::HardState(state) => voted(state.current_term.0, state.voted_for),
         Body::Truncation(from) => format!("from {from} on"),
         Body::Reset(id) | Body::Continued(id) => format!("behind {} of term {}", id.index, id.term),
+        Body::Seal(boot) if boot.0 == 0 => "while running".to_owned(),
         Body::Seal(boot) => format!("by boot {boot}"),
         Body::Continues => String::new(),
     };

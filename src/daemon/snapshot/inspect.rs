@@ -49,7 +49,7 @@ fn as_table(path: &Path, contents: &Contents) -> String {
     line("cluster", format!("{:016x}", header.cluster.0));
     line("digest", format!("{:016x}", header.digest));
     line("command set", header.command_set.to_string());
-    line("gateways", header.gateways.len().to_string());
+    line("gateways", header.member_gateways().len().to_string());
     for member in members(contents) {
         let value = format!("{}, peer {}, client {}", role(&member), member.peer, member.client);
         line(&format!("member {}", member.id), value);
@@ -82,7 +82,7 @@ fn as_json(path: &Path, contents: &Contents) -> String {
         "cluster": hex(header.cluster.0),
         "digest": hex(header.digest),
         "command_set": header.command_set.0,
-        "gateways": header.gateways.len(),
+        "gateways": header.member_gateways().len(),
         "members": Value::from_iter(members),
     });
     object.to_string() + "\n"

@@ -40,13 +40,23 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
 
 fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String, String> {
     let contents = verify(&arguments.file)?;
+    let nodes = if arguments.cluster { &config.cluster.nodes[..] } else { &[] };
+    if let Some(first) = nodes.first().filter(|first| first.id != config.id) {
+        Founding::check_empty(&config.data_dir).map_err(|error| error.to_string())?;
+        return Ok(format!(
+            "the backup is valid, and {} is empty\n\
+             restore on server {} too, then start all nodes: this one copies the data from there\n",
+            config.data_dir.display(),
+            first.id
+        ));
+    }
     let lineage = new_lineage()?;
     let options = storage_options(config);
     let mut founding = Founding::begin(&options, lineage).map_err(|error| error.to_string())?;
     let new = new_cluster(config, &founding);
     let header = refounded(&contents.header, &new).map_err(|error| error.to_string())?;
     let (id, revision) = (header.id, header.revision);
-    let mut refounding = Refounding::new(new);
+    let mut refounding = Refounding::new(new).with_members(nodes);
     each_piece(&arguments.file, "restoring", |bytes| {
         let mut made = Vec::new();
         refounding.feed(bytes, &mut made).map_err(|error| error.to_string())?;
@@ -57,13 +67,25 @@ fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String,
     founding.write(id, made).map_err(|error| error.to_string())?;
     founding.finish().map_err(|error| error.to_string())?;
     let (own, name) = (config.own(), &config.cluster.name);
+    if nodes.len() > 1 {
+        return Ok(format!(
+            "restored {} records into {}\n\
+             new cluster \"{name}\" (lineage {:016x}); revisions continue after {revision}\n\
+             start all nodes, the others with empty data directories, and wait until RAFT NODES \
+             shows vote=yes for each\n",
+            end.records,
+            config.data_dir.display(),
+            lineage.0
+        ));
+    }
     Ok(format!(
         "restored {} records into {}\n\
          server {} is the only member of a new cluster \"{name}\" (lineage {:016x})\n\
          revisions go on behind {revision}\n\
          start it; then, for each further server, with an empty data directory:\n  \
          raftkvd -c node.toml --id N --join {}\n  \
-         rkv-cli -c {} RAFT ADD N peer-address client-address\n",
+         rkv-cli -c {} RAFT ADD N peer-address client-address\n\
+         do not restore on the other nodes: each would become a separate cluster (see --cluster)\n",
         end.records,
         config.data_dir.display(),
         config.id,

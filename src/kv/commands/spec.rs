@@ -2,6 +2,7 @@
 //! and version.
 
 use super::Command;
+use super::dispatch::Sliced;
 use super::manual::Entry;
 use crate::config::NotifyFlags;
 use crate::proto::args::Args;
@@ -16,6 +17,8 @@ pub struct Spec {
     /// Lists what it accesses, if [`Command::keys`] cannot express that.
     pub targets: Option<Targets>,
     pub events: Events,
+    /// Runs it in slices, if it can take longer than a turn.
+    pub sliced: Option<Sliced>,
     /// The command set version that introduced it. It is refused until that is in force.
     pub version: CommandSet,
 }
@@ -78,6 +81,7 @@ impl Command {
             help: Entry { name: self.name, replies, errors: "", differs: "" },
             subcommands: &[],
             targets: None,
+            sliced: None,
             events: Events::DEFAULT,
             version: CommandSet::FIRST,
         }
@@ -104,6 +108,10 @@ impl Spec {
 
     pub const fn targets(self, targets: Targets) -> Spec {
         Spec { targets: Some(targets), ..self }
+    }
+
+    pub const fn sliced(self, sliced: Sliced) -> Spec {
+        Spec { sliced: Some(sliced), ..self }
     }
 
     pub const fn notifies(mut self, event: &'static str, class: NotifyFlags) -> Spec {

@@ -171,7 +171,9 @@ pub fn named(args: Args<'_>) -> Result<&'static Command, CommandError> {
 /// or subcommand, the number of its arguments, then what its own check says.
 pub fn resolve(args: Args<'_>) -> Result<&'static Command, CommandError> {
     let command = named(args)?;
-    if args.len() > limits::COMMAND_ARGS {
+    if args.len() > limits::LOCAL_COMMAND_ARGS
+        && (command.code == NEVER_LOGGED || args.len() > limits::ARGS)
+    {
         return Err(CommandError::TooManyArguments(args.len()));
     }
     if !command.takes(args.len()) {

@@ -37,8 +37,13 @@ impl Work {
 }
 
 /// How far a turn or a transaction may go.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Until(u64);
+
+impl Until {
+    /// No limit.
+    pub(crate) const UNLIMITED: Until = Until(u64::MAX);
+}
 
 #[cfg(test)]
 mod tests {

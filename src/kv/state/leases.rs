@@ -10,7 +10,9 @@ use super::sections::{Captured, Row, fold, take_number};
 use super::store::Store;
 use crate::kv::error::CommandError;
 use crate::limits;
-use crate::types::{ClusterTime, LeaseId};
+use crate::proto::clock_note::ClockNote;
+use crate::proto::entry::Entry;
+use crate::types::{ClusterTime, CommandSet, LeaseId};
 
 /// What a lease, and a key that is attached to one, are estimated to take beside the key's bytes,
 /// which stand here once.
@@ -285,18 +287,39 @@ impl Store {
         Ok(ttl_ms)
     }
 
-    /// A new leader's first entry has come, and the one before it at `before`. As long as nobody led no
-    /// lease could be kept alive: that time is given back to those that lived, as etcd does it, so that
-    /// an outage doesn't end what is held by clients that are well.
-    pub(in crate::kv) fn make_up_leases(&mut self, before: ClusterTime) {
-        let outage_ms = self.clock().0 - before.0;
-        if outage_ms < limits::LEASE_OUTAGE_MS {
+    /// How often the leader logs the time while leases exist, so that a longer gap in the log proves
+    /// an outage. The interval shrinks as the next lease nears its end.
+    pub(crate) fn lease_tick_ms(&self) -> Option<u64> {
+        let left_ms = self.leases.next_deadline()?.0.saturating_sub(self.clock().0);
+        Some(
+            (left_ms / limits::LEASE_TICK_SHARE)
+                .clamp(limits::LEASE_TICK_MS_MIN, limits::LEASE_TICK_MS_MAX),
+        )
+    }
+
+    /// Extends every lease by the time before `entry` in which no keepalive could be accepted.
+    /// Must be called before the clock advances to the entry.
+    pub(in crate::kv) fn credit_leases(&mut self, entry: &Entry, is_new_term: bool) {
+        let Some(tick_ms) = self.lease_tick_ms() else { return };
+        let last_entry = self.clock();
+        let (since, least_ms) = match (self.command_set(), is_new_term, ClockNote::of(entry)) {
+            (CommandSet::FIRST, false, _) => return,
+            (CommandSet::FIRST, true, _) => (last_entry, limits::LEASE_OUTAGE_MS),
+            // A leader that was heard but logged no tick was not committing either.
+            (_, true, Some(ClockNote::LeaderLastSeen(seen))) => {
+                (seen.clamp(last_entry, last_entry.plus_ms(tick_ms)), 1)
+            }
+            (_, true, _) => (last_entry, 1),
+            // The same leader resumes after a pause or a stalled disk.
+            (_, false, _) => (last_entry.plus_ms(tick_ms), limits::LEASE_OUTAGE_MS),
+        };
+        let outage_ms = entry.time.0.saturating_sub(since.0);
+        if outage_ms < least_ms {
             return;
         }
-        let table = self.leases.table.iter();
-        let living = table.filter(|(_, lease)| lease.deadline > before);
-        let later = |deadline: ClusterTime| ClusterTime(deadline.0.saturating_add(outage_ms));
-        let moved: Vec<_> = living.map(|(id, lease)| (*id, later(lease.deadline))).collect();
+        let living = self.leases.table.iter().filter(|(_, lease)| lease.deadline > since);
+        let moved: Vec<_> =
+            living.map(|(id, lease)| (*id, lease.deadline.plus_ms(outage_ms))).collect();
         moved.into_iter().for_each(|(id, deadline)| self.leases.move_deadline(id, deadline));
     }
 

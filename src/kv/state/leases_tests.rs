@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::kv::state::history::{Change, ChangeKind};
+use crate::proto::entry::EntryKind;
+use crate::types::{LogIndex, Term};
 
 const ID: LeaseId = LeaseId(7);
 
@@ -118,9 +120,16 @@ fn keep_alive_moves_the_end_and_revoke_brings_it() {
 fn make_up_leases_gives_an_outage_back_to_those_that_lived() {
     let mut store = leased();
     let pass = |store: &mut Store, time: u64| {
-        let before = store.clock();
-        store.advance_clock(ClusterTime(time));
-        store.make_up_leases(before);
+        let time = ClusterTime(time);
+        let entry = Entry {
+            index: LogIndex(1),
+            term: Term(1),
+            time,
+            kind: EntryKind::Empty,
+            payload: Default::default(),
+        };
+        store.credit_leases(&entry, true);
+        store.advance_clock(time);
         keys(store).len()
     };
     // Five seconds without a leader; then the lease has the hundredth of one that it had before.

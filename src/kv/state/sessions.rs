@@ -9,10 +9,10 @@ use std::sync::Arc;
 use super::sections::{Captured, Row, fold, take_number};
 use crate::limits;
 use crate::proto::frame::SessionMark;
-use crate::proto::kept_reply::{decode_reply, encode_reply};
+use crate::proto::kept_reply::{decode_reply, encode_reply, stable_size_of_encoded};
 use crate::proto::reply::Reply;
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::{ClusterTime, RequestSeq, SessionId};
+use crate::types::{ClusterTime, CommandSet, RequestSeq, SessionId};
 
 /// What becomes of a session's command.
 #[derive(Clone, PartialEq, Debug)]
@@ -56,6 +56,8 @@ pub struct Sessions {
     bytes: usize,
     /// Changes with every command that took effect.
     folded: u64,
+    /// Decides how replies are counted towards the limits.
+    command_set: CommandSet,
 }
 
 impl Sessions {
@@ -133,7 +135,7 @@ impl Sessions {
         while session.first_kept() < awaited.min(number)
             && let Some(reply) = session.replies.pop_front()
         {
-            let cost = cost(&reply);
+            let cost = cost(&reply, self.command_set);
             session.bytes -= cost;
             self.bytes -= cost;
         }
@@ -163,13 +165,28 @@ impl Sessions {
         let before = session.bytes;
         let mut bytes = Vec::new();
         encode_reply(reply, &mut bytes);
-        session.push(bytes.into());
+        session.push(bytes.into(), self.command_set);
         self.bytes += session.bytes;
         self.bytes -= before;
         // Not what it answered: the next version may say the same in other words, and would be taken
         // for a node whose state differs.
         let last = session.last;
         self.folded = fold(self.folded, id.0 ^ last.0 << 32);
+        while self.bytes > limits::SESSIONS_BYTES {
+            self.end_oldest();
+        }
+    }
+
+    /// Recounts all cached replies under the rules of `set`.
+    pub(in crate::kv) fn raise(&mut self, set: CommandSet) {
+        self.command_set = set;
+        for session in self.table.values_mut().map(Arc::make_mut) {
+            self.bytes -= std::mem::take(&mut session.bytes);
+            for reply in std::mem::take(&mut session.replies) {
+                session.push(reply, set);
+            }
+            self.bytes += session.bytes;
+        }
         while self.bytes > limits::SESSIONS_BYTES {
             self.end_oldest();
         }
@@ -215,7 +232,7 @@ impl Sessions {
                 let piece = rest.split_off(..length)?;
                 match last == RequestSeq::ZERO && session.token.is_none() {
                     true => session.token = Some(piece.into()),
-                    false => session.push(piece.into()),
+                    false => session.push(piece.into(), self.command_set),
                 }
             }
             let is_possible = session.replies.len() as u64 <= last.0
@@ -248,15 +265,15 @@ impl Session {
         RequestSeq(self.last.0 + 1 - self.replies.len() as u64)
     }
 
-    fn push(&mut self, reply: Box<[u8]>) {
-        self.bytes += cost(&reply);
+    fn push(&mut self, reply: Box<[u8]>, set: CommandSet) {
+        self.bytes += cost(&reply, set);
         self.replies.push_back(reply);
         // All before one that isn't kept go too, so that they remain those of the last commands.
         while self.bytes > limits::SESSION_REPLY_BYTES
             || self.replies.len() > limits::SESSION_REPLIES
         {
             let gone = self.replies.pop_front().expect("what is over a bound is not nothing");
-            self.bytes -= cost(&gone);
+            self.bytes -= cost(&gone, set);
         }
     }
 }
@@ -279,8 +296,9 @@ fn is_over(used: ClusterTime, now: ClusterTime) -> bool {
     now.0 >= used.0.saturating_add(limits::SESSION_IDLE_MS)
 }
 
-fn cost(reply: &[u8]) -> usize {
-    reply.len() + limits::SESSION_REPLY_COST
+fn cost(reply: &[u8], set: CommandSet) -> usize {
+    let bytes = if set == CommandSet::FIRST { reply.len() } else { stable_size_of_encoded(reply) };
+    bytes + limits::SESSION_REPLY_COST
 }
 
 #[cfg(test)]

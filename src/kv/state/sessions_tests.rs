@@ -212,3 +212,18 @@ fn token_finds_its_session_until_that_is_used_over_or_closed_also_behind_a_snaps
     assert!(sessions.close(SessionId(8)));
     assert_eq!(found(&sessions, 2000), None);
 }
+
+#[test]
+fn eviction_does_not_depend_on_the_wording_of_errors() {
+    let cached = |set: CommandSet, length: usize| {
+        let (mut sessions, id) = (Sessions::default(), SessionId(1));
+        sessions.open(id, None, ClusterTime(1));
+        let error = Reply::Error("e".repeat(length).into());
+        sessions.keep(id, &error);
+        sessions.raise(set);
+        (0..1000).for_each(|_| sessions.keep(id, &Reply::Array(vec![error.clone(); 20])));
+        (sessions.table[&id].first_kept(), sessions.bytes())
+    };
+    assert_ne!(cached(CommandSet::FIRST, 60), cached(CommandSet::FIRST, 70));
+    assert_eq!(cached(CommandSet::SECOND, 60), cached(CommandSet::SECOND, 70));
+}

@@ -18,7 +18,7 @@ use crate::kv::engine::records::Records;
 use crate::kv::engine::slab::Handle;
 use crate::kv::engine::work::Work;
 use crate::limits;
-use crate::types::{ClusterTime, Revision};
+use crate::types::{ClusterTime, CommandSet, Revision};
 
 /// What a store of one key takes for its places, which are given back when it is cleared, in bytes.
 const CLEARED_BYTES: usize = 64 * 1024;
@@ -72,6 +72,10 @@ pub struct Store {
     /// Which keys die together.
     pub(in crate::kv) leases: Leases,
     work: Work,
+    /// The version whose rules commands follow.
+    command_set: CommandSet,
+    /// The cluster clock minus the wall clocks of a majority.
+    pub(crate) wall_offset_ms: i64,
 }
 
 impl Store {
@@ -94,6 +98,33 @@ impl Store {
     /// does it reach `NEVER`, whatever the log says: keys without a deadline would die.
     pub fn advance_clock(&mut self, time: ClusterTime) {
         self.clock = self.clock.max(time.min(NEVER.prev()));
+    }
+
+    /// The Unix time in milliseconds at which the cluster clock shows `time`.
+    pub(crate) fn unix_time(&self, time: ClusterTime) -> u64 {
+        time.0.saturating_add_signed(self.wall_offset_ms.saturating_neg())
+    }
+
+    /// What the cluster clock shows at a Unix time in milliseconds.
+    pub(in crate::kv) fn cluster_time(&self, unix_ms: i64) -> i64 {
+        unix_ms.saturating_add(self.wall_offset_ms)
+    }
+
+    /// A deadline as the change history reports it to clients.
+    fn reported(&self, deadline: Option<ClusterTime>) -> Option<ClusterTime> {
+        deadline.map(|time| ClusterTime(self.unix_time(time)))
+    }
+
+    pub(in crate::kv) fn command_set(&self) -> CommandSet {
+        self.command_set
+    }
+
+    /// Puts `set` in force.
+    pub(in crate::kv) fn raise(&mut self, set: CommandSet) {
+        if set != self.command_set {
+            self.command_set = set;
+            self.sessions.raise(set);
+        }
     }
 
     /// The number of the last mutation, 0 before the first.
@@ -326,7 +357,7 @@ impl Store {
     /// was dead and not yet removed.
     pub fn set(&mut self, key: &[u8], value: &[u8], deadline: Option<ClusterTime>) -> Revision {
         self.work.touch(value.len());
-        let given = deadline;
+        let given = self.reported(deadline);
         let deadline = deadline.unwrap_or(NEVER);
         if deadline <= self.clock {
             if !self.delete(key) {
@@ -415,7 +446,13 @@ impl Store {
             self.leases.detach(key);
             self.content_bytes += length - length_before;
             let RecordRef { value, deadline, .. } = self.records.at(place);
-            self.history.push(ChangeKind::Set, next, key, value, known_deadline(deadline));
+            self.history.push(
+                ChangeKind::Set,
+                next,
+                key,
+                value,
+                self.reported(known_deadline(deadline)),
+            );
             return length;
         }
         let before = place.map(|place| self.records.at(place));
@@ -433,7 +470,7 @@ impl Store {
         let Some(place) = self.living(key) else {
             return false;
         };
-        let given = deadline;
+        let given = self.reported(deadline);
         let deadline = deadline.unwrap_or(NEVER);
         if deadline <= self.clock {
             return self.delete(key);

@@ -4,6 +4,7 @@
 //! commands whatever order they complete in.
 
 mod absent_keys;
+mod retries;
 pub mod transaction;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -87,6 +88,10 @@ pub struct Client {
     pub parks_watch: bool,
     /// Whether they wait for as long as the client itself asked to (`is_held`).
     pub parks_held: bool,
+    /// This burst has a write outside a session, which may be among the parked commands.
+    pub parks_write: bool,
+    /// Writes of this burst that ran or may still run.
+    burst_writes: usize,
     /// Whether it is among those whose parked commands may go on: once, however often it is let go.
     pub is_unparked: bool,
     /// What it has queued between MULTI and EXEC, and what it watches.
@@ -122,6 +127,8 @@ enum Slot {
         /// It lists keys, perhaps for several turns: until it is answered no later write of its
         /// connection takes effect.
         is_listing: bool,
+        /// Counted in `burst_writes`.
+        is_write: bool,
     },
     /// What no command asked for: it leaves behind the replies to all commands before it, so that
     /// nobody is told of a change to what it has yet to be told.
@@ -182,6 +189,8 @@ impl Clients {
             parked: Requests::default(),
             parks_watch: false,
             parks_held: false,
+            parks_write: false,
+            burst_writes: 0,
             is_unparked: false,
             block: Block::default(),
             mark: None,
@@ -258,7 +267,8 @@ impl Clients {
         let slot = client.first_slot + client.slots.len() as u64;
         let is_silent = client.is_silent | std::mem::take(&mut client.skips_next);
         let protocol = client.protocol;
-        let command = Slot::Command { protocol, reply: None, is_silent, is_listing: false };
+        let command =
+            Slot::Command { protocol, reply: None, is_silent, is_listing: false, is_write: false };
         client.slots.push_back(command);
         Some(Origin { client: id, slot })
     }
@@ -323,10 +333,13 @@ impl Clients {
         }
         let place = origin.slot.checked_sub(client.first_slot).expect("a slot is answered once");
         let slot = client.slots.get_mut(place as usize).expect("an origin names an opened slot");
-        let Slot::Command { reply: answer, is_silent, is_listing, .. } = slot else {
+        let Slot::Command { reply: answer, is_silent, is_listing, is_write, .. } = slot else {
             unreachable!("an origin names a command's slot");
         };
         assert!(answer.is_none(), "exactly-once: a command has one reply");
+        if *is_write && retries::retried_message(&reply).is_some() {
+            client.burst_writes -= 1;
+        }
         let reply = if *is_silent { SILENCE } else { reply };
         client.held_bytes += reply.held_bytes();
         *answer = Some(reply);
@@ -582,6 +595,13 @@ impl Client {
         }
     }
 
+    /// Sends the reply to the current command despite CLIENT REPLY OFF or SKIP.
+    pub fn force_reply(&mut self) {
+        if let Some(Slot::Command { is_silent, .. }) = self.slots.back_mut() {
+            *is_silent = false;
+        }
+    }
+
     /// The protocol of the command just opened follows a change of the connection's: `HELLO` is
     /// answered in the version that it asks for.
     pub fn retag_last_slot(&mut self) {
@@ -608,7 +628,8 @@ impl Client {
                 _ => unreachable!("just seen"),
             };
             self.held_bytes -= bytes;
-            self.left_bytes += bytes;
+            // One huge reply must not cost the client its connection.
+            self.left_bytes += bytes.min(limits::CLIENT_OUTPUT_PAUSE_BYTES);
         }
     }
 }

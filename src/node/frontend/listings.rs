@@ -64,7 +64,10 @@ impl Listings {
         let slice = scan::list_slice(store, pattern, from, encoded);
         listing.count += slice.count;
         if listing.encoded.len() > limits::CLIENT_OUTPUT_BYTES {
-            let text = "ERR the keys are more than an answer may be long";
+            let text = format!(
+                "ERR the reply exceeds {} MiB: use SCAN",
+                limits::CLIENT_OUTPUT_BYTES >> 20
+            );
             clients.answer(listing.origin, Reply::Error(text.into()), effects);
             return;
         }
@@ -85,7 +88,7 @@ impl Listings {
 impl Frontend {
     /// The end of a turn: one slice, of one KEYS.
     pub fn advance_listings(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
-        if self.listings.is_empty() {
+        if self.listings.is_empty() || self.is_store_busy(backend) {
             return;
         }
         let listings = &mut self.listings;

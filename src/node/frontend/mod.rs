@@ -4,6 +4,7 @@ mod blocked;
 mod gateway;
 mod listings;
 mod local;
+mod long_read;
 mod multi;
 mod parking;
 mod pending_reads;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use blocked::Holding;
 use gateway::Gateway;
 use listings::Listings;
+use long_read::LongRead;
 use parking::ParkedBytes;
 use reads::Reads;
 use writes::OwnBatch;
@@ -38,6 +40,7 @@ pub struct Frontend {
     own_batch: Option<OwnBatch>,
     reads: Reads,
     listings: Listings,
+    long_read: Option<LongRead>,
     holding: Holding,
     parked_bytes: ParkedBytes,
     /// This turn's work budget for commands that are answered immediately.
@@ -54,6 +57,7 @@ impl Frontend {
         Frontend {
             gateway: Gateway::new(boot),
             own_batch: None,
+            long_read: None,
             reads: Reads::new(boot, config.limits.turn_work),
             listings: Listings::default(),
             holding: Holding::default(),
@@ -75,6 +79,7 @@ impl Frontend {
         self.gateway.is_idle()
             && self.reads.is_idle()
             && self.listings.is_empty()
+            && !self.has_long_read()
             && self.holding.len() == 0
     }
 
@@ -97,10 +102,12 @@ impl Frontend {
 
     /// When a command can make progress, times out or must be resent.
     pub fn deadline(&self, backend: &Backend, is_stopping: bool) -> Instant {
-        if self.reads.is_cut_short() && !backend.snapshots.is_loading()
+        let wants_store = self.reads.is_cut_short() && !backend.snapshots.is_loading()
             || backend.clients.has_unparked()
+            || !self.listings.is_empty();
+        if wants_store && !self.is_store_busy(backend)
+            || self.has_long_read()
             || is_stopping && self.holding.len() > 0
-            || !self.listings.is_empty()
         {
             return Instant::ZERO;
         }

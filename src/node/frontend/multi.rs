@@ -178,6 +178,8 @@ pub(super) fn queue_command(
     if is_never_queued(command) {
         return None;
     }
+    let is_wide = queued_args + args.len() > limits::COMMAND_ARGS;
+    let too_early = backend.replica.refuses_many_args("multi").filter(|_| is_wide);
     let of_store = !matches!(command.handler, Handler::Connection { .. });
     let problem = match (loading_percent, refused) {
         (Some(percent), _) if of_store => Some(loading(percent)),
@@ -186,9 +188,10 @@ pub(super) fn queue_command(
         _ if queued_bytes + args.encoded().len() > limits::COMMAND_BYTES => {
             Some(CommandError::TransactionTooLong.reply())
         }
-        _ if queued_args + args.len() > limits::COMMAND_ARGS => {
+        _ if queued_args + args.len() > limits::ARGS => {
             Some(CommandError::TransactionTooWide.reply())
         }
+        _ if too_early.is_some() => too_early.map(|error| error.reply()),
         _ => reserve(backend, args.encoded().len()).err().map(|error| error.reply()),
     };
     let transaction = backend.clients.find(id)?.block.transaction.as_mut()?;
@@ -283,7 +286,7 @@ fn watch(backend: &mut Backend, id: ClientId, args: Args<'_>) -> Reply {
     for key in args.iter().skip(1) {
         let watched = backend.clients.get(id).map(|client| &client.block.watched);
         let is_new = watched.is_some_and(|watched| !watched.contains_key(key));
-        if is_new && watched.is_some_and(|watched| watched.len() >= limits::COMMAND_ARGS) {
+        if is_new && watched.is_some_and(|watched| watched.len() >= limits::LOCAL_COMMAND_ARGS) {
             return CommandError::WatchTooWide.reply();
         }
         if is_new && !backend.clients.reserve_block(watched_bytes(key)) {

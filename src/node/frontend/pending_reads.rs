@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::listings::Listings;
+use super::long_read::LongRead;
 use crate::kv::commands::data::scan;
-use crate::kv::commands::{Command, Handler, ReadContext};
+use crate::kv::commands::dispatch::Executor;
+use crate::kv::commands::{Command, ReadContext, spec_by_code};
 use crate::kv::engine::work::Until;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
@@ -16,7 +18,6 @@ use crate::node::subscriptions::Subscriptions;
 use crate::node::telemetry::latencies::Took;
 use crate::node::telemetry::slowlog::Slowlog;
 use crate::proto::args::Args;
-use crate::proto::reply::Reply;
 use crate::types::{ClientId, ClusterTime};
 
 /// Reads that wait until their client has taken more.
@@ -128,6 +129,9 @@ pub struct Responder<'a> {
     pub clients: &'a mut Clients,
     pub subscriptions: &'a mut Subscriptions,
     pub listings: &'a mut Listings,
+    pub long_read: &'a mut Option<LongRead>,
+    /// The work after which one read is interrupted.
+    pub slice_work: u64,
     pub effects: &'a mut Vec<Effect>,
 }
 
@@ -144,17 +148,19 @@ impl Responder<'_> {
         let is_long = scan::is_listing(command) && context.store.stored() > limits::KEYS_SLICE;
         let reply = match is_long {
             true => self.listings.begin(origin, args),
-            false => Some(evaluate(command, context, args)),
+            false => {
+                let spec = spec_by_code(command.code).expect("every read has a code");
+                let (until, mut resume) = (context.store.work().until(self.slice_work), None);
+                let reply = Executor::for_read(context, until).run(spec, args, &mut resume);
+                if reply.is_none() {
+                    let earlier = self.long_read.replace(LongRead::new(origin, spec, args, resume));
+                    assert!(earlier.is_none(), "no read starts during a long one");
+                }
+                reply
+            }
         };
         if let Some(reply) = reply {
             self.clients.answer(origin, reply, self.effects);
         }
-    }
-}
-
-fn evaluate(command: &Command, context: &ReadContext<'_>, args: Args<'_>) -> Reply {
-    match command.handler {
-        Handler::Read { run, .. } => run(context, args).unwrap_or_else(|error| error.reply()),
-        _ => unreachable!("only reads are held"),
     }
 }

@@ -115,7 +115,7 @@ impl Frontend {
 
     /// Whether what is answered at once has taken all the time that it may.
     pub(super) fn has_taken_long(&self, backend: &Backend) -> bool {
-        backend.replica.store().work().is_over(self.take_until)
+        backend.replica.store().work().is_over(self.take_until) || self.is_store_busy(backend)
     }
 
     /// Takes commands, each connection's in one piece.
@@ -132,6 +132,7 @@ impl Frontend {
             while batch.get(end).is_some_and(|(other, _)| other == client) {
                 end += 1;
             }
+            backend.clients.note_arrival(client);
             self.take_run(backend, now, client, batch, start..end, effects);
             start = end;
         }
@@ -185,6 +186,8 @@ impl Frontend {
             return;
         };
         let has_write = has_write(client, taken.filter_map(Resolved::command));
+        client.parks_write |=
+            has_write && !resolved.iter().any(|request| matches!(request, Resolved::InSession(..)));
         let follows_read = client.reading > 0 && has_write;
         let looks_back = resolved.first().is_some_and(Resolved::looks_back);
         let looks_early = looks_back && (client.reading > 0 || client.writing > 0);
@@ -335,6 +338,14 @@ impl Frontend {
                 self.take_server_command(backend, now, origin, command, args, effects);
             }
             Handler::Connection { command, .. } => {
+                // In Redis these confirmations are pushes, which CLIENT REPLY does not suppress.
+                if matches!(
+                    command,
+                    C::Subscribe | C::PSubscribe | C::Unsubscribe | C::PUnsubscribe
+                ) && let Some(client) = backend.clients.find(id)
+                {
+                    client.force_reply();
+                }
                 let reply = self.connection_command(backend, now, id, command, args, effects);
                 backend.replica.store().work().add(reply.held_bytes());
                 backend.clients.answer(origin, reply, effects);
@@ -359,7 +370,10 @@ impl Frontend {
         if command.is_write() {
             count_in_batch(backend, origin.client);
             match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
-                None => self.gateway.push_write(now, origin, command, args),
+                None => {
+                    backend.clients.note_write(origin);
+                    self.gateway.push_write(now, origin, command, args);
+                }
                 Some(mark) => {
                     let marked = InSession::new(mark, command, args);
                     self.gateway.push_write(now, origin, marked.row(), marked.args());
@@ -409,6 +423,8 @@ impl Frontend {
                 clients: &mut backend.clients,
                 subscriptions: &mut backend.subscriptions,
                 listings: &mut self.listings,
+                long_read: &mut self.long_read,
+                slice_work: backend.config.limits.turn_work,
                 effects,
             };
             responder.answer(origin, command, &context, args);
@@ -471,7 +487,7 @@ pub(super) fn show_monitors(
     let Some(client) = backend.clients.get(id) else {
         return;
     };
-    let line = monitor::line(backend.replica.estimate(now), client.info.address, command, args);
+    let line = monitor::line(backend.replica.unix_time(now), client.info.address, command, args);
     monitors.show(&Bytes::from(line), &mut backend.clients, effects);
 }
 

@@ -19,7 +19,7 @@ use crate::proto::args::Args;
 use crate::proto::message::{Message, ReadId};
 use crate::proto::reply::Reply;
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::{Boot, ClientId, Instant, LogIndex, ReadRound, ServerId};
+use crate::types::{Boot, ClientId, ClusterTime, Instant, LogIndex, ReadRound, ServerId};
 
 /// The reads of one turn.
 #[derive(Debug)]
@@ -310,7 +310,8 @@ impl Reads {
             self.bytes -= group.reads.bytes();
             let clients = &mut *responder.clients;
             if !group.is_in_part {
-                group.reads.note_time(now.since(group.since), context.now, clients, slowlog);
+                let at = ClusterTime(context.store.unix_time(context.now));
+                group.reads.note_time(now.since(group.since), at, clients, slowlog);
             }
             note_done(&group.reads, clients);
         }
@@ -414,7 +415,7 @@ impl Frontend {
                 );
             }
         }
-        if backend.snapshots.is_loading() {
+        if backend.snapshots.is_loading() || self.is_store_busy(backend) {
             // What the state machine holds meanwhile is no state.
             return;
         }
@@ -424,6 +425,8 @@ impl Frontend {
             clients: &mut backend.clients,
             subscriptions: &mut backend.subscriptions,
             listings: &mut self.listings,
+            long_read: &mut self.long_read,
+            slice_work: backend.config.limits.turn_work,
             effects,
         };
         let slowlog = backend.telemetry.slowlog();

@@ -55,7 +55,7 @@ impl BatchObserver for Answering<'_> {
         let context = replica.read_context(self.now, self.luck);
         *next_read =
             reads.release(*next_read, position, self.until, &context, &mut self.responder, None);
-        !reads.is_due(*next_read, position)
+        !reads.is_due(*next_read, position) && self.responder.long_read.is_none()
     }
 
     fn after(&mut self, replica: &Replica, executed: Executed<'_>) {
@@ -100,6 +100,8 @@ impl Frontend {
         let Some(own) = &mut self.own_batch else {
             return backend.replica.run_batch(batch, position, until, &mut ());
         };
+        let slice_work =
+            if until == Until::UNLIMITED { u64::MAX } else { backend.config.limits.turn_work };
         let mut answering = Answering {
             took: Took::of(now.since(own.pending.since)),
             own,
@@ -107,6 +109,8 @@ impl Frontend {
                 clients: &mut backend.clients,
                 subscriptions: &mut backend.subscriptions,
                 listings: &mut self.listings,
+                long_read: &mut self.long_read,
+                slice_work,
                 effects,
             },
             latencies: &mut backend.telemetry.slowlog().latencies,
@@ -239,7 +243,7 @@ fn begin_own(
 /// All of it is answered.
 fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: Pending) {
     let Pending { origins, reads, since, .. } = own;
-    let (took, estimate) = (now.since(since), backend.replica.estimate(now));
+    let (took, estimate) = (now.since(since), backend.replica.unix_time(now));
     note_slow_batch(backend, took, estimate, &batch, &origins);
     let slowlog = backend.telemetry.slowlog();
     reads.note_time(took, estimate, &mut backend.clients, slowlog);

@@ -115,7 +115,7 @@ impl Members {
             replica.raft_mut().founds_not_alone(now);
         }
         self.note_naming(replica, notices, hello);
-        let adopt = self.adopt(replica, notices, cluster, hello.lineage);
+        let adopt = self.adopt(replica, notices, cluster, hello);
         let record = (known != Some(identity)).then_some(identity);
         let known = self.known_peers.insert(peer, identity);
         self.note_version(hello);
@@ -344,12 +344,12 @@ impl Members {
                     self.cast_out(config, replica, notices, peer, refused);
                 }
             }
-            (Refusal::Lineage, Some(peer)) => {
-                let text = format!("is refused by server {peer}: {}", refused.text);
-                self.tell_stranger(notices, peer, text);
+            (Refusal::Lineage, _) => self.note_mismatch(notices, now, peer, &refused.text),
+            // A probe for foreign clusters has found none.
+            (_, None) if !replica.is_blank() => {}
+            (Refusal::LostDisk | Refusal::Sender | Refusal::CommandSet, _) | (_, None) => {
+                self.cast_out(config, replica, notices, peer, refused)
             }
-            (Refusal::LostDisk | Refusal::Sender | Refusal::Lineage | Refusal::CommandSet, _)
-            | (_, None) => self.cast_out(config, replica, notices, peer, refused),
             _ => {}
         }
     }

@@ -1,17 +1,18 @@
 //! Keeps clusters with the same name but different histories apart.
 //!
-//! A restore or quorum recovery starts a new lineage with a random number. An empty node adopts the
-//! lineage of the member that admits it; a node with data never changes its own.
+//! Every cluster has a random lineage. A restore or quorum recovery draws one; a bootstrapped
+//! cluster derives one from its log when command set 2 comes into force, and is zero until then. An
+//! empty node adopts the lineage of the member that admits it.
 
 use std::collections::BTreeSet;
 
 use super::Members;
 use crate::config::Settings;
 use crate::limits;
-use crate::node::notices::Notices;
+use crate::node::notices::{CLUSTER_MISMATCH, Notices};
 use crate::node::replica::Replica;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
-use crate::types::{ClusterId, Lineage, ServerId};
+use crate::types::{ClusterId, Instant, Lineage, ServerId};
 
 /// Which cluster of its name a server belongs to.
 #[derive(Debug)]
@@ -19,12 +20,14 @@ pub struct Descent {
     pub lineage: Lineage,
     /// Servers with data of another one, that were told of in the log.
     strangers: BTreeSet<ServerId>,
+    /// When a node that this one dialled last turned out to belong to another cluster.
+    mismatch_seen: Option<Instant>,
 }
 
 impl Descent {
     /// As the data directory has it.
     pub fn new(lineage: Lineage) -> Descent {
-        Descent { lineage, strangers: BTreeSet::new() }
+        Descent { lineage, strangers: BTreeSet::new(), mismatch_seen: None }
     }
 }
 
@@ -36,14 +39,102 @@ impl Members {
         notices: &mut Notices,
         hello: &Hello,
     ) -> Result<(), HelloRefused> {
-        if hello.lineage == self.descent.lineage || hello.is_blank != replica.is_blank() {
+        if self.may_share_history(replica, hello) {
             return Ok(());
         }
         let text = lineage_text(hello, self.identity.server, self.descent.lineage);
         if !hello.is_blank {
-            self.tell_stranger(notices, hello.sender, format!("refused a server: {text}"));
+            self.tell_stranger(
+                notices,
+                hello.sender,
+                format!("{CLUSTER_MISMATCH}: refused a server: {text}"),
+            );
         }
         Err(HelloRefused { code: Refusal::Lineage, text })
+    }
+
+    fn may_share_history(&self, replica: &Replica, hello: &Hello) -> bool {
+        let (own, theirs) = (self.descent.lineage, hello.lineage);
+        let raft = replica.raft();
+        let is_restored = own.is_restored() || theirs.is_restored();
+        let is_undecided = !is_restored && (own == Lineage::ZERO || theirs == Lineage::ZERO);
+        match (replica.is_blank(), hello.is_blank) {
+            _ if own == theirs => true,
+            (false, true) => true,
+            (true, true) => !is_restored,
+            // An empty node must not be fed by two clusters at once.
+            (true, false) => {
+                is_restored || is_undecided || !self.known_peers.keys().any(|id| raft.has_link(*id))
+            }
+            // One side has not applied the entry that gives the identity. Incarnations are random,
+            // so knowing the other side's proves a common history.
+            (false, false) => {
+                let member = raft.membership().member(hello.sender);
+                let met = self.known_peers.get(&hello.sender).map(|known| known.incarnation);
+                let knows_sender = [member.map(|member| member.incarnation), met]
+                    .contains(&Some(hello.sender_incarnation));
+                // A node without an identity relies on the incarnation checks that follow.
+                let is_invited =
+                    own == Lineage::ZERO || member.is_some_and(|member| !member.is_met());
+                is_undecided
+                    && (knows_sender
+                        || is_invited
+                        || hello.receiver_incarnation == self.identity.incarnation)
+            }
+        }
+    }
+
+    /// Adopts the identity that the log or a snapshot gives a bootstrapped cluster.
+    pub fn adopt_identity(&mut self, identity: Lineage) {
+        if identity.is_bootstrapped() && !self.descent.lineage.is_restored() {
+            self.descent.lineage = identity;
+        }
+    }
+
+    /// A node that this one dialled belongs to another cluster.
+    pub(super) fn note_mismatch(
+        &mut self,
+        notices: &mut Notices,
+        now: Instant,
+        peer: Option<ServerId>,
+        text: &str,
+    ) {
+        self.descent.mismatch_seen = Some(now);
+        self.tell_stranger(
+            notices,
+            peer.unwrap_or(ServerId::ZERO),
+            format!("{CLUSTER_MISMATCH}: refused by a peer: {text}"),
+        );
+    }
+
+    /// Whether configured peers belong to another cluster, and this node is not with the majority of
+    /// them. One foreign node at a dead member's address leaves the other members healthy.
+    pub fn is_among_foreign_peers(
+        &self,
+        config: &Settings,
+        replica: &Replica,
+        now: Instant,
+    ) -> bool {
+        let is_ours = |id: ServerId| id == replica.id() || replica.raft().has_link(id);
+        let nodes = &config.cluster.nodes;
+        let has_majority = 2 * nodes.iter().filter(|node| is_ours(node.id)).count() > nodes.len();
+        !has_majority
+            && self.descent.mismatch_seen.is_some_and(|at| now.since(at) < limits::STRAY_LAPSE)
+    }
+
+    /// The addresses to dial without knowing who answers. A joining node asks there for admission. A
+    /// node that is its cluster's only member checks there whether its configured peers run another.
+    pub fn addresses_to_probe(&self, config: &Settings, replica: &Replica) -> Vec<String> {
+        match replica.raft().membership().members() {
+            [only] if only.id == replica.id() => config
+                .cluster
+                .nodes
+                .iter()
+                .filter(|node| node.id != only.id)
+                .map(|node| node.peer.clone())
+                .collect(),
+            _ => self.asks_to_join(config, replica).to_vec(),
+        }
     }
 
     /// Said once of each server in the log.
@@ -74,9 +165,14 @@ impl Members {
         replica: &Replica,
         notices: &mut Notices,
         cluster: ClusterId,
-        lineage: Lineage,
+        hello: &Hello,
     ) -> Option<Lineage> {
-        if cluster == self.identity.cluster {
+        let (lineage, is_sender_blank) = (hello.lineage, hello.is_blank);
+        let takes_identity = replica.is_blank()
+            && lineage.is_bootstrapped()
+            && lineage != self.descent.lineage
+            && !is_sender_blank;
+        if cluster == self.identity.cluster && !takes_identity {
             return None;
         }
         assert!(replica.is_blank(), "a server with data keeps its lineage");
@@ -102,10 +198,18 @@ fn lineage_text(hello: &Hello, own: ServerId, lineage: Lineage) -> String {
              lineages of the cluster"
         );
     }
-    let before = match (theirs, lineage) {
-        (Lineage::ZERO, _) => format!("server {peer}"),
-        (_, Lineage::ZERO) => format!("server {own}"),
-        _ => "one of them".to_owned(),
+    let before = match (theirs.is_restored(), lineage.is_restored()) {
+        (false, true) => format!("server {peer}"),
+        (true, false) => format!("server {own}"),
+        (true, true) => "one of them".to_owned(),
+        (false, false) => {
+            return format!(
+                "server {peer} (lineage {:016x}) and server {own} (lineage {:016x}) belong to \
+                 different clusters; check the peer addresses, or empty one data directory to let \
+                 that node join the other",
+                theirs.0, lineage.0
+            );
+        }
     };
     format!(
         "server {peer} has data of lineage {:016x}, server {own} of {:016x}: a restore lies \

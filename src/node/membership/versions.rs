@@ -52,7 +52,16 @@ impl Members {
     /// that is added meanwhile and doesn't is refused like every server that was left behind.
     pub fn raise_command_set(&mut self, replica: &mut Replica, now: Instant) {
         let known = replica.known_command_set();
-        if replica.machine().command_set() >= known || !replica.raft().is_ready() {
+        if replica.machine().command_set() >= known {
+            return;
+        }
+        // A new cluster raises it in its second entry, so that no command runs under old rules.
+        // Otherwise the leader first applies the log, which may already raise it.
+        let raft = replica.raft();
+        let is_new = raft.is_leader() && raft.log().last_index() == LogIndex(1);
+        let is_current = raft.is_ready()
+            && raft.log().term_at(replica.last_applied()) == Some(raft.current_term());
+        if !(is_new || is_current) {
             return;
         }
         let awaits = !self.awaited_for_upgrade(replica).is_empty();

@@ -106,8 +106,11 @@ impl Replica {
                 if self.store().work().is_over(until) || !observer.before(self, *position) {
                     return false;
                 }
-                let before = self.store().revision();
-                let reply = self.machine.execute(command);
+                if !self.machine.is_mid_command() {
+                    self.revision_before = self.store().revision();
+                }
+                let Some(reply) = self.machine.execute_slice(command, until) else { return false };
+                let before = self.revision_before;
                 observer.after(self, Executed { position: *position, command, before, reply });
                 *position += 1;
             }

@@ -9,7 +9,7 @@ use super::Replica;
 use crate::limits;
 use crate::proto::entry::EntryKind;
 use crate::testing::{Mark, reached};
-use crate::types::{ClusterTime, Instant, LogIndex};
+use crate::types::{ClusterTime, CommandSet, Instant, LogIndex};
 
 impl Replica {
     /// Whether this node has to let keys expire: it leads, and no entry is on its way that would
@@ -20,9 +20,22 @@ impl Replica {
         may_append && self.raft.log().last_index() == self.last_applied()
     }
 
+    /// When the leader must show the leases that it is still serving.
+    fn next_lease_tick(&self) -> Option<ClusterTime> {
+        let tick_ms = self.store().lease_tick_ms()?;
+        (self.machine.command_set() >= CommandSet::SECOND)
+            .then(|| self.store().clock().plus_ms(tick_ms))
+    }
+
+    /// The next cluster time that needs an entry.
+    fn next_time_to_log(&self) -> Option<ClusterTime> {
+        let deadline = self.store().next_deadline()?;
+        Some(self.next_lease_tick().map_or(deadline, |tick| tick.min(deadline)))
+    }
+
     /// When the next key's deadline comes, for the timekeeper.
     pub fn expiry_deadline(&self, now: Instant) -> Instant {
-        match self.machine.store().next_deadline() {
+        match self.next_time_to_log() {
             Some(deadline) if self.is_timekeeper() => now.after(self.raft.until(now, deadline)),
             _ => Instant::NEVER,
         }
@@ -31,7 +44,8 @@ impl Replica {
     /// The next key's deadline has come: the timekeeper appends an empty entry, whose time shows
     /// it to every node.
     pub fn expire_keys(&mut self, now: Instant) {
-        let Some(deadline) = self.machine.store().next_deadline() else {
+        self.raft.logs_leader_seen = self.next_lease_tick().is_some();
+        let Some(deadline) = self.next_time_to_log() else {
             return;
         };
         let is_due = self.raft.cluster_time(now).is_some_and(|time| time >= deadline);

@@ -4,10 +4,13 @@ mod apply;
 mod divergence;
 mod expiry;
 mod versions;
+mod wall_clock;
 
 pub use apply::{Applying, BatchObserver, Executed};
 use bytes::Bytes;
 use divergence::Checkpoints;
+use wall_clock::SkewReports;
+pub use wall_clock::recovered_wall_offset;
 
 use super::queues::{Queue, queue};
 use crate::kv::commands;
@@ -24,7 +27,9 @@ use crate::proto::message::{GatewayId, GrowthRefusal};
 use crate::raft::membership::{Member, Membership};
 use crate::raft::{Raft, Setup};
 use crate::testing::{Mark, reached};
-use crate::types::{ClusterTime, CommandSet, Instant, LogIndex, LogRoom, Room, ServerId, Term};
+use crate::types::{
+    ClusterTime, CommandSet, Instant, LogIndex, LogRoom, Revision, Room, ServerId, Term,
+};
 /// What must never regress.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 struct Monotone {
@@ -44,7 +49,10 @@ pub struct Replica {
     interrupted: Option<Applying>,
     /// Whether the last turn far exceeded its work budget.
     has_overrun: bool,
+    /// The store's revision before the command that is running.
+    revision_before: Revision,
     checkpoints: Checkpoints,
+    skew: SkewReports,
     /// The command set versions that this build supports.
     build: Build,
     /// A version in force that this build does not support.
@@ -63,7 +71,9 @@ impl Replica {
             machine: StateMachine::default(),
             interrupted: None,
             has_overrun: false,
+            revision_before: Revision::ZERO,
             checkpoints: Checkpoints::default(),
+            skew: SkewReports::default(),
             build: THIS,
             beyond: None,
             room: Room::Ample.into(),
@@ -176,6 +186,11 @@ impl Replica {
     pub fn estimate(&self, now: Instant) -> ClusterTime {
         let clock = self.machine.store().clock();
         self.raft.cluster_time(now).map_or(clock, |estimate| estimate.max(clock))
+    }
+
+    /// The current time as clients see it: the cluster clock corrected by the wall clock offset.
+    pub fn unix_time(&self, now: Instant) -> ClusterTime {
+        ClusterTime(self.store().unix_time(self.estimate(now)))
     }
 
     /// A gateway's batch, to be appended if this node leads; if it doesn't, the gateway sends it

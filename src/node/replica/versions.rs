@@ -6,6 +6,7 @@
 use super::Replica;
 use crate::kv::commands::{Command, versions};
 use crate::kv::error::CommandError;
+use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::notices::Notices;
 use crate::proto::args::Args;
@@ -57,6 +58,11 @@ impl Replica {
 
     /// Why a command cannot be taken before all nodes know it.
     pub fn not_yet(&self, command: &Command, args: Args<'_>) -> Option<CommandError> {
+        if args.len() > limits::COMMAND_ARGS
+            && let Some(refused) = self.refuses_many_args(command.name)
+        {
+            return Some(refused);
+        }
         let in_force = self.machine.command_set();
         if in_force >= self.build.newest() || is_on(Mutation::TakesCommandsEarly) {
             return None;
@@ -67,5 +73,11 @@ impl Replica {
         }
         reached(Mark::CommandNotYet);
         Some(CommandError::NotYet { name: command.name, needed, in_force })
+    }
+
+    /// Why more than [`limits::COMMAND_ARGS`] arguments are not accepted yet, if they are not.
+    pub fn refuses_many_args(&self, name: &'static str) -> Option<CommandError> {
+        let (needed, in_force) = (CommandSet::SECOND, self.machine.command_set());
+        (in_force < needed).then_some(CommandError::NotYet { name, needed, in_force })
     }
 }

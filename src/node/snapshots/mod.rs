@@ -54,6 +54,8 @@ pub struct Snapshots {
     last_save: ClusterTime,
     /// Whether the last attempt failed because the disk was full.
     lacks_space: bool,
+    /// Free space is low: snapshots start early, and writes may not outrun them.
+    is_disk_tight: bool,
     /// Received snapshots that failed verification.
     bad_snapshots: u64,
 }
@@ -127,6 +129,11 @@ impl Snapshots {
         self.loading.is_some()
     }
 
+    /// The index of the snapshot that is being loaded.
+    pub fn loading_index(&self) -> Option<LogIndex> {
+        self.loading.as_ref().map(|loading| loading.id.index)
+    }
+
     /// How much of the snapshot that is being loaded was, in percent.
     pub fn loading_percent(&self) -> Option<u64> {
         let loading = self.loading.as_ref()?;
@@ -141,6 +148,10 @@ impl Snapshots {
     /// Whether clients are waiting for exported chunks.
     pub fn is_exporting(&self) -> bool {
         self.exports.held() > 0
+    }
+
+    pub fn set_disk_tight(&mut self, is_tight: bool) {
+        self.is_disk_tight = is_tight;
     }
 
     pub fn last_save(&self) -> ClusterTime {
@@ -189,7 +200,11 @@ impl Snapshots {
         let progress = replica.machine().snapshot_progress();
         let backlog_bytes = progress.map_or(0, |progress| progress.backlog_bytes);
         let is_pressed = backlog_bytes >= limits::SNAPSHOT_BACKLOG_BYTES;
-        !self.is_loading() && !is_pressed && !replica.machine().is_crowded()
+        let outruns_snapshot = self.is_disk_tight
+            && self.taking.as_ref().zip(progress).is_some_and(|(taking, progress)| {
+                taking.pace.is_in_a_hurry(progress, self.logged_bytes)
+            });
+        !self.is_loading() && !is_pressed && !outruns_snapshot && !replica.machine().is_crowded()
     }
 
     /// The end of a turn: the next slice of what is being taken or loaded.
@@ -240,6 +255,7 @@ impl Snapshots {
         let log_bytes = match replica.raft().wants_snapshot() {
             // A follower waits for it, and will need all of the log that comes while it is taken and
             // sent: most of what is kept in memory is for the second.
+            _ if self.is_disk_tight => schedule::tight_threshold(config, replica),
             true => replica.raft().most_log_bytes() as u64 / 2,
             false => snapshot_threshold(config, replica).max(last_doubled(replica)),
         };
@@ -352,7 +368,7 @@ impl Snapshots {
                 let end = taken?.end?;
                 replica.raft_mut().snapshot_taken(id, end.bytes);
                 self.lacks_space = false;
-                self.last_save = replica.estimate(now);
+                self.last_save = replica.unix_time(now);
                 None
             }
             SnapshotKind::Received => {

@@ -52,7 +52,7 @@ impl Pace {
 
     /// Whether a larger part of the log's budget is used up than is written of the records; or half
     /// of the memory that old ones may take.
-    fn is_in_a_hurry(&self, progress: SnapshotProgress, logged_bytes: u64) -> bool {
+    pub fn is_in_a_hurry(&self, progress: SnapshotProgress, logged_bytes: u64) -> bool {
         let SnapshotProgress { records, total_records, backlog_bytes, .. } = progress;
         let used = u128::from(logged_bytes) * u128::from(total_records);
         let written = u128::from(records) * u128::from(self.log_budget_bytes);

@@ -3,6 +3,7 @@
 //! The records stay. The lineage and membership are new, and the revision jumps past any that a
 //! client has seen. Holds at most one block of records.
 
+use crate::config::NodeConfig;
 use crate::kv::commands::versions;
 use crate::kv::commands::versions::THIS;
 use crate::kv::machine::{SnapshotContext, StateMachine};
@@ -12,13 +13,13 @@ use crate::node::replica::gateways;
 use crate::proto::batch::Batch;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::GatewayId;
-use crate::proto::snapshot::{Section, SnapshotEnd, SnapshotError, SnapshotHeader};
+use crate::proto::snapshot::{ClusterRecord, Section, SnapshotEnd, SnapshotError, SnapshotHeader};
 use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use crate::proto::snapshot_encoder::SnapshotEncoder;
 use crate::raft::membership::{Member, Membership};
 use crate::types::{
-    BatchSeq, Boot, ClusterId, CommandSet, Incarnation, LogIndex, Revision, ServerId, SnapshotId,
-    WallClock,
+    BatchSeq, Boot, ClusterId, CommandSet, Incarnation, Lineage, LogIndex, Revision, ServerId,
+    SnapshotId, WallClock,
 };
 
 /// The cluster that is to be, and its one voter.
@@ -100,6 +101,7 @@ pub fn refounded(old: &SnapshotHeader, new: &NewCluster) -> Result<SnapshotHeade
     // Gateways of the old cluster cannot speak any more; the new one has sent nothing.
     let rows =
         gateways(&membership).map(|gateway: GatewayId| (gateway, Boot::ZERO, BatchSeq::ZERO));
+    let record = ClusterRecord { identity: Lineage::ZERO, ..old.cluster_record() };
     Ok(SnapshotHeader {
         cluster: new.cluster,
         id,
@@ -110,7 +112,7 @@ pub fn refounded(old: &SnapshotHeader, new: &NewCluster) -> Result<SnapshotHeade
         digest: old.digest,
         used_bytes: old.used_bytes,
         command_set: old.command_set,
-        gateways: rows.collect(),
+        gateways: record.row().into_iter().chain(rows).collect(),
     })
 }
 
@@ -118,6 +120,7 @@ pub fn refounded(old: &SnapshotHeader, new: &NewCluster) -> Result<SnapshotHeade
 #[derive(Debug)]
 pub struct Refounding {
     new: NewCluster,
+    learners: Vec<Member>,
     decoder: SnapshotDecoder,
     encoder: Option<SnapshotEncoder>,
     id: SnapshotId,
@@ -127,7 +130,27 @@ impl Refounding {
     /// Nothing has come yet.
     pub fn new(new: NewCluster) -> Refounding {
         let decoder = SnapshotDecoder::new();
-        Refounding { new, decoder, encoder: None, id: SnapshotId::default() }
+        Refounding { new, learners: Vec::new(), decoder, encoder: None, id: SnapshotId::default() }
+    }
+
+    /// Also makes the other `nodes` members: learners that are promoted once they have caught up.
+    #[must_use]
+    pub fn with_members(mut self, nodes: &[NodeConfig]) -> Refounding {
+        let learner = |node: &NodeConfig| Member {
+            id: node.id,
+            incarnation: Incarnation::ZERO,
+            admitted: LogIndex::ZERO,
+            voter: false,
+            outgoing_voter: false,
+            promote: true,
+            replaces: None,
+            peer: node.peer.clone(),
+            client: node.client.clone(),
+            http: node.http.clone().unwrap_or_default(),
+        };
+        self.learners =
+            nodes.iter().filter(|node| node.id != self.new.server).map(learner).collect();
+        self
     }
 
     /// Takes the old snapshot's next bytes; appends what they make of the new one.
@@ -138,7 +161,10 @@ impl Refounding {
         while let Some(item) = self.decoder.decode(&mut bytes).map_err(RefoundError::Damaged)? {
             match item {
                 SnapshotItem::Header(header) => {
-                    let header = refounded(&header, &self.new)?;
+                    let mut header = refounded(&header, &self.new)?;
+                    let founded = Membership::decode(&header.membership).expect("just encoded");
+                    header.membership =
+                        Membership::new([founded.members(), &self.learners].concat()).encode();
                     self.id = header.id;
                     self.encoder = Some(SnapshotEncoder::new(&header, out));
                 }

@@ -50,13 +50,16 @@ impl Snapshots {
             }
             if std::mem::take(&mut self.is_asked) && replica.raft().snapshot().is_some() {
                 // The last one holds everything: who waits for LASTSAVE to move has what he wants.
-                self.last_save = replica.estimate(now);
+                self.last_save = replica.unix_time(now);
             }
             return false;
         }
         let mut threshold = snapshot_threshold(config, replica);
         if self.exports.is_at_work(now) {
             threshold = threshold.saturating_mul(limits::EXPORT_DEFERS);
+        }
+        if self.is_disk_tight && !self.exports.is_at_work(now) {
+            threshold = threshold.min(tight_threshold(config, replica));
         }
         let is_grown = self.logged_bytes >= threshold;
         is_urgent || (is_grown && pinned.is_none() && has_news(replica))
@@ -112,4 +115,9 @@ pub(super) fn snapshot_threshold(config: &Settings, replica: &Replica) -> u64 {
 
 pub(super) fn last_doubled(replica: &Replica) -> u64 {
     replica.raft().snapshot().map_or(0, |(_, bytes)| bytes.saturating_mul(2))
+}
+
+/// The log bytes between snapshots while disk space is tight. Less than a segment would free nothing.
+pub(super) fn tight_threshold(config: &Settings, replica: &Replica) -> u64 {
+    config.storage.segment_bytes.max(replica.store().used_bytes() as u64 / 4)
 }

@@ -224,11 +224,20 @@ impl Subscriptions {
         }
         let watches = &mut self.watches;
         if watches.of_client(id) >= limits::CLIENT_WATCHES {
-            return Reply::Error("ERR too many watches of this client".into());
+            return Reply::Error(
+                format!("ERR too many watches of this client (at most {})", limits::CLIENT_WATCHES)
+                    .into(),
+            );
         }
         match watches.begin(now, id, watch.prefix, after) {
             true => Reply::Integer(after.signed()),
-            false => Reply::Error("ERR too many watches on this node".into()),
+            false => Reply::Error(
+                format!(
+                    "ERR too many watches on this node (at most {} MiB)",
+                    limits::WATCHES_BYTES >> 20
+                )
+                .into(),
+            ),
         }
     }
 }

@@ -49,7 +49,9 @@ impl Subscriptions {
     pub fn begin_monitor(&mut self, id: ClientId) -> Reply {
         let monitors = &mut self.monitors.clients;
         if monitors.len() >= limits::MONITORS && !monitors.contains(&id) {
-            return Reply::Error("ERR too many monitors on this node".into());
+            return Reply::Error(
+                format!("ERR too many monitors on this node (at most {})", limits::MONITORS).into(),
+            );
         }
         match monitors.insert(id) {
             true => Reply::OK,

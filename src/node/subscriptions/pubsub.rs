@@ -455,7 +455,11 @@ fn subscribe(
     let mut out = Vec::new();
     for name in args.iter().skip(1) {
         if !subscribers.begin(kind, id, name, end) {
-            return Reply::Error("ERR too many subscriptions on this node".into());
+            let (mib, patterns) = (limits::WATCHES_BYTES >> 20, limits::PATTERNS);
+            let limit = format!("at most {mib} MiB and {patterns} patterns");
+            return Reply::Error(
+                format!("ERR too many subscriptions on this node ({limit})").into(),
+            );
         }
         confirm(&mut out, protocol, kind.begun(), Some(name), subscribers.count(id));
     }

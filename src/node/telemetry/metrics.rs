@@ -30,6 +30,7 @@ pub struct ProcessMetrics<'a> {
     pub facts: Facts,
     pub commands: u64,
     pub misdirected: u64,
+    pub dropped_log_lines: u64,
     pub latencies: &'a Latencies,
 }
 
@@ -63,6 +64,8 @@ pub struct RaftMetrics<'a> {
     pub awaited_for_upgrade: Vec<ServerId>,
     pub lineage: Lineage,
     pub cluster_time: ClusterTime,
+    /// This node's wall clock minus `cluster_time`.
+    pub clock_skew_ms: i64,
     pub staleness: Duration,
     pub refused_messages: u64,
     pub malformed_messages: u64,

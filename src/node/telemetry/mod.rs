@@ -23,6 +23,7 @@ pub struct Telemetry {
     baseline: Facts,
     commands: u64,
     misdirected: u64,
+    dropped_log_lines: u64,
     slowlog: Slowlog,
 }
 
@@ -34,6 +35,7 @@ impl Telemetry {
             baseline: Facts::default(),
             commands: 0,
             misdirected: 0,
+            dropped_log_lines: 0,
             slowlog: Slowlog::default(),
         };
         telemetry.configure(settings);
@@ -66,6 +68,10 @@ impl Telemetry {
         self.misdirected += 1;
     }
 
+    pub fn set_dropped_log_lines(&mut self, count: u64) {
+        self.dropped_log_lines = count;
+    }
+
     pub fn slowlog(&mut self) -> &mut Slowlog {
         &mut self.slowlog
     }
@@ -94,6 +100,7 @@ impl Telemetry {
             facts,
             commands: self.commands,
             misdirected: self.misdirected,
+            dropped_log_lines: self.dropped_log_lines,
             latencies: &self.slowlog.latencies,
         }
     }

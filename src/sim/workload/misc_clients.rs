@@ -38,8 +38,14 @@ const PIPELINE: usize = 12;
 
 const SUBSCRIBE: &str = "SUBSCRIBE news";
 
-/// A value that is too long by a byte: the server says so when it hears the length, and hangs up.
+/// A command with a value one byte over the limit.
 const TOO_LONG_A_VALUE: &str = "SET v0 (a value too long)";
+/// Increments `debit` and `credit`, with more than `limits::TRANSACTION_WORK` of reads in between.
+const OVERSIZED_TRANSACTION: &str = "TXN (oversized)";
+/// One pipeline in this many has it.
+const OVERSIZED_IN: u64 = 100;
+/// Reads both counters, which must always be equal.
+const AUDIT: &str = "MGET debit credit";
 
 /// A command of values that are allowed, and that is too long with all of them: it is refused.
 const TOO_LONG_IN_ALL: &str = "MSET v0 (large) v1 (large)";
@@ -52,7 +58,8 @@ const LARGE_IN: u64 = 20;
 
 /// What they say: `K` is one of their keys, `V` a value, `B` a large one, `L` a lease, `N` a number up
 /// to 400, `H` a key that is too long by a byte.
-const COMMANDS: [&str; 55] = [
+const COMMANDS: [&str; 56] = [
+    AUDIT,
     "SET K B",
     "SET H V",
     "GET H",
@@ -127,6 +134,8 @@ pub(crate) struct Visitor {
     /// Pipelines so far: a time-out is for one of them.
     pipelines: u64,
     is_for_large: bool,
+    /// Not in runs that start under command set 1, which splits oversized transactions.
+    sends_oversized: bool,
     random: Xoshiro256PlusPlus,
 }
 
@@ -140,6 +149,7 @@ impl Visitor {
             said: Vec::new(),
             awaited: 0,
             pipelines: 0,
+            sends_oversized: settings.upgrades == 0,
             is_for_large: random.random_range(0..LARGE_IN) == 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
         };
@@ -163,6 +173,9 @@ impl Visitor {
         if self.is_for_large && self.random.random_range(0..TOO_LONG_IN) == 0 {
             let too_long = [TOO_LONG_A_VALUE, TOO_LONG_IN_ALL][self.random.random_range(0..2)];
             self.said.push(too_long.to_owned());
+        }
+        if self.random.random_range(0..OVERSIZED_IN) == 0 && self.sends_oversized {
+            self.said.push(OVERSIZED_TRANSACTION.to_owned());
         }
         let mut out = Vec::new();
         self.said.iter().for_each(|line| encode(line, &mut out));
@@ -188,11 +201,17 @@ impl Visitor {
 
 /// One command as bytes.
 fn encode(line: &str, out: &mut Vec<u8>) {
+    let value;
     let words: Vec<&[u8]> = match line {
         TOO_LONG_A_VALUE => {
-            let length = limits::VALUE_BYTES + 1;
-            let head = format!("*3\r\n$3\r\nSET\r\n$2\r\nv0\r\n${length}\r\n");
-            return out.extend_from_slice(head.as_bytes());
+            value = vec![b'9'; limits::VALUE_BYTES + 1];
+            vec![b"SET", b"v0", &value]
+        }
+        OVERSIZED_TRANSACTION => {
+            let reads =
+                "THEN 2 BITCOUNT pad ".repeat(2 + (limits::TRANSACTION_WORK >> 16) as usize);
+            let body = format!("THEN 4 SETRANGE pad 65535 x {reads}THEN 2 DEL pad");
+            return encode(&format!("TXN THEN 2 INCR debit {body} THEN 2 INCR credit"), out);
         }
         TOO_LONG_IN_ALL => {
             let large = &[b'9'; limits::COMMAND_BYTES / 2];
@@ -220,6 +239,17 @@ fn is_refused(line: &str, value: &Value) -> bool {
     let is_queued = has_long_key && *value == Value::Simple("QUEUED".to_owned());
     assert!(is_refused || is_queued, "bounded: {shown} is answered {value:?}");
     is_refused
+}
+
+/// Checks that no reply shows one write of the oversized transaction without the other.
+fn check_atomic(line: &str, value: &Value) {
+    let Value::Array(parts) = value else { return };
+    let counters = match (line, parts.last()) {
+        (AUDIT, _) => parts,
+        (OVERSIZED_TRANSACTION, Some(Value::Array(replies))) => replies,
+        _ => return,
+    };
+    assert_eq!(counters.first(), counters.last(), "linearizable: a transaction was split");
 }
 
 impl World {
@@ -309,6 +339,7 @@ impl World {
             // takes its place here.
             let line = &said[said.len() - visitor.awaited];
             visitor.awaited -= 1;
+            check_atomic(line, &value);
             too_long_refused += u64::from(is_refused(line, &value));
         }
         *self.strikes.entry("too-long-refused").or_default() += too_long_refused;

@@ -168,6 +168,16 @@ pub struct Done {
 
 /// A filesystem. All methods but `submit` and `reap` block.
 pub trait Disk {
+    /// The bytes available on the filesystem of `directory`, if known.
+    fn free_bytes(&mut self, _directory: &Path) -> Option<u64> {
+        None
+    }
+
+    /// Whether a removed file may still be read through a hard link or another descriptor.
+    fn is_shared(&mut self, _file: FileId) -> bool {
+        false
+    }
+
     /// Makes a directory, durably, with its parents; none is made where it exists.
     fn create_directory(&mut self, path: &Path) -> Result<(), DiskError>;
     /// The names in a directory, in any order.

@@ -311,6 +311,15 @@ fn kind_of(kind: fs::FileType) -> FileKind {
 }
 
 impl Disk for RealDisk {
+    fn free_bytes(&mut self, directory: &Path) -> Option<u64> {
+        let space = rustix::fs::statvfs(directory).ok().filter(|space| space.f_blocks > 0)?;
+        Some(space.f_bavail.saturating_mul(space.f_frsize))
+    }
+
+    fn is_shared(&mut self, file: FileId) -> bool {
+        !crate::sys::files::is_last_reference(&self.files[file.0].file)
+    }
+
     fn create_directory(&mut self, path: &Path) -> Result<(), DiskError> {
         make_directory(path)
     }

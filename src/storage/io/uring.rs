@@ -33,6 +33,9 @@ use crate::storage::error::DiskError;
 /// Slots of the ring: each of the eight operations that may be under way takes at most two.
 const ENTRIES: u32 = 16;
 
+/// rustix's `OFlags::DSYNC` has the value of `O_SYNC` on its raw backend.
+const DSYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
+
 /// What a new file may be used for, before the process's mask: as std has it.
 const NEW_FILE_MODE: u32 = 0o666;
 
@@ -114,7 +117,7 @@ impl Direct {
             Err(error) => return Err(error),
         };
         let direct = if unsynced.is_some() { OFlags::DIRECT } else { OFlags::empty() };
-        let synced = Arc::new(open(direct | OFlags::DSYNC)?);
+        let synced = Arc::new(open(direct | DSYNC)?);
         let device = device(&synced);
         let has_device = device.as_ref().is_some_and(|device| Path::new(device).exists());
         let writes_through =
@@ -157,11 +160,15 @@ fn device(file: &File) -> Option<String> {
     Some(format!("/sys/dev/block/{major}:{minor}"))
 }
 
-/// Whether the device has write-through writes (FUA). Where nothing says so, it has not.
+/// Whether one write is durable without a flush: the device has FUA, or no volatile cache.
 fn writes_through(device: &str) -> bool {
-    // A partition has no queue of its own, but its disk above it has.
-    ["queue/fua", "../queue/fua"].iter().any(|queue| {
-        std::fs::read_to_string(format!("{device}/{queue}")).is_ok_and(|fua| fua.trim() == "1")
+    // A partition has no queue of its own, but its disk has.
+    ["queue", "../queue"].iter().any(|queue| {
+        let is = |name: &str, value: &str| {
+            std::fs::read_to_string(format!("{device}/{queue}/{name}"))
+                .is_ok_and(|text| text.trim() == value)
+        };
+        is("fua", "1") || is("write_cache", "write through")
     })
 }
 
@@ -494,10 +501,21 @@ mod tests {
         let path = directory.path().join("segment");
         File::create(&path).unwrap();
         let direct = Direct::open(&path).unwrap();
-        let is_synced =
-            |file: &File| rustix::fs::fcntl_getfl(file).unwrap().contains(OFlags::DSYNC);
+        let is_synced = |file: &File| rustix::fs::fcntl_getfl(file).unwrap().contains(DSYNC);
         assert!(is_synced(&direct.synced));
         assert!(direct.unsynced.as_ref().is_none_or(|file| !is_synced(file)));
+    }
+
+    #[test]
+    fn device_without_a_volatile_cache_needs_no_fua() {
+        let device = tempfile::tempdir().unwrap();
+        let queue = device.path().join("queue");
+        std::fs::create_dir(&queue).unwrap();
+        std::fs::write(queue.join("fua"), "0\n").unwrap();
+        for (cache, expected) in [("write back\n", false), ("write through\n", true)] {
+            std::fs::write(queue.join("write_cache"), cache).unwrap();
+            assert_eq!(writes_through(device.path().to_str().unwrap()), expected);
+        }
     }
 
     #[test]

@@ -137,7 +137,12 @@ impl Sweep {
             }
             (Step::Names, Some(file)) => {
                 result?;
-                self.release(disk, file, 0)
+                // Punching holes would zero a backup that links to the file or is reading it.
+                if disk.is_shared(file) {
+                    self.end_first(disk)
+                } else {
+                    self.release(disk, file, 0)
+                }
             }
             (Step::Release { through }, Some(file)) => match result {
                 // The filesystem can't, or has no space to note it: what is left goes at once.

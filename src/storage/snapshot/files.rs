@@ -151,7 +151,7 @@ impl Snapshots {
     }
 
     /// Those before the newest `wanted` are no longer wanted.
-    fn drop_surplus(&mut self, wanted: usize) {
+    pub(crate) fn drop_surplus(&mut self, wanted: usize) {
         let surplus = self.kept.len().saturating_sub(wanted);
         for old in self.kept.drain(..surplus) {
             self.sweep.push(catalog::path(&self.directory, old.id), old.length, old.file);

@@ -137,6 +137,15 @@ impl Ahead {
             return Ok(());
         }
         let capacity = self.segment_bytes.max(needed.next_multiple_of(FIRST_RECORD));
+        // Leave space for a small snapshot, or deleting the data could never free the log.
+        if disk.free_bytes(&self.log).is_some_and(|free| free < capacity + self.segment_bytes / 8) {
+            self.starve(&DiskError::new(
+                "allocate",
+                &self.log,
+                std::io::ErrorKind::StorageFull.into(),
+            ));
+            return Ok(());
+        }
         let made = match segment::allocate(disk, &self.log, number, capacity) {
             Err(StorageError::Disk(error)) if error.is_full() => {
                 self.starve(&error);

@@ -51,6 +51,8 @@ pub struct Writer {
     written_state: Option<HardState>,
     /// Something gathered could not be written yet: it is tried again when something has ended.
     owed: bool,
+    /// Whether the last write holds data, so that its corruption would look like a torn write.
+    is_unsealed: bool,
 }
 
 /// One [`LogWrite`] that waits for its disk write.
@@ -97,6 +99,7 @@ impl Writer {
             gathered_state: recovered.hard_state,
             written_state: recovered.hard_state,
             owed: false,
+            is_unsealed: !recovered.is_sealed && recovered.last_write > 0,
         }
     }
 
@@ -220,6 +223,7 @@ impl Writer {
         });
         self.tail = next_tail;
         self.position = end;
+        self.is_unsealed = matches!(purpose, UnderWay::Log { .. });
         self.under_way = Some(purpose);
         let write_end = block + blocks.blocks().len() as u64;
         let operation = Operation::WriteDurable { file: self.current.file, offset: block, blocks };
@@ -406,6 +410,22 @@ impl Writer {
         }
         self.write(disk, vec![Body::Seal(boot)], UnderWay::Seal)?;
         Ok(true)
+    }
+
+    /// Follows the last write with a seal of boot 0, which proves to recovery that the write was
+    /// complete. Unlike the seal of a clean stop, it allows further writes.
+    pub fn seal_if_idle(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
+        let is_idle = self.under_way.is_none() && self.gathered.is_empty();
+        let fits = self.position > FIRST_RECORD
+            && self.position + END_BYTES <= self.current.promised.min(self.current.capacity);
+        if self.is_unsealed && is_idle && fits {
+            self.write(disk, vec![Body::Seal(Boot::ZERO)], UnderWay::Seal)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.ahead.segment_bytes()
     }
 
     /// Makes the current segment's bytes durable once more, all of them.

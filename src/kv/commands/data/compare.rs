@@ -105,8 +105,8 @@ fn parse_cas(args: Args<'_>) -> Result<Cas<'_>, CommandError> {
 
 fn cas(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let Cas { key, old, new, lifetime } = parse_cas(args)?;
-    let clock = context.store.clock();
-    let deadline = lifetime.map(|lifetime| lifetime.deadline(clock, "cas")).transpose()?;
+
+    let deadline = lifetime.map(|lifetime| lifetime.deadline(context.store, "cas")).transpose()?;
     match context.store.get(key) {
         None => Ok(NO_KEY),
         Some(item) if item.value != old => Ok(OTHER_VALUE),

@@ -6,6 +6,7 @@ use crate::kv::commands::{
     Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext,
 };
 use crate::kv::error::CommandError;
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -197,12 +198,12 @@ impl Lifetime {
     /// The deadline of a value that is set at `clock`.
     pub(in crate::kv) fn deadline(
         self,
-        clock: ClusterTime,
+        store: &Store,
         command: &'static str,
     ) -> Result<ClusterTime, CommandError> {
         let deadline = match self {
-            Lifetime::For(duration_ms) => signed(clock).checked_add(duration_ms),
-            Lifetime::Until(time_ms) => Some(time_ms),
+            Lifetime::For(duration_ms) => signed(store.clock()).checked_add(duration_ms),
+            Lifetime::Until(time_ms) => Some(store.cluster_time(time_ms)),
         };
         let deadline = deadline.ok_or(CommandError::InvalidExpire(command))?;
         Ok(ClusterTime(u64::try_from(deadline).unwrap_or(0)))
@@ -299,7 +300,8 @@ fn expire_at(
     unit: Unit,
     command: &'static str,
 ) -> Result<Reply, CommandError> {
-    let (when, conditions) = parse_expire(args, unit, command)?;
+    let (unix_ms, conditions) = parse_expire(args, unit, command)?;
+    let when = context.store.cluster_time(unix_ms);
     expire(context, args, when, conditions)
 }
 
@@ -348,7 +350,9 @@ fn expire_time(
     Ok(Reply::Integer(match item.map(|item| item.deadline) {
         None => -2,
         Some(None) => -1,
-        Some(Some(deadline)) => i64::try_from(shown(deadline.0)).unwrap_or(i64::MAX),
+        Some(Some(deadline)) => {
+            i64::try_from(shown(context.store.unix_time(deadline))).unwrap_or(i64::MAX)
+        }
     }))
 }
 

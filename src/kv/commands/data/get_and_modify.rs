@@ -112,7 +112,7 @@ fn parse_getex(args: Args<'_>) -> Result<NewExpiry, CommandError> {
 fn getex(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let expiry = parse_getex(args)?;
     let key = args.get(1).unwrap_or_default();
-    let clock = context.store.clock();
+
     let Some(item) = context.store.get(key) else {
         return Ok(Reply::Nil);
     };
@@ -122,7 +122,7 @@ fn getex(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comman
         NewExpiry::Persist if item.deadline.is_none() => {}
         NewExpiry::Persist => drop(context.store.set_deadline(key, None)),
         NewExpiry::Set(lifetime) => {
-            let deadline = lifetime.deadline(clock, "getex")?;
+            let deadline = lifetime.deadline(context.store, "getex")?;
             context.store.set_deadline(key, Some(deadline));
         }
     }

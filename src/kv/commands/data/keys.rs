@@ -1,5 +1,6 @@
 //! Generic Redis key commands: DEL, UNLINK, EXISTS, TOUCH, DBSIZE, FLUSHALL, FLUSHDB.
 
+use super::chunked;
 use super::strings::MANY_KEYS;
 use crate::kv::commands::{
     Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
@@ -47,7 +48,9 @@ const FLUSH: Command = Command {
 };
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command { name: "del", code: 3, ..DELETE }.replies("The number of keys deleted."),
+    Command { name: "del", code: 3, ..DELETE }
+        .replies("The number of keys deleted.")
+        .sliced(chunked::run),
     Command {
         name: "unlink",
         code: 47,
@@ -56,9 +59,11 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..DELETE
     }
     .replies("The number of keys deleted.")
+    .sliced(chunked::run)
     .differs("DEL frees memory as lazily as UNLINK."),
     Command { name: "exists", code: 4, ..EXISTS }
-        .replies("The number of keys that exist; a key given twice counts twice."),
+        .replies("The number of keys that exist; a key given twice counts twice.")
+        .sliced(chunked::run),
     Command {
         name: "touch",
         code: 48,
@@ -67,6 +72,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..EXISTS
     }
     .replies("The number of keys that exist.")
+    .sliced(chunked::run)
     .differs("Access times are not tracked."),
     Command {
         name: "dbsize",

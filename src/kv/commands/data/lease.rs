@@ -45,12 +45,11 @@ const SUBCOMMANDS: &[Spec] = &[
     .replies("The lease ID: the one requested, or a new one.")
     .errors(
         "`ERR invalid expire time in 'lease|grant' command`, `ERR there is a lease of that \
-         number`, `ERR too many leases` (65,536)",
+         number`, `ERR too many leases (at most 65536)`",
     )
     .differs(
         "Not in Redis. The lease expires by the cluster clock, and all its keys expire with it \
-         atomically. It is extended by any leaderless period of a second or more, during which it \
-         could not be renewed.",
+         atomically. It is extended by the time in which the cluster could not accept a keepalive.",
     ),
     Command {
         name: "lease|keepalive",
@@ -149,7 +148,7 @@ fn parse_grant(args: Args<'_>) -> Result<(Lifetime, u64, Option<LeaseId>), Comma
 
 fn grant(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let (lifetime, ttl_ms, id) = parse_grant(args)?;
-    let deadline = lifetime.deadline(context.store.clock(), "lease|grant")?;
+    let deadline = lifetime.deadline(context.store, "lease|grant")?;
     context.store.grant_lease(id, ttl_ms, deadline).map(number)
 }
 

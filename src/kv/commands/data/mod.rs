@@ -1,6 +1,7 @@
 //! Commands that read or write the store. Each file declares its commands beside their handlers.
 
 pub mod bits;
+mod chunked;
 pub mod compare;
 pub mod counters;
 pub(super) mod decimal;

@@ -6,9 +6,11 @@
 use byteorder::{ByteOrder, LittleEndian};
 
 use crate::kv::commands;
+use crate::kv::commands::dispatch::{Executor, Resume, SliceResult};
 use crate::kv::commands::{
     Command, Flags, Group, Handler, ROW, Spec, WriteContext, commands_of, dispatch, manual,
 };
+use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::state::sessions::Verdict;
 use crate::limits;
@@ -136,7 +138,8 @@ pub(in crate::kv) const INTERNAL: &[Spec] = &[
         handler: Handler::Write { check: |_| Ok(()), apply },
         ..SESSION
     }
-    .spec(),
+    .spec()
+    .sliced(run),
     Command {
         name: "session|grows",
         code: 93,
@@ -144,7 +147,8 @@ pub(in crate::kv) const INTERNAL: &[Spec] = &[
         handler: Handler::Write { check: |_| Ok(()), apply },
         ..SESSION
     }
-    .spec(),
+    .spec()
+    .sliced(run),
 ];
 
 /// Session, number, the lowest number awaited, and the command's code.
@@ -212,13 +216,33 @@ fn unpack(args: Args<'_>) -> Option<(SessionMark, BatchCommand<'_>)> {
 }
 
 fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+    dispatch::run_whole(run, &INTERNAL[0], Executor::for_log(context.store, Until::UNLIMITED), args)
+}
+
+fn run(
+    executor: &mut Executor<'_>,
+    _: &'static Spec,
+    args: Args<'_>,
+    resume: &mut Resume,
+) -> SliceResult {
     // What a log from elsewhere may hold and no gateway of ours sends.
     let (mark, command) = unpack(args).ok_or(CommandError::Syntax)?;
-    let now = context.store.clock();
-    Ok(match context.store.sessions.admit(mark, now) {
+    let store = executor.store_mut()?;
+    let verdict = match resume {
+        Some(_) => Verdict::Next,
+        None => store.sessions.admit(mark, store.clock()),
+    };
+    Ok(Some(match verdict {
         Verdict::Next => {
-            let reply = run(context, command).unwrap_or_else(|error| error.reply());
-            context.store.sessions.keep(mark.session, &reply);
+            // The wrapper has no progress of its own.
+            let reply = match commands::spec_by_code(command.code) {
+                Some(spec) if spec.command.is_write() && !is_in_session(command.code) => {
+                    executor.run(spec, command.args, resume)
+                }
+                _ => Some(CommandError::Syntax.reply()),
+            };
+            let Some(reply) = reply else { return Ok(None) };
+            executor.store_mut()?.sessions.keep(mark.session, &reply);
             reply
         }
         Verdict::Kept(reply) => reply,
@@ -231,16 +255,7 @@ fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comman
             Reply::Error(text.into())
         }
         Verdict::Over => Reply::Error(SESSION_OVER.into()),
-    })
-}
-
-fn run(context: &mut WriteContext<'_>, command: BatchCommand<'_>) -> Result<Reply, CommandError> {
-    match commands::by_code(command.code) {
-        Some(row) if row.is_write() && !is_in_session(row.code) => {
-            dispatch::execute(context.store, row, command.args)
-        }
-        _ => Err(CommandError::Syntax),
-    }
+    }))
 }
 
 /// What a client calls the session that it opens, so that it may say so again.

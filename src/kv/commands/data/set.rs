@@ -190,7 +190,7 @@ pub(in crate::kv) fn apply(
     let deadline = match set.expiry {
         Expiry::Clear => None,
         Expiry::Keep => before.and_then(|item| item.deadline),
-        Expiry::Set(lifetime) => Some(lifetime.deadline(context.store.clock(), "set")?),
+        Expiry::Set(lifetime) => Some(lifetime.deadline(context.store, "set")?),
     };
     let holds = set.condition.holds(before);
     let reply = match (set.get, holds) {

@@ -5,10 +5,12 @@
 use bytes::Bytes;
 
 use super::expiry::{Lifetime, Unit};
-use super::{keys, set};
+use super::{chunked, keys, set};
 use crate::config::NotifyFlags;
+use crate::kv::commands::dispatch::{Executor, Progress, Resume, SliceResult};
 use crate::kv::commands::{
     Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
+    spec_by_code,
 };
 use crate::kv::error::CommandError;
 use crate::limits;
@@ -16,6 +18,9 @@ use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 
 const STRING: Command = Command { group: Group::String, ..ROW };
+
+/// MSET's code in the log.
+const MSET: u16 = 6;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
@@ -68,11 +73,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..STRING
     }
     .replies("An array of values, with nil for each missing key.")
+    .sliced(chunked::run)
     .errors("`ERR the values exceed 16 MiB together: ask for fewer keys`")
     .differs("All keys are read atomically. The reply is limited to 16 MiB."),
     Command {
         name: "mset",
-        code: 6,
+        code: MSET,
         arity: -3,
         flags: Flags::WRITE.and(Flags::DENYOOM),
         keys: Keys::all(2, &["OW", "update"]),
@@ -85,6 +91,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..STRING
     }
     .replies(manual::OK)
+    .sliced(chunked::run)
     .differs("At most 12 MiB in one command."),
     Command {
         name: "setnx",
@@ -148,7 +155,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Write { check: |args| check_pairs(args, "msetnx"), apply: msetnx },
         ..STRING
     }
-    .replies("1 if all keys were set; 0 if any already exists, in which case none is set."),
+    .replies("1 if all keys were set; 0 if any already exists, in which case none is set.")
+    .sliced(msetnx_sliced),
     Command {
         name: "append",
         code: 8,
@@ -221,6 +229,34 @@ fn msetnx(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comma
     Ok(Reply::Integer(1))
 }
 
+/// Checks all keys, then continues as MSET.
+fn msetnx_sliced(
+    executor: &mut Executor<'_>,
+    spec: &'static Spec,
+    args: Args<'_>,
+    resume: &mut Resume,
+) -> SliceResult {
+    if chunked::is_small(executor, args) {
+        return executor.call(spec, args).map(Some);
+    }
+    let mut progress = Progress::take(resume);
+    let mut rest = progress.rest_of(args.behind(1));
+    while let Some(key) = rest.get(0) {
+        if executor.store().contains(key) {
+            return Ok(Some(Reply::Integer(0)));
+        }
+        rest = rest.behind(2);
+        if executor.is_spent() {
+            return progress.pause(rest, resume);
+        }
+    }
+    let mset = spec_by_code(MSET).expect("it is declared above");
+    match chunked::run(executor, mset, args, &mut progress.inner)? {
+        Some(_) => Ok(Some(Reply::Integer(1))),
+        None => progress.pause(rest, resume),
+    }
+}
+
 fn lifetime(args: Args<'_>, unit: Unit, command: &'static str) -> Result<Lifetime, CommandError> {
     Lifetime::relative(args.get(2).unwrap_or_default(), unit, command)
 }
@@ -231,7 +267,7 @@ fn setex(
     unit: Unit,
     command: &'static str,
 ) -> Result<Reply, CommandError> {
-    let deadline = lifetime(args, unit, command)?.deadline(context.store.clock(), command)?;
+    let deadline = lifetime(args, unit, command)?.deadline(context.store, command)?;
     let value = args.get(3).ok_or(CommandError::WrongArity(command))?;
     context.store.set(args.get(1).unwrap_or_default(), value, Some(deadline));
     Ok(Reply::OK)

@@ -3,21 +3,23 @@
 //! The watched keys, their revisions and the queued commands are encoded as one command. It runs at
 //! one log position, or as a single read if it contains no writes.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
 use crate::kv::commands;
+use crate::kv::commands::dispatch::{Executor, Progress, Resume, SliceResult};
 use crate::kv::commands::{
     Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext,
     dispatch, manual,
 };
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
-use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::args::{Args, push_arg};
+use crate::proto::kept_reply::stable_size;
 use crate::proto::reply::Reply;
 use crate::testing::{Mutation, is_on};
 use crate::types::Revision;
@@ -57,8 +59,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .errors("`ERR EXEC without MULTI`, `EXECABORT ...`")
     .differs(
         "A transaction is one log entry, so it is atomic even if nodes fail. It cannot contain \
-         CLIENT REPLY, SUBSCRIBE or similar commands. Once it has read and written 16 MiB, each \
-         remaining command returns an error and is not executed.",
+         CLIENT REPLY, SUBSCRIBE or similar commands. Once its replies exceed 64 MiB, remaining \
+         reads return an error; all writes are still executed.",
     ),
     Command {
         name: "discard",
@@ -82,7 +84,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..TRANSACTION
     }
     .replies(manual::OK)
-    .errors("`ERR WATCH inside MULTI is not allowed`, `ERR a client watches 16384 keys at most`")
+    .errors("`ERR WATCH inside MULTI is not allowed`, `ERR a client watches 65536 keys at most`")
     .differs(
         "Keys are watched by revision: setting a key to its current value counts as a change.",
     ),
@@ -105,7 +107,8 @@ pub(in crate::kv) const INTERNAL: &[Spec] = &[
         handler: Handler::Read { check: |_| Ok(()), run: read },
         ..TRANSACTION
     }
-    .spec(),
+    .spec()
+    .sliced(run),
     Command {
         name: "exec|writes",
         code: 62,
@@ -113,7 +116,8 @@ pub(in crate::kv) const INTERNAL: &[Spec] = &[
         handler: Handler::Write { check: |_| Ok(()), apply },
         ..TRANSACTION
     }
-    .spec(),
+    .spec()
+    .sliced(run),
     Command {
         name: "exec|grows",
         code: 63,
@@ -121,7 +125,8 @@ pub(in crate::kv) const INTERNAL: &[Spec] = &[
         handler: Handler::Write { check: |_| Ok(()), apply },
         ..TRANSACTION
     }
-    .spec(),
+    .spec()
+    .sliced(run),
 ];
 
 /// What a transaction does to the store.
@@ -216,44 +221,31 @@ fn number(arg: Option<&[u8]>) -> Result<u64, CommandError> {
     arg.filter(|arg| arg.len() == 8).map(LittleEndian::read_u64).ok_or_else(malformed)
 }
 
-/// The commands, if every watched key is as it was, else nothing.
-fn unpack<'a>(
-    args: Args<'a>,
-    revision_of: impl Fn(&[u8]) -> Revision,
-) -> Result<Option<Vec<(u16, Args<'a>)>>, CommandError> {
-    let mut holds = true;
-    let ignores_watch = is_on(Mutation::ExecIgnoresWatch);
-    let commands = take_apart(args, |key, revision| {
-        holds &= revision_of(key) == revision || ignores_watch;
-        holds &= !is_on(Mutation::ExecDiscardsAtWill) || !revision.0.is_multiple_of(3);
-    })?;
-    Ok(holds.then_some(commands))
-}
-
-/// Calls each watched key with its revision, then returns the commands.
-fn take_apart(
+/// Calls `watched` with each watched key and its revision, and returns the arguments after them.
+fn skip_watched(
     args: Args<'_>,
     mut watched: impl FnMut(&[u8], Revision),
-) -> Result<Vec<(u16, Args<'_>)>, CommandError> {
-    let mut words = args.iter().skip(1);
-    let mut passed = 2;
-    for _ in 0..number(words.next())? {
-        let key = words.next().ok_or_else(malformed)?;
-        watched(key, Revision(number(words.next())?));
-        passed += 2;
+) -> Result<Args<'_>, CommandError> {
+    let mut rest = args.behind(2);
+    for _ in 0..number(args.get(1))? {
+        watched(rest.get(0).ok_or_else(malformed)?, Revision(number(rest.get(1))?));
+        rest = rest.behind(2);
     }
-    let mut rest = args.behind(passed);
-    let mut commands = Vec::new();
-    while let Some(head) = rest.get(0) {
-        if head.len() != 6 {
-            return Err(malformed());
-        }
-        let count = LittleEndian::read_u32(&head[2..]) as usize;
-        let command = rest.behind(1).first(count).ok_or_else(malformed)?;
-        commands.push((LittleEndian::read_u16(head), command));
-        rest = rest.behind(1 + count);
-    }
-    Ok(commands)
+    Ok(rest)
+}
+
+/// Takes the next command's code and arguments from `rest`; `None` at the end or if malformed.
+fn next_command<'a>(rest: &mut Args<'a>) -> Option<(u16, Args<'a>)> {
+    let head = rest.get(0).filter(|head| head.len() == 6)?;
+    let count = LittleEndian::read_u32(&head[2..]) as usize;
+    let command = rest.behind(1).first(count)?;
+    *rest = rest.behind(1 + count);
+    Some((LittleEndian::read_u16(head), command))
+}
+
+fn commands_in(args: Args<'_>) -> impl Iterator<Item = (u16, Args<'_>)> {
+    let mut rest = skip_watched(args, |_, _| {}).ok();
+    std::iter::from_fn(move || next_command(rest.as_mut()?))
 }
 
 /// Calls each command of a transaction that was carried out with its reply. `args` are those of
@@ -263,53 +255,109 @@ pub(in crate::kv) fn each_reply<'a>(
     reply: &mut Reply,
     call: &mut dyn FnMut(u16, Args<'a>, &mut Reply),
 ) {
-    if let (Reply::Array(replies), Ok(commands)) = (reply, take_apart(args, |_, _| {})) {
-        commands.into_iter().zip(replies).for_each(|((code, args), reply)| call(code, args, reply));
+    if let Reply::Array(replies) = reply {
+        commands_in(args).zip(replies).for_each(|((code, args), reply)| call(code, args, reply));
     }
 }
 
 fn read(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    let Some(commands) = unpack(args, |key| context.store.revision_of(key))? else {
-        return Ok(Reply::NilArray);
-    };
-    let until = allowance(context.store);
-    let run = |(code, args): (u16, Args<'_>)| {
-        may_go_on(context.store, until)?;
-        match commands::by_code(code).map(|row| row.handler) {
-            Some(Handler::Read { run, .. }) if !is_composite(code) => run(context, args),
-            _ if code == ANSWERED => answered(args),
-            _ => Err(malformed()),
-        }
-    };
-    Ok(replies(commands.into_iter().map(run)))
+    dispatch::run_whole(run, &INTERNAL[0], Executor::for_read(context, Until::UNLIMITED), args)
 }
 
 fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    let Some(commands) = unpack(args, |key| context.store.revision_of(key))? else {
-        return Ok(Reply::NilArray);
-    };
-    let until = allowance(context.store);
-    let run = |(code, args): (u16, Args<'_>)| {
-        may_go_on(context.store, until)?;
-        match commands::by_code(code) {
-            Some(row) if !is_composite(code) => dispatch::execute(context.store, row, args),
-            _ if code == ANSWERED => answered(args),
-            _ => Err(malformed()),
+    dispatch::run_whole(run, &INTERNAL[1], Executor::for_log(context.store, Until::UNLIMITED), args)
+}
+
+fn run(
+    executor: &mut Executor<'_>,
+    _: &'static Spec,
+    args: Args<'_>,
+    resume: &mut Resume,
+) -> SliceResult {
+    let mut progress = Progress::take(resume);
+    let mut rest = progress.rest_of(args);
+    if progress.holds.is_none() {
+        let mut holds = true;
+        rest = skip_watched(args, |key, revision| {
+            holds &=
+                executor.store().revision_of(key) == revision || is_on(Mutation::ExecIgnoresWatch);
+            holds &= !is_on(Mutation::ExecDiscardsAtWill) || !revision.0.is_multiple_of(3);
+        })?;
+        let mut unparsed = rest;
+        while next_command(&mut unparsed).is_some() {}
+        if !unparsed.is_empty() {
+            return Err(malformed());
         }
-    };
-    Ok(replies(commands.into_iter().map(run)))
+        if !holds {
+            return Ok(Some(Reply::NilArray));
+        }
+        progress.holds = Some(true);
+    }
+    run_body(executor, progress, rest, resume, |rest| {
+        let (code, args) = next_command(rest)?;
+        Some(match commands::spec_by_code(code) {
+            Some(spec) if !is_composite(code) => Statement::Run(spec, args),
+            _ if code == ANSWERED => {
+                Statement::Answered(answered(args).unwrap_or_else(|error| error.reply()))
+            }
+            _ => Statement::Answered(malformed().reply()),
+        })
+    })
 }
 
-/// How far a transaction may go that begins now.
-pub(in crate::kv) fn allowance(store: &Store) -> Until {
-    store.work().until(limits::TRANSACTION_WORK)
+/// One step of a transaction.
+pub(super) enum Statement<'a> {
+    Run(&'static Spec, Args<'a>),
+    Answered(Reply),
 }
 
-/// A transaction is one moment, and nobody else is served meanwhile: what would make it long is
-/// refused, on every node alike. It also bounds the memory of the replies.
-pub(in crate::kv) fn may_go_on(store: &Store, until: Until) -> Result<(), CommandError> {
-    if store.work().is_over(until) { Err(CommandError::TransactionTakesLong) } else { Ok(()) }
+/// Runs the statements that `next` takes from `rest`, and returns an array of their replies.
+///
+/// As in Redis, an error does not stop the statements after it. No resource limit skips a write,
+/// except under command set 1, whose logs must replay as they first ran.
+pub(super) fn run_body<'a>(
+    executor: &mut Executor<'_>,
+    mut progress: Progress,
+    mut rest: Args<'a>,
+    resume: &mut Resume,
+    next: impl Fn(&mut Args<'a>) -> Option<Statement<'a>>,
+) -> SliceResult {
+    let is_legacy = executor.is_legacy();
+    let legacy_limit = executor.store().work().until(limits::TRANSACTION_WORK);
+    loop {
+        let current = rest;
+        let Some(statement) = next(&mut rest) else {
+            return Ok(Some(Reply::Array(progress.replies)));
+        };
+        let is_full = !is_legacy && progress.total > limits::TRANSACTION_REPLY_BYTES;
+        let reply = match statement {
+            _ if is_legacy && executor.store().work().is_over(legacy_limit) => {
+                CommandError::TransactionTakesLong.reply()
+            }
+            Statement::Answered(reply) => reply,
+            Statement::Run(spec, _) if is_full && !spec.command.is_write() => REPLY_DROPPED,
+            Statement::Run(spec, args) => match executor.run(spec, args, &mut progress.inner) {
+                None => return progress.pause(current, resume),
+                Some(Reply::Bulk(_) | Reply::Array(_)) if is_full => REPLY_DROPPED,
+                Some(reply) => reply,
+            },
+        };
+        progress.total += stable_size(&reply);
+        progress.replies.push(reply);
+        if !is_legacy {
+            // Some commands, such as PUBLISH, touch no key.
+            executor.store().work().add(limits::PASSED_WORK);
+        }
+        if executor.is_spent() && !rest.is_empty() {
+            return progress.pause(rest, resume);
+        }
+    }
 }
+
+const REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
+    "ERR reply dropped: the transaction's replies exceed 64 MiB; all its writes were executed",
+));
+const _: () = assert!(limits::TRANSACTION_REPLY_BYTES == 64 << 20, "REPLY_DROPPED names it");
 
 /// Whether this is a transaction, which is never part of one.
 pub(in crate::kv) fn is_composite(code: u16) -> bool {
@@ -322,7 +370,7 @@ pub(in crate::kv) fn each_command(
     call: &mut dyn FnMut(&'static Command, Args<'_>),
 ) {
     // One that is malformed is answered with an error, which nobody keeps.
-    for (code, args) in take_apart(args, |_, _| {}).unwrap_or_default() {
+    for (code, args) in commands_in(args) {
         if let Some(row) = commands::by_code(code).filter(|_| !is_composite(code)) {
             call(row, args);
         }
@@ -332,9 +380,4 @@ pub(in crate::kv) fn each_command(
 fn answered(args: Args<'_>) -> Result<Reply, CommandError> {
     let encoded = args.get(0).ok_or_else(malformed)?;
     Ok(Reply::Encoded(Bytes::copy_from_slice(encoded)))
-}
-
-/// One that fails does not keep the others from being done, as in Redis.
-fn replies(results: impl Iterator<Item = Result<Reply, CommandError>>) -> Reply {
-    Reply::Array(results.map(|result| result.unwrap_or_else(|error| error.reply())).collect())
 }

@@ -4,12 +4,14 @@
 //! commands. Like every write, it is applied exactly once.
 
 use super::scan;
-use super::transaction::{allowance, may_go_on};
+use super::transaction::{Statement, run_body};
 use crate::kv::commands;
+use crate::kv::commands::dispatch::{Executor, Progress, Resume, SliceResult};
 use crate::kv::commands::{
     Access, Command, Flags, Group, Handler, Keys, ROW, Spec, Target, Visitor, WriteContext,
     dispatch, manual,
 };
+use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::state::store::Store;
 use crate::proto::args::Args;
@@ -40,6 +42,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
     "`[1, [reply, ...]]` for the THEN commands if all comparisons hold, otherwise `[0, [reply, \
          ...]]` for the ELSE commands. In the request, each command is preceded by its word count.",
 )
+.sliced(run)
 .errors(
     "`ERR syntax error`, `ERR Command not allowed inside a transaction`, or a nested command's \
          validation error. Nothing is executed in these cases.",
@@ -68,46 +71,52 @@ impl Compare<'_> {
     }
 }
 
-/// A TXN as it was sent.
-#[derive(Default)]
-struct Txn<'a> {
-    compares: Vec<Compare<'a>>,
-    then: Vec<Args<'a>>,
-    otherwise: Vec<Args<'a>>,
+/// One clause of a TXN.
+enum Clause<'a> {
+    If(Compare<'a>),
+    /// A command, and whether it follows THEN rather than ELSE.
+    Branch(bool, Args<'a>),
 }
 
-/// Takes the words apart; says nothing of the commands in it.
-fn parse(args: Args<'_>) -> Result<Txn<'_>, CommandError> {
-    let mut txn = Txn::default();
+/// Takes the next clause from `rest`, without validating the command in it.
+fn next_clause<'a>(rest: &mut Args<'a>) -> Result<Option<Clause<'a>>, CommandError> {
+    let Some(word) = rest.get(0) else { return Ok(None) };
+    let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+    let (clause, taken) = if is(b"if") {
+        let (compare, taken) = parse_compare(*rest)?;
+        (Clause::If(compare), taken)
+    } else if is(b"then") || is(b"else") {
+        let count =
+            rest.get(1).and_then(parse_integer).and_then(|count| usize::try_from(count).ok());
+        let command = count
+            .filter(|count| *count > 0)
+            .and_then(|count| rest.behind(2).first(count))
+            .ok_or(CommandError::Syntax)?;
+        (Clause::Branch(is(b"then"), command), 2 + command.len())
+    } else {
+        return Err(CommandError::Syntax);
+    };
+    *rest = rest.behind(taken);
+    Ok(Some(clause))
+}
+
+/// The clauses, up to the first malformed one.
+fn clauses(args: Args<'_>) -> impl Iterator<Item = Clause<'_>> {
     let mut rest = args.behind(1);
-    while let Some(word) = rest.get(0) {
-        let taken = match word.to_ascii_lowercase().as_slice() {
-            b"if" => {
-                let (compare, taken) = parse_compare(rest)?;
-                txn.compares.push(compare);
-                taken
-            }
-            clause @ (b"then" | b"else") => {
-                let count = rest.get(1).and_then(parse_integer).ok_or(CommandError::Syntax)?;
-                let count = usize::try_from(count).ok().filter(|count| *count > 0);
-                let count = count.ok_or(CommandError::Syntax)?;
-                let command = rest.behind(2).first(count).ok_or(CommandError::Syntax)?;
-                let commands = if clause == b"then" { &mut txn.then } else { &mut txn.otherwise };
-                commands.push(command);
-                2 + count
-            }
-            _ => return Err(CommandError::Syntax),
-        };
-        rest = rest.behind(taken);
-    }
-    Ok(txn)
+    std::iter::from_fn(move || next_clause(&mut rest).ok()?)
+}
+
+/// The commands of both branches, each with whether it follows THEN.
+fn branches(args: Args<'_>) -> impl Iterator<Item = (bool, Args<'_>)> {
+    clauses(args).filter_map(|clause| match clause {
+        Clause::Branch(is_then, command) => Some((is_then, command)),
+        Clause::If(_) => None,
+    })
 }
 
 /// The rows of the commands that it carries.
 pub(in crate::kv) fn carried(args: Args<'_>) -> impl Iterator<Item = &'static Command> {
-    let txn = parse(args).unwrap_or_default();
-    let carried = txn.then.into_iter().chain(txn.otherwise);
-    carried.filter_map(|command| commands::resolve(command).ok())
+    branches(args).filter_map(|(_, command)| commands::named(command).ok())
 }
 
 /// Whether one of the commands that it carries may make the store grow: one that only deletes is
@@ -118,17 +127,21 @@ pub(in crate::kv) fn grows(args: Args<'_>) -> bool {
 
 /// The compared keys, and everything that either branch accesses.
 fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
-    let txn = parse(args).unwrap_or_default();
-    for compare in txn.compares {
-        let (Compare::Value(key, _)
-        | Compare::Revision(key, _)
-        | Compare::Exists(key)
-        | Compare::Missing(key)) = compare;
-        visit(Target::Key(key), Access::Read);
-    }
-    for args in txn.then.into_iter().chain(txn.otherwise) {
-        if let Some(command) = commands::named(args).ok().filter(|command| command.code != CODE) {
-            commands::visit_targets(command, args, visit);
+    for clause in clauses(args) {
+        match clause {
+            Clause::If(
+                Compare::Value(key, _)
+                | Compare::Revision(key, _)
+                | Compare::Exists(key)
+                | Compare::Missing(key),
+            ) => visit(Target::Key(key), Access::Read),
+            Clause::Branch(_, args) => {
+                if let Some(command) =
+                    commands::named(args).ok().filter(|command| command.code != CODE)
+                {
+                    commands::visit_targets(command, args, visit);
+                }
+            }
         }
     }
 }
@@ -152,12 +165,13 @@ fn parse_compare(args: Args<'_>) -> Result<(Compare<'_>, usize), CommandError> {
 
 /// Every command in it is right by itself, or nothing of it is done.
 fn check(args: Args<'_>) -> Result<(), CommandError> {
-    let txn = parse(args)?;
-    for command in txn.then.iter().chain(&txn.otherwise) {
-        let row = commands::resolve(*command)?;
+    let mut rest = args.behind(1);
+    while let Some(clause) = next_clause(&mut rest)? {
+        let Clause::Branch(_, command) = clause else { continue };
+        let row = resolve_nested(command)?;
         let is_of_store = matches!(row.handler, Handler::Write { .. } | Handler::Read { .. });
         // KEYS over many keys takes turns, and so can't be done at one moment.
-        if !is_of_store || row.code == CODE || scan::is_listing(row) {
+        if !is_of_store || scan::is_listing(row) {
             return Err(CommandError::NotInMulti);
         }
     }
@@ -166,26 +180,57 @@ fn check(args: Args<'_>) -> Result<(), CommandError> {
 
 /// `[1, [reply, ...]]` where all compares hold, else `[0, [reply, ...]]`.
 fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    // The compares are made anew here: they are about the state at this place of the log.
-    let txn = parse(args)?;
-    let holds = txn.compares.iter().all(|compare| compare.holds(context.store));
-    let commands = if holds { txn.then } else { txn.otherwise };
-    let until = allowance(context.store);
-    let replies = commands.into_iter().map(|command| {
-        may_go_on(context.store, until)?;
-        run(context, command)
-    });
-    // One that fails does not keep the others from being done, as in EXEC.
-    let replies = replies.map(|result| result.unwrap_or_else(|error| error.reply())).collect();
-    Ok(Reply::Array(vec![Reply::Integer(i64::from(holds)), Reply::Array(replies)]))
+    dispatch::run_whole(run, &COMMANDS[0], Executor::for_log(context.store, Until::UNLIMITED), args)
 }
 
-fn run(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    let row = commands::resolve(args)?;
-    if row.code == CODE {
-        return Err(CommandError::NotInMulti);
+/// Validates a nested command. A nested TXN is refused before its check can recurse.
+fn resolve_nested(args: Args<'_>) -> Result<&'static Command, CommandError> {
+    match commands::named(args)?.code {
+        CODE => Err(CommandError::NotInMulti),
+        _ => commands::resolve(args),
     }
-    dispatch::execute(context.store, row, args)
+}
+
+fn run(
+    executor: &mut Executor<'_>,
+    _: &'static Spec,
+    args: Args<'_>,
+    resume: &mut Resume,
+) -> SliceResult {
+    let mut progress = Progress::take(resume);
+    let mut rest = progress.rest_of(args.behind(1));
+    if progress.holds.is_none() {
+        // `total` becomes 1 at the first comparison that fails.
+        while let Some(clause) = next_clause(&mut rest)? {
+            if let Clause::If(compare) = clause
+                && progress.total == 0
+            {
+                progress.total = usize::from(!compare.holds(executor.store()));
+                if executor.is_spent() {
+                    return progress.pause(rest, resume);
+                }
+            }
+        }
+        progress.holds = Some(std::mem::take(&mut progress.total) == 0);
+        rest = args.behind(1);
+    }
+    let holds = progress.holds == Some(true);
+    let replies = run_body(executor, progress, rest, resume, |rest| {
+        loop {
+            if let Clause::Branch(is_then, args) = next_clause(rest).ok()??
+                && is_then == holds
+            {
+                let spec = resolve_nested(args).and_then(|command| {
+                    commands::spec_by_code(command.code).ok_or(CommandError::NotInMulti)
+                });
+                return Some(match spec {
+                    Ok(spec) => Statement::Run(spec, args),
+                    Err(error) => Statement::Answered(error.reply()),
+                });
+            }
+        }
+    })?;
+    Ok(replies.map(|replies| Reply::Array(vec![Reply::Integer(holds.into()), replies])))
 }
 
 /// Calls each command that was carried out with its reply.
@@ -194,11 +239,11 @@ pub(in crate::kv) fn each_reply<'a>(
     reply: &mut Reply,
     call: &mut dyn FnMut(u16, Args<'a>, &mut Reply),
 ) {
-    let (Reply::Array(parts), Ok(txn)) = (reply, parse(args)) else { return };
+    let Reply::Array(parts) = reply else { return };
     let [Reply::Integer(holds), Reply::Array(replies)] = &mut parts[..] else { return };
-    let commands = if *holds == 1 { txn.then } else { txn.otherwise };
-    for (args, reply) in commands.into_iter().zip(replies) {
-        if let Ok(row) = commands::resolve(args) {
+    let commands = branches(args).filter(|(is_then, _)| *is_then == (*holds == 1));
+    for ((_, args), reply) in commands.zip(replies) {
+        if let Ok(row) = commands::named(args) {
             call(row.code, args, reply);
         }
     }
@@ -210,9 +255,8 @@ pub(in crate::kv) fn each_command(
     call: &mut dyn FnMut(&'static Command, Args<'_>),
 ) {
     // One that is malformed is answered with an error, which nobody keeps.
-    let txn = parse(args).unwrap_or_default();
-    for args in txn.then.into_iter().chain(txn.otherwise) {
-        if let Some(row) = commands::resolve(args).ok().filter(|row| row.code != CODE) {
+    for (_, args) in branches(args) {
+        if let Some(row) = commands::named(args).ok().filter(|row| row.code != CODE) {
             call(row, args);
         }
     }

@@ -96,7 +96,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..SERVER
     }
     .replies("An array of seconds and microseconds.")
-    .differs("Returns the cluster clock, which drives key expiry, at millisecond resolution."),
+    .differs("Returns the time that the cluster has agreed on, at millisecond resolution."),
     Command {
         name: "wait",
         arity: 3,

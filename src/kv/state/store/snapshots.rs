@@ -82,6 +82,8 @@ impl Store {
         let history = History::behind(header.revision);
         let mut store = Store { revision: header.revision, history, ..Store::default() };
         store.advance_clock(header.clock);
+        store.raise(header.command_set);
+        store.wall_offset_ms = header.cluster_record().wall_offset_ms;
         store
     }
 

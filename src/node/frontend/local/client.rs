@@ -1,5 +1,6 @@
 //! CLIENT subcommands that inspect or control this node's connections.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -70,10 +71,14 @@ pub(in crate::node::frontend) fn pass_clients(backend: &Backend) {
 /// `CLIENT LIST`, in the order of arrival.
 fn client_list(backend: &Backend, now: Instant, list: &List) -> Reply {
     pass_clients(backend);
+    let wanted: BTreeSet<u64> = match list {
+        List::Ids(ids) => ids.iter().copied().collect(),
+        _ => BTreeSet::new(),
+    };
     let is_listed = |(id, client): &(ClientId, &Client)| match list {
         List::All => true,
         List::Kind(kind) => *kind == kind_of(backend, *id),
-        List::Ids(ids) => ids.contains(&client.info.id),
+        List::Ids(_) => wanted.contains(&client.info.id),
     };
     let there = backend.clients.iter_with_ids().filter(|(_, client)| !client.is_cut_off());
     let mut clients: Vec<(ClientId, &Client)> = there.filter(is_listed).collect();

@@ -16,7 +16,7 @@ use crate::node::frontend::blocked::replicas_now;
 use crate::node::replies::{SILENCE, left_behind, refusal};
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, escape_echo};
-use crate::types::{ClientId, ClusterTime, Instant};
+use crate::types::{ClientId, Instant};
 
 impl Frontend {
     /// Carries out what may take a while.
@@ -56,7 +56,7 @@ impl Frontend {
         let slowlog = backend.telemetry.slowlog();
         match command {
             S::Time => {
-                let ClusterTime(ms) = backend.replica.estimate(now);
+                let ms = backend.replica.unix_time(now).0;
                 let words = [(ms / 1000).to_string(), (ms % 1000 * 1000).to_string()];
                 Reply::Array(words.map(|word| Reply::Bulk(Bytes::from(word))).into())
             }
@@ -115,6 +115,11 @@ impl Frontend {
         let refused = |text: String| Reply::Error(text.into());
         if let Some(why) = backend.outsider() {
             return why;
+        }
+        if backend.members.is_among_foreign_peers(&backend.config, &backend.replica, now) {
+            return refused(
+                "CLUSTERDOWN this node's configured peers belong to another cluster".to_owned(),
+            );
         }
         let Some(leader) = backend.replica.raft().leader() else {
             return refused("CLUSTERDOWN this node knows no leader".to_owned());

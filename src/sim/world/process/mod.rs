@@ -3,6 +3,7 @@
 //! Turns follow `driver/turn.rs`, with message queues in place of sockets, and may pause between
 //! stages. A process sees only its own server's clock.
 
+mod foreign;
 mod peers;
 mod steps;
 

@@ -312,7 +312,7 @@ impl Process {
                 self.lost.extend(lost);
             }
         }
-        let asks = self.node.asks_to_join();
+        let asks = &self.node.addresses_to_probe();
         if !self.asks.iter().map(|ask| &ask.address).eq(asks) {
             let ask = |address: &String| Ask {
                 address: address.clone(),

@@ -69,8 +69,12 @@ impl Steps for Process {
     fn tick(&mut self) {
         let now = self.now;
         if self.observe_at <= now {
+            self.node.observe_wall(now, self.wall, &mut self.effects);
+            self.storage.maintain();
+            self.meet_foreign_cluster();
             self.observe(now);
         }
+        driver::align(&mut self.node, &mut self.storage);
         self.update_dials(now);
         self.keep_up(now);
         let room = self.storage.room();

@@ -1,0 +1,56 @@
+//! Keeps client libraries from resending a pipeline whose writes may have run.
+//!
+//! go-redis resends a whole pipeline when its first error is CLUSTERDOWN or LOADING. The server
+//! cannot see where a pipeline ends, so it tracks bursts: a burst lasts until the client has no
+//! command outstanding. Writes in a session are safe to resend and do not count.
+
+use super::{Clients, Origin, Slot};
+use crate::node::effect::Effect;
+use crate::proto::reply::Reply;
+use crate::types::ClientId;
+
+/// The message of an error that client libraries retry, without its code.
+pub(super) fn retried_message(reply: &Reply) -> Option<&str> {
+    let Reply::Error(text) = reply else { return None };
+    text.strip_prefix("CLUSTERDOWN ").or_else(|| text.strip_prefix("LOADING "))
+}
+
+impl Clients {
+    /// Records that the command of `origin` is a write that a resend would repeat.
+    pub fn note_write(&mut self, origin: Origin) {
+        let Some(client) = self.find(origin.client) else { return };
+        let place = origin.slot.checked_sub(client.first_slot);
+        if let Some(Slot::Command { is_write, .. }) =
+            place.and_then(|place| client.slots.get_mut(place as usize))
+        {
+            *is_write = true;
+            client.burst_writes += 1;
+        }
+    }
+
+    /// Called for newly read requests: starts a burst if all earlier replies have left.
+    pub fn note_arrival(&mut self, id: ClientId) {
+        let turn = self.turn;
+        if let Some(client) = self.find(id)
+            && client.slots.is_empty()
+            && client.parked.is_empty()
+            && client.left_in != turn
+        {
+            (client.burst_writes, client.parks_write) = (0, false);
+        }
+    }
+
+    /// Changes this turn's retryable errors to INDOUBT where a write of the burst ran or may run.
+    pub fn prevent_resends(&self, effects: &mut [Effect]) {
+        for effect in effects {
+            if let Effect::Reply { client, reply, .. } = effect
+                && let Some(message) = retried_message(reply)
+                && let Some(client) = self.get(*client)
+                && (client.burst_writes > 0 || client.parks_write && !client.parked.is_empty())
+            {
+                let text = format!("INDOUBT {message}; other writes in this pipeline may have run");
+                *reply = Reply::Error(text.into());
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! A read that takes several turns, such as a huge MGET or a read-only transaction.
+//!
+//! It must see one state, so nothing is applied until it ends. No other read starts meanwhile, or
+//! overlapping reads could starve writes.
+
+use super::Frontend;
+use crate::kv::commands::Spec;
+use crate::kv::commands::dispatch::{Executor, Resume};
+use crate::node::backend::Backend;
+use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::node::replies::loading;
+use crate::proto::args::Args;
+use crate::types::Instant;
+
+#[derive(Debug)]
+pub struct LongRead {
+    origin: Origin,
+    spec: &'static Spec,
+    count: u32,
+    encoded_args: Vec<u8>,
+    resume: Resume,
+}
+
+impl LongRead {
+    pub fn new(origin: Origin, spec: &'static Spec, args: Args<'_>, resume: Resume) -> LongRead {
+        LongRead {
+            origin,
+            spec,
+            count: args.len() as u32,
+            encoded_args: args.encoded().to_vec(),
+            resume,
+        }
+    }
+}
+
+impl Frontend {
+    pub fn has_long_read(&self) -> bool {
+        self.long_read.is_some()
+    }
+
+    /// Whether a long read or a half-applied command keeps other commands away from the store.
+    pub(super) fn is_store_busy(&self, backend: &Backend) -> bool {
+        self.has_long_read() || backend.replica.machine().is_mid_command()
+    }
+
+    /// Runs the next slice of the long read, if there is one.
+    pub fn advance_long_read(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(mut read) =
+            self.long_read.take().filter(|read| backend.clients.awaits(read.origin))
+        else {
+            return;
+        };
+        let context = backend.replica.read_context(now, &self.luck);
+        let until = context.store.work().until(backend.config.limits.turn_work);
+        let args = Args::new(read.count, &read.encoded_args);
+        match Executor::for_read(&context, until).run(read.spec, args, &mut read.resume) {
+            Some(reply) => backend.clients.answer(read.origin, reply, effects),
+            None => self.long_read = Some(read),
+        }
+    }
+
+    /// Refuses the long read, because a snapshot is about to replace the state.
+    pub fn abort_long_read(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+        if let Some(read) = self.long_read.take() {
+            backend.clients.answer(read.origin, loading(0), effects);
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Injects the hello of a second cluster that has the same name and server ids.
+
+use super::Process;
+use crate::proto::hello::{Hello, Refusal};
+use crate::types::{Incarnation, Lineage, LogIndex, ServerId};
+
+/// One process in this many shares its address with a member of the other cluster.
+const FOREIGN_IN: u64 = 4;
+
+impl Process {
+    /// The other cluster's leader has readmitted this node and dials it. It must be refused.
+    pub(super) fn meet_foreign_cluster(&mut self) {
+        let own = self.node.hello_to(ServerId::ZERO);
+        if own.lineage == Lineage::ZERO || own.is_blank || !own.nonce.0.is_multiple_of(FOREIGN_IN) {
+            return;
+        }
+        let hello = Hello {
+            sender: ServerId(own.sender.0 % 3 + 1),
+            receiver: own.sender,
+            sender_incarnation: Incarnation(own.nonce.0),
+            receiver_incarnation: own.sender_incarnation,
+            membership_index: LogIndex(own.membership_index.0 + 100),
+            lineage: Lineage::bootstrapped(own.nonce.0),
+            ..own
+        };
+        let verdict = self.node.judge_hello(self.now, &hello).map_err(|refused| refused.code);
+        assert_eq!(verdict, Err(Refusal::Lineage), "a node of another cluster was not refused");
+        self.strikes.push(("foreign-cluster", 1));
+    }
+}

@@ -1,0 +1,72 @@
+//! Background duties: sealing an idle log, storing the cluster identity, and keeping disk space
+//! free for the next snapshot. Their errors are reported by [`Storage::check`].
+
+use super::Storage;
+use super::error::StorageError;
+use super::io::disk::Token;
+use crate::types::Lineage;
+
+#[derive(Default)]
+pub(super) struct Upkeep {
+    /// The last measurement, unless files have changed since.
+    free_bytes: Option<u64>,
+    /// The disk was too full to store the identity; `maintain` allows another attempt.
+    is_identity_deferred: bool,
+}
+
+impl Upkeep {
+    pub fn note_completion(&mut self, token: Token) {
+        if matches!(token, Token::Prepare | Token::Compact | Token::Sweep) {
+            self.free_bytes = None;
+        }
+    }
+}
+
+impl Storage {
+    /// Called about once a second.
+    pub(crate) fn maintain(&mut self) {
+        self.upkeep = Upkeep::default();
+        self.attempt(|storage| storage.writer.seal_if_idle(&mut *storage.disk));
+    }
+
+    /// Stores the identity that a bootstrapped cluster has derived from its log.
+    pub(crate) fn store_identity(&mut self, lineage: Lineage) {
+        let before = self.meta.lineage;
+        if lineage == before || !lineage.is_bootstrapped() || self.upkeep.is_identity_deferred {
+            return;
+        }
+        self.attempt(|storage| {
+            storage.meta.adopt(lineage);
+            if !storage.meta.replace_if_room(&mut *storage.disk, &storage.dir)? {
+                storage.meta.adopt(before);
+                storage.upkeep.is_identity_deferred = true;
+            }
+            Ok(())
+        });
+    }
+
+    /// Returns whether space is tight for a snapshot of `data_bytes` and the log written meanwhile.
+    /// If so, removes the fallback snapshot and the log that only it needs.
+    pub(crate) fn make_space(&mut self, data_bytes: u64) -> bool {
+        let free = *self
+            .upkeep
+            .free_bytes
+            .get_or_insert_with(|| self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX));
+        let is_tight = free < data_bytes + data_bytes / 2 + 3 * self.writer.segment_bytes()
+            || self.room().is_starved();
+        if is_tight {
+            self.attempt(|storage| {
+                storage.snapshots.drop_surplus(1);
+                storage.snapshots.go_on_sweeping(&mut *storage.disk)?;
+                storage.compact(storage.snapshots.covered())
+            });
+        }
+        is_tight
+    }
+
+    fn attempt(&mut self, duty: impl FnOnce(&mut Storage) -> Result<(), StorageError>) {
+        if self.failed.is_none() {
+            self.failed = duty(self).err();
+        }
+    }
+}

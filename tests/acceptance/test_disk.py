@@ -1,0 +1,184 @@
+"""Small and full disks, corruption of the last write, and copies of a data directory."""
+
+import os
+import shutil
+import subprocess
+import time
+
+import pytest
+from harness import KIB, LONG_REQUESTS, MIB, TIMEOUT_S, ReplyError, wait_for
+
+
+@pytest.fixture
+def node_on_disk(tmp_path, cleanup, new_cluster):
+    """A factory of a running node whose data directory is on a tmpfs of the given size."""
+
+    def create(size):
+        disk = tmp_path / "disk"
+        disk.mkdir()
+        mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", disk]
+        if not shutil.which("mount") or subprocess.call(mount) != 0:
+            pytest.skip("needs the privilege to mount a tmpfs")
+        # io_uring keeps files open for a moment after the process has exited.
+        cleanup.callback(subprocess.check_call, ["umount", "--lazy", disk])
+        cluster = new_cluster(1, LONG_REQUESTS)
+        cluster.nodes[0].data = disk / "data"
+        return cluster.start().nodes[0]
+
+    return create
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("keys", "size", "passes"), [(100_000, KIB, 15), (1000, 100 * KIB, 15), (10_000, KIB, 60)]
+)
+def test_four_times_the_data_plus_256_mib_is_enough(node_on_disk, keys, size, passes):
+    node = node_on_disk(4 * keys * size + 256 * MIB)
+    for number in range(passes):
+        node.fill(keys, bytes([number]) * size)
+    node.kill()
+    node.start()
+    node.wait_healthy()
+    assert node.call("DBSIZE") == keys
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remedy", ["FLUSHALL", "DEL", "free-space"])
+def test_full_disk_clears_without_a_restart(node_on_disk, remedy):
+    node = node_on_disk(717 * MIB)
+    other_file = node.data.with_name("other")
+    if remedy == "free-space":
+        with other_file.open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.data).free - MIB)
+    with pytest.raises(ReplyError, match="MISCONF"):
+        # Overwrites leave snapshots and a long log. The larger values then cannot fit.
+        for size in [KIB] * 12 + [10 * KIB]:
+            node.fill(100_000, b"x" * size)
+
+    if remedy == "FLUSHALL":
+        node.call("FLUSHALL")
+    elif remedy == "DEL":
+        keys = node.call("KEYS", "*")
+        for first in range(100, len(keys), 10_000):
+            node.call("DEL", *keys[first : first + 10_000])
+    else:
+        other_file.unlink()
+    wait_for("writes to resume", lambda: node.call("SET", "key", 1) and node.fill(100_000))
+    for _ in range(12):
+        node.fill(100_000)
+    node.wait_healthy()
+
+
+def write_burst_then_idle(node):
+    replies = node.pipeline(*(("SET", i, f"burst-value-{i:03}") for i in range(100)))
+    assert replies == ["OK"] * 100
+    # The idle time is the input: any request could add a write to the log.
+    time.sleep(3)
+
+
+def flip_bit(node, number):
+    for segment in node.data.rglob("*.wal"):
+        with segment.open("r+b") as file:
+            offset = file.read(MIB).find(b"urst-value-%03d" % number)
+            if offset >= 0:
+                offset -= 1
+                byte = os.pread(file.fileno(), 1, offset)[0]
+                os.pwrite(file.fileno(), bytes([byte ^ 1]), offset)
+                return
+    pytest.fail("the value is not in the log")
+
+
+def test_bit_flip_in_the_last_write_is_corruption(node):
+    write_burst_then_idle(node)
+    node.kill()
+    for number in (0, 50, 99):
+        assert node.run("raftkvd", "verify", node.data) == 0
+        flip_bit(node, number)
+        assert node.run("raftkvd", "verify", node.data) == 1
+        node.start()
+        assert node.process.wait(TIMEOUT_S) == 1
+        flip_bit(node, number)
+
+
+def test_bit_flip_loses_nothing_when_a_follower_missed_the_write(new_cluster):
+    leader, corrupted, lagging = new_cluster(3).start().leader_first()
+    lagging.kill()
+    write_burst_then_idle(leader)
+    corrupted.kill()
+    leader.kill()
+    flip_bit(corrupted, 99)
+
+    # These two are a majority without the write, so they must not elect a leader.
+    corrupted.start()
+    lagging.start()
+    wait_for(
+        "quarantine or an election",
+        lambda: corrupted.info()["raft_role"] == "recovering" or lagging.call("RAFT", "HEALTH"),
+    )
+    leader.start()
+    lagging.wait_healthy()
+    assert lagging.call("DBSIZE") == 100
+
+
+@pytest.mark.parametrize("method", ["hard-link", "open-file"])
+def test_copy_of_a_deleted_snapshot_is_intact_or_short(node, tmp_path, cleanup, method):
+    node.fill(20_000)
+    node.save()
+    snapshot = max(node.data.rglob("*.snap"))
+    original = snapshot.read_bytes()
+    link = tmp_path / "link"
+    if method == "hard-link":
+        link.hardlink_to(snapshot)
+    else:
+        reader = cleanup.enter_context(snapshot.open("rb"))
+
+    # Snapshots are deleted in order, so the first is finished when its successor is gone.
+    node.call("FLUSHALL")
+    node.save()
+    successor = max(node.data.rglob("*.snap"))
+    wait_for(
+        "old snapshots to be deleted",
+        lambda: node.call("INCR", "n") and node.call("SAVE") and not successor.exists(),
+    )
+    assert not snapshot.exists()
+    if method == "hard-link":
+        intact = link.read_bytes() == original
+    else:
+        intact = original.startswith(reader.read())
+    assert intact, "the content of the copy changed"
+
+
+@pytest.mark.parametrize("layout", ["linked-root", "sparse", "extra-files"])
+def test_node_starts_from_a_rearranged_directory(node, tmp_path, layout):
+    node.fill(100)
+    node.save()
+    node.fill(200)
+    node.stop()
+    subdirectories = [path for path in node.data.iterdir() if path.is_dir()]
+    if layout == "sparse":
+        subprocess.check_call(["cp", "-r", "--sparse=always", node.data, tmp_path / "copy"])
+        node.data = tmp_path / "copy"
+    elif layout == "extra-files":
+        for path in (node.data, *subdirectories):
+            (path / "lost+found").mkdir()
+            (path / ".keep").touch()
+    else:
+        node.data.symlink_to(node.data.rename(tmp_path / "moved"))
+    node.start()
+    node.wait_healthy()
+    assert node.call("DBSIZE") == 200
+    node.fill(300)
+    node.save()
+    node.stop()
+    assert node.run("raftkvd", "verify", node.data) == 0
+
+
+@pytest.mark.parametrize("name", ["log", "snap"])
+def test_linked_subdirectory_is_refused_with_advice(node, tmp_path, name):
+    # Quarantine renames these directories, which would move the link instead of the data.
+    node.stop()
+    path = node.data / name
+    path.symlink_to(path.rename(tmp_path / name))
+    node.start()
+    assert node.process.wait(TIMEOUT_S) == 1
+    assert "link the whole data directory instead" in node.log.read_text()
