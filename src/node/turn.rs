@@ -40,7 +40,8 @@ impl Node {
         let timeout =
             if is_exiting { Duration::ZERO } else { backend.config.client.request_timeout };
         backend.members.time_out(&mut backend.clients, now, timeout, effects);
-        if is_exiting {
+        // These verdicts may have released parked commands, which get theirs in the next turns.
+        if is_exiting && !backend.clients.has_unparked() && !self.frontend.has_long_read() {
             self.stopping.abandon();
         }
     }

@@ -12,7 +12,7 @@ use raftkv::types::ServerId;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const VERSIONS: [&str; 1] = ["v1"];
+const VERSIONS: [&str; 2] = ["v1", "v2"];
 
 fn fixture(version: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(version).join(name)

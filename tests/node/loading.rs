@@ -36,6 +36,7 @@ struct Loading {
     sent: Vec<Message>,
     /// Snapshots from a leader that it gave up.
     abandoned: u32,
+    stores_snapshots: bool,
 }
 
 fn incarnation(id: u64) -> Incarnation {
@@ -109,7 +110,16 @@ fn start(members: u64, used_bytes: u64, max_memory: u64) -> Loading {
     config.limits.max_memory = max_memory;
     let now = Instant(1_000_000_000);
     let node = Node::recover(&config, recovered, 1, now);
-    Loading { node, now, file, read: None, written: None, sent: Vec::new(), abandoned: 0 }
+    Loading {
+        node,
+        now,
+        file,
+        read: None,
+        written: None,
+        sent: Vec::new(),
+        abandoned: 0,
+        stores_snapshots: false,
+    }
 }
 
 impl Loading {
@@ -124,6 +134,10 @@ impl Loading {
                 Effect::Send { packet } => self.sent.push(packet.message),
                 Effect::ReadSnapshot { offset, length, .. } => self.read = Some((offset, length)),
                 Effect::AbandonSnapshot { .. } => self.abandoned += 1,
+                Effect::WriteSnapshot { .. }
+                | Effect::FinishSnapshot { .. }
+                | Effect::CompactLog { .. }
+                    if self.stores_snapshots => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -269,4 +283,34 @@ fn a_follower_refuses_a_snapshot_with_a_key_twice_or_out_of_order() {
         };
         assert_eq!(loading.sent.iter().filter(|message| is_refusal(message)).count(), 1);
     }
+}
+
+/// Storage keeps two snapshots, so the file that is being loaded would disappear.
+#[test]
+fn loading_switches_to_a_newer_snapshot_that_the_log_includes() {
+    let mut loading = start(3, 100, 0);
+    loading.stores_snapshots = true;
+    loading.handle(Input::PeerUp { peer: ServerId(2), incarnation: incarnation(2) });
+    for index in [11, 12] {
+        let id = SnapshotId { index: LogIndex(index), term: Term(2) };
+        let (_, file) = snapshot(id, 3, 100, &[b"b"]);
+        loading.receive(Message::InstallSnapshot(InstallSnapshot {
+            term: Term(2),
+            snapshot: id,
+            offset: 0,
+            total: file.len() as u64,
+            cluster_time: ClusterTime(6),
+            bytes: Bytes::from(file.clone()),
+        }));
+        loading.append(index);
+        loading.handle(Input::SnapshotDurable { kind: raftkv::types::SnapshotKind::Received, id });
+        loading.file = file;
+    }
+    let reader = raftkv::node::SnapshotReader::Load;
+    loading.handle(Input::SnapshotRead { id: LAST, offset: 0, bytes: None, reader });
+    (0..10).for_each(|_| loading.turn());
+    let id = SnapshotId { index: LogIndex(12), term: Term(2) };
+    let bytes = Some(Bytes::from(loading.file.clone()));
+    loading.handle(Input::SnapshotRead { id, offset: 0, bytes, reader });
+    assert_eq!(loading.node.last_applied(), id.index);
 }

@@ -31,8 +31,12 @@ impl Replica {
         self.note_in_force(set);
         if is_news && set <= self.build.known {
             reached(Mark::CommandSetRaised);
-            notices
-                .push(format!("version {set} of the command set is in force: all nodes know it"));
+            // A new cluster sets it in its second entry, which is no upgrade to report.
+            if entry.index.0 > 2 {
+                notices.push(format!(
+                    "version {set} of the command set is in force: all nodes know it"
+                ));
+            }
         }
     }
 

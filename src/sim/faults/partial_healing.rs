@@ -13,7 +13,7 @@ use crate::sim::run::write_through;
 use crate::sim::script::Settings;
 use crate::sim::world::World;
 use crate::sim::world::network::StreamId;
-use crate::types::{ServerId, Term};
+use crate::types::{Lineage, ServerId, Term};
 
 /// What is drawn here is not what is drawn elsewhere from the same seed.
 const SALT: u64 = 0x3a1f_5eed_7ead_5eed;
@@ -189,6 +189,8 @@ struct Connected {
     leader: ServerId,
     term: Term,
     links: Vec<(ServerId, StreamId)>,
+    /// Storing the cluster identity blocks each server once.
+    lineages: Vec<Lineage>,
 }
 
 impl Connected {
@@ -198,9 +200,17 @@ impl Connected {
         let leader = world.leader().filter(|leader| sound.contains(leader))?;
         let link = |from: ServerId, to| world.servers[&from].process.as_ref()?.link_with(to);
         let both = |id| link(leader, id).filter(|there| link(id, leader) == Some(*there));
+        // A server that is blocked on its meta file would be a second silent one.
+        let settings = &world.script.settings;
+        let soon =
+            world.now.after(Duration::from_micros(settings.turn_us + 1000 * settings.heartbeat_ms));
+        if sound.iter().any(|id| world.servers[id].busy_until > soon) {
+            return None;
+        }
+        let lineages = sound.iter().filter_map(|id| Some(world.node(*id)?.lineage())).collect();
         let others = sound.into_iter().filter(|id| *id != leader);
         let links = others.map(|id| Some((id, both(id)?))).collect::<Option<_>>()?;
-        Some(Connected { leader, term: world.node(leader)?.status().current_term, links })
+        Some(Connected { leader, term: world.node(leader)?.status().current_term, links, lineages })
     }
 }
 
