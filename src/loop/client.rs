@@ -164,7 +164,7 @@ impl Client {
         let backlog = if self.skipped.is_some() { 0 } else { self.backlog.held_bytes() };
         match self.phase {
             Phase::Gone => 0,
-            _ => backlog + self.output.pending_bytes() + self.conversation.held_bytes(),
+            _ => backlog + self.output.held_bytes() + self.conversation.held_bytes(),
         }
     }
 

@@ -58,6 +58,11 @@ impl Output {
         self.bytes.len() - self.written
     }
 
+    /// The pending bytes, and the written ones that are still in the buffer.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Writes until nothing is left or the socket takes no more. `counted` grows by what it took.
     pub(super) fn flush(
         &mut self,

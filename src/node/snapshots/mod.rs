@@ -56,6 +56,8 @@ pub struct Snapshots {
     lacks_space: bool,
     /// Free space is low: snapshots start early, and writes may not outrun them.
     is_disk_tight: bool,
+    /// Log bytes applied since a snapshot was last started, whether or not it succeeded.
+    bytes_since_attempt: u64,
     /// Received snapshots that failed verification.
     bad_snapshots: u64,
 }
@@ -169,7 +171,9 @@ impl Snapshots {
 
     /// An entry was applied.
     pub fn note_applied(&mut self, entry: &Entry) {
-        self.logged_bytes += entry.payload.len() as u64 + ENTRY_BYTES;
+        let bytes = entry.payload.len() as u64 + ENTRY_BYTES;
+        self.logged_bytes += bytes;
+        self.bytes_since_attempt += bytes;
     }
 
     /// When the next slice can be made or loaded without waiting for the driver.
@@ -260,6 +264,7 @@ impl Snapshots {
             false => snapshot_threshold(config, replica).max(last_doubled(replica)),
         };
         self.logged_bytes = 0;
+        self.bytes_since_attempt = 0;
         self.is_asked = false;
         self.taking = Some(Taking {
             id,

@@ -37,7 +37,10 @@ impl Snapshots {
         let pinned = replica.raft().pinned_snapshot(now);
         // Another one would leave its file in place, this one the last to do so.
         let is_newest = pinned.is_none() || pinned == replica.raft().snapshot().map(|(id, _)| id);
-        if is_busy || !is_newest || now < snapshots.retry_at {
+        // Once writes have resumed, they could fill the disk again within the retry delay.
+        let is_delayed =
+            now < self.retry_at && self.bytes_since_attempt < tight_threshold(config, replica);
+        if is_busy || !is_newest || is_delayed {
             return false;
         }
         let is_urgent =
