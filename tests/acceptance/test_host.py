@@ -7,7 +7,16 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from harness import HOST, LONG_REQUESTS, SMALL_LOG, TIMEOUT_S, ReplyError, encode, paused, wait_for
+from harness import (
+    HOST,
+    LONG_REQUESTS,
+    SMALL_LOG,
+    TIMEOUT_S,
+    ReplyError,
+    encode,
+    paused,
+    wait_for,
+)
 
 
 def test_log_is_not_opened_with_o_sync(node):
