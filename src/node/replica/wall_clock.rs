@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Replica;
 use crate::node::notices::Notices;
 use crate::proto::clock_note::ClockNote;
-use crate::proto::entry::{Entry, EntryKind, Recovered};
+use crate::proto::entry::{EntryKind, Recovered};
 use crate::proto::message::Message;
 use crate::proto::snapshot::SnapshotHeader;
 use crate::types::{CommandSet, Instant, LogIndex, ServerId, WallClock};
