@@ -125,6 +125,7 @@ impl Snapshots {
         replica.note_in_force(header.command_set);
         assert!(!replica.machine().has_graveyard(), "it was empty before the first piece was read");
         *replica.machine_mut() = machine;
+        self.used_at_attempt = header.used_bytes;
         header
     }
 

@@ -58,6 +58,8 @@ pub struct Snapshots {
     is_disk_tight: bool,
     /// Log bytes applied since a snapshot was last started, whether or not it succeeded.
     bytes_since_attempt: u64,
+    /// The store's size at that time, or in the snapshot that was loaded.
+    used_at_attempt: u64,
     /// Received snapshots that failed verification.
     bad_snapshots: u64,
 }
@@ -265,6 +267,7 @@ impl Snapshots {
         };
         self.logged_bytes = 0;
         self.bytes_since_attempt = 0;
+        self.used_at_attempt = replica.store().used_bytes() as u64;
         self.is_asked = false;
         self.taking = Some(Taking {
             id,

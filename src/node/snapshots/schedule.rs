@@ -62,7 +62,9 @@ impl Snapshots {
             threshold = threshold.saturating_mul(limits::EXPORT_DEFERS);
         }
         if self.is_disk_tight && !self.exports.is_at_work(now) {
-            threshold = threshold.min(tight_threshold(config, replica));
+            // A snapshot frees only the part of the log that did not add data.
+            let growth = (replica.store().used_bytes() as u64).saturating_sub(self.used_at_attempt);
+            threshold = threshold.min(tight_threshold(config, replica) + growth);
         }
         let is_grown = self.logged_bytes >= threshold;
         is_urgent || (is_grown && pinned.is_none() && has_news(replica))
