@@ -106,3 +106,12 @@ def test_client_buffers_share_one_budget(new_node, consumer, budget_mib):
     assert peaks[-1] <= (budget_mib or 256) + 64
     small.sendall(b"1\r\n")
     assert small.read() == "OK"
+
+
+# Run with the slow tests, which use a release build: most of this memory is the program's code.
+@pytest.mark.slow
+@pytest.mark.parametrize("sync", ["auto", "thread"])
+def test_empty_node_is_small(new_cluster, sync):
+    for node in new_cluster(3, {"storage.sync": sync}).start().nodes:
+        status = Path(f"/proc/{node.process.pid}/status").read_text()
+        assert int(re.search(r"VmRSS:\s+(\d+)", status)[1]) < 10 * KIB

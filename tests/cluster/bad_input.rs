@@ -66,8 +66,8 @@ const LARGE_BYTES: usize = 1024 * 1024;
 
 /// One node whose key `big` holds a large value, a client of it, and the memory that it takes, in
 /// KiB.
-fn with_a_large_value() -> (Cluster, Client, u64) {
-    let cluster = single("");
+fn with_a_large_value(toml: &str) -> (Cluster, Client, u64) {
+    let cluster = single(toml);
     let mut client = cluster.client(0);
     assert_eq!(client.must(&["SET", "big", &"v".repeat(LARGE_BYTES)]), Reply::ok());
     let before = status_kib(cluster.nodes[0].process_id(), "VmRSS:");
@@ -286,7 +286,8 @@ fn silent_and_dripping_clients_are_closed_within_the_idle_limit() {
 #[test]
 #[ignore = "slow"]
 fn client_that_never_reads_costs_a_bounded_amount_of_memory() {
-    let (cluster, mut other, before) = with_a_large_value();
+    let (cluster, mut other, before) =
+        with_a_large_value("[limits]\nmax_client_buffers = 100000000\n");
     // 1. It asks for more than it is ever sent, a little at a time, and reads nothing.
     let mut deaf = connect(&cluster.nodes[0].client);
     deaf.set_write_timeout(Some(SECOND)).unwrap();
@@ -299,9 +300,10 @@ fn client_that_never_reads_costs_a_bounded_amount_of_memory() {
             assert_eq!(other.must(&["PING"]), Reply::Simple("PONG".to_owned()));
         }
     }
-    // 2. It was cut off, or is no longer read from; memory is bounded either way.
-    assert!(asked < 100_000, "all its commands were taken");
-    println!("asked {asked} times");
+    // 2. Its commands beyond the budget were discarded, and it is told so once it reads.
+    let mut lines = std::io::BufRead::lines(std::io::BufReader::new(deaf)).map(Result::unwrap);
+    let error = lines.find(|line| line.starts_with('-')).expect("all its commands were taken");
+    assert!(error.contains("max_client_buffers"), "{error}");
     assert_peak_within(&cluster, before, 3);
     // 3. The end: the others are served.
     assert_eq!(other.must(&["STRLEN", "big"]), Reply::Integer(LARGE_BYTES as i64));
@@ -309,7 +311,7 @@ fn client_that_never_reads_costs_a_bounded_amount_of_memory() {
 
 #[test]
 fn packet_of_large_reads_costs_a_bounded_amount_of_memory() {
-    let (cluster, mut other, before) = with_a_large_value();
+    let (cluster, mut other, before) = with_a_large_value("");
     // 1. A gibibyte of replies to a few kilobytes of commands: they come as they are taken.
     let reads = b"GET big\r\n".repeat(1000);
     let mut greedy = connect(&cluster.nodes[0].client);
@@ -335,7 +337,8 @@ fn packet_of_large_reads_costs_a_bounded_amount_of_memory() {
 #[test]
 #[ignore = "slow"]
 fn many_commands_behind_one_that_waits_are_left_in_the_socket() {
-    let mut cluster = Cluster::start();
+    let toml = "[client]\nrequest_timeout_ms = 5000\n".to_owned();
+    let mut cluster = Cluster::start_with(Options { toml, ..Options::default() });
     let leader = cluster.wait_for_leader();
     for other in cluster.others(leader) {
         cluster.kill(other);

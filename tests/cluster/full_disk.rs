@@ -111,9 +111,19 @@ fn full_disk_refuses_growth_and_loses_nothing() {
     // 2. Every node refuses growth, serves reads, takes deletions, and still says that it is there. If
     // the leader was just handing over, the next one first hears of the others how full they are.
     eventually("growth is refused for good", PATIENCE, || {
-        std::thread::sleep(Duration::from_millis(300));
-        let mut refuses = |client: &mut Client| client.must(&["SET", "more", &value]).is_error();
-        clients.iter_mut().all(&mut refuses).then_some(())
+        // Compaction may still free some space, which a node notices within a second.
+        std::thread::sleep(Duration::from_millis(1500));
+        let before = written.len();
+        for client in &mut clients {
+            loop {
+                let key = format!("key{}", written.len());
+                if client.must(&["SET", &key, &format!("{key}:{value}")]).is_error() {
+                    break;
+                }
+                written.push(key);
+            }
+        }
+        (written.len() == before).then_some(())
     });
     for client in &mut clients {
         let reply = client.must(&["SET", "more", &value]);

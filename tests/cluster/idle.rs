@@ -13,7 +13,6 @@ use crate::common::{Cluster, Options, Reply, eventually};
 const TICKS_PER_SECOND: f64 = 100.0;
 /// Of one core, for each node.
 const CPU_SHARE: f64 = 0.01;
-const EMPTY_RESIDENT_KIB: u64 = 10 * 1024;
 
 fn idle_time() -> Duration {
     let seconds = std::env::var("RAFTKV_IDLE_SECONDS").ok().and_then(|text| text.parse().ok());
@@ -57,22 +56,16 @@ fn cpu_seconds(process_id: u32) -> f64 {
     ticks / TICKS_PER_SECOND
 }
 
-fn resident_kib(process_id: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{process_id}/status")).unwrap();
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse().unwrap()
-}
-
 /// What all nodes have done over `idle`, after the disks have become quiet.
 fn assert_writes_nothing(cluster: &Cluster, idle: Duration) {
-    // What was under way may still be written: quiet is when half a second brought no change.
+    // The seal follows the last write within a second: quiet is when 1.5 s brought no change.
     let mut last = (Instant::now(), Vec::new());
     eventually("the disks are quiet", Duration::from_secs(20), || {
         let now: Vec<Account> = (0..3).map(|position| account(cluster, position)).collect();
         if now != last.1 {
             last = (Instant::now(), now);
         }
-        (last.0.elapsed() > Duration::from_millis(500)).then_some(())
+        (last.0.elapsed() > Duration::from_millis(1500)).then_some(())
     });
     let cpu = |position: usize| cpu_seconds(cluster.nodes[position].process_id());
     let before: Vec<f64> = (0..3).map(cpu).collect();
@@ -92,19 +85,15 @@ fn assert_writes_nothing(cluster: &Cluster, idle: Duration) {
 
 #[test]
 #[ignore = "slow"]
-fn idle_cluster_writes_nothing_and_is_small() {
+fn idle_cluster_writes_nothing() {
     for sync in ["auto", "thread"] {
         let cluster = Cluster::start_with(Options {
             toml: format!("\n[storage]\nsync = \"{sync}\"\n"),
             ..Options::default()
         });
         cluster.wait_until_even();
-        for node in &cluster.nodes {
-            let kib = resident_kib(node.process_id());
-            println!("node {} with an empty store: {kib} KiB", node.id);
-            assert!(kib < EMPTY_RESIDENT_KIB, "node {} takes {kib} KiB", node.id);
-        }
-        // After load: the same, and keys that will expire only later don't wake it.
+
+        // After load: keys that will expire only later don't wake it.
         let mut client = cluster.client(1);
         for number in 0..500 {
             let key = format!("key{number}");
