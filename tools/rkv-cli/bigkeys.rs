@@ -78,7 +78,7 @@ fn scan(client: &mut Client, seen: &mut Seen) -> Result<(), ClientError> {
     let bar = progress(total);
     let mut cursor = b"0".to_vec();
     loop {
-        let page = client.command(&[b"SCAN", &cursor[..], b"COUNT", PAGE.as_bytes()])?;
+        let page = client.command(&[&b"SCAN"[..], &cursor[..], b"COUNT", PAGE.as_bytes()])?;
         let (next, keys) = read_page(page).ok_or_else(odd)?;
         let asked: Vec<Vec<&[u8]>> = keys.iter().map(|key| vec![&b"STRLEN"[..], key]).collect();
         let lengths = client.pipeline(&asked);
