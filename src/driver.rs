@@ -78,4 +78,7 @@ pub(crate) fn align(node: &mut Node, storage: &mut Storage) {
     storage.store_identity(node.lineage());
     let is_tight = storage.make_space(node.machine().store().used_bytes() as u64);
     node.set_disk_tight(is_tight);
+    while let Some(from) = node.exchange_log_read(storage.take_log_read()) {
+        storage.read_log(from);
+    }
 }

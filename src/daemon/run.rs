@@ -88,13 +88,9 @@ fn serve(config: &Settings, ends_at_once: &AtomicBool) -> Result<Ended, String> 
     if config.data_dir.is_file() {
         return Err(format!("data_dir: {} is a file", config.data_dir.display()));
     }
-    let listeners = Listeners::bind(config).map_err(|error| loop_fault(config, &error))?;
-    let opened = Storage::open(&storage_options(config)).map_err(|error| error.to_string())?;
-    let (storage, recovered) = opened;
+
     let seed = SysRng.try_next_u64().map_err(|error| format!("no randomness: {error}"))?;
-    let clock = Clock::start();
-    let node = Node::with_settings(config, recovered, seed, clock.now());
-    let server = Server::new(config, clock, node, storage, listeners);
+    let server = Server::open(config, &storage_options(config), seed);
     // From here on the loop hears them.
     ends_at_once.store(false, Ordering::Relaxed);
     let ended =

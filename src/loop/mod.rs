@@ -30,12 +30,12 @@ use self::clients::Clients;
 pub use self::listener::Listeners;
 use self::peers::Peers;
 use self::snapshots::SnapshotLines;
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::driver::peers::News;
 use crate::limits;
 use crate::node::{Effect, Node, PeersStamp, Requests, Role};
 use crate::proto::hello;
-use crate::storage::{Storage, StorageError};
+use crate::storage::{self, Storage, StorageError};
 pub use crate::sys::clock::Clock;
 pub use crate::sys::process::ignores_hangup;
 use crate::types::{Instant, LogRoom, Room, ServerId, Term};
@@ -252,6 +252,22 @@ impl Server {
         server.observe_wall();
         server.log_start();
         Ok(server)
+    }
+
+    /// Recovers the data directory and prepares the loop. Only the end of the log stays in memory.
+    #[doc(hidden)]
+    pub fn open(
+        settings: &Settings,
+        options: &storage::Options,
+        seed: u64,
+    ) -> Result<Server, LoopError> {
+        // Bind first: a port in use must not cost a recovery or create a data directory.
+        let listeners = Listeners::bind(settings)?;
+        let (mut storage, recovered) = Storage::open_streaming(None, options)?;
+        let clock = Clock::start();
+        let node =
+            Node::with_prefix(settings, recovered, Some(storage.take_prefix()), seed, clock.now());
+        Server::new(settings, clock, node, storage, listeners)
     }
 
     /// Sets the source of `log_lines_dropped` in INFO.

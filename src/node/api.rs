@@ -9,6 +9,7 @@ use super::status::{Peer, PeersStamp, Status};
 use super::{Node, Verdict};
 use crate::kv::commands::versions::Build;
 use crate::kv::machine::StateMachine;
+use crate::proto::entry::Entry;
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::raft::Raft;
 use crate::types::{ClientId, Instant, Lineage, LogIndex, ServerId, WallClock};
@@ -51,6 +52,16 @@ impl Node {
 
     pub(crate) fn lineage(&self) -> Lineage {
         self.backend.members.lineage()
+    }
+
+    /// Takes the result of the last log read, if it has completed, and returns where the next starts.
+    pub(crate) fn exchange_log_read(&mut self, read: Option<Vec<Entry>>) -> Option<LogIndex> {
+        let consumed = self.backend.snapshots.consumed_index(&self.backend.replica);
+        let raft = self.backend.replica.raft_mut();
+        if let Some(entries) = read {
+            raft.fetched(consumed, entries);
+        }
+        raft.next_fetch(consumed)
     }
 
     pub(crate) fn set_disk_tight(&mut self, is_tight: bool) {

@@ -95,7 +95,10 @@ impl Node {
         let has_replaced_log = replica.raft_mut().install(now, &snapshot_of(header, total));
         // A new snapshot lets storage remove the files that the state is still being built from.
         let is_newer = snapshots.loading_index().is_some_and(|index| header.id.index > index);
-        if !has_replaced_log && !is_newer {
+        // Evicted entries that the snapshot covers are about to be removed from disk.
+        let is_replaying = snapshots.consumed_index(replica)
+            < header.id.index.min(replica.raft().log().memory_base().last.index);
+        if !has_replaced_log && !is_newer && !is_replaying {
             return;
         }
         replica.adopt_snapshot(header);

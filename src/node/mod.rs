@@ -49,7 +49,8 @@ use telemetry::Telemetry;
 use crate::config::{Config, Settings};
 use crate::proto::entry::Recovered;
 use crate::proto::message::{Message, Packet};
-use crate::raft::{Action, Founder, Setup};
+use crate::proto::stored_log::RecoveredPrefix;
+use crate::raft::{Action, Founder, Raft, Setup};
 pub use crate::types::SnapshotReader;
 use crate::types::{Incarnation, Instant, LogIndex, ServerId, SnapshotId, Term};
 
@@ -73,6 +74,18 @@ impl Node {
 
     /// Like [`recover`](Node::recover), with the settings that [`Config`] does not hold.
     pub fn with_settings(config: &Settings, recovered: Recovered, seed: u64, now: Instant) -> Node {
+        Node::with_prefix(config, recovered, None, seed, now)
+    }
+
+    /// With a `prefix`, the node keeps only the end of its log in memory, and the driver must call
+    /// `driver::align` in every turn.
+    pub(crate) fn with_prefix(
+        config: &Settings,
+        recovered: Recovered,
+        prefix: Option<RecoveredPrefix>,
+        seed: u64,
+        now: Instant,
+    ) -> Node {
         let founder = |node: &crate::config::NodeConfig| Founder {
             id: node.id,
             peer: node.peer.clone(),
@@ -85,7 +98,10 @@ impl Node {
         let founders = config.cluster.nodes.iter().filter(|_| may_found);
         let identity = recovered.identity;
         let mut snapshots = Snapshots::new(recovered.snapshot.as_ref());
-        let wall_offset = recovered_wall_offset(&recovered);
+        let wall_offset = recovered_wall_offset(
+            &recovered,
+            prefix.as_ref().map_or(&[], |prefix| &prefix.markers),
+        );
         let snapshot = recovered.snapshot.map(|(header, bytes)| snapshot_of(&header, bytes));
         let setup = Setup {
             id: identity.server,
@@ -98,9 +114,9 @@ impl Node {
             entries: recovered.entries,
             seed,
         };
-        let mut replica = Replica::new(setup, now);
+        let mut replica = Replica::new(Raft::with_prefix(setup, prefix, now));
         replica.raft_mut().clock.set_offset(wall_offset.0, wall_offset.1);
-        snapshots.note_log_bytes(replica.raft().log().bytes() as u64);
+        snapshots.note_log_bytes(replica.raft().log().total_bytes() as u64);
         let mut members = Members::new(identity, recovered.lineage, recovered.known_peers);
         if let Some(reason) = recovered.recovering {
             members.lost_disk(&mut replica, now, reason);

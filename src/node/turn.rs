@@ -11,8 +11,12 @@ impl Node {
     /// When the next [`Input::Tick`] and [`Input::EndOfTurn`] are wanted.
     pub fn deadline(&self, now: Instant) -> Instant {
         let backend = &self.backend;
-        if backend.replica.has_unapplied() && backend.snapshots.may_apply(&backend.replica)
+        if backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica)
             || backend.replica.machine().has_graveyard()
+            || backend
+                .replica
+                .raft()
+                .wants_fetch(backend.snapshots.consumed_index(&backend.replica))
         {
             return Instant::ZERO;
         }

@@ -29,3 +29,4 @@ pub mod snapshot;
 pub mod snapshot_decoder;
 pub mod snapshot_encoder;
 mod snapshot_order;
+pub(crate) mod stored_log;

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use crate::limits;
 use crate::proto::entry::Entry;
+use crate::proto::stored_log::StoredLog;
 use crate::types::{ClusterTime, LogIndex, SnapshotId, Term};
 
 /// The last entry that is no longer there: a snapshot includes it.
@@ -23,6 +24,11 @@ pub struct Base {
 #[derive(Default, Debug)]
 pub struct Log {
     base: Base,
+    /// The entries after `base` that are only on disk.
+    stored: StoredLog,
+    /// Runs of stored entries that were read back.
+    fetched: Vec<Vec<Entry>>,
+    /// The entries after `stored`.
     entries: VecDeque<Entry>,
     /// What they take in memory.
     bytes: usize,
@@ -33,7 +39,11 @@ pub struct Log {
 impl Log {
     /// A log that holds `entries`, which begin behind `base` and have no gaps.
     pub fn new(base: Base, entries: Vec<Entry>) -> Log {
-        let mut log = Log { base, ..Log::default() };
+        Log::with_stored(base, StoredLog::default(), entries)
+    }
+
+    pub(super) fn with_stored(base: Base, stored: StoredLog, entries: Vec<Entry>) -> Log {
+        let mut log = Log { base, stored, ..Log::default() };
         for entry in entries {
             log.append(entry);
         }
@@ -62,17 +72,17 @@ impl Log {
 
     /// The index of the last entry, discarded ones included; 0 if there never was one.
     pub fn last_index(&self) -> LogIndex {
-        self.base.last.index.plus(self.entries.len() as u64)
+        self.entries.back().map_or_else(|| self.memory_base().last.index, |entry| entry.index)
     }
 
     /// The term of the last entry, 0 if there never was one.
     pub fn last_term(&self) -> Term {
-        self.entries.back().map_or(self.base.last.term, |entry| entry.term)
+        self.entries.back().map_or_else(|| self.memory_base().last.term, |entry| entry.term)
     }
 
     /// The time of the last entry, 0 if there never was one.
     pub fn last_time(&self) -> ClusterTime {
-        self.entries.back().map_or(self.base.time, |entry| entry.time)
+        self.entries.back().map_or_else(|| self.memory_base().time, |entry| entry.time)
     }
 
     /// The last entry, if it is there.
@@ -82,7 +92,9 @@ impl Log {
 
     /// The entry at `index`, if it is there.
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
-        let position = index.0.checked_sub(self.first_index().0)?;
+        let Some(position) = index.0.checked_sub(self.memory_base().last.index.next().0) else {
+            return self.fetched_from(index).first();
+        };
         self.entries.get(usize::try_from(position).ok()?)
     }
 
@@ -92,7 +104,7 @@ impl Log {
         if index == self.base.last.index {
             return Some(self.base.last.term);
         }
-        self.entry(index).map(|entry| entry.term)
+        self.entry(index).map(|entry| entry.term).or_else(|| self.stored.term_at(index))
     }
 
     /// Whether the log has the entry that ends this snapshot: then what it has up to there is what
@@ -114,22 +126,68 @@ impl Log {
     /// Removes the entry at `from` and all behind it.
     pub fn truncate_from(&mut self, from: LogIndex) {
         assert!(from >= self.first_index(), "what a snapshot includes was committed, and stays");
-        let removed = self.entries.drain((from.0 - self.first_index().0) as usize..);
+        let kept = from.prev().0.saturating_sub(self.memory_base().last.index.0);
+        self.stored.truncate_from(from);
+        self.fetched.clear();
+        let removed = self.entries.drain(kept as usize..);
         self.bytes -= removed.map(|entry| entry_bytes(&entry)).sum::<usize>();
     }
 
     /// Discards the entries up to `through`, which a snapshot includes. Nothing happens where they
     /// are gone already.
     pub fn compact(&mut self, through: LogIndex) {
-        let Some(last) = self.entry(through) else {
-            assert!(through <= self.base.last.index, "a snapshot replaces entries that were there");
+        if through <= self.base.last.index {
             return;
-        };
-        let last_id = SnapshotId { index: last.index, term: last.term };
-        let time = last.time;
-        let removed = self.entries.drain(..=(through.0 - self.base.last.index.next().0) as usize);
-        self.bytes -= removed.map(|entry| entry_bytes(&entry)).sum::<usize>();
-        self.base = Base { last: last_id, time };
+        }
+        let term = self.term_at(through).expect("a snapshot replaces entries that were there");
+        self.evict(through);
+        self.stored.discard_through(through);
+        self.base = Base { last: SnapshotId { index: through, term }, time: self.stored.time() };
+    }
+
+    /// The last entry before those that are kept in memory.
+    pub(crate) fn memory_base(&self) -> Base {
+        self.stored.last().map_or(self.base, |(index, term)| Base {
+            last: SnapshotId { index, term },
+            time: self.stored.time(),
+        })
+    }
+
+    /// The size of all entries, including those that are only on disk.
+    pub(crate) fn total_bytes(&self) -> usize {
+        self.bytes + self.stored.bytes()
+    }
+
+    /// Frees the entries up to `through`, which must be durable. They remain part of the log.
+    pub(super) fn evict(&mut self, through: LogIndex) {
+        let count = through.0.saturating_sub(self.memory_base().last.index.0);
+        for entry in self.entries.drain(..count as usize) {
+            self.bytes -= entry_bytes(&entry);
+            self.stored.push(&entry);
+        }
+    }
+
+    /// Whether the entry must be read from disk before it can be used.
+    pub(crate) fn needs_fetch(&self, index: LogIndex) -> bool {
+        (self.first_index()..=self.memory_base().last.index).contains(&index)
+            && self.fetched_from(index).is_empty()
+    }
+
+    /// Caches entries that were read from disk. A truncation may have overtaken the read, so only
+    /// entries whose index and term still match count (§3.5, log matching).
+    pub(super) fn cache(&mut self, mut entries: Vec<Entry>) {
+        entries.retain(|entry| self.stored.term_at(entry.index) == Some(entry.term));
+        self.fetched.push(entries);
+    }
+
+    /// Frees the cached runs that contain none of the `wanted` entries.
+    pub(super) fn trim_cache(&mut self, wanted: &[LogIndex]) {
+        self.fetched.retain(|run| wanted.iter().any(|index| suffix(run, *index).is_some()));
+    }
+
+    fn fetched_from(&self, index: LogIndex) -> &[Entry] {
+        let found = self.fetched.iter().find_map(|run| suffix(run, index));
+        found.filter(|_| index >= self.first_index()).unwrap_or_default()
     }
 
     /// Discards everything: the log begins anew behind a snapshot.
@@ -140,7 +198,7 @@ impl Log {
     /// The lowest index such that the entries up to it take at least `bytes` of memory, or are
     /// `max_entries`; the base where that is 0.
     pub fn index_past(&self, bytes: usize, max_entries: u64) -> LogIndex {
-        let base = self.base.last.index;
+        let base = self.memory_base().last.index;
         let (mut index, mut passed) = (base, 0);
         for entry in &self.entries {
             if passed >= bytes || index.0 - base.0 >= max_entries {
@@ -156,10 +214,18 @@ impl Log {
     /// `max_bytes` of payload and `max_entries`. The payloads are shared, not copied.
     pub fn slice(&self, from: LogIndex, max_bytes: usize, max_entries: usize) -> Vec<Entry> {
         assert!(from >= self.first_index(), "only what is there is sent");
-        let start = (from.0 - self.first_index().0) as usize;
+        let start = from
+            .prev()
+            .0
+            .checked_sub(self.memory_base().last.index.0)
+            .map_or(usize::MAX, |start| start as usize);
         let mut bytes = 0;
         let mut slice = Vec::new();
-        for entry in self.entries.range(start.min(self.entries.len())..) {
+        for entry in self
+            .fetched_from(from)
+            .iter()
+            .chain(self.entries.range(start.min(self.entries.len())..))
+        {
             bytes += entry.payload.len();
             if !slice.is_empty() && (bytes > max_bytes || slice.len() >= max_entries) {
                 break;
@@ -191,6 +257,12 @@ impl Log {
 /// What an entry counts, in memory and on disk.
 pub(super) fn entry_bytes(entry: &Entry) -> usize {
     limits::LOG_ENTRY_BYTES + entry.payload.len()
+}
+
+/// The entries of `run` from `index` on, if it contains that entry.
+fn suffix(run: &[Entry], index: LogIndex) -> Option<&[Entry]> {
+    let start = index.0.checked_sub(run.first()?.index.0)?;
+    run.get(start as usize..).filter(|rest| !rest.is_empty())
 }
 
 #[cfg(test)]

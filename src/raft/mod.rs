@@ -18,6 +18,7 @@ pub mod change;
 pub mod clock;
 pub mod durability;
 mod election;
+mod fetch;
 mod flow;
 mod install;
 pub mod log;

@@ -165,7 +165,10 @@ impl Raft {
             let has_entries = !is_installing && progress.next_index <= self.log.last_index();
             // The rest is for the next turns: each answer brings one.
             let has_time = said_bytes < limits::APPEND_TURN_BYTES;
-            let has_more = has_entries && progress.is_open() && has_time;
+            let has_more = has_entries
+                && progress.is_open()
+                && has_time
+                && !self.log.needs_fetch(progress.next_index);
             if has_entries && progress.is_full() {
                 reached(Mark::WindowClosed);
             }

@@ -14,6 +14,7 @@ use super::append::Following;
 use super::clock::ClusterClock;
 use super::durability::Durability;
 use super::election::Ballot;
+use super::fetch::Fetches;
 use super::install::PieceWanted;
 use super::log::Log;
 use super::membership::Membership;
@@ -24,6 +25,7 @@ use crate::config::RaftConfig;
 use crate::limits;
 use crate::proto::entry::{Entry, EntryKind, HardState, LogWrite};
 use crate::proto::message::{GrowthRefusal, Message};
+use crate::proto::stored_log::RecoveredPrefix;
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{
     ClusterTime, Incarnation, Instant, LogIndex, ServerId, SnapshotId, Term, WalSeq, WallClock,
@@ -176,6 +178,8 @@ pub struct Raft {
     pub(super) outbox: Vec<(ServerId, Message)>,
     pub(super) snapshots: Snapshots,
     pub(super) log_tail_bytes: usize,
+    /// `None` if the driver cannot read the log back.
+    pub(super) fetches: Option<Fetches>,
     /// Pieces of snapshots that followers are to be sent.
     pub(super) pieces_wanted: Vec<PieceWanted>,
     /// Whether the cluster knows this id under another data directory.
@@ -193,8 +197,25 @@ pub struct Raft {
 impl Raft {
     /// A server that starts, or starts again, as a follower.
     pub fn new(setup: Setup, now: Instant) -> Raft {
+        Raft::with_prefix(setup, None, now)
+    }
+
+    /// With a `prefix`, entries are evicted from memory and the driver must serve [`Raft::next_fetch`].
+    pub(crate) fn with_prefix(setup: Setup, prefix: Option<RecoveredPrefix>, now: Instant) -> Raft {
+        let fetches = prefix.is_some().then(Fetches::default);
+        let RecoveredPrefix { stored, markers } = prefix.unwrap_or_default();
+        let memberships: Vec<Entry> = markers
+            .iter()
+            .chain(&setup.entries)
+            .filter(|entry| entry.kind == EntryKind::Membership)
+            .cloned()
+            .collect();
         let snapshot = setup.snapshot.as_ref();
-        let log = Log::new(snapshot.map(Snapshot::base).unwrap_or_default(), setup.entries);
+        let log = Log::with_stored(
+            snapshot.map(Snapshot::base).unwrap_or_default(),
+            stored,
+            setup.entries,
+        );
         let mut raft = Raft {
             clock: ClusterClock::new(now, setup.config.election_timeout.0 / 2),
             id: setup.id,
@@ -225,6 +246,7 @@ impl Raft {
             snapshots: Snapshots::new(snapshot.map(|snapshot| (snapshot.id, snapshot.bytes))),
             pieces_wanted: Vec::new(),
             log_tail_bytes: setup.log_tail_bytes,
+            fetches,
             recovering: false,
             room: OwnRoom::default(),
             is_over_quota: false,
@@ -236,13 +258,8 @@ impl Raft {
         if let Some(snapshot) = setup.snapshot {
             raft.memberships.push((snapshot.membership_index, snapshot.membership));
         }
-        let mut index = raft.log.first_index();
-        while let Some(entry) = raft.log.entry(index) {
-            if entry.kind == EntryKind::Membership {
-                let payload = entry.payload.clone();
-                raft.adopt_membership(index, &payload);
-            }
-            index = index.next();
+        for entry in memberships {
+            raft.adopt_membership(entry.index, &entry.payload);
         }
         raft.start_election_timer(now);
         raft

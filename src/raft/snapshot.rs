@@ -170,17 +170,21 @@ impl Raft {
             return None;
         };
         let taken = leading.followers.values().filter_map(|follower| follower.is_taking(now));
-        taken.min().filter(|_| self.log.bytes() < self.most_log_bytes())
+        taken.min().filter(|_| self.log.total_bytes() < self.most_log_bytes())
     }
 
     /// What stays in memory for followers at most, in bytes.
     pub fn most_log_bytes(&self) -> usize {
         let snapshot_bytes = self.snapshots.newest.map_or(0, |(_, bytes)| bytes);
+        self.most_tail_bytes().max(usize::try_from(snapshot_bytes).unwrap_or(usize::MAX))
+    }
+
+    /// The bound on the log's memory if entries can be read back from disk.
+    pub(super) fn most_tail_bytes(&self) -> usize {
         // Where snapshots are taken early the tail is short, and an entry may be longer than all of it.
         let some = limits::LOG_TAIL_ENTRIES * self.log.largest_bytes();
         let tail_bytes = self.log_tail_bytes.max(some.min(limits::LOG_TAIL_BYTES as usize));
-        let tails = limits::LOG_INSTALL_TAILS.saturating_mul(tail_bytes);
-        tails.max(usize::try_from(snapshot_bytes).unwrap_or(usize::MAX))
+        limits::LOG_INSTALL_TAILS.saturating_mul(tail_bytes)
     }
 
     /// Discards entries from memory that this server has applied and its disk has, but for the last
@@ -188,6 +192,9 @@ impl Raft {
     /// include; a follower that needs what was discarded is sent a snapshot. `taking` is the last
     /// entry of the snapshot that is being made. A bounded number in each turn.
     pub fn compact(&mut self, now: Instant, last_applied: LogIndex, taking: Option<LogIndex>) {
+        if self.fetches.is_some() {
+            return self.evict(last_applied, self.needed_behind(now, taking));
+        }
         let bytes = self.log.bytes();
         if bytes <= self.least_log_bytes() {
             return;
@@ -206,6 +213,10 @@ impl Raft {
             let surplus = bytes.saturating_sub(self.most_log_bytes());
             to = needed.max(self.log.index_past(surplus, limits::COMPACT_ENTRIES).min(to));
         }
+        self.discard_through(to);
+    }
+
+    pub(super) fn discard_through(&mut self, to: LogIndex) {
         if to > self.log.base().last.index {
             self.log.compact(to);
             let in_force = self.memberships.iter().rposition(|(at, _)| *at <= to);

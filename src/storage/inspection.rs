@@ -300,7 +300,8 @@ fn recover(
         *start = Start::Refuses { error, hint: String::new() };
         return Ok(None);
     }
-    let read = read_files(disk, &options, meta);
+    let read = read_files(disk, &options, meta, super::Purpose::Stream)
+        .map(|(shelf, place, (log, ..))| (shelf, place, log));
     if let Standing::SettingAside(aside) = &meta.standing {
         let kept = quarantine::path(dir, aside.number);
         *start = Start::SetsAside { kept, why: aside.why.clone() };

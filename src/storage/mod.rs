@@ -47,6 +47,7 @@ use wal::writer::Writer;
 use crate::config::SyncMode;
 use crate::limits;
 use crate::proto::entry::{LogWrite, Recovered};
+use crate::proto::stored_log::RecoveredPrefix;
 use crate::testing::{Mutation, is_on};
 use crate::types::{
     Boot, ClusterId, Divergence, Identity, Lineage, LogIndex, LogRoom, Nonce, ServerId, SnapshotId,
@@ -80,6 +81,8 @@ enum Purpose {
     Found,
     /// What it holds is to be the whole of a new cluster.
     Rescue,
+    /// Like `Serve`, but most of the log stays on disk.
+    Stream,
 }
 
 /// An open data directory.
@@ -94,6 +97,7 @@ pub struct Storage {
     /// A fatal error that came up where none could be returned; the next call returns it.
     failed: Option<StorageError>,
     upkeep: upkeep::Upkeep,
+    prefix: RecoveredPrefix,
     /// Held until the process ends or the storage is closed. After `disk`, so that it falls last.
     _lock: Option<lock::Lock>,
 }
@@ -107,6 +111,17 @@ impl Storage {
     /// write that was never acknowledged may have been cut off.
     pub fn open(options: &Options) -> Result<(Storage, Recovered), StorageError> {
         Storage::open_for(options, Purpose::Serve)
+    }
+
+    /// Opens the directory on `disk`, or on the real one, and leaves most of the log on disk.
+    pub(crate) fn open_streaming(
+        disk: Option<Box<dyn Disk>>,
+        options: &Options,
+    ) -> Result<(Storage, Recovered), StorageError> {
+        match disk {
+            Some(disk) => Storage::recover_on(disk, options, Purpose::Stream),
+            None => Storage::open_for(options, Purpose::Stream),
+        }
     }
 
     /// The same, to go on with what the directory holds where no other one is left: nothing of it
@@ -147,6 +162,7 @@ impl Storage {
         options: &Options,
         purpose: Purpose,
     ) -> Result<(Storage, Recovered), StorageError> {
+        let serves = matches!(purpose, Purpose::Serve | Purpose::Stream);
         let disk_mut = &mut *disk;
         disk_mut.create_directory(&options.dir)?;
         let mut meta = own_meta(disk_mut, options)
@@ -155,23 +171,29 @@ impl Storage {
             return Err(StorageError::Unfinished { file: meta::path(&options.dir) });
         }
         let mut told = quarantine::told(&meta);
-        if let Some(why) = told.as_deref().filter(|_| purpose == Purpose::Serve) {
+        if let Some(why) = told.as_deref().filter(|_| serves) {
             quarantine::begin_told(disk_mut, options, &mut meta, why)?;
         }
         match quarantine::decided(disk_mut, options, &meta)? {
             Some(why) if purpose == Purpose::Rescue => told = Some(why),
             _ => quarantine::finish(disk_mut, options, &mut meta)?,
         }
-        let (mut shelf, place, mut found) = match read_files(disk_mut, options, &meta) {
-            Err(error @ StorageError::Corrupt { .. }) if purpose == Purpose::Serve => {
-                quarantine::begin(disk_mut, options, &mut meta, error)?;
-                read_files(disk_mut, options, &meta)?
-            }
-            read => read?,
-        };
+        let (mut shelf, place, (mut found, prefix, reader)) =
+            match read_files(disk_mut, options, &meta, purpose) {
+                Err(error @ StorageError::Corrupt { .. }) if serves => {
+                    quarantine::begin(disk_mut, options, &mut meta, error)?;
+                    read_files(disk_mut, options, &meta, purpose)?
+                }
+                read => read?,
+            };
         shelf.put_aside(disk_mut)?;
         let newest = shelf.newest.as_ref().map(|(header, _)| &header.membership[..]);
-        let recovering = quarantine::recovering(&mut meta, options, newest, &found.entries);
+        let recovering = quarantine::recovering(
+            &mut meta,
+            options,
+            newest,
+            &[&prefix.markers[..], &found.entries].concat(),
+        );
         let recovering = recovering.or(told.filter(|_| purpose == Purpose::Rescue));
         meta.boot = meta.boot.next();
         if !is_on(Mutation::BootNotSaved) || meta.boot == Boot::ZERO.next() {
@@ -195,7 +217,8 @@ impl Storage {
             recovering,
         };
         let Place { log, names, owner, segment_bytes, .. } = place;
-        let compaction = Compaction::new(log.clone(), names, std::mem::take(&mut found.passed));
+        let mut compaction = Compaction::new(log.clone(), names, std::mem::take(&mut found.passed));
+        compaction.reader = reader;
         let ahead = Ahead::new(log, names, owner, segment_bytes, found.next.take());
         let mut storage = Storage {
             writer: Writer::new(found, ahead, compaction),
@@ -207,6 +230,7 @@ impl Storage {
             engine: ("simulated", String::new()),
             failed: None,
             upkeep: upkeep::Upkeep::default(),
+            prefix,
             _lock: None,
         };
         storage.begin()?;
@@ -285,6 +309,9 @@ impl Storage {
                 Token::Snapshot(kind) => self.snapshots.ended(disk, kind, result)?,
                 Token::Sweep => self.snapshots.swept(disk, result)?,
                 Token::Read => self.snapshots.read_ended(disk, result)?,
+                Token::Compact if self.writer.compaction.reader.is_busy() => {
+                    self.writer.compaction.read_ended(disk, result?)?
+                }
                 Token::Log | Token::Fill | Token::Prepare | Token::Compact => {
                     let result = result.map(|_| ());
                     through = self.writer.ended(disk, token, result)?.or(through);
@@ -491,14 +518,17 @@ fn read_files(
     disk: &mut dyn Disk,
     options: &Options,
     meta: &Meta,
-) -> Result<(Shelf, Place, RecoveredLog), StorageError> {
+    purpose: Purpose,
+) -> Result<(Shelf, Place, recovery::Found), StorageError> {
     let log = options.dir.join("log");
     disk.create_directory(&log)?;
     let shelf = Shelf::open(disk, &options.dir, meta.cluster)?;
     let names = disk.open(&log, Open::Directory)?;
     let segment_bytes = segment_size(options.segment_bytes);
     let place = Place { log, names, owner: Owner::of(meta), boot: meta.boot, segment_bytes };
-    match recovery::recover(disk, &place, &shelf) {
+    let kept_bytes = (purpose == Purpose::Stream)
+        .then_some(limits::LOG_TAIL_BYTES.min(segment_bytes / 32) as usize);
+    match recovery::recover_keeping(disk, &place, &shelf, kept_bytes) {
         Ok(found) => Ok((shelf, place, found)),
         Err(error) => {
             disk.close(names);

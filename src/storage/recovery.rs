@@ -44,6 +44,7 @@ use super::io::disk::{Disk, FileId, FileKind};
 use super::snapshot::catalog;
 use super::snapshot::catalog::Shelf;
 use super::wal::compaction::Held;
+use super::wal::reader::Reader;
 use super::wal::replay::Replay;
 use super::wal::scan::Behind;
 use super::wal::segment::{FIRST_RECORD, Owner, Segment};
@@ -52,6 +53,7 @@ use super::wal::{scan, segment};
 use crate::limits;
 use crate::proto::entry::{Entry, HardState};
 use crate::proto::record::RecordError;
+use crate::proto::stored_log::RecoveredPrefix;
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{Boot, LogIndex, SnapshotId};
 
@@ -124,8 +126,21 @@ pub fn recover(
     place: &Place,
     shelf: &Shelf,
 ) -> Result<RecoveredLog, StorageError> {
+    recover_keeping(disk, place, shelf, None).map(|(log, ..)| log)
+}
+
+/// The recovered log, the part of it that stayed on disk, and the index for reading that back.
+pub(super) type Found = (RecoveredLog, RecoveredPrefix, Reader);
+
+/// Like [`recover`], but keeps only about `kept_bytes` of entries in memory.
+pub(super) fn recover_keeping(
+    disk: &mut dyn Disk,
+    place: &Place,
+    shelf: &Shelf,
+    kept_bytes: Option<usize>,
+) -> Result<Found, StorageError> {
     let mut segments = Vec::new();
-    let read = read(disk, place, shelf, &mut segments);
+    let read = read(disk, place, shelf, kept_bytes, &mut segments);
     if read.is_err() {
         // The process may go on, with these files under other names.
         segments.into_iter().for_each(|segment| disk.close(segment.file));
@@ -137,8 +152,9 @@ fn read(
     disk: &mut dyn Disk,
     place: &Place,
     shelf: &Shelf,
+    kept_bytes: Option<usize>,
     segments: &mut Vec<Segment>,
-) -> Result<RecoveredLog, StorageError> {
+) -> Result<Found, StorageError> {
     let Place { log, names, owner, boot, segment_bytes } = place;
     let (names, owner, boot) = (*names, *owner, *boot);
     let snapshot = shelf.newest_id();
@@ -153,6 +169,7 @@ fn read(
     // A crash may have left a name that isn't durable yet.
     disk.sync(names)?;
     let mut replay = Replay::new(snapshot.unwrap_or_default().index);
+    replay.kept_bytes = kept_bytes;
     let mut current = 0;
     let (at, why) = loop {
         let stop = replay.read_segment(disk, &segments[current], current)?;
@@ -202,7 +219,7 @@ fn read(
     let mut current = segments.pop().expect("the segment where the log stops is among them");
     current.filled = current.filled.max(position.next_multiple_of(BLOCK_BYTES as u64));
     let current_held = replay.held.pop().expect("it was read");
-    Ok(RecoveredLog {
+    let log = RecoveredLog {
         entries: replay.entries,
         terms: replay.terms,
         reset_due,
@@ -216,7 +233,8 @@ fn read(
         current_held,
         is_sealed: was_sealed,
         torn,
-    })
+    };
+    Ok((log, replay.prefix, replay.reader))
 }
 
 /// Removes temporary files and opens all segments, which must be numbered without a gap: from 1, if
@@ -307,7 +325,7 @@ fn follow_on(
             replay.terms.last()
         );
     }
-    replay.entries.clear();
+    replay.discard_from(LogIndex::ZERO);
     Ok(Some(snapshot))
 }
 

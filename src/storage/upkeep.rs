@@ -4,7 +4,9 @@
 use super::Storage;
 use super::error::StorageError;
 use super::io::disk::Token;
-use crate::types::Lineage;
+use crate::proto::entry::Entry;
+use crate::proto::stored_log::RecoveredPrefix;
+use crate::types::{Lineage, LogIndex};
 
 #[derive(Default)]
 pub(super) struct Upkeep {
@@ -27,6 +29,22 @@ impl Storage {
     pub(crate) fn maintain(&mut self) {
         self.upkeep = Upkeep::default();
         self.attempt(|storage| storage.writer.seal_if_idle(&mut *storage.disk));
+    }
+
+    /// Starts reading a run of durable entries.
+    pub(crate) fn read_log(&mut self, from: LogIndex) {
+        self.writer.compaction.reader.request(from);
+        self.attempt(|storage| storage.writer.go_on(&mut *storage.disk));
+    }
+
+    /// The entries that [`Storage::read_log`] has read; empty if they were compacted away.
+    pub(crate) fn take_log_read(&mut self) -> Option<Vec<Entry>> {
+        self.writer.compaction.reader.take_result()
+    }
+
+    /// The start of the recovered log, which a streaming open left on disk.
+    pub(crate) fn take_prefix(&mut self) -> RecoveredPrefix {
+        std::mem::take(&mut self.prefix)
     }
 
     /// Stores the identity that a bootstrapped cluster has derived from its log.

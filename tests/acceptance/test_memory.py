@@ -7,10 +7,6 @@ from pathlib import Path
 import pytest
 from harness import KIB, LONG_REQUESTS, MIB, encode, wait_for
 
-NOT_STREAMED = pytest.mark.xfail(
-    reason="recovery and catch-up hold the log in memory", raises=AssertionError, strict=True
-)
-
 
 def peak_mib(node):
     status = Path(f"/proc/{node.process.pid}/status").read_text()
@@ -23,7 +19,6 @@ def check_peaks(peaks, data_bytes):
 
 
 @pytest.mark.slow
-@NOT_STREAMED
 @pytest.mark.parametrize(("keys", "size"), [(100_000, KIB), (1000, 100 * KIB)])
 def test_restart_with_a_long_log(new_cluster, keys, size):
     cluster = new_cluster(1, LONG_REQUESTS).start()
@@ -42,7 +37,6 @@ def test_restart_with_a_long_log(new_cluster, keys, size):
 
 
 @pytest.mark.slow
-@NOT_STREAMED
 def test_follower_outage_and_catch_up(new_cluster):
     cluster = new_cluster(3, LONG_REQUESTS).start()
     leader, follower, absent = cluster.leader_first()

@@ -71,7 +71,7 @@ impl Replica {
 
     /// Whether there is an entry to apply and `budget` allows it.
     pub fn can_apply(&self, budget: &Budget) -> bool {
-        self.has_unapplied()
+        self.has_entry_ready()
             && !self.is_outdated()
             && budget.bytes < limits::APPLY_BYTES
             && !self.store().work().is_over(budget.until)
@@ -142,6 +142,12 @@ impl Replica {
     /// Whether something committed has not been applied.
     pub fn has_unapplied(&self) -> bool {
         self.last_applied() < self.raft.commit_index()
+    }
+
+    /// Whether the next committed entry is in memory.
+    pub fn has_entry_ready(&self) -> bool {
+        self.has_unapplied()
+            && (self.is_mid_entry() || !self.raft.log().needs_fetch(self.last_applied().next()))
     }
 
     /// Takes the next commands of a batch, and brings near what they will look up. Whether there

@@ -64,10 +64,10 @@ pub struct Replica {
 }
 
 impl Replica {
-    pub fn new(setup: Setup, now: Instant) -> Replica {
+    pub fn new(raft: Raft) -> Replica {
         Replica {
-            id: setup.id,
-            raft: Raft::new(setup, now),
+            id: raft.id(),
+            raft,
             machine: StateMachine::default(),
             interrupted: None,
             has_overrun: false,

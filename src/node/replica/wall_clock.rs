@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Replica;
 use crate::node::notices::Notices;
 use crate::proto::clock_note::ClockNote;
-use crate::proto::entry::{EntryKind, Recovered};
+use crate::proto::entry::{Entry, EntryKind, Recovered};
 use crate::proto::message::Message;
 use crate::proto::snapshot::SnapshotHeader;
 use crate::types::{CommandSet, Instant, LogIndex, ServerId, WallClock};
@@ -108,10 +108,12 @@ impl Replica {
 }
 
 /// The latest wall clock offset on disk, with its log index.
-pub fn recovered_wall_offset(recovered: &Recovered) -> (LogIndex, i64) {
-    let logged = recovered.entries.iter().rev().find_map(|entry| match ClockNote::of(entry)? {
-        ClockNote::WallOffset(ms) => Some((entry.index, ms)),
-        ClockNote::LeaderLastSeen(_) => None,
+pub fn recovered_wall_offset(recovered: &Recovered, markers: &[Entry]) -> (LogIndex, i64) {
+    let logged = markers.iter().chain(&recovered.entries).rev().find_map(|entry| {
+        match ClockNote::of(entry)? {
+            ClockNote::WallOffset(ms) => Some((entry.index, ms)),
+            ClockNote::LeaderLastSeen(_) => None,
+        }
     });
     let header = recovered.snapshot.as_ref().map(|(header, _)| header);
     logged

@@ -19,7 +19,9 @@ impl Snapshots {
     pub fn used_bytes(&self, replica: &Replica) -> u64 {
         match &self.loading {
             None => replica.store().used_bytes() as u64,
-            Some(loading) => loading.used_bytes.saturating_add(replica.raft().log().bytes() as u64),
+            Some(loading) => {
+                loading.used_bytes.saturating_add(replica.raft().log().total_bytes() as u64)
+            }
         }
     }
 
@@ -29,7 +31,7 @@ impl Snapshots {
             return false;
         };
         let most_bytes = loading.total.max(loading.log_bytes + limits::LOADING_LOG_BYTES as u64);
-        replica.raft().log().bytes() as u64 >= most_bytes
+        replica.raft().log().total_bytes() as u64 >= most_bytes
     }
 
     /// A piece of a snapshot came from the leader: it is checked before it is written, and the
@@ -144,7 +146,7 @@ impl Snapshots {
         self.logged_bytes = 0;
         // Free the old state first: both might not fit in memory.
         let unfinished = self.loading.replace(Loading::new(header, total));
-        self.note_log_bytes(replica.raft().log().bytes() as u64);
+        self.note_log_bytes(replica.raft().log().total_bytes() as u64);
         if let Some(machine) = unfinished.and_then(|loading| loading.loader.give_up()) {
             replica.machine_mut().bury(machine);
         }

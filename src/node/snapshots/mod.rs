@@ -138,6 +138,11 @@ impl Snapshots {
         self.loading.as_ref().map(|loading| loading.id.index)
     }
 
+    /// The last entry that the state machine no longer needs from the log.
+    pub fn consumed_index(&self, replica: &Replica) -> LogIndex {
+        self.loading_index().unwrap_or(replica.last_applied())
+    }
+
     /// How much of the snapshot that is being loaded was, in percent.
     pub fn loading_percent(&self) -> Option<u64> {
         let loading = self.loading.as_ref()?;
@@ -233,7 +238,7 @@ impl Snapshots {
     /// What earlier turns have applied leaves the log in memory, but for its tail.
     pub fn compact_log(&mut self, replica: &mut Replica, now: Instant) {
         let taking = self.taking().map(|taking| taking.index);
-        let applied = replica.last_applied();
+        let applied = self.consumed_index(replica);
         replica.raft_mut().compact(now, applied, taking);
     }
 

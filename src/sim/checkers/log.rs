@@ -3,15 +3,17 @@
 //! Each node's log and store are compared with all that was seen before, at the same index. Called
 //! by the checkers' front door after every turn.
 
+use std::collections::BTreeMap;
+
 use super::marks::Marks;
 use super::{Checkers, mark};
 use crate::node::Node;
-use crate::proto::entry::EntryKind;
-use crate::types::{LogIndex, ServerId};
+use crate::proto::entry::{Entry, EntryKind};
+use crate::types::{LogIndex, ServerId, Term};
 
 impl Checkers {
     pub(super) fn check_log(&mut self, id: ServerId, node: &Node) {
-        let Checkers { servers, entries, .. } = self;
+        let Checkers { servers, entries, payloads, .. } = self;
         let watched = servers.get_mut(&id).expect("it has started");
         let mut changes = Vec::new();
         let log = node.raft().log();
@@ -36,7 +38,8 @@ impl Checkers {
         }
         while watched.log.last_index() < log.last_index() {
             let index = watched.log.last_index().next();
-            let entry = log.entry(index).expect("a log has no gaps");
+            let entry = &logged(payloads, node, index);
+            payloads.entry((index, entry.term)).or_insert_with(|| entry.clone());
             let prev_term = watched.log.last().map_or(base.term, |mark| mark.term);
             let mark = mark(entry);
             let key = (index, mark.term);
@@ -48,7 +51,7 @@ impl Checkers {
             }
         }
         for index in changes {
-            let entry = log.entry(index).expect("just seen");
+            let entry = &logged(&self.payloads, node, index);
             self.sees_membership(id, node, entry);
         }
     }
@@ -95,7 +98,7 @@ impl Checkers {
                         "durable-before-ack: {index} is applied, and on the disks of {holders:?}"
                     );
                     self.committed.push(mark);
-                    let entry = node.raft().log().entry(index).expect("what is applied is there");
+                    let entry = &logged(&self.payloads, node, index);
                     if entry.kind == EntryKind::Membership {
                         self.commits_membership(entry);
                     }
@@ -121,4 +124,11 @@ impl Checkers {
         let known = *self.digests.entry(applied).or_insert(digest);
         assert_eq!(known, digest, "state-machine-safety: the store of n{id} at {applied}");
     }
+}
+
+/// The node's entry at `index`. If it is only on disk, it was seen in memory before.
+fn logged(payloads: &BTreeMap<(LogIndex, Term), Entry>, node: &Node, index: LogIndex) -> Entry {
+    let log = node.raft().log();
+    let seen = || payloads.get(&(index, log.term_at(index)?));
+    log.entry(index).or_else(seen).expect("log-matching: an entry that no node appended").clone()
 }

@@ -125,11 +125,14 @@ pub(super) struct Checkers {
     pub lied_to: BTreeSet<ServerId>,
     /// Servers whose state a test has made wrong, to see whether the others find out.
     pub distrusted: BTreeSet<ServerId>,
+    /// Every entry that was in any log.
+    payloads: BTreeMap<(LogIndex, Term), Entry>,
 }
 
 impl Checkers {
     pub fn new(founders: usize) -> Checkers {
         Checkers {
+            payloads: BTreeMap::new(),
             founders,
             rules: Rules::default(),
             servers: BTreeMap::new(),

@@ -47,7 +47,7 @@ impl World {
             sync: SyncMode::Auto,
             segment_bytes: self.config.storage.segment_bytes,
         };
-        let opened = Storage::open_on(Box::new(server.disk.clone()), &options);
+        let opened = Storage::open_streaming(Some(Box::new(server.disk.clone())), &options);
         if server.disk.with(|state| state.has_crashed()) {
             assert!(opened.is_err(), "fail-stop: n{id} starts although its disk has failed");
             self.strike("crash-in-start");
@@ -58,7 +58,7 @@ impl World {
         }
         // How long a start takes is part of the pause before it.
         self.servers[&id].disk.take_blocked();
-        let (storage, recovered) = match opened {
+        let (mut storage, recovered) = match opened {
             Ok(opened) => opened,
             Err(error) => return self.refused(id, &error),
         };
@@ -122,7 +122,9 @@ impl World {
         server.boot = recovered.identity.boot;
         server.failed_starts = 0;
         let now = server.clock.local(self.now);
-        let node = Node::recover(&config, recovered, seed, now).of_build(server.build);
+        let node =
+            Node::with_prefix(&config.into(), recovered, Some(storage.take_prefix()), seed, now)
+                .of_build(server.build);
         self.checkers.is_of_build(id, server.build);
         server.disk.with(|state| self.checkers.started(id, &node, &state.media));
         let entries = node.status().last_log_index;

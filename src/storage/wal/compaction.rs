@@ -7,9 +7,10 @@
 use std::collections::VecDeque;
 use std::path::PathBuf;
 
+use super::reader::Reader;
 use super::segment;
 use crate::storage::error::{DiskError, StorageError};
-use crate::storage::io::disk::{Disk, FileId, Operation, Token};
+use crate::storage::io::disk::{Disk, FileId, Operation, Outcome, Token};
 use crate::types::LogIndex;
 
 /// What a segment holds, as far as compaction asks.
@@ -40,6 +41,7 @@ pub struct Compaction {
     /// Entries up to here are covered.
     covered: LogIndex,
     under_way: Option<Step>,
+    pub(crate) reader: Reader,
 }
 
 enum Step {
@@ -50,7 +52,14 @@ enum Step {
 impl Compaction {
     /// For the log at `log`, whose open directory is `names`.
     pub fn new(log: PathBuf, names: FileId, passed: VecDeque<Held>) -> Compaction {
-        Compaction { log, names, passed, covered: LogIndex::ZERO, under_way: None }
+        Compaction {
+            log,
+            names,
+            passed,
+            covered: LogIndex::ZERO,
+            under_way: None,
+            reader: Reader::default(),
+        }
     }
 
     /// Snapshots cover everything up to `through`.
@@ -77,7 +86,7 @@ impl Compaction {
 
     /// Whether an operation of this part is under way.
     pub fn is_under_way(&self) -> bool {
-        self.under_way.is_some()
+        self.under_way.is_some() || self.reader.is_busy()
     }
 
     /// Starts the next removal if one is due.
@@ -85,15 +94,35 @@ impl Compaction {
     /// # Errors
     /// The disk's.
     pub fn go_on(&mut self, disk: &mut dyn Disk, current: Held) -> Result<(), StorageError> {
+        if !self.is_under_way() {
+            self.remove_oldest(disk, current)?;
+        }
+        if !self.is_under_way() {
+            self.reader.advance(disk, &self.log)?;
+        }
+        Ok(())
+    }
+
+    /// A step of reading has completed.
+    pub(crate) fn read_ended(
+        &mut self,
+        disk: &mut dyn Disk,
+        outcome: Outcome,
+    ) -> Result<(), StorageError> {
+        self.reader.completed(disk, &self.log, outcome)
+    }
+
+    fn remove_oldest(&mut self, disk: &mut dyn Disk, current: Held) -> Result<(), StorageError> {
         let Some(oldest) = self.passed.front() else {
             return Ok(());
         };
         let next = *self.passed.get(1).unwrap_or(&current);
         assert_eq!(next.number, oldest.number + 1, "segments follow on each other");
         let is_due = oldest.highest <= self.covered && self.covered > LogIndex::ZERO;
-        if self.under_way.is_some() || !is_due || !next.stands_alone {
+        if !is_due || !next.stands_alone {
             return Ok(());
         }
+        self.reader.forget(disk, oldest.number);
         let path = segment::path(&self.log, oldest.number);
         disk.submit(Token::Compact, Operation::Remove { path })?;
         self.under_way = Some(Step::Remove);

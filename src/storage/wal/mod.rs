@@ -2,6 +2,7 @@
 
 pub mod compaction;
 pub mod preallocate;
+pub(crate) mod reader;
 pub mod replay;
 pub mod scan;
 pub mod segment;

@@ -4,11 +4,15 @@
 //! if it is complete. Only entries after the snapshot are kept.
 
 use super::compaction::Held;
+use super::reader::Reader;
 use super::scan::{Records, Step};
 use super::segment::{FIRST_RECORD, Segment};
 use super::terms::Terms;
-use crate::proto::entry::{Entry, HardState};
+use crate::limits;
+use crate::proto::clock_note::ClockNote;
+use crate::proto::entry::{Entry, EntryKind, HardState};
 use crate::proto::record::{Body, RecordError};
+use crate::proto::stored_log::RecoveredPrefix;
 use crate::storage::error::StorageError;
 use crate::storage::io::disk::Disk;
 use crate::types::{Boot, LogIndex, SnapshotId};
@@ -37,6 +41,11 @@ pub struct Replay {
     pub continues: bool,
     /// What each segment holds.
     pub held: Vec<Held>,
+    /// If set, only about this many bytes of entries stay in `entries`; `prefix` describes the rest.
+    pub(crate) kept_bytes: Option<usize>,
+    pub(crate) prefix: RecoveredPrefix,
+    pub(crate) reader: Reader,
+    entry_bytes: usize,
 }
 
 impl Replay {
@@ -54,6 +63,10 @@ impl Replay {
             sealed: None,
             continues: false,
             held: Vec::new(),
+            kept_bytes: None,
+            prefix: RecoveredPrefix::default(),
+            reader: Reader::default(),
+            entry_bytes: 0,
         }
     }
 
@@ -93,6 +106,7 @@ impl Replay {
                 self.last_place = Some((position, start, records.at()));
                 self.sealed = None;
                 let (_, bodies) = self.pending.take().expect("it was just pushed to");
+                self.reader.note_write(segment, start, &bodies);
                 self.apply_write(start, bodies)
                     .map_err(|what| StorageError::corrupt(&segment.path, start, what))?;
             }
@@ -171,7 +185,7 @@ impl Replay {
                 }
                 self.terms = Terms::new(id);
                 self.reset = Some(id);
-                self.entries.clear();
+                self.discard_from(LogIndex::ZERO);
                 for held in &mut self.held {
                     held.highest = LogIndex::ZERO;
                 }
@@ -204,7 +218,7 @@ impl Replay {
         let held = self.held.last_mut().expect("a segment is being read");
         held.highest = held.highest.max(next);
         if next > self.covered {
-            self.entries.push(entry);
+            self.keep(entry);
         }
         Ok(())
     }
@@ -221,9 +235,28 @@ impl Replay {
             return Err(format!("a truncation at {from} of a log that begins behind {base}"));
         }
         self.terms.truncate(from);
-        let kept = from.prev().0.saturating_sub(self.covered.0);
-        self.entries.truncate(kept as usize);
+        self.discard_from(from);
         Ok(())
+    }
+
+    fn keep(&mut self, entry: Entry) {
+        if self.kept_bytes.is_some_and(|limit| self.entry_bytes >= limit) {
+            self.entry_bytes = 0;
+            for entry in self.entries.drain(..) {
+                self.prefix.stored.push(&entry);
+                if entry.kind == EntryKind::Membership || ClockNote::of(&entry).is_some() {
+                    self.prefix.markers.push(entry);
+                }
+            }
+        }
+        self.entry_bytes += limits::LOG_ENTRY_BYTES + entry.payload.len();
+        self.entries.push(entry);
+    }
+
+    pub(crate) fn discard_from(&mut self, from: LogIndex) {
+        self.entries.truncate(self.entries.partition_point(|entry| entry.index < from));
+        self.prefix.stored.truncate_from(from);
+        self.prefix.markers.retain(|entry| entry.index < from);
     }
 }
 

@@ -29,7 +29,7 @@ const CARRIED_BYTES: u64 = 2 * HEADER_BYTES as u64 + 8;
 /// The writing end of the log.
 pub struct Writer {
     ahead: Ahead,
-    compaction: Compaction,
+    pub(crate) compaction: Compaction,
     current: Segment,
     /// What the current segment holds.
     held: Held,
@@ -209,6 +209,7 @@ impl Writer {
         assert!(end <= self.current.capacity);
         let last = bodies.len() - 1;
         bodies.iter().for_each(|body| self.note(body));
+        self.compaction.reader.note_write(&self.current, self.position, &bodies);
         let mut next_tail = Vec::with_capacity(BLOCK_BYTES);
         let blocks = BlockBuffer::build(self.tail.len() + bytes, |out| {
             let start = out.len();

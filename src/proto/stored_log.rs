@@ -1,0 +1,84 @@
+//! A summary of consecutive log entries that are on disk but not in memory.
+
+use std::collections::VecDeque;
+
+use super::entry::Entry;
+use crate::limits;
+use crate::types::{ClusterTime, LogIndex, Term};
+
+/// Entries of one term. Runs are bounded in size so that `bytes` stays close after a partial cut.
+#[derive(Debug, Clone)]
+struct Run {
+    first: LogIndex,
+    last: LogIndex,
+    term: Term,
+    bytes: usize,
+}
+
+/// The terms and sizes of the entries: all that consensus needs until one is sent or applied.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StoredLog {
+    runs: VecDeque<Run>,
+    bytes: usize,
+    /// No entry has a later time.
+    time: ClusterTime,
+}
+
+/// The part of a recovered log between the snapshot and the entries that recovery kept in memory.
+#[derive(Debug, Default)]
+pub(crate) struct RecoveredPrefix {
+    pub stored: StoredLog,
+    /// Its memberships and clock notes, which take effect before they are applied.
+    pub markers: Vec<Entry>,
+}
+
+impl StoredLog {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn time(&self) -> ClusterTime {
+        self.time
+    }
+
+    pub fn last(&self) -> Option<(LogIndex, Term)> {
+        self.runs.back().map(|run| (run.last, run.term))
+    }
+
+    pub fn term_at(&self, index: LogIndex) -> Option<Term> {
+        let run = self.runs.get(self.runs.partition_point(|run| run.last < index))?;
+        (run.first <= index).then_some(run.term)
+    }
+
+    pub fn push(&mut self, entry: &Entry) {
+        let Entry { index, term, time, .. } = *entry;
+        let bytes = limits::LOG_ENTRY_BYTES + entry.payload.len();
+        self.bytes += bytes;
+        self.time = time;
+        match self.runs.back_mut() {
+            Some(run) if run.term == term && run.bytes < self.bytes / 64 => {
+                run.last = index;
+                run.bytes += bytes;
+            }
+            _ => self.runs.push_back(Run { first: index, last: index, term, bytes }),
+        }
+    }
+
+    /// Removes the entry at `from` and all later ones.
+    pub fn truncate_from(&mut self, from: LogIndex) {
+        let kept = self.runs.partition_point(|run| run.first < from);
+        self.bytes -= self.runs.drain(kept..).map(|run| run.bytes).sum::<usize>();
+        if let Some(run) = self.runs.back_mut() {
+            run.last = run.last.min(from.prev());
+        }
+    }
+
+    /// Removes the entry at `through` and all earlier ones.
+    pub fn discard_through(&mut self, through: LogIndex) {
+        let removed = self.runs.partition_point(|run| run.last <= through);
+        self.bytes -= self.runs.drain(..removed).map(|run| run.bytes).sum::<usize>();
+        if let Some(run) = self.runs.front_mut() {
+            run.first = run.first.max(through.next());
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Reading evicted entries back from disk, for the state machine and for lagging followers.
+//!
+//! This keeps the log's memory independent of its length. One read is in flight at a time, and one
+//! run of entries is cached per consumer. `applied` is the last entry that the state machine does
+//! not need: it is applied, or part of the snapshot that is loading.
+
+use super::server::{Raft, Role};
+use crate::limits;
+use crate::proto::entry::Entry;
+use crate::types::LogIndex;
+
+#[derive(Debug, Default)]
+pub(super) struct Fetches {
+    in_flight: Option<LogIndex>,
+    /// Rotates among the consumers.
+    count: usize,
+}
+
+impl Raft {
+    /// The next entry of each consumer that has not reached the entries in memory.
+    fn cursors(&self, applied: LogIndex) -> Vec<LogIndex> {
+        let followers = match &self.role {
+            Role::Leader(leading) => Some(&leading.followers),
+            _ => None,
+        };
+        let fed = followers
+            .into_iter()
+            .flatten()
+            .filter(|(id, progress)| progress.is_sent().is_none() && self.links.contains_key(id));
+        let last_stored = self.log.memory_base().last.index;
+        fed.map(|(_, progress)| progress.next_index)
+            .chain([applied.next()])
+            .filter(|index| *index <= last_stored)
+            .collect()
+    }
+
+    pub(crate) fn wants_fetch(&self, applied: LogIndex) -> bool {
+        self.fetches.as_ref().is_some_and(|fetches| fetches.in_flight.is_none())
+            && self.cursors(applied).into_iter().any(|index| self.log.needs_fetch(index))
+    }
+
+    /// The entry from which the driver must read next. It answers with [`Raft::fetched`].
+    pub(crate) fn next_fetch(&mut self, applied: LogIndex) -> Option<LogIndex> {
+        let mut wanted = self.cursors(applied);
+        self.log.trim_cache(&wanted);
+        wanted.retain(|index| self.log.needs_fetch(*index));
+        let fetches = self.fetches.as_mut().filter(|fetches| fetches.in_flight.is_none())?;
+        fetches.in_flight = Some(wanted[fetches.count.checked_rem(wanted.len())?]);
+        fetches.count += 1;
+        fetches.in_flight
+    }
+
+    /// The result of a read. It is empty if the segment was removed after a snapshot; the follower
+    /// then gets that snapshot.
+    pub(crate) fn fetched(&mut self, applied: LogIndex, entries: Vec<Entry>) {
+        let from = self.fetches.as_mut().and_then(|fetches| fetches.in_flight.take());
+        match from.expect("only a requested read completes") {
+            from if entries.is_empty() && from <= applied => self.discard_through(from),
+            _ => self.log.cache(entries),
+        }
+    }
+
+    /// Bounds the log's memory by eviction, and discards what a snapshot covers and no follower
+    /// still takes. `needed` is the last entry that the slowest active follower has.
+    pub(super) fn evict(&mut self, applied: LogIndex, needed: Option<LogIndex>) {
+        let snapshot = self.snapshots.newest.map_or(LogIndex::ZERO, |(id, _)| id.index);
+        let consumed = needed.map_or(applied, |needed| needed.min(applied));
+        // A leader's unapplied entries stay, because they limit its proposals. So do entries that a
+        // received snapshot covers, because their segments may be gone.
+        let limit =
+            if self.is_leader() || applied < snapshot { applied } else { LogIndex(u64::MAX) };
+        for (kept_bytes, limit) in
+            [(self.log_tail_bytes, consumed), (self.most_tail_bytes(), limit)]
+        {
+            let limit = limit.min(self.durable_index());
+            let count = limit.0.saturating_sub(self.log.memory_base().last.index.0);
+            let surplus = self.log.bytes().saturating_sub(kept_bytes);
+            self.log.evict(self.log.index_past(surplus, count.min(limits::COMPACT_ENTRIES)));
+        }
+        self.discard_through(snapshot.min(consumed).min(self.log.memory_base().last.index));
+    }
+}
