@@ -108,6 +108,7 @@ class Node:
         self.env: dict[str, str] = {}
         self.members = [self]
         self.port, self.peer_port = cluster.reserve_port(), cluster.reserve_port()
+        self.http_port = cluster.reserve_port()
         self.data = cluster.root / f"node{node_id}"
         self.log = cluster.root / f"node{node_id}.log"
         self.process: subprocess.Popen[bytes]
@@ -124,11 +125,20 @@ class Node:
     def peer_address(self) -> str:
         return f"{HOST}:{self.peer_port}"
 
+    @property
+    def http_address(self) -> str:
+        return f"{HOST}:{self.http_port}"
+
+    @property
+    def url(self) -> str:
+        return f"http://{self.http_address}"
+
     def write_config(self) -> Path:
         settings = {"id": self.id, "data_dir": str(self.data), **self.settings}
         lines = [f"{key} = {json.dumps(value)}\n" for key, value in settings.items()]
         members = ", ".join(
-            f'{{ id = {node.id}, peer = "{node.peer_address}", client = "{node.address}" }}'
+            f'{{ id = {node.id}, peer = "{node.peer_address}", client = "{node.address}", '
+            f'http = "{node.http_address}" }}'
             for node in self.members
         )
         path = self.log.with_suffix(".toml")
