@@ -6,6 +6,7 @@
 //! blocks but [`remember`]. Decides nothing.
 
 pub mod conversation;
+pub(crate) mod http;
 pub mod peers;
 pub mod turn;
 

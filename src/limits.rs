@@ -19,6 +19,9 @@ pub use snapshots::*;
 /// A key's length in bytes. A longer one is an error reply; the connection stays.
 pub const KEY_BYTES: usize = 64 * 1024;
 
+/// The number of databases that `SELECT` chooses from.
+pub(crate) const DATABASES: u8 = 16;
+
 /// A value's length in bytes, and that of any one argument. A command with a longer one is refused.
 pub const VALUE_BYTES: usize = 8 * 1024 * 1024;
 

@@ -318,6 +318,8 @@ impl CommandSet {
     /// Transactions are never split, commands take up to a million arguments, leases are credited
     /// exact outages, and the cluster has an identity and a wall clock offset.
     pub(crate) const SECOND: CommandSet = CommandSet(2);
+    /// Users, numbered databases, scripts and collection types.
+    pub(crate) const THIRD: CommandSet = CommandSet(3);
 }
 
 impl Default for CommandSet {

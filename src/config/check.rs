@@ -36,6 +36,7 @@ pub(super) fn settings(text: &str, overrides: &Overrides) -> Result<Settings, Mi
     let mut values = file::values(text, &known)?;
     let timing_span = values.get(HEARTBEAT).or(values.get(ELECTION)).map(file::Value::span);
     let mut settings = Settings::from(topology(text, &file, overrides)?);
+    settings.is_standalone = file.cluster.node.is_empty();
     for key in settings::keys() {
         if let Some(value) = values.remove(key.name) {
             let span = value.span();
@@ -278,12 +279,7 @@ impl Checker<'_> {
             }
             bound.push((address, key, value.as_ref()));
         }
-        if let (Some(value), true) = (&file.listen.http, own.is_some_and(|own| own.http.is_none()))
-        {
-            let problem =
-                format!("node {id} serves no HTTP, expected http in its [[cluster.node]]");
-            return Err(self.mistake(value.span(), "listen.http", &problem));
-        }
+
         let address = |key, value: &Option<Spanned<String>>| {
             value.as_ref().map(|value| self.address(key, value)).transpose()
         };

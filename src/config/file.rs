@@ -116,6 +116,10 @@ impl<'de> Deserialize<'de> for Pair {
 pub(super) struct Value<'a>(Spanned<DeValue<'a>>);
 
 impl Value<'_> {
+    pub fn from_toml(text: &str) -> Option<Value<'_>> {
+        DeValue::parse(text).ok().map(Value)
+    }
+
     pub fn span(&self) -> Range<usize> {
         self.0.span()
     }

@@ -30,7 +30,7 @@ pub struct Arguments {
     pub command: Option<Subcommands>,
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Clone)]
 pub struct NodeArguments {
     /// The node's configuration; it is the same on all nodes but for `id` and `data_dir`
     #[arg(short, long, value_name = "FILE")]

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use log::LevelFilter;
-use raftkv::config::Config;
+use raftkv::config::{Config, Settings};
 use signal_hook::consts::SIGHUP;
 use simplelog::{ConfigBuilder, WriteLogger};
 
@@ -22,7 +22,7 @@ use super::log_queue::LogQueue;
 ///
 /// # Errors
 /// One line that names the file which cannot be opened.
-pub fn start(config: &Config) -> Result<(), String> {
+pub fn start(config: &Settings) -> Result<(), String> {
     let is_moved = Arc::new(AtomicBool::new(false));
     let target = match &config.log.file {
         None => Target::Stderr,
@@ -35,7 +35,13 @@ pub fn start(config: &Config) -> Result<(), String> {
     };
     let prefix = format!("n{} ", config.id);
     let mut lines = Lines { prefix, line: Vec::new(), target, is_moved, has_complained: false };
+    let (is_json, id) = (config.logs_json(), config.id.0);
     let queue = LogQueue::start(move |time, line| {
+        if is_json {
+            lines.line = json_line(id, time, line).into_bytes();
+            let _lost = lines.write_all(b"\n");
+            return;
+        }
         lines.start_line(time);
         let _lost = lines.write_all(line);
     })
@@ -47,8 +53,11 @@ pub fn start(config: &Config) -> Result<(), String> {
         .set_thread_level(LevelFilter::Off)
         .set_location_level(LevelFilter::Off)
         .build();
-    WriteLogger::init(config.log.level, format, queue)
-        .map_err(|_| "a logger was set already".to_owned())
+    // The global level filters, because a reload can change it.
+    WriteLogger::init(LevelFilter::Trace, format, queue)
+        .map_err(|_| "a logger was set already".to_owned())?;
+    log::set_max_level(config.log.level);
+    Ok(())
 }
 
 /// Whether a log could be begun as `config` says; makes no file.
@@ -158,25 +167,16 @@ impl Write for Lines {
 
 /// `2026-03-01T12:00:00.123Z`, for a time since the Unix epoch.
 fn utc(since_epoch: Duration) -> String {
-    let seconds = since_epoch.as_secs();
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
-    // Years are counted from March, so that the leap day is the last of its year, and in eras of
-    // 400 years, which all have the same number of days.
-    let day = days + 719_468;
-    let (era, day_of_era) = (day / 146_097, day % 146_097);
-    let leap_days = day_of_era / 1_460 + day_of_era / 146_096 - day_of_era / 36_524;
-    let year_of_era = (day_of_era - leap_days) / 365;
-    let first_of_year = 365 * year_of_era + year_of_era / 4 - year_of_era / 100;
-    let day_of_year = day_of_era - first_of_year;
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day_of_month = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    let (hour, minute) = (second / 3_600, second / 60 % 60);
-    let (second, millisecond) = (second % 60, since_epoch.subsec_millis());
-    format!(
-        "{year:04}-{month:02}-{day_of_month:02}T{hour:02}:{minute:02}:{second:02}.{millisecond:03}Z"
-    )
+    humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string()
+}
+
+/// Converts a formatted line, `[LEVEL] message`.
+fn json_line(node: u64, time: SystemTime, line: &[u8]) -> String {
+    let line = String::from_utf8_lossy(line);
+    let (level, message) = line.trim_start_matches('[').split_once(']').unwrap_or(("info", &line));
+    let (level, message) = (level.trim().to_lowercase(), message.trim());
+    let time = utc(time.duration_since(UNIX_EPOCH).unwrap_or_default());
+    serde_json::json!({"time": time, "level": level, "node": node, "message": message}).to_string()
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use rustix::process::{
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_shutdown;
 
-use super::arguments::Arguments;
+use super::arguments::{Arguments, NodeArguments};
 use super::{FAULT, USAGE, configuration, fail, journal, log_queue, storage_options};
 
 /// Runs a node until it is asked to end.
@@ -51,7 +51,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     };
     // An old copy is set aside by the start behind it, which is not one: it has another incarnation.
     let ended = loop {
-        match serve(&config, &ends_at_once) {
+        match serve(&config, &arguments.node, &ends_at_once) {
             Ok(Ended::OldCopy) => info!("starts over, to set the old copy aside"),
             ended => break ended,
         }
@@ -79,11 +79,17 @@ fn end_by_signals() -> std::io::Result<Arc<AtomicBool>> {
         // The status that a shell shows for it.
         register_conditional_shutdown(signal, 128 + signal, Arc::clone(&ends_at_once))?;
     }
+    // A reload request during recovery must not kill the process.
+    signal_hook::flag::register(signal_hook::consts::SIGUSR1, Arc::default())?;
     Ok(ends_at_once)
 }
 
 /// Binds, so that nothing is touched where that fails; recovers; turns until the end.
-fn serve(config: &Settings, ends_at_once: &AtomicBool) -> Result<Ended, String> {
+fn serve(
+    config: &Settings,
+    arguments: &NodeArguments,
+    ends_at_once: &AtomicBool,
+) -> Result<Ended, String> {
     ends_at_once.store(true, Ordering::Relaxed);
     if config.data_dir.is_file() {
         return Err(format!("data_dir: {} is a file", config.data_dir.display()));
@@ -93,8 +99,12 @@ fn serve(config: &Settings, ends_at_once: &AtomicBool) -> Result<Ended, String> 
     let server = Server::open(config, &storage_options(config), seed);
     // From here on the loop hears them.
     ends_at_once.store(false, Ordering::Relaxed);
-    let ended =
-        server.and_then(|server| server.with_dropped_log_lines(log_queue::dropped_lines).run());
+    let arguments = arguments.clone();
+    let loader =
+        Box::new(move || configuration(arguments.config.as_deref(), &arguments.overrides()));
+    let ended = server.and_then(|server| {
+        server.with_loader(loader).with_dropped_log_lines(log_queue::dropped_lines).run()
+    });
     let (ended, storage) = ended.map_err(|error| loop_fault(config, &error))?;
     ends_at_once.store(true, Ordering::Relaxed);
     close(storage).map_err(|error| error.to_string())?;
@@ -125,8 +135,12 @@ fn close(storage: Storage) -> Result<(), StorageError> {
 }
 
 /// One line; an address that cannot be bound is named with the key that gives it.
-fn loop_fault(config: &Config, error: &LoopError) -> String {
-    let keys = [config.client_listen(), config.peer_listen()];
+fn loop_fault(config: &Settings, error: &LoopError) -> String {
+    let keys = [
+        config.client_listen(),
+        config.peer_listen(),
+        (config.http_listen().unwrap_or_default(), "http"),
+    ];
     if let LoopError::Bind { address, .. } = error
         && let Some((_, key)) = keys.iter().find(|(configured, _)| configured == address)
     {

@@ -6,12 +6,15 @@
 
 use std::collections::VecDeque;
 
+use super::http::{Policy, Session};
+use crate::limits;
 use crate::node::Requests;
 use crate::proto::frame::{
     ClientTag, FLAG_IN_SESSION, Frame, FrameDecoder, FrameKind, PREFACE, PREFACE_BYTE, SessionMark,
     encode_client_reply, encode_frame,
 };
 use crate::proto::hello::{Hello, HelloRefused, Refusal, Role};
+use crate::proto::http::Invalid;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::resp::{Decoded, RequestDecoder};
 use crate::types::{ClientId, RequestSeq, ServerId, SessionId};
@@ -47,6 +50,7 @@ enum Wire {
     Text,
     /// Frames. Boxed: most connections are of the other kind and should stay small.
     Framed(Box<Framed>),
+    Http(Box<Session>),
 }
 
 #[derive(Default, Debug)]
@@ -65,9 +69,38 @@ pub(crate) struct Inbox<'a> {
     pub(crate) requests: &'a mut Requests,
     /// What this server says of itself to a framed client.
     pub(crate) host: &'a Hello,
+    pub(crate) policy: &'a Policy,
 }
 
 impl Conversation {
+    pub(crate) fn over_http(is_loopback: bool) -> Conversation {
+        Conversation {
+            wire: Wire::Http(Box::new(Session::new(is_loopback))),
+            ..Conversation::default()
+        }
+    }
+
+    pub(crate) fn http(&self) -> Option<&Session> {
+        if let Wire::Http(session) = &self.wire { Some(session) } else { None }
+    }
+
+    /// Whether more commands may be decoded before earlier ones are answered.
+    pub(crate) fn has_room(&self) -> bool {
+        self.awaited < if self.http().is_some() { 1 } else { limits::CLIENT_AWAITED_COMMANDS }
+    }
+
+    /// Tells the client why the connection ends, unless it could mistake that for a reply.
+    pub(crate) fn abort(&mut self, reason: Invalid, output: &mut Vec<u8>) {
+        match &mut self.wire {
+            _ if self.awaited > 0 => {}
+            Wire::Http(session) => session.abort(reason, output),
+            Wire::Text | Wire::Fresh => {
+                Reply::Error(format!("ERR {}", reason.2).into()).encode(Protocol::Resp2, output)
+            }
+            Wire::Framed(_) => {}
+        }
+    }
+
     /// Takes the connection's next bytes. An answer to a hello is appended to `output`.
     pub(crate) fn receive(
         &mut self,
@@ -75,6 +108,9 @@ impl Conversation {
         inbox: &mut Inbox<'_>,
         output: &mut Vec<u8>,
     ) -> Flow {
+        if let Wire::Http(session) = &mut self.wire {
+            return session.receive(bytes, &mut self.awaited, inbox, output);
+        }
         let Some(&first) = bytes.first() else {
             return Flow::Open;
         };
@@ -88,7 +124,7 @@ impl Conversation {
             Wire::Framed(framed) => {
                 framed.receive(bytes, &mut self.commands, &mut self.awaited, inbox, output)
             }
-            Wire::Text | Wire::Fresh => self.receive_text(bytes, inbox),
+            _ => self.receive_text(bytes, inbox),
         }
     }
 
@@ -96,6 +132,9 @@ impl Conversation {
     pub(crate) fn answer(&mut self, protocol: Protocol, reply: &Reply, output: &mut Vec<u8>) {
         assert!(self.awaited > 0, "the core answers each command once");
         self.awaited -= 1;
+        if let Wire::Http(session) = &mut self.wire {
+            return session.answer(reply, output);
+        }
         let Wire::Framed(framed) = &mut self.wire else {
             reply.encode(protocol, output);
             return;
@@ -107,7 +146,8 @@ impl Conversation {
     /// Appends whole messages that no command asked for. In a frame their number is 0, which no
     /// request has.
     pub(crate) fn push(&mut self, messages: &[u8], output: &mut Vec<u8>) {
-        match &self.wire {
+        match &mut self.wire {
+            Wire::Http(session) => session.push(messages, output),
             Wire::Framed(_) => {
                 let tag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq::ZERO };
                 encode_client_reply(tag, output, |out| out.extend_from_slice(messages));
@@ -134,6 +174,7 @@ impl Conversation {
     pub(crate) fn held_bytes(&self) -> usize {
         match &self.wire {
             Wire::Framed(framed) => framed.frames.pending_bytes(),
+            Wire::Http(session) => session.held_bytes(),
             _ => self.commands.held_bytes(),
         }
     }
@@ -327,7 +368,8 @@ mod tests {
     /// Feeds `bytes` as one read; what came out is the flow, the requests and the output.
     fn feed(conversation: &mut Conversation, bytes: &[u8]) -> (Flow, Requests, Vec<u8>) {
         let (mut requests, mut output, host) = (Requests::default(), Vec::new(), host());
-        let mut inbox = Inbox { client: CLIENT, requests: &mut requests, host: &host };
+        let policy = &Policy::default();
+        let mut inbox = Inbox { policy, client: CLIENT, requests: &mut requests, host: &host };
         let flow = conversation.receive(bytes, &mut inbox, &mut output);
         (flow, requests, output)
     }

@@ -14,7 +14,9 @@ use mio::{Interest, Registry, Token};
 use super::backlog::Backlog;
 use super::output::{Flushed, Output, Spares};
 use crate::driver::conversation::{Conversation, Flow, Inbox};
+use crate::driver::http::Session;
 use crate::limits;
+use crate::proto::http::Invalid;
 use crate::proto::reply::{Protocol, Reply};
 use crate::sys::sockets;
 use crate::types::{ClientId, Instant};
@@ -24,6 +26,11 @@ const OVER_BUDGET: &str =
 
 /// Replies up to this size are never dropped; the number of awaited commands bounds them.
 const SMALL_REPLY_BYTES: usize = 1024;
+const HTTP_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(30);
+const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const HTTP_TIMED_OUT: Invalid =
+    Invalid(408, "timeout", "the headers must arrive within 10 s and the body within 30 s");
 static REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
     "ERR reply dropped: more than 64 MiB of replies are unread; the command was executed",
 ));
@@ -100,11 +107,16 @@ pub(super) struct Shared {
 }
 
 impl Client {
-    pub(super) fn new(id: ClientId, stream: TcpStream, now: Instant) -> Client {
+    pub(super) fn new(
+        id: ClientId,
+        stream: TcpStream,
+        conversation: Conversation,
+        now: Instant,
+    ) -> Client {
         Client {
             id,
             stream,
-            conversation: Conversation::default(),
+            conversation,
             output: Output::default(),
             backlog: Backlog::default(),
             skipped: None,
@@ -143,7 +155,7 @@ impl Client {
                     self.readable || !self.backlog.is_empty() || owed > 0 && self.may_execute()
                 }
                 None if self.is_paused() => self.readable,
-                None => self.may_execute() && (self.readable || !self.backlog.is_empty()),
+                None => self.may_execute() && (self.readable || self.has_backlog()),
             },
             Phase::Lingering => self.readable,
             Phase::Finishing | Phase::Closing | Phase::Gone => false,
@@ -156,7 +168,7 @@ impl Client {
     }
 
     fn may_execute(&self) -> bool {
-        !self.is_paused() && self.conversation.awaited() < limits::CLIENT_AWAITED_COMMANDS
+        !self.is_paused() && self.conversation.has_room()
     }
 
     /// The bytes that count towards the budget. A backlog that is being discarded does not.
@@ -178,10 +190,11 @@ impl Client {
             self.skipped = Some(0);
             return;
         }
-        if can_explain && self.is_flushed() && self.conversation.awaited() == 0 {
-            Reply::Error(OVER_BUDGET.into())
-                .encode(Protocol::Resp2, self.output.buffer(&mut shared.spares));
-            self.close(now);
+        if (can_explain || self.conversation.http().is_some())
+            && self.is_flushed()
+            && self.conversation.awaited() == 0
+        {
+            self.abort(Invalid(503, "overloaded", &OVER_BUDGET["ERR ".len()..]), now, shared);
         } else {
             self.output.discard(&mut shared.spares);
             self.phase = Phase::Gone;
@@ -200,7 +213,10 @@ impl Client {
         if self.phase != Phase::Open || self.skipped.is_none() && self.is_paused() {
             return None;
         }
-        let cost = if let Some(chunk) = self.backlog.pop() {
+        let cost = if self.conversation.http().is_some_and(Session::has_input) {
+            self.receive(now, &[], inbox, shared);
+            limits::READ_BUDGET_BYTES / 16
+        } else if let Some(chunk) = self.backlog.pop() {
             self.receive(now, &chunk, inbox, shared);
             chunk.len()
         } else {
@@ -214,7 +230,9 @@ impl Client {
     }
 
     fn has_backlog(&self) -> bool {
-        !self.backlog.is_empty() || self.skipped.is_some_and(|owed| owed > 0)
+        !self.backlog.is_empty()
+            || self.skipped.is_some_and(|owed| owed > 0)
+            || self.conversation.http().is_some_and(Session::has_input)
     }
 
     /// Whether a flush would bring something about. While the socket takes no bytes it would not.
@@ -283,6 +301,7 @@ impl Client {
             return;
         }
         let commands = inbox.requests.len();
+        let incomplete = self.conversation.http().and_then(Session::incomplete);
         let awaited_hello = self.conversation.awaits_hello();
         let pending = self.output.pending_bytes();
         let flow = self.conversation.receive(bytes, inbox, self.output.buffer(&mut shared.spares));
@@ -297,6 +316,7 @@ impl Client {
             self.last_active = now;
         }
         match (awaited_hello, self.conversation.awaits_hello()) {
+            _ if self.conversation.http().is_some() => self.follow_http(incomplete, now),
             (false, true) => self.deadline = now.after(limits::HELLO_TIMEOUT),
             (_, false) => self.deadline = Instant::NEVER,
             (true, true) => {}
@@ -320,8 +340,41 @@ impl Client {
         }
     }
 
+    /// Ends a finished HTTP connection, and starts the time limit for each part of a request.
+    fn follow_http(&mut self, before: Option<(u64, bool)>, now: Instant) {
+        let Some(session) = self.conversation.http() else { return };
+        if session.is_closed() {
+            self.phase = self.phase.max(Phase::Finishing);
+        }
+        self.deadline = match session.incomplete() {
+            None => Instant::NEVER,
+            same if same == before => self.deadline,
+            Some((_, false)) => now.after(HTTP_HEAD_TIMEOUT),
+            Some((_, true)) => now.after(HTTP_BODY_TIMEOUT),
+        };
+    }
+
+    fn abort(&mut self, reason: Invalid, now: Instant, shared: &mut Shared) {
+        self.conversation.abort(reason, self.output.buffer(&mut shared.spares));
+        self.close(now);
+    }
+
+    /// Ends a connection that is overdue or idle.
+    pub(super) fn time_out(&mut self, now: Instant, shared: &mut Shared) {
+        match self.conversation.http().and_then(Session::incomplete) {
+            Some(_) if self.phase == Phase::Open => self.abort(HTTP_TIMED_OUT, now, shared),
+            _ => self.cut_off(),
+        }
+    }
+
     /// Answers the oldest unanswered command. A client that lets too much wait is cut off.
-    pub(super) fn reply(&mut self, protocol: Protocol, reply: &Reply, shared: &mut Shared) {
+    pub(super) fn reply(
+        &mut self,
+        now: Instant,
+        protocol: Protocol,
+        reply: &Reply,
+        shared: &mut Shared,
+    ) {
         if self.phase >= Phase::Closing {
             return;
         }
@@ -332,6 +385,7 @@ impl Client {
         let reply = if is_dropped { &REPLY_DROPPED } else { reply };
         let output = self.output.buffer(&mut shared.spares);
         self.conversation.answer(protocol, reply, output);
+        self.follow_http(None, now);
     }
 
     /// Tells it something that it didn't ask for.
@@ -344,6 +398,7 @@ impl Client {
         self.pushed_bytes += bytes.len();
         let output = self.output.buffer(&mut shared.spares);
         self.conversation.push(bytes, output);
+        self.follow_http(None, now);
     }
 
     /// How many bytes of what it was told its socket has taken since the last call, where that is
@@ -447,6 +502,11 @@ impl Client {
 
     /// Whether it has said nothing for so long, with nothing owed to it. After zero nobody idles.
     pub(super) fn idles(&self, now: Instant, after: Duration) -> bool {
+        let after = if after.is_zero() && self.conversation.http().is_some() {
+            HTTP_IDLE_TIMEOUT
+        } else {
+            after
+        };
         let is_owed = self.conversation.awaited() > 0;
         !after.is_zero() && !is_owed && now.since(self.last_active) >= after
     }

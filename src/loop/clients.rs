@@ -14,17 +14,20 @@ use mio::{Interest, Registry, Token};
 use slab::Slab;
 
 use super::client::{Client, Phase, Shared};
+use super::listener::Port;
 use crate::config::Config;
-use crate::driver::conversation::Inbox;
+use crate::driver::conversation::{Conversation, Inbox};
+use crate::driver::http::Policy;
 use crate::limits;
 use crate::node::{ClientInfo, Requests};
 use crate::proto::hello::Hello;
+use crate::proto::http::Invalid;
 use crate::proto::reply::{Protocol, Reply};
 use crate::sys::sockets;
 use crate::types::{ClientId, Instant, Lineage};
 
 /// What Redis says to one client too many.
-const TOO_MANY: &[u8] = b"-ERR max number of clients reached\r\n";
+const TOO_MANY: Invalid = Invalid(503, "overloaded", "max number of clients reached");
 
 /// All client connections.
 #[derive(Debug)]
@@ -60,6 +63,7 @@ pub(super) struct Clients {
     shared: Shared,
     sweep_at: Instant,
     sweep_from: usize,
+    pub(super) policy: Policy,
 }
 
 /// Since the process began.
@@ -86,6 +90,7 @@ impl Clients {
             idle_timeout: config.client.idle_timeout,
             host,
             accepted: 0,
+            policy: Policy::default(),
             buffered_bytes: 0,
             budget_bytes: limits::CLIENT_BUFFERS_BYTES,
             refused: 0,
@@ -109,6 +114,10 @@ impl Clients {
     /// Updates the lineage that framed clients are greeted with.
     pub(super) fn set_lineage(&mut self, lineage: Lineage) {
         self.host.lineage = lineage;
+    }
+
+    pub(super) fn set_budget(&mut self, budget_bytes: usize) {
+        self.budget_bytes = budget_bytes;
     }
 
     /// Evicts the largest consumers until the buffers fit the budget.
@@ -136,19 +145,27 @@ impl Clients {
     /// Takes a new connection in, or refuses it because there are too many.
     pub(super) fn admit(
         &mut self,
+        port: Port,
         mut stream: TcpStream,
         address: SocketAddr,
         registry: &Registry,
         now: Instant,
     ) -> Option<(ClientId, ClientInfo)> {
+        let local_address = stream.local_addr().ok()?;
+        let mut conversation = match port {
+            Port::Http => Conversation::over_http(local_address.ip().to_canonical().is_loopback()),
+            _ => Conversation::default(),
+        };
         if self.slots.len() >= self.max_clients {
+            let mut refusal = Vec::new();
+            conversation.abort(TOO_MANY, &mut refusal);
             self.refused += 1;
             // Best effort: an empty send buffer takes so short a line.
-            let _ = stream.write(TOO_MANY);
+            let _ = stream.write(&refusal);
             return None;
         }
         // A connection that is already reset has no address any more.
-        let local_address = stream.local_addr().ok()?;
+
         sockets::tune_client(&stream);
         let slot = self.slots.vacant_key();
         let token = Token(self.first_token + slot);
@@ -159,7 +176,7 @@ impl Clients {
             slot: u32::try_from(slot).expect("max_clients is far below 2^32"),
             generation: self.accepted as u32,
         };
-        let inserted = self.slots.insert(Client::new(id, stream, now));
+        let inserted = self.slots.insert(Client::new(id, stream, conversation, now));
         assert_eq!(inserted, slot);
         self.settle(id);
         Some((id, ClientInfo { id: self.accepted, address, local_address }))
@@ -236,7 +253,12 @@ impl Clients {
                 continue;
             };
             client.in_ready = false;
-            let mut inbox = Inbox { client: id, requests: &mut *requests, host: &self.host };
+            let mut inbox = Inbox {
+                client: id,
+                requests: &mut *requests,
+                host: &self.host,
+                policy: &self.policy,
+            };
             client.read_query(now, scratch, &mut inbox, &mut self.shared);
             self.settle(id);
             self.enforce_budget(now);
@@ -244,10 +266,10 @@ impl Clients {
     }
 
     /// Answers a client's oldest unanswered command; a client that has gone is owed nothing.
-    pub(super) fn reply(&mut self, id: ClientId, protocol: Protocol, reply: &Reply) {
+    pub(super) fn reply(&mut self, id: ClientId, protocol: Protocol, reply: &Reply, now: Instant) {
         let pause_bytes = self.pause_bytes();
         if let Some(client) = lookup(&mut self.slots, id) {
-            client.reply(protocol, reply, &mut self.shared);
+            client.reply(now, protocol, reply, &mut self.shared);
             // Its socket may take nothing, so that no flush would find out.
             self.behind.extend(client.take_behind(pause_bytes).map(|is_behind| (id, is_behind)));
             // Who is owed a reply waits with nobody.
@@ -371,7 +393,7 @@ impl Clients {
             };
             let id = client.id;
             if client.is_overdue(now) || client.idles(now, self.idle_timeout) && !listens(id) {
-                client.cut_off();
+                client.time_out(now, &mut self.shared);
                 self.settle(id);
             }
         }

@@ -58,7 +58,8 @@ impl Bench {
         let (inner, address) = self.listener.accept().unwrap();
         inner.set_nonblocking(true).unwrap();
         let stream = TcpStream::from_std(inner);
-        let admitted = self.clients.admit(stream, address, self.poll.registry(), self.now);
+        let admitted =
+            self.clients.admit(Port::Client, stream, address, self.poll.registry(), self.now);
         (outer, admitted.map(|(id, _)| id))
     }
 
@@ -79,7 +80,7 @@ impl Bench {
     }
 
     fn answer(&mut self, id: ClientId, reply: Reply) {
-        self.clients.reply(id, Protocol::Resp2, &reply);
+        self.clients.reply(id, Protocol::Resp2, &reply, Instant::ZERO);
         self.flush();
     }
 
@@ -187,7 +188,7 @@ fn closing_client_has_time_for_as_long_as_it_reads() {
     assert_eq!(bench.commands(2).len(), 2);
     let reply = Reply::Bulk(vec![b'x'; limits::VALUE_BYTES].into());
     for _ in 0..2 {
-        bench.clients.reply(id, Protocol::Resp2, &reply);
+        bench.clients.reply(id, Protocol::Resp2, &reply, Instant::ZERO);
     }
     bench.clients.close(id, bench.now);
     bench.flush();
@@ -212,7 +213,7 @@ fn closing_client_has_time_for_as_long_as_it_reads() {
     let (mut outer, id) = (outer, id.unwrap());
     outer.write_all(b"GET a\r\nQUIT\r\n").unwrap();
     assert_eq!(bench.commands(2).len(), 2);
-    bench.clients.reply(id, Protocol::Resp2, &reply);
+    bench.clients.reply(id, Protocol::Resp2, &reply, Instant::ZERO);
     bench.clients.close(id, bench.now);
     bench.flush();
     bench.gone();
@@ -271,7 +272,7 @@ fn replies_go_out_before_pushes_and_each_turn_pushes_to_some() {
     for (_, id) in &watchers {
         bench.clients.push(id.unwrap(), b"+told\r\n", bench.now);
     }
-    bench.clients.reply(asker_id.unwrap(), Protocol::Resp2, &Reply::Simple("PONG"));
+    bench.clients.reply(asker_id.unwrap(), Protocol::Resp2, &Reply::Simple("PONG"), Instant::ZERO);
     bench.clients.push(asker_id.unwrap(), b"+and told\r\n", bench.now);
     bench.flush();
     let mut answer = [0; 18];
@@ -309,7 +310,7 @@ fn clients_that_are_answered_together_are_flushed_in_their_order_so_many_a_turn(
     }
     assert_eq!(bench.commands(most + 1).len(), most + 1);
     for (_, id) in &clients {
-        bench.clients.reply(id.unwrap(), Protocol::Resp2, &Reply::Simple("PONG"));
+        bench.clients.reply(id.unwrap(), Protocol::Resp2, &Reply::Simple("PONG"), Instant::ZERO);
     }
     bench.clients.close(closed_id.unwrap(), bench.now);
 

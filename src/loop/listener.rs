@@ -13,7 +13,7 @@ use mio::{Interest, Registry, Token};
 use rustix::io::Errno;
 
 use super::LoopError;
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::limits;
 use crate::types::Instant;
 
@@ -22,6 +22,15 @@ use crate::types::Instant;
 pub struct Listeners {
     pub(super) client: Listener,
     pub(super) peer: Listener,
+    pub(super) http: Option<Listener>,
+}
+
+/// What a listener serves. The number is its poll token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Port {
+    Peer,
+    Client,
+    Http,
 }
 
 /// One listening socket.
@@ -48,7 +57,8 @@ impl Listeners {
         let own = own.expect("the configuration checked that the list holds this node");
         let client = config.listen.client.as_ref().unwrap_or(&own.client);
         let peer = config.listen.peer.as_ref().unwrap_or(&own.peer);
-        let listeners = Listeners { client: Listener::bind(client)?, peer: Listener::bind(peer)? };
+        let listeners =
+            Listeners { client: Listener::bind(client)?, peer: Listener::bind(peer)?, http: None };
         for (key, configured, listener) in
             [("client", client, &listeners.client), ("peer", peer, &listeners.peer)]
         {
@@ -62,6 +72,37 @@ impl Listeners {
             }
         }
         Ok(listeners)
+    }
+
+    /// Adds the HTTP listener, if the settings have one.
+    pub(super) fn with_http(mut self, settings: &Settings) -> Result<Listeners, LoopError> {
+        let Some(address) = settings.http_listen() else { return Ok(self) };
+        match Listener::bind(address) {
+            Ok(listener) => self.http = Some(listener),
+            // An advertised address may belong to a NAT or a proxy; release 0.1.0 started with it.
+            Err(LoopError::Bind { error, .. })
+                if settings.listen.http.is_none()
+                    && (settings.own().http.is_none() || error.kind() != ErrorKind::AddrInUse) =>
+            {
+                log::warn!("HTTP is off: cannot listen on {address}: {error}; set listen.http");
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(self)
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (Port, &mut Listener)> {
+        [(Port::Peer, &mut self.peer), (Port::Client, &mut self.client)]
+            .into_iter()
+            .chain(self.http.as_mut().map(|listener| (Port::Http, listener)))
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.http
+            .as_ref()
+            .map_or(Instant::NEVER, Listener::deadline)
+            .min(self.client.deadline())
+            .min(self.peer.deadline())
     }
 }
 

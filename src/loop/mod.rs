@@ -9,9 +9,11 @@ mod client;
 mod clients;
 mod listener;
 mod names;
+mod otlp;
 mod output;
 mod peer;
 mod peers;
+mod reload;
 mod snapshots;
 mod turn;
 
@@ -23,7 +25,7 @@ use std::{fmt, io};
 use mio::event::Source;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook_mio::v1_0::Signals;
 
 use self::clients::Clients;
@@ -40,10 +42,8 @@ pub use crate::sys::clock::Clock;
 pub use crate::sys::process::ignores_hangup;
 use crate::types::{Instant, LogRoom, Room, ServerId, Term};
 
-const CLIENT_PORT: Token = Token(0);
-const PEER_PORT: Token = Token(1);
-const STORAGE: Token = Token(2);
-const SIGNALS: Token = Token(3);
+const STORAGE: Token = Token(3);
+const SIGNALS: Token = Token(4);
 /// Peers' connections have the tokens from here on, a bounded number of them ...
 const FIRST_PEER: usize = 16;
 /// ... and clients' connections all the others.
@@ -161,6 +161,9 @@ pub struct Server {
     leadership: Leadership,
     /// Whether the log says last that the disk has stalled.
     disk_is_stalled: bool,
+    stops_on_hangup: bool,
+    loader: Option<reload::Loader>,
+    exporter: Option<otlp::Exporter>,
 }
 
 /// Who leads, as far as the log lines tell.
@@ -196,14 +199,14 @@ impl Server {
         mut listeners: Listeners,
     ) -> Result<Server, LoopError> {
         let poll = Poll::new().map_err(LoopError::Poll)?;
-        let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(LoopError::Poll)?;
-        if config.log.file.is_none() && !crate::sys::process::ignores_hangup() {
-            // Its terminal is gone. Where there is a log file, the signal is about that.
-            signals.add_signal(SIGHUP).map_err(LoopError::Poll)?;
-        }
+        // SIGHUP stops a node that logs to a terminal which has closed. Otherwise it reloads.
+        let stops_on_hangup = config.log.file.is_none() && !ignores_hangup();
+        let mut signals =
+            Signals::new([SIGTERM, SIGINT, SIGUSR1, SIGHUP]).map_err(LoopError::Poll)?;
         let registry = poll.registry();
-        listeners.client.register(registry, CLIENT_PORT).map_err(LoopError::Poll)?;
-        listeners.peer.register(registry, PEER_PORT).map_err(LoopError::Poll)?;
+        for (port, listener) in listeners.iter_mut() {
+            listener.register(registry, Token(port as usize)).map_err(LoopError::Poll)?;
+        }
         signals.register(registry, SIGNALS, Interest::READABLE).map_err(LoopError::Poll)?;
         SourceFd(&storage.completion_fd().as_raw_fd())
             .register(registry, STORAGE, Interest::READABLE)
@@ -247,10 +250,14 @@ impl Server {
             goodbye: None,
             is_signalled: false,
             is_old_copy: false,
+            stops_on_hangup,
+            loader: None,
+            exporter: None,
         };
         // A vote can be requested before the first tick, and must carry the wall clock.
         server.observe_wall();
         server.log_start();
+        server.apply_settings();
         Ok(server)
     }
 
@@ -262,7 +269,7 @@ impl Server {
         seed: u64,
     ) -> Result<Server, LoopError> {
         // Bind first: a port in use must not cost a recovery or create a data directory.
-        let listeners = Listeners::bind(settings)?;
+        let listeners = Listeners::bind(settings)?.with_http(settings)?;
         let (mut storage, recovered) = Storage::open_streaming(None, options)?;
         let clock = Clock::start();
         let node =
@@ -319,6 +326,9 @@ impl Server {
             status.current_term,
             status.last_log_index,
         );
+        if let Some(http) = &self.listeners.http {
+            log::info!("serving HTTP address={}", http.address());
+        }
     }
 
     /// Says who leads if that has changed.

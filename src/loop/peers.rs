@@ -20,7 +20,7 @@ use super::output::Spares;
 use super::peer::{Fault, PeerConnection, Stage};
 use crate::driver::peers::{self as rules, News};
 use crate::limits;
-use crate::node::Peer;
+use crate::node::{Peer, PeerTraffic};
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::message::Packet;
 use crate::sys::sockets;
@@ -55,6 +55,7 @@ pub(super) struct Peers {
     spares: Spares,
     /// Connections that were closed for a violation since the start.
     violations: u64,
+    traffic: BTreeMap<ServerId, PeerTraffic>,
 }
 
 /// A peer that this node dials.
@@ -87,6 +88,7 @@ impl Peers {
             unwelcoming: BTreeSet::new(),
             spares: Spares::default(),
             violations: 0,
+            traffic: BTreeMap::new(),
         }
     }
 
@@ -96,6 +98,7 @@ impl Peers {
         let dialled = |peer: &&Peer| peer.dial;
         self.dials.retain(|id, _| peers.iter().filter(dialled).any(|peer| peer.id == *id));
         self.first_dials.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
+        self.traffic.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
         let asks = &self.asks;
         self.names.retain(|name| {
             let is_asked = asks.iter().any(|ask| ask.name == name);
@@ -395,6 +398,7 @@ impl Peers {
         let Some(slot) = self.established.get(&packet.envelope.to).copied() else {
             return;
         };
+        self.traffic.entry(packet.envelope.to).or_default().sent += 1;
         match self.slots[slot].send(packet, &mut self.spares) {
             Ok(()) => self.settle(slot),
             Err(fault) => {
@@ -439,6 +443,11 @@ impl Peers {
         self.stop_asking(slot, &fault, now);
         connection.discard_output(&mut self.spares);
         self.violations += u64::from(fault.is_violation());
+        if let Some(peer) = connection.peer
+            && !matches!(fault, Fault::Replaced)
+        {
+            self.traffic.entry(peer).or_default().errors += 1;
+        }
         let was_established = connection.stage == Stage::Established;
         match connection.peer {
             Some(peer) if was_established => {
@@ -475,6 +484,14 @@ impl Peers {
     /// Connections that were closed for a violation since the start.
     pub(super) fn violations(&self) -> u64 {
         self.violations
+    }
+
+    pub(super) fn count_received(&mut self, peer: ServerId) {
+        self.traffic.entry(peer).or_default().received += 1;
+    }
+
+    pub(super) fn traffic(&self) -> BTreeMap<ServerId, PeerTraffic> {
+        self.traffic.clone()
     }
 
     fn news_level(&self, peer: ServerId) -> log::Level {

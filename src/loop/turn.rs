@@ -7,17 +7,16 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use mio::Token;
 use mio::event::Event;
-use signal_hook::consts::SIGHUP;
+use signal_hook::consts::{SIGHUP, SIGUSR1};
 
+use super::listener::Port;
 use super::peer::Fault;
-use super::{
-    CLIENT_PORT, EVENTS, Ended, FIRST_CLIENT, FIRST_PEER, LoopError, PEER_PORT, SIGNALS, STORAGE,
-    Server,
-};
+use super::{EVENTS, Ended, FIRST_CLIENT, FIRST_PEER, LoopError, SIGNALS, STORAGE, Server};
 use crate::driver::peers::News;
 use crate::driver::turn::{self, Steps};
-use crate::node::{CLUSTER_MISMATCH, Effect, Facts, Input};
+use crate::node::{CLUSTER_MISMATCH, Effect, Facts, HostMetrics, Input};
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::storage::SnapshotEvent;
 use crate::sys::{allocator, process};
@@ -29,13 +28,25 @@ impl Server {
     pub(super) fn turn(&mut self) -> Result<Option<Ended>, LoopError> {
         self.wait()?;
         let began = self.now;
+        self.node.telemetry().tracer.turn_start = began;
         self.hear_signals()?;
         self.accept();
         turn::hear(self)?;
         turn::decide(self);
+        if self.node.wants_reload() {
+            self.reload();
+        }
+        let traces = self.node.telemetry().tracer.take_finished();
+        let decided = if traces.is_empty() { self.now } else { self.clock.now() };
         let has_appended = self.carry_out()?;
         self.has_appended |= has_appended;
         turn::send_out(self, !has_appended && self.node.raft().is_leader())?;
+        if let Some(exporter) = &self.exporter {
+            exporter.export(traces, decided, &self.clock);
+        }
+        if let Some(line) = self.node.telemetry().events.take_log_line() {
+            log::info!("{line}");
+        }
         for notice in self.node.take_notices() {
             let level = if notice.starts_with(CLUSTER_MISMATCH) {
                 log::Level::Error
@@ -86,8 +97,11 @@ impl Server {
     fn note_events(&mut self) {
         for event in &self.events {
             match event.token() {
-                CLIENT_PORT => self.listeners.client.on_event(),
-                PEER_PORT => self.listeners.peer.on_event(),
+                Token(port) if port < STORAGE.0 => {
+                    if let Some((_, listener)) = self.listeners.iter_mut().nth(port) {
+                        listener.on_event();
+                    }
+                }
                 STORAGE => self.storage_ready = true,
                 SIGNALS => self.signals_ready = true,
                 token if token.0 >= FIRST_CLIENT => {
@@ -122,8 +136,7 @@ impl Server {
             self.node.deadline(now),
             self.peers.deadline(),
             self.clients.deadline(),
-            self.listeners.client.deadline(),
-            self.listeners.peer.deadline(),
+            self.listeners.deadline(),
             self.observe_at,
             self.stop.unwrap_or(Instant::NEVER),
             self.goodbye.unwrap_or(Instant::NEVER),
@@ -148,8 +161,15 @@ impl Server {
         if !std::mem::take(&mut self.signals_ready) {
             return Ok(());
         }
+        let (reloads, stops): (Vec<i32>, Vec<i32>) = self
+            .signals
+            .pending()
+            .partition(|signal| *signal == SIGUSR1 || *signal == SIGHUP && !self.stops_on_hangup);
+        if !reloads.is_empty() {
+            self.reload();
+        }
         let (hangups, requests): (Vec<i32>, Vec<i32>) =
-            self.signals.pending().partition(|signal| *signal == SIGHUP);
+            stops.iter().partition(|signal| **signal == SIGHUP);
         if requests.len() > 1 || self.is_signalled && !requests.is_empty() {
             return Err(LoopError::Interrupted);
         }
@@ -157,7 +177,10 @@ impl Server {
         if self.stop.is_some() || hangups.is_empty() && requests.is_empty() {
             return Ok(());
         }
-        log::info!("asked to stop");
+        log::info!(
+            "asked to stop by {}",
+            signal_hook::low_level::signal_name(stops[0]).unwrap_or("a signal")
+        );
         self.begin_to_stop();
         Ok(())
     }
@@ -165,18 +188,26 @@ impl Server {
     fn begin_to_stop(&mut self) {
         self.stop = Some(self.now.after(limits::STOP_TIMEOUT));
         self.listeners.client.close();
+        if let Some(http) = &mut self.listeners.http {
+            http.close();
+        }
         self.handle(Input::Stop);
     }
 
     fn accept(&mut self) {
         let Server { listeners, clients, peers, node, effects, poll, now, .. } = self;
         let registry = poll.registry();
-        listeners.peer.accept(*now, |stream, _| peers.admit(stream, registry, *now));
-        listeners.client.accept(*now, |stream, address| {
-            if let Some((client, info)) = clients.admit(stream, address, registry, *now) {
-                node.handle(*now, Input::ClientArrived { client, info }, effects);
-            }
-        });
+        for (port, listener) in listeners.iter_mut() {
+            listener.accept(*now, |stream, address| {
+                if port == Port::Peer {
+                    peers.admit(stream, registry, *now);
+                } else if let Some((client, info)) =
+                    clients.admit(port, stream, address, registry, *now)
+                {
+                    node.handle(*now, Input::ClientArrived { client, info }, effects);
+                }
+            });
+        }
     }
 
     fn hear_peer(&mut self, slot: usize) -> Result<(), LoopError> {
@@ -204,6 +235,7 @@ impl Server {
                 }
                 News::Packet(packet) => match self.peers.established_peer(slot) {
                     Some(peer) if peer == packet.envelope.from => {
+                        self.peers.count_received(peer);
                         self.handle(Input::Receive { packet });
                     }
                     Some(_) => self.end_peer(slot, Fault::WrongSender(packet.envelope.from)),
@@ -268,6 +300,12 @@ impl Server {
         self.observe_wall();
         self.storage.maintain();
         self.node.note_dropped_log_lines((self.dropped_log_lines)());
+        self.node.telemetry().host = HostMetrics {
+            disk_free_bytes: self.storage.free_bytes(),
+            peers: self.peers.traffic(),
+            dropped_spans: self.exporter.as_ref().map_or(0, |exporter| exporter.dropped()),
+        };
+        self.node.share_progress(&mut self.effects);
         self.give_back_in_a_quiet_moment();
         self.update_peers();
         if self.room.is_starved() {
@@ -350,7 +388,7 @@ impl Server {
                 }
                 Effect::Send { packet } => self.peers.send(&packet, self.now),
                 Effect::Reply { client, protocol, reply } => {
-                    self.clients.reply(client, protocol, &reply);
+                    self.clients.reply(client, protocol, &reply, self.now);
                     self.clients.enforce_budget(self.now);
                 }
                 Effect::Push { client, bytes } => self.clients.push(client, &bytes, self.now),
@@ -388,6 +426,7 @@ impl Server {
     /// While a turn lasts, nobody else is heard: how long the longest one took is a figure to watch.
     fn note_turn(&mut self, began: Instant) {
         let took = self.clock.now().since(began);
+        self.node.telemetry().timings.turn.record(took);
         self.longest_turn_lately = self.longest_turn_lately.max(took);
         if took <= self.longest_turn {
             return;

@@ -6,7 +6,10 @@ use super::backend::Backend;
 use super::effect::Effect;
 use super::queues::Queue;
 use super::status::{Peer, PeersStamp, Status};
+use super::telemetry::Telemetry;
 use super::{Node, Verdict};
+use crate::config::Settings;
+use crate::config::settings::Changes;
 use crate::kv::commands::versions::Build;
 use crate::kv::machine::StateMachine;
 use crate::proto::entry::Entry;
@@ -52,6 +55,36 @@ impl Node {
 
     pub(crate) fn lineage(&self) -> Lineage {
         self.backend.members.lineage()
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.backend.config
+    }
+
+    pub(crate) fn telemetry(&mut self) -> &mut Telemetry {
+        &mut self.backend.telemetry
+    }
+
+    pub(crate) fn share_progress(&self, effects: &mut Vec<Effect>) {
+        super::notes::share_progress(&self.backend, effects);
+    }
+
+    /// The driver promises to call [`Node::reload`] whenever [`Node::wants_reload`] is true.
+    pub(crate) fn enable_reload(&mut self) {
+        self.frontend.enable_reload();
+    }
+
+    pub(crate) fn wants_reload(&self) -> bool {
+        self.frontend.wants_reload()
+    }
+
+    /// Applies the settings that can change at run time, and answers `CONFIG RELOAD`.
+    pub(crate) fn reload(
+        &mut self,
+        loaded: Result<Settings, String>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Changes, String> {
+        self.frontend.reload(&mut self.backend, loaded, effects)
     }
 
     /// Takes the result of the last log read, if it has completed, and returns where the next starts.

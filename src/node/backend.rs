@@ -11,6 +11,7 @@ use super::subscriptions::Subscriptions;
 use super::telemetry::Telemetry;
 use super::telemetry::metrics::{ClientMetrics, MemberMetrics, Metrics, RaftMetrics, StoreMetrics};
 use crate::config::Settings;
+use crate::node::effect::Effect;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::raft::RoleName;
@@ -91,19 +92,36 @@ impl Backend {
         !self.snapshots.is_loading() && !self.replica.machine().is_mid_command()
     }
 
+    /// Updates the telemetry at the end of a turn.
+    pub fn observe_turn(&mut self, now: Instant, effects: &[Effect]) {
+        let raft = self.replica.raft();
+        self.telemetry.timings.observe_log(now, raft.log().last_index(), raft.commit_index());
+        self.telemetry.events.observe(raft, || self.replica.unix_time(now).0);
+        self.telemetry.tracer.collect(&self.clients, effects);
+    }
+
     /// Collects the metrics of all components. `blocked` is the frontend's count of blocked clients.
     pub fn metrics(&self, now: Instant, blocked: usize) -> Metrics<'_> {
         let (raft, store) = (self.replica.raft(), self.replica.store());
         let (channels, patterns) = self.subscriptions.subscribers().heard();
         Metrics {
             config: &self.config,
+            commands: &self.clients.stats,
             identity: self.members.identity(),
             status: self.status(),
             process: self.telemetry.metrics(now),
-            clients: ClientMetrics { connected: self.clients.len(), blocked, channels, patterns },
+            clients: ClientMetrics {
+                connected: self.clients.len(),
+                blocked,
+                channels,
+                patterns,
+                watches: self.subscriptions.watch_count(),
+            },
             store: StoreMetrics {
                 keys: store.len(),
                 expiring: store.expiring(),
+                expired: store.expired().saturating_sub(self.clients.stats.expired_baseline),
+                leases: store.leases().count(),
                 used_bytes: store.used_bytes() as u64,
                 sessions: store.sessions().len(),
                 session_bytes: store.sessions().bytes(),
@@ -113,6 +131,7 @@ impl Backend {
             raft: RaftMetrics {
                 is_joint: raft.membership().is_joint(),
                 durable_index: raft.durable_index(),
+                log_bytes: raft.log().total_bytes(),
                 command_set: self.replica.machine().command_set(),
                 known_command_set: self.replica.known_command_set(),
                 awaited_for_upgrade: self.members.awaited_for_upgrade(&self.replica),
@@ -150,6 +169,13 @@ impl Backend {
                     matches.get(&id).copied()
                 },
                 last_contact: raft.last_contact(now, id),
+                lag: match raft.is_leader() {
+                    true if is_self => Some(0),
+                    true => {
+                        matches.get(&id).map(|index| raft.commit_index().0.saturating_sub(index.0))
+                    }
+                    false => raft.leader().and(self.telemetry.reported_lags.get(&id).copied()),
+                },
             }
         });
         members.collect()

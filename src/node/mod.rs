@@ -13,6 +13,7 @@ mod effect;
 mod frontend;
 mod input;
 mod membership;
+mod notes;
 mod notices;
 mod queues;
 mod replica;
@@ -37,6 +38,7 @@ pub(crate) use notices::CLUSTER_MISMATCH;
 use notices::Notices;
 pub use queues::Queue;
 use replica::{Replica, recovered_wall_offset};
+pub(crate) use requests::HttpContext;
 pub use requests::{Request, Requests};
 use shutdown::Stopping;
 #[doc(hidden)]
@@ -45,6 +47,8 @@ use snapshots::{Snapshots, log_tail_bytes, snapshot_of};
 pub use status::{Peer, PeersStamp, Role, Status};
 use subscriptions::Subscriptions;
 use telemetry::Telemetry;
+pub(crate) use telemetry::metrics::{HostMetrics, PeerTraffic};
+pub(crate) use telemetry::tracer::{Trace, TraceParent};
 
 use crate::config::{Config, Settings};
 use crate::proto::entry::Recovered;
@@ -128,7 +132,7 @@ impl Node {
             snapshots,
             subscriptions: Subscriptions::default(),
             clients: Clients::default(),
-            telemetry: Telemetry::new(now, config),
+            telemetry: Telemetry::new(now, config, seed),
             notices: Notices::default(),
         };
         Node {
@@ -199,7 +203,14 @@ impl Node {
                 self.frontend.client_behind(&mut self.backend, now, client, is_behind);
             }
             Input::ClientGone { client } => self.frontend.client_gone(&mut self.backend, client),
-            Input::Persisted { through } => self.backend.replica.raft_mut().persisted(now, through),
+            Input::Persisted { through } => {
+                self.backend.replica.raft_mut().persisted(now, through);
+                self.backend
+                    .telemetry
+                    .timings
+                    .fsync
+                    .record(self.backend.replica.raft().last_sync_time());
+            }
             Input::SnapshotWritten { kind, id, through } => {
                 self.backend.snapshots.snapshot_written(
                     &mut self.backend.replica,
@@ -275,6 +286,7 @@ impl Node {
             Message::ReadIndexResponse { id, index } => {
                 self.frontend.read_index_received(id, index)
             }
+            Message::Admin { term: Term::ZERO, words, .. } => notes::receive(backend, from, &words),
             Message::Admin { id, term, words } => {
                 if backend.replica.raft().is_leader()
                     && term == backend.replica.raft().current_term()

@@ -4,6 +4,7 @@
 //! with [`Requests::push_command`]; the gateway walks them once. No command has an allocation of
 //! its own.
 
+use super::TraceParent;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::frame::SessionMark;
@@ -16,6 +17,16 @@ pub struct Requests {
     heads: Vec<Head>,
     /// Of all commands together.
     args: usize,
+    http: Vec<(ClientId, HttpContext)>,
+}
+
+/// What an HTTP request says about itself, and a RESP client would set on its connection.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(crate) struct HttpContext {
+    pub is_stale: bool,
+    pub database: u8,
+    pub credentials: Option<Vec<u8>>,
+    pub trace_parent: Option<TraceParent>,
 }
 
 /// One command's place in the arena.
@@ -67,6 +78,16 @@ impl Requests {
     /// Names what was appended to the arena since the last call: a command of `count` arguments.
     pub fn push_command(&mut self, client: ClientId, count: u32) {
         self.push_kind(client, Kind::Command { count });
+    }
+
+    /// Adds the only command that this client has in flight.
+    pub(crate) fn push_http(&mut self, client: ClientId, count: u32, context: HttpContext) {
+        self.push_command(client, count);
+        self.http.push((client, context));
+    }
+
+    pub(crate) fn http_contexts(&self) -> &[(ClientId, HttpContext)] {
+        &self.http
     }
 
     /// The same for a command of a client session.

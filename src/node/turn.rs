@@ -102,6 +102,7 @@ impl Node {
         self.publish_changes(now, effects);
         self.backend.clients.prevent_resends(effects);
         self.backend.clients.end_turn();
+        self.backend.observe_turn(now, effects);
     }
 
     /// Under a new leader, or in a new term, everything pending is sent and asked again.

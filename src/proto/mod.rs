@@ -16,10 +16,13 @@ pub(crate) mod clock_note;
 pub mod entry;
 pub mod frame;
 pub mod hello;
+#[doc(hidden)]
+pub mod http;
 pub mod inline;
 pub mod integer;
 pub mod kept_reply;
 pub mod message;
+pub(crate) mod otlp;
 pub mod peer_message;
 pub mod record;
 pub mod reply;
@@ -30,3 +33,4 @@ pub mod snapshot_decoder;
 pub mod snapshot_encoder;
 mod snapshot_order;
 pub(crate) mod stored_log;
+pub(crate) mod varint;

@@ -208,7 +208,7 @@ mod tests {
         assert_eq!(pieces(&mut sending), [998 * CHUNK]);
         assert_eq!(sending.sent, 998 * CHUNK + LEAST, "it begins small again");
         sending.answered(NOW, 999 * CHUNK, 0, HEARTBEAT);
-        assert_eq!(pieces(&mut sending), [], "that answers no question");
+        assert_eq!(pieces(&mut sending), [0_u64; 0], "that answers no question");
         sending.answered(NOW, 998 * CHUNK, 0, HEARTBEAT);
         assert_eq!(pieces(&mut sending)[0], 0);
     }
@@ -239,11 +239,11 @@ mod tests {
         assert_eq!(pieces(&mut sending), [0]);
         let patience = Duration::from_millis(300);
         sending.look_after(NOW.after(patience / 2), patience);
-        assert_eq!(pieces(&mut sending), []);
+        assert_eq!(pieces(&mut sending), [0_u64; 0]);
         sending.look_after(NOW.after(patience), patience);
         assert_eq!(pieces(&mut sending), [0]);
         sending.answered(NOW, 0, 5, HEARTBEAT);
-        assert_eq!(pieces(&mut sending), [], "it has everything");
+        assert_eq!(pieces(&mut sending), [0_u64; 0], "it has everything");
         sending.ask();
         assert_eq!(sending.next_piece(NOW), Some((5, 0)), "is it installed?");
         sending.answered(NOW, 5, 6, HEARTBEAT);

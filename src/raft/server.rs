@@ -295,6 +295,11 @@ impl Raft {
         self.durability.durable_index()
     }
 
+    /// How long the last log write took to become durable.
+    pub(crate) fn last_sync_time(&self) -> Duration {
+        self.durability.took()
+    }
+
     /// The membership in force; empty until the cluster was founded.
     pub fn membership(&self) -> &Membership {
         static NOBODY: Membership = Membership::nobody();

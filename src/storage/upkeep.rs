@@ -31,6 +31,13 @@ impl Storage {
         self.attempt(|storage| storage.writer.seal_if_idle(&mut *storage.disk));
     }
 
+    pub(crate) fn free_bytes(&mut self) -> u64 {
+        *self
+            .upkeep
+            .free_bytes
+            .get_or_insert_with(|| self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX))
+    }
+
     /// Starts reading a run of durable entries.
     pub(crate) fn read_log(&mut self, from: LogIndex) {
         self.writer.compaction.reader.request(from);
@@ -66,10 +73,7 @@ impl Storage {
     /// Returns whether space is tight for a snapshot of `data_bytes` and the log written meanwhile.
     /// If so, removes the fallback snapshot and the log that only it needs.
     pub(crate) fn make_space(&mut self, data_bytes: u64) -> bool {
-        let free = *self
-            .upkeep
-            .free_bytes
-            .get_or_insert_with(|| self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX));
+        let free = self.free_bytes();
         let is_tight = free < data_bytes + data_bytes / 2 + 3 * self.writer.segment_bytes()
             || self.room().is_starved();
         if is_tight {

@@ -2,6 +2,7 @@
 
 mod corpus;
 mod frame_decoder;
+mod http_request;
 mod node_input;
 mod peer_message;
 mod resp_decoder;

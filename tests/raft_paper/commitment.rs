@@ -85,7 +85,7 @@ fn section_10_2_1_a_late_completion_vouches_for_nothing_that_was_replaced() {
     // 3. The first write's completion proves entry 1 and nothing else.
     server.raft.persisted(server.now, WalSeq(1));
     assert_eq!(server.raft.durable_index(), LogIndex(1));
-    assert_eq!(acknowledged(&server.flush()), [], "not even the term is durable");
+    assert_eq!(acknowledged(&server.flush()), [0_u64; 0], "not even the term is durable");
     server.raft.persisted(server.now, WalSeq(2));
     assert_eq!(acknowledged(&server.flush()), [4]);
 }
@@ -141,7 +141,7 @@ fn section_3_5_the_commit_index_alone_is_answered_only_on_a_new_link() {
     assert_eq!(acknowledged(&server.answer(2, append(1, (3, 1), &[], 1))), [3]);
 
     // 2. Then that more is committed is taken without a word, and a heartbeat is answered.
-    assert_eq!(acknowledged(&server.answer(2, append(1, (3, 1), &[], 2))), []);
+    assert_eq!(acknowledged(&server.answer(2, append(1, (3, 1), &[], 2))), [0_u64; 0]);
     assert_eq!(server.commit(), 2);
     assert_eq!(acknowledged(&server.answer(2, append(1, (3, 1), &[], 2))), [3]);
 

@@ -144,7 +144,7 @@ fn section_4_2_2_a_leader_that_removes_itself_leads_until_that_is_committed() {
     assert_eq!(leader.commit(), 2);
     let mail = leader.answer(3, matched(2, 3));
     assert_eq!(members(&leader), [(2, 22, "V"), (3, 33, "V")]);
-    assert_eq!(told(&mail), []);
+    assert_eq!(told(&mail), [0_u64; 0]);
     leader.answer(2, matched(2, 4));
     assert_eq!(leader.commit(), 3);
     // 2. Committed: it hands over to the one that is furthest along.

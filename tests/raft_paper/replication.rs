@@ -183,7 +183,7 @@ fn section_3_5_a_delayed_duplicate_truncates_nothing() {
 fn section_3_5_messages_out_of_order_end_in_the_same_log() {
     let mut server = Start::member(1, &[1]).start();
     let mail = server.answer(2, append(2, (2, 2), &[2], 0));
-    assert_eq!(acknowledged(&mail), []);
+    assert_eq!(acknowledged(&mail), [0_u64; 0]);
     server.answer(2, append(2, (1, 1), &[2], 0));
     let mail = server.answer(2, append(2, (2, 2), &[2], 0));
     assert_eq!(acknowledged(&mail), [3]);
@@ -195,7 +195,7 @@ fn section_10_2_1_entries_are_acknowledged_once_they_are_durable() {
     let mut server = Start::member(1, &[1]).start();
     server.answer(2, append(1, (1, 1), &[], 0));
     server.hear(2, append(1, (1, 1), &[1, 1], 0));
-    assert_eq!(acknowledged(&server.flush()), []);
+    assert_eq!(acknowledged(&server.flush()), [0_u64; 0]);
     server.sync();
     assert_eq!(acknowledged(&server.flush()), [3]);
 }

@@ -22,11 +22,11 @@ fn section_3_10_the_successor_is_told_once_it_has_everything() {
     assert_eq!(leader.propose(), Some(3));
     assert!(leader.raft.hand_over(leader.now));
     assert_eq!(leader.propose(), None, "nothing new is taken meanwhile");
-    assert_eq!(told(&leader.settle()), []);
+    assert_eq!(told(&leader.settle()), [0_u64; 0]);
 
     // 2. Now it is; it is told once.
     assert_eq!(told(&leader.answer(3, matched(2, 3))), [3]);
-    assert_eq!(told(&leader.answer(3, matched(2, 3))), []);
+    assert_eq!(told(&leader.answer(3, matched(2, 3))), [0_u64; 0]);
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn section_3_10_a_leader_stays_where_every_disk_stalls() {
         for peer in [2, 3] {
             leader.hear(peer, matched(2, 2));
         }
-        assert_eq!(told(&leader.flush()), []);
+        assert_eq!(told(&leader.flush()), [0_u64; 0]);
     }
     assert!(leader.propose().is_some(), "no transfer is under way");
 }
@@ -180,7 +180,7 @@ fn full_disk_an_exhausted_leader_hands_over_so_that_deletions_go_on() {
     leader.answer(2, matched_with(2, 2, Room::Exhausted));
     leader.answer(3, matched_with(2, 2, Room::Scarce));
     leader.raft.set_room(leader.now, Room::Scarce, false);
-    assert_eq!(told(&leader.settle()), [], "nobody has more room");
+    assert_eq!(told(&leader.settle()), [0_u64; 0], "nobody has more room");
     leader.raft.set_room(leader.now, Room::Exhausted, false);
     assert_eq!(told(&leader.settle()), [3]);
 }

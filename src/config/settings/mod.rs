@@ -4,6 +4,7 @@
 //! topology (ids, addresses and the data directory) is parsed elsewhere.
 
 mod parameter;
+mod reload;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ use super::file::Value;
 use super::{Config, Mistake, Overrides, check};
 use crate::limits;
 pub(crate) use parameter::Parameter;
+pub(crate) use reload::Changes;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 use table::TABLE;
@@ -31,6 +33,12 @@ pub struct Settings {
     pub(crate) latency_threshold_ms: u64,
     /// The budget in bytes for the buffers of all client connections.
     pub(crate) max_client_buffers: usize,
+    /// No members are configured, so the node runs alone on the default ports.
+    pub(crate) is_standalone: bool,
+    pub(crate) allowed_hosts: Vec<String>,
+    pub(crate) trace_endpoint: Option<String>,
+    pub(crate) trace_sample_ppm: u32,
+    pub(crate) logs_json: bool,
 }
 
 impl Settings {
@@ -47,6 +55,20 @@ impl Settings {
         keys().map(|key| (key.name, (key.show)(self)))
     }
 
+    /// The address of the HTTP listener.
+    pub fn http_listen(&self) -> Option<&str> {
+        self.listen
+            .http
+            .as_deref()
+            .or(self.own().http.as_deref())
+            .or(self.is_standalone.then_some("127.0.0.1:7301"))
+    }
+
+    /// Whether log lines are JSON objects.
+    pub fn logs_json(&self) -> bool {
+        self.logs_json
+    }
+
     pub(crate) fn resend_after(&self) -> Duration {
         self.raft.election_timeout.1 * RESEND_ELECTION_TIMEOUTS
     }
@@ -59,6 +81,11 @@ impl From<Config> for Settings {
             slowlog_threshold_us: 10_000,
             slowlog_max_len: limits::SLOWLOG_DEFAULT,
             latency_threshold_ms: 0,
+            is_standalone: false,
+            allowed_hosts: Vec::new(),
+            trace_endpoint: None,
+            trace_sample_ppm: 10_000,
+            logs_json: false,
             max_client_buffers: limits::CLIENT_BUFFERS_BYTES,
         }
     }
@@ -94,6 +121,23 @@ pub(super) struct Key {
     show: fn(&Settings) -> String,
     /// Validates and stores a value, or describes what was expected.
     pub assign: fn(&mut Settings, Value<'_>) -> Result<(), String>,
+}
+
+impl Key {
+    /// Assigns a TOML value, or else the text as a string or as a comma-separated list.
+    pub fn assign_text(&self, settings: &mut Settings, text: &str) -> Result<(), String> {
+        let quote = |text: &str| toml::Value::from(text.trim()).to_string();
+        let items: Vec<_> = text.split(',').map(quote).collect();
+        let mut first_error = None;
+        for form in [text, &quote(text), &format!("[{}]", items.join(","))] {
+            match Value::from_toml(form).map(|value| (self.assign)(settings, value)) {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(error)) => first_error = first_error.or(Some(error)),
+                None => {}
+            }
+        }
+        Err(first_error.expect("a quoted string is valid TOML"))
+    }
 }
 
 pub(super) fn keys() -> impl Iterator<Item = &'static Key> {

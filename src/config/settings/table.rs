@@ -20,6 +20,23 @@ const LEVEL: &[(&str, LevelFilter)] = &[
     ("trace", LevelFilter::Trace),
 ];
 
+const FORMAT: &[(&str, bool)] = &[("text", false), ("json", true)];
+
+/// A key without a `CONFIG` parameter: its field, how it is shown, how it is parsed, and its help.
+macro_rules! key {
+    ($name:literal, $($field:ident).+, $show:expr, $parse:expr, $help:literal $(,)?) => {
+        Setting {
+            key: Some(Key {
+                name: $name,
+                show: |s| $show(&s.$($field).+),
+                assign: |s, value| $parse(value).map(|parsed| s.$($field).+ = parsed),
+            }),
+            parameter: None,
+            help: $help,
+        }
+    };
+}
+
 pub(super) static TABLE: &[Setting] = &[
     Setting {
         key: Some(Key {
@@ -298,6 +315,34 @@ pub(super) static TABLE: &[Setting] = &[
         parameter: None,
         help: "A file to log to instead of stderr. SIGHUP reopens it.",
     },
+    key!(
+        "log.format",
+        logs_json,
+        |json: &bool| name_of(FORMAT, *json),
+        |value| Value::choice(value, FORMAT),
+        "`\"text\"`, or `\"json\"` for one object per line."
+    ),
+    key!(
+        "http.allowed_hosts",
+        allowed_hosts,
+        |hosts| format!("{hosts:?}"),
+        Value::parse,
+        "Further `Host` names that a loopback listener without a password accepts."
+    ),
+    key!(
+        "tracing.endpoint",
+        trace_endpoint,
+        optional,
+        endpoint,
+        "The URL of an OTLP/HTTP collector. Empty turns tracing off."
+    ),
+    key!(
+        "tracing.sample_ratio",
+        trace_sample_ppm,
+        |ppm: &u32| (f64::from(*ppm) / 1e6).to_string(),
+        ratio_ppm,
+        "The share of commands to trace, 0 to 1. A `traceparent` header overrides it."
+    ),
     Setting {
         key: None,
         parameter: Some(Parameter {
@@ -390,5 +435,29 @@ fn segment_bytes(value: Value<'_>) -> Result<u64, String> {
     match bytes.is_multiple_of(block) {
         true => Ok(bytes),
         false => Err(format!("is {bytes}, expected a multiple of {block}")),
+    }
+}
+
+fn optional(text: &Option<String>) -> String {
+    quoted(text.as_deref().unwrap_or_default())
+}
+
+fn non_empty(value: Value<'_>) -> Result<Option<String>, String> {
+    Ok(Some(value.parse::<String>()?).filter(|text| !text.is_empty()))
+}
+
+fn endpoint(value: Value<'_>) -> Result<Option<String>, String> {
+    match non_empty(value)? {
+        Some(url) if !url.starts_with("http://") => {
+            Err(format!("is {url:?}, expected a URL such as \"http://127.0.0.1:4318\""))
+        }
+        url => Ok(url),
+    }
+}
+
+fn ratio_ppm(value: Value<'_>) -> Result<u32, String> {
+    match value.parse::<f64>()? {
+        ratio @ 0.0..=1.0 => Ok((ratio * 1e6).round() as u32),
+        ratio => Err(format!("is {ratio}, expected 0 to 1")),
     }
 }

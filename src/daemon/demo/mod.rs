@@ -152,6 +152,7 @@ fn introduction(running: &[DemoNode], arguments: &DemoArguments) -> String {
     let last = clients.last().copied().unwrap_or_default();
     let last_port = last.rsplit_once(':').map_or("", |(_, port)| port);
     let pid = running.first().map_or(0, |node| node.child.id());
+    let http = running.first().and_then(|node| node.files.config.http_listen()).unwrap_or_default();
     let list = clients.join(",");
     text + &format!(
         r"
@@ -160,6 +161,9 @@ Every node serves every client:
   printf 'SET a 1\r\nGET a\r\nCAS a 1 2\r\nQUIT\r\n' | nc {host} {port}
   redis-cli -h {host} -p {last_port}
   rkv-cli -c {list}
+  curl 'http://{http}/set?key=hello&value=world' && curl http://{http}/kv/hello
+
+Dashboard: http://{http}/
 
 Kill one (kill -9 {pid}) and go on with the others.
 

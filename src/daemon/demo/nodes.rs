@@ -36,7 +36,10 @@ pub fn check_ports(nodes: &[NodeFiles]) -> Result<(), String> {
     for node in nodes {
         let (client, _) = node.config.client_listen();
         let (peer, _) = node.config.peer_listen();
-        for (address, what) in [(client, "client"), (peer, "peer")] {
+        for (address, what) in [(client, "client"), (peer, "peer")]
+            .into_iter()
+            .chain(node.config.http_listen().map(|http| (http, "HTTP")))
+        {
             if let Err(error) = TcpListener::bind(address) {
                 let id = node.config.id;
                 let port = format!("{address}, the {what} port of node {id}: {error}");

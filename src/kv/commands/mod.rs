@@ -15,7 +15,8 @@ pub use command::{
     Check, Command, Flags, Group, Handler, Keys, NEVER_LOGGED, ReadContext, WriteContext,
 };
 pub use server::local::ConnectionCommand;
+pub(crate) use server::local::Extension;
 use spec::commands_of;
 pub(crate) use spec::{Access, Spec, Target, Visitor};
 pub use table::{CODE_LIMIT, all, by_code, lookup, named, resolve};
-pub(crate) use table::{spec_by_code, visit_targets};
+pub(crate) use table::{extension, spec_by_code, spec_of, visit_targets};

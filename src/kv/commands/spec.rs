@@ -4,6 +4,7 @@
 use super::Command;
 use super::dispatch::Sliced;
 use super::manual::Entry;
+use super::{Extension, Flags, Group, Handler, Keys, ROW};
 use crate::config::NotifyFlags;
 use crate::proto::args::Args;
 use crate::types::CommandSet;
@@ -21,6 +22,8 @@ pub struct Spec {
     pub sliced: Option<Sliced>,
     /// The command set version that introduced it. It is refused until that is in force.
     pub version: CommandSet,
+    /// Identifies a local command that `ConnectionCommand` has no variant for.
+    pub extension: Option<Extension>,
 }
 
 /// A part of the keyspace.
@@ -82,6 +85,7 @@ impl Command {
             subcommands: &[],
             targets: None,
             sliced: None,
+            extension: None,
             events: Events::DEFAULT,
             version: CommandSet::FIRST,
         }
@@ -89,6 +93,64 @@ impl Command {
 }
 
 impl Spec {
+    /// A command of the third command set that runs on the store.
+    pub const fn data(name: &'static str, code: u16, arity: i32, handler: Handler) -> Spec {
+        let flags =
+            if matches!(handler, Handler::Write { .. }) { Flags::WRITE } else { Flags::READONLY };
+        Spec {
+            version: CommandSet::THIRD,
+            ..Command { name, code, arity, flags, handler, ..ROW }.spec()
+        }
+    }
+
+    /// A command that the receiving node handles itself.
+    pub const fn local(name: &'static str, arity: i32, extension: Extension) -> Spec {
+        let handler = Handler::Connection { check: |_| Ok(()), command: Extension::COMMAND };
+        let flags = Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE);
+        Spec {
+            extension: Some(extension),
+            ..Command { name, arity, flags, group: Group::Server, handler, ..ROW }.spec()
+        }
+    }
+
+    pub const fn doc(
+        mut self,
+        usage: &'static str,
+        summary: &'static str,
+        replies: &'static str,
+    ) -> Spec {
+        self.command.usage = usage;
+        self.command.summary = summary;
+        self.help.replies = replies;
+        self
+    }
+
+    pub const fn with(mut self, flags: Flags) -> Spec {
+        self.command.flags = self.command.flags.and(flags);
+        self
+    }
+
+    pub const fn keys(mut self, keys: Keys) -> Spec {
+        self.command.keys = keys;
+        self
+    }
+
+    pub const fn group(mut self, group: Group) -> Spec {
+        self.command.group = group;
+        self
+    }
+
+    pub const fn complexity(mut self, complexity: &'static str) -> Spec {
+        self.command.complexity = complexity;
+        self
+    }
+
+    /// Marks a command that Redis does not have.
+    pub const fn own(mut self) -> Spec {
+        self.command.since = "0.1.0";
+        self.differs(super::manual::NOT_IN_REDIS)
+    }
+
     /// Documents the errors specific to this command.
     pub const fn errors(mut self, errors: &'static str) -> Spec {
         self.help.errors = errors;

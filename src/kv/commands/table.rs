@@ -1,5 +1,6 @@
 //! Joins the command declarations into one table, indexed at compile time by name and by log code.
 
+use super::Extension;
 use super::data::{
     bits, compare, counters, expiry, get_and_modify, keys, lcs, lease, object, range, rename, scan,
     session, strings, substrings, transaction, txn,
@@ -23,6 +24,7 @@ static NAMED: &[&[Spec]] = &[
     rename::COMMANDS,
     scan::COMMANDS,
     range::COMMANDS,
+    super::data::describe::COMMANDS,
     object::COMMANDS,
     expiry::COMMANDS,
     lease::COMMANDS,
@@ -117,11 +119,21 @@ pub(crate) fn spec_by_code(code: u16) -> Option<&'static Spec> {
     *BY_CODE.get(usize::from(code))?
 }
 
+pub(crate) fn spec_of(command: &Command) -> Option<&'static Spec> {
+    spec_by_code(command.code)
+        .or_else(|| SPECS.iter().copied().find(|spec| spec.command.name == command.name))
+}
+
+pub(crate) fn extension(command: &Command) -> Option<Extension> {
+    match command.handler {
+        Handler::Connection { command: Extension::COMMAND, .. } => spec_of(command)?.extension,
+        _ => None,
+    }
+}
+
 /// Visits every key, range and prefix that a command may access with these arguments.
 pub(crate) fn visit_targets<'a>(command: &Command, args: Args<'a>, visit: &mut Visitor<'a, '_>) {
-    let spec = spec_by_code(command.code)
-        .or_else(|| SPECS.iter().copied().find(|spec| spec.command.name == command.name));
-    if let Some(targets) = spec.and_then(|spec| spec.targets) {
+    if let Some(targets) = spec_of(command).and_then(|spec| spec.targets) {
         return targets(args, visit);
     }
     let Keys { access, second, .. } = command.keys;

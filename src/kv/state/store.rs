@@ -6,6 +6,7 @@
 mod random;
 mod snapshots;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use super::capture::Capture;
@@ -76,6 +77,9 @@ pub struct Store {
     command_set: CommandSet,
     /// The cluster clock minus the wall clocks of a majority.
     pub(crate) wall_offset_ms: i64,
+    /// Lookups that missed and that hit. Statistics, not replicated state.
+    lookups: [Cell<u64>; 2],
+    expired: u64,
 }
 
 impl Store {
@@ -159,6 +163,16 @@ impl Store {
     /// How many stored keys have a deadline, the dead ones included.
     pub fn expiring(&self) -> usize {
         self.deadlines.len()
+    }
+
+    /// The numbers of lookups that missed and that hit.
+    pub(crate) fn lookups(&self) -> [u64; 2] {
+        self.lookups.each_ref().map(Cell::get)
+    }
+
+    /// The number of keys that have expired since this store was loaded.
+    pub(crate) fn expired(&self) -> u64 {
+        self.expired
     }
 
     /// Whether no key lives.
@@ -251,6 +265,7 @@ impl Store {
     /// Takes the record of a dead key out, which is in no list of deadlines any more. One mutation.
     fn remove_expired(&mut self, key: &[u8]) {
         self.take_out(key).expect("each deadline has its record");
+        self.expired += 1;
         self.revision = self.revision.next();
         self.history.push(ChangeKind::Expired, self.revision, key, b"", None);
     }
@@ -281,8 +296,9 @@ impl Store {
     /// The same for who looks at no byte of the value.
     fn peek(&self, key: &[u8]) -> Option<Item<'_>> {
         self.work.touch(0);
-        let record = self.records.get(key)?;
-        self.is_alive(record).then(|| item(record))
+        let record = self.records.get(key).filter(|record| self.is_alive(*record));
+        self.lookups[usize::from(record.is_some())].update(|count| count + 1);
+        record.map(item)
     }
 
     /// The number of the last mutation of a living key, 0 for one that does not exist.

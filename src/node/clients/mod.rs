@@ -5,6 +5,7 @@
 
 mod absent_keys;
 mod retries;
+pub mod stats;
 pub mod transaction;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,6 +18,7 @@ use super::effect::Effect;
 use super::input::ClientInfo;
 use super::replies::SILENCE;
 use super::requests::Requests;
+use crate::kv::commands::Command;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::state::history::History;
 use crate::limits;
@@ -115,6 +117,7 @@ pub struct Client {
     pushed_bytes: usize,
     /// It has so much to take that its reads wait.
     pub is_behind: bool,
+    pub is_http: bool,
 }
 
 #[derive(Debug)]
@@ -129,6 +132,7 @@ enum Slot {
         is_listing: bool,
         /// Counted in `burst_writes`.
         is_write: bool,
+        command: Option<&'static Command>,
     },
     /// What no command asked for: it leaves behind the replies to all commands before it, so that
     /// nobody is told of a change to what it has yet to be told.
@@ -154,6 +158,7 @@ pub struct Clients {
     unparked: Vec<ClientId>,
     /// What all of them have queued and watch.
     block_bytes: usize,
+    pub stats: stats::CommandStats,
 }
 
 impl Clients {
@@ -204,6 +209,7 @@ impl Clients {
             is_cut_off: false,
             pushed_bytes: 0,
             is_behind: false,
+            is_http: false,
         };
         let before = self.connections[place].replace(client);
         assert!(before.is_none(), "the driver says that a client is gone before it reuses a slot");
@@ -263,12 +269,30 @@ impl Clients {
 
     /// Takes the next place in the client's order of replies.
     pub fn open_slot(&mut self, id: ClientId) -> Option<Origin> {
+        self.open_command(id, None)
+    }
+
+    /// Like [`Clients::open_slot`], and counts the command and its errors by name.
+    pub fn open_command(
+        &mut self,
+        id: ClientId,
+        command: Option<&'static Command>,
+    ) -> Option<Origin> {
+        if let Some(command) = command {
+            self.stats.of(command).calls += 1;
+        }
         let client = self.find(id)?;
         let slot = client.first_slot + client.slots.len() as u64;
         let is_silent = client.is_silent | std::mem::take(&mut client.skips_next);
         let protocol = client.protocol;
-        let command =
-            Slot::Command { protocol, reply: None, is_silent, is_listing: false, is_write: false };
+        let command = Slot::Command {
+            protocol,
+            reply: None,
+            is_silent,
+            is_listing: false,
+            is_write: false,
+            command,
+        };
         client.slots.push_back(command);
         Some(Origin { client: id, slot })
     }
@@ -321,6 +345,9 @@ impl Clients {
     /// more memory than there is, and the driver sees replies only when all of them are made.
     pub fn answer(&mut self, origin: Origin, reply: Reply, effects: &mut Vec<Effect>) {
         let turn = self.turn;
+        if let Reply::Error(error) = &reply {
+            self.count_error(origin, error);
+        }
         let Some(client) = self.find(origin.client).filter(|client| !client.is_cut_off) else {
             return;
         };
@@ -351,6 +378,15 @@ impl Clients {
         if has_listed {
             self.read_done(origin.client);
         }
+    }
+
+    #[cold]
+    fn count_error(&mut self, origin: Origin, error: &str) {
+        let slot = self.get(origin.client).and_then(|client| {
+            client.slots.get(origin.slot.checked_sub(client.first_slot)? as usize)
+        });
+        let command = if let Some(Slot::Command { command, .. }) = slot { *command } else { None };
+        self.stats.count_error(command, error);
     }
 
     /// The protocol in which a client can be told more of what it didn't ask for; `None` while it

@@ -226,6 +226,11 @@ impl Gateway {
         Some(payload)
     }
 
+    /// The writes of the batch that was numbered last.
+    pub fn newest_origins(&self) -> &[Origin] {
+        self.pending.back().map_or(&[], |pending| &pending.origins)
+    }
+
     /// Everything pending must be sent again: who leads has changed, or the link to it is new.
     pub fn resend(&mut self) {
         self.must_resend = true;

@@ -29,6 +29,7 @@ use crate::config::Settings;
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Luck;
 use crate::limits;
+use crate::node::clients::Origin;
 use crate::proto::message::ReadId;
 use crate::types::{Boot, ClientId, Instant, LogIndex, ServerId};
 
@@ -50,6 +51,8 @@ pub struct Frontend {
     most_clients: usize,
     /// Whether a client has sent SHUTDOWN.
     is_asked_to_stop: bool,
+    /// The `CONFIG RELOAD` commands that wait for the driver; `None` if it cannot reload.
+    reloads: Option<Vec<Origin>>,
 }
 
 impl Frontend {
@@ -57,6 +60,7 @@ impl Frontend {
         Frontend {
             gateway: Gateway::new(boot),
             own_batch: None,
+            reloads: None,
             long_read: None,
             reads: Reads::new(boot, config.limits.turn_work),
             listings: Listings::default(),

@@ -151,7 +151,9 @@ impl Responder<'_> {
             false => {
                 let spec = spec_by_code(command.code).expect("every read has a code");
                 let (until, mut resume) = (context.store.work().until(self.slice_work), None);
+                let before = context.store.lookups();
                 let reply = Executor::for_read(context, until).run(spec, args, &mut resume);
+                self.clients.stats.count_lookups(before, context.store.lookups());
                 if reply.is_none() {
                     let earlier = self.long_read.replace(LongRead::new(origin, spec, args, resume));
                     assert!(earlier.is_none(), "no read starts during a long one");

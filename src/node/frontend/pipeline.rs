@@ -110,6 +110,13 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) {
         self.take_until = backend.replica.store().work().until(backend.config.limits.turn_work);
+        for (id, context) in batch.http_contexts() {
+            let Some(client) = backend.clients.find(*id) else { continue };
+            client.is_http = true;
+            client.read_mode =
+                if context.is_stale { ReadMode::Stale } else { ReadMode::Linearizable };
+            backend.telemetry.tracer.set_parent(*id, context.trace_parent);
+        }
         self.take_requests(backend, now, batch, effects);
     }
 
@@ -235,6 +242,7 @@ impl Frontend {
                 }
             }
             Resolved::Wrong(error, args) => {
+                backend.clients.stats.count_invalid(*args, error.is_found_early());
                 let is_queued =
                     backend.clients.find(id).is_some_and(|c| c.block.queued().is_some());
                 let reply = queue_wrong(backend, id, error.clone(), *args);
@@ -277,8 +285,8 @@ impl Frontend {
             return;
         }
         client.last_command = command.name;
-        let read_mode = client.read_mode;
-        let Some(origin) = backend.clients.open_slot(id) else {
+        let (read_mode, is_http) = (client.read_mode, client.is_http);
+        let Some(origin) = backend.clients.open_command(id, Some(command)) else {
             return;
         };
         let own = match command.handler {
@@ -298,7 +306,10 @@ impl Frontend {
             let reply = queue_wrong(backend, id, elsewhere, args);
             return backend.clients.answer(origin, reply, effects);
         }
-        if let Some(early) = backend.replica.not_yet(command, args) {
+        // An HTTP read never enters the log.
+        if let Some(early) = backend.replica.not_yet(command, args)
+            && (!is_http || command.is_write())
+        {
             let reply = queue_wrong(backend, id, early, args);
             return backend.clients.answer(origin, reply, effects);
         }
@@ -334,8 +345,13 @@ impl Frontend {
             Handler::Connection { command: ConnectionCommand::Exec, .. } => {
                 self.take_exec(backend, now, origin, in_batch, effects);
             }
-            Handler::Connection { command: ConnectionCommand::Server(command), .. } => {
-                self.take_server_command(backend, now, origin, command, args, effects);
+            Handler::Connection { command: ConnectionCommand::Server(server), .. } => {
+                match commands::extension(command) {
+                    Some(extension) => {
+                        self.take_extension(backend, now, origin, (extension, args), effects)
+                    }
+                    None => self.take_server_command(backend, now, origin, server, args, effects),
+                }
             }
             Handler::Connection { command, .. } => {
                 // In Redis these confirmations are pushes, which CLIENT REPLY does not suppress.
@@ -367,6 +383,7 @@ impl Frontend {
 
         effects: &mut Vec<Effect>,
     ) {
+        backend.telemetry.tracer.begin(now, origin, command);
         if command.is_write() {
             count_in_batch(backend, origin.client);
             match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {

@@ -160,6 +160,7 @@ impl Frontend {
         while backend.replica.leader_in_reach().is_some()
             && let Some(payload) = self.gateway.number_next(now)
         {
+            backend.telemetry.tracer.enter("commit", now, self.gateway.newest_origins());
             dispatch(backend, now, leader, payload, effects);
         }
     }
@@ -176,6 +177,7 @@ impl Frontend {
         match backend.replica.machine_mut().admit(batch.id) {
             Verdict::Apply if is_own => {
                 let pending = self.gateway.applied(now, batch.id.seq);
+                backend.telemetry.tracer.enter("apply", now, &pending.origins);
                 begin_own(backend, batch, &pending, effects);
                 self.own_batch = Some(OwnBatch { pending, next_read: 0 });
                 true

@@ -78,6 +78,10 @@ impl Subscriptions {
         &self.monitors
     }
 
+    pub fn watch_count(&self) -> usize {
+        self.watches.count()
+    }
+
     pub fn trackers(&self) -> &Trackers {
         &self.trackers
     }

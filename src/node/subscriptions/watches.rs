@@ -132,6 +132,10 @@ impl Watches {
         self.of_clients.get(&client).map_or(0, BTreeSet::len)
     }
 
+    pub fn count(&self) -> usize {
+        self.of_clients.values().map(BTreeSet::len).sum()
+    }
+
     /// What all of them count, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes

@@ -1,18 +1,20 @@
 //! Renders the metrics snapshot as INFO, ROLE, RAFT INFO and RAFT NODES.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use bytes::Bytes;
 
 use super::metrics::{ClientMetrics, MemberMetrics, Metrics};
 use crate::config::Redirect;
+use crate::node::clients::stats::Calls;
 use crate::node::replies::split_address;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{Incarnation, LogIndex, ServerId, SnapshotId};
 
 /// Sections in the order in which INFO shows them.
-const SECTIONS: [&str; 11] = [
+const SECTIONS: [&str; 13] = [
     "server",
     "clients",
     "memory",
@@ -21,6 +23,8 @@ const SECTIONS: [&str; 11] = [
     "replication",
     "cpu",
     "raft",
+    "commandstats",
+    "errorstats",
     LATENCIES,
     "cluster",
     "keyspace",
@@ -35,7 +39,7 @@ pub const REDIS_VERSION: &str = "7.0.15";
 /// `INFO [section ...]`
 pub fn render(metrics: &Metrics<'_>, args: Args<'_>) -> Reply {
     let asked = |section: &str| {
-        let is_default = section != LATENCIES;
+        let is_default = section != LATENCIES && section != "commandstats";
         args.len() == 1 && is_default
             || args.iter().skip(1).any(|word| {
                 let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
@@ -101,6 +105,13 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
             ("used_cpu_user", seconds(facts.cpu_user_us)),
         ]),
         "raft" => raft_section(metrics),
+        "commandstats" => commandstats_section(metrics),
+        "errorstats" => metrics
+            .commands
+            .errors
+            .iter()
+            .map(|(prefix, count)| format!("errorstat_{prefix}:count={count}\r\n"))
+            .collect(),
         LATENCIES => {
             let percentiles = metrics.process.latencies.percentiles();
             let line = |(name, figures): &(String, String)| format!("{name}:{figures}\r\n");
@@ -124,10 +135,28 @@ fn stats_section(metrics: &Metrics<'_>) -> String {
         ("total_net_output_bytes", facts.client_output_bytes.to_string()),
         ("log_lines_dropped", metrics.process.dropped_log_lines.to_string()),
         ("rejected_connections", facts.connections_refused.to_string()),
+        ("expired_keys", metrics.store.expired.to_string()),
+        ("keyspace_hits", metrics.commands.hits.to_string()),
+        ("keyspace_misses", metrics.commands.misses.to_string()),
+        ("total_error_replies", metrics.commands.errors.values().sum::<u64>().to_string()),
         ("evicted_keys", "0".to_owned()),
         ("pubsub_channels", channels.to_string()),
         ("pubsub_patterns", patterns.to_string()),
     ])
+}
+
+fn commandstats_section(metrics: &Metrics<'_>) -> String {
+    let latencies: BTreeMap<_, _> = metrics.process.latencies.by_name().collect();
+    let line = |(name, Calls { calls, rejected, failed })| {
+        let calls = calls.saturating_sub(rejected);
+        let usec = latencies.get(name).map_or(0, |histogram| histogram.sum_us);
+        let mean = usec as f64 / calls.max(1) as f64;
+        format!(
+            "cmdstat_{name}:calls={calls},usec={usec},usec_per_call={mean:.2},\
+             rejected_calls={rejected},failed_calls={failed}\r\n"
+        )
+    };
+    metrics.commands.commands().map(line).collect()
 }
 
 fn persistence_section(metrics: &Metrics<'_>) -> String {
@@ -262,12 +291,7 @@ pub fn nodes(metrics: &Metrics<'_>) -> Reply {
     let line = |peer: &MemberMetrics<'_>| {
         let MemberMetrics { member, match_index, last_contact: contact, .. } = *peer;
         let id = member.id;
-        let role = match (metrics.status.leader == Some(id), member.is_learner()) {
-            _ if peer.is_recovering => "recovering",
-            (true, _) => "leader",
-            (false, false) => "follower",
-            (false, true) => "learner",
-        };
+        let role = metrics.role_of(peer);
         let vote = match (member.voter, member.outgoing_voter) {
             (true, false) if is_joint => "joining",
             (false, true) => "leaving",

@@ -9,39 +9,61 @@ use crate::proto::reply::Reply;
 
 /// The bucket of a batch, or of a group of reads.
 #[derive(Clone, Copy, Debug)]
-pub struct Took(usize);
+pub struct Took(usize, u64);
 
 impl Took {
     /// That of what took so long.
     pub fn of(took: Duration) -> Took {
-        Took(bucket(took))
+        Took(bucket(took), took.as_micros() as u64)
+    }
+}
+
+/// Durations in buckets that double in width.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Histogram {
+    pub counts: [u64; BUCKETS],
+    pub sum_us: u64,
+}
+
+impl Histogram {
+    pub fn record(&mut self, took: Duration) {
+        self.add(Took::of(took));
+    }
+
+    fn add(&mut self, Took(bucket, micros): Took) {
+        self.counts[bucket] += 1;
+        self.sum_us += micros;
+    }
+
+    fn merge(&mut self, other: &Histogram) {
+        self.counts.iter_mut().zip(other.counts).for_each(|(sum, count)| *sum += count);
+        self.sum_us += other.sum_us;
+    }
+
+    pub fn count(&self) -> u64 {
+        self.counts.iter().sum()
     }
 }
 
 /// Counts by a command's code in the log, then by the bucket.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Latencies {
-    counts: Box<[[u64; BUCKETS]]>,
-}
-
-impl Default for Latencies {
-    fn default() -> Latencies {
-        Latencies { counts: vec![[0; BUCKETS]; CODE_LIMIT].into() }
-    }
+    counts: Vec<Histogram>,
 }
 
 impl Latencies {
     /// Counts a command.
     pub fn count(&mut self, code: u16, took: Took) {
-        // Another version's command has no row here, and so no name to be shown by.
-        if let Some(counts) = self.counts.get_mut(usize::from(code)) {
-            counts[took.0] += 1;
+        let code = usize::from(code);
+        if code >= self.counts.len() {
+            self.counts.resize(code + 1, Histogram::default());
         }
+        self.counts[code].add(took);
     }
 
     /// Forgets everything: CONFIG RESETSTAT.
     pub fn reset(&mut self) {
-        self.counts.fill([0; BUCKETS]);
+        self.counts.clear();
     }
 
     /// The section of INFO: what half, 99 % and 99.9 % of each command's calls took at most, in
@@ -57,7 +79,11 @@ impl Latencies {
 
     /// Each command that was used, with its counts.
     fn used(&self) -> impl Iterator<Item = (&'static str, [u64; BUCKETS])> {
-        let mut shown: Vec<(&'static str, [u64; BUCKETS])> = Vec::new();
+        self.by_name().map(|(name, histogram)| (name, histogram.counts))
+    }
+
+    pub fn by_name(&self) -> impl Iterator<Item = (&'static str, Histogram)> {
+        let mut shown: Vec<(&'static str, Histogram)> = Vec::new();
         for (code, counts) in self.counts.iter().enumerate() {
             let Some(row) = u16::try_from(code).ok().and_then(by_code) else {
                 continue;
@@ -65,11 +91,11 @@ impl Latencies {
             // What stands for a transaction in the log is the client's EXEC.
             let name = if row.name.starts_with("exec|") { "exec" } else { row.name };
             match shown.iter_mut().find(|(known, _)| *known == name) {
-                Some((_, sums)) => sums.iter_mut().zip(counts).for_each(|(sum, n)| *sum += n),
+                Some((_, sums)) => sums.merge(counts),
                 None => shown.push((name, *counts)),
             }
         }
-        shown.into_iter().filter(|(_, counts)| counts.iter().any(|count| *count > 0))
+        shown.into_iter().filter(|(_, counts)| counts.count() > 0)
     }
 
     /// `LATENCY HISTOGRAM [command ...]`: of each command that was used, how many calls took at most

@@ -1,9 +1,13 @@
 //! The typed metrics snapshot. Every report format renders it instead of querying components.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::events::Events;
 use super::latencies::Latencies;
+use super::timings::Timings;
 use crate::config::Settings;
+use crate::node::clients::stats::CommandStats;
 use crate::node::input::Facts;
 use crate::node::status::{Role, Status};
 use crate::raft::membership::Member;
@@ -21,6 +25,7 @@ pub struct Metrics<'a> {
     pub raft: RaftMetrics<'a>,
     pub members: Vec<MemberMetrics<'a>>,
     pub snapshots: SnapshotMetrics,
+    pub commands: &'a CommandStats,
 }
 
 #[derive(Debug)]
@@ -32,6 +37,25 @@ pub struct ProcessMetrics<'a> {
     pub misdirected: u64,
     pub dropped_log_lines: u64,
     pub latencies: &'a Latencies,
+    pub events: &'a Events,
+    pub timings: &'a Timings,
+    pub host: &'a HostMetrics,
+}
+
+/// What the event loop measures once per second.
+#[derive(Debug, Default)]
+pub struct HostMetrics {
+    pub disk_free_bytes: u64,
+    pub peers: BTreeMap<ServerId, PeerTraffic>,
+    pub dropped_spans: u64,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+pub struct PeerTraffic {
+    pub sent: u64,
+    pub received: u64,
+    /// Failed dials and lost connections.
+    pub errors: u64,
 }
 
 #[derive(Debug)]
@@ -40,6 +64,7 @@ pub struct ClientMetrics {
     pub blocked: usize,
     pub channels: usize,
     pub patterns: usize,
+    pub watches: usize,
 }
 
 #[derive(Debug)]
@@ -52,6 +77,8 @@ pub struct StoreMetrics {
     pub revision: Revision,
     /// The last entry that was applied at least in part.
     pub offset: LogIndex,
+    pub expired: u64,
+    pub leases: usize,
 }
 
 #[derive(Debug)]
@@ -72,6 +99,7 @@ pub struct RaftMetrics<'a> {
     pub diverging_peers: usize,
     pub is_disk_stalled: bool,
     pub recovering_reason: Option<&'a str>,
+    pub log_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -83,6 +111,8 @@ pub struct MemberMetrics<'a> {
     /// Known for this node, and on the leader for every member.
     pub match_index: Option<LogIndex>,
     pub last_contact: Option<Duration>,
+    /// The committed entries that it lacks.
+    pub lag: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -99,6 +129,15 @@ pub struct SnapshotMetrics {
 impl Metrics<'_> {
     pub fn is_leader(&self) -> bool {
         self.status.role == Role::Leader
+    }
+
+    pub fn role_of(&self, peer: &MemberMetrics<'_>) -> &'static str {
+        match (self.status.leader == Some(peer.member.id), peer.member.is_learner()) {
+            _ if peer.is_recovering => "recovering",
+            (true, _) => "leader",
+            (false, false) => "follower",
+            (false, true) => "learner",
+        }
     }
 
     /// On the leader, the other members with their match indexes.

@@ -1,10 +1,16 @@
 //! Counters, latency records and the metrics snapshot that INFO renders.
 
+pub mod events;
+mod families;
 pub mod info;
 pub mod latencies;
 pub mod metrics;
+pub mod report;
 pub mod slowlog;
+pub mod timings;
+pub mod tracer;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use metrics::ProcessMetrics;
@@ -12,7 +18,7 @@ use slowlog::Slowlog;
 
 use super::input::Facts;
 use crate::config::Settings;
-use crate::types::Instant;
+use crate::types::{Instant, ServerId};
 
 /// Counters and latency records. None of them is replicated.
 #[derive(Debug)]
@@ -25,15 +31,26 @@ pub struct Telemetry {
     misdirected: u64,
     dropped_log_lines: u64,
     slowlog: Slowlog,
+    pub events: events::Events,
+    pub timings: timings::Timings,
+    pub tracer: tracer::Tracer,
+    pub host: metrics::HostMetrics,
+    /// Each member's lag in entries, as the leader last reported it.
+    pub reported_lags: BTreeMap<ServerId, u64>,
 }
 
 impl Telemetry {
-    pub fn new(now: Instant, settings: &Settings) -> Telemetry {
+    pub fn new(now: Instant, settings: &Settings, seed: u64) -> Telemetry {
         let mut telemetry = Telemetry {
             started: now,
             facts: Facts::default(),
             baseline: Facts::default(),
             commands: 0,
+            events: Default::default(),
+            timings: Default::default(),
+            tracer: tracer::Tracer::new(seed),
+            host: Default::default(),
+            reported_lags: BTreeMap::new(),
             misdirected: 0,
             dropped_log_lines: 0,
             slowlog: Slowlog::default(),
@@ -47,6 +64,8 @@ impl Telemetry {
         self.slowlog.slower_than_us = settings.slowlog_threshold_us;
         self.slowlog.latency_threshold_ms = settings.latency_threshold_ms;
         self.slowlog.set_max_len(settings.slowlog_max_len);
+        self.tracer.sample_ppm =
+            settings.trace_endpoint.as_ref().map(|_| settings.trace_sample_ppm);
     }
 
     /// Stores the driver's latest process statistics.
@@ -102,6 +121,9 @@ impl Telemetry {
             misdirected: self.misdirected,
             dropped_log_lines: self.dropped_log_lines,
             latencies: &self.slowlog.latencies,
+            events: &self.events,
+            timings: &self.timings,
+            host: &self.host,
         }
     }
 }

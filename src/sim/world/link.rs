@@ -199,7 +199,8 @@ impl Conversation {
     /// any more, that is the last that is read.
     pub fn read(&mut self, requests: &mut Requests, host: &Hello) -> Flow {
         let budget = self.unread.len().min(limits::READ_BUDGET_BYTES);
-        let mut inbox = Inbox { client: self.id, requests, host };
+        let policy = &Default::default();
+        let mut inbox = Inbox { policy, client: self.id, requests, host };
         let flow = self.codec.receive(&self.unread[..budget], &mut inbox, &mut self.out);
         self.unread.drain(..budget);
         if flow != Flow::Open {

@@ -5,6 +5,7 @@ mod chunked;
 pub mod compare;
 pub mod counters;
 pub(super) mod decimal;
+pub(crate) mod describe;
 pub mod expiry;
 pub mod get_and_modify;
 pub mod keys;

@@ -4,7 +4,7 @@
 
 use super::{clients, export, general, membership, tracking};
 use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, commands_of, manual,
+    Command, ConnectionCommand, Extension, Flags, Group, Handler, ROW, Spec, commands_of, manual,
 };
 use crate::kv::error::CommandError;
 use crate::limits;
@@ -296,6 +296,15 @@ const CONFIG_SUBCOMMANDS: &[Spec] = &[
     general::CONFIG_SET,
     general::CONFIG_RESETSTAT,
     general::CONFIG_REWRITE,
+    Spec::local("config|reload", 2, Extension::Reload)
+        .with(Flags::ADMIN)
+        .doc(
+            "",
+            "Reload this node's configuration and certificates",
+            "A map of the `applied` keys and those with `restart_required`.",
+        )
+        .errors("`ERR ...` with the problem; nothing is changed.")
+        .own(),
 ];
 
 const CLIENT_SUBCOMMANDS: &[Spec] = &[
@@ -412,6 +421,14 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
     .replies("`OK` if this node can serve a linearizable write now.")
     .errors("`CLUSTERDOWN ...`, `LOADING ...`, `MISCONF ...` or `OOM ...`, with the reason.")
     .differs(manual::NOT_IN_REDIS),
+    Spec::local("raft|report", 3, Extension::Report)
+        .group(Group::Raft)
+        .doc(
+            "METRICS | STATS | STATUS | CLUSTER",
+            "Get this node's metrics or state",
+            "The body of the HTTP route `/metrics`, `/stats`, `/status` or `/cluster/info`.",
+        )
+        .own(),
     Command {
         name: "raft|snapshot",
         summary: "Start a snapshot on this node so that its log can be compacted",

@@ -92,8 +92,8 @@ fn bucket_end_ns(bucket: usize) -> u64 {
 
 /// The bucket of what took so long: each ends at twice the end of the one before.
 pub fn bucket(took: Duration) -> usize {
-    let is_within = |bucket: &usize| took.as_nanos() <= u128::from(bucket_end_ns(*bucket));
-    (0..BUCKETS).find(is_within).unwrap_or(BUCKETS - 1)
+    let widths = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX) / (bucket_end_ns(0) + 1);
+    ((u64::BITS - widths.leading_zeros()) as usize).min(BUCKETS - 1)
 }
 
 /// Where a bucket ends, in microseconds, as Redis shows it: 1, 2, 4, 8, 16, 33, 66, ...

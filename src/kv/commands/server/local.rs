@@ -111,3 +111,15 @@ pub enum ConnectionCommand {
     /// has been read.
     RaftExport,
 }
+
+/// Further local commands. [`ConnectionCommand`] is public and exhaustive, so it cannot grow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extension {
+    Report,
+    Reload,
+}
+
+impl Extension {
+    /// The handler that all extensions declare.
+    pub const COMMAND: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Nothing);
+}

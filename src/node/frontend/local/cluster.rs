@@ -34,7 +34,7 @@ pub(in crate::node::frontend) fn redirection(
     let is_moved = backend.config.client.redirect == Redirect::Moved;
     let client = backend.clients.find(id)?;
     let reads_here = client.read_mode == ReadMode::Stale && !command.is_write();
-    if reads_here || !(is_moved || client.takes_redirects) {
+    if reads_here || client.is_http || !(is_moved || client.takes_redirects) {
         return None;
     }
     let key = command.keys.of(args).next()?;

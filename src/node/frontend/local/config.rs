@@ -1,11 +1,12 @@
 //! CONFIG GET and CONFIG SET. Changes affect this node only and last until it exits.
 
-use crate::config::settings;
-use crate::config::settings::Parameter;
+use crate::config::settings::{Changes, Parameter};
+use crate::config::{Settings, settings};
 use crate::kv::error::CommandError;
 use crate::kv::glob;
 use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::effect::Effect;
 use crate::node::frontend::Frontend;
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
@@ -40,6 +41,38 @@ impl Frontend {
         backend.telemetry.configure(&changed);
         backend.config = changed;
         Ok(Reply::OK)
+    }
+
+    pub fn enable_reload(&mut self) {
+        self.reloads = Some(Vec::new());
+    }
+
+    pub fn wants_reload(&self) -> bool {
+        self.reloads.as_ref().is_some_and(|waiting| !waiting.is_empty())
+    }
+
+    pub fn reload(
+        &mut self,
+        backend: &mut Backend,
+        loaded: Result<Settings, String>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Changes, String> {
+        let result = loaded.map(|loaded| backend.config.reload(&loaded, self.most_clients));
+        backend.telemetry.configure(&backend.config);
+        let field = |name, keys: &[&'static str]| {
+            (Reply::Word(name), Reply::Array(keys.iter().copied().map(Reply::Word).collect()))
+        };
+        let reply = match &result {
+            Ok(changes) => Reply::Map(vec![
+                field("applied", &changes.applied),
+                field("restart_required", &changes.restart_required),
+            ]),
+            Err(problem) => Reply::Error(format!("ERR {problem}").into()),
+        };
+        for origin in self.reloads.iter_mut().flat_map(std::mem::take) {
+            backend.clients.answer(origin, reply.clone(), effects);
+        }
+        result
     }
 }
 

@@ -4,4 +4,5 @@ pub(super) mod client;
 pub(super) mod cluster;
 mod config;
 mod connection;
+mod extensions;
 mod server;

@@ -61,11 +61,16 @@ impl Frontend {
                 Reply::Array(words.map(|word| Reply::Bulk(Bytes::from(word))).into())
             }
             S::Wait => replicas_now(backend, id),
-            S::Auth | S::Nothing => Reply::OK,
+            S::Auth => Reply::OK,
+            S::Nothing => match commands::named(args).ok().and_then(commands::extension) {
+                Some(extension) => self.extension_command(backend, now, extension, args),
+                None => Reply::OK,
+            },
             S::Reset => reset(backend, id),
             S::ConfigSet => self.config_set(backend, args).unwrap_or_else(|error| error.reply()),
             S::ConfigResetStat => {
                 backend.telemetry.reset_stats();
+                backend.clients.stats.reset(backend.replica.store().expired());
                 Reply::OK
             }
             S::ConfigRewrite => CommandError::NoRewrite.reply(),

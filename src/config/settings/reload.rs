@@ -1,0 +1,50 @@
+//! Which settings can change while a node runs.
+
+use super::{Settings, keys};
+
+/// Prefixes of the keys that a reload applies.
+const RELOADABLE: &[&str] = &[
+    "client.",
+    "limits.",
+    "http.",
+    "tracing.",
+    "log.level",
+    "cluster.readmit",
+    "storage.snapshot_log_bytes",
+];
+
+/// The keys whose configured values differed from the running ones.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    pub applied: Vec<&'static str>,
+    pub restart_required: Vec<&'static str>,
+}
+
+impl Settings {
+    /// `max_clients` is the number of connections that the process has file descriptors for.
+    pub(crate) fn reload(&mut self, loaded: &Settings, max_clients: usize) -> Changes {
+        let topology = [
+            ("id", self.id != loaded.id),
+            ("data_dir", self.data_dir != loaded.data_dir),
+            ("cluster.node", self.cluster.nodes != loaded.cluster.nodes),
+            ("listen", self.listen != loaded.listen),
+        ];
+        let mut changes = Changes::default();
+        changes
+            .restart_required
+            .extend(topology.iter().filter(|(_, differs)| *differs).map(|(name, _)| name));
+        for key in keys() {
+            let value = (key.show)(loaded);
+            if value == (key.show)(self) {
+                continue;
+            }
+            let is_reloadable = RELOADABLE.iter().any(|prefix| key.name.starts_with(prefix))
+                && (key.name != "limits.max_clients" || loaded.limits.max_clients <= max_clients);
+            match is_reloadable && key.assign_text(self, &value).is_ok() {
+                true => changes.applied.push(key.name),
+                false => changes.restart_required.push(key.name),
+            }
+        }
+        changes
+    }
+}

@@ -1,0 +1,251 @@
+// The HTTP client. Keys and values are byte strings, and revisions are decimal strings.
+
+/** @typedef {string} Bytes One character per byte, as `atob` returns. */
+
+/**
+ * @typedef {object} Item
+ * @property {Bytes} key
+ * @property {string} type
+ * @property {string} revision
+ * @property {number} size Bytes of a string, or elements of a collection.
+ * @property {number | null} expiresAtMs On the browser's clock.
+ * @property {Bytes | null} value
+ * @property {(string | number | {base64: string})[][]} [elements]
+ */
+
+const REQUEST_TIMEOUT_MS = 15_000;
+const REPORT_TIMEOUT_MS = 2000;
+
+/** Fires `unauthorized` when the server asks for credentials. */
+export const session = new EventTarget();
+let authorization = "";
+
+export class ApiError extends Error {
+  /**
+   * @param {number} status 0 if there was no response.
+   * @param {string} message
+   */
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+
+  /** @param {unknown} error */
+  static from(error) {
+    return error instanceof ApiError ? error : new ApiError(0, "This node did not respond.");
+  }
+}
+
+/** @param {string} text */
+export function toBytes(text) {
+  return Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+}
+
+/**
+ * @param {Bytes} bytes
+ * @returns {string | null} Null if the bytes are not UTF-8.
+ */
+export function toText(bytes) {
+  const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+  try {
+    return decoder.decode(Uint8Array.from(bytes, (byte) => byte.charCodeAt(0)));
+  } catch {
+    return null;
+  }
+}
+
+/** @type {(bytes: Bytes, marker: string) => string} */
+const hex = (bytes, marker) =>
+  bytes.replace(/./gs, (byte) => marker + byte.charCodeAt(0).toString(16).padStart(2, "0"));
+
+/** @param {Bytes} bytes */
+const percentEncode = (bytes) => bytes.replace(/[^\w.:-]+/g, (run) => hex(run, "%"));
+
+/**
+ * Writes binary and invisible characters as `\xff`, and a backslash as `\\`.
+ * @param {Bytes} bytes
+ */
+export function escapeBytes(bytes) {
+  const escaped = bytes.replaceAll("\\", "\\\\");
+  const text = toText(escaped);
+  if (text === null) return escaped.replace(/[^ -~]+/g, (run) => hex(run, "\\x"));
+  return text.replace(/\p{C}+/gu, (run) => hex(toBytes(run), "\\x"));
+}
+
+/** @param {string} text In the notation of `escapeBytes`. */
+export function unescapeBytes(text) {
+  return toBytes(text).replace(/\\\\|\\x([\da-fA-F]{2})/g, (_, digits) =>
+    digits ? String.fromCharCode(parseInt(digits, 16)) : "\\",
+  );
+}
+
+/**
+ * Credentials stay in memory, so reloading the page logs out.
+ * @param {string} user
+ * @param {string} password
+ */
+export function setCredentials(user, password) {
+  authorization = `Basic ${btoa(toBytes(`${user}:${password}`))}`;
+}
+
+export const hasCredentials = () => authorization !== "";
+
+/**
+ * @param {string} path
+ * @param {RequestInit} options
+ */
+async function request(path, options, timeoutMs = REQUEST_TIMEOUT_MS) {
+  const timeout = AbortSignal.timeout(timeoutMs);
+  const response = await fetch(path, {
+    ...options,
+    headers: { ...options.headers, ...(authorization && { authorization }) },
+    signal: options.signal ? AbortSignal.any([options.signal, timeout]) : timeout,
+    // Otherwise a 401 opens the browser's own login prompt, which has no logout.
+    credentials: "omit",
+    cache: "no-store",
+  });
+  if (response.ok) return response;
+  if (response.status === 401) session.dispatchEvent(new Event("unauthorized"));
+  const body = await response.json().catch(() => null);
+  const message = body?.error?.message ?? `HTTP status ${response.status}`;
+  throw new ApiError(
+    response.status,
+    response.status === 403 ? `Access denied: ${message}` : message,
+  );
+}
+
+/** @param {Response} response */
+async function parse(response) {
+  // Quote what may exceed 2^53. The pattern cannot match inside a value, where quotes are escaped.
+  const text = await response.text();
+  return JSON.parse(text.replace(/("(?:revision|commit_index|term|id|leader)":)(\d+)/g, '$1"$2"'));
+}
+
+/**
+ * @param {"stats" | "cluster/info"} path
+ * @param {AbortSignal} signal
+ */
+export async function report(path, signal) {
+  return parse(await request(path, { signal }, REPORT_TIMEOUT_MS));
+}
+
+/**
+ * Repeats `step` while the tab is visible, until `signal` aborts.
+ * @param {AbortSignal} signal
+ * @param {number} pauseMs
+ * @param {() => Promise<void>} step
+ * @param {(error: ApiError) => void} onError
+ */
+export async function poll(signal, pauseMs, step, onError) {
+  while (!signal.aborted) {
+    let delayMs = pauseMs;
+    try {
+      if (!document.hidden) await step();
+    } catch (cause) {
+      if (signal.aborted) return;
+      const error = ApiError.from(cause);
+      delayMs = error.status === 403 ? 5000 : 1000;
+      onError(error);
+    }
+    await new Promise((resolve) => setTimeout(resolve, delayMs));
+  }
+}
+
+/**
+ * @param {Record<string, any>} object
+ * @param {string} name
+ * @returns {Bytes | null}
+ */
+function bytesField(object, name) {
+  if (typeof object[name] === "string") return toBytes(object[name]);
+  return `${name}_base64` in object ? atob(object[`${name}_base64`]) : null;
+}
+
+/** @type {(item: any) => Item} */
+const decodeItem = (item) => ({
+  ...item,
+  key: bytesField(item, "key"),
+  value: bytesField(item, "value"),
+  expiresAtMs: "ttl_ms" in item ? Date.now() + item.ttl_ms : null,
+});
+
+/** The keys of one logical database. */
+export class Database {
+  #query;
+
+  /** @param {number} index */
+  constructor(index) {
+    this.#query = `?db=${index}`;
+  }
+
+  /**
+   * @param {{prefix: Bytes, after?: Bytes, limit: number}} range
+   * @param {AbortSignal} signal
+   * @returns {Promise<{revision: string, items: Item[], next: Bytes | null}>}
+   */
+  async list({ prefix, after, limit }, signal) {
+    let path = `kv${this.#query}&keys_only&limit=${limit}&prefix=${percentEncode(prefix)}`;
+    if (after !== undefined) path += `&after=${percentEncode(after)}`;
+    const page = await parse(await request(path, { signal }));
+    return { ...page, items: page.items.map(decodeItem), next: bytesField(page, "next") };
+  }
+
+  /**
+   * @param {Bytes} key
+   * @returns {Promise<Item | null>}
+   */
+  async get(key) {
+    const path = `kv${this.#query}&limit=1&prefix=${percentEncode(key)}`;
+    const [item] = (await parse(await request(path, {}))).items.map(decodeItem);
+    return item?.key === key ? item : null;
+  }
+
+  /**
+   * @param {Bytes} key
+   * @param {Bytes} value
+   * @param {string | undefined} revision Undefined if the key must not exist.
+   * @param {number | null} ttlMs Null keeps the TTL, and 0 removes it.
+   */
+  async put(key, value, revision, ttlMs) {
+    await request(`${this.#path(key)}&keep_ttl=${ttlMs === null}`, {
+      method: "PUT",
+      headers: revision ? { "If-Match": `"${revision}"` } : { "If-None-Match": "*" },
+      body: JSON.stringify({ value_base64: btoa(value), ttl_ms: ttlMs || undefined }),
+    });
+  }
+
+  /** @param {Item} item */
+  async delete({ key, revision }) {
+    await request(this.#path(key), { method: "DELETE", headers: { "If-Match": `"${revision}"` } });
+  }
+
+  /**
+   * Returns at the first change after `revision`, or when the stream ends. Closing the watch
+   * there keeps a busy cluster from streaming all its writes to the browser.
+   * @param {Bytes} prefix
+   * @param {string} revision
+   * @param {AbortSignal} signal
+   */
+  async waitForChange(prefix, revision, signal) {
+    const path = `watch${this.#query}&from=${revision}&prefix=${percentEncode(prefix)}`;
+    const { body } = await request(path, { signal });
+    if (!body) return;
+    const reader = body.pipeThrough(new TextDecoderStream()).getReader();
+    let tail = "";
+    while (!tail.includes("\ndata:")) {
+      const { done, value } = await reader.read();
+      if (done) return;
+      tail = tail.slice(-"\ndata".length) + value;
+    }
+    await reader.cancel();
+  }
+
+  /** @param {Bytes} key */
+  #path(key) {
+    // Browsers resolve dot segments even when they are percent-encoded.
+    if (["", ".", ".."].includes(key)) {
+      throw new ApiError(400, `A URL cannot name the key "${key}". Change it with rkv-cli.`);
+    }
+    return `kv/${percentEncode(key)}${this.#query}`;
+  }
+}

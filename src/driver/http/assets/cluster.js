@@ -1,0 +1,99 @@
+// Members, health and events, as the serving node sees them.
+
+import { poll, report } from "./api.js";
+import { byId, html, render, setText } from "./dom.js";
+
+/**
+ * @typedef {object} Member
+ * @property {string} id
+ * @property {string} role
+ * @property {string} client
+ * @property {string | null} http
+ * @property {boolean} reachable
+ * @property {number | null} lag
+ */
+
+/**
+ * @typedef {object} Cluster
+ * @property {string} id The serving node.
+ * @property {string} name
+ * @property {string | null} leader
+ * @property {Member[]} members
+ * @property {{time_ms: number, message: string}[]} events Newest first.
+ */
+
+const POLL_MS = 250;
+const TIME = new Intl.DateTimeFormat(undefined, {
+  month: "short",
+  day: "numeric",
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+  hourCycle: "h23",
+});
+
+/** @param {AbortSignal} signal */
+export function startCluster(signal) {
+  poll(signal, POLL_MS, async () => showCluster(await report("cluster/info", signal)), showError);
+}
+
+/** @param {Cluster} cluster */
+function showCluster({ id, name, leader, members, events }) {
+  document.title = `raftkv · node ${id}`;
+  setText("identity", `${name} · node ${id}`);
+  setText("offline", "");
+  setText("cluster-error", "");
+
+  const reachable = members.filter((member) => member.reachable);
+  if (!members.some((member) => member.id === id)) showHealth("Not a member", "warn");
+  else if (!reachable.some((member) => member.id === leader)) showHealth("No leader", "bad");
+  else
+    showHealth(
+      `${reachable.length} of ${members.length} reachable`,
+      reachable.length < members.length ? "warn" : "good",
+    );
+
+  const rows = members.map((member) => memberRow(member, member.id === id));
+  render(byId("members"), rows);
+  render(byId("events"), events.map(eventRow));
+}
+
+/** @param {import("./api.js").ApiError} error */
+function showError({ status, message }) {
+  const isOffline = status === 0;
+  const warning = "This node is unreachable, so the data below is out of date. Retrying…";
+  setText("offline", isOffline ? warning : "");
+  setText("cluster-error", isOffline ? "" : message);
+  showHealth(isOffline ? "Unreachable" : "", "bad");
+}
+
+/**
+ * @param {string} text
+ * @param {"good" | "warn" | "bad"} tone
+ */
+function showHealth(text, tone) {
+  setText("health", text);
+  byId("health").className = `badge ${tone}`;
+}
+
+/**
+ * @param {Member} member
+ * @param {boolean} isSelf
+ */
+function memberRow({ id, role, client, http, reachable, lag }, isSelf) {
+  const name = isSelf ? `node ${id} (this)` : `node ${id}`;
+  const tone = reachable ? ({ leader: "accent", follower: "muted" }[role] ?? "warn") : "bad";
+  return html(
+    "tr",
+    {},
+    html("td", {}, http && !isSelf ? html("a", { href: `//${http}/` }, name) : name),
+    html("td", {}, html("span", { class: `badge ${tone}` }, reachable ? role : "unreachable")),
+    html("td", { class: "optional muted" }, client),
+    html("td", { class: "number" }, lag?.toLocaleString() ?? "–"),
+  );
+}
+
+/** @param {Cluster["events"][number]} event */
+function eventRow({ time_ms, message }) {
+  return html("li", {}, html("span", { class: "muted" }, TIME.format(time_ms)), message);
+}

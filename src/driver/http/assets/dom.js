@@ -1,0 +1,69 @@
+// DOM and formatting helpers. Strings always become text nodes, never markup.
+
+/**
+ * @template {keyof HTMLElementTagNameMap} [Tag="div"]
+ * @param {string} id
+ * @param {Tag} [tag] The expected kind of element.
+ */
+export function byId(id, tag) {
+  const found = document.querySelector(`${tag ?? ""}#${id}`);
+  if (!found) throw new Error(`missing element: ${id}`);
+  return /** @type {HTMLElementTagNameMap[Tag]} */ (found);
+}
+
+/** @param {string} namespace */
+function builder(namespace) {
+  /**
+   * @param {string} tag
+   * @param {Record<string, string | number>} attributes
+   * @param {(Node | string)[]} children
+   */
+  return (tag, attributes, ...children) => {
+    const element = document.createElementNS(namespace, tag);
+    for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, `${value}`);
+    element.append(...children);
+    return element;
+  };
+}
+
+export const html = builder("http://www.w3.org/1999/xhtml");
+export const svg = builder("http://www.w3.org/2000/svg");
+
+/**
+ * Sets the children of `parent`. Unchanged nodes stay, so a refresh keeps focus and selection.
+ * @param {Node} parent
+ * @param {Node[]} children
+ */
+export function render(parent, children) {
+  const existing = [...parent.childNodes];
+  children.forEach((child, index) => {
+    const old = existing[index];
+    if (!old) parent.appendChild(child);
+    else if (old.cloneNode().isEqualNode(child.cloneNode())) render(old, [...child.childNodes]);
+    else old.replaceWith(child);
+  });
+  existing.slice(children.length).forEach((old) => old.remove());
+}
+
+/**
+ * @param {string} id
+ * @param {string} text
+ */
+export function setText(id, text) {
+  render(byId(id), text ? [new Text(text)] : []);
+}
+
+/** @param {number} bytes */
+export function formatBytes(bytes) {
+  const power = Math.min(4, Math.floor(Math.log2(bytes || 1) / 10));
+  return `${Number((bytes / 1024 ** power).toFixed(1))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+/** @param {number} seconds A whole number. */
+export function formatDuration(seconds) {
+  const minutes = Math.floor(seconds / 60);
+  const hours = Math.floor(minutes / 60);
+  if (hours >= 24) return `${Math.floor(hours / 24)}d ${hours % 24}h`;
+  if (hours) return `${hours}h ${minutes % 60}m`;
+  return minutes ? `${minutes}m ${seconds % 60}s` : `${seconds}s`;
+}

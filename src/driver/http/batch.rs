@@ -1,0 +1,155 @@
+//! `POST /batch` as one `TXN`, or as one read if it has no writes.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::json::{self, Json};
+use super::render::{self, Shape};
+use super::response::Response;
+use super::routes::{Call, check_size, check_ttl};
+use crate::limits;
+use crate::proto::reply::Reply;
+
+const OPERATIONS: usize = 10_000;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Body {
+    operations: Vec<Operation>,
+}
+
+#[derive(Debug, Deserialize, Clone, Copy, PartialEq)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Kind {
+    Set,
+    Get,
+    Delete,
+    Cas,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Operation {
+    #[serde(rename = "type")]
+    kind: Kind,
+    key: Option<String>,
+    key_base64: Option<String>,
+    value: Option<String>,
+    value_base64: Option<String>,
+    old: Option<String>,
+    old_base64: Option<String>,
+    ttl_ms: Option<u64>,
+}
+
+impl Operation {
+    fn has_foreign_fields(&self) -> bool {
+        let has_value =
+            self.value.is_some() || self.value_base64.is_some() || self.ttl_ms.is_some();
+        let has_old = self.old.is_some() || self.old_base64.is_some();
+        has_value && matches!(self.kind, Kind::Get | Kind::Delete)
+            || has_old && self.kind != Kind::Cas
+    }
+}
+
+pub(super) fn call(body: &[u8]) -> Result<Call, Response> {
+    let Body { operations } = json::parse(body, r#"{"operations":[{"type":"get","key":"a"}]}"#)?;
+    if operations.len() > OPERATIONS {
+        return Err(Response::error(
+            413,
+            "too_large",
+            &format!("a batch has at most {OPERATIONS} operations"),
+        ));
+    }
+    let is_read = operations.iter().all(|operation| operation.kind == Kind::Get);
+    let name = if operations.is_empty() {
+        "PING"
+    } else if is_read {
+        "KINFO"
+    } else {
+        "TXN"
+    };
+    let mut call = Call::new(Shape::Ok, &[name.as_bytes()]);
+    // TXN compares before it writes, so a `cas` on a key that the batch has written is decided here.
+    let mut written = BTreeMap::new();
+    let mut results = Vec::new();
+    for (position, operation) in operations.into_iter().enumerate() {
+        if operation.has_foreign_fields() {
+            return Err(Response::invalid(format!(
+                "operation {position} has a field that its type does not take"
+            )));
+        }
+        let key = json::bytes("key", operation.key, operation.key_base64)?;
+        check_size("a key", key.len(), limits::KEY_BYTES)?;
+        if operation.kind == Kind::Cas {
+            let old = json::bytes("old", operation.old, operation.old_base64)?;
+            match written.get(&key) {
+                None => call.push(&[b"IF", b"VALUE", &key, &old]),
+                Some(Some(current)) if *current == old => {}
+                Some(_) => return Err(Response::precondition_failed()),
+            }
+        }
+        match operation.kind {
+            Kind::Get if is_read => call.push(&[&key]),
+            Kind::Get => call.push(&[b"THEN", b"2", b"GETREV", &key, b"THEN", b"2", b"PTTL", &key]),
+            Kind::Delete => {
+                call.push(&[b"THEN", b"2", b"DEL", &key]);
+                written.insert(key.clone(), None);
+            }
+            Kind::Set | Kind::Cas => {
+                let value = json::bytes("value", operation.value, operation.value_base64)?;
+                let count = if operation.ttl_ms.is_some() { b"6" } else { b"4" };
+                call.push(&[b"THEN", count, b"SET", &key, &value, b"REV"]);
+                call.option("PX", check_ttl(operation.ttl_ms)?);
+                written.insert(key.clone(), Some(value));
+            }
+        }
+        results.push((operation.kind, key));
+    }
+    call.shape = Shape::Batch(results);
+    Ok(call)
+}
+
+pub(super) fn render(operations: &[(Kind, Vec<u8>)], reply: &Reply) -> Response {
+    let (mut replies, is_read) = match render::parts(reply) {
+        [Reply::Integer(0), _] => return Response::precondition_failed(),
+        [Reply::Integer(_), Reply::Array(replies)] => (replies.iter(), false),
+        items => (items.iter(), true),
+    };
+    let mut next = || replies.next().unwrap_or(&Reply::Nil);
+    let results = operations.iter().map(|(kind, key)| match (kind, next()) {
+        (Kind::Set | Kind::Cas, revision) => render::written(key, revision),
+        (Kind::Delete, count) => render::deleted(key, count),
+        (Kind::Get, item) if is_read => match render::parts(item) {
+            [_, Reply::Word("string"), ..] => render::item(item, false),
+            [] => read(key, item, &Reply::Nil),
+            _ => failed(key, "wrong_type", "the key does not hold a string"),
+        },
+        (Kind::Get, found) => read(key, found, next()),
+    });
+    Response::json(&Json::Object(vec![("results", Json::List(results.collect()))]))
+}
+
+fn read<'a>(key: &'a [u8], found: &'a Reply, ttl: &Reply) -> Json<'a> {
+    let named = ("key", Json::Bytes(key));
+    match (found, render::parts(found)) {
+        (Reply::Error(error), _) if error.starts_with("WRONGTYPE") => {
+            failed(key, "wrong_type", "the key does not hold a string")
+        }
+        (Reply::Error(error), _) => failed(key, "too_large", error),
+        (_, [value, revision]) => Json::Object(vec![
+            named,
+            ("value", value.into()),
+            ("revision", revision.into()),
+            render::ttl(ttl),
+        ]),
+        _ => Json::Object(vec![named, ("value", Json::Null)]),
+    }
+}
+
+/// A `get` that fails does not fail the batch, whose writes have been applied.
+fn failed<'a>(key: &'a [u8], code: &'a str, message: &'a str) -> Json<'a> {
+    let error =
+        vec![("code", Json::Bytes(code.as_bytes())), ("message", Json::Bytes(message.as_bytes()))];
+    Json::Object(vec![("key", Json::Bytes(key)), ("error", Json::Object(error))])
+}

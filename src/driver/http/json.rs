@@ -1,0 +1,91 @@
+//! Byte strings in JSON: `name` holds UTF-8, and `name_base64` anything else.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::de::DeserializeOwned;
+use serde::ser::{Serialize, SerializeMap as _, Serializer};
+
+use super::response::Response;
+use crate::proto::reply::Reply;
+
+pub(super) enum Json<'a> {
+    /// A field that is left out.
+    Absent,
+    Null,
+    Bool(bool),
+    Number(i64),
+    Bytes(&'a [u8]),
+    List(Vec<Json<'a>>),
+    Object(Vec<(&'static str, Json<'a>)>),
+}
+
+impl<'a> From<&'a Reply> for Json<'a> {
+    fn from(reply: &'a Reply) -> Json<'a> {
+        match reply {
+            Reply::Integer(number) => Json::Number(*number),
+            Reply::Bulk(bytes) => Json::Bytes(bytes),
+            Reply::Word(text) => Json::Bytes(text.as_bytes()),
+            Reply::Array(items) => Json::List(items.iter().map(Json::from).collect()),
+            _ => Json::Null,
+        }
+    }
+}
+
+impl Serialize for Json<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let fields = match self {
+            Json::Absent | Json::Null => return serializer.serialize_none(),
+            Json::Bool(value) => return value.serialize(serializer),
+            Json::Number(value) => return value.serialize(serializer),
+            Json::List(items) => return items.serialize(serializer),
+            Json::Bytes(bytes) => {
+                return match str::from_utf8(bytes) {
+                    Ok(text) => text.serialize(serializer),
+                    Err(_) => serializer.collect_map([("base64", BASE64_STANDARD.encode(bytes))]),
+                };
+            }
+            Json::Object(fields) => fields,
+        };
+        let mut map = serializer.serialize_map(None)?;
+        for (name, value) in fields {
+            match value {
+                Json::Absent => {}
+                Json::Bytes(bytes) => match str::from_utf8(bytes) {
+                    Ok(text) => map.serialize_entry(name, text)?,
+                    Err(_) => map.serialize_entry(
+                        &format!("{name}_base64"),
+                        &BASE64_STANDARD.encode(bytes),
+                    )?,
+                },
+                value => map.serialize_entry(name, value)?,
+            }
+        }
+        map.end()
+    }
+}
+
+/// Parses a body. `expected` completes the error message.
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, Response> {
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    // Serde would also accept a struct written as an array.
+    let parsed = match body.trim_ascii_start().first() {
+        Some(b'{') => serde_json::from_slice(body).map_err(|error| error.to_string()),
+        _ => Err("not a JSON object".to_owned()),
+    };
+    parsed.map_err(|error| {
+        Response::invalid(format!("invalid body: {error:.300}; expected {expected}"))
+    })
+}
+
+pub(super) fn bytes(
+    name: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Vec<u8>, Response> {
+    match (text, base64) {
+        (Some(text), None) => Ok(text.into_bytes()),
+        (None, Some(encoded)) => BASE64_STANDARD
+            .decode(encoded)
+            .map_err(|error| Response::invalid(format!("{name}_base64: {error}"))),
+        _ => Err(Response::invalid(format!("expected exactly one of {name} and {name}_base64"))),
+    }
+}

@@ -1,0 +1,110 @@
+//! From a command's reply to a response.
+
+use super::batch::{self, Kind};
+use super::json::Json;
+use super::response::{Response, TEXT};
+use crate::proto::reply::Reply;
+
+/// The response that a route promises. Variants carry the keys that the reply does not repeat.
+#[derive(Debug)]
+pub(super) enum Shape {
+    Ok,
+    Get,
+    /// The value alone, with this content type.
+    Bare(&'static str),
+    Put(Vec<u8>),
+    Delete(Vec<u8>),
+    List,
+    Batch(Vec<(Kind, Vec<u8>)>),
+    Watch,
+    Document(&'static str),
+    Health {
+        needs_space: bool,
+    },
+}
+
+impl Shape {
+    pub fn render(&self, reply: &Reply) -> Response {
+        let not_found = || Response::error(404, "not_found", "the key does not exist");
+        match (self, reply, parts(reply)) {
+            // A full node stays ready: clients must reach it to read and to delete.
+            (Shape::Health { needs_space }, Reply::Error(reason), _)
+                if *needs_space
+                    || !(reason.starts_with("OOM") || reason.starts_with("MISCONF")) =>
+            {
+                Response::error(503, "unavailable", reason)
+            }
+            (Shape::Health { .. }, ..) => Response::json(&serde_json::json!({"status": "ok"})),
+            (_, Reply::Error(error), _) => Response::from_error(error),
+            (Shape::Ok, Reply::Integer(0), _)
+            | (Shape::Put(_), Reply::Nil, _)
+            | (Shape::Delete(_), _, [Reply::Integer(0), _]) => Response::precondition_failed(),
+            (Shape::Ok, Reply::Integer(-1), _) => not_found(),
+            (Shape::Ok, ..) => Response::ok(TEXT, "OK"),
+            (Shape::Get | Shape::Bare(_), _, [found]) => match parts(found) {
+                [_, _, Reply::Integer(revision), _, _, Reply::Bulk(value)] => match self {
+                    Shape::Bare(content_type) => Response::ok(content_type, value.clone()),
+                    _ => Response::json(&item(found, false)),
+                }
+                .with_etag(*revision),
+                [] => not_found(),
+                _ => Response::error(409, "wrong_type", "the key does not hold a string"),
+            },
+            (Shape::Put(key), Reply::Integer(revision), _) => {
+                Response::json(&written(key, reply)).with_etag(*revision)
+            }
+            (Shape::Delete(key), _, [_, Reply::Array(counts)]) => {
+                Response::json(&deleted(key, &counts[0]))
+            }
+            (Shape::Delete(key), count, _) => Response::json(&deleted(key, count)),
+            (Shape::List, _, [revision, items, next]) => {
+                let items =
+                    Json::List(parts(items).iter().map(|found| item(found, true)).collect());
+                Response::json(&Json::Object(vec![
+                    ("revision", revision.into()),
+                    ("items", items),
+                    ("next", next.into()),
+                ]))
+            }
+            (Shape::Batch(operations), ..) => batch::render(operations, reply),
+            (Shape::Document(content_type), Reply::Text(body), _) => {
+                Response::ok(content_type, body.clone())
+            }
+            _ => Response::error(504, "indoubt", "the command had an unexpected reply"),
+        }
+    }
+}
+
+pub(super) fn parts(reply: &Reply) -> &[Reply] {
+    if let Reply::Array(parts) = reply { parts } else { &[] }
+}
+
+/// An item of `KINFO` or `KLIST`.
+pub(super) fn item(found: &Reply, with_type: bool) -> Json<'_> {
+    let [key, kind, revision, ttl_ms, size, value] = parts(found) else { return Json::Null };
+    let value = match value {
+        Reply::Nil => ("value", Json::Absent),
+        Reply::Array(_) => ("elements", value.into()),
+        _ => ("value", value.into()),
+    };
+    let mut fields = vec![("key", key.into()), value, ("revision", revision.into()), ttl(ttl_ms)];
+    if with_type {
+        fields.extend([("type", kind.into()), ("size", size.into())]);
+    }
+    Json::Object(fields)
+}
+
+pub(super) fn ttl(reply: &Reply) -> (&'static str, Json<'static>) {
+    ("ttl_ms", if let Reply::Integer(ms @ 0..) = reply { Json::Number(*ms) } else { Json::Absent })
+}
+
+pub(super) fn written<'a>(key: &'a [u8], revision: &'a Reply) -> Json<'a> {
+    Json::Object(vec![("key", Json::Bytes(key)), ("revision", revision.into())])
+}
+
+pub(super) fn deleted<'a>(key: &'a [u8], count: &Reply) -> Json<'a> {
+    Json::Object(vec![
+        ("key", Json::Bytes(key)),
+        ("deleted", Json::Bool(*count == Reply::Integer(1))),
+    ])
+}

@@ -1,0 +1,153 @@
+//! Responses, and the statuses of command errors.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use crate::proto::http::Request;
+use crate::proto::integer::push_integer;
+
+pub(super) const JSON: &str = "application/json";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const COMMON_HEADERS: &str =
+    "Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n";
+
+/// How a request wants its response delivered.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Framing {
+    pub is_head: bool,
+    pub is_http_10: bool,
+    pub keeps_alive: bool,
+}
+
+impl Framing {
+    pub fn of(request: &Request) -> Framing {
+        let is_http_10 = request.is_http_10;
+        let keeps_alive = !request.lists("connection", "close")
+            && (!is_http_10 || request.lists("connection", "keep-alive"));
+        Framing { is_head: request.method() == b"HEAD", is_http_10, keeps_alive }
+    }
+
+    pub fn closing(self) -> Framing {
+        Framing { keeps_alive: false, ..self }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Response {
+    status: u16,
+    content_type: &'static str,
+    header: Option<(&'static str, Cow<'static, str>)>,
+    body: Bytes,
+}
+
+impl Response {
+    pub fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Response {
+        Response { status: 200, content_type, header: None, body: body.into() }
+    }
+
+    pub fn json(value: &impl Serialize) -> Response {
+        let mut body = Vec::with_capacity(256);
+        serde_json::to_writer(&mut body, value).expect("maps have string keys");
+        body.push(b'\n');
+        Response::ok(JSON, body)
+    }
+
+    pub fn error(status: u16, code: &str, message: &str) -> Response {
+        let response = Response {
+            status,
+            ..Response::json(&serde_json::json!({"error": {"code": code, "message": message}}))
+        };
+        match status {
+            401 => response.with("WWW-Authenticate", "Basic realm=\"raftkv\", charset=\"UTF-8\""),
+            503 => response.with("Retry-After", "1"),
+            _ => response,
+        }
+    }
+
+    pub fn invalid(message: impl AsRef<str>) -> Response {
+        Response::error(400, "invalid", message.as_ref())
+    }
+
+    pub fn precondition_failed() -> Response {
+        Response::error(
+            412,
+            "precondition_failed",
+            "the condition does not hold; nothing was changed",
+        )
+    }
+
+    pub fn from_error(error: &str) -> Response {
+        let (prefix, message) = error.split_once(' ').unwrap_or((error, ""));
+        let (status, code) = match prefix {
+            "NOAUTH" | "WRONGPASS" => (401, "unauthorized"),
+            "NOPERM" => (403, "forbidden"),
+            "WRONGTYPE" => (409, "wrong_type"),
+            "COMPACTED" => (410, "compacted"),
+            "CLUSTERDOWN" | "TRYAGAIN" => (503, "unavailable"),
+            "LOADING" => (503, "loading"),
+            "INDOUBT" => (504, "indoubt"),
+            "OOM" => (507, "out_of_memory"),
+            "MISCONF" => (507, "out_of_disk"),
+            _ => (400, "invalid"),
+        };
+        Response::error(status, code, message)
+    }
+
+    pub fn with(self, name: &'static str, value: impl Into<Cow<'static, str>>) -> Response {
+        Response { header: Some((name, value.into())), ..self }
+    }
+
+    pub fn with_etag(self, revision: i64) -> Response {
+        self.with("ETag", format!("\"{revision}\""))
+    }
+
+    pub fn write(&self, framing: Framing, out: &mut Vec<u8>) {
+        let mut put =
+            |parts: &[&str]| parts.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+        put(&[
+            "HTTP/1.1 ",
+            status_line(self.status),
+            "\r\nContent-Type: ",
+            self.content_type,
+            "\r\n",
+            COMMON_HEADERS,
+        ]);
+        if let Some((name, value)) = &self.header {
+            put(&[name, ": ", value, "\r\n"]);
+        }
+        let connection = match (framing.keeps_alive, framing.is_http_10) {
+            (false, _) => "Connection: close\r\n",
+            (true, true) => "Connection: keep-alive\r\n",
+            (true, false) => "",
+        };
+        put(&[connection, "Content-Length: "]);
+        push_integer(out, self.body.len() as i64);
+        out.extend_from_slice(b"\r\n\r\n");
+        if !framing.is_head {
+            out.extend_from_slice(&self.body);
+        }
+    }
+}
+
+fn status_line(status: u16) -> &'static str {
+    match status {
+        200 => "200 OK",
+        400 => "400 Bad Request",
+        401 => "401 Unauthorized",
+        403 => "403 Forbidden",
+        404 => "404 Not Found",
+        405 => "405 Method Not Allowed",
+        408 => "408 Request Timeout",
+        409 => "409 Conflict",
+        410 => "410 Gone",
+        412 => "412 Precondition Failed",
+        413 => "413 Request Entity Too Large",
+        431 => "431 Request Header Fields Too Large",
+        503 => "503 Service Unavailable",
+        504 => "504 Gateway Timeout",
+        507 => "507 Insufficient Storage",
+        _ => "500 Internal Server Error",
+    }
+}

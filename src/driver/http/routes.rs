@@ -1,0 +1,386 @@
+//! From a request to a command. `Err` carries any response that needs no command.
+
+use std::borrow::Cow;
+use std::ops::RangeInclusive;
+
+use percent_encoding::percent_decode;
+use serde::Deserialize;
+
+use super::guard::{self, Policy};
+use super::render::Shape;
+use super::response::{JSON, Response, TEXT};
+use super::{batch, json};
+use crate::driver::conversation::Inbox;
+use crate::limits;
+use crate::node::HttpContext;
+use crate::proto::args::{Args, push_arg};
+use crate::proto::http::Request;
+use crate::proto::reply::escape_echo;
+
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const ASSETS: &[(&str, &str, &str)] = &[
+    ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
+    ("/ui/style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
+    ("/ui/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
+    ("/ui/app.js", "text/javascript", include_str!("assets/app.js")),
+    ("/ui/api.js", "text/javascript", include_str!("assets/api.js")),
+    ("/ui/dom.js", "text/javascript", include_str!("assets/dom.js")),
+    ("/ui/cluster.js", "text/javascript", include_str!("assets/cluster.js")),
+    ("/ui/charts.js", "text/javascript", include_str!("assets/charts.js")),
+    ("/ui/keys.js", "text/javascript", include_str!("assets/keys.js")),
+    ("/openapi.json", JSON, include_str!("assets/openapi.json")),
+    ("/livez", JSON, "{\"status\":\"ok\"}\n"),
+];
+const REVISIONS: RangeInclusive<u64> = 0..=i64::MAX as u64;
+const TTLS_MS: RangeInclusive<u64> = 1..=(1 << 53) - 1;
+const READ: &str = "GET, HEAD";
+
+/// A command, and how its reply is rendered.
+pub(super) struct Call {
+    pub shape: Shape,
+    args: Vec<u8>,
+    count: u32,
+}
+
+impl Call {
+    pub fn new(shape: Shape, args: &[&[u8]]) -> Call {
+        let mut call = Call { shape, args: Vec::with_capacity(256), count: 0 };
+        call.push(args);
+        call
+    }
+
+    pub fn push(&mut self, args: &[&[u8]]) {
+        args.iter().for_each(|arg| push_arg(&mut self.args, arg));
+        self.count += args.len() as u32;
+    }
+
+    pub fn option(&mut self, name: &str, value: Option<u64>) {
+        if let Some(value) = value {
+            self.push(&[name.as_bytes(), value.to_string().as_bytes()]);
+        }
+    }
+
+    pub fn submit(self, context: HttpContext, inbox: &mut Inbox<'_>) -> Shape {
+        inbox.requests.arena().extend_from_slice(&self.args);
+        inbox.requests.push_http(inbox.client, self.count, context);
+        self.shape
+    }
+
+    fn check_size(&self) -> Result<(), Response> {
+        let longest = Args::new(self.count, &self.args).iter().map(<[u8]>::len).max();
+        check_size("a value", longest.unwrap_or(0), limits::VALUE_BYTES)?;
+        check_size("the request", self.args.len(), limits::COMMAND_BYTES)
+    }
+}
+
+pub(super) fn check_size(what: &str, bytes: usize, limit: usize) -> Result<(), Response> {
+    match bytes <= limit {
+        true => Ok(()),
+        false => Err(Response::error(
+            413,
+            "too_large",
+            &format!("{what} has {bytes} bytes; the limit is {limit}"),
+        )),
+    }
+}
+
+fn within(name: &str, value: Option<u64>, range: RangeInclusive<u64>) -> Result<u64, Response> {
+    let invalid = || {
+        Response::invalid(format!(
+            "{name} must be an integer from {} to {}",
+            range.start(),
+            range.end()
+        ))
+    };
+    value.filter(|value| range.contains(value)).ok_or_else(invalid)
+}
+
+fn number(name: &str, text: &[u8], range: RangeInclusive<u64>) -> Result<u64, Response> {
+    within(name, String::from_utf8_lossy(text).parse().ok(), range)
+}
+
+pub(super) fn check_ttl(ttl_ms: Option<u64>) -> Result<Option<u64>, Response> {
+    ttl_ms.map(|ttl_ms| within("ttl_ms", Some(ttl_ms), TTLS_MS)).transpose()
+}
+
+fn unescape(text: &[u8]) -> Result<Cow<'_, [u8]>, Response> {
+    let mut escapes = text.split(|byte| *byte == b'%').skip(1);
+    match escapes
+        .all(|rest| rest.get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit)))
+    {
+        true => Ok(percent_decode(text).into()),
+        false => Err(Response::invalid("invalid percent-encoding; write a literal % as %25")),
+    }
+}
+
+fn split(text: &[u8], separator: u8) -> (&[u8], &[u8]) {
+    text.iter()
+        .position(|byte| *byte == separator)
+        .map_or((text, b""), |at| (&text[..at], &text[at + 1..]))
+}
+
+/// The parameters that no handler has taken yet.
+#[derive(Default)]
+struct Query<'a>(Vec<(&'a [u8], Vec<u8>)>);
+
+impl<'a> Query<'a> {
+    fn add(&mut self, encoded: &'a [u8]) -> Result<(), Response> {
+        // No route takes this many, so a longer list fails in `finish`.
+        for pair in encoded.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()).take(32) {
+            let (name, value) = split(pair, b'=');
+            let value: Vec<u8> =
+                value.iter().map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
+            self.0.push((name, unescape(&value)?.into_owned()));
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, name: &str) -> Option<Vec<u8>> {
+        let at = self.0.iter().position(|(given, _)| *given == name.as_bytes())?;
+        Some(self.0.remove(at).1)
+    }
+
+    fn require(&mut self, name: &str) -> Result<Vec<u8>, Response> {
+        self.take(name).ok_or_else(|| Response::invalid(format!("missing parameter: {name}")))
+    }
+
+    fn number(&mut self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Response> {
+        self.take(name)
+            .filter(|text| !text.is_empty())
+            .map(|text| number(name, &text, range))
+            .transpose()
+    }
+
+    fn flag(&mut self, name: &str) -> Result<bool, Response> {
+        match self.take(name).as_deref() {
+            None | Some(b"false" | b"False" | b"0") => Ok(false),
+            Some(b"" | b"true" | b"True" | b"1") => Ok(true),
+            Some(_) => Err(Response::invalid(format!("{name} must be empty, true or false"))),
+        }
+    }
+
+    /// A misspelled condition or TTL must not be ignored.
+    fn finish(self) -> Result<(), Response> {
+        let unknown = |name| {
+            Response::invalid(format!(
+                "unknown or repeated parameter: {}",
+                escape_echo(name, limits::ECHO_BYTES)
+            ))
+        };
+        self.0.first().map_or(Ok(()), |(name, _)| Err(unknown(name)))
+    }
+}
+
+fn allow(request: &Request, methods: &'static str) -> Result<(), Response> {
+    match methods.split(',').any(|method| method.as_bytes().trim_ascii() == request.method()) {
+        true => Ok(()),
+        false => {
+            Err(Response::error(405, "method_not_allowed", &format!("this route allows {methods}"))
+                .with("Allow", methods))
+        }
+    }
+}
+
+pub(super) fn route(
+    request: &Request,
+    policy: &Policy,
+    is_loopback: bool,
+) -> Result<(Call, HttpContext), Response> {
+    let (mut path, encoded_query) = split(request.target(), b'?');
+    if let Some(rest) = path.strip_prefix(b"http://").or(path.strip_prefix(b"https://")) {
+        path = rest.iter().position(|byte| *byte == b'/').map_or(b"/", |at| &rest[at..]);
+    }
+    if let Some((_, content_type, body)) = ASSETS.iter().find(|(name, ..)| name.as_bytes() == path)
+    {
+        allow(request, READ)?;
+        return Err(
+            Response::ok(content_type, *body).with("Content-Security-Policy", CONTENT_POLICY)
+        );
+    }
+    if matches!(path, b"/health" | b"/readyz") {
+        allow(request, READ)?;
+        let shape = Shape::Health { needs_space: path == b"/health" };
+        return Ok((Call::new(shape, &[b"RAFT", b"HEALTH"]), HttpContext::default()));
+    }
+    if is_loopback {
+        guard::check_host(request, policy)?;
+    }
+    guard::check_site(request, matches!(path, b"/set" | b"/cas") && request.method() == b"GET")?;
+    let mut context = guard::context(request)?;
+    let report: Option<(&[u8], _)> = match path {
+        b"/metrics" => Some((b"METRICS", "text/plain; version=0.0.4; charset=utf-8")),
+        b"/stats" => Some((b"STATS", JSON)),
+        b"/status" => Some((b"STATUS", JSON)),
+        b"/cluster/info" => Some((b"CLUSTER", JSON)),
+        _ => None,
+    };
+    if let Some((name, content_type)) = report {
+        allow(request, READ)?;
+        return Ok((
+            Call::new(Shape::Document(content_type), &[b"RAFT", b"REPORT", name]),
+            context,
+        ));
+    }
+    let mut query = Query::default();
+    query.add(encoded_query)?;
+    let call = data_route(request, path, &mut query)?;
+    context.database = query.number("db", 0..=u64::from(limits::DATABASES) - 1)?.unwrap_or(0) as u8;
+    context.is_stale = match query.take("consistency").as_deref() {
+        None | Some(b"linearizable") => false,
+        Some(b"stale") => true,
+        Some(_) => return Err(Response::invalid("consistency must be linearizable or stale")),
+    };
+    query.finish()?;
+    call.check_size()?;
+    Ok((call, context))
+}
+
+fn data_route<'a>(
+    request: &'a Request,
+    path: &[u8],
+    query: &mut Query<'a>,
+) -> Result<Call, Response> {
+    if request.header("content-encoding").is_some_and(|coding| coding != b"identity") {
+        return Err(Response::invalid("Content-Encoding is not supported"));
+    }
+    if let Some(key) = path.strip_prefix(b"/kv/") {
+        allow(request, "GET, HEAD, PUT, DELETE")?;
+        let key = unescape(key)?;
+        return match request.method() {
+            _ if key.is_empty() => Err(Response::invalid("the key is missing; expected /kv/{key}")),
+            b"PUT" => put(request, &key, query),
+            b"DELETE" => delete(request, &key),
+            _ if query.flag("raw")? => {
+                Ok(Call::new(Shape::Bare("application/octet-stream"), &[b"KINFO", &key]))
+            }
+            _ => Ok(Call::new(Shape::Get, &[b"KINFO", &key])),
+        };
+    }
+    let unconditional = || match Condition::of(request)? {
+        Condition::Always => Ok(()),
+        _ => Err(Response::invalid("If-Match and If-None-Match apply only to /kv/{key}")),
+    };
+    match path {
+        b"/kv" => allow(request, READ).and_then(|()| list(query)),
+        b"/batch" => allow(request, "POST")
+            .and_then(|()| unconditional())
+            .and_then(|()| batch::call(&request.body)),
+        b"/get" => {
+            allow(request, READ)?;
+            Ok(Call::new(Shape::Bare(TEXT), &[b"KINFO", &query.require("key")?]))
+        }
+        b"/set" | b"/cas" => {
+            allow(request, "GET, POST")?;
+            unconditional()?;
+            query.add(&request.body)?;
+            let (key, value) = (query.require("key")?, query.require("value")?);
+            let mut call = match path {
+                b"/set" => Call::new(Shape::Ok, &[b"SET", &key, &value]),
+                _ => Call::new(Shape::Ok, &[b"CAS", &key, &query.require("old")?, &value]),
+            };
+            call.option("PX", query.number("ttl_ms", TTLS_MS)?);
+            Ok(call)
+        }
+        b"/watch" => {
+            allow(request, READ)?;
+            let mut call =
+                Call::new(Shape::Watch, &[b"KWATCH", &query.take("prefix").unwrap_or_default()]);
+            let resumed = request
+                .header("last-event-id")
+                .map(|id| number("Last-Event-ID", id, REVISIONS))
+                .transpose()?;
+            call.option("FROM", resumed.or(query.number("from", REVISIONS)?));
+            Ok(call)
+        }
+        _ => Err(Response::error(404, "no_route", "no such route; see /openapi.json")),
+    }
+}
+
+fn list(query: &mut Query<'_>) -> Result<Call, Response> {
+    let limit = query.number("limit", 1..=i64::MAX as u64)?.unwrap_or(1000).to_string();
+    let mut call = Call::new(
+        Shape::List,
+        &[b"KLIST", &query.take("prefix").unwrap_or_default(), limit.as_bytes()],
+    );
+    if let Some(after) = query.take("after") {
+        call.push(&[b"AFTER", &after]);
+    }
+    if query.flag("keys_only")? {
+        call.push(&[b"NOVALUES"]);
+    }
+    Ok(call)
+}
+
+enum Condition {
+    Always,
+    Exists,
+    Missing,
+    Revision(u64),
+}
+
+impl Condition {
+    fn of(request: &Request) -> Result<Condition, Response> {
+        match (request.header("if-match"), request.header("if-none-match")) {
+            (None, None) => Ok(Condition::Always),
+            (None, Some(b"*")) => Ok(Condition::Missing),
+            (Some(b"*"), None) => Ok(Condition::Exists),
+            (Some([b'"', tag @ .., b'"'] | tag), None) => {
+                number("the revision in If-Match", tag, REVISIONS).map(Condition::Revision)
+            }
+            _ => Err(Response::invalid(
+                "expected either If-Match: \"<revision>\" or If-None-Match: *",
+            )),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Put {
+    value: Option<String>,
+    value_base64: Option<String>,
+    ttl_ms: Option<u64>,
+}
+
+fn put(request: &Request, key: &[u8], query: &mut Query<'_>) -> Result<Call, Response> {
+    const EXPECTED: &str = r#"{"value":"..."}, or ?raw to store the body as it is"#;
+    let mut call = Call::new(Shape::Put(key.to_vec()), &[b"SET", key]);
+    let mut ttl_ms = query.number("ttl_ms", TTLS_MS)?;
+    if query.flag("raw")? {
+        call.push(&[&request.body]);
+    } else {
+        let body: Put = json::parse(&request.body, EXPECTED)?;
+        if body.value.is_none() && body.value_base64.is_none() {
+            return Err(Response::invalid(format!("the value is missing; expected {EXPECTED}")));
+        }
+        call.push(&[&json::bytes("value", body.value, body.value_base64)?]);
+        ttl_ms = check_ttl(body.ttl_ms)?.or(ttl_ms);
+    }
+    call.push(&[b"REV"]);
+    call.option("PX", ttl_ms);
+    if query.flag("keep_ttl")? && ttl_ms.is_none() {
+        call.push(&[b"KEEPTTL"]);
+    }
+    match Condition::of(request)? {
+        Condition::Always => {}
+        Condition::Exists => call.push(&[b"XX"]),
+        Condition::Missing => call.push(&[b"NX"]),
+        Condition::Revision(revision) => call.option("IFREV", Some(revision)),
+    }
+    Ok(call)
+}
+
+fn delete(request: &Request, key: &[u8]) -> Result<Call, Response> {
+    let mut call = Call::new(Shape::Delete(key.to_vec()), &[b"TXN"]);
+    match Condition::of(request)? {
+        Condition::Always => return Ok(Call::new(call.shape, &[b"DEL", key])),
+        Condition::Exists => call.push(&[b"IF", b"EXISTS", key]),
+        Condition::Missing => call.push(&[b"IF", b"MISSING", key]),
+        Condition::Revision(revision) => {
+            call.push(&[b"IF", b"REV", key, revision.to_string().as_bytes()])
+        }
+    }
+    call.push(&[b"THEN", b"2", b"DEL", key]);
+    Ok(call)
+}

@@ -1,0 +1,54 @@
+//! Reloading the configuration of a running node.
+
+use super::Server;
+use super::otlp::Exporter;
+use crate::config::Settings;
+
+/// Reads the configuration from where it came at start-up.
+pub(super) type Loader = Box<dyn Fn() -> Result<Settings, String> + Send>;
+
+impl Server {
+    /// Enables `CONFIG RELOAD` and the reload signals.
+    #[doc(hidden)]
+    pub fn with_loader(mut self, loader: Loader) -> Server {
+        self.loader = Some(loader);
+        self.node.enable_reload();
+        self
+    }
+
+    pub(super) fn reload(&mut self) {
+        let Some(loader) = &self.loader else { return };
+        let loaded = loader();
+        match self.node.reload(loaded, &mut self.effects) {
+            Ok(changes) => {
+                log::set_max_level(self.node.settings().log.level);
+                self.apply_settings();
+                let level = if changes.restart_required.is_empty() {
+                    log::Level::Info
+                } else {
+                    log::Level::Warn
+                };
+                log::log!(
+                    level,
+                    "configuration reloaded applied={:?} restart_required={:?}",
+                    changes.applied,
+                    changes.restart_required
+                );
+            }
+            Err(problem) => log::error!("configuration not reloaded: {problem}"),
+        }
+    }
+
+    pub(super) fn apply_settings(&mut self) {
+        let settings = self.node.settings();
+        self.clients.set_budget(settings.max_client_buffers);
+        let own = settings
+            .own()
+            .http
+            .iter()
+            .filter_map(|address| address.rsplit_once(':'))
+            .map(|(host, _)| host.to_owned());
+        self.clients.policy.hosts = own.chain(settings.allowed_hosts.clone()).collect();
+        self.exporter = Exporter::start(settings);
+    }
+}

@@ -1,0 +1,48 @@
+//! Dispatch of the local commands that are declared as an [`Extension`].
+
+use crate::kv::commands::Extension;
+use crate::node::backend::Backend;
+use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::node::frontend::Frontend;
+use crate::node::telemetry::report;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::Instant;
+
+impl Frontend {
+    /// Starts a command outside a transaction, where its reply may come later.
+    pub(in crate::node::frontend) fn take_extension(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        (extension, args): (Extension, Args<'_>),
+        effects: &mut Vec<Effect>,
+    ) {
+        if let (Extension::Reload, Some(waiting)) = (extension, &mut self.reloads) {
+            return waiting.push(origin);
+        }
+        let reply = self.extension_command(backend, now, extension, args);
+        backend.replica.store().work().add(reply.held_bytes());
+        backend.clients.answer(origin, reply, effects);
+    }
+
+    pub(super) fn extension_command(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        extension: Extension,
+        args: Args<'_>,
+    ) -> Reply {
+        match extension {
+            Extension::Report => report::render(
+                &backend.metrics(now, self.holding.len()),
+                args.get(2).unwrap_or_default(),
+            ),
+            Extension::Reload => {
+                Reply::Error("ERR CONFIG RELOAD is not available in this context".into())
+            }
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Unreplicated, best-effort messages between members.
+//!
+//! A note travels as an admin request of term 0, which every release ignores if it does not know it.
+
+use super::Effect;
+use super::backend::Backend;
+use crate::proto::admin::{AdminId, pack_words, unpack_words};
+use crate::proto::args::{Args, push_arg};
+use crate::proto::message::Message;
+use crate::types::{Boot, ServerId, Term};
+
+fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<Effect>) {
+    let mut encoded = Vec::new();
+    parts.iter().for_each(|part| push_arg(&mut encoded, part));
+    let words = pack_words(Args::new(parts.len() as u32, &encoded));
+    let id = AdminId { boot: Boot::ZERO, number: 0 };
+    backend.members.send(
+        &backend.replica,
+        to,
+        Message::Admin { id, term: Term::ZERO, words },
+        effects,
+    );
+}
+
+/// A leader tells its followers every member's lag, so that any node can report it.
+pub fn share_progress(backend: &Backend, effects: &mut Vec<Effect>) {
+    let raft = backend.replica.raft();
+    let matches = raft.match_indexes();
+    let lags = matches
+        .iter()
+        .flat_map(|(id, index)| [id.0, raft.commit_index().0.saturating_sub(index.0)]);
+    let lags: Vec<u8> = lags.flat_map(u64::to_le_bytes).collect();
+    for id in matches.keys() {
+        send(backend, *id, &[b"lags", &lags], effects);
+    }
+}
+
+pub fn receive(backend: &mut Backend, from: ServerId, words: &[u8]) {
+    let parts: Vec<&[u8]> = unpack_words(words).iter().flat_map(Args::iter).collect();
+    if let [b"lags", lags] = parts[..]
+        && backend.replica.raft().leader() == Some(from)
+    {
+        let lags = lags
+            .as_chunks()
+            .0
+            .as_chunks()
+            .0
+            .iter()
+            .map(|[id, lag]| (ServerId(u64::from_le_bytes(*id)), u64::from_le_bytes(*lag)));
+        backend.telemetry.reported_lags = lags.chain([(from, 0)]).collect();
+    }
+}

@@ -1,0 +1,140 @@
+//! `RAFT REPORT`: the metrics snapshot as Prometheus text and as JSON.
+
+use prometheus::{TextEncoder, proto};
+use serde_json::{Map, Value, json};
+
+use super::families::{self, Family, Sample};
+use super::latencies::Histogram;
+use super::metrics::Metrics;
+use crate::kv::commands::server::latency::bucket_end_us;
+use crate::kv::error::CommandError;
+use crate::proto::reply::Reply;
+
+pub fn render(metrics: &Metrics<'_>, name: &[u8]) -> Reply {
+    let document = match &name.to_ascii_lowercase()[..] {
+        b"metrics" => {
+            let families: Vec<_> = families::all(metrics)
+                .filter(|family| !family.samples.is_empty())
+                .map(prometheus_family)
+                .collect();
+            return Reply::Text(
+                TextEncoder::new()
+                    .encode_to_string(&families)
+                    .expect("every family has a name and a sample")
+                    .into(),
+            );
+        }
+        b"stats" => Value::Object(families::all(metrics).map(json_family).collect()),
+        b"status" => status(metrics),
+        b"cluster" => cluster(metrics),
+        _ => return CommandError::Syntax.reply(),
+    };
+    Reply::Text(format!("{document}\n").into())
+}
+
+fn status(Metrics { status, .. }: &Metrics<'_>) -> Value {
+    json!({
+        "id": status.server.0,
+        "state": status.role.name(),
+        "term": status.current_term.0,
+        "leader": status.leader.map(|id| id.0),
+        "commit_index": status.commit_index.0,
+        "applied_index": status.last_applied.0,
+        "version": env!("CARGO_PKG_VERSION"),
+    })
+}
+
+fn cluster(metrics: &Metrics<'_>) -> Value {
+    let members = metrics.members.iter().map(|peer| {
+        let member = peer.member;
+        json!({
+            "id": member.id.0,
+            "role": metrics.role_of(peer),
+            "peer": member.peer,
+            "client": member.client,
+            "http": Some(&member.http).filter(|http| !http.is_empty()),
+            "reachable": peer.is_connected,
+            "lag": peer.lag,
+        })
+    });
+    json!({
+        "id": metrics.status.server.0,
+        "name": metrics.config.cluster.name,
+        "leader": metrics.status.leader.map(|id| id.0),
+        "term": metrics.status.current_term.0,
+        "members": members.collect::<Value>(),
+        "events": metrics.process.events.recent,
+    })
+}
+
+/// Upper bounds in seconds with cumulative counts, from 16 µs to 9 s.
+fn buckets(histogram: &Histogram) -> impl Iterator<Item = (f64, u64)> {
+    (4..24).map(|bucket| {
+        (bucket_end_us(bucket) as f64 / 1e6, histogram.counts[..=bucket].iter().sum())
+    })
+}
+
+fn json_family(family: Family) -> (String, Value) {
+    let value = |sample| match sample {
+        Sample::Integer(value) => json!(value),
+        Sample::Float(value) => json!(value),
+        Sample::Histogram(histogram) => {
+            let buckets: Vec<_> = buckets(&histogram).collect();
+            json!({"count": histogram.count(), "sum": histogram.sum_us as f64 / 1e6, "buckets": buckets})
+        }
+    };
+    let mut samples: Map<_, _> =
+        family.samples.into_iter().map(|(key, sample)| (key, value(sample))).collect();
+    (family.name.to_owned(), samples.remove("").unwrap_or(Value::Object(samples)))
+}
+
+fn prometheus_family(family: Family) -> proto::MetricFamily {
+    let mut encoded = proto::MetricFamily::default();
+    encoded.set_name(format!("raftkv_{}", family.name));
+    encoded.set_help(family.help.to_owned());
+    encoded.set_field_type(match family.samples[0].1 {
+        Sample::Histogram(_) => proto::MetricType::HISTOGRAM,
+        _ if family.name.ends_with("_total") => proto::MetricType::COUNTER,
+        _ => proto::MetricType::GAUGE,
+    });
+    for (key, sample) in family.samples {
+        let mut metric = prometheus_sample(sample);
+        if let Some(name) = family.label {
+            let mut label = proto::LabelPair::default();
+            label.set_name(name.to_owned());
+            label.set_value(key);
+            metric.set_label(vec![label]);
+        }
+        encoded.mut_metric().push(metric);
+    }
+    encoded
+}
+
+fn prometheus_sample(sample: Sample) -> proto::Metric {
+    let mut metric = proto::Metric::default();
+    let value = match sample {
+        Sample::Integer(value) => value as f64,
+        Sample::Float(value) => value,
+        Sample::Histogram(histogram) => {
+            let mut encoded = proto::Histogram::default();
+            encoded.set_sample_count(histogram.count());
+            encoded.set_sample_sum(histogram.sum_us as f64 / 1e6);
+            let bucket = |(bound, count)| {
+                let mut bucket = proto::Bucket::default();
+                bucket.set_upper_bound(bound);
+                bucket.set_cumulative_count(count);
+                bucket
+            };
+            encoded.set_bucket(buckets(&histogram).map(bucket).collect());
+            metric.set_histogram(encoded);
+            return metric;
+        }
+    };
+    // The encoder reads the field that the family's type names.
+    let (mut gauge, mut counter) = (proto::Gauge::default(), proto::Counter::default());
+    gauge.set_value(value);
+    counter.set_value(value);
+    metric.set_gauge(gauge);
+    metric.set_counter(counter);
+    metric
+}

@@ -1,0 +1,171 @@
+//! Sampled traces of data commands, timed on the node that received them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::{RngExt as _, SeedableRng as _};
+use rand_xoshiro::Xoshiro256PlusPlus;
+
+use crate::kv::commands::Command;
+use crate::node::clients::{Clients, Origin};
+use crate::node::effect::Effect;
+use crate::proto::otlp::Span;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, Instant};
+
+/// A W3C `traceparent` header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TraceParent {
+    trace_id: u128,
+    span_id: u64,
+    is_sampled: bool,
+}
+
+impl TraceParent {
+    pub fn parse(header: &[u8]) -> Option<TraceParent> {
+        let mut fields = str::from_utf8(header).ok()?.split('-');
+        let mut hex = |digits| {
+            u128::from_str_radix(fields.next().filter(|field| field.len() == digits)?, 16).ok()
+        };
+        let (version, trace_id, span_id, flags) = (hex(2)?, hex(32)?, hex(16)? as u64, hex(2)?);
+        (version != 0xff && trace_id != 0 && span_id != 0).then_some(TraceParent {
+            trace_id,
+            span_id,
+            is_sampled: flags & 1 == 1,
+        })
+    }
+}
+
+#[derive(Debug)]
+pub struct Trace {
+    origin: Origin,
+    root: Span,
+    /// Each stage with its start. It ends where the next one starts.
+    stages: Vec<(&'static str, Instant)>,
+}
+
+impl Trace {
+    /// `unix` is the wall clock at `replied`.
+    pub fn into_spans(mut self, decided: Instant, replied: Instant, unix: Duration) -> Vec<Span> {
+        let nanos = |at: Instant| unix.saturating_sub(replied.since(at)).as_nanos() as u64;
+        self.stages.extend([("reply", decided), ("", replied)]);
+        let Span { trace_id, id, .. } = self.root;
+        self.root.times = [self.stages[0].1, replied].map(nanos);
+        let stages = self.stages.windows(2).zip(1..).map(|(pair, number)| Span {
+            trace_id,
+            id: id.wrapping_add(number),
+            parent_id: Some(id),
+            name: pair[0].0,
+            is_server: false,
+            times: [pair[0].1, pair[1].1].map(nanos),
+            error: None,
+        });
+        stages.chain([self.root]).collect()
+    }
+}
+
+#[derive(Debug)]
+pub struct Tracer {
+    /// The share of commands to trace, in millionths; `None` if tracing is off.
+    pub sample_ppm: Option<u32>,
+    /// When the driver started to read this turn's requests.
+    pub turn_start: Instant,
+    rng: Xoshiro256PlusPlus,
+    parents: BTreeMap<ClientId, TraceParent>,
+    /// At most one per client.
+    active: BTreeMap<ClientId, Trace>,
+    finished: Vec<Trace>,
+}
+
+impl Tracer {
+    pub fn new(seed: u64) -> Tracer {
+        let rng = Xoshiro256PlusPlus::seed_from_u64(!seed);
+        Tracer {
+            sample_ppm: None,
+            turn_start: Instant::NEVER,
+            rng,
+            parents: BTreeMap::new(),
+            active: BTreeMap::new(),
+            finished: Vec::new(),
+        }
+    }
+
+    pub fn set_parent(&mut self, client: ClientId, parent: Option<TraceParent>) {
+        self.parents.extend(self.sample_ppm.and(parent).map(|parent| (client, parent)));
+    }
+
+    #[inline]
+    pub fn begin(&mut self, now: Instant, origin: Origin, command: &Command) {
+        if let Some(ppm) = self.sample_ppm {
+            self.sample(ppm, now, origin, command);
+        }
+    }
+
+    fn sample(&mut self, ppm: u32, now: Instant, origin: Origin, command: &Command) {
+        let parent = self.parents.remove(&origin.client);
+        if !parent.map_or_else(|| self.rng.random_ratio(ppm, 1_000_000), |parent| parent.is_sampled)
+        {
+            return;
+        }
+        let root = Span {
+            trace_id: parent.map_or_else(|| self.rng.random(), |parent| parent.trace_id),
+            id: self.rng.random(),
+            parent_id: parent.map(|parent| parent.span_id),
+            name: command.name,
+            is_server: true,
+            times: [0; 2],
+            error: None,
+        };
+        let stages = vec![
+            ("receive", self.turn_start.min(now)),
+            (if command.is_write() { "forward" } else { "read" }, now),
+        ];
+        self.active.entry(origin.client).or_insert(Trace { origin, root, stages });
+    }
+
+    /// These writes have reached `stage`.
+    pub fn enter(&mut self, stage: &'static str, now: Instant, origins: &[Origin]) {
+        if self.active.is_empty() {
+            return;
+        }
+        for origin in origins {
+            if let Some(trace) =
+                self.active.get_mut(&origin.client).filter(|trace| trace.origin == *origin)
+            {
+                trace.stages.push((stage, now));
+            }
+        }
+    }
+
+    /// Finishes the traces whose replies are among this turn's `effects`.
+    pub fn collect(&mut self, clients: &Clients, effects: &[Effect]) {
+        if self.sample_ppm.is_none() && self.active.is_empty() {
+            return;
+        }
+        self.parents.clear();
+        self.finished.clear();
+        // Each reply released one slot, so counting back from the oldest finds the trace's.
+        let mut slots: BTreeMap<_, _> =
+            self.active.keys().filter_map(|id| Some((*id, clients.get(*id)?.oldest()))).collect();
+        for effect in effects.iter().rev() {
+            let Effect::Reply { client, reply, .. } = effect else { continue };
+            let Some(slot) = slots.get_mut(client) else { continue };
+            *slot = slot.saturating_sub(1);
+            if self.active.get(client).is_some_and(|trace| trace.origin.number() == *slot)
+                && let Some(mut trace) = self.active.remove(client)
+            {
+                if let Reply::Error(error) = reply {
+                    trace.root.error = error.split(' ').next().map(str::to_owned);
+                }
+                self.finished.push(trace);
+            }
+        }
+        self.active.retain(|id, trace| {
+            clients.get(*id).is_some_and(|client| client.oldest() <= trace.origin.number())
+        });
+    }
+
+    pub fn take_finished(&mut self) -> Vec<Trace> {
+        std::mem::take(&mut self.finished)
+    }
+}

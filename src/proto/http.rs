@@ -1,0 +1,227 @@
+//! HTTP/1.x request framing (RFC 9112). `httparse` reads the head; this adds bodies and limits.
+
+use std::mem::MaybeUninit;
+use std::ops::Range;
+
+use httparse::{Error, Status};
+
+/// The request line and headers together.
+pub const HEAD_BYTES: usize = 64 * 1024;
+/// A body: the largest value fits, also in base64.
+pub const BODY_BYTES: usize = 16 * 1024 * 1024;
+const HEADERS: usize = 100;
+const CHUNK_LINE_BYTES: usize = 4096;
+
+/// Why a request cannot be framed: the status, an error code and a message. The connection closes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Invalid(pub u16, pub &'static str, pub &'static str);
+
+const fn malformed(message: &'static str) -> Invalid {
+    Invalid(400, "malformed", message)
+}
+
+const HEAD_TOO_LARGE: Invalid =
+    Invalid(431, "headers_too_large", "the request line and headers exceed 64 KiB or 100 fields");
+const BODY_TOO_LARGE: Invalid = Invalid(413, "too_large", "the body exceeds 16 MiB");
+const BAD_CHUNK: Invalid = malformed("invalid chunked encoding");
+
+/// A request, with its body once that is complete.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Request {
+    head: Vec<u8>,
+    method: Range<usize>,
+    target: Range<usize>,
+    headers: Vec<[Range<usize>; 2]>,
+    pub(crate) is_http_10: bool,
+    pub(crate) body: Vec<u8>,
+}
+
+impl Request {
+    pub(crate) fn method(&self) -> &[u8] {
+        &self.head[self.method.clone()]
+    }
+
+    pub(crate) fn target(&self) -> &[u8] {
+        &self.head[self.target.clone()]
+    }
+
+    pub(crate) fn headers(&self, name: &'static str) -> impl Iterator<Item = &[u8]> {
+        let matching = self.headers.iter().filter(move |[field, _]| {
+            field.len() == name.len()
+                && self.head[field.clone()].eq_ignore_ascii_case(name.as_bytes())
+        });
+        matching.map(|[_, value]| &self.head[value.clone()])
+    }
+
+    pub(crate) fn header(&self, name: &'static str) -> Option<&[u8]> {
+        self.headers(name).next()
+    }
+
+    /// Whether a comma-separated header contains `token`.
+    pub(crate) fn lists(&self, name: &'static str, token: &str) -> bool {
+        let mut tokens = self.headers(name).flat_map(|value| value.split(|byte| *byte == b','));
+        tokens.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(token.as_bytes()))
+    }
+
+    fn parse(input: &[u8]) -> Result<Option<Request>, Invalid> {
+        let mut headers = [const { MaybeUninit::uninit() }; HEADERS];
+        let mut parsed = httparse::Request::new(&mut []);
+        let length = match parsed.parse_with_uninit_headers(input, &mut headers) {
+            Ok(Status::Complete(length)) => length,
+            Ok(Status::Partial) if input.len() < HEAD_BYTES => return Ok(None),
+            Ok(Status::Partial) | Err(Error::TooManyHeaders) => return Err(HEAD_TOO_LARGE),
+            Err(Error::HeaderName | Error::HeaderValue) => return Err(malformed("invalid header")),
+            Err(_) => return Err(malformed("invalid request line; this port speaks HTTP/1.1")),
+        };
+        let range = |part: &[u8]| {
+            let start = part.as_ptr().addr() - input.as_ptr().addr();
+            start..start + part.len()
+        };
+        // httparse may return a static string for the method.
+        let start = input.len() - input.trim_ascii_start().len();
+        Ok(Some(Request {
+            head: input[..length].to_vec(),
+            method: start..start + parsed.method.map_or(0, str::len),
+            target: parsed.path.map_or(0..0, |path| range(path.as_bytes())),
+            headers: parsed
+                .headers
+                .iter()
+                .map(|header| [header.name.as_bytes(), header.value].map(range))
+                .collect(),
+            is_http_10: parsed.version == Some(0),
+            body: Vec::new(),
+        }))
+    }
+
+    fn framing(&self) -> Result<Stage, Invalid> {
+        let length = self.header("content-length");
+        if self.headers("content-length").any(|other| Some(other) != length) {
+            return Err(malformed("conflicting Content-Length headers"));
+        }
+        match (self.header("transfer-encoding"), length) {
+            (Some(_), Some(_)) => {
+                Err(malformed("both Content-Length and Transfer-Encoding are set"))
+            }
+            (Some(coding), None)
+                if coding.eq_ignore_ascii_case(b"chunked")
+                    && !self.is_http_10
+                    && self.headers("transfer-encoding").count() == 1 =>
+            {
+                Ok(Stage::ChunkSize)
+            }
+            (Some(_), None) => Err(malformed("Transfer-Encoding must be chunked, with HTTP/1.1")),
+            (None, Some(digits)) if !digits.is_empty() && digits.iter().all(u8::is_ascii_digit) => {
+                let length = String::from_utf8_lossy(digits).parse().ok();
+                length.filter(|length| *length <= BODY_BYTES).map(Stage::Body).ok_or(BODY_TOO_LARGE)
+            }
+            (None, Some(_)) => Err(malformed("Content-Length is not a number")),
+            (None, None) => Ok(Stage::Body(0)),
+        }
+    }
+}
+
+/// What comes next; the numbers are remaining bytes.
+#[derive(Debug, Default, Clone, Copy, PartialEq)]
+enum Stage {
+    #[default]
+    Head,
+    Body(usize),
+    ChunkSize,
+    Chunk(usize),
+    ChunkEnd,
+    Trailers,
+}
+
+/// Splits a byte stream into requests.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    input: Vec<u8>,
+    consumed: usize,
+    stage: Stage,
+    request: Request,
+}
+
+impl Decoder {
+    /// Appends received bytes.
+    pub fn push(&mut self, bytes: &[u8]) {
+        if !bytes.is_empty() {
+            self.input.drain(..std::mem::take(&mut self.consumed));
+            self.input.extend_from_slice(bytes);
+        }
+    }
+
+    /// The buffered part of the next requests.
+    pub fn held_bytes(&self) -> usize {
+        self.input.len() - self.consumed + self.request.head.len() + self.request.body.len()
+    }
+
+    /// The request whose body is still arriving.
+    pub(crate) fn partial(&self) -> Option<&Request> {
+        (self.stage != Stage::Head).then_some(&self.request)
+    }
+
+    /// The next complete request.
+    pub fn decode(&mut self) -> Result<Option<Request>, Invalid> {
+        loop {
+            let input = &self.input[self.consumed..];
+            let used;
+            (used, self.stage) = match self.stage {
+                Stage::Body(0) => return Ok(Some(self.finish())),
+                Stage::Chunk(0) => (0, Stage::ChunkEnd),
+                _ if input.is_empty() => return Ok(None),
+                Stage::Head => {
+                    let Some(request) = Request::parse(&input[..input.len().min(HEAD_BYTES)])?
+                    else {
+                        return Ok(None);
+                    };
+                    self.request = request;
+                    (self.request.head.len(), self.request.framing()?)
+                }
+                Stage::Body(left) | Stage::Chunk(left) => {
+                    let used = left.min(input.len());
+                    self.request.body.extend_from_slice(&input[..used]);
+                    let stage =
+                        if self.stage == Stage::Body(left) { Stage::Body } else { Stage::Chunk };
+                    (used, stage(left - used))
+                }
+                Stage::ChunkSize | Stage::ChunkEnd | Stage::Trailers => {
+                    match input.iter().take(CHUNK_LINE_BYTES).position(|byte| *byte == b'\n') {
+                        Some(end) => (end + 1, self.after_line(&input[..=end])?),
+                        None if input.len() < CHUNK_LINE_BYTES => return Ok(None),
+                        None => return Err(BAD_CHUNK),
+                    }
+                }
+            };
+            self.consumed += used;
+        }
+    }
+
+    fn after_line(&self, line: &[u8]) -> Result<Stage, Invalid> {
+        match (self.stage, line) {
+            (Stage::ChunkEnd, b"\r\n") => Ok(Stage::ChunkSize),
+            (Stage::Trailers, b"\r\n") => Ok(Stage::Body(0)),
+            (Stage::Trailers, [.., b'\r', _]) => Ok(Stage::Trailers),
+            (Stage::ChunkSize, [first, ..]) if first.is_ascii_hexdigit() => {
+                match httparse::parse_chunk_size(line) {
+                    Ok(Status::Complete((_, 0))) => Ok(Stage::Trailers),
+                    Ok(Status::Complete((_, size)))
+                        if size <= (BODY_BYTES - self.request.body.len()) as u64 =>
+                    {
+                        Ok(Stage::Chunk(size as usize))
+                    }
+                    Ok(Status::Complete(_)) => Err(BODY_TOO_LARGE),
+                    _ => Err(BAD_CHUNK),
+                }
+            }
+            _ => Err(BAD_CHUNK),
+        }
+    }
+
+    fn finish(&mut self) -> Request {
+        if self.consumed == self.input.len() && self.input.capacity() > CHUNK_LINE_BYTES {
+            (self.input, self.consumed) = (Vec::new(), 0);
+        }
+        self.stage = Stage::Head;
+        std::mem::take(&mut self.request)
+    }
+}

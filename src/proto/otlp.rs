@@ -1,0 +1,61 @@
+//! The protobuf encoding of OpenTelemetry's `ExportTraceServiceRequest`.
+
+#[derive(Debug)]
+pub struct Span {
+    pub trace_id: u128,
+    pub id: u64,
+    pub parent_id: Option<u64>,
+    pub name: &'static str,
+    pub is_server: bool,
+    /// The start and the end, in Unix nanoseconds.
+    pub times: [u64; 2],
+    pub error: Option<String>,
+}
+
+#[derive(Default)]
+struct Message(Vec<u8>);
+
+impl Message {
+    fn bytes(mut self, field: u8, bytes: impl AsRef<[u8]>) -> Message {
+        self.0.push(field << 3 | 2);
+        super::varint::push(&mut self.0, bytes.as_ref().len());
+        self.0.extend_from_slice(bytes.as_ref());
+        self
+    }
+
+    fn enumeration(mut self, field: u8, value: u8) -> Message {
+        self.0.extend([field << 3, value]);
+        self
+    }
+
+    fn fixed64(mut self, field: u8, value: u64) -> Message {
+        self.0.push(field << 3 | 1);
+        self.0.extend(value.to_le_bytes());
+        self
+    }
+}
+
+pub fn encode(resource: &[(&str, String)], spans: &[Span]) -> Vec<u8> {
+    let new = Message::default;
+    let resource = resource.iter().fold(new(), |resource, (key, value)| {
+        resource.bytes(1, new().bytes(1, key).bytes(2, new().bytes(1, value).0).0)
+    });
+    let mut scope_spans = new().bytes(1, new().bytes(1, "raftkv").0);
+    for span in spans {
+        let mut message = new()
+            .bytes(1, span.trace_id.to_be_bytes())
+            .bytes(2, span.id.to_be_bytes())
+            .bytes(5, span.name)
+            .enumeration(6, 1 + u8::from(span.is_server))
+            .fixed64(7, span.times[0])
+            .fixed64(8, span.times[1]);
+        if let Some(parent) = span.parent_id {
+            message = message.bytes(4, parent.to_be_bytes());
+        }
+        if let Some(error) = &span.error {
+            message = message.bytes(15, new().bytes(2, error).enumeration(3, 2).0);
+        }
+        scope_spans = scope_spans.bytes(2, message.0);
+    }
+    new().bytes(1, new().bytes(1, resource.0).bytes(2, scope_spans.0).0).0
+}
