@@ -1,0 +1,138 @@
+# Prefix each runbook_url with the address where you publish the docs.
+groups:
+  - name: raftkv
+    rules:
+      - alert: RaftkvNodeDown
+        expr: up{job="raftkv"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus cannot scrape the node.
+          runbook_url: docs/MONITORING.md#raftkvnodedown
+
+      - alert: RaftkvClusterDown
+        expr: max without (instance) (up{job="raftkv"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus cannot scrape any node.
+          runbook_url: docs/MONITORING.md#raftkvclusterdown
+
+      - alert: RaftkvNoLeader
+        expr: raftkv_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The node knows no leader.
+          runbook_url: docs/MONITORING.md#raftkvnoleader
+
+      - alert: RaftkvPeerUnreachable
+        expr: raftkv_peer_connected == 0 and ignoring (peer) raftkv_is_leader == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The leader cannot reach a member.
+          runbook_url: docs/MONITORING.md#raftkvpeerunreachable
+
+      - alert: RaftkvNodeRecovering
+        expr: raftkv_role{role="recovering"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The node lost its data and does not vote.
+          runbook_url: docs/MONITORING.md#raftkvnoderecovering
+
+      - alert: RaftkvFrequentElections
+        expr: increase(raftkv_elections_total[15m]) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The node saw more than 5 elections in 15 minutes.
+          runbook_url: docs/MONITORING.md#raftkvfrequentelections
+
+      - alert: RaftkvFollowerLagging
+        expr: raftkv_peer_lag_entries > 1000 and ignoring (peer) raftkv_is_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A member lacks more than 1000 committed entries.
+          runbook_url: docs/MONITORING.md#raftkvfollowerlagging
+
+      - alert: RaftkvReplicasDiverged
+        expr: raftkv_diverging_peers > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Replicas disagree on their state.
+          runbook_url: docs/MONITORING.md#raftkvreplicasdiverged
+
+      - alert: RaftkvRequestsFailing
+        expr: rate(raftkv_errors_total{error=~"CLUSTERDOWN|INDOUBT|OOM|MISCONF"}[2m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Commands keep failing for lack of quorum, memory or disk space.
+          runbook_url: docs/MONITORING.md#raftkvrequestsfailing
+
+      - alert: RaftkvDiskStalled
+        expr: raftkv_disk_stalled == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A log write does not complete.
+          runbook_url: docs/MONITORING.md#raftkvdiskstalled
+
+      - alert: RaftkvSlowFsync
+        expr: histogram_quantile(0.99, rate(raftkv_fsync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The 99th percentile of fsync latency exceeds 100 ms.
+          runbook_url: docs/MONITORING.md#raftkvslowfsync
+
+      - alert: RaftkvDiskSpaceLow
+        expr: raftkv_disk_free_bytes < 2 * raftkv_memory_used_bytes + 256 * 1024 * 1024
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Free disk space is below twice the data size plus 256 MiB.
+          runbook_url: docs/MONITORING.md#raftkvdiskspacelow
+
+      - alert: RaftkvSnapshotFailing
+        expr: raftkv_snapshot_failing == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: There is no disk space for a snapshot.
+          runbook_url: docs/MONITORING.md#raftkvsnapshotfailing
+
+      - alert: RaftkvMemoryNearLimit
+        expr: raftkv_memory_used_bytes / (raftkv_memory_limit_bytes > 0) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The data exceeds 90% of limits.max_memory.
+          runbook_url: docs/MONITORING.md#raftkvmemorynearlimit
+
+      - alert: RaftkvClientsNearLimit
+        expr: raftkv_clients / raftkv_clients_limit > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Connections exceed 90% of limits.max_clients.
+          runbook_url: docs/MONITORING.md#raftkvclientsnearlimit
+
+      - alert: RaftkvClockSkew
+        expr: abs(raftkv_clock_skew_seconds) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The wall clock is more than a second from the cluster time.
+          runbook_url: docs/MONITORING.md#raftkvclockskew
+
+      - alert: RaftkvCertificateExpiring
+        expr: raftkv_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A TLS certificate expires within 14 days.
+          runbook_url: docs/MONITORING.md#raftkvcertificateexpiring

@@ -1,0 +1,239 @@
+# Run with `promtool test rules alerts_test.yml`. In each case, only "bad" must fire.
+rule_files: [alerts.yml]
+
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="raftkv",instance="bad"}', values: '0x30'}
+      - {series: 'up{job="raftkv",instance="good"}', values: '1x30'}
+    alert_rule_test:
+      - alertname: RaftkvNodeDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: "raftkv", instance: "bad", severity: warning}
+            exp_annotations:
+              summary: Prometheus cannot scrape the node.
+              runbook_url: docs/MONITORING.md#raftkvnodedown
+
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="raftkv",cluster="bad",instance="a"}', values: '0x30'}
+      - {series: 'up{job="raftkv",cluster="good",instance="b"}', values: '0x30'}
+      - {series: 'up{job="raftkv",cluster="good",instance="c"}', values: '1x30'}
+    alert_rule_test:
+      - alertname: RaftkvClusterDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: "raftkv", cluster: "bad", severity: critical}
+            exp_annotations:
+              summary: Prometheus cannot scrape any node.
+              runbook_url: docs/MONITORING.md#raftkvclusterdown
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_has_leader{instance="bad"}', values: '0x30'}
+      - {series: 'raftkv_has_leader{instance="good"}', values: '1x18 0 1x10'}
+    alert_rule_test:
+      - alertname: RaftkvNoLeader
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: critical}
+            exp_annotations:
+              summary: The node knows no leader.
+              runbook_url: docs/MONITORING.md#raftkvnoleader
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_peer_connected{peer="2",instance="bad"}', values: '0x30'}
+      - {series: 'raftkv_is_leader{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_peer_connected{peer="2",instance="good"}', values: '0x30'}
+      - {series: 'raftkv_is_leader{instance="good"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvPeerUnreachable
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {peer: "2", instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The leader cannot reach a member.
+              runbook_url: docs/MONITORING.md#raftkvpeerunreachable
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_role{role="recovering",instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_role{role="recovering",instance="good"}', values: '_x18 1x12'}
+    alert_rule_test:
+      - alertname: RaftkvNodeRecovering
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {role: "recovering", instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The node lost its data and does not vote.
+              runbook_url: docs/MONITORING.md#raftkvnoderecovering
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_elections_total{instance="bad"}', values: '0+1x30'}
+      - {series: 'raftkv_elections_total{instance="good"}', values: '1x10 4x20'}
+    alert_rule_test:
+      - alertname: RaftkvFrequentElections
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The node saw more than 5 elections in 15 minutes.
+              runbook_url: docs/MONITORING.md#raftkvfrequentelections
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_peer_lag_entries{peer="2",instance="bad"}', values: '5000x30'}
+      - {series: 'raftkv_is_leader{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_peer_lag_entries{peer="2",instance="good"}', values: '20x30'}
+      - {series: 'raftkv_is_leader{instance="good"}', values: '1x30'}
+    alert_rule_test:
+      - alertname: RaftkvFollowerLagging
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {peer: "2", instance: "bad", severity: warning}
+            exp_annotations:
+              summary: A member lacks more than 1000 committed entries.
+              runbook_url: docs/MONITORING.md#raftkvfollowerlagging
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_diverging_peers{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_diverging_peers{instance="good"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvReplicasDiverged
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: critical}
+            exp_annotations:
+              summary: Replicas disagree on their state.
+              runbook_url: docs/MONITORING.md#raftkvreplicasdiverged
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_errors_total{error="INDOUBT",instance="bad"}', values: '0+5x30'}
+      - {series: 'raftkv_errors_total{error="INDOUBT",instance="good"}', values: '0x17 9x12'}
+    alert_rule_test:
+      - alertname: RaftkvRequestsFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {error: "INDOUBT", instance: "bad", severity: critical}
+            exp_annotations:
+              summary: Commands keep failing for lack of quorum, memory or disk space.
+              runbook_url: docs/MONITORING.md#raftkvrequestsfailing
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_disk_stalled{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_disk_stalled{instance="good"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvDiskStalled
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: critical}
+            exp_annotations:
+              summary: A log write does not complete.
+              runbook_url: docs/MONITORING.md#raftkvdiskstalled
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_fsync_duration_seconds_bucket{le="0.01",instance="bad"}', values: '0+90x30'}
+      - {series: 'raftkv_fsync_duration_seconds_bucket{le="0.5",instance="bad"}', values: '0+100x30'}
+      - {series: 'raftkv_fsync_duration_seconds_bucket{le="+Inf",instance="bad"}', values: '0+100x30'}
+      - {series: 'raftkv_fsync_duration_seconds_bucket{le="0.01",instance="good"}', values: '0+100x30'}
+      - {series: 'raftkv_fsync_duration_seconds_bucket{le="0.5",instance="good"}', values: '0+100x30'}
+      - {series: 'raftkv_fsync_duration_seconds_bucket{le="+Inf",instance="good"}', values: '0+100x30'}
+    alert_rule_test:
+      - alertname: RaftkvSlowFsync
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The 99th percentile of fsync latency exceeds 100 ms.
+              runbook_url: docs/MONITORING.md#raftkvslowfsync
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_disk_free_bytes{instance="bad"}', values: '2000000000x30'}
+      - {series: 'raftkv_memory_used_bytes{instance="bad"}', values: '1000000000x30'}
+      - {series: 'raftkv_disk_free_bytes{instance="good"}', values: '3000000000x30'}
+      - {series: 'raftkv_memory_used_bytes{instance="good"}', values: '1000000000x30'}
+    alert_rule_test:
+      - alertname: RaftkvDiskSpaceLow
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: Free disk space is below twice the data size plus 256 MiB.
+              runbook_url: docs/MONITORING.md#raftkvdiskspacelow
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_snapshot_failing{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_snapshot_failing{instance="good"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvSnapshotFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: critical}
+            exp_annotations:
+              summary: There is no disk space for a snapshot.
+              runbook_url: docs/MONITORING.md#raftkvsnapshotfailing
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_memory_used_bytes{instance="bad"}', values: '95x30'}
+      - {series: 'raftkv_memory_limit_bytes{instance="bad"}', values: '100x30'}
+      - {series: 'raftkv_memory_used_bytes{instance="good"}', values: '95x30'}
+      - {series: 'raftkv_memory_limit_bytes{instance="good"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvMemoryNearLimit
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The data exceeds 90% of limits.max_memory.
+              runbook_url: docs/MONITORING.md#raftkvmemorynearlimit
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_clients{instance="bad"}', values: '95x30'}
+      - {series: 'raftkv_clients_limit{instance="bad"}', values: '100x30'}
+      - {series: 'raftkv_clients{instance="good"}', values: '50x30'}
+      - {series: 'raftkv_clients_limit{instance="good"}', values: '100x30'}
+    alert_rule_test:
+      - alertname: RaftkvClientsNearLimit
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: Connections exceed 90% of limits.max_clients.
+              runbook_url: docs/MONITORING.md#raftkvclientsnearlimit
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_clock_skew_seconds{instance="bad"}', values: '-2+0x30'}
+      - {series: 'raftkv_clock_skew_seconds{instance="good"}', values: '0.1x30'}
+    alert_rule_test:
+      - alertname: RaftkvClockSkew
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The wall clock is more than a second from the cluster time.
+              runbook_url: docs/MONITORING.md#raftkvclockskew
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_certificate_expiry_timestamp_seconds{instance="bad"}', values: '86400x30'}
+      - {series: 'raftkv_certificate_expiry_timestamp_seconds{instance="good"}', values: '8640000x30'}
+    alert_rule_test:
+      - alertname: RaftkvCertificateExpiring
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: A TLS certificate expires within 14 days.
+              runbook_url: docs/MONITORING.md#raftkvcertificateexpiring

@@ -1,0 +1,13 @@
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files: [alerts.yml]
+
+scrape_configs:
+  # The alerts depend on this job name, and the Grafana dashboard on the `cluster` label.
+  - job_name: raftkv
+    # basic_auth: {username: default, password_file: raftkv.password}
+    static_configs:
+      - targets: ["127.0.0.1:7301", "127.0.0.1:7302", "127.0.0.1:7303"]
+        labels: {cluster: main}

@@ -1,0 +1,127 @@
+"""Exported spans, decoded with the official OpenTelemetry protobuf definitions."""
+
+import itertools
+import socket
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+import requests
+from harness import HOST, TIMEOUT_S, wait_for
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
+    ExportTraceServiceRequest,
+)
+from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
+
+TRACE, PARENT = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+SAMPLED = f"00-{TRACE}-{PARENT}-01"
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        assert (self.path, self.headers["Content-Type"]) == ("/v1/traces", "application/x-protobuf")
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        (group,) = ExportTraceServiceRequest.FromString(body).resource_spans
+        self.server.resource = {a.key: a.value.string_value for a in group.resource.attributes}
+        self.server.spans += [span for scope in group.scope_spans for span in scope.spans]
+        self.send_response(200)
+        self.end_headers()
+
+
+class Collector(HTTPServer):
+    def __init__(self):
+        super().__init__((HOST, 0), Handler)
+        self.spans, self.resource = [], {}
+
+    def trace(self, name):
+        """Wait for a command's span, and return it with its stages."""
+        (root,) = wait_for(name, lambda: [span for span in self.spans if span.name == name])
+        return root, [span for span in self.spans if span.parent_span_id == root.span_id]
+
+
+@pytest.fixture
+def collector():
+    with Collector() as server:
+        threading.Thread(target=server.serve_forever, args=(0.02,)).start()
+        yield server
+        server.shutdown()
+
+
+def tracing(listener, ratio):
+    port = listener.getsockname()[1]
+    return {"tracing.endpoint": f"http://{HOST}:{port}", "tracing.sample_ratio": ratio}
+
+
+def send(node, method, parent):
+    headers = {"traceparent": parent}
+    assert requests.request(method, node.url + "/kv/k?raw", headers=headers, timeout=TIMEOUT_S).ok
+
+
+def dropped(node):
+    return requests.get(node.url + "/stats", timeout=TIMEOUT_S).json()["spans_dropped_total"]
+
+
+def test_write_on_a_follower_continues_the_trace(new_cluster, collector):
+    follower = new_cluster(3, tracing(collector.socket, 0)).start().leader_first()[1]
+    send(follower, "PUT", SAMPLED)
+    root, stages = collector.trace("set")
+    assert (root.parent_span_id.hex(), root.kind) == (PARENT, Span.SPAN_KIND_SERVER)
+    assert [span.name for span in stages] == ["receive", "forward", "commit", "apply", "reply"]
+    assert {span.trace_id.hex() for span in collector.spans} == {TRACE}
+    assert len({span.span_id for span in collector.spans}) == 6
+    for first, second in itertools.pairwise(stages):
+        assert first.start_time_unix_nano <= first.end_time_unix_nano == second.start_time_unix_nano
+    assert time.time_ns() - 60e9 < root.start_time_unix_nano < root.end_time_unix_nano
+    assert collector.resource["service.name"] == "raftkv"
+    assert collector.resource["service.instance.id"] == str(follower.id)
+
+
+def test_resp_commands_are_traced_after_a_reload(node, collector):
+    node.call("SET", "k", "v")
+    node.settings |= tracing(collector.socket, 1)
+    node.write_config()
+    node.call("CONFIG", "RELOAD")
+    node.call("GET", "k")
+    node.pipeline(("INCR", "k"))
+    assert [span.name for span in collector.trace("get")[1]] == ["receive", "read", "reply"]
+    assert collector.trace("incr")[0].status == Status(code=Status.STATUS_CODE_ERROR, message="ERR")
+    assert "set" not in {span.name for span in collector.spans}
+
+
+def test_unsampled_parent_is_honored_and_invalid_parent_ignored(new_node, collector):
+    node = new_node(tracing(collector.socket, 1))
+    send(node, "PUT", f"00-{TRACE}-{PARENT}-00")
+    send(node, "GET", "invalid")
+    assert collector.trace("kinfo")[0].parent_span_id == b""
+    assert "set" not in {span.name for span in collector.spans}
+
+
+@pytest.mark.parametrize("failure", ["refuses", "hangs"])
+def test_dead_collector_costs_only_spans(new_node, cleanup, failure):
+    listener = cleanup.enter_context(socket.socket())
+    listener.bind((HOST, 0))
+    listener.settimeout(TIMEOUT_S)
+    if failure == "hangs":
+        listener.listen()
+    node = new_node(tracing(listener, 1))
+    if failure == "hangs":
+        cleanup.enter_context(listener.accept()[0])
+    connection = node.connect()
+    # Shorter than the export timeout, with more traces than the export queue holds.
+    connection.settimeout(3)
+    for _ in range(4200):
+        assert connection.call("GET", "k") is None
+    wait_for("dropped spans", lambda: dropped(node))
+    assert connection.call("SET", "k", "v") == "OK"
+    node.stop()
+
+
+def test_reload_keeps_the_count_of_dropped_spans(new_node, cleanup):
+    listener = cleanup.enter_context(socket.socket())
+    listener.bind((HOST, 0))
+    node = new_node(tracing(listener, 1))
+    before = wait_for("dropped spans", lambda: dropped(node))
+    node.call("CONFIG", "RELOAD")
+    time.sleep(1.3)  # The node samples the counter once per second.
+    assert dropped(node) >= before
