@@ -195,6 +195,7 @@ export function startCharts(signal) {
   poll(signal, POLL_MS, refresh, ({ status, message }) => {
     // The cluster panel reports an unreachable node.
     setText("stats-error", status === 0 ? "" : `Metrics are unavailable. ${message}`);
+    if (status !== 0) render(byId("summary"), []);
     previous = null;
     plotGap();
   });

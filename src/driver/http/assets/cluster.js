@@ -64,6 +64,7 @@ function showError({ status, message }) {
   const warning = "This node is unreachable, so the data below is out of date. Retrying…";
   setText("offline", isOffline ? warning : "");
   setText("cluster-error", isOffline ? "" : message);
+  if (!isOffline) for (const id of ["members", "events"]) render(byId(id), []);
   showHealth(isOffline ? "Unreachable" : "", "bad");
 }
 

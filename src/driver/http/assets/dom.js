@@ -56,7 +56,8 @@ export function setText(id, text) {
 /** @param {number} bytes */
 export function formatBytes(bytes) {
   const power = Math.min(4, Math.floor(Math.log2(bytes || 1) / 10));
-  return `${Number((bytes / 1024 ** power).toFixed(1))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  const unit = ["B", "KiB", "MiB", "GiB", "TiB"][power];
+  return `${Number((bytes / 1024 ** power).toFixed(1))} ${unit}`;
 }
 
 /** @param {number} seconds A whole number. */

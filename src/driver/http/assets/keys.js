@@ -8,7 +8,7 @@ import { byId, formatBytes, formatDuration, html, render, setText } from "./dom.
 
 const DATABASES = 16;
 const PAGE_KEYS = 50;
-const REFRESH_MS = 400;
+const REFRESH_MS = 250;
 const LABEL_CHARS = 200;
 const CONFLICT = "Another client changed or deleted this key. Reload to see its current state.";
 /** @type {Record<string, string[]>} */

@@ -1,0 +1,218 @@
+"""The dashboard in headless Chromium. A script error or a CSP violation fails any test."""
+
+import re
+import shutil
+
+import pytest
+from playwright.sync_api import expect, sync_playwright
+
+CHROMIUM = shutil.which("chromium")
+pytestmark = pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed")
+
+
+@pytest.fixture(scope="module")
+def context():
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--disable-gpu"])
+        context = browser.new_context(locale="en-US")
+        context.set_default_timeout(10_000)
+        yield context
+
+
+@pytest.fixture
+def page(context):
+    errors, console = [], []
+    with context.new_page() as page:
+        page.on("pageerror", lambda error: errors.append(error))
+        page.on("console", lambda message: console.append(message.text))
+        page.on("dialog", lambda dialog: dialog.accept())
+        yield page
+    assert errors + [line for line in console if "Content Security Policy" in line] == []
+
+
+def click(page, name):
+    page.get_by_role("button", name=name, exact=True).click()
+
+
+def submit(page, action="Save"):
+    click(page, action)
+    expect(page.locator("#editor")).to_be_hidden()
+
+
+def expect_keys(page, *names):
+    expect(page.locator("#keys button")).to_have_text(list(names))
+
+
+def expect_text(page, selector, text):
+    expect(page.locator(selector)).to_contain_text(text)
+
+
+def log_in(page, password):
+    page.fill("#password", password)
+    page.press("#password", "Enter")
+
+
+def test_failover_and_unreachable_node(page, new_cluster):
+    leader, follower, _ = new_cluster(3).start().leader_first()
+    page.goto(follower.url)
+    expect_text(page, "#health", "3 of 3 reachable")
+    row = page.locator("#members tr", has_text=f"node {leader.id}")
+    expect(row).to_contain_text("leader")
+
+    leader.kill()
+    expect(row).to_contain_text("unreachable", timeout=1000)
+    expect_text(page, "#members", "leader")
+    expect_text(page, "#events", re.compile(f"node [^{leader.id}] became leader"))
+    follower.call("SET", "survivor", 1)
+    expect_keys(page, "survivor")
+
+    follower.kill()
+    expect_text(page, "#offline", "This node is unreachable")
+    follower.start()
+    follower.wait_healthy()
+    expect(page.locator("#offline")).to_be_hidden()
+    expect_keys(page, "survivor")
+
+
+def test_editing_is_compare_and_swap_and_keeps_ttl(page, node):
+    page.goto(node.url)
+    click(page, "New key")
+    page.fill("#key", "config")
+    page.fill("#value", "first")
+    page.fill("#ttl", "600")
+    submit(page)
+    expect_text(page, "#keys", re.compile(r"10m 0s|9m \d+s"))
+    click(page, "config")
+    value = page.locator("#value")
+    expect(value).to_have_value("first")
+    node.call("SET", "config", "live", "KEEPTTL")
+    expect(value).to_have_value("live")
+
+    value.fill("draft")
+    node.call("SET", "config", "theirs", "KEEPTTL")
+    expect_text(page, "#editor-error", "Another client")
+    for action in ("Save", "Delete"):
+        with page.expect_response(lambda response: response.status == 412):
+            click(page, action)
+    expect(value).to_have_value("draft")
+    click(page, "Reload")
+    expect(value).to_have_value("theirs")
+    value.fill("merged")
+    submit(page)
+    assert node.call("GET", "config") == b"merged"
+    assert 500 < node.call("TTL", "config") <= 600
+
+    click(page, "config")
+    submit(page, "Delete")
+    expect_keys(page)
+
+
+def test_markup_and_binary_data_round_trip(page, node):
+    cases = {
+        "<script>": (b"<script>", b'</textarea><img src=x>{"revision":1}'),
+        r"\xff\x00\\": (b"\xff\0\\", bytes(range(256))),
+        "a/../b?c#% +": (b"a/../b?c#% +", b"one\r\ntwo"),
+        "é": ("é".encode(), "\ufeff日本\n".encode()),
+    }
+    node.pipeline(*(("SET", key, value, "EX", 600) for key, value in cases.values()))
+    assert "default-src 'none'" in page.goto(node.url).headers["content-security-policy"]
+    for label, (key, value) in cases.items():
+        click(page, label)
+        page.fill("#ttl", "0")
+        submit(page)
+        assert node.pipeline(("GET", key), ("TTL", key)) == [value, -1]
+    expect(page.locator("body script, dialog img")).to_have_count(0)
+    page.fill("#prefix", r"\xff")
+    expect_keys(page, r"\xff\x00\\")
+
+
+def test_large_revision_stays_exact(page, node):
+    revision = 2**53 + 1
+    item = {"key": "k", "type": "string", "size": 1, "value": "v", "revision": revision}
+    page.route(
+        re.compile(r"/kv\?"), lambda route: route.fulfill(json={"revision": 0, "items": [item]})
+    )
+    page.goto(node.url)
+    expect_text(page, "#keys", str(revision))
+    click(page, "k")
+    with page.expect_request(lambda request: request.method == "PUT") as put:
+        click(page, "Save")
+    assert put.value.headers["if-match"] == f'"{revision}"'
+
+
+def test_charts_paging_and_search_on_a_narrow_screen(page, node):
+    page.set_viewport_size({"width": 360, "height": 740})
+    page.goto(node.url)
+    expect_text(page, "#summary", "Term")
+    node.fill(51)
+    for chart in ("#throughput", "#latency"):
+        expect(page.locator(f"{chart} path").first).to_have_attribute("d", re.compile(r"^M\d"))
+    node.call("SET", "x" * 150, 1)
+    click(page, "Next")
+    expect_keys(page, "key:000050", "x" * 150)
+    assert page.locator("html").evaluate("root => root.scrollWidth") <= 360
+    page.fill("#prefix", "key:000007")
+    expect_keys(page, "key:000007")
+
+
+def test_forbidden_routes_leave_other_panels_working(page, node):
+    denied = {"error": {"code": "forbidden", "message": "no permission"}}
+    page.route(re.compile("/stats|/watch"), lambda route: route.fulfill(status=403, json=denied))
+    page.goto(node.url)
+    expect_text(page, "#stats-error", "Access denied")
+    expect_text(page, "#members", "leader")
+    expect_text(page, "#page", "No keys")
+    node.call("SET", "polled", 1)
+    expect_keys(page, "polled")
+
+
+def test_database_selector(page, node):
+    assert node.pipeline(("SET", "zero", 0), ("SELECT", 3), ("SET", "three", 3)) == ["OK"] * 3
+    page.goto(node.url)
+    expect_keys(page, "zero")
+    page.select_option("#database", "3")
+    expect_keys(page, "three")
+    click(page, "three")
+    submit(page, "Delete")
+    expect_keys(page)
+
+
+def test_collections_can_be_viewed_and_deleted(page, node):
+    node.call("HSET", "hash", "<b>", b"\xff")
+    node.call("RPUSH", "list", *range(101))
+    node.call("SADD", "set", "member")
+    node.call("ZADD", "zset", "1.5", "member")
+    node.call("XADD", "stream", "1-1", "field", "value")
+    page.goto(node.url)
+    cells = page.locator("#elements td")
+    for key, expected in {
+        "list": [str(number) for number in range(100)],
+        "set": ["member"],
+        "zset": ["member", "1.5"],
+        "stream": ["1-1", "field", "value"],
+    }.items():
+        click(page, key)
+        expect(cells).to_have_text(expected)
+        click(page, "Close")
+    click(page, "hash")
+    expect(cells).to_have_text(["<b>", r"\xff"])
+    expect(page.locator("#save")).to_be_hidden()
+    node.call("HSET", "hash", "<b>", "live")
+    expect(cells).to_have_text(["<b>", "live"])
+    submit(page, "Delete")
+    assert node.call("EXISTS", "hash") == 0
+
+
+def test_login_and_logout(page, node):
+    password = "pä:ss"
+    node.call("CONFIG", "SET", "requirepass", password)
+    page.goto(node.url)
+    log_in(page, "wrong")
+    expect_text(page, "#login-error", "Wrong user or password")
+    with page.expect_response(lambda response: "/watch" in response.url and response.ok):
+        log_in(page, password)
+    node.pipeline(("AUTH", password), ("SET", "secret", 1))
+    expect_keys(page, "secret")
+    click(page, "Log out")
+    expect(page.locator("#login")).to_be_visible()
+    expect_keys(page)
