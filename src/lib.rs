@@ -16,6 +16,8 @@ pub mod proto;
 
 pub mod kv;
 pub mod raft;
+#[doc(hidden)]
+pub mod tls;
 
 pub mod node;
 pub mod storage;

@@ -4,9 +4,12 @@
 #![deny(unsafe_code)]
 
 mod daemon;
+#[path = "../tools/common/generate.rs"]
+mod generate;
 
 use std::process::ExitCode;
 
+use clap::CommandFactory as _;
 use clap::Parser as _;
 use daemon::arguments::{Arguments, SnapshotSubcommands, Subcommands};
 use daemon::{recover_quorum, snapshot};
@@ -18,11 +21,15 @@ static ALLOCATOR: StorePages = StorePages;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    arguments.generate.run(Arguments::command());
     // Each segment of a log is open until all of them were read.
     daemon::run::raise_open_files(limits::SPARE_DESCRIPTORS);
     match &arguments.command {
         None => daemon::run::run(&arguments),
         Some(Subcommands::Check(node)) => daemon::check::check(node),
+        Some(Subcommands::Init(init)) => daemon::finish(daemon::init::run(init)),
+        Some(Subcommands::Cert(cert)) => daemon::finish(daemon::cert::run(cert)),
+        Some(Subcommands::Health(node)) => daemon::health::run(node),
         Some(Subcommands::Demo(demo)) => daemon::demo::demo(demo),
         Some(Subcommands::Snapshot { command }) => match command {
             SnapshotSubcommands::Restore(restore) => snapshot::restore::restore(restore),

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::command::encode_command;
@@ -42,6 +43,7 @@ const READ_BYTES: usize = 64 * 1024;
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
+    tls: Option<Box<rustls::ClientConnection>>,
     wire: Wire,
     frames: FrameDecoder,
     replies: ReplyDecoder,
@@ -61,6 +63,20 @@ impl Connection {
     /// Connects to `host:port`, and greets and is greeted where frames are spoken, all within
     /// `timeout` from when the name was looked up.
     pub fn open(endpoint: &str, wire: Wire, timeout: Duration) -> Result<Connection, LinkError> {
+        Connection::open_with(endpoint, wire, timeout, None)
+    }
+
+    pub(super) fn open_with(
+        endpoint: &str,
+        wire: Wire,
+        timeout: Duration,
+        tls: Option<&Arc<rustls::ClientConfig>>,
+    ) -> Result<Connection, LinkError> {
+        let session = |config| {
+            rustls::ClientConnection::new(Arc::clone(config), crate::tls::server_name(endpoint)?)
+                .map_err(io::Error::other)
+        };
+        let tls = tls.map(session).transpose().map_err(LinkError::Connect)?.map(Box::new);
         let mut error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         let addresses: Vec<_> = endpoint.to_socket_addrs().map_err(LinkError::Resolve)?.collect();
         let deadline = after(timeout);
@@ -68,17 +84,27 @@ impl Connection {
             // A host that is silent must not use up the time of those behind it.
             let share = remaining(deadline)? / (addresses.len() - place) as u32;
             match TcpStream::connect_timeout(address, share.max(Duration::from_millis(1))) {
-                Ok(stream) => return Connection::greet(stream, wire, deadline),
+                Ok(stream) => return Connection::greet(stream, tls, wire, deadline),
                 Err(failure) => error = failure,
             }
         }
         Err(LinkError::Connect(error))
     }
 
-    fn greet(stream: TcpStream, wire: Wire, deadline: Instant) -> Result<Connection, LinkError> {
+    fn greet(
+        mut stream: TcpStream,
+        mut tls: Option<Box<rustls::ClientConnection>>,
+        wire: Wire,
+        deadline: Instant,
+    ) -> Result<Connection, LinkError> {
         stream.set_nodelay(true).map_err(LinkError::Io)?;
+        while let Some(tls) = tls.as_mut().filter(|tls| tls.is_handshaking()) {
+            stream.set_read_timeout(Some(remaining(deadline)?)).map_err(LinkError::Io)?;
+            tls.complete_io(&mut stream).map(drop).or_else(retry_or_fail)?;
+        }
         let mut connection = Connection {
             stream,
+            tls,
             wire,
             frames: FrameDecoder::new(),
             replies: ReplyDecoder::new(),
@@ -148,6 +174,14 @@ impl Connection {
 
     /// Sends all that is queued. After an error an unknown part of it was sent.
     pub fn flush(&mut self, deadline: Instant) -> Result<(), LinkError> {
+        if let Some(tls) = &mut self.tls {
+            tls.set_buffer_limit(None);
+            tls.writer().write_all(&self.output).map_err(LinkError::Io)?;
+            self.output.clear();
+            while tls.wants_write() {
+                tls.write_tls(&mut self.output).map_err(LinkError::Io)?;
+            }
+        }
         let mut sent = 0;
         while sent < self.output.len() {
             self.stream.set_write_timeout(Some(remaining(deadline)?)).map_err(LinkError::Io)?;
@@ -205,6 +239,11 @@ impl Connection {
         loop {
             let unread = &self.input[self.input_used..];
             let mut rest = unread;
+            if let Some(reason) = unread.strip_prefix(b"-ERR this port requires TLS")
+                && reason.trim_ascii().is_empty()
+            {
+                return Err(LinkError::Connect(io::Error::other("this port requires TLS")));
+            }
             if let Some(frame) = self.frames.decode(&mut rest)? {
                 self.input_used += unread.len() - rest.len();
                 return match frame.kind {
@@ -231,7 +270,16 @@ impl Connection {
         loop {
             let wait = remaining(deadline).inspect_err(|_| self.input.clear())?;
             self.stream.set_read_timeout(Some(wait)).map_err(LinkError::Io)?;
-            match self.stream.read(&mut self.input) {
+            let read = match &mut self.tls {
+                Some(tls) => {
+                    rustls::Stream::new(&mut **tls, &mut self.stream).read(&mut self.input)
+                }
+                None => self.stream.read(&mut self.input),
+            };
+            match read {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    return Err(LinkError::Closed);
+                }
                 Ok(0) => return Err(LinkError::Closed),
                 Ok(count) => {
                     self.input.truncate(count);

@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use super::block::is_command;
-use super::connection::{Connection, is_endpoint};
+use super::connection::is_endpoint;
 use super::error::{ClientError, LinkError};
 use super::failover::{Client, Options, PAUSE_FIRST, PAUSE_LONGEST};
 use crate::limits;
@@ -115,7 +115,7 @@ impl Client {
     /// Connects to the endpoint at this place.
     fn open(&mut self, place: usize) -> Result<(), LinkError> {
         let Options { endpoints, wire, connect_timeout, .. } = &self.options;
-        let mut connection = Connection::open(&endpoints[place], *wire, *connect_timeout)?;
+        let mut connection = self.connector.open(&endpoints[place], *wire, *connect_timeout)?;
         // Session ids are revisions, so another cluster may have a session with the same id.
         // A restore skips revisions and is safe.
         let is_foreign = connection.lineage.is_bootstrapped()
@@ -144,7 +144,12 @@ impl Client {
     pub(super) fn note_database(&mut self, args: &[impl AsRef<[u8]>], is_done: bool) {
         if is_done && is_command(args, "SELECT") {
             let chosen = args.get(1).map(|database| database.as_ref().to_vec());
-            self.database = chosen.filter(|database| database != b"0");
+            self.database =
+                chosen.filter(|database| database != b"0" || self.connector.database > 0);
+        } else if is_done && is_command(args, "AUTH") {
+            // A session belongs to the user who opened it.
+            self.session = None;
+            self.connector.login = args.iter().map(|arg| arg.as_ref().to_vec()).collect();
         } else if is_done && is_command(args, "RESET") {
             self.database = None;
         }

@@ -88,6 +88,7 @@ pub struct Client {
     pub(super) current: usize,
     /// Where a node has sent this client: tried before the next one.
     pub(super) leader: Option<String>,
+    pub(super) connector: super::Connector,
 }
 
 /// What came of sending one command once.
@@ -116,6 +117,7 @@ impl Client {
             lacks_sessions: false,
             block: Block::default(),
             database: None,
+            connector: Default::default(),
             token: None,
             retries: 0,
             was_connected: false,

@@ -8,6 +8,7 @@
 //! first was surely not done: what it cannot know it returns as [`ClientError::InDoubt`].
 
 mod block;
+mod builder;
 mod command;
 mod connection;
 mod endpoints;
@@ -16,8 +17,11 @@ mod failover;
 mod pipeline;
 mod request;
 mod session;
+mod typed;
 
+pub use builder::{BuildError, Builder, Connector};
 pub use command::{encode_command, is_repeatable};
 pub use connection::{Connection, Wire, is_endpoint};
 pub use error::{ClientError, Doubt, ErrorReply, LinkError};
 pub use failover::{Client, Options};
+pub use typed::{Change, Watch};

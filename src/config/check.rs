@@ -28,21 +28,37 @@ struct Checker<'a> {
 }
 
 /// The settings that `text` and the command line give.
-pub(super) fn settings(text: &str, overrides: &Overrides) -> Result<Settings, Mistake> {
+pub(super) fn settings(
+    text: &str,
+    overrides: &Overrides,
+    sources: &super::Sources,
+) -> Result<Settings, Mistake> {
     const HEARTBEAT: &str = "raft.heartbeat_ms";
     const ELECTION: &str = "raft.election_timeout_ms";
-    let file = file::parse(text)?;
+    let mut file = file::parse(text)?;
     let known: Vec<_> = settings::keys().map(|key| key.name).collect();
     let mut values = file::values(text, &known)?;
     let timing_span = values.get(HEARTBEAT).or(values.get(ELECTION)).map(file::Value::span);
-    let mut settings = Settings::from(topology(text, &file, overrides)?);
-    settings.is_standalone = file.cluster.node.is_empty();
+    let mut settings = Settings::from(topology("", &File::default(), &Overrides::default())?);
+
     for key in settings::keys() {
         if let Some(value) = values.remove(key.name) {
             let span = value.span();
             (key.assign)(&mut settings, value)
                 .map_err(|problem| Mistake::at(text, Some(span), key.name, &problem))?;
         }
+        if let Some((source, value)) = sources.get(key.name) {
+            key.assign_text(&mut settings, value).map_err(|problem| missing(source, &problem))?;
+        }
+    }
+    let mut overrides = overrides.clone();
+    sources.apply_topology(&mut file, &mut overrides, &settings)?;
+    let Config { id, data_dir, join, cluster, listen, .. } = topology(text, &file, &overrides)?;
+    (settings.id, settings.data_dir, settings.join) = (id, data_dir, join);
+    (settings.cluster.nodes, settings.listen) = (cluster.nodes, listen);
+    settings.is_standalone = file.cluster.node.is_empty();
+    if let Some(key) = settings.tls.missing_key() {
+        return Err(missing(key, "is missing, and the other [tls] keys need it"));
     }
     let heartbeat = settings.raft.heartbeat.as_millis();
     let lowest = settings.raft.election_timeout.0.as_millis();

@@ -132,10 +132,54 @@ impl Value<'_> {
         self.parse::<Number>()?.within(range)
     }
 
+    /// A number of bytes, or a string with a unit. As in Redis, `mb` is 2^20 and `m` is 10^6.
+    pub fn bytes(self, range: RangeInclusive<u64>) -> Result<u64, String> {
+        let DeValue::String(text) = self.0.get_ref() else { return self.number(range) };
+        let plain =
+            text.to_lowercase().replace([' ', '_'], "").replace("ib", "b").replace('i', "b");
+        let (number, unit) = plain.split_at(plain.find(char::is_alphabetic).unwrap_or(plain.len()));
+        let parts = number
+            .parse::<f64>()
+            .ok()
+            .filter(|number| *number >= 0.0)
+            .zip(super::settings::memory_bytes(format!("1{unit}").as_bytes()));
+        let (number, unit) = parts
+            .ok_or_else(|| format!("is {text:?}, expected bytes or a size such as \"512mb\""))?;
+        Number((number * unit as f64) as u64).within(range)
+    }
+
+    /// A number of milliseconds, or a string with a unit.
+    pub fn millis(self, range: RangeInclusive<u64>) -> Result<u64, String> {
+        let DeValue::String(text) = self.0.get_ref() else { return self.number(range) };
+        let duration = humantime::parse_duration(text)
+            .ok()
+            .filter(|duration| duration.subsec_nanos() % 1_000_000 == 0);
+        let millis = text.parse().ok().or_else(|| duration?.as_millis().try_into().ok());
+        Number(millis.ok_or_else(|| {
+            format!("is {text:?}, expected milliseconds or a duration such as \"5s\"")
+        })?)
+        .within(range)
+    }
+
+    pub fn millis_pair(self) -> Result<Pair, String> {
+        match self.0.get_ref().as_array().map(|items| &items[..]) {
+            Some([low, high]) => Ok(Pair(
+                Value(low.clone()).millis(0..=u64::MAX)?,
+                Value(high.clone()).millis(0..=u64::MAX)?,
+            )),
+            _ => self.parse(),
+        }
+    }
+
     /// One of the named `choices`.
     pub fn choice<T: Copy>(self, choices: &[(&str, T)]) -> Result<T, String> {
-        let given: String = self.parse()?;
-        if let Some((_, value)) = choices.iter().find(|(name, _)| *name == given) {
+        let is_switch = choices.iter().any(|(name, _)| *name == "require");
+        let given: String = match self.0.get_ref() {
+            DeValue::Boolean(on) if is_switch => if *on { "require" } else { "off" }.to_owned(),
+            _ => self.parse()?,
+        };
+        if let Some((_, value)) = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(&given))
+        {
             return Ok(*value);
         }
         let mut names: Vec<_> = choices.iter().map(|(name, _)| format!("{name:?}")).collect();

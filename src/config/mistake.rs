@@ -22,7 +22,9 @@ impl Mistake {
     /// A mistake at the bytes `span` of `text`.
     pub(super) fn at(text: &str, span: Option<Range<usize>>, key: &str, problem: &str) -> Mistake {
         Mistake {
-            line: span.map(|span| line_of(text, span.start)),
+            line: span
+                .filter(|span| span.start != usize::MAX)
+                .map(|span| line_of(text, span.start)),
             key: key.to_owned(),
             problem: one_line(problem),
         }

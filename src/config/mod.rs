@@ -9,7 +9,9 @@ mod check;
 mod file;
 mod mistake;
 mod notify;
+mod security;
 pub(crate) mod settings;
+mod sources;
 mod values;
 
 use std::path::PathBuf;
@@ -17,7 +19,10 @@ use std::path::PathBuf;
 pub use address::advertised_problem as address_problem;
 pub use mistake::Mistake;
 pub use notify::NotifyFlags;
+pub(crate) use security::{AuthSettings, ClientCertificates, PasswordHash, TlsMode, TlsSettings};
 pub use settings::Settings;
+#[doc(hidden)]
+pub use sources::Sources;
 pub use values::{
     ClientConfig, ClusterConfig, Config, LimitsConfig, ListenConfig, LogConfig, NodeConfig,
     RaftConfig, Readmit, Redirect, StorageConfig, SyncMode,

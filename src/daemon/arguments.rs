@@ -28,12 +28,15 @@ pub struct Arguments {
 
     #[command(subcommand)]
     pub command: Option<Subcommands>,
+
+    #[command(flatten)]
+    pub generate: crate::generate::GenerateArguments,
 }
 
-#[derive(Args, Debug, Clone)]
+#[derive(Args, Debug, Clone, Default)]
 pub struct NodeArguments {
     /// The node's configuration; it is the same on all nodes but for `id` and `data_dir`
-    #[arg(short, long, value_name = "FILE")]
+    #[arg(short, long, value_name = "FILE", env = "RAFTKV_CONFIG")]
     pub config: Option<PathBuf>,
 
     /// Which of the listed nodes this is; beats the file's `id`
@@ -48,6 +51,14 @@ pub struct NodeArguments {
     /// FILE's nodes only this one counts. It waits until it is added: RAFT ADD, to any member
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub join: Vec<String>,
+
+    /// The members, each as [ID=]HOST[:PEER_PORT:CLIENT_PORT[:HTTP_PORT]]
+    #[arg(long, value_name = "HOST,...")]
+    pub members: Option<String>,
+
+    /// Any setting, such as listen.client=:7101; overrides RAFTKV_LISTEN_CLIENT and the file
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    pub settings: Vec<String>,
 }
 
 impl NodeArguments {
@@ -69,6 +80,12 @@ pub enum Subcommands {
 
     /// Print what a configuration would run, and run nothing; exit code 2 if it has a mistake
     Check(NodeArguments),
+    /// Write a commented configuration for each of a list of hosts
+    Init(super::init::InitArguments),
+    /// Create a CA, and certificates for the configured members and for clients
+    Cert(super::cert::CertArguments),
+    /// Exit with 0 if the configured node on this machine can serve a write
+    Health(NodeArguments),
 
     /// Look into a backup, or make a data directory of one
     ///
@@ -123,7 +140,7 @@ pub struct RestoreArguments {
 
     /// Form one cluster of all nodes in the configuration. The node with the lowest id gets the data,
     /// and the others copy it when they start; the same command is safe on every node
-    #[arg(long, requires = "config")]
+    #[arg(long)]
     pub cluster: bool,
 
     #[command(flatten)]
@@ -187,4 +204,8 @@ pub struct DemoArguments {
     /// holds]
     #[arg(long, value_name = "PORT")]
     pub base_port: Option<u16>,
+
+    /// Use TLS on all ports and require a password
+    #[arg(long)]
+    pub secure: bool,
 }

@@ -8,11 +8,11 @@ use std::process::ExitCode;
 use raftkv::config::{Config, Settings, SyncMode};
 
 use super::arguments::NodeArguments;
-use super::{USAGE, configuration, fail, journal};
+use super::{USAGE, fail, journal};
 
 /// Checks and prints; 0 or 2.
 pub fn check(arguments: &NodeArguments) -> ExitCode {
-    let config = configuration(arguments.config.as_deref(), &arguments.overrides());
+    let config = arguments.load();
     match config.and_then(|config| journal::check(&config).map(|()| config)) {
         Ok(config) => {
             print!("{}", describe(&config));
@@ -34,6 +34,12 @@ fn describe(config: &Settings) -> String {
     line("data", config.data_dir.display().to_string());
     line("clients", format!("{client} ({client_key})"));
     line("peers", format!("{peer} ({peer_key})"));
+    if let Some(http) = config.http_listen() {
+        line("http", http.to_owned());
+    }
+    if !config.join.is_empty() {
+        line("join", config.join.join(", "));
+    }
     line(
         "election",
         format!(

@@ -26,6 +26,7 @@ pub fn start(config: &Settings) -> Result<(), String> {
     let is_moved = Arc::new(AtomicBool::new(false));
     let target = match &config.log.file {
         None => Target::Stderr,
+        Some(path) if ["stdout", "-"].map(Path::new).contains(&path.as_path()) => Target::Stdout,
         Some(path) => {
             let file = open(path).map_err(|error| refused(path, &error))?;
             signal_hook::flag::register(SIGHUP, is_moved.clone())
@@ -91,6 +92,7 @@ fn refused(path: &Path, error: &io::Error) -> String {
 }
 
 enum Target {
+    Stdout,
     Stderr,
     File { path: PathBuf, file: File },
 }
@@ -152,6 +154,7 @@ impl Write for Lines {
             self.follow();
             // A log that cannot be written must not end a node that serves: the line is lost.
             let _lost = match &mut self.target {
+                Target::Stdout => io::stdout().write_all(&self.line),
                 Target::Stderr => io::stderr().write_all(&self.line),
                 Target::File { file, .. } => file.write_all(&self.line),
             };

@@ -4,8 +4,12 @@
 //! node itself is in the library.
 
 pub mod arguments;
+pub mod cert;
 pub mod check;
+mod configuration;
 pub mod demo;
+pub mod health;
+pub mod init;
 pub mod inspect;
 mod journal;
 mod log_queue;
@@ -15,10 +19,12 @@ pub mod recover_quorum;
 pub mod run;
 pub mod snapshot;
 
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use raftkv::config::{Config, Overrides, Settings};
+use raftkv::config::Config;
 use raftkv::storage;
 
 /// A runtime fault: a lock held, corruption, a disk error, a failed assertion.
@@ -32,17 +38,16 @@ pub fn fail(code: u8, problem: &str) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// The configuration that a file, or none, and the command line give together.
-///
-/// # Errors
-/// One line for the operator.
-pub fn configuration(file: Option<&Path>, overrides: &Overrides) -> Result<Settings, String> {
-    let Some(file) = file else {
-        return Settings::parse("", overrides).map_err(|mistake| mistake.to_string());
-    };
-    let named = |problem: &dyn std::fmt::Display| format!("{}: {problem}", file.display());
-    let text = std::fs::read_to_string(file).map_err(|error| named(&error))?;
-    Settings::parse(&text, overrides).map_err(|mistake| named(&mistake))
+/// The exit code of a subcommand that writes files.
+pub fn finish(result: Result<(), String>) -> ExitCode {
+    result.map_or_else(|problem| fail(USAGE, &problem), |()| ExitCode::SUCCESS)
+}
+
+/// Creates a file that must not exist yet.
+fn create_file(path: &Path, contents: &str, mode: u32) -> Result<(), String> {
+    let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    file.and_then(|mut file| file.write_all(contents.as_bytes()))
+        .map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Which data directory, and as whose. It may be a link, as systemd makes them for a service's state;

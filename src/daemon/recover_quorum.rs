@@ -28,7 +28,7 @@ use super::arguments::RecoverArguments;
 use super::progress::Progress;
 use super::snapshot::each_piece;
 use super::snapshot::restore::{new_cluster, new_lineage};
-use super::{FAULT, USAGE, configuration, fail, storage_options};
+use super::{FAULT, USAGE, fail, storage_options};
 
 /// Why it ends without having changed anything.
 enum Problem {
@@ -47,8 +47,7 @@ pub fn recover_quorum(arguments: &RecoverArguments) -> ExitCode {
     if !arguments.node.join.is_empty() {
         return fail(USAGE, "what is left is a cluster of its own: it joins none (--join)");
     }
-    let overrides = arguments.node.overrides();
-    let config = match configuration(arguments.node.config.as_deref(), &overrides) {
+    let config = match arguments.node.parse() {
         Ok(config) => config,
         Err(problem) => return fail(USAGE, &problem),
     };

@@ -3,6 +3,7 @@
 //! Called by `main`. The only place that draws a random seed and that says how a failed assertion
 //! ends the process: it prints and exits, so that nothing is acknowledged after it.
 
+use std::net::ToSocketAddrs as _;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,10 +11,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 
 use log::{info, warn};
-use raftkv::config::{Config, Settings};
-use raftkv::event_loop::{Clock, Ended, Listeners, LoopError, Server};
+use raftkv::config::Settings;
+use raftkv::event_loop::{Ended, LoopError, Server};
 use raftkv::limits;
-use raftkv::node::Node;
 use raftkv::storage::{Storage, StorageError, allocator};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
@@ -24,12 +24,11 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_shutdown;
 
 use super::arguments::{Arguments, NodeArguments};
-use super::{FAULT, USAGE, configuration, fail, journal, log_queue, storage_options};
+use super::{FAULT, USAGE, fail, journal, log_queue, storage_options};
 
 /// Runs a node until it is asked to end.
 pub fn run(arguments: &Arguments) -> ExitCode {
-    let overrides = arguments.node.overrides();
-    let mut config = match configuration(arguments.node.config.as_deref(), &overrides) {
+    let mut config = match arguments.node.load() {
         Ok(config) => config,
         Err(problem) => return fail(USAGE, &problem),
     };
@@ -96,12 +95,18 @@ fn serve(
     }
 
     let seed = SysRng.try_next_u64().map_err(|error| format!("no randomness: {error}"))?;
+    wait_for_own_names(config);
     let server = Server::open(config, &storage_options(config), seed);
+    // Ready means listening. Waiting for a quorum would block the first node of a cluster.
+    if server.is_ok()
+        && let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready])
+    {
+        warn!("cannot notify systemd: {error}");
+    }
     // From here on the loop hears them.
     ends_at_once.store(false, Ordering::Relaxed);
     let arguments = arguments.clone();
-    let loader =
-        Box::new(move || configuration(arguments.config.as_deref(), &arguments.overrides()));
+    let loader = Box::new(move || arguments.load());
     let ended = server.and_then(|server| {
         server.with_loader(loader).with_dropped_log_lines(log_queue::dropped_lines).run()
     });
@@ -112,6 +117,19 @@ fn serve(
         info!("stopped");
     }
     Ok(ended)
+}
+
+/// A container's DNS record can appear after its process has started.
+fn wait_for_own_names(config: &Settings) {
+    for (address, key) in [config.peer_listen(), config.client_listen()] {
+        for attempt in 0_u64.. {
+            let Err(error) = address.to_socket_addrs() else { break };
+            if attempt % 60 == 0 {
+                warn!("{key}: cannot resolve {address}: {error}; retrying");
+            }
+            thread::sleep(std::time::Duration::from_millis(500));
+        }
+    }
 }
 
 /// Closes the storage, or ends the process where the disk doesn't let it: as if it had been killed.

@@ -173,8 +173,11 @@ impl StateMachine {
             true => Vec::new(),
             false => self.gateways.rows(),
         };
-        let record =
-            ClusterRecord { identity: self.identity, wall_offset_ms: self.store.wall_offset_ms };
+        let record = ClusterRecord {
+            identity: self.identity,
+            wall_offset_ms: self.store.wall_offset_ms,
+            has_users: !self.store.users().is_empty(),
+        };
         let header = SnapshotHeader {
             cluster,
             id,

@@ -3,6 +3,7 @@
 //! From the bottom up: `engine` stores records, `state` is the replicated state, `commands` read
 //! and change it, and [`machine`] applies log entries.
 
+pub(crate) mod acl;
 pub(crate) mod commands;
 mod compat;
 pub(crate) mod engine;

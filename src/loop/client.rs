@@ -5,20 +5,20 @@
 
 use std::borrow::Cow;
 use std::io::{ErrorKind, Read};
-use std::net::Shutdown;
 use std::time::Duration;
 
-use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 
 use super::backlog::Backlog;
 use super::output::{Flushed, Output, Spares};
+use super::security::Refusals;
 use crate::driver::conversation::{Conversation, Flow, Inbox};
 use crate::driver::http::Session;
 use crate::limits;
 use crate::proto::http::Invalid;
 use crate::proto::reply::{Protocol, Reply};
 use crate::sys::sockets;
+use crate::tls::Transport;
 use crate::types::{ClientId, Instant};
 
 const OVER_BUDGET: &str =
@@ -31,6 +31,13 @@ const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const HTTP_TIMED_OUT: Invalid =
     Invalid(408, "timeout", "the headers must arrive within 10 s and the body within 30 s");
+
+/// The limits before a connection has authenticated.
+const UNTRUSTED_BYTES: usize = 64 * 1024;
+const UNTRUSTED_READ_BYTES: usize = 8 * 1024;
+const UNTRUSTED_TIMEOUT: Duration = Duration::from_secs(10);
+const TOO_MUCH_UNTRUSTED: Invalid =
+    Invalid(401, "unauthorized", "an unauthenticated connection may buffer at most 64 KiB");
 static REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
     "ERR reply dropped: more than 64 MiB of replies are unread; the command was executed",
 ));
@@ -57,7 +64,7 @@ pub(super) enum Phase {
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) id: ClientId,
-    stream: TcpStream,
+    stream: Transport,
     conversation: Conversation,
     output: Output,
     backlog: Backlog,
@@ -90,6 +97,8 @@ pub(super) struct Client {
     last_active: Instant,
     /// When it is closed whatever happens.
     deadline: Instant,
+    /// Since when the connection has lacked a handshake or a login.
+    untrusted_since: Option<Instant>,
 }
 
 /// What all connections share during a turn.
@@ -104,12 +113,15 @@ pub(super) struct Shared {
     pub(super) violations: u64,
     /// Whether somebody still says something to whom our side is closed.
     pub(super) has_discarded: bool,
+    pub(super) refusals: Refusals,
+    /// Clients that have closed their side while a reply is outstanding.
+    pub(super) half_closed: Vec<ClientId>,
 }
 
 impl Client {
     pub(super) fn new(
         id: ClientId,
-        stream: TcpStream,
+        stream: Transport,
         conversation: Conversation,
         now: Instant,
     ) -> Client {
@@ -134,6 +146,7 @@ impl Client {
             pushed_bytes: 0,
             is_behind: false,
             last_active: now,
+            untrusted_since: None,
             deadline: Instant::NEVER,
         }
     }
@@ -142,9 +155,18 @@ impl Client {
         self.phase
     }
 
+    pub(super) fn is_handshaking(&self) -> bool {
+        self.stream.is_handshaking()
+    }
+
+    pub(super) fn set_authenticated(&mut self, is_authenticated: bool, now: Instant) {
+        let is_trusted = is_authenticated && !self.stream.awaits_handshake();
+        self.untrusted_since = (!is_trusted).then(|| self.untrusted_since.unwrap_or(now));
+    }
+
     /// Whether no reply waits for the socket.
     pub(super) fn is_flushed(&self) -> bool {
-        self.output.pending_bytes() == 0
+        self.output.pending_bytes() == 0 && !self.stream.wants_write()
     }
 
     /// Whether `read_query` has anything to do.
@@ -168,7 +190,11 @@ impl Client {
     }
 
     fn may_execute(&self) -> bool {
-        !self.is_paused() && self.conversation.has_room()
+        // The outstanding command may be the login, which lifts the limits.
+        let may_log_in = self.untrusted_since.is_some()
+            && self.conversation.awaited() > 0
+            && self.conversation.held_bytes() > UNTRUSTED_READ_BYTES;
+        !self.is_paused() && self.conversation.has_room() && !may_log_in
     }
 
     /// The bytes that count towards the budget. A backlog that is being discarded does not.
@@ -243,7 +269,7 @@ impl Client {
             Phase::Closing => true,
             Phase::Lingering | Phase::Gone => return false,
         };
-        !self.waits_writable && (ends || self.output.pending_bytes() > 0)
+        !self.waits_writable && (ends || !self.is_flushed())
     }
 
     /// Reads what is there, within the budget of a turn.
@@ -254,7 +280,11 @@ impl Client {
         inbox: &mut Inbox<'_>,
         shared: &mut Shared,
     ) {
-        let mut budget = limits::READ_BUDGET_BYTES;
+        let is_trusted = self.untrusted_since.is_none();
+        if !is_trusted && self.phase == Phase::Open && self.buffered_bytes() > UNTRUSTED_BYTES {
+            self.abort(TOO_MUCH_UNTRUSTED, now, shared);
+        }
+        let mut budget = if is_trusted { limits::READ_BUDGET_BYTES } else { UNTRUSTED_READ_BYTES };
         while budget > 0 && self.wants_read() {
             if let Some(cost) = self.work_off_backlog(now, inbox, shared) {
                 budget = budget.saturating_sub(cost);
@@ -265,6 +295,9 @@ impl Client {
                 Ok(0) => {
                     self.readable = false;
                     self.read_ended = true;
+                    if self.conversation.awaited() > 0 {
+                        shared.half_closed.push(self.id);
+                    }
                     match self.phase {
                         Phase::Lingering => self.phase = Phase::Gone,
                         _ if self.has_backlog() => {}
@@ -290,6 +323,19 @@ impl Client {
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.readable = false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::InvalidData => {
+                    shared.violations += 1;
+                    shared.refusals.log(now, self.stream.socket.peer_addr().ok(), &error);
+                    if self.stream.is_plain() {
+                        self.abort(
+                            Invalid(400, "tls_required", "this port requires TLS"),
+                            now,
+                            shared,
+                        )
+                    } else {
+                        self.cut_off()
+                    }
+                }
                 Err(_) => self.phase = Phase::Gone,
             }
         }
@@ -336,7 +382,7 @@ impl Client {
     fn finish_reading(&mut self) {
         self.phase = Phase::Finishing;
         if self.conversation.awaited() > 0 {
-            sockets::watch_closely(&self.stream);
+            sockets::watch_closely(&self.stream.socket);
         }
     }
 
@@ -467,7 +513,7 @@ impl Client {
                 true => Interest::READABLE | Interest::WRITABLE,
                 false => Interest::READABLE,
             };
-            if registry.reregister(&mut self.stream, token, interest).is_err() {
+            if registry.reregister(&mut self.stream.socket, token, interest).is_err() {
                 self.phase = Phase::Gone;
                 return;
             }
@@ -487,7 +533,7 @@ impl Client {
         if self.phase == Phase::Open || owed {
             return;
         }
-        if self.read_ended || self.stream.shutdown(Shutdown::Write).is_err() {
+        if self.stream.close_write().is_err() || self.read_ended {
             self.phase = Phase::Gone;
             return;
         }
@@ -497,7 +543,15 @@ impl Client {
 
     /// Whether its time is up: a deadline has passed.
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
+        // An HTTP connection has no login: each request brings its own.
+        let is_http = self.conversation.http().is_some();
+        let untrusted = self
+            .untrusted_since
+            .map(|since| if is_http { since.max(self.last_active) } else { since });
         self.deadline <= now
+            || untrusted.is_some_and(|since| {
+                self.phase == Phase::Open && now.since(since) >= UNTRUSTED_TIMEOUT
+            })
     }
 
     /// Whether it has said nothing for so long, with nothing owed to it. After zero nobody idles.

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::io::Write;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mio::event::Event;
@@ -15,6 +16,7 @@ use slab::Slab;
 
 use super::client::{Client, Phase, Shared};
 use super::listener::Port;
+use super::security::HANDSHAKES_PER_TURN;
 use crate::config::Config;
 use crate::driver::conversation::{Conversation, Inbox};
 use crate::driver::http::Policy;
@@ -24,6 +26,7 @@ use crate::proto::hello::Hello;
 use crate::proto::http::Invalid;
 use crate::proto::reply::{Protocol, Reply};
 use crate::sys::sockets;
+use crate::tls::{NodeTls, Transport};
 use crate::types::{ClientId, Instant, Lineage};
 
 /// What Redis says to one client too many.
@@ -64,6 +67,7 @@ pub(super) struct Clients {
     sweep_at: Instant,
     sweep_from: usize,
     pub(super) policy: Policy,
+    pub(super) tls: Option<Arc<NodeTls>>,
 }
 
 /// Since the process began.
@@ -90,6 +94,7 @@ impl Clients {
             idle_timeout: config.client.idle_timeout,
             host,
             accepted: 0,
+            tls: None,
             policy: Policy::default(),
             buffered_bytes: 0,
             budget_bytes: limits::CLIENT_BUFFERS_BYTES,
@@ -176,6 +181,13 @@ impl Clients {
             slot: u32::try_from(slot).expect("max_clients is far below 2^32"),
             generation: self.accepted as u32,
         };
+        let tls = self.tls.as_ref().map(|tls| {
+            (
+                &tls.for_clients,
+                if port == Port::Http { tls.settings.http } else { tls.settings.client },
+            )
+        });
+        let stream = Transport::accepted(stream, tls);
         let inserted = self.slots.insert(Client::new(id, stream, conversation, now));
         assert_eq!(inserted, slot);
         self.settle(id);
@@ -231,6 +243,10 @@ impl Clients {
         self.behind.drain(..).for_each(|(id, is_behind)| tell(id, is_behind));
     }
 
+    pub(super) fn take_half_closed(&mut self) -> Vec<ClientId> {
+        std::mem::take(&mut self.shared.half_closed)
+    }
+
     /// Reads each connection that has bytes once, until the turn's commands are enough. Who was not
     /// read is the first in the next turn.
     pub(super) fn read_queries(
@@ -238,7 +254,9 @@ impl Clients {
         now: Instant,
         scratch: &mut [u8],
         requests: &mut Requests,
+        is_authenticated: impl Fn(ClientId) -> bool,
     ) {
+        let mut handshakes = 0;
         let before = self.shared.input_bytes;
         for _ in 0..self.ready.len() {
             // Also parts of commands take their time.
@@ -252,6 +270,14 @@ impl Clients {
             let Some(client) = lookup(&mut self.slots, id) else {
                 continue;
             };
+            if client.is_handshaking() {
+                handshakes += 1;
+                if handshakes > HANDSHAKES_PER_TURN {
+                    self.ready.push_back(id);
+                    continue;
+                }
+            }
+            client.set_authenticated(!self.policy.requires_auth || is_authenticated(id), now);
             client.in_ready = false;
             let mut inbox = Inbox {
                 client: id,
@@ -381,7 +407,12 @@ impl Clients {
 
     /// Looks for connections whose time is up, at some of them each time. Who listens, as `listens`
     /// says, is never idle: it has no reason to say anything.
-    pub(super) fn sweep(&mut self, now: Instant, listens: impl Fn(ClientId) -> bool) {
+    pub(super) fn sweep(
+        &mut self,
+        now: Instant,
+        listens: impl Fn(ClientId) -> bool,
+        is_authenticated: impl Fn(ClientId) -> bool,
+    ) {
         if self.slots.is_empty() || now < self.sweep_at {
             return;
         }
@@ -392,6 +423,7 @@ impl Clients {
                 continue;
             };
             let id = client.id;
+            client.set_authenticated(!self.policy.requires_auth || is_authenticated(id), now);
             if client.is_overdue(now) || client.idles(now, self.idle_timeout) && !listens(id) {
                 client.time_out(now, &mut self.shared);
                 self.settle(id);

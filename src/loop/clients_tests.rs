@@ -71,7 +71,7 @@ impl Bench {
             for event in &self.events {
                 self.clients.on_event(event.token().0 - FIRST_TOKEN, event);
             }
-            self.clients.read_queries(self.now, &mut self.scratch, &mut requests);
+            self.clients.read_queries(self.now, &mut self.scratch, &mut requests, |_| true);
             if count > 0 && requests.len() >= count {
                 break;
             }
@@ -204,7 +204,7 @@ fn closing_client_has_time_for_as_long_as_it_reads() {
         bench.commands(0);
         bench.flush();
         bench.now = bench.now.after(Duration::from_secs(1));
-        bench.clients.sweep(bench.now, |_| false);
+        bench.clients.sweep(bench.now, |_| false, |_| true);
         bench.gone();
     }
 
@@ -218,7 +218,7 @@ fn closing_client_has_time_for_as_long_as_it_reads() {
     bench.flush();
     bench.gone();
     bench.now = bench.now.after(limits::CLIENT_CLOSE_TIMEOUT);
-    bench.clients.sweep(bench.now, |_| false);
+    bench.clients.sweep(bench.now, |_| false, |_| true);
     assert_eq!(bench.gone(), [id]);
 }
 
@@ -238,20 +238,20 @@ fn idle_clients_are_closed_and_dripping_bytes_are_idleness() {
     busy.write_all(b"PING\r\n").unwrap();
     assert_eq!(bench.commands(0).len(), 1);
     bench.answer(busy_id.unwrap(), Reply::Simple("PONG"));
-    bench.clients.sweep(bench.now, |_| false);
+    bench.clients.sweep(bench.now, |_| false, |_| true);
     assert_eq!(bench.gone(), []);
 
     // 2. At the limit: who sent no whole command goes; who waits for its answer stays.
     bench.now = Instant(1).after(idle);
-    bench.clients.sweep(bench.now, |_| false);
+    bench.clients.sweep(bench.now, |_| false, |_| true);
     assert_eq!(bench.gone(), [dripping_id.unwrap()]);
 
     // 3. Who listens has no reason to say anything.
     bench.now = Instant(1).after(3 * idle);
-    bench.clients.sweep(bench.now, |id| Some(id) == busy_id);
+    bench.clients.sweep(bench.now, |id| Some(id) == busy_id, |_| true);
     assert_eq!(bench.gone(), []);
     bench.now = bench.now.after(limits::SWEEP_INTERVAL);
-    bench.clients.sweep(bench.now, |_| false);
+    bench.clients.sweep(bench.now, |_| false, |_| true);
     assert_eq!(bench.gone(), [busy_id.unwrap()]);
 }
 

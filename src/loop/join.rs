@@ -12,6 +12,7 @@ use super::Peers;
 use crate::event_loop::peer::{Fault, PeerConnection};
 use crate::limits;
 use crate::sys::sockets;
+use crate::tls::Transport;
 use crate::types::Instant;
 
 /// An address that is asked.
@@ -64,7 +65,10 @@ impl Peers {
             let token = Token(self.first_token + slot);
             let connection = TcpStream::connect(address).and_then(|stream| {
                 sockets::tune_peer(&stream);
-                let mut connection = PeerConnection::to_anyone(stream, now);
+                let mut connection = PeerConnection::to_anyone(
+                    Transport::dialled(stream, super::connector(&self.tls), &ask.name)?,
+                    now,
+                );
                 connection.register(registry, token)?;
                 Ok(connection)
             });

@@ -14,6 +14,7 @@ mod output;
 mod peer;
 mod peers;
 mod reload;
+mod security;
 mod snapshots;
 mod turn;
 
@@ -164,6 +165,8 @@ pub struct Server {
     stops_on_hangup: bool,
     loader: Option<reload::Loader>,
     exporter: Option<otlp::Exporter>,
+    certificates_stamp: security::Stamp,
+    bootstrap_problem: Option<String>,
 }
 
 /// Who leads, as far as the log lines tell.
@@ -252,12 +255,15 @@ impl Server {
             is_old_copy: false,
             stops_on_hangup,
             loader: None,
+            bootstrap_problem: None,
+            certificates_stamp: Default::default(),
             exporter: None,
         };
         // A vote can be requested before the first tick, and must carry the wall clock.
         server.observe_wall();
         server.log_start();
         server.apply_settings();
+        server.secure().map_err(|problem| LoopError::Poll(io::Error::other(problem)))?;
         Ok(server)
     }
 
@@ -370,5 +376,15 @@ impl Server {
             false => log::info!("the disk goes on"),
         }
         self.disk_is_stalled = is_stalled;
+    }
+
+    fn log_bootstrap(&mut self) {
+        let problem = self.node.raft().bootstrap_problem();
+        if problem != self.bootstrap_problem
+            && let Some(problem) = &problem
+        {
+            log::info!("{problem}");
+        }
+        self.bootstrap_problem = problem;
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct Exporter {
 
 impl Exporter {
     /// `None` if tracing is off. The thread exits when the exporter is dropped.
-    pub fn start(settings: &Settings) -> Option<Exporter> {
+    pub fn start(settings: &Settings, dropped: u64) -> Option<Exporter> {
         let base = settings.trace_endpoint.as_ref()?.trim_end_matches('/');
         let url = format!("{}/v1/traces", base.trim_end_matches("/v1/traces"));
         let resource = [
@@ -31,7 +31,7 @@ impl Exporter {
             ("service.instance.id", settings.id.to_string()),
         ];
         let (queue, traces) = mpsc::sync_channel(QUEUED_TRACES);
-        let exporter = Exporter { queue, dropped: Arc::default() };
+        let exporter = Exporter { queue, dropped: Arc::new(dropped.into()) };
         let dropped = Arc::clone(&exporter.dropped);
         let thread = std::thread::Builder::new()
             .name("tracing".to_owned())

@@ -93,7 +93,10 @@ impl Output {
             }
         }
         self.discard(spares);
-        Ok(Flushed::All)
+        match socket.flush() {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Flushed::Partly),
+            flushed => flushed.map(|()| Flushed::All),
+        }
     }
 
     /// Forgets everything and gives the buffer back.

@@ -7,7 +7,6 @@ use std::fmt;
 use std::io::{self, ErrorKind, Read};
 use std::net::SocketAddr;
 
-use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 
 use super::output::{Flushed, Output, Spares};
@@ -17,6 +16,7 @@ use crate::proto::frame::{FrameKind, PREFACE, encode_frame};
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::message::Packet;
 use crate::proto::peer_message;
+use crate::tls::Transport;
 use crate::types::{Instant, ServerId};
 
 /// How far a connection is.
@@ -33,7 +33,7 @@ pub(super) enum Stage {
 /// One connection between servers.
 #[derive(Debug)]
 pub(super) struct PeerConnection {
-    stream: TcpStream,
+    pub(super) stream: Transport,
     pub(super) stage: Stage,
     /// Whom we dialled, or who said hello; unknown on an accepted connection before that.
     pub(super) peer: Option<ServerId>,
@@ -108,17 +108,17 @@ impl fmt::Display for Fault {
 
 impl PeerConnection {
     /// A connection that was dialled (`peer` is known) or accepted.
-    pub(super) fn new(stream: TcpStream, peer: Option<ServerId>, now: Instant) -> PeerConnection {
+    pub(super) fn new(stream: Transport, peer: Option<ServerId>, now: Instant) -> PeerConnection {
         PeerConnection::begin(stream, peer, peer.is_some(), now)
     }
 
     /// A connection that was dialled to ask whoever answers to be let in.
-    pub(super) fn to_anyone(stream: TcpStream, now: Instant) -> PeerConnection {
+    pub(super) fn to_anyone(stream: Transport, now: Instant) -> PeerConnection {
         PeerConnection::begin(stream, None, true, now)
     }
 
     fn begin(
-        stream: TcpStream,
+        stream: Transport,
         peer: Option<ServerId>,
         dialled: bool,
         now: Instant,
@@ -146,7 +146,7 @@ impl PeerConnection {
     }
 
     pub(super) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
-        registry.register(&mut self.stream, token, interest(self.waits_writable))
+        registry.register(&mut self.stream.socket, token, interest(self.waits_writable))
     }
 
     pub(super) fn on_readable(&mut self, read_closed: bool) {
@@ -156,7 +156,7 @@ impl PeerConnection {
 
     /// Where the other end is; unknown once it is gone.
     pub(super) fn address(&self) -> Option<SocketAddr> {
-        self.stream.peer_addr().ok()
+        self.stream.socket.peer_addr().ok()
     }
 
     /// Whether reading it now would bring something.
@@ -172,10 +172,10 @@ impl PeerConnection {
         spares: &mut Spares,
     ) -> Result<(), Fault> {
         assert_eq!(self.stage, Stage::Dialling);
-        if let Some(error) = self.stream.take_error().map_err(Fault::Io)? {
+        if let Some(error) = self.stream.socket.take_error().map_err(Fault::Io)? {
             return Err(Fault::Io(error));
         }
-        match self.stream.peer_addr() {
+        match self.stream.socket.peer_addr() {
             Ok(_) => {
                 self.stage = Stage::Greeting;
                 self.deadline = now.after(limits::HELLO_TIMEOUT);
@@ -242,7 +242,9 @@ impl PeerConnection {
 
     /// Whether a flush would bring something about.
     pub(super) fn wants_flush(&self) -> bool {
-        self.stage != Stage::Dialling && !self.waits_writable && self.output.pending_bytes() > 0
+        self.stage != Stage::Dialling
+            && !self.waits_writable
+            && (self.output.pending_bytes() > 0 || self.stream.wants_write())
     }
 
     /// Writes once.
@@ -258,7 +260,7 @@ impl PeerConnection {
         let waits_writable = flushed == Flushed::Partly;
         if waits_writable != self.waits_writable {
             registry
-                .reregister(&mut self.stream, token, interest(waits_writable))
+                .reregister(&mut self.stream.socket, token, interest(waits_writable))
                 .map_err(Fault::Io)?;
             self.waits_writable = waits_writable;
         }

@@ -4,7 +4,9 @@
 //! caller at once. Called by the turn. Never logs a peer's absence twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use mio::event::Event;
 use mio::net::TcpStream;
@@ -18,12 +20,15 @@ use self::join::Ask;
 use super::names::Names;
 use super::output::Spares;
 use super::peer::{Fault, PeerConnection, Stage};
+use super::security::{HANDSHAKES_PER_TURN, Refusals};
+use crate::config::TlsMode;
 use crate::driver::peers::{self as rules, News};
 use crate::limits;
 use crate::node::{Peer, PeerTraffic};
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::message::Packet;
 use crate::sys::sockets;
+use crate::tls::{NodeTls, Transport};
 use crate::types::{Instant, ServerId};
 
 /// All connections with other servers.
@@ -56,6 +61,8 @@ pub(super) struct Peers {
     /// Connections that were closed for a violation since the start.
     violations: u64,
     traffic: BTreeMap<ServerId, PeerTraffic>,
+    tls: Option<Arc<NodeTls>>,
+    refusals: Refusals,
 }
 
 /// A peer that this node dials.
@@ -88,6 +95,8 @@ impl Peers {
             unwelcoming: BTreeSet::new(),
             spares: Spares::default(),
             violations: 0,
+            tls: None,
+            refusals: Refusals::default(),
             traffic: BTreeMap::new(),
         }
     }
@@ -172,7 +181,11 @@ impl Peers {
         let token = Token(self.first_token + slot);
         let connection = TcpStream::connect(address).and_then(|stream| {
             sockets::tune_peer(&stream);
-            let mut connection = PeerConnection::new(stream, Some(id), now);
+            let mut connection = PeerConnection::new(
+                Transport::dialled(stream, connector(&self.tls), &self.dials[&id].name)?,
+                Some(id),
+                now,
+            );
             connection.register(registry, token)?;
             Ok(connection)
         });
@@ -228,7 +241,14 @@ impl Peers {
         }
         sockets::tune_peer(&stream);
         let slot = self.slots.vacant_key();
-        let mut connection = PeerConnection::new(stream, None, now);
+        let mut connection = PeerConnection::new(
+            Transport::accepted(
+                stream,
+                self.tls.as_ref().map(|tls| (&tls.for_peers, tls.settings.peer)),
+            ),
+            None,
+            now,
+        );
         if connection.register(registry, Token(self.first_token + slot)).is_ok() {
             self.slots.insert(connection);
             self.settle(slot);
@@ -267,12 +287,36 @@ impl Peers {
 
     /// The connections that may have bytes, each once.
     pub(super) fn take_ready(&mut self) -> VecDeque<usize> {
-        for slot in &self.ready {
-            if let Some(connection) = self.slots.get_mut(*slot) {
-                connection.in_ready = false;
+        let (mut ready, mut handshakes) = (std::mem::take(&mut self.ready), 0);
+        ready.retain(|slot| {
+            let Some(connection) = self.slots.get_mut(*slot) else { return false };
+            handshakes += usize::from(connection.stream.is_handshaking());
+            connection.in_ready =
+                handshakes > HANDSHAKES_PER_TURN && connection.stream.is_handshaking();
+            if connection.in_ready {
+                self.ready.push_back(*slot);
             }
+            !connection.in_ready
+        });
+        ready
+    }
+
+    pub(super) fn transport(&self, slot: usize) -> Option<&Transport> {
+        self.slots.get(slot).map(|connection| &connection.stream)
+    }
+
+    /// Connections stay open, except plaintext ones once TLS is required.
+    pub(super) fn set_tls(&mut self, tls: Option<Arc<NodeTls>>, now: Instant) {
+        let mode = tls.as_ref().map_or(TlsMode::Off, |tls| tls.settings.peer);
+        self.tls = tls;
+        let outdated = self
+            .slots
+            .iter()
+            .filter(|(_, connection)| mode == TlsMode::Require && connection.stream.is_plain());
+        for slot in outdated.map(|(slot, _)| slot).collect::<Vec<_>>() {
+            let lost = self.close(slot, Fault::Io(io::Error::other("TLS is now required")), now);
+            self.lost.extend(lost);
         }
-        std::mem::take(&mut self.ready)
     }
 
     /// Whether a connection has bytes that could be read now.
@@ -440,6 +484,11 @@ impl Peers {
     /// Ends a connection. Returns the peer if it was established: its core wants to know at once.
     pub(super) fn close(&mut self, slot: usize, fault: Fault, now: Instant) -> Option<ServerId> {
         let mut connection = self.slots.try_remove(slot)?;
+        if let Fault::Io(error) = &fault
+            && error.kind() == io::ErrorKind::InvalidData
+        {
+            self.refusals.log(now, connection.address(), error);
+        }
         self.stop_asking(slot, &fault, now);
         connection.discard_output(&mut self.spares);
         self.violations += u64::from(fault.is_violation());
@@ -515,6 +564,10 @@ impl Peers {
             self.dirty.push(slot);
         }
     }
+}
+
+fn connector(tls: &Option<Arc<NodeTls>>) -> Option<&Arc<rustls::ClientConfig>> {
+    tls.as_ref().filter(|tls| tls.settings.peer >= TlsMode::Prefer)?.to_peers.as_ref()
 }
 
 #[cfg(test)]

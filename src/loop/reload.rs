@@ -18,7 +18,8 @@ impl Server {
 
     pub(super) fn reload(&mut self) {
         let Some(loader) = &self.loader else { return };
-        let loaded = loader();
+        let loaded =
+            loader().and_then(|loaded| self.load_certificates(&loaded.tls).map(|()| loaded));
         match self.node.reload(loaded, &mut self.effects) {
             Ok(changes) => {
                 log::set_max_level(self.node.settings().log.level);
@@ -49,6 +50,7 @@ impl Server {
             .filter_map(|address| address.rsplit_once(':'))
             .map(|(host, _)| host.to_owned());
         self.clients.policy.hosts = own.chain(settings.allowed_hosts.clone()).collect();
-        self.exporter = Exporter::start(settings);
+        self.exporter =
+            Exporter::start(settings, self.exporter.as_ref().map_or(0, Exporter::dropped));
     }
 }

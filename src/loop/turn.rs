@@ -261,6 +261,10 @@ impl Server {
             self.refuse_peer(slot, &HelloRefused { code: Refusal::Sender, text });
             return Ok(());
         }
+        if let Err(error) = self.check_peer_certificate(slot, hello.sender) {
+            self.end_peer(slot, Fault::Io(error));
+            return Ok(());
+        }
         let verdict = match self.node.judge_hello(self.now, hello) {
             Ok(verdict) => verdict,
             Err(refused) => {
@@ -270,6 +274,10 @@ impl Server {
         };
         if let Some(refused) = driver::remember(&verdict, &mut self.node, &mut self.storage)? {
             self.refuse_peer(slot, &refused);
+            return Ok(());
+        }
+        if self.is_unverifiable(slot, verdict.peer) {
+            self.end_peer(slot, Fault::Stranger);
             return Ok(());
         }
         let answer = self.node.hello_to(verdict.peer);
@@ -299,8 +307,11 @@ impl Server {
         self.observe_at = self.now.after(limits::OBSERVE_INTERVAL);
         self.observe_wall();
         self.storage.maintain();
+        self.log_bootstrap();
+        self.watch_certificates();
         self.node.note_dropped_log_lines((self.dropped_log_lines)());
         self.node.telemetry().host = HostMetrics {
+            certificate_expiry: self.clients.tls.as_ref().map(|tls| tls.expiry),
             disk_free_bytes: self.storage.free_bytes(),
             peers: self.peers.traffic(),
             dropped_spans: self.exporter.as_ref().map_or(0, |exporter| exporter.dropped()),
@@ -481,8 +492,11 @@ impl Steps for Server {
     /// Step 2, clients: their commands are gathered. While the node's window is full they stay in
     /// the sockets, and TCP does the rest.
     fn read_clients(&mut self) {
+        self.clients.policy.requires_auth = self.node.requires_auth();
         if self.reads_clients() {
-            self.clients.read_queries(self.now, &mut self.scratch, &mut self.requests);
+            self.clients.read_queries(self.now, &mut self.scratch, &mut self.requests, |id| {
+                self.node.is_authenticated(id)
+            });
         }
     }
 
@@ -518,7 +532,11 @@ impl Steps for Server {
         }
         self.peers.keep_up(self.poll.registry(), self.now);
         self.clients.set_bounds(self.node.client_bounds());
-        self.clients.sweep(self.now, |client| self.node.listens(client));
+        self.clients.sweep(
+            self.now,
+            |client| self.node.listens(client),
+            |id| self.node.is_authenticated(id),
+        );
         driver::align(&mut self.node, &mut self.storage);
         self.clients.set_lineage(self.node.lineage());
         self.note_room();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::backend::Backend;
 use super::effect::Effect;
+use super::frontend::access;
 use super::queues::Queue;
 use super::status::{Peer, PeersStamp, Status};
 use super::telemetry::Telemetry;
@@ -72,6 +73,23 @@ impl Node {
     /// The driver promises to call [`Node::reload`] whenever [`Node::wants_reload`] is true.
     pub(crate) fn enable_reload(&mut self) {
         self.frontend.enable_reload();
+    }
+
+    /// Sets the source of `ACL GENPASS`.
+    pub(crate) fn set_entropy(&mut self, fill: fn(&mut [u8]) -> bool) {
+        self.backend.auth.entropy = Some(fill);
+    }
+
+    pub(crate) fn requires_auth(&self) -> bool {
+        !access::is_unprotected(&self.backend)
+            && !self.backend.auth.is_open(&self.backend.config, self.machine().store().users())
+    }
+
+    pub(crate) fn is_authenticated(&self, id: ClientId) -> bool {
+        self.backend
+            .clients
+            .get(id)
+            .is_some_and(|client| access::is_authenticated(&self.backend, client))
     }
 
     pub(crate) fn wants_reload(&self) -> bool {

@@ -102,6 +102,7 @@ impl Node {
             return;
         }
         replica.adopt_snapshot(header);
+        self.backend.auth.await_snapshot(header);
         self.frontend.abort_long_read(&mut self.backend, effects);
         if let Some(applying) = self.backend.replica.take_interrupted() {
             self.resume_entry(now, applying, Until::UNLIMITED, effects);
@@ -141,6 +142,7 @@ impl Node {
     }
 
     fn finish_entry(&mut self, now: Instant, applying: &Applying, effects: &mut Vec<Effect>) {
+        self.frontend.follow_users(&mut self.backend, now, effects);
         if self.backend.replica.note_checkpoint(applying.clock) {
             for member in self.backend.replica.raft().membership().members() {
                 if member.id != self.backend.replica.id()
@@ -170,6 +172,7 @@ impl Node {
     /// Notifies subscribers of everything applied since the last call.
     pub(super) fn publish_changes(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         if self.backend.has_visible_state() {
+            self.frontend.follow_users(&mut self.backend, now, effects);
             self.feed_absent();
             self.backend.subscriptions.deliver(
                 &self.backend.config,
@@ -182,8 +185,14 @@ impl Node {
     }
 
     /// Resumes service after the state machine was rebuilt from a snapshot.
-    pub(super) fn snapshot_loaded(&mut self, header: &SnapshotHeader, effects: &mut Vec<Effect>) {
+    pub(super) fn snapshot_loaded(
+        &mut self,
+        now: Instant,
+        header: &SnapshotHeader,
+        effects: &mut Vec<Effect>,
+    ) {
         let backend = &mut self.backend;
+        self.frontend.follow_users(backend, now, effects);
         backend.subscriptions.reset(&backend.replica, &mut backend.clients, effects);
         backend.clients.reset_absent_keys(backend.replica.store().history());
         self.frontend.rename_gateway(

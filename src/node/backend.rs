@@ -11,6 +11,8 @@ use super::subscriptions::Subscriptions;
 use super::telemetry::Telemetry;
 use super::telemetry::metrics::{ClientMetrics, MemberMetrics, Metrics, RaftMetrics, StoreMetrics};
 use crate::config::Settings;
+use crate::kv::state::scope::Scope;
+use crate::limits;
 use crate::node::effect::Effect;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
@@ -28,6 +30,7 @@ pub struct Backend {
     pub clients: Clients,
     pub telemetry: Telemetry,
     pub notices: Notices,
+    pub auth: super::auth::Auth,
 }
 
 impl Backend {
@@ -96,13 +99,21 @@ impl Backend {
     pub fn observe_turn(&mut self, now: Instant, effects: &[Effect]) {
         let raft = self.replica.raft();
         self.telemetry.timings.observe_log(now, raft.log().last_index(), raft.commit_index());
-        self.telemetry.events.observe(raft, || self.replica.unix_time(now).0);
+        self.telemetry.events.observe(raft, || raft.clock.wall(now).map_or(0, |wall| wall.0));
         self.telemetry.tracer.collect(&self.clients, effects);
     }
 
     /// Collects the metrics of all components. `blocked` is the frontend's count of blocked clients.
     pub fn metrics(&self, now: Instant, blocked: usize) -> Metrics<'_> {
         let (raft, store) = (self.replica.raft(), self.replica.store());
+        let databases: Vec<_> = (0..limits::DATABASES)
+            .map(|database| match store.count_in(database) {
+                (0, _) => (0, 0),
+                (_, expiring) => {
+                    (store.within(Scope { database, ..Scope::default() }, || store.len()), expiring)
+                }
+            })
+            .collect();
         let (channels, patterns) = self.subscriptions.subscribers().heard();
         Metrics {
             config: &self.config,
@@ -118,7 +129,8 @@ impl Backend {
                 watches: self.subscriptions.watch_count(),
             },
             store: StoreMetrics {
-                keys: store.len(),
+                keys: databases.iter().map(|(keys, _)| keys).sum(),
+                databases,
                 expiring: store.expiring(),
                 expired: store.expired().saturating_sub(self.clients.stats.expired_baseline),
                 leases: store.leases().count(),
@@ -171,9 +183,10 @@ impl Backend {
                 last_contact: raft.last_contact(now, id),
                 lag: match raft.is_leader() {
                     true if is_self => Some(0),
-                    true => {
-                        matches.get(&id).map(|index| raft.commit_index().0.saturating_sub(index.0))
-                    }
+                    true => matches
+                        .get(&id)
+                        .filter(|index| index.0 > 0 || raft.has_link(id))
+                        .map(|index| raft.commit_index().0.saturating_sub(index.0)),
                     false => raft.leader().and(self.telemetry.reported_lags.get(&id).copied()),
                 },
             }

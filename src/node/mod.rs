@@ -7,6 +7,7 @@
 
 mod api;
 mod apply;
+mod auth;
 mod backend;
 mod clients;
 mod effect;
@@ -106,6 +107,8 @@ impl Node {
             &recovered,
             prefix.as_ref().map_or(&[], |prefix| &prefix.markers),
         );
+        let auth =
+            auth::Auth::new(&recovered, prefix.as_ref().map_or(&[], |prefix| &prefix.markers));
         let snapshot = recovered.snapshot.map(|(header, bytes)| snapshot_of(&header, bytes));
         let setup = Setup {
             id: identity.server,
@@ -134,6 +137,7 @@ impl Node {
             clients: Clients::default(),
             telemetry: Telemetry::new(now, config, seed),
             notices: Notices::default(),
+            auth,
         };
         Node {
             frontend: Frontend::new(config, identity.boot, seed),
@@ -169,7 +173,7 @@ impl Node {
                 if let Some(header) =
                     self.backend.snapshots.load_piece(&mut self.backend.replica, id, offset, bytes)
                 {
-                    self.snapshot_loaded(&header, effects);
+                    self.snapshot_loaded(now, &header, effects);
                 }
             }
         }

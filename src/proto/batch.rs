@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use crate::limits;
 use crate::proto::args::Args;
+use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::types::{BatchSeq, Boot, Incarnation, LogIndex, ServerId};
 
@@ -21,6 +22,9 @@ const STANDING_AT: usize = 40;
 const COUNT_AT: usize = 41;
 const HEADER_BYTES: usize = 45;
 const COMMAND_HEADER_BYTES: usize = 10;
+
+/// The code of the command that changes users. Recovery looks for it, so it is never wrapped.
+pub(crate) const ACL_CODE: u16 = 104;
 
 /// Whether a batch carries what its gateway was asked to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -192,6 +196,13 @@ impl BatchBuilder {
         bytes.shrink_to_fit();
         Bytes::from(bytes)
     }
+}
+
+/// Whether an entry changes users.
+pub(crate) fn changes_users(entry: &Entry) -> bool {
+    let mut rest = entry.payload.get(HEADER_BYTES..).unwrap_or_default();
+    entry.kind == EntryKind::Batch
+        && std::iter::from_fn(|| next_command(&mut rest)).any(|(code, ..)| code == ACL_CODE)
 }
 
 #[cfg(test)]

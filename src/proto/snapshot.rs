@@ -47,6 +47,9 @@ pub(super) const KIND_RECORDS: u8 = 2;
 pub(super) const KIND_FOOTER: u8 = 3;
 pub(super) const KIND_SECTION: u8 = 4;
 
+/// Set in a record's revision if its value is the root of a collection.
+pub(crate) const COLLECTION_FLAG: u64 = 1 << 63;
+
 /// What a section holds: a part of the state beside the records. The number is its code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
@@ -318,6 +321,8 @@ pub(crate) struct ClusterRecord {
     /// The identity of a bootstrapped cluster, or zero.
     pub identity: Lineage,
     pub wall_offset_ms: i64,
+    /// The state has ACL users, so nothing may be served before it is loaded.
+    pub has_users: bool,
 }
 
 impl ClusterRecord {
@@ -330,7 +335,7 @@ impl ClusterRecord {
         };
         (self != ClusterRecord::default()).then_some((
             id,
-            Boot::ZERO,
+            Boot(self.has_users.into()),
             BatchSeq(self.wall_offset_ms.cast_unsigned()),
         ))
     }
@@ -338,12 +343,13 @@ impl ClusterRecord {
 
 impl SnapshotHeader {
     pub(crate) fn cluster_record(&self) -> ClusterRecord {
-        let Some(&row @ (id, _, offset)) = self.gateways.first() else {
+        let Some(&row @ (id, flags, offset)) = self.gateways.first() else {
             return ClusterRecord::default();
         };
         let record = ClusterRecord {
             identity: Lineage(id.incarnation.0),
             wall_offset_ms: offset.0.cast_signed(),
+            has_users: flags.0 == 1,
         };
         if record.row() == Some(row) { record } else { ClusterRecord::default() }
     }

@@ -261,7 +261,7 @@ impl SnapshotDecoder {
         let fits = self.block.len() <= BLOCK_HEADER_BYTES + limits::SNAPSHOT_BLOCK_BYTES;
         (is_alone || fits)
             && record.revision > Revision::ZERO
-            && record.revision <= self.revision
+            && record.revision.0 & !super::snapshot::COLLECTION_FLAG <= self.revision.0
             && record.deadline != Some(ClusterTime(u64::MAX))
     }
 

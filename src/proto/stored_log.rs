@@ -28,7 +28,7 @@ pub(crate) struct StoredLog {
 #[derive(Debug, Default)]
 pub(crate) struct RecoveredPrefix {
     pub stored: StoredLog,
-    /// Its memberships and clock notes, which take effect before they are applied.
+    /// Its memberships, clock notes and ACL changes, which matter before they are applied.
     pub markers: Vec<Entry>,
 }
 

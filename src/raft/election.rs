@@ -48,6 +48,21 @@ impl Raft {
         has_nothing && self.founders.iter().any(|founder| founder.id == self.id)
     }
 
+    /// Why the cluster cannot bootstrap yet, if initial members are not connected.
+    pub(crate) fn bootstrap_problem(&self) -> Option<String> {
+        let missing = self.founders.iter().filter(|founder| {
+            self.is_founding()
+                && !self.recovering
+                && founder.id != self.id
+                && !self.links.contains_key(&founder.id)
+        });
+        let missing: Vec<_> =
+            missing.map(|founder| format!("node {} at {}", founder.id, founder.peer)).collect();
+        (!missing.is_empty()).then(|| {
+            format!("the first start needs all members; waiting for {}", missing.join(", "))
+        })
+    }
+
     /// Somebody knows a membership of this cluster. Whom its own vote would make a leader has founded it
     /// before, and lost that: it founds no second one, whoever dies while it is brought up to date.
     pub fn founds_not_alone(&mut self, now: Instant) {

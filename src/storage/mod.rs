@@ -34,7 +34,7 @@ pub use error::{DiskError, StorageError};
 use io::disk::{Disk, Done, Open, Token};
 use io::real::RealDisk;
 use meta::{Meta, Standing};
-use recovery::{Place, RecoveredLog};
+use recovery::Place;
 use snapshot::catalog::Shelf;
 pub use snapshot::files::SnapshotEvent;
 use snapshot::files::Snapshots;

@@ -13,7 +13,7 @@ use scan::{Found, paths, words};
 const FLOORS: [(&[&str], bool); 7] = [
     (&["types", "limits", "testing"], true),
     (&["proto", "config"], true),
-    (&["raft", "kv", "sys"], false),
+    (&["raft", "kv", "sys", "tls"], false),
     (&["node", "storage"], false),
     (&["driver"], false),
     (&["event_loop", "sim", "client"], false),

@@ -64,6 +64,9 @@ pub struct FailoverArguments {
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
+
+    #[arg(short = 'h', action = clap::ArgAction::Help, hide = true)]
+    short_help: Option<bool>,
 }
 
 /// One acknowledged write.

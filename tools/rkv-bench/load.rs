@@ -9,12 +9,13 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
-use raftkv::client::{Client, Options, Wire, is_endpoint};
+use raftkv::client::{Options, Wire};
 use raftkv::proto::reply_decoder::Value;
 use rand::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde_json::json;
 
+use crate::connect::connector;
 #[cfg(feature = "etcd")]
 use crate::etcd;
 use crate::progress;
@@ -27,9 +28,8 @@ use crate::workload::{Kind, Workload, key_name, random_value, zipf};
 #[derive(Args, Debug)]
 pub struct LoadArguments {
     /// The nodes; connections are spread over them
-    #[arg(short, long = "connect", value_name = "HOST:PORT,...", value_delimiter = ',')]
-    #[arg(default_value = "127.0.0.1:7101", value_parser = parse_endpoint)]
-    connect: Vec<String>,
+    #[arg(skip)]
+    pub connect: Vec<String>,
 
     /// Send everything to the node that leads when the run begins
     #[arg(long)]
@@ -125,13 +125,6 @@ fn parse_exponent(text: &str) -> Result<f64, String> {
         .ok_or_else(|| "expected a number from 0 to 10, such as 0.99".to_owned())
 }
 
-fn parse_endpoint(text: &str) -> Result<String, String> {
-    if is_endpoint(text) {
-        return Ok(text.to_owned());
-    }
-    Err("expected host:port, such as 127.0.0.1:7101".to_owned())
-}
-
 /// Runs a load and prints its result; tells whether there was no error.
 pub fn run(arguments: &LoadArguments) -> io::Result<bool> {
     let endpoints = match arguments.leader {
@@ -164,7 +157,8 @@ pub fn run(arguments: &LoadArguments) -> io::Result<bool> {
 fn find_leader(endpoints: &[String]) -> io::Result<String> {
     let mut options = Options::new(endpoints.to_vec());
     options.wire = Wire::Text;
-    let reply = Client::new(options).command(&["RAFT", "NODES"]).map_err(io::Error::other)?;
+    let reply =
+        connector().client(options).command(&["RAFT", "NODES"]).map_err(io::Error::other)?;
     let Value::Bulk(text) = reply else {
         return Err(io::Error::other("--leader: the server has no RAFT NODES"));
     };
@@ -186,6 +180,7 @@ fn plan_of(arguments: &LoadArguments, endpoints: &[String]) -> io::Result<Plan> 
         return Err(io::Error::new(io::ErrorKind::NotFound, "no endpoint has an address"));
     }
     Ok(Plan {
+        endpoints: endpoints.to_vec(),
         addresses,
         workload: Workload {
             kind: arguments.workload,
@@ -240,7 +235,7 @@ fn fill(arguments: &LoadArguments) -> io::Result<()> {
     }
     let mut options = Options::new(arguments.connect.clone());
     options.wire = Wire::Text;
-    let mut client = Client::new(options);
+    let mut client = connector().client(options);
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
     let value = random_value(&mut rng, arguments.value_bytes as usize);
     let keys_each = (FILL_COMMAND_BYTES / (value.len() + 1)).clamp(1, FILL_KEYS) as u64;

@@ -8,9 +8,13 @@
 
 mod cluster;
 mod compare;
+#[path = "../common/connect.rs"]
+mod connect;
 #[cfg(feature = "etcd")]
 mod etcd;
 mod failover;
+#[path = "../common/generate.rs"]
+mod generate;
 mod load;
 mod progress;
 mod report;
@@ -23,6 +27,7 @@ mod workload;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::CommandFactory as _;
 use clap::{Parser, Subcommand};
 
 const LONG_ABOUT: &str = "\
@@ -60,6 +65,12 @@ struct Arguments {
     /// Compare two results that --json printed, and run nothing
     #[arg(long, num_args = 2, value_names = ["A.json", "B.json"], exclusive = true)]
     compare: Option<Vec<PathBuf>>,
+
+    #[command(flatten)]
+    generate: generate::GenerateArguments,
+
+    #[command(flatten)]
+    connect: connect::ConnectArguments,
 }
 
 #[derive(Subcommand)]
@@ -69,7 +80,9 @@ enum What {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let mut arguments = Arguments::parse();
+    arguments.generate.run(Arguments::command());
+    arguments.load.connect = arguments.connect.install(Arguments::command());
     let is_clean = match (arguments.what, arguments.compare.as_deref()) {
         (Some(What::Failover(arguments)), _) => failover::run(&arguments),
         (None, Some([first, second])) => compare::run(first, second),

@@ -9,9 +9,10 @@ use std::io;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
-use raftkv::client::{Client, ClientError, Options};
+use raftkv::client::{ClientError, Options};
 use raftkv::proto::reply_decoder::{ReplyDecoder, Value};
 
+use crate::connect::connector;
 use crate::report::{Report, Second};
 use crate::tally::{Batch, Tally};
 use crate::worker::Plan;
@@ -34,7 +35,7 @@ pub fn run(
     endpoints.rotate_left(number % plan.addresses.len());
     let mut options = Options::new(endpoints);
     options.retry_timeout = RETRY;
-    let mut client = Client::new(options);
+    let mut client = connector().client(options);
     let mut commands = Commands::new(&plan.workload, number);
     let mut tally = Tally::new(plan, number, connections, seconds);
     while let Some(batch) = tally.take_batch(Instant::now()) {

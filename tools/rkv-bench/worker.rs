@@ -62,10 +62,14 @@ pub struct Plan {
     pub measure: Measure,
     /// How long what counts as a second is.
     pub interval: Duration,
+    /// The names of `addresses`, which certificates must match.
+    pub endpoints: Vec<String>,
 }
 
 struct Connection {
-    stream: Option<TcpStream>,
+    stream: Option<raftkv::tls::Transport>,
+    /// The outstanding replies to AUTH and SELECT.
+    preamble: usize,
     /// Which of the addresses it is connected to.
     address: usize,
     connect_at: Instant,
@@ -149,6 +153,7 @@ impl Connection {
     fn new(number: usize, plan: &Plan, begin: Instant) -> Connection {
         Connection {
             stream: None,
+            preamble: 0,
             address: number % plan.addresses.len(),
             connect_at: begin,
             commands: Commands::new(&plan.workload, number),
@@ -177,10 +182,16 @@ impl Worker<'_> {
             TcpStream::connect(self.plan.addresses[connection.address]).and_then(|mut stream| {
                 stream.set_nodelay(true)?;
                 registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
-                Ok(stream)
+                crate::connect::connector().wrap(
+                    stream,
+                    &self.plan.endpoints[connection.address],
+                    &mut connection.output,
+                )
             });
         match opened {
-            Ok(stream) => connection.stream = Some(stream),
+            Ok((stream, preamble)) => {
+                (connection.stream, connection.preamble) = (Some(stream), preamble)
+            }
             Err(error) => self.fail(connection, &error),
         }
     }
@@ -200,7 +211,7 @@ impl Worker<'_> {
                     Err(error) if error.kind() == io::ErrorKind::NotConnected => return,
                     Err(error) => self.fail(connection, &error),
                 }
-            } else if connection.awaited > 0 {
+            } else if connection.awaited + connection.preamble > 0 {
                 if !self.read(connection) {
                     return;
                 }
@@ -260,7 +271,12 @@ impl Worker<'_> {
         let Some(stream) = &mut connection.stream else {
             return false;
         };
-        match stream.read(&mut self.buffer) {
+        // TLS buffers what was written, and a read can produce handshake messages. A failed write
+        // also shows in the read.
+        let _ = stream.flush();
+        let read = stream.read(&mut self.buffer);
+        let _ = stream.flush();
+        match read {
             Ok(0) => {
                 self.lose(connection, "closed");
                 false
@@ -282,6 +298,15 @@ impl Worker<'_> {
         let mut input = &self.buffer[..count];
         loop {
             let reply = match connection.decoder.decode(&mut input) {
+                Ok(Some(raftkv::proto::reply_decoder::Value::Error(_)))
+                    if connection.preamble > 0 =>
+                {
+                    return self.lose(connection, "login-refused");
+                }
+                Ok(Some(_)) if connection.preamble > 0 => {
+                    connection.preamble -= 1;
+                    continue;
+                }
                 Ok(Some(reply)) if connection.awaited > 0 => reply,
                 Ok(None) => break,
                 Ok(Some(_)) | Err(_) => return self.lose(connection, "not-a-reply"),
@@ -297,6 +322,7 @@ impl Worker<'_> {
         let word = match error.kind() {
             io::ErrorKind::ConnectionRefused => "refused",
             io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => "reset",
+            io::ErrorKind::InvalidData => "tls-error",
             _ => "io-error",
         };
         self.lose(connection, word);

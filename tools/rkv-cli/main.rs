@@ -8,6 +8,10 @@
 //! names. Stands on `raftkv::client`, which decides what may be sent twice.
 
 mod bigkeys;
+#[path = "../common/connect.rs"]
+mod connect;
+#[path = "../common/generate.rs"]
+mod generate;
 mod latency;
 mod paint;
 mod pipe;
@@ -15,6 +19,7 @@ mod prompt;
 mod raft;
 mod render;
 mod save;
+mod shorthand;
 mod stat;
 mod stream;
 mod tables;
@@ -28,13 +33,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use raftkv::client::{Client, ClientError, Doubt, LinkError, Options, Wire, is_endpoint};
+use raftkv::client::{Client, ClientError, Doubt, LinkError, Options, Wire};
 use raftkv::proto::args::Args;
 use raftkv::proto::inline::{UnbalancedQuotes, split_line};
 
+use clap::CommandFactory as _;
 use paint::{Paint, When};
 use render::{Look, Style};
 use watch::Watch;
+
+use crate::connect::connector;
 
 const LONG_ABOUT: &str = "\
 A client for raftkv. With a command it runs that one; at a terminal without one it prompts; from a
@@ -71,11 +79,6 @@ reached, 2 for bad usage.";
 #[command(name = "rkv-cli", version, about = "A client for raftkv", long_about = LONG_ABOUT)]
 #[command(after_help = AFTER_HELP)]
 struct Arguments {
-    /// The nodes to try, in this order; at a prompt and in a pipe the other members are found too
-    #[arg(short, long = "connect", value_name = "HOST:PORT,...", value_delimiter = ',')]
-    #[arg(default_value = "127.0.0.1:7101", value_parser = parse_endpoint)]
-    connect: Vec<String>,
-
     /// Watch the keys with this prefix: each change with its revision, through fail-overs
     #[arg(long, value_name = "PREFIX", group = "mode")]
     #[arg(help_heading = "Instead of a command")]
@@ -158,13 +161,12 @@ struct Arguments {
     /// The command and its arguments
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
-}
 
-fn parse_endpoint(text: &str) -> Result<String, String> {
-    if is_endpoint(text) {
-        return Ok(text.to_owned());
-    }
-    Err("expected host:port, such as 127.0.0.1:7101".to_owned())
+    #[command(flatten)]
+    generate: generate::GenerateArguments,
+
+    #[command(flatten)]
+    connect: connect::ConnectArguments,
 }
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
@@ -198,6 +200,14 @@ struct Session {
 impl Session {
     /// Runs one command and shows its reply. An error is that of writing the output.
     fn run(&mut self, args: &[Vec<u8>]) -> io::Result<Outcome> {
+        if let Some(text) = shorthand::help(args, Arguments::command) {
+            return writeln!(io::stdout(), "{text}").map(|()| Outcome::Done);
+        }
+        let args = &*shorthand::expand(args);
+        if let Some(problem) = raft::check(&mut self.client, args) {
+            eprintln!("rkv-cli: {problem}");
+            return Ok(Outcome::Failed);
+        }
         if stream::is_one(args) {
             // The first one that answers; if none does, it is said below.
             let _ = self.client.connect();
@@ -240,6 +250,9 @@ impl Session {
 
     /// Runs one line of input.
     fn run_line(&mut self, line: &[u8]) -> io::Result<Outcome> {
+        if line.trim_ascii_start().starts_with(b"#") {
+            return Ok(Outcome::Done);
+        }
         let mut encoded = Vec::new();
         match split_line(line, &mut encoded) {
             Ok(0) => Ok(Outcome::Done),
@@ -275,7 +288,11 @@ fn run_save(wanted: Result<save::Save, String>, options: &Options) -> ExitCode {
         Ok(wanted) => match save::save(endpoints, *wire, *reply_timeout, &wanted) {
             Ok(text) => {
                 // It is made, whether anybody hears of it or not.
-                let _ = writeln!(io::stdout(), "{text}");
+                let _ = if wanted.is_stdout() {
+                    writeln!(io::stderr(), "{text}")
+                } else {
+                    writeln!(io::stdout(), "{text}")
+                };
                 return ExitCode::SUCCESS;
             }
             Err(problem) => (problem, Outcome::Failed),
@@ -307,7 +324,8 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
     }
     let connect_timeout = options.connect_timeout;
     let is_prompt = command.is_empty() && io::stdin().is_terminal();
-    let mut session = Session { client: Client::new(options), look, connect_timeout, is_prompt };
+    let mut session =
+        Session { client: connector().client(options), look, connect_timeout, is_prompt };
     let client = &mut session.client;
     if arguments.stat {
         stat::run(client, arguments.interval, arguments.count, look)
@@ -330,7 +348,8 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
-    let mut options = Options::new(std::mem::take(&mut arguments.connect));
+    arguments.generate.run(Arguments::command());
+    let mut options = Options::new(arguments.connect.install(Arguments::command()));
     options.wire = if arguments.text { Wire::Text } else { Wire::Frames };
     options.reply_timeout = Duration::from_secs(arguments.timeout);
     // Who has not answered in time is to leave some for the others.
@@ -342,6 +361,12 @@ fn main() -> ExitCode {
         eprintln!("rkv-cli: --watch, --stat, --bigkeys and --pipe take no command; see --help");
         return ExitCode::from(Outcome::BadUsage as u8);
     }
+    if arguments.count.is_some()
+        && !(arguments.watch.is_some() || arguments.stat || arguments.latency)
+    {
+        eprintln!("rkv-cli: warning: -n is a count and is ignored here; --db selects a database");
+    }
+    shorthand::warn_about_flags(&Arguments::command(), &command);
     if let Some(wanted) = save::parse(&command) {
         return run_save(wanted, &options);
     }
@@ -359,7 +384,6 @@ fn main() -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn arguments_are_well_formed() {
@@ -371,15 +395,18 @@ mod tests {
         let parsed = Arguments::parse_from(["rkv-cli", "--json", "SET", "a", "-1", "--raw"]);
         assert_eq!(parsed.command, ["SET", "a", "-1", "--raw"]);
         assert!(parsed.json && !parsed.raw);
-        assert_eq!(parsed.connect, ["127.0.0.1:7101"]);
+        assert_eq!(parsed.connect.resolve().unwrap().1, ["127.0.0.1:7101"]);
     }
 
     #[test]
-    fn arguments_reject_an_endpoint_without_a_port() {
-        for endpoint in ["localhost", ":7101", "a:0", "a:70000", "a:1,"] {
-            assert!(Arguments::try_parse_from(["rkv-cli", "-c", endpoint]).is_err(), "{endpoint}");
+    fn arguments_reject_a_malformed_endpoint() {
+        for endpoint in [":7101", "a:0", "a:70000", "a:1,"] {
+            assert!(
+                Arguments::parse_from(["rkv-cli", "-c", endpoint]).connect.resolve().is_err(),
+                "{endpoint}"
+            );
         }
         let parsed = Arguments::parse_from(["rkv-cli", "-c", "a:1,[::1]:2"]);
-        assert_eq!(parsed.connect, ["a:1", "[::1]:2"]);
+        assert_eq!(parsed.connect.resolve().unwrap().1, ["a:1", "[::1]:2"]);
     }
 }

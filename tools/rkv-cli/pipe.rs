@@ -77,6 +77,10 @@ pub fn run(client: &mut Client, look: Look) -> io::Result<Outcome> {
         tally: Tally::default(),
         is_over: false,
         in_vain: 0,
+        lines: Vec::new(),
+        line: 1,
+        command_line: 1,
+        is_in_comment: false,
         bar: progress(),
     };
     let ended = load.read(&mut io::stdin().lock(), has_more)?;
@@ -105,6 +109,12 @@ struct Load<'a> {
     /// How often, one time after the other, nothing was done because of what will pass.
     in_vain: u32,
     bar: Option<ProgressBar>,
+    /// The first line of each waiting command.
+    lines: Vec<usize>,
+    /// The current line, and the one on which the current command began.
+    line: usize,
+    command_line: usize,
+    is_in_comment: bool,
 }
 
 impl Load<'_> {
@@ -144,7 +154,8 @@ impl Load<'_> {
             // The last line may have no end.
             let ended = self.take(&mut decoder, b"\n", &mut is_whole)?;
             self.send();
-            let is_cut = || Err("the input ends within a command".to_owned());
+            let is_cut =
+                || Err(format!("line {}: the input ends within a command", self.command_line));
             return Ok(ended.and_then(|()| if is_whole { Ok(()) } else { is_cut() }));
         }
         self.send();
@@ -160,8 +171,13 @@ impl Load<'_> {
         let mut encoded = Vec::new();
         loop {
             encoded.clear();
+            if *is_whole {
+                input = self.skip_comments(input);
+                self.command_line = self.line;
+            }
             let (used, decoded) = decoder.decode(input, &mut encoded);
             *is_whole &= input[..used].trim_ascii().is_empty();
+            self.line += input[..used].iter().filter(|byte| **byte == b'\n').count();
             input = &input[used..];
             match decoded {
                 Decoded::Incomplete => return Ok(Ok(())),
@@ -170,6 +186,7 @@ impl Load<'_> {
                     let args = Args::new(count, &encoded);
                     self.waiting.push(args.iter().map(<[u8]>::to_vec).collect());
                     self.waiting_bytes += encoded.len();
+                    self.lines.push(self.command_line);
                     let is_much = self.waiting.len() >= CHUNK_COMMANDS;
                     if is_much || self.waiting_bytes >= CHUNK_BYTES {
                         self.send();
@@ -177,11 +194,27 @@ impl Load<'_> {
                 }
                 Decoded::Refused(_) => {
                     *is_whole = true;
-                    self.note_error("a command is too large");
+                    self.note_error(self.command_line, "a command is too large");
                 }
-                Decoded::Closed(error) => return Ok(Err(problem(error))),
+                Decoded::Closed(error) => {
+                    return Ok(Err(format!("line {}: {}", self.command_line, problem(error))));
+                }
             }
         }
+    }
+
+    /// Skips blank space, `#` lines and a byte order mark between commands.
+    fn skip_comments<'a>(&mut self, input: &'a [u8]) -> &'a [u8] {
+        let mut input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
+        while let [byte, rest @ ..] = input {
+            self.is_in_comment = *byte != b'\n' && (self.is_in_comment || *byte == b'#');
+            if !self.is_in_comment && !byte.is_ascii_whitespace() {
+                break;
+            }
+            self.line += usize::from(*byte == b'\n');
+            input = rest;
+        }
+        input
     }
 
     /// Sends what waits, and counts what comes of it.
@@ -191,25 +224,30 @@ impl Load<'_> {
             let commands = std::mem::take(&mut self.waiting);
             let results = self.client.pipeline(&commands);
             self.note_refusals(&results);
-            for (command, result) in commands.into_iter().zip(results) {
+            for ((command, result), line) in
+                commands.into_iter().zip(results).zip(std::mem::take(&mut self.lines))
+            {
                 match result {
                     Ok(_) => self.tally.replies += 1,
                     Err(ClientError::Reply(reply)) => {
                         self.tally.replies += 1;
-                        self.note_error(&reply.text);
+                        self.note_error(line, &reply.text);
                     }
                     Err(error @ ClientError::InDoubt(_)) => {
                         self.tally.in_doubt += 1;
-                        self.show(&error.to_string(), self.tally.in_doubt);
+                        self.show(&format!("line {line}: {error}"), self.tally.in_doubt);
                     }
-                    Err(ClientError::NotSent) if !self.is_over => self.waiting.push(command),
+                    Err(ClientError::NotSent) if !self.is_over => {
+                        self.waiting.push(command);
+                        self.lines.push(line);
+                    }
                     Err(ClientError::NotSent) => self.tally.not_sent += 1,
                     Err(error @ ClientError::Unreachable { .. }) => {
                         self.is_over = true;
                         self.tally.not_sent += 1;
                         self.show(&error.to_string(), 1);
                     }
-                    Err(error) => self.note_error(&error.to_string()),
+                    Err(error) => self.note_error(line, &error.to_string()),
                 }
             }
         }
@@ -229,9 +267,9 @@ impl Load<'_> {
         }
     }
 
-    fn note_error(&mut self, text: &str) {
+    fn note_error(&mut self, line: usize, text: &str) {
         self.tally.errors += 1;
-        self.show(text, self.tally.errors);
+        self.show(&format!("line {line}: {text}"), self.tally.errors);
     }
 
     /// Shows one of the first of its kind.

@@ -241,7 +241,10 @@ fn is_kept(line: &str) -> bool {
     let words: Vec<String> = line.split_whitespace().map(str::to_ascii_lowercase).collect();
     let is = |place: usize, word: &str| words.get(place).is_some_and(|it| it == word);
     let says_auth = words.iter().any(|word| word == "auth");
-    let is_secret = is(0, "auth") || is(0, "hello") && says_auth;
+    let is_secret = is(0, "auth")
+        || is(0, "hello") && says_auth
+        || is(1, "setuser")
+        || words.iter().any(|word| word == "requirepass");
     !words.is_empty() && !is_secret
 }
 

@@ -7,8 +7,10 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use raftkv::client::Client;
+use raftkv::client::{Client, Wire};
 use raftkv::proto::reply_decoder::Value;
+
+use crate::connect::connector;
 
 /// How often the members are looked at.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -44,6 +46,31 @@ pub fn goal(args: &[Vec<u8>]) -> Option<Goal> {
     }
 }
 
+/// Catches mistakes that the server accepts. Returns why the command must not be sent.
+pub fn check(client: &mut Client, args: &[Vec<u8>]) -> Option<String> {
+    if let Goal::IsGone(id) = goal(args)? {
+        // Only a warning: a script may repeat a removal.
+        if let Ok(Value::Bulk(nodes) | Value::Text(nodes)) = client.command(&["RAFT", "NODES"]) {
+            let nodes = String::from_utf8_lossy(&nodes);
+            let ids: Vec<_> =
+                nodes.split_whitespace().filter_map(|field| field.strip_prefix("id=")).collect();
+            if !ids.contains(&&*id.to_string()) {
+                let ids = ids.join(", ");
+                eprintln!(
+                    "rkv-cli: warning: {id} is not a member, so nothing is removed; members: {ids}"
+                );
+            }
+        }
+        return None;
+    }
+    let peer =
+        args.iter().filter_map(|arg| str::from_utf8(arg).ok()).find(|arg| arg.contains(':'))?;
+    let serves_clients = connector().open(peer, Wire::Frames, 5 * INTERVAL).is_ok();
+    serves_clients.then(|| {
+        format!("{peer} is a client port; the addresses are swapped: the peer address is first")
+    })
+}
+
 /// Shows on stderr how far `goal` is, whenever that changes. Returns whether it was reached.
 pub fn follow(client: &mut Client, goal: &Goal) -> io::Result<bool> {
     let mut shown = String::new();
@@ -65,7 +92,7 @@ pub fn follow(client: &mut Client, goal: &Goal) -> io::Result<bool> {
             let seconds = PATIENCE.as_secs();
             let advice = match goal {
                 Goal::IsGone(_) => "RAFT NODES shows when it is over",
-                _ => "is the server started, with --join? It goes on by itself once it is there",
+                _ => "is the node running with --join, and was its peer address given first?",
             };
             writeln!(io::stderr(), "rkv-cli: nothing changed for {seconds} seconds: {advice}")?;
             return Ok(false);

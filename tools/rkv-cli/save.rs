@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,8 @@ use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use raftkv::types::{LogIndex, SnapshotId, Term};
 use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
+
+use crate::connect::connector;
 
 /// Pieces that are asked for ahead.
 const AHEAD: usize = 4;
@@ -41,6 +43,12 @@ pub struct Save {
     pub force: bool,
     /// Take what the node has, without asking a majority whether that is all.
     pub stale: bool,
+}
+
+impl Save {
+    pub fn is_stdout(&self) -> bool {
+        self.file == Path::new("-")
+    }
 }
 
 /// Reads `snapshot save FILE [--force] [--stale]`; `None` where it is another command.
@@ -90,7 +98,10 @@ pub fn save(
     wanted: &Save,
 ) -> Result<String, Problem> {
     let path = &wanted.file;
-    if !wanted.force && path.symlink_metadata().is_ok() {
+    if wanted.is_stdout() && io::stdout().is_terminal() {
+        return Err("stdout is a terminal; redirect it or name a file".to_owned());
+    }
+    if !wanted.force && !wanted.is_stdout() && path.symlink_metadata().is_ok() {
         return Err(format!("{} is there already; --force overwrites it", path.display()));
     }
     let mut node = Node::reach(endpoints, wire, timeout)?;
@@ -105,7 +116,7 @@ pub fn save(
             ));
         }
         tried += 1;
-        if tried == ATTEMPTS {
+        if tried == ATTEMPTS || wanted.is_stdout() {
             let text = "newer snapshots replace what is being read faster than it comes";
             return Err(format!("{}: {text}", node.endpoint));
         }
@@ -114,7 +125,7 @@ pub fn save(
 
 /// Reads the snapshot into the file; `None` if the node no longer has it.
 fn fetch(node: &mut Node, source: Source, wanted: &Save) -> Result<Option<SnapshotEnd>, Problem> {
-    let mut target = Target::begin(wanted)?;
+    let mut target = (!wanted.is_stdout()).then(|| Target::begin(wanted)).transpose()?;
     let mut decoder = SnapshotDecoder::new();
     let progress = Progress::new(source.bytes);
     let mut asked = 0;
@@ -135,12 +146,18 @@ fn fetch(node: &mut Node, source: Source, wanted: &Save) -> Result<Option<Snapsh
         };
         check(&mut decoder, &piece, source.id)
             .map_err(|problem| format!("{}: what it sends is damaged: {problem}", node.endpoint))?;
-        target.write(&piece)?;
+        match &mut target {
+            Some(target) => target.write(&piece)?,
+            None => io::stdout()
+                .write_all(&piece)
+                .and_then(|()| io::stdout().flush())
+                .map_err(|error| format!("stdout: {error}"))?,
+        }
         done += length;
         progress.at(done);
     }
     let end = decoder.finish().map_err(|error| format!("{}: {error}", node.endpoint))?;
-    target.finish()?;
+    target.map_or(Ok(()), Target::finish)?;
     progress.end();
     Ok(Some(end))
 }
@@ -168,7 +185,7 @@ impl Node {
     fn reach(endpoints: &[String], wire: Wire, timeout: Duration) -> Result<Node, Problem> {
         let mut problems = Vec::new();
         for endpoint in endpoints {
-            match Connection::open(endpoint, wire, timeout) {
+            match connector().open(endpoint, wire, timeout) {
                 Ok(connection) => {
                     return Ok(Node { endpoint: endpoint.clone(), connection, timeout });
                 }
@@ -278,7 +295,7 @@ impl Target {
         name.push(".tmp");
         let temporary = PathBuf::from(name);
         let mut options = OpenOptions::new();
-        options.write(true);
+        options.write(true).mode(0o600);
         match wanted.force {
             true => options.create(true).truncate(false),
             false => options.create_new(true),

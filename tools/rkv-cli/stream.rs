@@ -15,6 +15,7 @@ use signal_hook::flag;
 
 use super::Outcome;
 use super::render::{self, Look, Style};
+use crate::connect::connector;
 
 /// How soon Ctrl-C is noticed at a prompt.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -34,7 +35,7 @@ pub fn run(
     look: Look,
     is_prompt: bool,
 ) -> io::Result<Outcome> {
-    let mut connection = match Connection::open(endpoint, Wire::Text, timeout) {
+    let mut connection = match connector().open(endpoint, Wire::Text, timeout) {
         Ok(connection) => connection,
         Err(error) => return fail(endpoint, &error),
     };

@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::time::{Duration, Instant};
 
-use raftkv::client::{Client, Connection, ErrorReply, LinkError, Options, Wire};
+use raftkv::client::{ErrorReply, LinkError, Options, Wire};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 use serde_json::json;
@@ -18,6 +18,7 @@ use serde_json::json;
 use super::Outcome;
 use super::paint::Colour;
 use super::render::{self, Look, Style, quoted};
+use crate::connect::connector;
 
 /// A node says every few seconds how far it is; after so long without a word it is left.
 const PATIENCE: Duration = limits::WATCH_MARK_INTERVAL.saturating_mul(3);
@@ -59,7 +60,7 @@ enum End {
 pub fn run(options: &Options, watch: Watch, look: Look) -> io::Result<Outcome> {
     let mut endpoints = options.endpoints.clone();
     // Only an extra: without it fail-over goes to the given endpoints alone.
-    let mut client = Client::new(options.clone());
+    let mut client = connector().client(options.clone());
     if client.discover().is_ok() {
         endpoints = client.endpoints().to_vec();
     }
@@ -115,7 +116,7 @@ impl Watching {
 
     /// Shows what one node tells.
     fn follow(&mut self, endpoint: &str, options: &Options) -> io::Result<End> {
-        let opened = Connection::open(endpoint, Wire::Text, options.connect_timeout);
+        let opened = connector().open(endpoint, Wire::Text, options.connect_timeout);
         let mut connection = match opened {
             Ok(connection) => connection,
             Err(error) => return Ok(End::Lost(error.to_string())),
@@ -204,7 +205,7 @@ fn lineage_in(info: &Value) -> Option<u64> {
 
 /// A node without a majority has nothing to tell, and doesn't know it: it is asked where it was quiet.
 fn ask_health(endpoint: &str, options: &Options) -> Result<(), String> {
-    let opened = Connection::open(endpoint, Wire::Text, options.connect_timeout);
+    let opened = connector().open(endpoint, Wire::Text, options.connect_timeout);
     let mut connection = opened.map_err(|error| error.to_string())?;
     match connection.call(&["RAFT", "HEALTH"], options.reply_timeout) {
         Ok(Value::Error(text)) => Err(text),

@@ -13,6 +13,7 @@ use super::file::Value;
 use super::{Config, Mistake, Overrides, check};
 use crate::limits;
 pub(crate) use parameter::Parameter;
+pub(super) use parameter::memory_bytes;
 pub(crate) use reload::Changes;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -39,6 +40,11 @@ pub struct Settings {
     pub(crate) trace_endpoint: Option<String>,
     pub(crate) trace_sample_ppm: u32,
     pub(crate) logs_json: bool,
+    pub(crate) tls: super::TlsSettings,
+    pub(crate) auth: super::AuthSettings,
+    pub(crate) discovery_dns: Option<String>,
+    pub(crate) discovery_size: u64,
+    pub(crate) always_primary: bool,
 }
 
 impl Settings {
@@ -47,7 +53,17 @@ impl Settings {
     /// # Errors
     /// The first error in the file.
     pub fn parse(text: &str, overrides: &Overrides) -> Result<Settings, Mistake> {
-        check::settings(text, overrides)
+        Settings::from_sources(text, overrides, &super::Sources::default())
+    }
+
+    /// Like [`Settings::parse`], with values from flags and the environment.
+    #[doc(hidden)]
+    pub fn from_sources(
+        text: &str,
+        overrides: &Overrides,
+        sources: &super::Sources,
+    ) -> Result<Settings, Mistake> {
+        check::settings(text, overrides, sources)
     }
 
     /// Each key of node.toml, except the topology, with its effective value in TOML syntax.
@@ -69,6 +85,14 @@ impl Settings {
         self.logs_json
     }
 
+    /// How a tool on this node reaches its client port: the CA, certificate, key and password files.
+    #[doc(hidden)]
+    pub fn client_files(&self) -> [Option<&str>; 4] {
+        let [ca, cert, key] = [&self.tls.ca_file, &self.tls.cert_file, &self.tls.key_file]
+            .map(|file| file.as_deref().filter(|_| self.tls.client == super::TlsMode::Require));
+        [ca, cert, key, self.auth.password_file.as_deref()]
+    }
+
     pub(crate) fn resend_after(&self) -> Duration {
         self.raft.election_timeout.1 * RESEND_ELECTION_TIMEOUTS
     }
@@ -86,6 +110,11 @@ impl From<Config> for Settings {
             trace_endpoint: None,
             trace_sample_ppm: 10_000,
             logs_json: false,
+            discovery_dns: None,
+            discovery_size: 3,
+            always_primary: false,
+            tls: Default::default(),
+            auth: Default::default(),
             max_client_buffers: limits::CLIENT_BUFFERS_BYTES,
         }
     }
@@ -129,7 +158,7 @@ impl Key {
         let quote = |text: &str| toml::Value::from(text.trim()).to_string();
         let items: Vec<_> = text.split(',').map(quote).collect();
         let mut first_error = None;
-        for form in [text, &quote(text), &format!("[{}]", items.join(","))] {
+        for form in [text, &quote(text), &format!("[{}]", items.join(",")), &format!("[{text}]")] {
             match Value::from_toml(form).map(|value| (self.assign)(settings, value)) {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(error)) => first_error = first_error.or(Some(error)),

@@ -40,7 +40,7 @@ pub(super) fn integer(
 
 /// A number of bytes as Redis's configuration takes it: `100`, `100mb`, `1g`; 1k is 1000 and 1kb is
 /// 1024.
-pub(super) fn memory_bytes(value: &[u8]) -> Option<u64> {
+pub(in crate::config) fn memory_bytes(value: &[u8]) -> Option<u64> {
     let digits = value.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (number, unit) = value.split_at(digits);
     let number = u64::try_from(parse_integer(number)?).ok()?;

@@ -8,6 +8,8 @@ const RELOADABLE: &[&str] = &[
     "limits.",
     "http.",
     "tracing.",
+    "tls.",
+    "auth.",
     "log.level",
     "cluster.readmit",
     "storage.snapshot_log_bytes",
@@ -45,6 +47,7 @@ impl Settings {
                 false => changes.restart_required.push(key.name),
             }
         }
+        self.auth = loaded.auth.clone();
         changes
     }
 }

@@ -3,6 +3,7 @@
 use super::parameter::{integer, memory_bytes};
 use super::{Key, Parameter, Setting, Settings};
 use crate::config::file::{Pair, Value};
+use crate::config::{ClientCertificates, TlsMode};
 use crate::config::{NotifyFlags, Readmit, Redirect, SyncMode};
 use crate::limits;
 use log::LevelFilter;
@@ -21,6 +22,18 @@ const LEVEL: &[(&str, LevelFilter)] = &[
 ];
 
 const FORMAT: &[(&str, bool)] = &[("text", false), ("json", true)];
+
+const TLS: &[(&str, TlsMode)] = &[
+    ("off", TlsMode::Off),
+    ("accept", TlsMode::Accept),
+    ("prefer", TlsMode::Prefer),
+    ("require", TlsMode::Require),
+];
+const CERTIFICATES: &[(&str, ClientCertificates)] = &[
+    ("off", ClientCertificates::Off),
+    ("optional", ClientCertificates::Optional),
+    ("require", ClientCertificates::Require),
+];
 
 /// A key without a `CONFIG` parameter: its field, how it is shown, how it is parsed, and its help.
 macro_rules! key {
@@ -71,7 +84,7 @@ pub(super) static TABLE: &[Setting] = &[
                 format!("[{}, {}]", low.as_millis(), high.as_millis())
             },
             assign: |s, value| {
-                s.raft.election_timeout = election_timeout(value.parse()?)?;
+                s.raft.election_timeout = election_timeout(value.millis_pair()?)?;
                 Ok(())
             },
         }),
@@ -85,7 +98,7 @@ pub(super) static TABLE: &[Setting] = &[
             name: "raft.heartbeat_ms",
             show: |s| s.raft.heartbeat.as_millis().to_string(),
             assign: |s, value| {
-                s.raft.heartbeat = Duration::from_millis(value.number(0..=u64::MAX)?);
+                s.raft.heartbeat = Duration::from_millis(value.millis(0..=u64::MAX)?);
                 Ok(())
             },
         }),
@@ -110,7 +123,7 @@ pub(super) static TABLE: &[Setting] = &[
             show: |s| s.client.request_timeout.as_millis().to_string(),
             assign: |s, value| {
                 s.client.request_timeout =
-                    Duration::from_millis(value.number(1..=limits::REQUEST_TIMEOUT_MS_MAX)?);
+                    Duration::from_millis(value.millis(1..=limits::REQUEST_TIMEOUT_MS_MAX)?);
                 Ok(())
             },
         }),
@@ -123,7 +136,7 @@ pub(super) static TABLE: &[Setting] = &[
             show: |s| s.client.idle_timeout.as_millis().to_string(),
             assign: |s, value| {
                 s.client.idle_timeout =
-                    Duration::from_millis(value.number(0..=limits::IDLE_TIMEOUT_MS_MAX)?);
+                    Duration::from_millis(value.millis(0..=limits::IDLE_TIMEOUT_MS_MAX)?);
                 Ok(())
             },
         }),
@@ -192,6 +205,13 @@ pub(super) static TABLE: &[Setting] = &[
         help: "With `\"moved\"`, followers answer commands on keys with `MOVED` and `CLUSTER` \
                names the leader as master of all slots, for Redis Cluster clients.",
     },
+    key!(
+        "client.always_primary",
+        always_primary,
+        bool::to_string,
+        Value::parse,
+        "Followers also report `master` in `INFO`, `ROLE` and `HELLO`."
+    ),
     Setting {
         key: Some(Key {
             name: "storage.sync",
@@ -222,8 +242,8 @@ pub(super) static TABLE: &[Setting] = &[
             name: "storage.snapshot_log_bytes",
             show: |s| s.storage.snapshot_log_bytes.to_string(),
             assign: |s, value| {
-                s.storage.snapshot_log_bytes = value
-                    .number(limits::SNAPSHOT_LOG_BYTES_MIN..=limits::SNAPSHOT_LOG_BYTES_MAX)?;
+                s.storage.snapshot_log_bytes =
+                    value.bytes(limits::SNAPSHOT_LOG_BYTES_MIN..=limits::SNAPSHOT_LOG_BYTES_MAX)?;
                 Ok(())
             },
         }),
@@ -236,7 +256,7 @@ pub(super) static TABLE: &[Setting] = &[
             name: "limits.max_memory",
             show: |s| s.limits.max_memory.to_string(),
             assign: |s, value| {
-                s.limits.max_memory = value.number(0..=u64::MAX)?;
+                s.limits.max_memory = value.bytes(0..=u64::MAX)?;
                 Ok(())
             },
         }),
@@ -258,7 +278,7 @@ pub(super) static TABLE: &[Setting] = &[
             show: |s| s.max_client_buffers.to_string(),
             assign: |s, value| {
                 s.max_client_buffers =
-                    value.number(limits::CLIENT_BUFFERS_BYTES_MIN..=1 << 40)? as usize;
+                    value.bytes(limits::CLIENT_BUFFERS_BYTES_MIN..=1 << 40)? as usize;
                 Ok(())
             },
         }),
@@ -308,12 +328,12 @@ pub(super) static TABLE: &[Setting] = &[
                 if path.is_empty() {
                     return Err("is empty, expected a file's path".to_owned());
                 }
-                s.log.file = Some(path.into());
+                s.log.file = (path != "stderr").then(|| path.into());
                 Ok(())
             },
         }),
         parameter: None,
-        help: "A file to log to instead of stderr. SIGHUP reopens it.",
+        help: "`\"stderr\"`, `\"stdout\"` or a file, which SIGHUP reopens.",
     },
     key!(
         "log.format",
@@ -321,6 +341,77 @@ pub(super) static TABLE: &[Setting] = &[
         |json: &bool| name_of(FORMAT, *json),
         |value| Value::choice(value, FORMAT),
         "`\"text\"`, or `\"json\"` for one object per line."
+    ),
+    key!(
+        "discovery.dns",
+        discovery_dns,
+        optional,
+        non_empty,
+        "A domain in which the members are `NAME-0`, `NAME-1` and so on, like this host."
+    ),
+    key!(
+        "discovery.size",
+        discovery_size,
+        u64::to_string,
+        |value| Value::number(value, 1..=limits::MEMBERS as u64),
+        "The number of initial members. Hosts with higher ordinals wait to be added."
+    ),
+    key!(
+        "tls.cert_file",
+        tls.cert_file,
+        optional,
+        non_empty,
+        "This node's PEM certificate chain. Setting it turns TLS on."
+    ),
+    key!(
+        "tls.key_file",
+        tls.key_file,
+        optional,
+        non_empty,
+        "The certificate's private key: PKCS#8, PKCS#1 or SEC1."
+    ),
+    key!(
+        "tls.ca_file",
+        tls.ca_file,
+        optional,
+        non_empty,
+        "The CAs that sign peer and client certificates."
+    ),
+    key!(
+        "tls.client",
+        tls.client,
+        show_mode,
+        tls_mode,
+        "`\"require\"` (`true`), `\"off\"` (`false`), or `\"accept\"` to serve plaintext too."
+    ),
+    key!("tls.http", tls.http, show_mode, tls_mode, "The same for the HTTP port."),
+    key!(
+        "tls.peer",
+        tls.peer,
+        show_mode,
+        tls_mode,
+        "The same for peers. `\"accept\"` dials in plaintext, `\"prefer\"` with TLS."
+    ),
+    key!(
+        "tls.client_certificates",
+        tls.client_certificates,
+        |mode: &_| name_of(CERTIFICATES, *mode),
+        |value| Value::choice(value, CERTIFICATES),
+        "On the client and HTTP ports: `\"off\"`, `\"optional\"` or `\"require\"`."
+    ),
+    key!(
+        "auth.password_file",
+        auth.password_file,
+        optional,
+        non_empty,
+        "A file with the default user's password. A trailing newline is ignored."
+    ),
+    key!(
+        "auth.recovery_password_file",
+        auth.recovery_password_file,
+        optional,
+        non_empty,
+        "Enables the user `recovery`, with all permissions, on this node only."
     ),
     key!(
         "http.allowed_hosts",
@@ -385,7 +476,7 @@ pub(super) static TABLE: &[Setting] = &[
     },
     fixed("appendfsync", |_| "always".to_owned()),
     fixed("appendonly", |_| "yes".to_owned()),
-    fixed("databases", |_| "1".to_owned()),
+    fixed("databases", |_| limits::DATABASES.to_string()),
     fixed("maxmemory-policy", |_| "noeviction".to_owned()),
     fixed("proto-max-bulk-len", |_| limits::VALUE_BYTES.to_string()),
     fixed("save", |_| String::new()),
@@ -429,7 +520,7 @@ fn election_timeout(Pair(low, high): Pair) -> Result<(Duration, Duration), Strin
 }
 
 fn segment_bytes(value: Value<'_>) -> Result<u64, String> {
-    let bytes = value.number(limits::SEGMENT_BYTES_MIN..=limits::SEGMENT_BYTES_MAX)?;
+    let bytes = value.bytes(limits::SEGMENT_BYTES_MIN..=limits::SEGMENT_BYTES_MAX)?;
     // Direct I/O writes whole blocks.
     let block = limits::SEGMENT_BYTES_MULTIPLE;
     match bytes.is_multiple_of(block) {
@@ -460,4 +551,12 @@ fn ratio_ppm(value: Value<'_>) -> Result<u32, String> {
         ratio @ 0.0..=1.0 => Ok((ratio * 1e6).round() as u32),
         ratio => Err(format!("is {ratio}, expected 0 to 1")),
     }
+}
+
+fn show_mode(mode: &TlsMode) -> String {
+    name_of(TLS, *mode)
+}
+
+fn tls_mode(value: Value<'_>) -> Result<TlsMode, String> {
+    value.choice(TLS)
 }

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use raftkv::config::{Overrides, Settings};
 use raftkv::limits;
 
-use crate::daemon::arguments::DemoArguments;
+use crate::daemon::arguments::{DemoArguments, NodeArguments};
+use crate::daemon::cert;
 
 const NODES: u16 = 3;
 const BASE_PORT: u16 = 7100;
@@ -53,10 +54,20 @@ fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>, Strin
     if base > highest {
         return Err(format!("--base-port: is {base}, expected at most {highest}"));
     }
+    if arguments.secure {
+        let settings = Settings::parse(&text(dir, 1, nodes, base), &Overrides::default())
+            .map_err(|error| error.to_string())?;
+        cert::secure(dir, &settings.cluster.nodes)?;
+    }
     // Node 1's file is written last: its presence says that all of them are there.
     for id in (1..=nodes).rev() {
         let path = config_path(dir, id);
-        std::fs::write(&path, text(dir, id, nodes, base))
+        let security = if arguments.secure {
+            format!("\n{}", cert::sections(id.into()))
+        } else {
+            String::new()
+        };
+        std::fs::write(&path, text(dir, id, nodes, base) + &security)
             .map_err(|error| format!("{}: {error}", path.display()))?;
     }
     read(dir)
@@ -87,6 +98,9 @@ fn resume(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>, Strin
             "--nodes: {shown} holds a demo of {held}; leave --nodes out, or give another --dir"
         ));
     }
+    if arguments.secure && nodes[0].config.client_files().contains(&None) {
+        return Err(format!("--secure: {shown} holds a plaintext demo; give another --dir"));
+    }
     let first = nodes.first().map(|node| node.config.own().client.clone()).unwrap_or_default();
     let asked = arguments.base_port.map(|base| format!("127.0.0.1:{}", base.saturating_add(1)));
     if asked.is_some_and(|asked| asked != first) {
@@ -112,11 +126,10 @@ fn read_one(dir: &Path, id: u16) -> Result<NodeFiles, String> {
     let file = config_path(dir, id);
     let data = dir.join(format!("node{id}"));
     // The directory may have been moved since it was written: where it is now counts.
-    let overrides = Overrides { id: None, data_dir: Some(data.clone()), ..Overrides::default() };
-    Ok(NodeFiles {
-        config: crate::daemon::configuration(Some(&file), &overrides)?,
-        file,
-        data,
-        log: dir.join(format!("node{id}.log")),
-    })
+    let node = NodeArguments {
+        config: Some(file.clone()),
+        data_dir: Some(data.clone()),
+        ..NodeArguments::default()
+    };
+    Ok(NodeFiles { config: node.load()?, file, data, log: dir.join(format!("node{id}.log")) })
 }

@@ -154,6 +154,23 @@ fn introduction(running: &[DemoNode], arguments: &DemoArguments) -> String {
     let pid = running.first().map_or(0, |node| node.child.id());
     let http = running.first().and_then(|node| node.files.config.http_listen()).unwrap_or_default();
     let list = clients.join(",");
+    if let Some([Some(ca), .., Some(password)]) =
+        running.first().map(|node| node.files.config.client_files())
+    {
+        return text
+            + &format!(
+                r#"
+Every node serves every client, over TLS and with a password:
+
+  rkv-cli -c {list} --cacert '{ca}' --password-file '{password}'
+  REDISCLI_AUTH=$(cat '{password}') redis-cli -h {host} -p {last_port} --tls --cacert '{ca}'
+  curl --cacert '{ca}' -u "default:$(cat '{password}')" https://{http}/status
+
+Dashboard: https://{http}/
+
+"#
+            );
+    }
     text + &format!(
         r"
 Every node serves every client:

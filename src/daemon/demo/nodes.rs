@@ -4,18 +4,19 @@
 //! so that not even `kill -9` of the demo leaves nodes behind.
 
 use std::fs::OpenOptions;
-use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _};
+use std::io;
+use std::net::TcpListener;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use raftkv::client::{Builder, Client};
+use raftkv::proto::reply_decoder::Value;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::files::NodeFiles;
+use crate::daemon::health;
 
-/// How long a node may take to answer one question.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the nodes may take to end before they are killed.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the children are looked at while they end.
@@ -97,10 +98,21 @@ impl DemoNode {
 
     /// Which node leads, if this one can serve a linearizable write now.
     pub fn leader(&self) -> Option<u64> {
-        let (address, _) = self.files.config.client_listen();
-        let answer = ask(address, "RAFT HEALTH\r\nINFO raft\r\nQUIT\r\n").ok()?;
-        let rest = answer.strip_prefix("+OK\r\n")?;
-        let line = rest.lines().find_map(|line| line.strip_prefix("raft_leader_id:"))?;
+        let [.., password_file] = self.files.config.client_files();
+        let password =
+            password_file.and_then(|file| raftkv::tls::read_password(file.as_ref()).ok());
+        let mut connection = health::probe(
+            &self.files.config,
+            password.into_iter().fold(Client::builder(), Builder::password),
+        )
+        .ok()?;
+        let Ok(Value::Bulk(info)) = connection.call(&["INFO", "raft"], health::TIMEOUT) else {
+            return None;
+        };
+        let line = str::from_utf8(&info)
+            .ok()?
+            .lines()
+            .find_map(|line| line.strip_prefix("raft_leader_id:"))?;
         line.trim().parse().ok().filter(|&id| id != 0)
     }
 
@@ -129,17 +141,4 @@ pub fn end(nodes: &mut [DemoNode], mut hurry: impl FnMut() -> bool) {
         // It cannot refuse, and waiting for it fails only if it was reaped already.
         let _gone = node.child.wait();
     }
-}
-
-/// Sends inline commands and reads until the node closes.
-fn ask(address: &str, commands: &str) -> io::Result<String> {
-    let mut addresses = address.to_socket_addrs()?;
-    let no_address = || io::Error::from(io::ErrorKind::NotFound);
-    let address: SocketAddr = addresses.next().ok_or_else(no_address)?;
-    let mut stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT)?;
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-    stream.write_all(commands.as_bytes())?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
 }

@@ -17,7 +17,7 @@ use raftkv::storage::{DiskError, StorageError, check_owner};
 use raftkv::types::ServerId;
 
 use super::arguments::{InspectArguments, VerifyArguments};
-use super::{FAULT, USAGE, configuration, fail, storage_options};
+use super::{FAULT, USAGE, fail, storage_options};
 
 /// Checks every byte: 0 and a line for each file, or 1 and the first bad byte. Where a configuration
 /// is given, whose directory it is as well.
@@ -25,7 +25,15 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
     let VerifyArguments { dir, config, id, .. } = arguments;
     let overrides =
         Overrides { id: id.map(ServerId), data_dir: dir.clone(), ..Overrides::default() };
-    let options = config.as_deref().map(|file| configuration(Some(file), &overrides));
+    let options = config.as_deref().map(|file| {
+        super::arguments::NodeArguments {
+            config: Some(file.into()),
+            id: overrides.id.map(|id| id.0),
+            data_dir: overrides.data_dir.clone(),
+            ..Default::default()
+        }
+        .parse()
+    });
     let options = match options.transpose() {
         Ok(config) => config.as_deref().map(storage_options),
         Err(problem) => return fail(USAGE, &problem),

@@ -17,15 +17,14 @@ use raftkv::types::{Lineage, WallClock};
 
 use super::{each_piece, verify};
 use crate::daemon::arguments::RestoreArguments;
-use crate::daemon::{FAULT, USAGE, configuration, fail, storage_options};
+use crate::daemon::{FAULT, USAGE, fail, storage_options};
 
 /// Restores; 0, 1 or 2.
 pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     if !arguments.node.join.is_empty() {
         return fail(USAGE, "a restored server begins a cluster: it joins none (--join)");
     }
-    let overrides = arguments.node.overrides();
-    let config = match configuration(arguments.node.config.as_deref(), &overrides) {
+    let config = match arguments.node.parse() {
         Ok(config) => config,
         Err(problem) => return fail(USAGE, &problem),
     };

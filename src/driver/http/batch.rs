@@ -16,7 +16,7 @@ const OPERATIONS: usize = 10_000;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Body {
-    operations: Vec<Operation>,
+    operations: Vec<json::Object<Operation>>,
 }
 
 #[derive(Debug, Deserialize, Clone, Copy, PartialEq)]
@@ -39,7 +39,7 @@ struct Operation {
     value_base64: Option<String>,
     old: Option<String>,
     old_base64: Option<String>,
-    ttl_ms: Option<u64>,
+    ttl_ms: Option<f64>,
 }
 
 impl Operation {
@@ -61,7 +61,7 @@ pub(super) fn call(body: &[u8]) -> Result<Call, Response> {
             &format!("a batch has at most {OPERATIONS} operations"),
         ));
     }
-    let is_read = operations.iter().all(|operation| operation.kind == Kind::Get);
+    let is_read = operations.iter().all(|operation| operation.0.kind == Kind::Get);
     let name = if operations.is_empty() {
         "PING"
     } else if is_read {
@@ -73,7 +73,7 @@ pub(super) fn call(body: &[u8]) -> Result<Call, Response> {
     // TXN compares before it writes, so a `cas` on a key that the batch has written is decided here.
     let mut written = BTreeMap::new();
     let mut results = Vec::new();
-    for (position, operation) in operations.into_iter().enumerate() {
+    for (position, json::Object(operation)) in operations.into_iter().enumerate() {
         if operation.has_foreign_fields() {
             return Err(Response::invalid(format!(
                 "operation {position} has a field that its type does not take"

@@ -1,7 +1,11 @@
 //! Byte strings in JSON: `name` holds UTF-8, and `name_base64` anything else.
 
+use std::marker::PhantomData;
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::de::DeserializeOwned;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 
 use super::response::Response;
@@ -66,11 +70,9 @@ impl Serialize for Json<'_> {
 /// Parses a body. `expected` completes the error message.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, Response> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    // Serde would also accept a struct written as an array.
-    let parsed = match body.trim_ascii_start().first() {
-        Some(b'{') => serde_json::from_slice(body).map_err(|error| error.to_string()),
-        _ => Err("not a JSON object".to_owned()),
-    };
+    let parsed = serde_json::from_slice(body)
+        .map(|Object(parsed)| parsed)
+        .map_err(|error| error.to_string());
     parsed.map_err(|error| {
         Response::invalid(format!("invalid body: {error:.300}; expected {expected}"))
     })
@@ -87,5 +89,26 @@ pub(super) fn bytes(
             .decode(encoded)
             .map_err(|error| Response::invalid(format!("{name}_base64: {error}"))),
         _ => Err(Response::invalid(format!("expected exactly one of {name} and {name}_base64"))),
+    }
+}
+
+/// Only a JSON object; serde would also accept a struct written as an array.
+pub(super) struct Object<T>(pub T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Object(PhantomData)).map(Object)
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for Object<PhantomData<T>> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<T, A::Error> {
+        T::deserialize(MapAccessDeserializer::new(map))
     }
 }

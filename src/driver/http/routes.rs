@@ -68,6 +68,13 @@ impl Call {
     }
 
     fn check_size(&self) -> Result<(), Response> {
+        if matches!(self.shape, Shape::Ok) {
+            check_size(
+                "the key",
+                Args::new(self.count, &self.args).get(1).map_or(0, <[u8]>::len),
+                limits::KEY_BYTES,
+            )?;
+        }
         let longest = Args::new(self.count, &self.args).iter().map(<[u8]>::len).max();
         check_size("a value", longest.unwrap_or(0), limits::VALUE_BYTES)?;
         check_size("the request", self.args.len(), limits::COMMAND_BYTES)
@@ -100,8 +107,10 @@ fn number(name: &str, text: &[u8], range: RangeInclusive<u64>) -> Result<u64, Re
     within(name, String::from_utf8_lossy(text).parse().ok(), range)
 }
 
-pub(super) fn check_ttl(ttl_ms: Option<u64>) -> Result<Option<u64>, Response> {
-    ttl_ms.map(|ttl_ms| within("ttl_ms", Some(ttl_ms), TTLS_MS)).transpose()
+pub(super) fn check_ttl(ttl_ms: Option<f64>) -> Result<Option<u64>, Response> {
+    ttl_ms
+        .map(|ttl_ms| within("ttl_ms", (ttl_ms.fract() == 0.0).then_some(ttl_ms as u64), TTLS_MS))
+        .transpose()
 }
 
 fn unescape(text: &[u8]) -> Result<Cow<'_, [u8]>, Response> {
@@ -340,7 +349,7 @@ impl Condition {
 struct Put {
     value: Option<String>,
     value_base64: Option<String>,
-    ttl_ms: Option<u64>,
+    ttl_ms: Option<f64>,
 }
 
 fn put(request: &Request, key: &[u8], query: &mut Query<'_>) -> Result<Call, Response> {

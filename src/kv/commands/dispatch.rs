@@ -4,7 +4,10 @@
 //! later turn. Until it ends the caller must neither change the store nor show it to anyone. The
 //! result never depends on where the slices end.
 
+use std::sync::Arc;
+
 use super::{Handler, ReadContext, Spec, WriteContext};
+use crate::kv::acl::User;
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::rng::Luck;
@@ -63,6 +66,8 @@ enum Mode<'a> {
 pub struct Executor<'a> {
     mode: Mode<'a>,
     until: Until,
+    /// Who runs the command; `None` if the cluster has no users.
+    pub user: Option<Arc<User>>,
 }
 
 impl<'a> Executor<'a> {
@@ -71,12 +76,12 @@ impl<'a> Executor<'a> {
         // Under command set 1 a transaction's result depends on the work counter, which local
         // commands would advance between slices.
         let until = if store.command_set() == CommandSet::FIRST { Until::UNLIMITED } else { until };
-        Executor { mode: Mode::Log(store), until }
+        Executor { mode: Mode::Log(store), until, user: None }
     }
 
     /// For reads that one node evaluates.
     pub fn for_read(context: &'a ReadContext<'a>, until: Until) -> Executor<'a> {
-        Executor { mode: Mode::Read(context), until }
+        Executor { mode: Mode::Read(context), until, user: None }
     }
 
     pub fn store(&self) -> &Store {

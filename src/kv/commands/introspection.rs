@@ -139,7 +139,7 @@ pub fn get_keys(args: Args<'_>) -> Result<Reply, CommandError> {
 }
 
 /// The row of `name` or `container|name`.
-fn find(name: &[u8]) -> Option<&'static Command> {
+pub(crate) fn find(name: &[u8]) -> Option<&'static Command> {
     let Some(bar) = name.iter().position(|byte| *byte == b'|') else {
         return commands::lookup(name);
     };
@@ -176,7 +176,7 @@ fn subcommand_fields(row: &'static Command) -> Reply {
 }
 
 /// The ACL categories, in Redis's order, which it makes from flags and group in this way too.
-fn categories(row: &Command) -> impl Iterator<Item = &'static str> {
+pub(crate) fn categories(row: &Command) -> impl Iterator<Item = &'static str> {
     let has = |flag| row.flags.contains(flag);
     let admin = has(Flags::ADMIN);
     [

@@ -19,4 +19,4 @@ pub(crate) use server::local::Extension;
 use spec::commands_of;
 pub(crate) use spec::{Access, Spec, Target, Visitor};
 pub use table::{CODE_LIMIT, all, by_code, lookup, named, resolve};
-pub(crate) use table::{extension, spec_by_code, spec_of, visit_targets};
+pub(crate) use table::{extension, spec_by_code, visit_targets};

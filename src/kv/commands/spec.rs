@@ -6,6 +6,7 @@ use super::dispatch::Sliced;
 use super::manual::Entry;
 use super::{Extension, Flags, Group, Handler, Keys, ROW};
 use crate::config::NotifyFlags;
+use crate::kv::error::CommandError;
 use crate::proto::args::Args;
 use crate::types::CommandSet;
 
@@ -101,6 +102,17 @@ impl Spec {
             version: CommandSet::THIRD,
             ..Command { name, code, arity, flags, handler, ..ROW }.spec()
         }
+    }
+
+    /// A command that exists only in the log.
+    pub const fn wrapper(name: &'static str, code: u16, run: Sliced) -> Spec {
+        Spec::data(
+            name,
+            code,
+            -1,
+            Handler::Write { check: |_| Ok(()), apply: |_, _| Err(CommandError::Syntax) },
+        )
+        .sliced(run)
     }
 
     /// A command that the receiving node handles itself.

@@ -24,6 +24,7 @@ static NAMED: &[&[Spec]] = &[
     rename::COMMANDS,
     scan::COMMANDS,
     range::COMMANDS,
+    super::data::conditional::COMMANDS,
     super::data::describe::COMMANDS,
     object::COMMANDS,
     expiry::COMMANDS,
@@ -37,11 +38,17 @@ static NAMED: &[&[Spec]] = &[
     general::COMMANDS,
     latency::COMMANDS,
     cluster::COMMANDS,
+    super::server::acl::COMMANDS,
     session::COMMANDS,
 ];
 
 /// Commands that exist only in the log.
-static INTERNAL: &[&[Spec]] = &[transaction::INTERNAL, session::INTERNAL];
+static INTERNAL: &[&[Spec]] = &[
+    transaction::INTERNAL,
+    session::INTERNAL,
+    super::data::scoped::INTERNAL,
+    super::server::acl::INTERNAL,
+];
 
 const SPEC_COUNT: usize = flatten(INTERNAL, &mut [], flatten(NAMED, &mut [], 0));
 
@@ -75,10 +82,10 @@ const fn flatten(
 
 /// Slots of the name index: a power of two, and more than twice the commands, so that a search
 /// ends after a step or two.
-const SLOTS: usize = 256;
+const SLOTS: usize = 1024;
 
 /// Codes are below this; the table by code is that long.
-pub const CODE_LIMIT: usize = 128;
+pub const CODE_LIMIT: usize = 256;
 
 /// A hash table with open addressing.
 static BY_NAME: [Option<&Command>; SLOTS] = {

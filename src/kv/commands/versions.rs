@@ -46,9 +46,16 @@ impl Build {
 
     /// The version that a command needs, with all that it carries.
     pub fn needed(&self, row: &Command, args: Args<'_>) -> CommandSet {
-        let own = self.brought_by(row);
+        let own =
+            if uses_third_set_option(row, args) { CommandSet::THIRD } else { self.brought_by(row) };
         match row.code {
-            txn::CODE => txn::carried(args).fold(own, |set, row| set.max(self.brought_by(row))),
+            txn::CODE => {
+                let mut needed = own;
+                txn::each_command(args, &mut |row, args| {
+                    needed = needed.max(self.needed(row, args))
+                });
+                needed
+            }
             _ => own,
         }
     }
@@ -73,6 +80,17 @@ pub fn encode(set: CommandSet) -> [u8; 4] {
 /// The version in such an entry; `None` where it is none.
 pub fn decode(payload: &[u8]) -> Option<CommandSet> {
     Some(CommandSet(u32::from_le_bytes(payload.try_into().ok()?)))
+}
+
+/// Options that command set 3 added to older commands.
+fn uses_third_set_option(command: &Command, args: Args<'_>) -> bool {
+    let mut options = args.iter().zip(args.iter().skip(1)).skip(3);
+    match command.name {
+        "select" => args.get(1) != Some(b"0"),
+        "copy" => options.any(|(name, value)| name.eq_ignore_ascii_case(b"db") && value != b"0"),
+        "set" => super::data::set::has_third_set_condition(args),
+        _ => false,
+    }
 }
 
 #[cfg(test)]

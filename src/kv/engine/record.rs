@@ -48,6 +48,10 @@ impl<'a> RecordRef<'a> {
         Record { value: value.to_vec(), revision, deadline }
     }
 
+    pub(in crate::kv) fn is_collection(self) -> bool {
+        self.revision.0 & COLLECTION != 0
+    }
+
     pub(in crate::kv) fn as_snapshot_record(self) -> SnapshotRecord<'a> {
         let RecordRef { key, value, revision, deadline } = self;
         let deadline = known_deadline(deadline);
@@ -65,4 +69,11 @@ pub(in crate::kv) fn piece_bytes(bytes: usize) -> usize {
 /// A stored deadline, or none.
 pub(in crate::kv) fn known_deadline(deadline: ClusterTime) -> Option<ClusterTime> {
     (deadline != NEVER).then_some(deadline)
+}
+
+/// Set in a stored revision if the value is the root of a collection.
+pub(in crate::kv) const COLLECTION: u64 = crate::proto::snapshot::COLLECTION_FLAG;
+
+pub(in crate::kv) fn untagged(revision: Revision) -> Revision {
+    Revision(revision.0 & !COLLECTION)
 }

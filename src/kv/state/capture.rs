@@ -11,7 +11,7 @@ use super::leases::Lease;
 use super::sections::Captured;
 use super::sessions::Session;
 use crate::kv::engine::lazy_free::Graveyard;
-use crate::kv::engine::record::{Record, RecordRef, known_deadline};
+use crate::kv::engine::record::{Record, RecordRef, known_deadline, untagged};
 use crate::kv::engine::records::Records;
 use crate::limits;
 use crate::proto::snapshot::{Section, SnapshotEnd, SnapshotHeader, SnapshotRecord};
@@ -291,7 +291,7 @@ impl Capture {
     /// The cursor comes to a record: writes what it was when the snapshot began, if it was there.
     /// Returns how many bytes that is.
     fn pass(&mut self, record: RecordRef<'_>, out: &mut Vec<u8>) -> usize {
-        if record.revision <= self.revision || is_on(Mutation::SnapshotKeepsNewValues) {
+        if untagged(record.revision) <= self.revision || is_on(Mutation::SnapshotKeepsNewValues) {
             return self.write(record.as_snapshot_record(), out);
         }
         let Some(form) = self.take_old_form(record.key) else {
@@ -327,7 +327,7 @@ impl Capture {
 
     /// Whether the record is part of the snapshot as it is, and not yet written.
     fn is_missing(&self, key: &[u8], revision: Revision) -> bool {
-        let is_part = revision <= self.revision && !self.is_passed(key);
+        let is_part = untagged(revision) <= self.revision && !self.is_passed(key);
         is_part && !is_on(Mutation::SnapshotKeepsNewValues)
     }
 

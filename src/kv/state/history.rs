@@ -58,6 +58,15 @@ pub struct Change<'a> {
     pub deadline: Option<ClusterTime>,
 }
 
+/// What [`Change`] has no fields for.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Detail {
+    pub database: u8,
+    /// A `Set` is an event of a collection, named by its value; a `Cleared` affects only this
+    /// database; a `Message` is for a shard channel.
+    pub is_special: bool,
+}
+
 /// A place between two changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Position {
@@ -138,9 +147,22 @@ impl History {
     }
 
     /// Adds a change behind the others; the oldest ones go while there is too much.
+    #[cfg(test)]
     pub(in crate::kv) fn push(
         &mut self,
         kind: ChangeKind,
+        revision: Revision,
+        key: &[u8],
+        value: &[u8],
+        deadline: Option<ClusterTime>,
+    ) {
+        self.push_detailed((kind, Detail::default()), revision, key, value, deadline);
+    }
+
+    #[inline]
+    pub(in crate::kv) fn push_detailed(
+        &mut self,
+        (kind, detail): (ChangeKind, Detail),
         revision: Revision,
         key: &[u8],
         value: &[u8],
@@ -157,7 +179,7 @@ impl History {
         }
         let command = if kind == ChangeKind::Expired { NEVER_LOGGED } else { self.command };
         let mut head = [0; HEAD_BYTES];
-        head[0] = kind as u8;
+        head[0] = kind as u8 | u8::from(detail.is_special) << 3 | detail.database << 4;
         LittleEndian::write_u16(&mut head[1..3], command);
         LittleEndian::write_u64(&mut head[3..11], revision.0);
         LittleEndian::write_u64(&mut head[11..19], deadline.map_or(NO_DEADLINE, |time| time.0));
@@ -236,12 +258,17 @@ impl History {
     /// The change behind `position`, which moves behind it. `None` where there is none, or where it
     /// is gone: see [`has`](History::has).
     pub fn next(&self, position: &mut Position) -> Option<Change<'_>> {
+        self.next_detailed(position).map(|(change, _)| change)
+    }
+
+    pub(crate) fn next_detailed(&self, position: &mut Position) -> Option<(Change<'_>, Detail)> {
         loop {
             let place = usize::try_from(position.chunk.checked_sub(self.first)?).ok()?;
             let chunk = self.chunks.get(place)?;
             if let Some((change, length)) = read(&chunk.bytes[position.offset..]) {
+                let tag = chunk.bytes[position.offset];
                 position.offset += length;
-                return Some(change);
+                return Some((change, Detail { database: tag >> 4, is_special: tag & 8 != 0 }));
             }
             if place + 1 == self.chunks.len() {
                 return None;
@@ -271,7 +298,7 @@ fn read(bytes: &[u8]) -> Option<(Change<'_>, usize)> {
     let value = &rest[..LittleEndian::read_u32(&head[23..27]) as usize];
     let change = Change {
         revision: Revision(LittleEndian::read_u64(&head[3..11])),
-        kind: KINDS[usize::from(head[0])],
+        kind: KINDS[usize::from(head[0] & 7)],
         command: LittleEndian::read_u16(&head[1..3]),
         key,
         value,

@@ -41,6 +41,24 @@ pub struct Leases {
     bytes: usize,
     /// Changes with everything that happens to a lease.
     folded: u64,
+    /// How to revert the changes since the outermost savepoint.
+    undo: Option<Vec<Undo>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Undo {
+    Granted(LeaseId),
+    Moved(LeaseId, ClusterTime),
+    Ended(LeaseId, u64, ClusterTime),
+    Attached(Arc<[u8]>),
+    Detached(Arc<[u8]>, LeaseId),
+}
+
+/// The leases' part of a savepoint.
+#[derive(Debug)]
+pub(in crate::kv) struct LeasesMark {
+    steps: Option<usize>,
+    folded: u64,
 }
 
 impl Leases {
@@ -86,6 +104,32 @@ impl Leases {
         self.folded
     }
 
+    pub(in crate::kv) fn mark(&mut self) -> LeasesMark {
+        let steps = self.undo.as_ref().map(Vec::len);
+        self.undo.get_or_insert_default();
+        LeasesMark { steps, folded: self.folded }
+    }
+
+    pub(in crate::kv) fn roll_back(&mut self, to: LeasesMark) {
+        let mut log = self.undo.take().expect("a savepoint is open");
+        for step in log.drain(to.steps.unwrap_or(0)..).rev() {
+            match step {
+                Undo::Granted(id) => self.end(id),
+                Undo::Moved(id, deadline) => self.move_deadline(id, deadline),
+                Undo::Ended(id, ttl_ms, deadline) => self.grant(id, ttl_ms, deadline),
+                Undo::Attached(key) => self.detach(&key),
+                Undo::Detached(key, id) => self.attach(&key, id),
+            }
+        }
+        (self.folded, self.undo) = (to.folded, to.steps.map(|_| log));
+    }
+
+    fn remember(&mut self, step: Undo) {
+        if let Some(log) = &mut self.undo {
+            log.push(step);
+        }
+    }
+
     /// When the next one ends, or ended whose keys are not all removed.
     pub(in crate::kv) fn next_deadline(&self) -> Option<ClusterTime> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
@@ -114,6 +158,7 @@ impl Leases {
         self.by_deadline.insert((deadline, id));
         self.bytes += LEASE_BYTES;
         self.folded = fold(self.folded, id.0 ^ deadline.0);
+        self.remember(Undo::Granted(id));
     }
 
     /// The lease ends at `deadline` instead.
@@ -121,7 +166,8 @@ impl Leases {
         let lease = self.table.get_mut(&id).expect("its caller has looked whether there is one");
         let lease = Arc::make_mut(lease);
         self.by_deadline.remove(&(lease.deadline, id));
-        lease.deadline = deadline;
+        let before = std::mem::replace(&mut lease.deadline, deadline);
+        self.remember(Undo::Moved(id, before));
         self.by_deadline.insert((deadline, id));
         self.folded = fold(self.folded, id.0 ^ deadline.0);
     }
@@ -133,6 +179,7 @@ impl Leases {
         self.by_deadline.remove(&(lease.deadline, id));
         self.bytes -= LEASE_BYTES;
         self.folded = fold(self.folded, id.0);
+        self.remember(Undo::Ended(id, lease.ttl_ms, lease.deadline));
     }
 
     fn attach(&mut self, key: &[u8], id: LeaseId) {
@@ -142,6 +189,7 @@ impl Leases {
         self.folded = fold(self.folded, id.0 ^ u64::from(crc32fast::hash(&key)) << 32);
         let lease = self.table.get_mut(&id).expect("its caller has looked whether there is one");
         Arc::make_mut(lease).keys.insert(key.clone());
+        self.remember(Undo::Attached(key.clone()));
         self.by_key.insert(key, id);
     }
 
@@ -150,7 +198,8 @@ impl Leases {
         if self.by_key.is_empty() {
             return;
         }
-        let Some(id) = self.by_key.remove(key) else { return };
+        let Some((shared, id)) = self.by_key.remove_entry(key) else { return };
+        self.remember(Undo::Detached(shared, id));
         let lease = self.table.get_mut(&id).expect("a key's lease is in the table");
         Arc::make_mut(lease).keys.remove(key);
         self.bytes -= ATTACHED_BYTES + key.len();
@@ -165,6 +214,7 @@ impl Leases {
             self.bytes -= ATTACHED_BYTES + key.len();
             self.folded = fold(self.folded, id.0);
             with_keys.insert(*id);
+            self.remember(Undo::Detached(key.clone(), *id));
         }
         let mut emptied = Vec::new();
         for id in with_keys {
@@ -201,7 +251,9 @@ impl Leases {
             for _ in 0..take_number(rest)? {
                 let length = usize::try_from(take_number(rest)?).ok()?;
                 let key = rest.split_off(..length)?;
-                if self.of_key(key).is_some() || key.len() > limits::KEY_BYTES {
+                if self.of_key(key).is_some()
+                    || key.len() > limits::KEY_BYTES + super::scope::PREFIX_BYTES
+                {
                     return None;
                 }
                 self.attach(key, id);
@@ -330,7 +382,7 @@ impl Store {
     pub(in crate::kv) fn revoke_lease(&mut self, id: LeaseId) -> Result<usize, CommandError> {
         let lease = self.leases.get(id, self.clock()).ok_or(CommandError::NoLease)?;
         let keys: Vec<Arc<[u8]>> = lease.keys.iter().cloned().collect();
-        let deleted = keys.iter().filter(|key| self.delete(key)).count();
+        let deleted = keys.iter().filter(|key| self.delete_stored(key)).count();
         // One that was dead by its own deadline is removed in its turn, without this lease.
         keys.iter().for_each(|key| self.leases.detach(key));
         self.leases.end(id);
@@ -343,7 +395,7 @@ impl Store {
     /// There is no such lease, or it has too many keys, or all together have.
     pub(in crate::kv) fn may_attach(&self, key: &[u8], id: LeaseId) -> Result<(), CommandError> {
         let lease = self.leases.get(id, self.clock()).ok_or(CommandError::NoLease)?;
-        let is_there = lease.keys.contains(key);
+        let is_there = lease.keys.contains(&*self.locate(key));
         let bytes = self.leases.bytes + ATTACHED_BYTES + key.len();
         let is_full = lease.keys.len() >= limits::LEASE_KEYS || bytes > limits::LEASES_BYTES;
         if is_full && !is_there { Err(CommandError::TooManyLeasedKeys) } else { Ok(()) }
@@ -359,7 +411,7 @@ impl Store {
         to: &[u8],
     ) -> Result<Option<LeaseId>, CommandError> {
         let more = to.len().saturating_sub(from.len());
-        match self.leases.of_key(from) {
+        match self.leases.of_key(&self.locate(from)) {
             Some(_) if more > 0 && self.leases.bytes + more > limits::LEASES_BYTES => {
                 Err(CommandError::TooManyLeasedKeys)
             }
@@ -370,7 +422,7 @@ impl Store {
     /// Attaches a key to the lease, if it lives; [`may_attach`](Store::may_attach) was asked before.
     pub(in crate::kv) fn attach(&mut self, key: &[u8], id: LeaseId) {
         if self.contains(key) {
-            self.leases.attach(key, id);
+            self.leases.attach(&self.locate(key), id);
         }
     }
 

@@ -8,6 +8,7 @@ pub mod dedup;
 pub(super) mod digest;
 pub mod history;
 pub mod leases;
+pub(crate) mod scope;
 pub(super) mod sections;
 pub mod sessions;
 pub mod store;

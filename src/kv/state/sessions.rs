@@ -66,6 +66,10 @@ impl Sessions {
         self.table.len()
     }
 
+    pub(in crate::kv) fn contains(&self, id: SessionId) -> bool {
+        self.table.contains_key(&id)
+    }
+
     /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()

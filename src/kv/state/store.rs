@@ -4,16 +4,23 @@
 //! store's clock reaches its deadline.
 
 mod random;
+mod roots;
+mod savepoint;
 mod snapshots;
+mod spaces;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use super::capture::Capture;
-use super::history::{ChangeKind, History};
+use super::history::{ChangeKind, Detail, History};
 use super::leases::Leases;
+use super::scope::{self, Scope};
 use super::sessions::Sessions;
+use crate::kv::acl::Users;
 use crate::kv::engine::lazy_free::Graveyard;
+use crate::kv::engine::record::{COLLECTION, untagged};
 use crate::kv::engine::record::{NEVER, RecordRef, known_deadline};
 use crate::kv::engine::records::Records;
 use crate::kv::engine::slab::Handle;
@@ -80,6 +87,12 @@ pub struct Store {
     /// Lookups that missed and that hit. Statistics, not replicated state.
     lookups: [Cell<u64>; 2],
     expired: u64,
+    /// The scope of the running command. Keys are looked up in its database.
+    scope: Cell<Scope>,
+    counts: spaces::Counts,
+    /// Parsed from the records of the `USERS` space.
+    users: Arc<Users>,
+    undo: Option<Box<savepoint::UndoLog>>,
 }
 
 impl Store {
@@ -126,7 +139,10 @@ impl Store {
     /// Puts `set` in force.
     pub(in crate::kv) fn raise(&mut self, set: CommandSet) {
         if set != self.command_set {
+            let is_migrating = !self.has_spaces() && set >= CommandSet::THIRD;
+            let displaced = if is_migrating { self.take_marked_keys() } else { Vec::new() };
             self.command_set = set;
+            self.put_back(displaced);
             self.sessions.raise(set);
         }
     }
@@ -139,14 +155,17 @@ impl Store {
     /// How many living keys there are. Of the dead ones that were not yet removed it tells the
     /// first [`limits::COUNTED_DEAD_KEYS`]; those beyond count as if they lived.
     pub fn len(&self) -> usize {
-        let dead = self.past(limits::COUNTED_DEAD_KEYS);
+        let database = self.scope().database;
+        let past = self.deadlines.iter().take(self.past(limits::COUNTED_DEAD_KEYS));
+        let dead = past.filter(|(_, key)| self.split(key).0 == database).count();
         self.work.add(dead * PASSED_BYTES);
         let leased = self.leases.dead_keys(self.clock).filter(|key| {
             self.work.touch(0);
             // Those that are past their own deadline too are counted already.
-            self.records.get(key).is_some_and(|record| record.deadline > self.clock)
+            self.split(key).0 == database
+                && self.records.get(key).is_some_and(|record| record.deadline > self.clock)
         });
-        self.records.len() - dead - leased.count()
+        self.count_in(database).0 - dead - leased.count()
     }
 
     /// How many keys are dead and not yet removed, as far as that is at most `most` of those that
@@ -200,7 +219,10 @@ impl Store {
     /// which [`expire_due`](Store::expire_due) next has something to do.
     pub fn next_deadline(&self) -> Option<ClusterTime> {
         let of_key = self.deadlines.first().map(|(deadline, _)| *deadline);
-        [of_key, self.leases.next_deadline()].into_iter().flatten().min()
+        [of_key, self.leases.next_deadline(), self.has_garbage().then_some(self.clock)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// The last changes, in the order of their revisions.
@@ -224,6 +246,7 @@ impl Store {
     /// most `limit` of them all; returns how many. Each key is a
     /// mutation, so that who watches can tell which ones it has seen.
     pub fn expire_due(&mut self, limit: usize) -> usize {
+        self.sweep_pages(limit);
         let mut removed = 0;
         while removed < limit {
             let Some((deadline, _)) = self.deadlines.first() else {
@@ -233,8 +256,8 @@ impl Store {
                 break;
             }
             self.work.touch(0);
-            let (_, key) = self.deadlines.pop_first().expect("first() saw it just now");
-            self.content_bytes -= key.len();
+            let (deadline, key) = self.deadlines.first().cloned().expect("first() saw it just now");
+            self.move_deadline(&key, deadline, NEVER);
             self.remove_expired(&key);
             removed += 1;
         }
@@ -267,7 +290,7 @@ impl Store {
         self.take_out(key).expect("each deadline has its record");
         self.expired += 1;
         self.revision = self.revision.next();
-        self.history.push(ChangeKind::Expired, self.revision, key, b"", None);
+        self.log_change(ChangeKind::Expired, key, b"", None);
     }
 
     /// Brings near what commands on these keys will need; see [`limits::WARMED_KEYS`].
@@ -296,7 +319,7 @@ impl Store {
     /// The same for who looks at no byte of the value.
     fn peek(&self, key: &[u8]) -> Option<Item<'_>> {
         self.work.touch(0);
-        let record = self.records.get(key).filter(|record| self.is_alive(*record));
+        let record = self.find(&self.locate(key));
         self.lookups[usize::from(record.is_some())].update(|count| count + 1);
         record.map(item)
     }
@@ -330,7 +353,10 @@ impl Store {
         &'a self,
         start: &[u8],
     ) -> impl Iterator<Item = (&'a [u8], Option<Item<'a>>)> + use<'a> {
-        self.records.iter_from(start).map(|record| self.seen(record))
+        let database = self.scope().database;
+        self.records
+            .iter_from(&self.locate(start))
+            .map_while(move |record| self.seen(database, record))
     }
 
     /// The keys that are stored below `end` (all, where it is empty), from the last one down; a
@@ -339,13 +365,20 @@ impl Store {
         &'a self,
         end: &[u8],
     ) -> impl Iterator<Item = (&'a [u8], Option<Item<'a>>)> + use<'a> {
-        let end = (!end.is_empty()).then_some(end);
-        self.records.iter_down_from(end).map(|record| self.seen(record))
+        let database = self.scope().database;
+        self.records
+            .iter_down_from(self.upper_bound(end).as_deref())
+            .map_while(move |record| self.seen(database, record))
     }
 
-    fn seen<'a>(&self, record: RecordRef<'a>) -> (&'a [u8], Option<Item<'a>>) {
+    fn seen<'a>(
+        &self,
+        database: u8,
+        record: RecordRef<'a>,
+    ) -> Option<(&'a [u8], Option<Item<'a>>)> {
         self.work.touch(0);
-        (record.key, self.is_alive(record).then(|| item(record)))
+        let (space, key) = self.split(record.key);
+        (space == database).then(|| (key, self.is_alive(record).then(|| item(record))))
     }
 
     /// The first key of the page that a cursor of SCAN stands for: that of the first page for 0,
@@ -353,12 +386,16 @@ impl Store {
     /// what they remember: where it `is_logged` that doesn't count.
     pub fn scan_start(&self, cursor: u64, is_logged: bool) -> &[u8] {
         let gone = || if is_logged { None } else { self.records.gone_key_at(cursor) };
-        self.records.key_at(cursor).or_else(gone).unwrap_or_default()
+        self.records
+            .key_at(cursor)
+            .or_else(gone)
+            .and_then(|key| self.name_of(key))
+            .unwrap_or_default()
     }
 
     /// The cursor of a page that begins with this key, if a page may.
     pub fn scan_cursor(&self, key: &[u8]) -> Option<u64> {
-        self.records.cursor_of(key)
+        self.records.cursor_of(&self.locate(key))
     }
 
     /// What a living key takes of [`used_bytes`](Store::used_bytes).
@@ -381,22 +418,25 @@ impl Store {
             }
             return self.revision;
         }
+        let key = &*self.locate(key);
+        self.put(key, value, deadline, 0);
+        self.log_change(ChangeKind::Set, key, value, given);
+        self.revision
+    }
+
+    /// Writes a record under its stored key, at a new revision that is tagged with `flag`.
+    #[inline(always)]
+    fn put(&mut self, key: &[u8], value: &[u8], deadline: ClusterTime, flag: u64) {
+        self.remember(key);
         let next = self.revision.next();
-        // What the index doesn't know is new as a rule: then one way down the tree is enough.
-        let found = self.records.known(key).map_or_else(
-            || self.records.insert(RecordRef { key, value, revision: next, deadline }),
-            Err,
-        );
-        match found {
+        let record = RecordRef { key, value, revision: Revision(next.0 | flag), deadline };
+        match self.records.known(key).map_or_else(|| self.records.insert(record), Err) {
             Ok(()) => {
                 self.revision = next;
-                self.content_bytes += key.len() + value.len();
-                self.move_deadline(key, NEVER, deadline);
+                self.count_new(record);
             }
-            Err(place) => self.replace(place, RecordRef { key, value, revision: next, deadline }),
+            Err(place) => self.replace(place, record),
         }
-        self.history.push(ChangeKind::Set, self.revision, key, value, given);
-        self.revision
     }
 
     /// Gives the record at this place another value and deadline; its revision is the next one, or
@@ -404,12 +444,15 @@ impl Store {
     #[inline]
     fn replace(&mut self, place: Handle, record: RecordRef<'_>) {
         let RecordRef { key, value, deadline, .. } = record;
+        if self.counts.collections > 0 || record.is_collection() {
+            self.replace_root(place, Some(record));
+        }
         let before = self.records.at(place);
         let (value_before, deadline_before) = (before.value.len(), before.deadline);
         let is_captured = self.is_captured(before);
         if !self.is_alive(before) {
             self.revision = self.revision.next();
-            self.history.push(ChangeKind::Expired, self.revision, key, b"", None);
+            self.log_change(ChangeKind::Expired, key, b"", None);
         }
         self.revision = self.revision.next();
         // As a rule the new value takes the old one's memory, or is no smaller than what is freed.
@@ -418,18 +461,28 @@ impl Store {
             let record = self.records.take_value(place);
             self.let_go(key, record);
         }
-        self.records.overwrite(place, RecordRef { revision: self.revision, ..record });
+        self.records.overwrite(
+            place,
+            RecordRef {
+                revision: Revision(self.revision.0 | record.revision.0 & COLLECTION),
+                ..record
+            },
+        );
         self.content_bytes -= value_before;
         self.content_bytes += value.len();
-        self.leases.detach(key);
+        if !record.is_collection() {
+            self.leases.detach(key);
+        }
         self.move_deadline(key, deadline_before, deadline);
     }
 
     /// Appends to the living key's value and keeps its deadline, or makes the key. Returns the
     /// value's new length. One mutation.
     pub fn append(&mut self, key: &[u8], tail: &[u8]) -> usize {
+        let (name, key) = (key, &*self.locate(key));
+        self.remember(key);
         let Some(place) = self.living(key) else {
-            self.set(key, tail, None);
+            self.set(name, tail, None);
             return tail.len();
         };
         self.work.touch(tail.len());
@@ -442,7 +495,7 @@ impl Store {
         self.records.append(place, tail, self.revision);
         self.leases.detach(key);
         self.content_bytes += tail.len();
-        self.history.push(ChangeKind::Appended, self.revision, key, tail, None);
+        self.log_change(ChangeKind::Appended, key, tail, None);
         length
     }
 
@@ -450,6 +503,8 @@ impl Store {
     /// or makes the key. Returns the value's new length. One mutation, and to everybody the same as
     /// to set the whole value, but for the time that it takes where that is large.
     pub fn patch(&mut self, key: &[u8], offset: usize, patch: &[u8]) -> usize {
+        let (name, key) = (key, &*self.locate(key));
+        self.remember(key);
         let place = self.living(key);
         let length_before = place.map_or(0, |place| self.records.at(place).value.len());
         let length = length_before.max(offset + patch.len());
@@ -462,13 +517,16 @@ impl Store {
             self.leases.detach(key);
             self.content_bytes += length - length_before;
             let RecordRef { value, deadline, .. } = self.records.at(place);
-            self.history.push(
-                ChangeKind::Set,
-                next,
-                key,
-                value,
-                self.reported(known_deadline(deadline)),
-            );
+            let detail = Detail { database: self.scope().database, is_special: false };
+            if self.undo.is_none() {
+                self.history.push_detailed(
+                    (ChangeKind::Set, detail),
+                    next,
+                    name,
+                    value,
+                    self.reported(known_deadline(deadline)),
+                );
+            }
             return length;
         }
         let before = place.map(|place| self.records.at(place));
@@ -476,20 +534,22 @@ impl Store {
         value.resize(length, 0);
         value[offset..offset + patch.len()].copy_from_slice(patch);
         let deadline = before.and_then(|record| known_deadline(record.deadline));
-        self.set(key, &value, deadline);
+        self.set(name, &value, deadline);
         length
     }
 
     /// Gives a living key another deadline, or none. One mutation; a deadline that is already past
     /// deletes the key. `false`, and nothing done, if there is no such key.
     pub fn set_deadline(&mut self, key: &[u8], deadline: Option<ClusterTime>) -> bool {
+        let (name, key) = (key, &*self.locate(key));
+        self.remember(key);
         let Some(place) = self.living(key) else {
             return false;
         };
         let given = self.reported(deadline);
         let deadline = deadline.unwrap_or(NEVER);
         if deadline <= self.clock {
-            return self.delete(key);
+            return self.delete(name);
         }
         self.revision = self.revision.next();
         let record = self.records.at(place);
@@ -497,20 +557,29 @@ impl Store {
             capture.record_changes(record);
         }
         let before = record.deadline;
-        self.records.set_deadline(place, self.revision, deadline);
+        self.records.set_deadline(
+            place,
+            Revision(self.revision.0 | record.revision.0 & COLLECTION),
+            deadline,
+        );
         self.move_deadline(key, before, deadline);
-        self.history.push(ChangeKind::Deadline, self.revision, key, b"", given);
+        self.log_change(ChangeKind::Deadline, key, b"", given);
         true
     }
 
     /// Deletes a living key: one mutation. `false`, and nothing done, if there is none.
     pub fn delete(&mut self, key: &[u8]) -> bool {
-        if !self.contains(key) {
+        self.delete_stored(&self.locate(key))
+    }
+
+    pub(in crate::kv) fn delete_stored(&mut self, key: &[u8]) -> bool {
+        self.work.touch(0);
+        if self.find(key).is_none() {
             return false;
         }
         self.revision = self.revision.next();
         self.remove(key);
-        self.history.push(ChangeKind::Deleted, self.revision, key, b"", None);
+        self.log_change(ChangeKind::Deleted, key, b"", None);
         true
     }
 
@@ -526,18 +595,38 @@ impl Store {
     }
 
     /// Lets a message take its place among the changes. No mutation.
-    pub(in crate::kv) fn publish(&mut self, channel: &[u8], message: &[u8]) {
-        self.history.push(ChangeKind::Message, self.revision, channel, message, None);
+    pub(in crate::kv) fn publish(&mut self, channel: &[u8], message: &[u8], is_sharded: bool) {
+        self.log_detailed(
+            ChangeKind::Message,
+            Detail { database: 0, is_special: is_sharded },
+            channel,
+            message,
+            None,
+        );
     }
 
     /// Deletes every key: one mutation, or none where nothing was stored.
     pub fn clear(&mut self) {
+        self.clear_with(Detail::default());
+    }
+
+    fn clear_with(&mut self, detail: Detail) {
         self.work.touch(0);
         if self.stored() > 0 {
             self.work.add(CLEARED_BYTES);
             self.revision = self.revision.next();
-            self.history.push(ChangeKind::Cleared, self.revision, b"", b"", None);
+            self.log_detailed(ChangeKind::Cleared, detail, b"", b"", None);
         }
+        let kept: Vec<_> = self
+            .records
+            .iter_from(&scope::qualify(scope::USERS, b""))
+            .take_while(|_| self.has_spaces())
+            .map(|record| (record.key.to_vec(), record.value.to_vec()))
+            .collect();
+        if self.undo.is_some() {
+            self.remember_all();
+        }
+        self.counts = spaces::Counts::default();
         let mut records = std::mem::take(&mut self.records);
         if let Some(capture) = &mut self.capture {
             records = capture.all_left(records);
@@ -546,6 +635,10 @@ impl Store {
         self.bury_all(records, deadlines);
         self.graveyard.bury_pieces(self.leases.detach_all());
         self.content_bytes = 0;
+        for (key, value) in kept {
+            self.work.touch(value.len());
+            self.put(&key, &value, NEVER, 0);
+        }
     }
 
     /// How many records are stored, those of dead keys included: the same on every node.
@@ -571,7 +664,12 @@ impl Store {
 
     /// The same, but for its place in the list of deadlines. Returns that deadline.
     fn take_out(&mut self, key: &[u8]) -> Option<ClusterTime> {
+        self.remember(key);
         let place = self.records.unlink(key)?;
+        self.count_key(key, -1, 0);
+        if self.counts.collections > 0 {
+            self.replace_root(place, None);
+        }
         let record = self.records.at(place);
         let (length, deadline, is_captured) =
             (record.value.len(), record.deadline, self.is_captured(record));
@@ -592,6 +690,7 @@ impl Store {
         if before == after {
             return;
         }
+        self.count_key(key, 0, isize::from(after != NEVER) - isize::from(before != NEVER));
         if before != NEVER {
             let was_there = self.deadlines.remove(&(before, Box::from(key)));
             assert!(was_there, "each record with a deadline is in the set");
@@ -605,6 +704,6 @@ impl Store {
 }
 
 fn item(record: RecordRef<'_>) -> Item<'_> {
-    let RecordRef { value, revision, deadline, .. } = record;
-    Item { value, revision, deadline: known_deadline(deadline) }
+    let value = if record.is_collection() { &[] } else { record.value };
+    Item { value, revision: untagged(record.revision), deadline: known_deadline(record.deadline) }
 }

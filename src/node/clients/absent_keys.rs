@@ -49,10 +49,14 @@ impl AbsentKeys {
             // So much has changed at once that nobody can say what.
             return self.change_all(clients);
         }
-        while let Some(change) = history.next(&mut position) {
+        while let Some((change, detail)) = history.next_detailed(&mut position) {
             // What is deleted, or expires, was there: or it was dead already when it was watched.
             let comes = matches!(change.kind, ChangeKind::Set | ChangeKind::Appended);
-            if comes && let Some(watchers) = self.watchers.remove(change.key) {
+            if comes
+                && let Some(watchers) = self
+                    .watchers
+                    .remove(&*crate::kv::state::scope::qualify(detail.database, change.key))
+            {
                 watchers.into_iter().for_each(|client| clients.watched_key_changed(client));
             }
         }

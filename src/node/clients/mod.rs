@@ -9,6 +9,7 @@ pub mod stats;
 pub mod transaction;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use absent_keys::AbsentKeys;
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use super::requests::Requests;
 use crate::kv::commands::Command;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::state::history::History;
+use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::reply::{Protocol, Reply};
@@ -33,6 +35,7 @@ pub struct Origin {
     pub client: ClientId,
     /// The number of its command on that connection.
     slot: u64,
+    pub scope: Scope,
 }
 
 impl Origin {
@@ -44,7 +47,7 @@ impl Origin {
     /// An origin whose client isn't there.
     #[cfg(test)]
     pub fn nobody() -> Origin {
-        Origin { client: ClientId { slot: 0, generation: 0 }, slot: 0 }
+        Origin { client: ClientId { slot: 0, generation: 0 }, slot: 0, scope: Scope::default() }
     }
 }
 
@@ -118,6 +121,17 @@ pub struct Client {
     /// It has so much to take that its reads wait.
     pub is_behind: bool,
     pub is_http: bool,
+    pub database: u8,
+    pub login: Login,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum Login {
+    /// The default user, as long as that has no password.
+    Anonymous,
+    /// The HTTP request's credentials are wrong.
+    Rejected,
+    User(Arc<str>),
 }
 
 #[derive(Debug)]
@@ -210,6 +224,8 @@ impl Clients {
             pushed_bytes: 0,
             is_behind: false,
             is_http: false,
+            database: 0,
+            login: Login::Anonymous,
         };
         let before = self.connections[place].replace(client);
         assert!(before.is_none(), "the driver says that a client is gone before it reuses a slot");
@@ -294,7 +310,7 @@ impl Clients {
             command,
         };
         client.slots.push_back(command);
-        Some(Origin { client: id, slot })
+        Some(Origin { client: id, slot, scope: client.scope() })
     }
 
     /// A command that lists keys was taken: unless it is answered already, it counts as a held read
@@ -606,6 +622,18 @@ impl Clients {
 }
 
 impl Client {
+    pub fn scope(&self) -> Scope {
+        Scope {
+            database: self.database,
+            is_resp3: self.protocol == Protocol::Resp3,
+            is_http: self.is_http,
+        }
+    }
+
+    pub fn user(&self) -> &str {
+        if let Login::User(name) = &self.login { name } else { crate::kv::acl::DEFAULT }
+    }
+
     /// Whether it is as good as gone: nothing more is answered to it.
     pub fn is_cut_off(&self) -> bool {
         self.is_cut_off

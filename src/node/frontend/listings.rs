@@ -60,8 +60,8 @@ impl Listings {
         if !clients.awaits(listing.origin) {
             return;
         }
-        let Listing { pattern, from, encoded, .. } = &mut listing;
-        let slice = scan::list_slice(store, pattern, from, encoded);
+        let Listing { origin, pattern, from, encoded, .. } = &mut listing;
+        let slice = store.within(origin.scope, || scan::list_slice(store, pattern, from, encoded));
         listing.count += slice.count;
         if listing.encoded.len() > limits::CLIENT_OUTPUT_BYTES {
             let text = format!(

@@ -3,7 +3,10 @@
 //! It must see one state, so nothing is applied until it ends. No other read starts meanwhile, or
 //! overlapping reads could starve writes.
 
+use std::sync::Arc;
+
 use super::Frontend;
+use crate::kv::acl::User;
 use crate::kv::commands::Spec;
 use crate::kv::commands::dispatch::{Executor, Resume};
 use crate::node::backend::Backend;
@@ -20,16 +23,24 @@ pub struct LongRead {
     count: u32,
     encoded_args: Vec<u8>,
     resume: Resume,
+    user: Option<Arc<User>>,
 }
 
 impl LongRead {
-    pub fn new(origin: Origin, spec: &'static Spec, args: Args<'_>, resume: Resume) -> LongRead {
+    pub fn new(
+        origin: Origin,
+        spec: &'static Spec,
+        args: Args<'_>,
+        resume: Resume,
+        user: Option<Arc<User>>,
+    ) -> LongRead {
         LongRead {
             origin,
             spec,
             count: args.len() as u32,
             encoded_args: args.encoded().to_vec(),
             resume,
+            user,
         }
     }
 }
@@ -59,7 +70,12 @@ impl Frontend {
         let context = backend.replica.read_context(now, &self.luck);
         let until = context.store.work().until(backend.config.limits.turn_work);
         let args = Args::new(read.count, &read.encoded_args);
-        match Executor::for_read(&context, until).run(read.spec, args, &mut read.resume) {
+        let mut executor = Executor::for_read(&context, until);
+        executor.user = read.user.clone();
+        match context
+            .store
+            .within(read.origin.scope, || executor.run(read.spec, args, &mut read.resume))
+        {
             Some(reply) => backend.clients.answer(read.origin, reply, effects),
             None => self.long_read = Some(read),
         }

@@ -1,5 +1,6 @@
 //! Routes client commands and holds them until they can be answered.
 
+pub(super) mod access;
 mod blocked;
 mod gateway;
 mod listings;
@@ -53,6 +54,8 @@ pub struct Frontend {
     is_asked_to_stop: bool,
     /// The `CONFIG RELOAD` commands that wait for the driver; `None` if it cannot reload.
     reloads: Option<Vec<Origin>>,
+    /// Whether this node has ever known its cluster's state up to its own admission.
+    was_admitted: bool,
 }
 
 impl Frontend {
@@ -60,6 +63,7 @@ impl Frontend {
         Frontend {
             gateway: Gateway::new(boot),
             own_batch: None,
+            was_admitted: false,
             reloads: None,
             long_read: None,
             reads: Reads::new(boot, config.limits.turn_work),

@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 
 use super::Frontend;
+use super::access;
+use super::local::acl;
 use super::pipeline::{show_monitors, show_wrong};
-use crate::kv::commands::data::transaction;
 use crate::kv::commands::data::transaction::Composite;
+use crate::kv::commands::data::{scoped, transaction};
 use crate::kv::commands::server::clients::ClientCommand;
 use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::{Command, ConnectionCommand, Handler};
@@ -80,6 +82,23 @@ impl Frontend {
         let unable = loads
             .or_else(|| backend.replica.is_out_of_reach(read_mode, writes).then(left_behind))
             .or_else(|| refused.filter(|_| grows).map(refusal));
+        // Permissions may have changed since the commands were queued.
+        let unable = unable.or_else(|| {
+            let mut queued = transaction.queued.iter().take(if access::is_unprotected(backend) {
+                0
+            } else {
+                usize::MAX
+            });
+            queued.find_map(|Queued { command, count, start, end }| {
+                access::authorize(
+                    backend,
+                    now,
+                    origin.client,
+                    (command.as_ref().ok()?, Args::new(*count, &transaction.arena[*start..*end])),
+                )
+                .err()
+            })
+        });
         let problem = match unable {
             _ if transaction.is_aborted => CommandError::Aborted.reply(),
             Some(why) => abort_because(&why),
@@ -116,6 +135,9 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) -> Composite {
         let mut composite = Composite::new(watched);
+        let scope_of =
+            |backend: &Backend| backend.clients.get(id).map(Client::scope).unwrap_or_default();
+        let database = scope_of(backend).database;
         let until = backend.replica.store().work().until(limits::TRANSACTION_WORK);
         let mut encoded = Vec::new();
         for Queued { command, count, start, end } in &transaction.queued {
@@ -138,6 +160,11 @@ impl Frontend {
                         }
                         Handler::Connection { command, .. } => {
                             self.connection_command(backend, now, id, command, args, effects)
+                        }
+                        _ if scope_of(backend).database != database => {
+                            let wrapped = scoped::wrap(scope_of(backend), "", row, args);
+                            composite.push_command(wrapped.command, wrapped.args());
+                            continue;
                         }
                         _ => {
                             composite.push_command(row, args);
@@ -184,7 +211,9 @@ pub(super) fn queue_command(
     let problem = match (loading_percent, refused) {
         (Some(percent), _) if of_store => Some(loading(percent)),
         (_, Some(refused)) => Some(refusal(refused)),
-        _ if is_never_part(command) => Some(CommandError::NotInMulti.reply()),
+        _ if is_never_part(command) || acl::is_change((command, args)) => {
+            Some(CommandError::NotInMulti.reply())
+        }
         _ if queued_bytes + args.encoded().len() > limits::COMMAND_BYTES => {
             Some(CommandError::TransactionTooLong.reply())
         }
@@ -283,7 +312,10 @@ fn watch(backend: &mut Backend, id: ClientId, args: Args<'_>) -> Reply {
     if let Some(percent) = backend.snapshots.loading_percent() {
         return loading(percent);
     }
+    let (store, scope) =
+        (backend.replica.store(), backend.clients.get(id).map(Client::scope).unwrap_or_default());
     for key in args.iter().skip(1) {
+        let key = &*store.within(scope, || store.locate(key));
         let watched = backend.clients.get(id).map(|client| &client.block.watched);
         let is_new = watched.is_some_and(|watched| !watched.contains_key(key));
         if is_new && watched.is_some_and(|watched| watched.len() >= limits::LOCAL_COMMAND_ARGS) {
@@ -292,7 +324,7 @@ fn watch(backend: &mut Backend, id: ClientId, args: Args<'_>) -> Reply {
         if is_new && !backend.clients.reserve_block(watched_bytes(key)) {
             return CommandError::TransactionsFull.reply();
         }
-        let revision = backend.replica.store().revision_of(key);
+        let revision = store.revision_of_stored(key);
         if let Some(client) = backend.clients.find(id).filter(|_| is_new) {
             client.block.watched.insert(key.into(), revision);
             if revision == Revision::ZERO {

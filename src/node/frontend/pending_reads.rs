@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::listings::Listings;
 use super::long_read::LongRead;
+use crate::kv::acl;
 use crate::kv::commands::data::scan;
 use crate::kv::commands::dispatch::Executor;
 use crate::kv::commands::{Command, ReadContext, spec_by_code};
@@ -144,6 +145,16 @@ impl Responder<'_> {
         context: &ReadContext<'_>,
         args: Args<'_>,
     ) {
+        let (store, mut user) = (context.store, None);
+        if !store.users().is_empty() {
+            user = self
+                .clients
+                .get(origin.client)
+                .and_then(|client| store.users().get(client.user().as_bytes()));
+            if let Err(denial) = acl::check(user, store, origin.scope, command, args) {
+                return self.clients.answer(origin, denial.reply(), self.effects);
+            }
+        }
         self.subscriptions.trackers_mut().note_read(origin, command, args);
         let is_long = scan::is_listing(command) && context.store.stored() > limits::KEYS_SLICE;
         let reply = match is_long {
@@ -152,10 +163,18 @@ impl Responder<'_> {
                 let spec = spec_by_code(command.code).expect("every read has a code");
                 let (until, mut resume) = (context.store.work().until(self.slice_work), None);
                 let before = context.store.lookups();
-                let reply = Executor::for_read(context, until).run(spec, args, &mut resume);
+                let mut executor = Executor::for_read(context, until);
+                executor.user = user.cloned();
+                let reply = store.within(origin.scope, || executor.run(spec, args, &mut resume));
                 self.clients.stats.count_lookups(before, context.store.lookups());
                 if reply.is_none() {
-                    let earlier = self.long_read.replace(LongRead::new(origin, spec, args, resume));
+                    let earlier = self.long_read.replace(LongRead::new(
+                        origin,
+                        spec,
+                        args,
+                        resume,
+                        executor.user,
+                    ));
                     assert!(earlier.is_none(), "no read starts during a long one");
                 }
                 reply

@@ -8,6 +8,8 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::Frontend;
+use super::access;
+use super::local::acl;
 use super::local::cluster::redirection;
 use super::multi::{has_write, queue_command, queue_wrong};
 use super::pending_reads::Responder;
@@ -18,10 +20,10 @@ use crate::kv::commands::server::clients::ClientCommand;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::server::monitor;
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Handler};
+use crate::kv::commands::{Command, ConnectionCommand, Extension, Flags, Handler};
 use crate::kv::error::CommandError;
 use crate::node::backend::Backend;
-use crate::node::clients::Origin;
+use crate::node::clients::{Login, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::requests::{Request, Requests};
@@ -30,7 +32,7 @@ use crate::proto::frame::SessionMark;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::{ClientId, Instant};
+use crate::types::{ClientId, CommandSet, Instant};
 
 const WAIT: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Wait);
 const SAVE: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Save);
@@ -67,8 +69,19 @@ impl Resolved<'_> {
     /// Whether it looks at what the commands before it on its connection have left: they have to be
     /// answered first.
     fn looks_back(&self) -> bool {
-        use ConnectionCommand::{RaftSnapshot, Watch};
-        matches!(self.connection_command(), Some(Watch | WAIT | SAVE | BGSAVE | RaftSnapshot))
+        use ConnectionCommand::{RaftSnapshot, Server, Watch};
+        matches!(
+            self.connection_command(),
+            Some(
+                Watch
+                    | WAIT
+                    | SAVE
+                    | BGSAVE
+                    | RaftSnapshot
+                    | Extension::COMMAND
+                    | Server(ServerCommand::Auth | ServerCommand::ConfigSet)
+            )
+        )
     }
 
     /// Whether it is a write that may make the store grow.
@@ -113,9 +126,11 @@ impl Frontend {
         for (id, context) in batch.http_contexts() {
             let Some(client) = backend.clients.find(*id) else { continue };
             client.is_http = true;
+            client.database = context.database;
             client.read_mode =
                 if context.is_stale { ReadMode::Stale } else { ReadMode::Linearizable };
             backend.telemetry.tracer.set_parent(*id, context.trace_parent);
+            access::log_in_http(backend, now, *id, context.credentials.as_deref());
         }
         self.take_requests(backend, now, batch, effects);
     }
@@ -242,6 +257,19 @@ impl Frontend {
                 }
             }
             Resolved::Wrong(error, args) => {
+                if let Some(client) = backend.clients.get(id)
+                    && !error.is_found_early()
+                    && !access::is_authenticated(backend, client)
+                    && commands::named(*args)
+                        .is_ok_and(|command| !command.flags.contains(Flags::NO_AUTH))
+                {
+                    return answer_now(
+                        backend,
+                        id,
+                        access::unauthenticated(backend, client),
+                        effects,
+                    );
+                }
                 backend.clients.stats.count_invalid(*args, error.is_found_early());
                 let is_queued =
                     backend.clients.find(id).is_some_and(|c| c.block.queued().is_some());
@@ -286,6 +314,7 @@ impl Frontend {
         }
         client.last_command = command.name;
         let (read_mode, is_http) = (client.read_mode, client.is_http);
+        let is_rejected = client.login == Login::Rejected;
         let Some(origin) = backend.clients.open_command(id, Some(command)) else {
             return;
         };
@@ -293,6 +322,11 @@ impl Frontend {
             Handler::Connection { command, .. } => Some(command),
             _ => None,
         };
+        if (is_rejected || !self.was_admitted || !access::is_unprotected(backend))
+            && let Err(denied) = self.admit(backend, now, id, (command, args), read_mode)
+        {
+            return backend.clients.answer(origin, denied, effects);
+        }
         if backend.subscriptions.is_restricted(&mut backend.clients, id, own) {
             let error = CommandError::WhileSubscribed(command.name);
             let reply = queue_wrong(backend, id, error, args);
@@ -312,6 +346,11 @@ impl Frontend {
         {
             let reply = queue_wrong(backend, id, early, args);
             return backend.clients.answer(origin, reply, effects);
+        }
+        if origin.scope.database > 0
+            && let Some(early) = backend.replica.requires(CommandSet::THIRD, "select")
+        {
+            return backend.clients.answer(origin, early.reply(), effects);
         }
         if let Some(queued) = queue_command(backend, id, command, args) {
             backend.clients.answer(origin, queued, effects);
@@ -335,6 +374,9 @@ impl Frontend {
         match command.handler {
             Handler::Write { .. } | Handler::Read { .. } => {
                 self.take_store_command(backend, now, origin, (command, args), in_batch, effects);
+            }
+            _ if acl::is_change((command, args)) => {
+                self.take_acl_change(backend, now, origin, (command, args), effects)
             }
             Handler::Connection { command: ConnectionCommand::RaftAdmin, .. } => {
                 backend.members.take_admin(&mut backend.clients, now, origin, args, effects);
@@ -389,11 +431,11 @@ impl Frontend {
             match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
                 None => {
                     backend.clients.note_write(origin);
-                    self.gateway.push_write(now, origin, command, args);
+                    self.push_scoped(backend, now, origin, (command, args), command);
                 }
                 Some(mark) => {
                     let marked = InSession::new(mark, command, args);
-                    self.gateway.push_write(now, origin, marked.row(), marked.args());
+                    self.push_scoped(backend, now, origin, (marked.row(), marked.args()), command);
                 }
             }
         } else if in_batch {
@@ -504,7 +546,13 @@ pub(super) fn show_monitors(
     let Some(client) = backend.clients.get(id) else {
         return;
     };
-    let line = monitor::line(backend.replica.unix_time(now), client.info.address, command, args);
+    let line = monitor::line_in(
+        client.database,
+        backend.replica.unix_time(now),
+        client.info.address,
+        command,
+        args,
+    );
     monitors.show(&Bytes::from(line), &mut backend.clients, effects);
 }
 

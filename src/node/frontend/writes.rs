@@ -9,9 +9,10 @@ use bytes::Bytes;
 use super::Frontend;
 use super::gateway::Pending;
 use super::pending_reads::Responder;
-use crate::kv::commands::by_code;
-use crate::kv::commands::data::session;
+use super::pipeline::Call;
+use crate::kv::commands::data::{scoped, session};
 use crate::kv::commands::server::pubsub;
+use crate::kv::commands::{Command, Group, by_code};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Luck;
 use crate::kv::state::dedup::Verdict;
@@ -21,11 +22,11 @@ use crate::node::effect::Effect;
 use crate::node::replica::{BatchObserver, Executed, Replica};
 use crate::node::replies::refusal;
 use crate::node::telemetry::latencies::{Latencies, Took};
-use crate::proto::batch::{Batch, Standing};
+use crate::proto::batch::{ACL_CODE, Batch, Standing};
 use crate::proto::message::{GatewayId, GrowthRefusal, Message};
 use crate::proto::snapshot::SnapshotHeader;
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::{ClusterTime, Identity, Instant, LogIndex, ServerId};
+use crate::types::{ClusterTime, CommandSet, Identity, Instant, LogIndex, ServerId};
 
 /// A batch from this node's clients that is being applied.
 #[derive(Debug)]
@@ -87,6 +88,32 @@ impl BatchObserver for Answering<'_> {
 }
 
 impl Frontend {
+    /// Batches a write, with its scope and user if they matter to `sent`, the client's command.
+    #[inline]
+    pub(super) fn push_scoped(
+        &mut self,
+        backend: &Backend,
+        now: Instant,
+        origin: Origin,
+        (command, args): Call<'_>,
+        sent: &Command,
+    ) {
+        let has_users = !backend.replica.store().users().is_empty();
+        let needs_protocol = origin.scope.is_resp3
+            && sent.group != Group::String
+            && backend.replica.machine().command_set() >= CommandSet::THIRD;
+        if origin.scope.database == 0 && !has_users && !needs_protocol {
+            return self.gateway.push_write(now, origin, command, args);
+        }
+        let user = backend
+            .clients
+            .get(origin.client)
+            .filter(|_| has_users)
+            .map_or("", |client| client.user());
+        let wrapped = scoped::wrap(origin.scope, user, command, args);
+        self.gateway.push_write(now, origin, wrapped.command, wrapped.args());
+    }
+
     /// Runs an admitted batch and answers this node's clients. Returns whether it finished.
     pub fn apply_batch(
         &mut self,
@@ -269,7 +296,7 @@ fn note_slow_batch(
     let passed = slowlog.note_all(at, took, origins.len());
     for (command, origin) in batch.commands().zip(origins).skip(passed) {
         let sent = session::sent(command);
-        let Some(command) = by_code(sent.code) else { continue };
+        let Some(command) = by_code(sent.code).filter(|_| sent.code != ACL_CODE) else { continue };
         slowlog.note(at, took, *origin, (command, sent.args), &mut backend.clients);
     }
 }

@@ -24,8 +24,8 @@ use crate::limits;
 use crate::proto::batch::{Batch, Standing};
 use crate::proto::entry::EntryKind;
 use crate::proto::message::{GatewayId, GrowthRefusal};
+use crate::raft::Raft;
 use crate::raft::membership::{Member, Membership};
-use crate::raft::{Raft, Setup};
 use crate::testing::{Mark, reached};
 use crate::types::{
     ClusterTime, CommandSet, Instant, LogIndex, LogRoom, Revision, Room, ServerId, Term,
@@ -61,6 +61,8 @@ pub struct Replica {
     room: LogRoom,
     malformed_batches: u64,
     monotone: Monotone,
+    /// `build.newest()`, which every command is compared with.
+    newest_needed: CommandSet,
 }
 
 impl Replica {
@@ -75,6 +77,7 @@ impl Replica {
             checkpoints: Checkpoints::default(),
             skew: SkewReports::default(),
             build: THIS,
+            newest_needed: THIS.newest(),
             beyond: None,
             room: Room::Ample.into(),
             malformed_batches: 0,
@@ -116,6 +119,7 @@ impl Replica {
 
     pub fn set_build(&mut self, build: Build) {
         self.build = build;
+        self.newest_needed = build.newest();
     }
 
     pub fn malformed_batches(&self) -> u64 {

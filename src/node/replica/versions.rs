@@ -68,7 +68,7 @@ impl Replica {
             return Some(refused);
         }
         let in_force = self.machine.command_set();
-        if in_force >= self.build.newest() || is_on(Mutation::TakesCommandsEarly) {
+        if in_force >= self.newest_needed || is_on(Mutation::TakesCommandsEarly) {
             return None;
         }
         let needed = self.build.needed(command, args);
@@ -81,7 +81,11 @@ impl Replica {
 
     /// Why more than [`limits::COMMAND_ARGS`] arguments are not accepted yet, if they are not.
     pub fn refuses_many_args(&self, name: &'static str) -> Option<CommandError> {
-        let (needed, in_force) = (CommandSet::SECOND, self.machine.command_set());
+        self.requires(CommandSet::SECOND, name)
+    }
+
+    pub fn requires(&self, needed: CommandSet, name: &'static str) -> Option<CommandError> {
+        let in_force = self.machine.command_set();
         (in_force < needed).then_some(CommandError::NotYet { name, needed, in_force })
     }
 }

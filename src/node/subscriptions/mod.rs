@@ -19,8 +19,9 @@ use super::queues::{Queue, queue};
 use super::replica::Replica;
 use super::replies::split_address;
 use crate::config::Settings;
-use crate::kv::commands::ConnectionCommand;
+use crate::kv::acl::User;
 use crate::kv::commands::server::watches::parse as parse_watch;
+use crate::kv::commands::{Access, ConnectionCommand, Target, introspection};
 use crate::kv::state::history::{History, Position};
 use crate::limits;
 use crate::proto::args::Args;
@@ -63,6 +64,24 @@ impl Subscriptions {
         self.subscribers.end_all(client);
         self.trackers.end(client);
         self.monitors.end(client);
+    }
+
+    /// Whether `user` could still start everything that this client listens to.
+    pub fn are_permitted(&self, client: ClientId, user: &User) -> bool {
+        let may_run = |name: &str| {
+            introspection::find(name.as_bytes()).is_some_and(|command| user.may_run(command, None))
+        };
+        let may_read = |prefix| user.may_access(Target::Prefix(prefix), Access::Read);
+        (!self.monitors.has(client) || may_run("monitor") && may_read(b""))
+            && self.watches.prefixes(client).all(|prefix| may_run("kwatch") && may_read(prefix))
+            && self
+                .trackers
+                .broadcast_prefixes(client)
+                .into_iter()
+                .all(|prefix| may_run("client|tracking") && may_read(prefix))
+            && self.subscribers.all_of(client).all(|(command, name)| {
+                may_run(command) && user.may_use_channel(name, command == "psubscribe")
+            })
     }
 
     /// Whether so many changes are undelivered that the history could drop some within this turn.
@@ -189,17 +208,20 @@ impl Subscriptions {
         &mut self,
         replica: &Replica,
         now: Instant,
-        id: ClientId,
+        (id, database): (ClientId, u8),
         command: ConnectionCommand,
         args: Args<'_>,
     ) -> Reply {
         let watches = &mut self.watches;
         match command {
             ConnectionCommand::KUnwatch if args.len() == 1 => Reply::count(watches.end_all(id)),
-            ConnectionCommand::KUnwatch => {
-                Reply::count(args.iter().skip(1).filter(|prefix| watches.end(id, prefix)).count())
-            }
-            ConnectionCommand::KWatch => self.begin_watch(replica, now, id, args),
+            ConnectionCommand::KUnwatch => Reply::count(
+                args.iter()
+                    .skip(1)
+                    .filter(|prefix| watches.end(id, &[&[database], *prefix].concat()))
+                    .count(),
+            ),
+            ConnectionCommand::KWatch => self.begin_watch(replica, now, id, database, args),
             _ => unreachable!("connection_command sends only these here"),
         }
     }
@@ -210,6 +232,7 @@ impl Subscriptions {
         replica: &Replica,
         now: Instant,
         id: ClientId,
+        database: u8,
         args: Args<'_>,
     ) -> Reply {
         let watch = match parse_watch(args) {
@@ -233,7 +256,7 @@ impl Subscriptions {
                     .into(),
             );
         }
-        match watches.begin(now, id, watch.prefix, after) {
+        match watches.begin(now, id, &[&[database], watch.prefix].concat(), after) {
             true => Reply::Integer(after.signed()),
             false => Reply::Error(
                 format!(

@@ -14,7 +14,7 @@ use crate::kv::commands::ConnectionCommand;
 use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::server::pubsub;
 use crate::kv::glob;
-use crate::kv::state::history::{Change, ChangeKind, History, Position};
+use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
 use crate::limits;
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
@@ -121,6 +121,16 @@ impl Subscribers {
     pub fn counts(&self, client: ClientId) -> (usize, usize) {
         let subscriptions = self.of_clients.get(&client);
         subscriptions.map_or((0, 0), |one| (one.channels.len(), one.patterns.len()))
+    }
+
+    /// Each subscription with the command that made it.
+    pub fn all_of(&self, client: ClientId) -> impl Iterator<Item = (&'static str, &[u8])> {
+        let kinds = self
+            .of_clients
+            .get(&client)
+            .into_iter()
+            .flat_map(|own| [("subscribe", &own.channels), ("psubscribe", &own.patterns)]);
+        kinds.flat_map(|(command, names)| names.iter().map(move |name| (command, &**name)))
     }
 
     /// How many channels and patterns somebody listens to.
@@ -327,8 +337,8 @@ impl Subscribers {
             return;
         }
         let mut cost = 0;
-        while let Some(change) = history.next(&mut position) {
-            cost += self.tell_change(position, &change, flags, clients, effects);
+        while let Some((change, detail)) = history.next_detailed(&mut position) {
+            cost += self.tell_change(position, (&change, detail), flags, clients, effects);
             if cost >= limits::SUBSCRIBERS_TOLD_BYTES {
                 self.left_at = (position < history.end()).then_some(position);
                 return;
@@ -340,7 +350,7 @@ impl Subscribers {
     fn tell_change(
         &self,
         behind: Position,
-        change: &Change<'_>,
+        (change, detail): (&Change<'_>, Detail),
         flags: NotifyFlags,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
@@ -349,13 +359,29 @@ impl Subscribers {
             return self.tell(behind, change.key, &[change.value], clients, effects);
         }
         let mut cost = 0;
-        for (event, _) in pubsub::events(change).filter(|(_, class)| flags.contains(*class)) {
+        let named = (detail.is_special && change.kind == ChangeKind::Set).then(|| {
+            let (class, event) = change.value.split_at(1);
+            (
+                str::from_utf8(event).unwrap_or_default(),
+                NotifyFlags::parse(class).unwrap_or_default(),
+            )
+        });
+        let events = pubsub::events(change)
+            .filter(|_| named.is_none())
+            .map(|(event, class)| (event as &str, class));
+        for (event, _) in events
+            .chain(named.filter(|(event, _)| !event.is_empty()))
+            .filter(|(_, class)| flags.contains(*class))
+        {
             if flags.contains(NotifyFlags::KEYSPACE) {
-                let channel = [b"__keyspace@0__:", change.key].concat();
+                let channel =
+                    [format!("__keyspace@{}__:", detail.database).as_bytes(), change.key].concat();
                 cost += self.tell(behind, &channel, &[event.as_bytes()], clients, effects);
             }
             if flags.contains(NotifyFlags::KEYEVENT) {
-                let channel = [b"__keyevent@0__:", event.as_bytes()].concat();
+                let channel =
+                    [format!("__keyevent@{}__:", detail.database).as_bytes(), event.as_bytes()]
+                        .concat();
                 cost += self.tell(behind, &channel, &[change.key], clients, effects);
             }
         }

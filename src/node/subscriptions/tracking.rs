@@ -91,6 +91,19 @@ impl Trackers {
         self.broadcasters.contains(&client)
     }
 
+    pub fn broadcast_prefixes(&self, client: ClientId) -> Vec<&[u8]> {
+        match self
+            .of_clients
+            .get(&client)
+            .filter(|_| self.broadcasts(client))
+            .map(|tracker| &tracker.switch.prefixes[..])
+        {
+            None => Vec::new(),
+            Some([]) => vec![b""],
+            Some(prefixes) => prefixes.iter().map(|prefix| &**prefix).collect(),
+        }
+    }
+
     /// CLIENT GETREDIR: the number of the client that is told in its place, 0 where it is told
     /// itself, -1 where it doesn't track.
     pub fn redirection(&self, client: ClientId) -> i64 {

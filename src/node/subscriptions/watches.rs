@@ -9,8 +9,10 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::kv::commands::server::watches::{as_arrays, push_change, push_compacted, push_progress};
-use crate::kv::state::history::{Change, ChangeKind, History, Position};
+use crate::kv::commands::server::watches::{
+    as_arrays, push_change, push_compacted, push_progress, push_update,
+};
+use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
 use crate::limits;
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
@@ -18,6 +20,7 @@ use crate::proto::reply::Protocol;
 use crate::testing::{Mutation, is_on};
 use crate::types::{ClientId, Instant, Revision};
 
+/// The number of a database, followed by the watched prefix.
 type Prefix = Box<[u8]>;
 
 /// The watchers of one prefix.
@@ -85,9 +88,14 @@ struct Told {
 }
 
 impl Told {
-    fn add(&mut self, prefix: &[u8], change: &Change<'_>) {
+    fn add(&mut self, prefix: &[u8], change: &Change<'_>, detail: Detail) {
         self.starts.push(self.bytes.len());
-        push_change(&mut self.bytes, prefix, change);
+        let push = if detail.is_special && change.kind == ChangeKind::Set {
+            push_update
+        } else {
+            push_change
+        };
+        push(&mut self.bytes, &prefix[1..], change);
     }
 
     fn in_protocol(&self, protocol: Protocol) -> Bytes {
@@ -118,7 +126,7 @@ impl Shared {
 
 /// What a prefix counts towards the bound on watches.
 fn watch_bytes(prefix: &[u8]) -> usize {
-    limits::WATCH_BYTES + prefix.len()
+    limits::WATCH_BYTES + prefix.len() - 1
 }
 
 impl Watches {
@@ -130,6 +138,10 @@ impl Watches {
     /// How many watches a client has.
     pub fn of_client(&self, client: ClientId) -> usize {
         self.of_clients.get(&client).map_or(0, BTreeSet::len)
+    }
+
+    pub fn prefixes(&self, client: ClientId) -> impl Iterator<Item = &[u8]> {
+        self.of_clients.get(&client).into_iter().flatten().map(|prefix| &prefix[1..])
     }
 
     pub fn count(&self) -> usize {
@@ -263,25 +275,32 @@ impl Watches {
     ) {
         let mut told: BTreeMap<&[u8], Told> = BTreeMap::new();
         let mut position = from;
-        while let Some(change) = history.next(&mut position) {
+        let mut key = Vec::new();
+        while let Some((change, detail)) = history.next_detailed(&mut position) {
             if change.kind == ChangeKind::Message {
                 continue;
             }
             if change.kind == ChangeKind::Cleared {
-                for prefix in self.groups.keys() {
-                    told.entry(prefix).or_default().add(prefix, &change);
+                for prefix in self
+                    .groups
+                    .keys()
+                    .filter(|prefix| !detail.is_special || prefix[0] == detail.database)
+                {
+                    told.entry(prefix).or_default().add(prefix, &change, detail);
                 }
                 continue;
             }
-            for length in self.lengths.keys().take_while(|length| **length <= change.key.len()) {
-                let prefix = &change.key[..*length];
-                if !self.groups.contains_key(prefix) {
+            key.clear();
+            key.push(detail.database);
+            key.extend_from_slice(change.key);
+            for length in self.lengths.keys().take_while(|length| **length <= key.len()) {
+                let Some((prefix, _)) = self.groups.get_key_value(&key[..*length]) else {
                     continue;
-                }
+                };
                 let told = told.entry(prefix).or_default();
                 // What is more than a watcher may be told at once is told in slices.
                 if told.bytes.len() <= limits::WATCH_SLICE_BYTES {
-                    told.add(prefix, &change);
+                    told.add(prefix, &change, detail);
                 }
             }
         }
@@ -358,7 +377,7 @@ impl Watches {
             let known = position.filter(|position| history.has(*position));
             let Some(mut next) = known.or_else(|| history.behind_revision(*after)) else {
                 let mut said = Told { bytes: Vec::new(), starts: vec![0] };
-                push_compacted(&mut said.bytes, &prefix, history.floor());
+                push_compacted(&mut said.bytes, &prefix[1..], history.floor());
                 clients.push(client, said.in_protocol(protocol), effects);
                 self.end(client, &prefix);
                 continue;
@@ -413,7 +432,7 @@ impl Watches {
                 continue;
             }
             let mut said = Told { bytes: Vec::new(), starts: vec![0] };
-            push_progress(&mut said.bytes, prefix, revision);
+            push_progress(&mut said.bytes, &prefix[1..], revision);
             let mut shared = Shared::default();
             for (client, pace) in &group.members {
                 if *pace == Pace::Live
@@ -454,18 +473,18 @@ fn read_slice(
 ) -> Told {
     let mut told = Told::default();
     while *budget > 0 && told.bytes.len() < limits::WATCH_SLICE_BYTES {
-        let Some(change) = history.next(position) else {
+        let Some((change, detail)) = history.next_detailed(position) else {
             break;
         };
         let looked_at = limits::WATCH_BYTES + change.key.len() + change.value.len();
         *budget = budget.saturating_sub(looked_at);
         let concerns = match change.kind {
-            ChangeKind::Cleared => true,
+            ChangeKind::Cleared => !detail.is_special || prefix[0] == detail.database,
             ChangeKind::Message => false,
-            _ => change.key.starts_with(prefix),
+            _ => prefix[0] == detail.database && change.key.starts_with(&prefix[1..]),
         };
         if concerns && change.revision > *after {
-            told.add(prefix, &change);
+            told.add(prefix, &change, detail);
         }
         *after = (*after).max(change.revision);
     }

@@ -34,7 +34,14 @@ fn labelled(
 }
 
 pub fn all(metrics: &Metrics<'_>) -> impl Iterator<Item = Family> {
-    scalars(metrics).into_iter().chain(breakdowns(metrics)).chain(durations(metrics))
+    let expiry = metrics.process.host.certificate_expiry.map(|at| {
+        single(
+            "certificate_expiry_timestamp_seconds",
+            "When this node's certificate expires.",
+            Sample::Integer(at),
+        )
+    });
+    scalars(metrics).into_iter().chain(expiry).chain(breakdowns(metrics)).chain(durations(metrics))
 }
 
 fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {

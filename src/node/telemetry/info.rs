@@ -180,7 +180,7 @@ fn persistence_section(metrics: &Metrics<'_>) -> String {
 }
 
 fn replication_section(metrics: &Metrics<'_>) -> String {
-    let leads = metrics.is_leader();
+    let leads = metrics.is_leader() || metrics.config.always_primary;
     let mut text = lines(&[("role", if leads { "master" } else { "slave" }.to_owned())]);
     if leads {
         let mut followers: Vec<_> = metrics.followers().collect();
@@ -211,12 +211,9 @@ fn replication_section(metrics: &Metrics<'_>) -> String {
 }
 
 fn keyspace_section(metrics: &Metrics<'_>) -> String {
-    let keys = metrics.store.keys;
-    if keys == 0 {
-        return String::new();
-    }
-    let expires = metrics.store.expiring;
-    lines(&[("db0", format!("keys={keys},expires={expires},avg_ttl=0"))])
+    let used = metrics.store.databases.iter().enumerate().filter(|(_, (keys, _))| *keys > 0);
+    used.map(|(db, (keys, expires))| format!("db{db}:keys={keys},expires={expires},avg_ttl=0\r\n"))
+        .collect()
 }
 
 /// `INFO raft` and `RAFT INFO`.
@@ -322,7 +319,7 @@ pub fn nodes(metrics: &Metrics<'_>) -> Reply {
 /// `ROLE`, as Redis has it.
 pub fn role(metrics: &Metrics<'_>) -> Reply {
     let offset = Reply::Integer(metrics.store.offset.0 as i64);
-    if metrics.is_leader() {
+    if metrics.is_leader() || metrics.config.always_primary {
         let replicas = metrics.followers().map(|(peer, match_index)| {
             let member = peer.member;
             let (host, port) = split_address(&member.client);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::kv::commands::by_code;
 use crate::kv::commands::server::latency::{BUCKETS, bucket, bucket_end_us};
-use crate::kv::commands::{CODE_LIMIT, by_code};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 

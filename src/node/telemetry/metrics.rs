@@ -48,6 +48,8 @@ pub struct HostMetrics {
     pub disk_free_bytes: u64,
     pub peers: BTreeMap<ServerId, PeerTraffic>,
     pub dropped_spans: u64,
+    /// The earliest expiry of the certificate chain, in Unix seconds.
+    pub certificate_expiry: Option<u64>,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -79,6 +81,8 @@ pub struct StoreMetrics {
     pub offset: LogIndex,
     pub expired: u64,
     pub leases: usize,
+    /// Keys and keys with a TTL, per database.
+    pub databases: Vec<(usize, usize)>,
 }
 
 #[derive(Debug)]

@@ -9,6 +9,7 @@ use super::scan::{Records, Step};
 use super::segment::{FIRST_RECORD, Segment};
 use super::terms::Terms;
 use crate::limits;
+use crate::proto::batch::changes_users;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::{Entry, EntryKind, HardState};
 use crate::proto::record::{Body, RecordError};
@@ -244,7 +245,10 @@ impl Replay {
             self.entry_bytes = 0;
             for entry in self.entries.drain(..) {
                 self.prefix.stored.push(&entry);
-                if entry.kind == EntryKind::Membership || ClockNote::of(&entry).is_some() {
+                if entry.kind == EntryKind::Membership
+                    || ClockNote::of(&entry).is_some()
+                    || changes_users(&entry)
+                {
                     self.prefix.markers.push(entry);
                 }
             }

@@ -2,6 +2,7 @@
 
 use super::chunked;
 use super::strings::MANY_KEYS;
+use crate::kv::commands::dispatch::{Executor, Resume, SliceResult};
 use crate::kv::commands::{
     Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
 };
@@ -94,7 +95,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command { name: "flushdb", code: 49, ..FLUSH }
         .replies(manual::OK)
         .errors("`ERR syntax error`")
-        .differs("There is one database."),
+        .sliced(flushdb),
 ];
 
 fn del(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
@@ -155,6 +156,22 @@ fn check_flushall(args: Args<'_>) -> Result<(), CommandError> {
 fn flushall(context: &mut WriteContext<'_>, _: Args<'_>) -> Result<Reply, CommandError> {
     context.store.clear();
     Ok(Reply::OK)
+}
+
+fn flushdb(
+    executor: &mut Executor<'_>,
+    _: &'static Spec,
+    _: Args<'_>,
+    resume: &mut Resume,
+) -> SliceResult {
+    *resume = None;
+    while !executor.store_mut()?.flush_slice() {
+        if executor.is_spent() {
+            *resume = Some(Box::default());
+            return Ok(None);
+        }
+    }
+    Ok(Some(Reply::OK))
 }
 
 #[cfg(test)]

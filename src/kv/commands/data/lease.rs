@@ -178,7 +178,11 @@ fn ttl(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError>
     let mut replies = vec![milliseconds(left_ms), milliseconds(lease.ttl_ms)];
     if with_keys {
         // One may be dead by its own deadline.
-        let living = lease.keys.iter().filter(|key| store.contains(key));
+        let living = lease
+            .keys
+            .iter()
+            .filter_map(|key| store.name_of(key))
+            .filter(|key| store.contains(key));
         let living = living.inspect(|key| store.work().add(key.len()));
         replies.push(Reply::Array(living.map(|key| Reply::bulk(key)).collect()));
     }

@@ -3,6 +3,7 @@
 pub mod bits;
 mod chunked;
 pub mod compare;
+pub(crate) mod conditional;
 pub mod counters;
 pub(super) mod decimal;
 pub(crate) mod describe;
@@ -15,6 +16,7 @@ pub mod object;
 pub mod range;
 pub mod rename;
 pub mod scan;
+pub(crate) mod scoped;
 pub mod session;
 pub mod set;
 pub mod strings;

@@ -5,6 +5,7 @@
 
 use byteorder::{ByteOrder, LittleEndian};
 
+use super::scoped;
 use crate::kv::commands;
 use crate::kv::commands::dispatch::{Executor, Resume, SliceResult};
 use crate::kv::commands::{
@@ -12,7 +13,9 @@ use crate::kv::commands::{
 };
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
+use crate::kv::state::scope::SESSION_OWNERS;
 use crate::kv::state::sessions::Verdict;
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::args::{Args, push_arg};
 use crate::proto::batch::BatchCommand;
@@ -65,6 +68,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "The session ID. Reopening with the same token before the session's first command returns \
          the same session.",
     )
+    .sliced(open_owned)
     .errors("`ERR syntax error` if the token exceeds 64 bytes")
     .differs(
         "Not in Redis. A session and its recent replies are stored in the state machine. It \
@@ -191,6 +195,7 @@ impl InSession {
 /// What a client sent that a command of the log stands for: the one that it carries, if it is one
 /// of a session, else itself.
 pub fn sent(command: BatchCommand<'_>) -> BatchCommand<'_> {
+    let command = scoped::inner(command);
     if !is_in_session(command.code) {
         return command;
     }
@@ -276,6 +281,49 @@ fn open(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Command
     let revision = context.store.take_revision();
     context.store.sessions.open(SessionId(revision.0), token, now);
     Ok(Reply::Integer(revision.signed()))
+}
+
+/// Records who opened the session: its cached replies are only for that user.
+fn open_owned(
+    executor: &mut Executor<'_>,
+    spec: &'static Spec,
+    args: Args<'_>,
+    _: &mut Resume,
+) -> SliceResult {
+    let before = executor.store().revision().signed();
+    let reply = executor.call(spec, args)?;
+    if let (Some(user), &Reply::Integer(id)) = (executor.user.clone(), &reply)
+        && id > before
+    {
+        let store = executor.store_mut()?;
+        store.set_internal(SESSION_OWNERS, &id.to_le_bytes(), Some(user.name.as_bytes()));
+        if store.count_in(SESSION_OWNERS).0 > 2 * store.sessions.len() {
+            let ids = store
+                .internals(SESSION_OWNERS, b"")
+                .map(|record| LittleEndian::read_u64(record.key));
+            let ended: Vec<u64> =
+                ids.filter(|id| !store.sessions.contains(SessionId(*id))).collect();
+            ended.iter().for_each(|id| store.set_internal(SESSION_OWNERS, &id.to_le_bytes(), None));
+        }
+    }
+    Ok(Some(reply))
+}
+
+/// The user whose open session this command uses or closes.
+pub(in crate::kv) fn owner<'a>(
+    store: &'a Store,
+    command: &Command,
+    args: Args<'_>,
+) -> Option<&'a [u8]> {
+    let id = match command.name {
+        "session|close" => parse_id(args).ok()?,
+        _ if is_in_session(command.code) => unpack(args)?.0.session,
+        _ => return None,
+    };
+    store
+        .sessions
+        .contains(id)
+        .then(|| store.internal(SESSION_OWNERS, &id.0.to_le_bytes()).unwrap_or(b"default"))
 }
 
 fn close(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {

@@ -2,6 +2,7 @@
 //!
 //! The command is declared in [`super::strings`].
 
+use super::conditional::Comparison;
 use super::expiry::{Lifetime, Unit};
 use super::lease::lease_id;
 use crate::kv::commands::{NEVER_LOGGED, WriteContext};
@@ -35,12 +36,14 @@ enum Condition<'a> {
     Equals(&'a [u8]),
     /// Revision 0 is that of a key that does not exist.
     AtRevision(Revision),
+    Matches(Comparison<'a>),
 }
 
 impl Condition<'_> {
     fn holds(self, item: Option<Item<'_>>) -> bool {
         match self {
             Condition::Always => true,
+            Condition::Matches(comparison) => comparison.holds(item),
             Condition::Missing => item.is_none(),
             Condition::Present => item.is_some(),
             Condition::Equals(old) => item.is_some_and(|item| item.value == old),
@@ -72,6 +75,7 @@ struct Options<'a> {
     if_revision: Option<&'a [u8]>,
     lease: Option<&'a [u8]>,
     lifetime: Option<(LifetimeOption, &'a [u8])>,
+    comparison: Option<Comparison<'a>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -118,6 +122,9 @@ fn parse_options<'a>(
             b"rev" => options.rev = true,
             b"keepttl" => options.keep = true,
             b"ifeq" => options.if_equals = Some(operand()?),
+            b"ifne" | b"ifdeq" | b"ifdne" if options.comparison.is_none() => {
+                options.comparison = Some(Comparison::parse(word, operand()?)?)
+            }
             b"ifrev" => options.if_revision = Some(operand()?),
             b"lease" => options.lease = Some(operand()?),
             b"ex" => options.set_lifetime(LifetimeOption::Ex, operand()?)?,
@@ -127,8 +134,13 @@ fn parse_options<'a>(
             _ => return Err(CommandError::Syntax),
         }
     }
-    let conditions =
-        [options.nx, options.xx, options.if_equals.is_some(), options.if_revision.is_some()];
+    let conditions = [
+        options.nx,
+        options.xx,
+        options.if_equals.is_some(),
+        options.if_revision.is_some(),
+        options.comparison.is_some(),
+    ];
     if conditions.into_iter().filter(|given| *given).count() > 1 {
         return Err(CommandError::Syntax);
     }
@@ -162,6 +174,9 @@ impl<'a> Options<'a> {
 }
 
 fn condition<'a>(options: &Options<'a>) -> Result<Condition<'a>, CommandError> {
+    if let Some(comparison) = options.comparison {
+        return Ok(Condition::Matches(comparison));
+    }
     if options.nx {
         return Ok(Condition::Missing);
     }
@@ -213,4 +228,16 @@ pub(in crate::kv) fn apply(
         context.store.attach(set.key, lease);
     }
     Ok(if set.rev { Reply::Integer(revision.signed()) } else { reply })
+}
+
+pub(in crate::kv) fn has_third_set_condition(args: Args<'_>) -> bool {
+    parse(args).is_ok_and(|set| matches!(set.condition, Condition::Matches(_)))
+}
+
+/// Whether the command looks at the old value, which must then be a string.
+pub(in crate::kv) fn reads_value(args: Args<'_>) -> bool {
+    args.len() > 3
+        && parse(args).is_ok_and(|set| {
+            set.get || matches!(set.condition, Condition::Equals(_) | Condition::Matches(_))
+        })
 }

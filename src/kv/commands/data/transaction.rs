@@ -19,6 +19,7 @@ use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::{Args, push_arg};
+use crate::proto::batch::BatchCommand;
 use crate::proto::kept_reply::stable_size;
 use crate::proto::reply::Reply;
 use crate::testing::{Mutation, is_on};
@@ -246,6 +247,8 @@ fn next_command<'a>(rest: &mut Args<'a>) -> Option<(u16, Args<'a>)> {
 fn commands_in(args: Args<'_>) -> impl Iterator<Item = (u16, Args<'_>)> {
     let mut rest = skip_watched(args, |_, _| {}).ok();
     std::iter::from_fn(move || next_command(rest.as_mut()?))
+        .map(|(code, args)| super::scoped::inner(BatchCommand { code, args }))
+        .map(|inner| (inner.code, inner.args))
 }
 
 /// Calls each command of a transaction that was carried out with its reply. `args` are those of
@@ -279,8 +282,8 @@ fn run(
     if progress.holds.is_none() {
         let mut holds = true;
         rest = skip_watched(args, |key, revision| {
-            holds &=
-                executor.store().revision_of(key) == revision || is_on(Mutation::ExecIgnoresWatch);
+            holds &= executor.store().revision_of_stored(key) == revision
+                || is_on(Mutation::ExecIgnoresWatch);
             holds &= !is_on(Mutation::ExecDiscardsAtWill) || !revision.0.is_multiple_of(3);
         })?;
         let mut unparsed = rest;

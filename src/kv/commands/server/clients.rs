@@ -303,11 +303,7 @@ pub fn kill(args: Args<'_>) -> Result<Kill<'_>, CommandError> {
         } else if is(filter, b"laddr") {
             kill.local_address = Some(value);
         } else if is(filter, b"user") {
-            // Everybody is `default` here.
-            if value != b"default" {
-                let user = escape_echo(value, limits::ECHO_BYTES);
-                return Err(CommandError::NoSuchUser(user));
-            }
+            // The node applies this filter, because it knows the users.
         } else if is(filter, b"skipme") && is(value, b"yes") {
             kill.includes_self = false;
         } else if is(filter, b"skipme") && is(value, b"no") {

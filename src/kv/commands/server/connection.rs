@@ -431,6 +431,7 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
         .own(),
     Command {
         name: "raft|snapshot",
+        flags: RAFT.flags.and(Flags::CATEGORY_ADMIN).and(Flags::CATEGORY_DANGEROUS),
         summary: "Start a snapshot on this node so that its log can be compacted",
         handler: plain(ConnectionCommand::RaftSnapshot),
         ..RAFT
@@ -480,11 +481,11 @@ fn check_ping(args: Args<'_>) -> Result<(), CommandError> {
     if args.len() <= 2 { Ok(()) } else { Err(CommandError::WrongCount("ping")) }
 }
 
-fn check_select(args: Args<'_>) -> Result<(), CommandError> {
+pub(in crate::kv) fn check_select(args: Args<'_>) -> Result<(), CommandError> {
     let index = args.get(1).and_then(parse_integer).ok_or(CommandError::NotAnInteger)?;
     match i32::try_from(index) {
         Err(_) => Err(CommandError::NotAnInteger32),
-        Ok(0) => Ok(()),
+        Ok(index) if (0..limits::DATABASES.into()).contains(&index) => Ok(()),
         Ok(_) => Err(CommandError::DatabaseRange),
     }
 }
@@ -501,10 +502,20 @@ pub struct Hello<'a> {
 /// Reads a HELLO. As in a Redis without passwords, AUTH is taken for the user `default` with any
 /// password, and refused for every other.
 pub fn hello(args: Args<'_>) -> Result<Hello<'_>, CommandError> {
+    hello_with_credentials(args).map(|(hello, _)| hello)
+}
+
+/// A user name and a password.
+pub(crate) type Credentials<'a> = Option<[&'a [u8]; 2]>;
+
+pub(crate) fn hello_with_credentials(
+    args: Args<'_>,
+) -> Result<(Hello<'_>, Credentials<'_>), CommandError> {
+    let mut credentials = None;
     let mut words = args.iter().skip(1);
     let mut hello = Hello { protocol: None, name: None };
     let Some(version) = words.next() else {
-        return Ok(hello);
+        return Ok((hello, credentials));
     };
     hello.protocol = match parse_integer(version) {
         None => return Err(CommandError::ProtocolNotAnInteger),
@@ -515,11 +526,8 @@ pub fn hello(args: Args<'_>) -> Result<Hello<'_>, CommandError> {
     while let Some(word) = words.next() {
         let refused = || CommandError::HelloOption(escape_echo(word, limits::ECHO_BYTES));
         if word.eq_ignore_ascii_case(b"auth") {
-            let user = words.next().ok_or_else(refused)?;
-            words.next().ok_or_else(refused)?;
-            if user != b"default" {
-                return Err(CommandError::WrongPassword);
-            }
+            credentials =
+                Some([words.next().ok_or_else(refused)?, words.next().ok_or_else(refused)?]);
         } else if word.eq_ignore_ascii_case(b"setname") {
             let name = words.next().ok_or_else(refused)?;
             check_name(name, "Client names")?;
@@ -528,7 +536,7 @@ pub fn hello(args: Args<'_>) -> Result<Hello<'_>, CommandError> {
             return Err(refused());
         }
     }
-    Ok(hello)
+    Ok((hello, credentials))
 }
 
 /// Refuses a name that would break the lines of CLIENT LIST.

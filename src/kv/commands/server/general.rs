@@ -520,14 +520,9 @@ pub(in crate::kv) fn timeout_ms(number: Option<i64>) -> Result<u64, CommandError
     u64::try_from(number).map_err(|_| CommandError::TimeoutNegative)
 }
 
-/// As in a Redis without passwords: the user `default` needs none, and there is no other.
+/// The node checks the credentials.
 fn check_auth(args: Args<'_>) -> Result<(), CommandError> {
-    match (args.len(), args.get(1)) {
-        (2, _) => Err(CommandError::NoPassword),
-        (3, Some(b"default")) => Ok(()),
-        (3, _) => Err(CommandError::WrongPassword),
-        _ => Err(CommandError::Syntax),
-    }
+    if args.len() <= 3 { Ok(()) } else { Err(CommandError::Syntax) }
 }
 
 fn check_swap(args: Args<'_>) -> Result<(), CommandError> {

@@ -117,6 +117,8 @@ pub enum ConnectionCommand {
 pub(crate) enum Extension {
     Report,
     Reload,
+    Acl,
+    AclChange,
 }
 
 impl Extension {

@@ -1,5 +1,6 @@
 //! Declarations and argument parsers of commands about connections, the node and the cluster.
 
+pub(crate) mod acl;
 pub mod clients;
 pub mod cluster;
 pub mod connection;

@@ -37,9 +37,20 @@ pub fn is_shown(command: &Command) -> bool {
 
 /// What monitors are shown, in RESP: `+1700000000.123000 [0 127.0.0.1:5000] "SET" "a" "1"`.
 pub fn line(at: ClusterTime, address: SocketAddr, command: &Command, args: Args<'_>) -> Vec<u8> {
+    line_in(0, at, address, command, args)
+}
+
+pub(crate) fn line_in(
+    database: u8,
+    at: ClusterTime,
+    address: SocketAddr,
+    command: &Command,
+    args: Args<'_>,
+) -> Vec<u8> {
     let mut out = Vec::with_capacity(64 + args.encoded().len());
     let (seconds, us) = (at.0 / 1000, at.0 % 1000 * 1000);
-    write!(out, "+{seconds}.{us:06} [0 {address}]").expect("memory takes all that is written");
+    write!(out, "+{seconds}.{us:06} [{database} {address}]")
+        .expect("memory takes all that is written");
     let mut secrets = Secrets::of(command);
     for word in args.iter() {
         out.push(b' ');

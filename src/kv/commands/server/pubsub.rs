@@ -169,7 +169,7 @@ fn publish(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comm
     let (Some(channel), Some(message)) = (words.next(), words.next()) else {
         return Err(CommandError::WrongArity("publish"));
     };
-    context.store.publish(channel, message);
+    context.store.publish(channel, message, false);
     Ok(Reply::Integer(0))
 }
 

@@ -36,6 +36,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .replies(
         "The starting revision, then the changes after it. In RESP2 each is an array: `kwatch`, \
          the prefix, the event (`set`, `append`, `expire`, `persist`, `del`, `expired`, `clear`, \
+         `update` for a collection, \
          `progress`, `compacted`), the revision and, depending on the event, key, value and \
          deadline in milliseconds.",
     )
@@ -133,6 +134,12 @@ pub fn push_change(out: &mut Vec<u8>, prefix: &[u8], change: &Change<'_>) {
     if let Some(deadline) = deadline {
         push_number(out, deadline);
     }
+}
+
+/// A collection has changed. Its contents are not sent.
+pub(crate) fn push_update(out: &mut Vec<u8>, prefix: &[u8], change: &Change<'_>) {
+    begin(out, 5, prefix, b"update", change.revision);
+    push_bulk(out, change.key);
 }
 
 /// Appends a mark: everything up to this revision was told.

@@ -34,7 +34,7 @@ impl Store {
         let most = limits::COUNTED_DEAD_KEYS;
         let living = |start| self.walk_from(start).take(most).find(|(_, item)| item.is_some());
         let found = living(key).or_else(|| living(b"")).map(|(key, _)| key);
-        found.or_else(|| (self.stored() > most).then_some(key))
+        found.or_else(|| (self.count_in(self.scope().database).0 > most).then_some(key))
     }
 
     /// The keys from `first` to `last` all begin with `prefix`: for one of the bytes that follow it
@@ -63,7 +63,10 @@ impl Store {
     /// The first record's key from `start` on, living or dead.
     fn first_from(&self, start: &[u8]) -> Option<&[u8]> {
         self.work.touch(0);
-        self.records.iter_from(start).next().map(|record| record.key)
+        self.records
+            .iter_from(&self.locate(start))
+            .next()
+            .and_then(|record| self.name_of(record.key))
     }
 
     /// The last record's key that begins with `prefix`, living or dead.
@@ -74,7 +77,9 @@ impl Store {
         if let Some(last) = end.last_mut() {
             *last += 1;
         }
-        let end = (!end.is_empty()).then_some(&end[..]);
-        self.records.iter_down_from(end).next().map(|record| record.key)
+        self.records
+            .iter_down_from(self.upper_bound(&end).as_deref())
+            .next()
+            .and_then(|record| self.name_of(record.key))
     }
 }

@@ -95,14 +95,14 @@ impl Store {
         if !self.records.restore(RecordRef { key, value, revision, deadline }) {
             return false;
         }
-        self.content_bytes += key.len() + value.len();
-        self.move_deadline(key, NEVER, deadline);
+        self.count_new(RecordRef { key, value, revision, deadline });
         true
     }
 
     /// To be called behind the last record that was restored, before the store is used.
     pub(in crate::kv) fn restored(&mut self) {
         self.records.learn_all();
+        self.load_users();
     }
 
     /// Drops everything without a revision.
@@ -114,6 +114,7 @@ impl Store {
         self.graveyard.bury_pieces(self.leases.detach_all());
         self.history.forget(self.revision);
         self.content_bytes = 0;
+        self.counts = Default::default();
     }
 
     /// Whether the snapshot in the making needs this record once it is gone: else it isn't even copied.

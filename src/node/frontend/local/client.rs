@@ -15,7 +15,7 @@ use crate::node::effect::Effect;
 use crate::node::frontend::Frontend;
 use crate::node::replies::SILENCE;
 use crate::proto::args::Args;
-use crate::proto::reply::{Protocol, Reply};
+use crate::proto::reply::{Protocol, Reply, escape_echo};
 use crate::types::{ClientId, Instant};
 
 impl Frontend {
@@ -33,7 +33,7 @@ impl Frontend {
         let answered = match command {
             C::List => clients::list(args).map(|list| client_list(backend, now, &list)),
             C::Kill => {
-                clients::kill(args).and_then(|kill| kill_clients(backend, id, &kill, effects))
+                clients::kill(args).and_then(|kill| kill_clients(backend, id, &kill, args, effects))
             }
             C::Pause => clients::pause(args).map(|(ms, whom)| {
                 self.holding.pause(now, ms, whom);
@@ -105,11 +105,17 @@ fn kind_of(backend: &Backend, id: ClientId) -> ClientKind {
 
 /// One line of `CLIENT LIST`: Redis's fields in Redis's order, as far as they mean something
 /// here.
-fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instant) -> String {
+pub(in crate::node::frontend) fn client_line(
+    backend: &Backend,
+    id: ClientId,
+    client: &Client,
+    now: Instant,
+) -> String {
     let queued = client.block.queued();
     let multi = queued.map_or(-1, |count| i64::try_from(count).expect("a count in memory"));
     let listeners = &backend.subscriptions;
     let (channels, patterns) = listeners.subscribers().counts(id);
+    let (database, user) = (client.database, client.user().replace(' ', "-"));
     let mut flags = String::new();
     let letters = [
         ('O', listeners.monitors().has(id)),
@@ -125,8 +131,8 @@ fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instant) -
         flags.push('N');
     }
     format!(
-        "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db=0 \
-             sub={channels} psub={patterns} ssub=0 multi={multi} cmd={} user=default redir={} \
+        "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={database} \
+             sub={channels} psub={patterns} ssub=0 multi={multi} cmd={} user={user} redir={} \
              resp={} lib-name={} lib-ver={}\n",
         client.info.id,
         client.info.address,
@@ -148,12 +154,22 @@ fn kill_clients(
     backend: &mut Backend,
     own: ClientId,
     kill: &Kill<'_>,
+    args: Args<'_>,
     effects: &mut Vec<Effect>,
 ) -> Result<Reply, CommandError> {
     let (address, local) = (kill.address.map(shown), kill.local_address.map(shown));
+    let filters = args.iter().zip(args.iter().skip(1)).step_by(2);
+    let user = filters
+        .filter(|(filter, _)| filter.eq_ignore_ascii_case(b"user"))
+        .last()
+        .map(|(_, user)| user);
+    if let Some(user) = user.filter(|user| backend.replica.store().users().get(user).is_none()) {
+        return Err(CommandError::NoSuchUser(escape_echo(user, limits::ECHO_BYTES)));
+    }
     let is_meant = |(id, client): &(ClientId, &Client)| {
         (kill.includes_self || *id != own)
             && !client.is_cut_off()
+            && user.is_none_or(|user| user == client.user().as_bytes())
             && kill.kind.is_none_or(|kind| kind == kind_of(backend, *id))
             && address.is_none_or(|address| address == Some(client.info.address))
             && local.is_none_or(|address| address == Some(client.info.local_address))

@@ -72,6 +72,7 @@ impl Frontend {
         for origin in self.reloads.iter_mut().flat_map(std::mem::take) {
             backend.clients.answer(origin, reply.clone(), effects);
         }
+        crate::node::frontend::access::enforce(backend, effects);
         result
     }
 }

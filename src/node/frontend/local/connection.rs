@@ -7,19 +7,20 @@ use super::cluster::cluster_command;
 use super::config::config_get;
 use crate::config::Redirect;
 use crate::kv::commands::server::connection::{
-    ClientAttribute, ReadMode, client_attribute, hello, read_mode,
+    ClientAttribute, ReadMode, client_attribute, hello, hello_with_credentials, read_mode,
 };
 use crate::kv::commands::{ConnectionCommand, introspection};
 use crate::kv::error::CommandError;
 use crate::node::backend::Backend;
 use crate::node::clients::Client;
 use crate::node::effect::Effect;
-use crate::node::frontend::Frontend;
 use crate::node::frontend::multi::transaction_command;
+use crate::node::frontend::{Frontend, access};
 use crate::node::status::Role;
 use crate::node::telemetry::info;
 use crate::node::telemetry::info::REDIS_VERSION;
 use crate::proto::args::Args;
+use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant};
 
@@ -42,7 +43,12 @@ impl Frontend {
             }
             C::Ping => args.get(1).map_or(Reply::Simple("PONG"), Reply::bulk),
             C::Echo => Reply::bulk(args.get(1).unwrap_or_default()),
-            C::Select => Reply::OK,
+            C::Select => {
+                if let Some(client) = backend.clients.find(id) {
+                    client.database = args.get(1).and_then(parse_integer).unwrap_or(0) as u8;
+                }
+                Reply::OK
+            }
             C::Quit => {
                 backend.clients.close(id, effects);
                 Reply::OK
@@ -101,17 +107,31 @@ impl Frontend {
             C::Monitor => backend.subscriptions.begin_monitor(id),
             C::KWatch => match backend.outsider() {
                 Some(refused) => refused,
-                None => {
-                    backend.subscriptions.watch_command(&backend.replica, now, id, command, args)
-                }
+                None => backend.subscriptions.watch_command(
+                    &backend.replica,
+                    now,
+                    (id, backend.clients.get(id).map_or(0, |client| client.database)),
+                    command,
+                    args,
+                ),
             },
-            C::KUnwatch => {
-                backend.subscriptions.watch_command(&backend.replica, now, id, command, args)
-            }
+            C::KUnwatch => backend.subscriptions.watch_command(
+                &backend.replica,
+                now,
+                (id, backend.clients.get(id).map_or(0, |client| client.database)),
+                command,
+                args,
+            ),
             C::ClientInfo => client_info(backend, now, id),
             C::Exec => unreachable!("the pipeline makes one command of it"),
-            C::Hello
-            | C::ReadOnly
+            C::Hello => {
+                let credentials =
+                    hello_with_credentials(args).ok().and_then(|(_, credentials)| credentials);
+                access::log_in(backend, now, id, credentials)
+                    .err()
+                    .unwrap_or_else(|| client_command(backend, id, command, args))
+            }
+            C::ReadOnly
             | C::ReadWrite
             | C::ClientId
             | C::ClientSetName
@@ -131,7 +151,7 @@ fn client_command(
 ) -> Reply {
     use ConnectionCommand as C;
     let has_leases = backend.config.raft.lease;
-    let leads = backend.status().role == Role::Leader;
+    let leads = backend.status().role == Role::Leader || backend.config.always_primary;
     let is_moved = backend.config.client.redirect == Redirect::Moved;
     let mode = if is_moved { "cluster" } else { "standalone" };
     let Some(client) = backend.clients.find(id) else {

@@ -1,6 +1,7 @@
 //! Dispatch of the local commands that are declared as an [`Extension`].
 
 use crate::kv::commands::Extension;
+use crate::kv::error::CommandError;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
@@ -8,7 +9,7 @@ use crate::node::frontend::Frontend;
 use crate::node::telemetry::report;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
-use crate::types::Instant;
+use crate::types::{ClientId, Instant};
 
 impl Frontend {
     /// Starts a command outside a transaction, where its reply may come later.
@@ -23,7 +24,7 @@ impl Frontend {
         if let (Extension::Reload, Some(waiting)) = (extension, &mut self.reloads) {
             return waiting.push(origin);
         }
-        let reply = self.extension_command(backend, now, extension, args);
+        let reply = self.extension_command(backend, now, origin.client, extension, args);
         backend.replica.store().work().add(reply.held_bytes());
         backend.clients.answer(origin, reply, effects);
     }
@@ -32,6 +33,7 @@ impl Frontend {
         &mut self,
         backend: &mut Backend,
         now: Instant,
+        id: ClientId,
         extension: Extension,
         args: Args<'_>,
     ) -> Reply {
@@ -40,9 +42,8 @@ impl Frontend {
                 &backend.metrics(now, self.holding.len()),
                 args.get(2).unwrap_or_default(),
             ),
-            Extension::Reload => {
-                Reply::Error("ERR CONFIG RELOAD is not available in this context".into())
-            }
+            Extension::Acl => super::acl::inspect(backend, now, id, args),
+            Extension::Reload | Extension::AclChange => CommandError::NotInMulti.reply(),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Commands that a node answers itself, without the log.
 
+pub(super) mod acl;
 pub(super) mod client;
 pub(super) mod cluster;
 mod config;

@@ -9,10 +9,10 @@ use crate::kv::commands::server::general::{Debug, ServerCommand};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::Origin;
+use crate::node::clients::{Login, Origin};
 use crate::node::effect::Effect;
-use crate::node::frontend::Frontend;
 use crate::node::frontend::blocked::replicas_now;
+use crate::node::frontend::{Frontend, access};
 use crate::node::replies::{SILENCE, left_behind, refusal};
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, escape_echo};
@@ -61,9 +61,9 @@ impl Frontend {
                 Reply::Array(words.map(|word| Reply::Bulk(Bytes::from(word))).into())
             }
             S::Wait => replicas_now(backend, id),
-            S::Auth => Reply::OK,
+            S::Auth => access::auth(backend, now, id, args),
             S::Nothing => match commands::named(args).ok().and_then(commands::extension) {
-                Some(extension) => self.extension_command(backend, now, extension, args),
+                Some(extension) => self.extension_command(backend, now, id, extension, args),
                 None => Reply::OK,
             },
             S::Reset => reset(backend, id),
@@ -127,7 +127,12 @@ impl Frontend {
             );
         }
         let Some(leader) = backend.replica.raft().leader() else {
-            return refused("CLUSTERDOWN this node knows no leader".to_owned());
+            let cause =
+                backend.replica.raft().bootstrap_problem().map(|problem| format!(": {problem}"));
+            return refused(format!(
+                "CLUSTERDOWN this node knows no leader{}",
+                cause.unwrap_or_default()
+            ));
         };
         if !backend.replica.raft().is_in_touch(now) {
             return refused(format!(
@@ -160,6 +165,7 @@ fn reset(backend: &mut Backend, id: ClientId) -> Reply {
     if let Some(client) = backend.clients.find(id) {
         client.protocol = Protocol::Resp2;
         client.name.clear();
+        (client.database, client.login) = (0, Login::Anonymous);
         client.read_mode = ReadMode::Linearizable;
         client.takes_redirects = false;
         client.speak_again();

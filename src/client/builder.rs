@@ -1,0 +1,247 @@
+//! Configuring a client: endpoints, URLs, credentials and TLS.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use percent_encoding::percent_decode_str;
+
+use super::{Client, Connection, LinkError, Options, Wire, encode_command, is_endpoint};
+use crate::proto::reply_decoder::Value;
+use crate::tls::{self, Transport};
+
+/// Builds a [`Client`].
+///
+/// ```no_run
+/// use raftkv::client::Client;
+///
+/// let mut client = Client::builder()
+///     .endpoint("rediss://app:secret@kv1.example.com:7101")
+///     .endpoint("kv2.example.com")
+///     .ca_file("ca.pem")
+///     .build()?;
+/// client.set("color", "red")?;
+/// assert!(client.cas("color", "red", "blue")?);
+/// assert_eq!(client.get("color")?, Some(b"blue".to_vec()));
+/// assert!(client.delete("color")?);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Default)]
+#[must_use]
+pub struct Builder {
+    endpoints: Vec<String>,
+    user: Option<Vec<u8>>,
+    password: Option<Vec<u8>>,
+    database: Option<u8>,
+    has_tls: bool,
+    ca_file: Option<PathBuf>,
+    identity: Option<[PathBuf; 2]>,
+}
+
+/// An endpoint or a certificate file is invalid.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BuildError(String);
+
+impl fmt::Display for BuildError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for BuildError {}
+
+impl Client {
+    /// Starts configuring a client.
+    pub fn builder() -> Builder {
+        Builder::default()
+    }
+}
+
+impl Builder {
+    /// Adds a node: `host`, `host:port` or `redis[s]://[user:password@]host[:port][/database]`.
+    /// The default port is 7101. What a URL says applies to all nodes.
+    pub fn endpoint(mut self, endpoint: impl Into<String>) -> Builder {
+        self.endpoints.push(endpoint.into());
+        self
+    }
+
+    /// Sets the user; the default is `default`.
+    pub fn user(self, user: impl Into<Vec<u8>>) -> Builder {
+        Builder { user: Some(user.into()), ..self }
+    }
+
+    /// Sets the password.
+    pub fn password(self, password: impl Into<Vec<u8>>) -> Builder {
+        Builder { password: Some(password.into()), ..self }
+    }
+
+    /// Selects a database.
+    pub fn database(self, database: u8) -> Builder {
+        Builder { database: Some(database), ..self }
+    }
+
+    /// Uses TLS with the system's CAs.
+    pub fn tls(self) -> Builder {
+        Builder { has_tls: true, ..self }
+    }
+
+    /// Uses TLS with the CAs in a PEM file.
+    pub fn ca_file(self, path: impl Into<PathBuf>) -> Builder {
+        Builder { ca_file: Some(path.into()), ..self.tls() }
+    }
+
+    /// Uses TLS with a client certificate.
+    pub fn client_certificate(
+        self,
+        cert_file: impl Into<PathBuf>,
+        key_file: impl Into<PathBuf>,
+    ) -> Builder {
+        Builder { identity: Some([cert_file.into(), key_file.into()]), ..self.tls() }
+    }
+
+    /// Creates the client. It connects at its first command.
+    pub fn build(self) -> Result<Client, BuildError> {
+        self.into_parts().map(|(connector, options)| connector.client(options))
+    }
+
+    /// Returns the parts of [`Connector::client`], for changing timeouts or making several clients.
+    pub fn into_parts(mut self) -> Result<(Connector, Options), BuildError> {
+        let given = std::mem::take(&mut self.endpoints);
+        let endpoints =
+            given.iter().map(|endpoint| self.parse(endpoint.trim())).collect::<Result<_, _>>()?;
+        let identity = self.identity.as_ref().map(|files| files.each_ref().map(PathBuf::as_path));
+        let tls = self
+            .has_tls
+            .then(|| tls::connector(self.ca_file.as_deref(), identity))
+            .transpose()
+            .map_err(BuildError)?;
+        let login = match (self.user, self.password) {
+            (None, None) => Vec::new(),
+            (user, password) => {
+                vec!["AUTH".into(), user.unwrap_or("default".into()), password.unwrap_or_default()]
+            }
+        };
+        Ok((
+            Connector { tls, login, database: self.database.unwrap_or(0) },
+            Options::new(endpoints),
+        ))
+    }
+
+    fn parse(&mut self, endpoint: &str) -> Result<String, BuildError> {
+        let (scheme, rest) = endpoint.split_once("://").unwrap_or(("redis", endpoint));
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let invalid =
+            |expected| BuildError(format!("invalid endpoint {rest:?}: expected {expected}"));
+        match scheme {
+            "redis" | "valkey" => {}
+            "rediss" | "valkeys" => self.has_tls = true,
+            _ => return Err(invalid("a redis:// or rediss:// URL")),
+        }
+        let (user, password) = login.split_once(':').unwrap_or(("", login));
+        for (field, text) in [(&mut self.user, user), (&mut self.password, password)] {
+            if !text.is_empty() {
+                field.get_or_insert(percent_decode_str(text).collect());
+            }
+        }
+        let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
+        if !database.is_empty() {
+            self.database.get_or_insert(
+                database.parse().map_err(|_| invalid("a database number after the /"))?,
+            );
+        }
+        let has_port = address.contains(':') && !address.ends_with(']');
+        let address = if has_port { address.to_owned() } else { format!("{address}:7101") };
+        if is_endpoint(&address) {
+            Ok(address)
+        } else {
+            Err(invalid("host:port, such as 127.0.0.1:7101"))
+        }
+    }
+}
+
+/// Opens connections with a [`Builder`]'s TLS settings, credentials and database.
+#[derive(Clone, Default)]
+pub struct Connector {
+    tls: Option<Arc<rustls::ClientConfig>>,
+    /// The `AUTH` command, or nothing.
+    pub(super) login: Vec<Vec<u8>>,
+    pub(super) database: u8,
+}
+
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connector").field("database", &self.database).finish_non_exhaustive()
+    }
+}
+
+impl Connector {
+    /// A client that connects through this connector.
+    pub fn client(&self, options: Options) -> Client {
+        let mut client = Client::new(options);
+        client.connector = self.clone();
+        client
+    }
+
+    /// Like [`Connection::open`], and logs in.
+    pub fn open(
+        &self,
+        endpoint: &str,
+        wire: Wire,
+        timeout: Duration,
+    ) -> Result<Connection, LinkError> {
+        let mut connection = Connection::open_with(endpoint, wire, timeout, self.tls.as_ref())?;
+        for command in self.preamble() {
+            if let Value::Error(text) = connection.call(&command, timeout)? {
+                return Err(LinkError::Connect(io::Error::new(
+                    io::ErrorKind::PermissionDenied,
+                    text,
+                )));
+            }
+        }
+        Ok(connection)
+    }
+
+    /// For event loops: wraps a socket, appends the first commands to `output` and counts them.
+    #[doc(hidden)]
+    pub fn wrap(
+        &self,
+        socket: mio::net::TcpStream,
+        endpoint: &str,
+        output: &mut Vec<u8>,
+    ) -> io::Result<(Transport, usize)> {
+        let count = self.preamble().inspect(|command| encode_command(command, output)).count();
+        Ok((Transport::dialled(socket, self.tls.as_ref(), endpoint)?, count))
+    }
+
+    fn preamble(&self) -> impl Iterator<Item = Vec<Vec<u8>>> {
+        let select =
+            (self.database > 0).then(|| vec!["SELECT".into(), self.database.to_string().into()]);
+        Some(self.login.clone()).filter(|login| !login.is_empty()).into_iter().chain(select)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_sets_credentials_and_database_for_all_endpoints() {
+        let builder =
+            Client::builder().endpoint("redis://app:p%40ss@a:1/2").endpoint(" b").endpoint("[::1]");
+        let (connector, options) = builder.into_parts().unwrap();
+        assert_eq!(options.endpoints, ["a:1", "b:7101", "[::1]:7101"]);
+        assert_eq!(
+            connector.preamble().flatten().collect::<Vec<_>>().join(&b' '),
+            b"AUTH app p@ss SELECT 2"
+        );
+    }
+
+    #[test]
+    fn invalid_endpoint_is_refused_without_showing_the_password() {
+        for endpoint in ["", ":7101", "a:0", "a:70000", "http://a", "redis://:secret@a/x"] {
+            let error = Client::builder().endpoint(endpoint).into_parts().unwrap_err();
+            assert!(!error.to_string().contains("secret"));
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Settings from flags and the environment, and members from a host list or from DNS names.
+
+use std::collections::BTreeMap;
+
+use toml::Spanned;
+
+use super::file::{File, NodeTable, Number};
+use super::{Mistake, Overrides, settings};
+use crate::config::Settings;
+
+/// The keys that are not in the settings table.
+const TOPOLOGY: [&str; 7] =
+    ["id", "data_dir", "members", "join", "listen.client", "listen.peer", "listen.http"];
+const DEFAULT_PORTS: [&str; 3] = ["7201", "7101", "7301"];
+
+/// What overrides the configuration file.
+#[derive(Debug, Default, Clone)]
+pub struct Sources {
+    /// Per key: where its value came from, and the value.
+    values: BTreeMap<&'static str, (String, String)>,
+    /// The machine's name, from which a node can tell its id.
+    pub hostname: String,
+}
+
+fn all_keys() -> impl Iterator<Item = &'static str> {
+    TOPOLOGY.into_iter().chain(settings::keys().map(|key| key.name))
+}
+
+fn variable(key: &str) -> String {
+    format!("RAFTKV_{}", key.replace('.', "_").to_uppercase())
+}
+
+/// A value that has no place in the file.
+fn unplaced<T>(value: T) -> Spanned<T> {
+    Spanned::new(usize::MAX..usize::MAX, value)
+}
+
+impl Sources {
+    /// Sets a key from a flag. Later values replace earlier ones.
+    pub fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+        let key = all_keys()
+            .find(|known| *known == key.trim())
+            .ok_or_else(|| format!("{key}: no such setting; `raftkvd check` lists them"))?;
+        self.values.insert(key, (key.to_owned(), value.to_owned()));
+        Ok(())
+    }
+
+    /// Takes an environment variable if it names a setting. Returns whether it looks misspelled.
+    pub fn offer(&mut self, name: &str, value: &str) -> bool {
+        // Kubernetes sets variables like these for every service.
+        let is_injected = name.contains("_PORT") || name.contains("_SERVICE_");
+        match all_keys().find(|key| variable(key) == name) {
+            Some(_) if value.is_empty() => false,
+            Some(key) => self.values.insert(key, (name.to_owned(), value.to_owned())).is_some(),
+            None => {
+                !is_injected
+                    && all_keys().filter_map(|key| key.split_once('.')).any(|(section, key)| {
+                        name.starts_with(&(variable(section) + "_"))
+                            || name == variable(key) && key != "password_file"
+                    })
+            }
+        }
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<(&str, &str)> {
+        self.values.get(key).map(|(source, value)| (source.as_str(), value.trim()))
+    }
+
+    pub(super) fn apply_topology(
+        &self,
+        file: &mut File,
+        overrides: &mut Overrides,
+        settings: &Settings,
+    ) -> Result<(), Mistake> {
+        let invalid = |key, problem: &str| Mistake::at("", None, key, problem);
+        if let Some((source, id)) = self.get("id") {
+            file.id = Some(unplaced(Number(
+                id.parse()
+                    .map_err(|_| invalid(source, &format!("is {id:?}, expected a number")))?,
+            )));
+        }
+        let listen = &mut file.listen;
+        for (key, field) in [
+            ("data_dir", &mut file.data_dir),
+            ("listen.client", &mut listen.client),
+            ("listen.peer", &mut listen.peer),
+            ("listen.http", &mut listen.http),
+        ] {
+            *field = self.get(key).map(|(_, value)| unplaced(value.to_owned())).or(field.take());
+            if let Some(address) = field
+                .as_mut()
+                .map(Spanned::get_mut)
+                .filter(|address| key != "data_dir" && address.starts_with(':'))
+            {
+                address.insert_str(0, "0.0.0.0");
+            }
+        }
+        if let Some((_, peers)) = self.get("join").filter(|_| overrides.join.is_empty()) {
+            overrides.join = peers.split(',').map(|peer| peer.trim().to_owned()).collect();
+        }
+        if let Some((source, list)) = self.get("members") {
+            let parse = |(text, position)| {
+                member(text, position).ok_or_else(|| {
+                    invalid(
+                        source,
+                        &format!(
+                            "has {text:?}, expected [ID=]HOST[:PEER_PORT:CLIENT_PORT[:HTTP_PORT]]"
+                        ),
+                    )
+                })
+            };
+            file.cluster.node =
+                list.split(',').map(str::trim).zip(1..).map(parse).collect::<Result<_, _>>()?;
+        }
+        if let Some(domain) = &settings.discovery_dns {
+            self.discover(domain, settings.discovery_size, file, overrides)
+                .map_err(|problem| invalid("discovery.dns", &problem))?;
+        }
+        let mut own = file.cluster.node.iter().map(Spanned::get_ref).filter(|node| {
+            node.peer.as_ref().is_some_and(|peer| {
+                peer.get_ref().split(['.', ':']).next() == Some(self.short_hostname())
+            })
+        });
+        if let (None, Some(node), None) = (&file.id, own.next(), own.next()) {
+            file.id.clone_from(&node.id);
+        }
+        Ok(())
+    }
+
+    fn short_hostname(&self) -> &str {
+        self.hostname.split('.').next().unwrap_or_default()
+    }
+
+    /// The initial members are `NAME-0.DOMAIN` and up. The list never depends on what DNS returns,
+    /// and a bootstrap needs the vote of every member on it, so no two clusters can form.
+    fn discover(
+        &self,
+        domain: &str,
+        size: u64,
+        file: &mut File,
+        overrides: &mut Overrides,
+    ) -> Result<(), String> {
+        if !file.cluster.node.is_empty() {
+            return Err("cannot be combined with a list of members".to_owned());
+        }
+        let parts = self
+            .short_hostname()
+            .rsplit_once('-')
+            .and_then(|(name, ordinal)| Some((name, u64::from(ordinal.parse::<u32>().ok()?))));
+        let (name, own) = parts.ok_or_else(|| {
+            format!("the hostname is {:?}, expected one like \"raftkv-0\"", self.hostname)
+        })?;
+        let listen = [&file.listen.peer, &file.listen.client, &file.listen.http]
+            .into_iter()
+            .zip(DEFAULT_PORTS);
+        let ports: Vec<_> = listen
+            .map(|(address, default)| {
+                address
+                    .as_ref()
+                    .and_then(|address| address.get_ref().rsplit(':').next())
+                    .unwrap_or(default)
+            })
+            .collect();
+        let host = |ordinal| format!("{name}-{ordinal}.{domain}");
+        let listed = if own < size { 0..size } else { own..own + 1 };
+        file.cluster.node = listed
+            .filter_map(|ordinal| {
+                member(&format!("{}:{}", host(ordinal), ports.join(":")), ordinal + 1)
+            })
+            .collect();
+        if file.cluster.node.is_empty() {
+            return Err(format!("is {domain:?}, expected a domain without a port"));
+        }
+        if own >= size {
+            overrides.join =
+                (0..size).map(|ordinal| format!("{}:{}", host(ordinal), ports[0])).collect();
+        }
+        Ok(())
+    }
+}
+
+fn member(text: &str, position: u64) -> Option<Spanned<NodeTable>> {
+    let (id, address) = text.split_once('=').map_or(Some((position, text)), |(id, address)| {
+        Some((id.trim().parse().ok()?, address.trim()))
+    })?;
+    let (host, ports) = address.split_at(
+        address.find(']').map(|end| end + 1).or(address.find(':')).unwrap_or(address.len()),
+    );
+    let ports: Vec<_> =
+        if ports.is_empty() { DEFAULT_PORTS.into() } else { ports.split(':').skip(1).collect() };
+    let address = |at: usize| ports.get(at).map(|port| unplaced(format!("{host}:{port}")));
+    matches!(ports.len(), 2 | 3).then(|| {
+        unplaced(NodeTable {
+            id: Some(unplaced(Number(id))),
+            peer: address(0),
+            client: address(1),
+            http: address(2),
+        })
+    })
+}

@@ -1,0 +1,66 @@
+//! Assembles a node's settings: flags override the environment, which overrides the file.
+
+use std::path::{Path, PathBuf};
+
+use raftkv::config::{Settings, Sources};
+
+use super::arguments::NodeArguments;
+
+impl NodeArguments {
+    /// The settings, without reading the files that they name.
+    pub fn parse(&self) -> Result<Settings, String> {
+        let mut sources = Sources::default();
+        sources.hostname = std::env::var("RAFTKV_HOSTNAME")
+            .unwrap_or_else(|_| rustix::system::uname().nodename().to_string_lossy().into_owned());
+        for (name, value) in std::env::vars_os() {
+            if sources.offer(&name.to_string_lossy(), &value.to_string_lossy())
+                && log::max_level() == log::LevelFilter::Off
+            {
+                eprintln!("raftkvd: warning: {} is not a setting, and is ignored", name.display());
+            }
+        }
+        self.members.iter().try_for_each(|members| sources.set("members", members))?;
+        for setting in &self.settings {
+            let (key, value) = setting
+                .split_once('=')
+                .ok_or_else(|| format!("--set {setting}: expected KEY=VALUE"))?;
+            sources.set(key, value)?;
+        }
+        let file =
+            self.config.as_ref().map(|file| format!("{}: ", file.display())).unwrap_or_default();
+        let text = self
+            .config
+            .as_ref()
+            .map(std::fs::read_to_string)
+            .transpose()
+            .map_err(|error| format!("{file}{error}"))?;
+        let mut settings =
+            Settings::from_sources(&text.unwrap_or_default(), &self.overrides(), &sources)
+                .map_err(|error| format!("{file}{error}"))?;
+        expand_home(&mut settings.data_dir)?;
+        settings.log.file.as_mut().map_or(Ok(()), expand_home)?;
+        Ok(settings)
+    }
+
+    /// The settings with their passwords, and with certificates that load.
+    pub fn load(&self) -> Result<Settings, String> {
+        let mut settings = self.parse()?;
+        raftkv::tls::load_secrets(
+            &mut settings,
+            self.config.as_deref().and_then(Path::parent).unwrap_or(Path::new("")),
+        )?;
+        Ok(settings)
+    }
+}
+
+/// Release 0.1.0 took `~` literally, so a path that exists under that name stays in use.
+fn expand_home(path: &mut PathBuf) -> Result<(), String> {
+    if let Ok(rest) = path.strip_prefix("~")
+        && !path.exists()
+    {
+        *path = std::env::home_dir()
+            .ok_or_else(|| format!("{}: there is no home directory", path.display()))?
+            .join(rest);
+    }
+    Ok(())
+}

@@ -1,0 +1,255 @@
+//! A user and the rules of `ACL SETUSER`. Passwords arrive here already hashed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, LazyLock};
+
+use crate::config::PasswordHash;
+
+pub const DEFAULT: &str = "default";
+/// The user of `auth.recovery_password_file`. Other names have no space, so none can clash.
+pub const RECOVERY: &str = "local recovery";
+/// The internal rule by which the default user stops accepting `auth.password_file`.
+pub const NO_FILE: &str = "nofile";
+pub const CATEGORIES: [&str; 21] = [
+    "keyspace",
+    "read",
+    "write",
+    "set",
+    "sortedset",
+    "list",
+    "hash",
+    "string",
+    "bitmap",
+    "hyperloglog",
+    "geo",
+    "stream",
+    "pubsub",
+    "admin",
+    "fast",
+    "slow",
+    "blocking",
+    "dangerous",
+    "connection",
+    "transaction",
+    "scripting",
+];
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct KeyPattern {
+    pub reads: bool,
+    pub writes: bool,
+    pub glob: String,
+}
+
+#[derive(Debug, Default, Clone, PartialEq)]
+pub struct User {
+    pub name: Arc<str>,
+    pub is_enabled: bool,
+    pub has_no_password: bool,
+    /// The node's `auth.password_file` counts as a password.
+    pub uses_file: bool,
+    pub passwords: Vec<PasswordHash>,
+    /// The last matching `+` or `-` rule decides, or else `has_all_commands`.
+    pub(super) commands: Vec<String>,
+    pub(super) has_all_commands: bool,
+    pub(super) keys: Vec<KeyPattern>,
+    pub(super) channels: Vec<String>,
+}
+
+impl User {
+    pub fn apply(&mut self, rule: &str) -> Result<(), &'static str> {
+        let lower = rule.to_ascii_lowercase();
+        match lower.as_str() {
+            "" | "sanitize-payload" | "skip-sanitize-payload" | "clearselectors" => {}
+            "on" | "off" => self.is_enabled = lower == "on",
+            "nopass" | "resetpass" => {
+                (self.has_no_password, self.uses_file, self.passwords) =
+                    (lower == "nopass", false, Vec::new())
+            }
+            NO_FILE => (self.has_no_password, self.uses_file) = (false, false),
+            "allkeys" => self.add_keys("RW", "*")?,
+            "resetkeys" => self.keys.clear(),
+            "allchannels" | "&*" => self.channels = vec!["*".to_owned()],
+            "resetchannels" => self.channels.clear(),
+            "allcommands" | "+@all" => (self.has_all_commands, self.commands) = (true, Vec::new()),
+            "nocommands" | "-@all" => (self.has_all_commands, self.commands) = (false, Vec::new()),
+            "reset" => *self = User::default(),
+            _ if rule.starts_with('(') => return Err("Selectors are not supported"),
+            _ if rule.contains(|c: char| c.is_ascii_whitespace() || c == '\0') => {
+                return Err("Syntax error");
+            }
+            _ if rule.len() > 1024 => return Err("The rule is longer than 1024 bytes"),
+            _ if rule.starts_with(['+', '-']) => {
+                self.commands.retain(|known| known[1..] != lower[1..]);
+                self.commands.push(lower);
+            }
+            _ => self.apply_prefixed(rule)?,
+        }
+        Ok(())
+    }
+
+    fn apply_prefixed(&mut self, rule: &str) -> Result<(), &'static str> {
+        const BAD_HASH: &str = "The password hash must be exactly 64 characters and contain only \
+                                lowercase hexadecimal characters";
+        const ALL_CHANNELS: &str = "Adding a pattern after the * pattern (or the 'allchannels' \
+            flag) is not valid and does not have any effect. Try 'resetchannels' to start with an \
+            empty list of channels";
+        match rule.split_at_checked(1).unwrap_or_default() {
+            ("#", digits) => {
+                let hash = PasswordHash::from_hex(digits).ok_or(BAD_HASH)?;
+                self.passwords.retain(|known| *known != hash);
+                self.passwords.push(hash);
+                self.has_no_password = false;
+            }
+            ("!", digits) => {
+                let hash = PasswordHash::from_hex(digits).ok_or(BAD_HASH)?;
+                let at = self.passwords.iter().position(|known| *known == hash);
+                self.passwords.remove(
+                    at.ok_or("The password you are trying to remove from the user does not exist")?,
+                );
+            }
+            ("~", glob) => self.add_keys("RW", glob)?,
+            ("%", rest) => {
+                let (access, glob) = rest.split_once('~').ok_or("Syntax error")?;
+                self.add_keys(&access.to_ascii_uppercase(), glob)?;
+            }
+            ("&", _) if self.channels == ["*"] => return Err(ALL_CHANNELS),
+            ("&", glob) if self.channels.iter().any(|known| known == glob) => {}
+            ("&", glob) => self.channels.push(glob.to_owned()),
+            _ => return Err("Syntax error"),
+        }
+        Ok(())
+    }
+
+    fn add_keys(&mut self, access: &str, glob: &str) -> Result<(), &'static str> {
+        const ALL_KEYS: &str = "Adding a pattern after the * pattern (or the 'allkeys' flag) is \
+            not valid and does not have any effect. Try 'resetkeys' to start with an empty list of \
+            patterns";
+        if !matches!(access, "R" | "W" | "RW" | "WR") {
+            return Err("Syntax error");
+        }
+        if self.has_all_keys() && glob != "*" {
+            return Err(ALL_KEYS);
+        }
+        let mut added = KeyPattern {
+            reads: access.contains('R'),
+            writes: access.contains('W'),
+            glob: glob.to_owned(),
+        };
+        for known in self.keys.extract_if(.., |known| known.glob == glob) {
+            (added.reads, added.writes) =
+                (added.reads || known.reads, added.writes || known.writes);
+        }
+        if glob == "*" && added.reads && added.writes {
+            self.keys.clear();
+        }
+        self.keys.push(added);
+        Ok(())
+    }
+
+    pub(super) fn has_all_keys(&self) -> bool {
+        matches!(&self.keys[..], [KeyPattern { reads: true, writes: true, glob }] if glob == "*")
+    }
+
+    pub fn is_open(&self, file: Option<PasswordHash>) -> bool {
+        self.is_enabled && self.has_no_password && !(self.uses_file && file.is_some())
+    }
+
+    pub fn accepts(&self, password: PasswordHash, file: Option<PasswordHash>) -> bool {
+        self.is_open(file)
+            || self.is_enabled
+                && (self.passwords.contains(&password) || self.uses_file && file == Some(password))
+    }
+
+    pub fn flags(&self) -> impl Iterator<Item = &'static str> {
+        [if self.is_enabled { "on" } else { "off" }]
+            .into_iter()
+            .chain(self.has_no_password.then_some("nopass"))
+    }
+
+    /// The rules for commands, keys and channels.
+    pub fn permissions(&self) -> [String; 3] {
+        let base = if self.has_all_commands { "+@all" } else { "-@all" };
+        let key = |KeyPattern { reads, writes, glob }: &KeyPattern| match (reads, writes) {
+            (true, true) => format!("~{glob}"),
+            (true, false) => format!("%R~{glob}"),
+            (false, _) => format!("%W~{glob}"),
+        };
+        let channels = self.channels.iter().map(|glob| format!("&{glob}")).collect();
+        [
+            [&[base.to_owned()], &self.commands[..]].concat(),
+            self.keys.iter().map(key).collect(),
+            channels,
+        ]
+        .map(|rules| rules.join(" "))
+    }
+
+    /// The rules that create this user, as `ACL LIST` shows them.
+    pub fn describe(&self) -> String {
+        let [commands, keys, channels] = self.permissions();
+        let reset = if channels == "&*" { "" } else { "resetchannels" };
+        let passwords = self.passwords.iter().map(|hash| format!("#{}", hash.to_hex()));
+        let rules = self.flags().map(str::to_owned).chain(passwords).chain([
+            keys,
+            reset.to_owned(),
+            channels,
+            commands,
+        ]);
+        rules.filter(|rule| !rule.is_empty()).collect::<Vec<_>>().join(" ")
+    }
+
+    pub fn encode(&self) -> String {
+        format!("{} {}", u8::from(self.uses_file), self.describe())
+    }
+
+    /// A record that does not parse gives a disabled user.
+    pub fn decode(record: &[u8]) -> User {
+        let mut user = User::default();
+        let parsed = String::from_utf8_lossy(record)
+            .split(' ')
+            .skip(1)
+            .try_for_each(|rule| user.apply(rule));
+        User {
+            uses_file: record.starts_with(b"1"),
+            is_enabled: user.is_enabled && parsed.is_ok(),
+            ..user
+        }
+    }
+}
+
+/// The users that the log has defined.
+#[derive(Debug, Default, Clone, PartialEq)]
+pub struct Users(BTreeMap<Vec<u8>, Arc<User>>);
+
+static BUILT_IN: LazyLock<[Arc<User>; 2]> = LazyLock::new(|| {
+    [DEFAULT, RECOVERY].map(|name| {
+        Arc::new(User { name: name.into(), ..User::decode(b"1 on nopass ~* &* +@all") })
+    })
+});
+
+impl Users {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
+        self.0.get(name).or_else(|| BUILT_IN.iter().find(|user| user.name.as_bytes() == name))
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &Arc<User>> {
+        let names: BTreeSet<&[u8]> =
+            self.0.keys().map(Vec::as_slice).chain([DEFAULT.as_bytes()]).collect();
+        names.into_iter().filter_map(|name| self.get(name))
+    }
+
+    pub fn set(&mut self, name: &str, user: Option<User>) {
+        match user {
+            Some(user) => self.0.insert(name.into(), Arc::new(User { name: name.into(), ..user })),
+            None => self.0.remove(name.as_bytes()),
+        };
+    }
+}

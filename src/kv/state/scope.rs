@@ -1,0 +1,64 @@
+//! Numbered databases and internal records, as ranges of one ordered key space.
+//!
+//! A key of database 0 is stored as it is. Any other is stored as `MARK`, the number of its space
+//! and the key. So is a key of database 0 that starts with `MARK`; that keeps their order.
+
+use std::borrow::Cow;
+
+use crate::limits;
+
+const MARK: [u8; 8] = [0xff; 8];
+pub const PREFIX_BYTES: usize = MARK.len() + 1;
+
+/// The inner pages of collections.
+pub const PAGES: u8 = limits::DATABASES;
+/// Deleted collections whose pages are not freed yet.
+pub const GARBAGE: u8 = PAGES + 1;
+/// This space and the later ones survive `FLUSHALL`.
+pub const USERS: u8 = PAGES + 2;
+pub const SESSION_OWNERS: u8 = PAGES + 3;
+pub const SCRIPTS: u8 = PAGES + 4;
+pub const SPACES: usize = SCRIPTS as usize + 1;
+
+/// The state of a connection that affects how its command runs.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Scope {
+    pub database: u8,
+    pub is_resp3: bool,
+    pub is_http: bool,
+}
+
+impl Scope {
+    pub fn to_byte(self) -> u8 {
+        self.database | u8::from(self.is_resp3) << 4 | u8::from(self.is_http) << 5
+    }
+
+    pub fn from_byte(byte: u8) -> Scope {
+        Scope { database: byte & 15, is_resp3: byte & 16 != 0, is_http: byte & 32 != 0 }
+    }
+}
+
+#[inline]
+pub fn is_marked(key: &[u8]) -> bool {
+    key.first_chunk() == Some(&MARK)
+}
+
+/// The stored form of a key.
+#[inline]
+pub fn qualify(space: u8, key: &[u8]) -> Cow<'_, [u8]> {
+    if space == 0 && !is_marked(key) { key.into() } else { marked(space, key).into() }
+}
+
+#[cold]
+fn marked(space: u8, key: &[u8]) -> Vec<u8> {
+    [&MARK[..], &[space], key].concat()
+}
+
+/// The inverse of [`qualify`].
+#[inline]
+pub fn split(stored: &[u8]) -> (u8, &[u8]) {
+    match stored.split_first_chunk() {
+        Some((&MARK, [space, key @ ..])) => (*space, key),
+        _ => (0, stored),
+    }
+}

@@ -1,0 +1,98 @@
+//! Collections as the store sees them: a root in the key's record, and pages that the root owns.
+//!
+//! Pages are ordinary records, so snapshots, loading and savepoints need nothing special. When a
+//! root is deleted, its pages are freed over the following log entries, the same on every replica.
+
+use super::Store;
+use crate::kv::engine::record::{COLLECTION, NEVER, RecordRef};
+use crate::kv::engine::slab::Handle;
+use crate::kv::state::history::{ChangeKind, Detail};
+use crate::kv::state::scope::{GARBAGE, PAGES};
+use crate::types::ClusterTime;
+
+/// Set in a root's first byte if the next eight are the prefix of its pages' keys.
+pub(in crate::kv) const HAS_PAGES: u8 = 0x80;
+
+fn pages_of(record: RecordRef<'_>) -> Option<[u8; 8]> {
+    let (tag, rest) = record.value.split_first().filter(|_| record.is_collection())?;
+    rest.first_chunk().copied().filter(|_| tag & HAS_PAGES != 0)
+}
+
+impl Store {
+    pub(crate) fn has_collections(&self) -> bool {
+        self.counts.collections > 0
+    }
+
+    /// The root of the collection at `key`.
+    pub(in crate::kv) fn root(&self, key: &[u8]) -> Option<&[u8]> {
+        let record = self.has_collections().then(|| self.find(&self.locate(key)))??;
+        record.is_collection().then_some(record.value)
+    }
+
+    /// Like [`Store::root`], but counts as a lookup, and is `Some(None)` for a string.
+    pub(in crate::kv) fn look_up_root(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+        self.work.touch(0);
+        let record = self.find(&self.locate(key));
+        self.lookups[usize::from(record.is_some())].update(|count| count + 1);
+        record.map(|record| record.is_collection().then_some(record.value))
+    }
+
+    /// Writes a root. The key keeps its TTL and lease unless `replace` gives a new deadline.
+    pub(in crate::kv) fn set_root(
+        &mut self,
+        key: &[u8],
+        root: &[u8],
+        replace: Option<Option<ClusterTime>>,
+    ) {
+        self.work.touch(root.len());
+        let stored = &*self.locate(key);
+        let kept = self.find(stored).filter(|_| replace.is_none()).map(|record| record.deadline);
+        self.put(stored, root, kept.or(replace.flatten()).unwrap_or(NEVER), COLLECTION);
+        if kept.is_none() {
+            self.leases.detach(stored);
+        }
+    }
+
+    /// Reports the change of a collection that took the current revision. An event starts with the
+    /// letter of its notification class.
+    pub(in crate::kv) fn log_event(&mut self, key: &[u8], event: &str) {
+        let detail = Detail { database: self.scope().database, is_special: true };
+        self.log_detailed(ChangeKind::Set, detail, key, event.as_bytes(), None);
+    }
+
+    /// Keeps the pages of a root that was deleted and written again under another key.
+    pub(in crate::kv) fn keep_pages(&mut self, root: &[u8]) {
+        if root[0] & HAS_PAGES != 0 {
+            self.set_internal(GARBAGE, &root[1..9], None);
+        }
+    }
+
+    /// Accounts for the record at `place` being replaced or removed.
+    pub(super) fn replace_root(&mut self, place: Handle, new: Option<RecordRef<'_>>) {
+        let old = self.records.at(place);
+        self.counts.collections += usize::from(new.is_some_and(RecordRef::is_collection));
+        self.counts.collections -= usize::from(old.is_collection());
+        if let Some(pages) = pages_of(old).filter(|pages| Some(*pages) != new.and_then(pages_of)) {
+            self.discard_pages(pages);
+        }
+    }
+
+    pub(in crate::kv) fn discard_pages(&mut self, prefix: [u8; 8]) {
+        self.set_internal(GARBAGE, &prefix, Some(b""));
+    }
+
+    pub(super) fn has_garbage(&self) -> bool {
+        self.count_in(GARBAGE).0 > 0
+    }
+
+    pub(in crate::kv) fn sweep_pages(&mut self, mut limit: usize) {
+        while limit > 0 && self.has_garbage() {
+            let prefix = self.internals(GARBAGE, b"").next().expect("it is counted").key.to_vec();
+            limit -= self.remove_internal(PAGES, &prefix, limit);
+            if limit > 0 {
+                self.set_internal(GARBAGE, &prefix, None);
+                limit -= 1;
+            }
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! The store's databases and internal records. [`scope`] defines their key layout, which applies
+//! from command set 3 on.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use super::Store;
+use crate::kv::acl::{User, Users};
+use crate::kv::engine::record::{NEVER, Record, RecordRef, known_deadline};
+use crate::kv::state::history::{ChangeKind, Detail};
+use crate::kv::state::scope::{self, Scope};
+use crate::limits;
+use crate::types::{ClusterTime, CommandSet, LeaseId, Revision};
+
+#[derive(Debug, Default, Clone)]
+pub(super) struct Counts {
+    /// Keys and keys with a TTL per space. Those of database 0 are the remainder.
+    spaces: [(usize, usize); scope::SPACES],
+    pub collections: usize,
+}
+
+type Displaced = Vec<(Vec<u8>, Record, Option<LeaseId>)>;
+
+impl Store {
+    pub(super) fn has_spaces(&self) -> bool {
+        self.command_set >= CommandSet::THIRD
+    }
+
+    pub(crate) fn scope(&self) -> Scope {
+        self.scope.get()
+    }
+
+    /// Returns the previous scope, which the caller must restore.
+    pub(crate) fn enter(&self, scope: Scope) -> Scope {
+        self.scope.replace(scope)
+    }
+
+    pub(crate) fn within<T>(&self, scope: Scope, read: impl FnOnce() -> T) -> T {
+        let outer = self.enter(scope);
+        let result = read();
+        self.enter(outer);
+        result
+    }
+
+    /// The stored form of a key of the selected database.
+    #[inline]
+    pub(crate) fn locate<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
+        if self.has_spaces() { scope::qualify(self.scope().database, key) } else { key.into() }
+    }
+
+    #[inline]
+    pub(crate) fn split<'a>(&self, stored: &'a [u8]) -> (u8, &'a [u8]) {
+        if self.has_spaces() { scope::split(stored) } else { (0, stored) }
+    }
+
+    /// The name of a stored key, if it is in the selected database.
+    pub(crate) fn name_of<'a>(&self, stored: &'a [u8]) -> Option<&'a [u8]> {
+        let (space, key) = self.split(stored);
+        (space == self.scope().database).then_some(key)
+    }
+
+    /// An empty `end` is the end of the selected database.
+    pub(super) fn upper_bound<'a>(&self, end: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+        match end {
+            [] => self.has_spaces().then(|| scope::qualify(self.scope().database + 1, b"")),
+            _ => Some(self.locate(end)),
+        }
+    }
+
+    #[inline]
+    pub(super) fn find(&self, stored: &[u8]) -> Option<RecordRef<'_>> {
+        self.records.get(stored).filter(|record| self.is_alive(*record))
+    }
+
+    pub(crate) fn revision_of_stored(&self, stored: &[u8]) -> Revision {
+        self.work.touch(0);
+        self.find(stored).map_or(Revision::ZERO, |record| super::item(record).revision)
+    }
+
+    /// The numbers of keys and of keys with a TTL, including expired ones.
+    pub(crate) fn count_in(&self, space: u8) -> (usize, usize) {
+        let all = (self.records.len(), self.deadlines.len());
+        match space {
+            0 => {
+                self.counts.spaces.iter().fold(all, |left, used| (left.0 - used.0, left.1 - used.1))
+            }
+            _ => self.counts.spaces[usize::from(space)],
+        }
+    }
+
+    #[inline]
+    pub(super) fn count_key(&mut self, stored: &[u8], keys: isize, expiring: isize) {
+        if let (space @ 1.., _) = self.split(stored)
+            && let Some(count) = self.counts.spaces.get_mut(usize::from(space))
+        {
+            *count = (count.0.wrapping_add_signed(keys), count.1.wrapping_add_signed(expiring));
+        }
+    }
+
+    #[inline]
+    pub(super) fn count_new(&mut self, record: RecordRef<'_>) {
+        self.content_bytes += record.key.len() + record.value.len();
+        self.counts.collections += usize::from(record.is_collection());
+        self.count_key(record.key, 1, 0);
+        self.move_deadline(record.key, NEVER, record.deadline);
+    }
+
+    #[inline]
+    pub(super) fn log_change(
+        &mut self,
+        kind: ChangeKind,
+        stored: &[u8],
+        value: &[u8],
+        deadline: Option<ClusterTime>,
+    ) {
+        let (database, key) = self.split(stored);
+        self.log_detailed(kind, Detail { database, is_special: false }, key, value, deadline);
+    }
+
+    #[inline]
+    pub(super) fn log_detailed(
+        &mut self,
+        kind: ChangeKind,
+        detail: Detail,
+        key: &[u8],
+        value: &[u8],
+        deadline: Option<ClusterTime>,
+    ) {
+        if self.undo.is_none() {
+            self.history.push_detailed((kind, detail), self.revision, key, value, deadline);
+        }
+    }
+
+    /// Removes keys of the selected database, and returns whether it is empty now.
+    pub(in crate::kv) fn flush_slice(&mut self) -> bool {
+        let database = self.scope().database;
+        let detail = Detail { database, is_special: true };
+        if (0..limits::DATABASES).all(|other| other == database || self.count_in(other).0 == 0) {
+            self.clear_with(detail);
+            return true;
+        }
+        let removed = self.remove_internal(database, b"", limits::EXPIRE_KEYS);
+        let is_empty = self.count_in(database).0 == 0;
+        if is_empty && removed > 0 {
+            self.take_revision();
+            self.log_detailed(ChangeKind::Cleared, detail, b"", b"", None);
+        }
+        is_empty
+    }
+
+    pub(crate) fn internal(&self, space: u8, key: &[u8]) -> Option<&[u8]> {
+        self.work.touch(0);
+        self.records.get(&scope::qualify(space, key)).map(|record| record.value)
+    }
+
+    /// The records of a space from `start` on, under their plain keys.
+    pub(in crate::kv) fn internals<'a>(
+        &'a self,
+        space: u8,
+        start: &[u8],
+    ) -> impl Iterator<Item = RecordRef<'a>> + use<'a> {
+        self.records.iter_from(&scope::qualify(space, start)).map_while(move |record| {
+            let (found, key) = self.split(record.key);
+            (found == space).then_some(RecordRef { key, ..record })
+        })
+    }
+
+    /// Writes or removes a record that clients cannot see.
+    pub(in crate::kv) fn set_internal(&mut self, space: u8, key: &[u8], value: Option<&[u8]>) {
+        self.work.touch(value.map_or(0, <[u8]>::len));
+        match value {
+            Some(value) => self.put(&scope::qualify(space, key), value, NEVER, 0),
+            None => self.remove(&scope::qualify(space, key)),
+        }
+    }
+
+    /// Removes up to `limit` records with a prefix, without notifications.
+    pub(in crate::kv) fn remove_internal(
+        &mut self,
+        space: u8,
+        prefix: &[u8],
+        limit: usize,
+    ) -> usize {
+        let found = self
+            .internals(space, prefix)
+            .take(limit)
+            .take_while(|record| record.key.starts_with(prefix));
+        let keys: Vec<_> = found.map(|record| record.key.to_vec()).collect();
+        keys.iter().for_each(|key| self.set_internal(space, key, None));
+        keys.len()
+    }
+
+    pub(crate) fn users(&self) -> &Arc<Users> {
+        &self.users
+    }
+
+    pub(in crate::kv) fn set_user(&mut self, name: &str, user: Option<User>) {
+        self.set_internal(
+            scope::USERS,
+            name.as_bytes(),
+            user.as_ref().map(User::encode).as_ref().map(String::as_bytes),
+        );
+        Arc::make_mut(&mut self.users).set(name, user);
+    }
+
+    pub(super) fn load_users(&mut self) {
+        let mut users = Users::default();
+        for record in self.internals(scope::USERS, b"") {
+            users.set(&String::from_utf8_lossy(record.key), Some(User::decode(record.value)));
+        }
+        self.users = Arc::new(users);
+    }
+
+    /// Removes the keys of earlier command sets that lie where the other spaces will be.
+    pub(super) fn take_marked_keys(&mut self) -> Displaced {
+        let marked =
+            self.records.iter_down_from(None).take_while(|record| scope::is_marked(record.key));
+        let displaced: Displaced = marked
+            .map(|record| (record.key.to_vec(), record.to_record(), self.leases.of_key(record.key)))
+            .collect();
+        displaced.iter().for_each(|(key, ..)| self.remove(key));
+        displaced
+    }
+
+    /// They get new revisions, which a snapshot in progress relies on.
+    pub(super) fn put_back(&mut self, displaced: Displaced) {
+        for (key, record, lease) in displaced {
+            self.set(&key, &record.value, known_deadline(record.deadline));
+            if let Some(lease) = lease {
+                self.attach(&key, lease);
+            }
+        }
+    }
+}

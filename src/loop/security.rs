@@ -1,0 +1,136 @@
+//! The loop's use of TLS: loading and renewing certificates, and verifying peers.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use rand::TryRng as _;
+use rand::rngs::SysRng;
+
+use super::Server;
+use crate::config::{ClientCertificates, TlsMode, TlsSettings};
+use crate::tls::{self, NodeTls};
+use crate::types::{Instant, ServerId};
+
+/// Each costs a signature, so a burst must not hold up heartbeats.
+pub(super) const HANDSHAKES_PER_TURN: usize = 4;
+const REFUSALS_PER_SECOND: u32 = 20;
+
+/// When the certificate, key and CA files were last modified.
+pub(super) type Stamp = [Option<SystemTime>; 3];
+
+fn stamp(settings: &TlsSettings) -> Stamp {
+    [&settings.cert_file, &settings.key_file, &settings.ca_file]
+        .map(|file| std::fs::metadata(file.as_ref()?).ok()?.modified().ok())
+}
+
+/// Logs TLS failures at a bounded rate.
+#[derive(Debug, Default)]
+pub(super) struct Refusals {
+    until: Instant,
+    count: u32,
+}
+
+impl Refusals {
+    pub fn log(&mut self, now: Instant, address: Option<SocketAddr>, error: &io::Error) {
+        if now >= self.until {
+            *self = Refusals { until: now.after(Duration::from_secs(1)), count: 0 };
+        }
+        self.count += 1;
+        if self.count <= REFUSALS_PER_SECOND {
+            let address = address.map_or("unknown".to_owned(), |address| address.to_string());
+            log::warn!("TLS connection refused address={address} reason={:?}", error.to_string());
+        }
+    }
+}
+
+impl Server {
+    /// Sets up TLS at start-up, and warns about ports that other hosts can use freely.
+    pub(super) fn secure(&mut self) -> Result<(), String> {
+        self.node.set_entropy(|bytes| SysRng.try_fill_bytes(bytes).is_ok());
+        let settings = self.node.settings().tls.clone();
+        self.load_certificates(&settings)?;
+        let ports = [("peer", settings.peer), ("client", settings.client), ("HTTP", settings.http)];
+        for ((_, listener), (name, mode)) in self.listeners.iter_mut().zip(ports) {
+            let has_tls = settings.cert_file.is_some() && mode == TlsMode::Require;
+            let verifies = has_tls
+                && (name == "peer" || settings.client_certificates == ClientCertificates::Require);
+            let lacks = match (has_tls, verifies || name != "peer" && self.node.requires_auth()) {
+                (true, true) => continue,
+                (true, false) => "authentication",
+                (false, true) => "TLS",
+                (false, false) => "TLS or authentication",
+            };
+            let address = listener.address();
+            if !address.ip().is_loopback() {
+                log::warn!("unprotected {name} port: {address} does not require {lacks}");
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn load_certificates(&mut self, settings: &TlsSettings) -> Result<(), String> {
+        self.certificates_stamp = stamp(settings);
+        self.clients.tls = NodeTls::load(settings)?;
+        self.peers.set_tls(self.clients.tls.clone(), self.now);
+        if self.clients.tls.as_ref().is_some_and(|tls| tls.expiry < self.clock.wall().0 / 1000) {
+            log::error!("the certificate in tls.cert_file has expired");
+        }
+        Ok(())
+    }
+
+    /// Picks up renewed files.
+    pub(super) fn watch_certificates(&mut self) {
+        let Some(tls) =
+            self.clients.tls.clone().filter(|tls| stamp(&tls.settings) != self.certificates_stamp)
+        else {
+            return;
+        };
+        match self.load_certificates(&tls.settings) {
+            Ok(()) => log::info!("certificates reloaded"),
+            Err(problem) => log::warn!("keeping the previous certificates: {problem}"),
+        }
+    }
+
+    /// The handshake has verified the chain. This ties the certificate to the member.
+    pub(super) fn check_peer_certificate(&self, slot: usize, sender: ServerId) -> io::Result<()> {
+        let Some(certificate) =
+            self.peers.transport(slot).and_then(|transport| transport.certificate())
+        else {
+            return Ok(());
+        };
+        let (settings, peers) = (self.node.settings(), self.node.peers());
+        let member = self.node.raft().membership().member(sender).map(|member| &member.peer);
+        let address = member
+            .or(peers.iter().find(|peer| peer.id == sender).map(|peer| &peer.address))
+            .filter(|address| !address.is_empty());
+        let mut configured =
+            settings.cluster.nodes.iter().map(|node| &node.peer).chain(&settings.join);
+        let problem = match (tls::is_server_certificate(certificate), address) {
+            (Some(false), _) => "is a client certificate, without serverAuth".to_owned(),
+            (_, Some(address)) if tls::is_valid_for(certificate, address) => return Ok(()),
+            (_, Some(address)) => format!("is not valid for its address {address}"),
+            // A joining or lagging node learns the membership from a leader that it does not know.
+            (Some(true), None) => return Ok(()),
+            (None, None) if configured.any(|address| tls::is_valid_for(certificate, address)) => {
+                return Ok(());
+            }
+            (None, None) => "has neither serverAuth nor the name of a configured member".to_owned(),
+        };
+        Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("the certificate of peer {sender} {problem}"),
+        ))
+    }
+
+    /// A node that has a leader learns of new members from it, so it has no need to trust a
+    /// certificate that it cannot match with an address.
+    pub(super) fn is_unverifiable(&self, slot: usize, peer: ServerId) -> bool {
+        let raft = self.node.raft();
+        let has_tls = self.peers.transport(slot).is_some_and(|transport| !transport.is_plain());
+        has_tls
+            && raft.is_in_touch(self.now)
+            && raft.leader() != Some(peer)
+            && raft.concerned().iter().all(|member| member.id != peer)
+    }
+}

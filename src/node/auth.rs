@@ -1,0 +1,87 @@
+//! This node's view of authentication: whether it knows the users yet, and its log of denials.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::config::Settings;
+use crate::kv::acl::{DEFAULT, Denial, Users};
+use crate::node::replica::Replica;
+use crate::proto::batch::changes_users;
+use crate::proto::entry::{Entry, Recovered};
+use crate::proto::snapshot::SnapshotHeader;
+use crate::types::{Instant, LogIndex};
+
+const LOGGED_DENIALS: usize = 128;
+
+#[derive(Debug)]
+pub struct LoggedDenial {
+    pub denial: Denial,
+    pub user: String,
+    pub context: &'static str,
+    pub client: String,
+    pub at: Instant,
+    pub count: i64,
+}
+
+#[derive(Debug, Default)]
+pub struct Auth {
+    /// The users are unknown until this entry has been applied.
+    known_at: LogIndex,
+    /// The users against which the open connections were last checked.
+    checked: Arc<Users>,
+    pub denials: VecDeque<LoggedDenial>,
+    /// The driver's source of secrets. It returns whether it filled the buffer.
+    pub entropy: Option<fn(&mut [u8]) -> bool>,
+}
+
+impl Auth {
+    pub fn new(recovered: &Recovered, markers: &[Entry]) -> Auth {
+        let logged = markers.iter().chain(&recovered.entries).rfind(|entry| changes_users(entry));
+        let mut auth = Auth {
+            known_at: logged.map_or(LogIndex::ZERO, |entry| entry.index),
+            ..Auth::default()
+        };
+        if let Some((header, _)) = &recovered.snapshot {
+            auth.await_snapshot(header);
+        }
+        auth
+    }
+
+    pub fn await_snapshot(&mut self, header: &SnapshotHeader) {
+        if header.cluster_record().has_users {
+            self.known_at = self.known_at.max(header.id.index);
+        }
+    }
+
+    pub fn knows_users(&self) -> bool {
+        self.known_at == LogIndex::ZERO
+    }
+
+    /// Whether a connection may act as the default user without `AUTH`.
+    pub fn is_open(&self, settings: &Settings, users: &Users) -> bool {
+        self.knows_users()
+            && users
+                .get(DEFAULT.as_bytes())
+                .is_some_and(|user| user.is_open(settings.auth.password))
+    }
+
+    /// Returns whether the users have changed since the last call.
+    pub fn follow(&mut self, replica: &Replica) -> bool {
+        // The awaited entry may have been truncated.
+        if replica.last_applied() >= self.known_at.min(replica.raft().log().last_index()) {
+            self.known_at = LogIndex::ZERO;
+        }
+        let users = replica.store().users();
+        !Arc::ptr_eq(users, &self.checked)
+            && std::mem::replace(&mut self.checked, Arc::clone(users)) != *users
+    }
+
+    pub fn log(&mut self, mut new: LoggedDenial) {
+        let same = self.denials.iter().position(|old| {
+            (&old.denial, &old.user, old.context) == (&new.denial, &new.user, new.context)
+        });
+        new.count += same.and_then(|at| self.denials.remove(at)).map_or(0, |old| old.count);
+        self.denials.truncate(LOGGED_DENIALS - 1);
+        self.denials.push_front(new);
+    }
+}

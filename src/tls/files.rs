@@ -1,0 +1,193 @@
+//! Loading certificates, keys and passwords. Every error names its file.
+
+use std::fmt::Display;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use x509_parser::parse_x509_certificate;
+
+use crate::config::{ClientCertificates, PasswordHash, Settings, TlsSettings};
+
+fn named(path: &Path, problem: impl Display) -> String {
+    format!("{}: {problem}", path.display())
+}
+
+#[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds without CMake")]
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    let bytes = std::fs::read(path).map_err(|error| named(path, error))?;
+    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
+}
+
+/// The contents of a password file, without trailing line breaks.
+pub fn read_password(path: &Path) -> Result<Vec<u8>, String> {
+    let mut password = read(path)?;
+    while password.pop_if(|byte| matches!(byte, b'\n' | b'\r')).is_some() {}
+    if password.is_empty() { Err(named(path, "the password is empty")) } else { Ok(password) }
+}
+
+fn read_pem<T: PemObject>(path: &Path, what: &str) -> Result<Vec<T>, String> {
+    let items: Vec<T> = T::pem_slice_iter(&read(path)?)
+        .collect::<Result<_, _>>()
+        .map_err(|error| named(path, error))?;
+    if items.is_empty() {
+        Err(named(path, format!("contains no {what} in PEM format")))
+    } else {
+        Ok(items)
+    }
+}
+
+fn identity(
+    [cert, key]: [&Path; 2],
+) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
+    Ok((read_pem(cert, "certificate")?, read_pem(key, "unencrypted private key")?.remove(0)))
+}
+
+fn mismatch([cert, key]: [&Path; 2], error: &rustls::Error) -> String {
+    named(cert, format!("cannot be used with the key {}: {error}", key.display()))
+}
+
+fn roots(path: &Path) -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    read_pem(path, "certificate")?
+        .into_iter()
+        .try_for_each(|ca| roots.add(ca))
+        .map_err(|error| named(path, error))?;
+    Ok(roots)
+}
+
+/// The configuration of outgoing connections. Without `ca`, the system's CAs are trusted.
+pub fn connector(ca: Option<&Path>, own: Option<[&Path; 2]>) -> Result<Arc<ClientConfig>, String> {
+    let mut roots = ca.map_or(Ok(RootCertStore::empty()), roots)?;
+    if ca.is_none() {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports them")
+        .with_root_certificates(roots);
+    let mut config = match own {
+        Some(files) => identity(files).and_then(|(chain, key)| {
+            builder.with_client_auth_cert(chain, key).map_err(|error| mismatch(files, &error))
+        })?,
+        None => builder.with_no_client_auth(),
+    };
+    config.resumption = rustls::client::Resumption::disabled();
+    Ok(Arc::new(config))
+}
+
+fn acceptor(
+    ca: Option<&Path>,
+    own: [&Path; 2],
+    clients: ClientCertificates,
+) -> Result<Arc<ServerConfig>, String> {
+    let verifier = match ca.filter(|_| clients != ClientCertificates::Off) {
+        Some(ca) => {
+            let builder =
+                WebPkiClientVerifier::builder_with_provider(roots(ca)?.into(), provider());
+            let builder = if clients == ClientCertificates::Optional {
+                builder.allow_unauthenticated()
+            } else {
+                builder
+            };
+            builder.build().map_err(|error| named(ca, error))?
+        }
+        None => WebPkiClientVerifier::no_client_auth(),
+    };
+    let builder = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports them");
+    let (chain, key) = identity(own)?;
+    let mut config = builder
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(chain, key)
+        .map_err(|error| mismatch(own, &error))?;
+    // Without resumption, every connection's certificate is checked against the current time.
+    config.send_tls13_tickets = 0;
+    config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    Ok(Arc::new(config))
+}
+
+/// A node's loaded certificates.
+#[derive(Debug)]
+pub struct NodeTls {
+    pub settings: TlsSettings,
+    pub for_clients: Arc<ServerConfig>,
+    pub for_peers: Arc<ServerConfig>,
+    pub to_peers: Option<Arc<ClientConfig>>,
+    /// The earliest expiry in the chain, in Unix seconds.
+    pub expiry: u64,
+}
+
+impl NodeTls {
+    pub fn load(settings: &TlsSettings) -> Result<Option<Arc<NodeTls>>, String> {
+        let (Some(cert), Some(key)) = (&settings.cert_file, &settings.key_file) else {
+            return Ok(None);
+        };
+        let (own, ca) = ([cert, key].map(Path::new), settings.ca_file.as_deref().map(Path::new));
+        let expiries = identity(own)?.0.into_iter().filter_map(|der| {
+            Some(parse_x509_certificate(&der).ok()?.1.validity().not_after.timestamp())
+        });
+        Ok(Some(Arc::new(NodeTls {
+            settings: settings.clone(),
+            for_clients: acceptor(ca, own, settings.client_certificates)?,
+            for_peers: acceptor(ca, own, ClientCertificates::Require)?,
+            to_peers: ca.map(|ca| connector(Some(ca), Some(own))).transpose()?,
+            expiry: expiries.min().unwrap_or(0).max(0) as u64,
+        })))
+    }
+}
+
+/// Reads the password files and checks the certificates. A relative path is looked up in `base`,
+/// the directory of the configuration file, and then in the working directory.
+pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> {
+    let Settings { tls, auth, .. } = settings;
+    for file in [
+        &mut tls.cert_file,
+        &mut tls.key_file,
+        &mut tls.ca_file,
+        &mut auth.password_file,
+        &mut auth.recovery_password_file,
+    ]
+    .into_iter()
+    .flatten()
+    {
+        if base.join(&file).exists() || !Path::new(file).exists() {
+            *file = base.join(&file).display().to_string();
+        }
+    }
+    let hash = |file: &Option<String>| {
+        file.as_ref()
+            .map(|file| read_password(Path::new(file)).map(|password| PasswordHash::of(&password)))
+            .transpose()
+    };
+    auth.password =
+        hash(&auth.password_file).map_err(|problem| format!("auth.password_file: {problem}"))?;
+    auth.recovery_password = hash(&auth.recovery_password_file)
+        .map_err(|problem| format!("auth.recovery_password_file: {problem}"))?;
+    NodeTls::load(tls).map(drop).map_err(|problem| format!("tls: {problem}"))
+}
+
+/// The name that the certificate of `host:port` must have.
+pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)
+}
+
+pub fn is_valid_for(certificate: &CertificateDer<'_>, address: &str) -> bool {
+    let parsed = ParsedCertificate::try_from(certificate).ok().zip(server_name(address).ok());
+    parsed.is_some_and(|(parsed, name)| rustls::client::verify_server_name(&parsed, &name).is_ok())
+}
+
+/// Whether the extended key usage includes `serverAuth`; `None` if there is no such extension.
+pub fn is_server_certificate(certificate: &CertificateDer<'_>) -> Option<bool> {
+    Some(parse_x509_certificate(certificate).ok()?.1.extended_key_usage().ok()??.value.server_auth)
+}

@@ -1,0 +1,8 @@
+//! TLS with `rustls`: certificate and password files, and a non-blocking transport.
+
+mod files;
+mod transport;
+
+pub(crate) use files::{NodeTls, connector, is_server_certificate, is_valid_for, server_name};
+pub use files::{load_secrets, read_password};
+pub use transport::Transport;

@@ -1,0 +1,126 @@
+//! The connection flags that `rkv-cli` and `rkv-bench` share.
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use clap::error::ErrorKind;
+use clap::{ArgAction, Args, Command};
+use raftkv::client::{Client, Connector};
+
+static CONNECTOR: OnceLock<Connector> = OnceLock::new();
+
+/// How this process connects to nodes.
+pub fn connector() -> &'static Connector {
+    CONNECTOR.get_or_init(Connector::default)
+}
+
+#[derive(Args)]
+#[command(next_help_heading = "Connection", disable_help_flag = true)]
+pub struct ConnectArguments {
+    /// The nodes, as hosts, host:port pairs or URLs
+    #[arg(short, long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(default_value = "127.0.0.1:7101", env = "RAFTKV_ENDPOINTS", hide_env_values = true)]
+    connect: Vec<String>,
+
+    /// One node's host; without a value, print a summary of this help
+    #[arg(short, long)]
+    host: Option<Option<String>>,
+
+    /// One node's port
+    #[arg(short, long)]
+    port: Option<u16>,
+
+    /// One node as redis://user:password@host:port/db, or rediss:// for TLS
+    #[arg(short, long, conflicts_with_all = ["host", "port"])]
+    url: Option<String>,
+
+    /// The user name
+    #[arg(long, env = "RAFTKV_USER")]
+    user: Option<String>,
+
+    /// The password; other users of this machine can see flags
+    #[arg(short = 'a', long, alias = "pass", env = "RAFTKV_PASSWORD", hide_env_values = true)]
+    password: Option<String>,
+
+    /// A file with the password
+    #[arg(long, value_name = "FILE", env = "RAFTKV_PASSWORD_FILE")]
+    password_file: Option<PathBuf>,
+
+    /// The database number
+    #[arg(long, value_name = "NUMBER")]
+    db: Option<u8>,
+
+    /// Use TLS, with the system's CAs unless --cacert is given
+    #[arg(long)]
+    tls: bool,
+
+    /// Use TLS with these CAs
+    #[arg(long, value_name = "FILE", env = "RAFTKV_CACERT")]
+    cacert: Option<PathBuf>,
+
+    /// Use TLS with this client certificate
+    #[arg(long, value_name = "FILE", requires = "key", env = "RAFTKV_CERT")]
+    cert: Option<PathBuf>,
+
+    /// The client certificate's private key
+    #[arg(long, value_name = "FILE", requires = "cert", env = "RAFTKV_KEY")]
+    key: Option<PathBuf>,
+
+    /// Print help
+    #[arg(long, action = ArgAction::Help, global = true, help_heading = None)]
+    help: Option<bool>,
+}
+
+impl ConnectArguments {
+    /// Sets up [`connector`] and returns the endpoints. Exits on a bare `-h` or a usage error.
+    pub fn install(&self, mut command: Command) -> Vec<String> {
+        if self.host == Some(None) {
+            std::process::exit(command.print_help().is_err().into());
+        }
+        let (connector, endpoints) = self
+            .resolve()
+            .unwrap_or_else(|problem| command.error(ErrorKind::ValueValidation, problem).exit());
+        CONNECTOR.get_or_init(|| connector);
+        endpoints
+    }
+
+    pub fn resolve(&self) -> Result<(Connector, Vec<String>), String> {
+        let port = self.port.unwrap_or(7101);
+        let endpoints = match (&self.url, self.host.clone().flatten(), self.port) {
+            (Some(url), ..) => vec![url.clone()],
+            (_, Some(host), _) if host.parse::<std::net::Ipv6Addr>().is_ok() => {
+                vec![format!("[{host}]:{port}")]
+            }
+            (_, Some(host), None) => vec![host],
+            (_, host, Some(_)) => {
+                vec![format!("{}:{port}", host.as_deref().unwrap_or("127.0.0.1"))]
+            }
+            (None, None, None) => self.connect.clone(),
+        };
+        let mut builder = endpoints
+            .into_iter()
+            .fold(Client::builder(), |builder, endpoint| builder.endpoint(endpoint));
+        if let Some(user) = &self.user {
+            builder = builder.user(user.as_str());
+        }
+        if let Some(password) = &self.password {
+            builder = builder.password(password.as_str());
+        } else if let Some(file) = &self.password_file {
+            builder = builder.password(raftkv::tls::read_password(file)?);
+        }
+        if let Some(database) = self.db {
+            builder = builder.database(database);
+        }
+        if self.tls {
+            builder = builder.tls();
+        }
+        if let Some(file) = &self.cacert {
+            builder = builder.ca_file(file);
+        }
+        if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
+            builder = builder.client_certificate(cert, key);
+        }
+        let (connector, options) = builder.into_parts().map_err(|error| error.to_string())?;
+        Ok((connector, options.endpoints))
+    }
+}
