@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import socket
+import ssl
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -11,7 +12,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-BIN = Path(os.environ.get("RAFTKV_BIN") or Path(__file__).parents[2] / "target/release").resolve()
+BIN = Path(
+    os.environ.get("RAFTKV_BIN") or Path(__file__).parents[2] / "target/release"
+).resolve()
 HOST = "127.0.0.1"
 KIB = 1024
 MIB = 1024 * KIB
@@ -33,7 +36,9 @@ class ReplyError(Exception):
         return str(self).split()[0]
 
 
-def wait_for(what: str, probe: Callable[[], T | None], timeout_s: float = TIMEOUT_S) -> T:
+def wait_for(
+    what: str, probe: Callable[[], T | None], timeout_s: float = TIMEOUT_S
+) -> T:
     """Poll until `probe` returns a true value. Socket errors and error replies count as false."""
     deadline = time.monotonic() + timeout_s
     last: object = None
@@ -98,6 +103,27 @@ class Connection(socket.socket):
         return reply
 
 
+class TlsConnection(Connection):
+    """Hands its descriptor to `stream`, which does the handshake in `connect`."""
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        super().__init__()
+        self.input.close()
+        self.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.stream = context.wrap_socket(self, server_hostname=HOST)
+        self.input = self.stream.makefile("rb")
+
+    def connect(self, address: Any) -> None:
+        self.stream.connect(address)
+
+    def sendall(self, data: Any, flags: int = 0) -> None:
+        self.stream.sendall(data, flags)
+
+    def close(self) -> None:
+        super().close()
+        self.stream.close()
+
+
 class Node:
     """One server. Changes to its attributes take effect at the next start."""
 
@@ -107,6 +133,9 @@ class Node:
         self.settings = dict(cluster.settings)
         self.env: dict[str, str] = {}
         self.members = [self]
+        # How `connect` reaches the node.
+        self.tls: ssl.SSLContext | None = None
+        self.credentials: Command = ()
         self.port, self.peer_port = cluster.reserve_port(), cluster.reserve_port()
         self.http_port = cluster.reserve_port()
         self.data = cluster.root / f"node{node_id}"
@@ -131,7 +160,7 @@ class Node:
 
     @property
     def url(self) -> str:
-        return f"http://{self.http_address}"
+        return f"{'https' if self.tls else 'http'}://{self.http_address}"
 
     def write_config(self) -> Path:
         settings = {"id": self.id, "data_dir": str(self.data), **self.settings}
@@ -174,11 +203,19 @@ class Node:
 
     def restore(self, path: Path, *flags: str) -> None:
         config = self.write_config()
-        assert self.run("raftkvd", "snapshot", "restore", path, "-c", config, *flags) == 0
+        assert (
+            self.run("raftkvd", "snapshot", "restore", path, "-c", config, *flags) == 0
+        )
 
-    def connect(self) -> Connection:
-        connection = self._cleanup.enter_context(Connection())
-        connection.connect((HOST, self.port))
+    def connect_anonymously(self) -> Connection:
+        connection = TlsConnection(self.tls) if self.tls else Connection()
+        self._cleanup.enter_context(connection).connect((HOST, self.port))
+        return connection
+
+    def connect(self, *credentials: Argument) -> Connection:
+        connection = self.connect_anonymously()
+        if login := credentials or self.credentials:
+            connection.call("AUTH", *login)
         return connection
 
     def call(self, *command: Argument) -> Any:
@@ -196,14 +233,20 @@ class Node:
 
     def voters(self) -> set[int]:
         lines = self.call("RAFT", "NODES").decode().splitlines()
-        return {int(line.split()[0].removeprefix("id=")) for line in lines if "vote=yes" in line}
+        return {
+            int(line.split()[0].removeprefix("id="))
+            for line in lines
+            if "vote=yes" in line
+        }
 
     def fill(self, keys: int, value: bytes = b"v" * KIB) -> int:
         """Set `keys` keys, the same ones on every call, and return the size of the data."""
         with self.connect() as connection:
             for first in range(0, keys, 500):
                 names = (b"key:%06d" % i for i in range(first, min(first + 500, keys)))
-                for reply in connection.pipeline(*(("SET", name, value) for name in names)):
+                for reply in connection.pipeline(
+                    *(("SET", name, value) for name in names)
+                ):
                     if reply != "OK":
                         raise reply
         return keys * (len("key:000000") + len(value))
@@ -221,8 +264,12 @@ class Node:
 
     def wait_healthy(self) -> None:
         def healthy() -> bool:
-            assert self.process.poll() is None, f"{self} exited: {self.log.read_text()[-400:]}"
-            return bool(self.call("RAFT", "HEALTH") == "OK" and self.call("DBSIZE") >= 0)
+            assert self.process.poll() is None, (
+                f"{self} exited: {self.log.read_text()[-400:]}"
+            )
+            return bool(
+                self.call("RAFT", "HEALTH") == "OK" and self.call("DBSIZE") >= 0
+            )
 
         wait_for(f"{self} to be healthy", healthy)
 
@@ -231,7 +278,11 @@ class Cluster(ExitStack):
     """Owns the processes, ports and connections of its nodes, and releases them on exit."""
 
     def __init__(
-        self, root: Path, size: int, settings: dict[str, Any] | None = None, binaries: Path = BIN
+        self,
+        root: Path,
+        size: int,
+        settings: dict[str, Any] | None = None,
+        binaries: Path = BIN,
     ) -> None:
         super().__init__()
         root.mkdir()
@@ -272,7 +323,8 @@ class Cluster(ExitStack):
 
     def leader_first(self) -> list[Node]:
         leader = wait_for(
-            "a leader", lambda: [n for n in self.nodes if n.info()["raft_role"] == "leader"]
+            "a leader",
+            lambda: [n for n in self.nodes if n.info()["raft_role"] == "leader"],
         )[0]
         return [leader, *(node for node in self.nodes if node is not leader)]
 

@@ -1,0 +1,613 @@
+"""Authentication and replicated ACLs, over RESP and HTTP."""
+
+import hashlib
+import shutil
+import signal
+from contextlib import suppress
+from typing import NamedTuple
+
+import pytest
+import redis
+import requests
+from harness import (
+    BIN,
+    KIB,
+    MIB,
+    SMALL_LOG,
+    TIMEOUT_S,
+    Cluster,
+    Node,
+    ReplyError,
+    encode,
+    wait_for,
+)
+from security import PASSWORD, mode, password_file, reload, run
+
+APP = ("app", "app-s3cret")
+TENANT = "+@all -@admin ~app:* &app:*"
+OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"}
+OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
+REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics"}
+# Commands in @read or @write that reveal and change no key.
+KEYLESS = {"dbsize", "lease|grant", "lease|list", "session|open", "session|close"}
+# Arguments that cannot be derived from COMMAND. Lease 1 holds the key `other`.
+ARGUMENTS = {
+    "session|do": "1 1 1 SET other 1",
+    "txn": "THEN 3 SET other 1",
+    "xread": "STREAMS other 0",
+    "xreadgroup": "GROUP group consumer STREAMS other >",
+}
+
+
+class Spec(NamedTuple):
+    """An entry of the reply to COMMAND."""
+
+    raw_name: bytes
+    arity: int
+    flags: list[str]
+    first_key: int
+    last_key: int
+    key_step: int
+    categories: list[str]
+
+    @property
+    def name(self):
+        return self.raw_name.decode()
+
+    def example(self):
+        """`1` is valid as a key, a value, a number and a count of keys."""
+        words = self.name.split("|")
+        if self.name in ARGUMENTS:
+            return words + ARGUMENTS[self.name].split()
+        length = abs(self.arity) + self.name.startswith(("eval", "fcall"))
+        return words + ["1"] * (length - len(words))
+
+
+def command_table(node):
+    entries = [
+        entry for parent in node.call("COMMAND") for entry in parent[9] or [parent]
+    ]
+    assert len(entries) > 150
+    return [Spec(*entry[:7]) for entry in entries]
+
+
+def outcome(connection, command):
+    """The error code, or OK for any other reply."""
+    (reply,) = connection.pipeline(
+        command.split() if isinstance(command, str) else command
+    )
+    return reply.code if isinstance(reply, ReplyError) else "OK"
+
+
+def not_refused(connect, commands, code):
+    """Try each command on its own connection, since an accepted one may change its state."""
+    results = {}
+    for command in commands:
+        with connect() as connection:
+            results[" ".join(command)] = outcome(connection, command)
+    return {command: result for command, result in results.items() if result != code}
+
+
+def user(node, rules, credentials=APP):
+    name, password = credentials
+    node.call("ACL", "SETUSER", name, "reset", "on", f">{password}", *rules.split())
+    return node.connect(*credentials)
+
+
+def status(node, method, path, **options):
+    with requests.request(
+        method, node.url + path, timeout=TIMEOUT_S, stream=True, **options
+    ) as response:
+        return response.status_code
+
+
+def protect(node):
+    """Protect a node by replicated state alone, without a password file."""
+    node.call("MSET", "app:k", "mine", "other", "theirs")
+    user(node, TENANT).close()
+    node.call("CONFIG", "SET", "requirepass", PASSWORD)
+    node.credentials = [PASSWORD]
+
+
+def anonymous_read(node):
+    with node.connect_anonymously() as connection:
+        reply = connection.pipeline(("CLIENT", "READMODE", "STALE"), ("GET", "other"))[
+            1
+        ]
+    assert reply != b"theirs", f"{node} served an anonymous client"
+    return str(reply)
+
+
+def check_protected(node):
+    node.credentials = [PASSWORD]
+    wait_for("NOAUTH", lambda: anonymous_read(node).startswith("NOAUTH"))
+    node.wait_healthy()
+    app = node.connect(*APP)
+    assert [outcome(app, f"GET {key}") for key in ("app:k", "other")] == [
+        "OK",
+        "NOPERM",
+    ]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("acl") / "cluster", 3) as cluster:
+        for node in cluster.nodes:
+            node.settings |= password_file(node, PASSWORD)
+            node.credentials = [PASSWORD]
+        cluster.start().nodes[0].call("LEASE", "GRANT", 3_600_000, 1)
+        yield cluster
+
+
+@pytest.fixture
+def follower(cluster):
+    node = cluster.leader_first()[1]
+    node.call("SET", "app:k", "mine")
+    node.call("SET", "other", "theirs", "LEASE", 1)
+    return node
+
+
+@pytest.fixture
+def leader(cluster):
+    return cluster.leader_first()[0]
+
+
+def test_every_command_needs_a_login(follower):
+    commands = [
+        s.example() for s in command_table(follower) if s.name not in OPEN_COMMANDS
+    ]
+    commands += [["HELLO", "3"], ["COMMAND"]]
+    assert not_refused(follower.connect_anonymously, commands, "NOAUTH") == {}
+    assert follower.connect_anonymously().call("RAFT", "HEALTH") == "OK"
+
+
+def test_every_command_needs_its_permission(follower):
+    user(follower, "-@all ~* &*")
+    exempt = OPEN_COMMANDS | {"session|open", "session|close"}
+    commands = [
+        spec.example() for spec in command_table(follower) if spec.name not in exempt
+    ]
+    assert not_refused(lambda: follower.connect(*APP), commands, "NOPERM") == {}
+
+
+def test_every_data_command_checks_its_keys(follower):
+    user(follower, "+@all ~app:*")
+    commands = []
+    for spec in command_table(follower):
+        words = spec.example()
+        if spec.first_key:
+            keys = range(spec.first_key, spec.last_key % len(words) + 1, spec.key_step)
+            commands += [
+                [
+                    "app:k" if at in keys and at != denied else word
+                    for at, word in enumerate(words)
+                ]
+                for denied in keys
+            ]
+        if "movablekeys" in spec.flags:
+            commands.append(
+                [
+                    "app:k" if 0 < at == spec.first_key else word
+                    for at, word in enumerate(words)
+                ]
+            )
+        elif {"@read", "@write"} & {*spec.categories} and spec.name not in KEYLESS:
+            commands += [] if "@scripting" in spec.categories else [words]
+    assert not_refused(lambda: follower.connect(*APP), commands, "NOPERM") == {}
+
+
+def test_every_write_needs_write_access(follower):
+    user(follower, "+@all %R~*")
+    commands = [
+        spec.example()
+        for spec in command_table(follower)
+        if "write" in spec.flags
+        and spec.name not in KEYLESS
+        and "@scripting" not in spec.categories
+    ]
+    assert not_refused(lambda: follower.connect(*APP), commands, "NOPERM") == {}
+
+
+@pytest.mark.parametrize(
+    ("rules", "allowed", "denied"),
+    [
+        (TENANT, "KRANGE app: app;", "KRANGE app: b"),
+        (TENANT, "KDEL app:x app:y", "KDEL a app:y"),
+        (TENANT, "KLIST app: 10", "KLIST app 10"),
+        (TENANT, "KEYS app:*", "KEYS app*"),
+        (TENANT, "SCAN 0 COUNT 5 MATCH app:*", "SCAN 0 MATCH app:* MATCH *"),
+        (TENANT, "KWATCH app:", "KWATCH a"),
+        (TENANT, "MGET app:k app:l", "MGET app:k other"),
+        (TENANT, "TXN IF EXISTS app:k", "TXN IF VALUE other theirs"),
+        (TENANT, "TXN THEN 2 GET app:k", "TXN IF MISSING app:k ELSE 2 GET other"),
+        (TENANT, "CLIENT TRACKING ON BCAST PREFIX app:", "CLIENT TRACKING ON BCAST"),
+        (TENANT, "PUBLISH app:news hello", "PUBLISH news hello"),
+        (TENANT, "SUBSCRIBE app:news", "SUBSCRIBE app:news news"),
+        (TENANT, "PSUBSCRIBE app:*", "PSUBSCRIBE *"),
+        (TENANT, "RAFT NODES", "RAFT TRANSFER DRYRUN"),
+        (TENANT, "RAFT INFO", "RAFT SNAPSHOT"),
+        (TENANT, "ACL WHOAMI", "ACL SETUSER app allkeys"),
+        ("+@all ~app:*", "PING", "RAFT EXPORT 1 1 0 100"),
+        ("+@all ~app:*", "PING", "MONITOR"),
+        ("+@all ~app:*", "SLOWLOG LEN", "SLOWLOG GET"),
+        ("+@all -del ~*", "TXN THEN 2 GET k", "TXN THEN 2 DEL k"),
+        ("+@all -@read ~*", "SET k v", "KWATCH other"),
+        ("+@all -@write ~*", "GET k", "MOVE k 1"),
+        ("+@all %W~*", "SET k v", "SET k v GET"),
+        ("+@all %W~*", "DEL k", "GETDEL k"),
+        ("+@all %W~*", "DEL k", "CAS k old new"),
+        ("+@all %W~*", "DEL k", "DELIFEQ k old"),
+        ("+@all %R~other ~app:*", "COPY other app:copy", "RENAME other app:copy"),
+        ("+client|id", "CLIENT ID", "CLIENT LIST"),
+    ],
+)
+def test_permission(follower, rules, allowed, denied):
+    app = user(follower, rules)
+    app.call("HELLO", 3)
+    assert outcome(app, denied) == "NOPERM"
+    assert b"no permissions" in follower.call("ACL", "DRYRUN", "app", *denied.split())
+    assert follower.call("ACL", "DRYRUN", "app", *allowed.split()) == "OK"
+    app.call(*allowed.split())
+
+
+def test_session_belongs_to_its_user(follower):
+    app, other = user(follower, TENANT), user(follower, TENANT, ("second", "password"))
+    session = app.call("SESSION", "OPEN", 77)
+    write = f"SESSION DO {session} 1 1 GETSET app:k new"
+    assert outcome(app, write) == "OK"
+    outcome(other, "SESSION OPEN 77")
+    assert (
+        outcome(other, write) == outcome(other, f"SESSION CLOSE {session}") == "NOPERM"
+    )
+    assert app.call(*write.split()) == b"mine"
+    assert outcome(app, f"SESSION DO {session} 2 2 DEL other") == "NOPERM"
+
+
+def test_another_user_cannot_block_the_renewal_of_a_lease(follower):
+    app, other = (
+        user(follower, TENANT),
+        user(follower, "+set ~second:*", ("second", "password")),
+    )
+    lease = app.call("LEASE", "GRANT", 60_000)
+    app.call("SET", "app:lock", "held", "LEASE", lease)
+    outcome(other, f"SET second:k v LEASE {lease}")
+    app.call("LEASE", "KEEPALIVE", lease)
+
+
+def test_transaction_is_checked_when_queued_and_when_executed(follower):
+    app = user(follower, TENANT)
+    results = [
+        outcome(app, line) for line in ("MULTI", "DEL app:k", "DEL other", "EXEC")
+    ]
+    assert results == ["OK", "OK", "NOPERM", "EXECABORT"]
+    assert app.pipeline(["MULTI"], ["DEL", "app:k"]) == ["OK", "QUEUED"]
+    follower.call("ACL", "SETUSER", "app", "-del")
+    with pytest.raises(ReplyError, match="NOPERM"):
+        app.call("EXEC")
+    assert follower.call("GET", "app:k") == b"mine"
+
+
+def route_statuses(node, auth):
+    """Send a valid request for each operation of the OpenAPI document."""
+    document = requests.get(node.url + "/openapi.json", timeout=TIMEOUT_S).json()
+    shared = document["components"]["parameters"]
+    for path, item in document["paths"].items():
+        for method in sorted(item.keys() - {"parameters"}):
+            operation = item[method]
+            parameters = [
+                shared[p["$ref"].split("/")[-1]] if "$ref" in p else p
+                for p in operation.get("parameters", [])
+            ]
+            query = {p["name"]: "1" for p in parameters if p.get("required")}
+            body = operation.get("requestBody")
+            example = body and body["content"]["application/json"]["example"]
+            yield (
+                method,
+                path,
+                status(
+                    node,
+                    method,
+                    path.format(key="1"),
+                    params=query,
+                    json=example,
+                    auth=auth,
+                ),
+            )
+
+
+@pytest.mark.parametrize(
+    ("auth", "rules", "refusal", "permitted"),
+    [
+        (None, "", 401, OPEN_ROUTES),
+        (("app", "wrong"), "+@all ~*", 401, OPEN_ROUTES),
+        (APP, "-@all ~*", 403, OPEN_ROUTES),
+        (APP, TENANT, 403, OPEN_ROUTES | REPORT_ROUTES),
+        (APP, "+raft|report", 403, OPEN_ROUTES | REPORT_ROUTES),
+    ],
+    ids=["anonymous", "wrong password", "no commands", "other keys", "monitoring"],
+)
+def test_every_route_is_checked(follower, auth, rules, refusal, permitted):
+    user(follower, rules)
+    for method, path, code in route_statuses(follower, auth):
+        assert code == (200 if path in permitted else refusal), (method, path)
+
+
+def test_every_route_serves_a_permitted_user(follower):
+    user(follower, "+@all -@dangerous ~*")
+    for method, path, code in route_statuses(follower, APP):
+        assert code in {200, 404}, (method, path)
+
+
+def test_http_credentials_apply_to_one_request(follower):
+    user(follower, "+get ~app:*")
+    url = follower.url + "/kv/app:k"
+    with requests.Session() as session:
+        for token in (PASSWORD, ":".join(APP)):
+            assert session.get(url, headers={"Authorization": f"Bearer {token}"}).ok
+            refused = session.get(url)
+            assert refused.status_code == 401
+            assert "WWW-Authenticate" in refused.headers
+
+
+def test_logins_and_password_rotation(follower):
+    app = user(follower, TENANT + " >next")
+    assert (
+        outcome(app, "AUTH app wrong")
+        == outcome(app, "AUTH nobody wrong")
+        == "WRONGPASS"
+    )
+    follower.call("ACL", "SETUSER", "app", f"<{APP[1]}")
+    assert app.call("ACL", "WHOAMI") == b"app"
+    app.call("RESET")
+    assert outcome(app, ("HELLO", 3, "AUTH", *APP)) == "WRONGPASS"
+    assert outcome(app, "GET app:k") == "NOAUTH"
+    assert (
+        app.pipeline(("HELLO", 3, "AUTH", "app", "next"), ("GET", "app:k"))[1]
+        == b"mine"
+    )
+    run(
+        BIN / "rkv-cli",
+        "-u",
+        f"redis://app:next@{follower.address}",
+        "SET",
+        "app:k",
+        "v",
+    )
+
+
+def test_acl_commands_through_redis_py(follower):
+    digest = hashlib.sha256(APP[1].encode()).hexdigest()
+    app = user(follower, "+get ~app:*")
+    with redis.from_url(f"redis://:{PASSWORD}@{follower.address}") as client:
+        assert client.acl_getuser("app")["passwords"] == [digest]
+        assert (
+            f"user app on #{digest} ~app:* resetchannels -@all +get"
+            in client.acl_list()
+        )
+        assert {"app", "default"} <= {*client.acl_users()}
+        assert "read" in client.acl_cat()
+        assert "get" in client.acl_cat("read")
+        assert len({client.acl_genpass(), client.acl_genpass()}) == 2
+        client.acl_log_reset()
+        app.pipeline(*[("GET", "other")] * 2)
+        (entry,) = client.acl_log()
+        assert [entry[name] for name in ("count", "reason", "object")] == [
+            2,
+            "key",
+            "other",
+        ]
+        assert client.acl_deluser("app", "nobody") == 1
+
+
+def test_invalid_change_has_no_effect(follower):
+    user(follower, TENANT)
+    admin = follower.connect()
+    before = admin.call("ACL", "LIST")
+    for rule in ("+nothing", "+@nothing", "#abc", "<unknown", "%X~k", "(+get)"):
+        assert outcome(admin, f"ACL SETUSER app off {rule}") == "ERR"
+    assert outcome(admin, "ACL DELUSER app default") == "ERR"
+    assert admin.call("ACL", "LIST") == before
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "DELUSER app",
+        "SETUSER app off",
+        "SETUSER app -@all",
+        "SETUSER app resetkeys resetchannels",
+    ],
+)
+def test_revocation_reaches_open_connections_on_another_node(leader, follower, change):
+    idle = user(follower, "+@all ~* &*")
+    commands = (
+        "KWATCH app:",
+        "SUBSCRIBE app:new",
+        "CLIENT TRACKING ON BCAST",
+        "MONITOR",
+    )
+    listeners = [follower.connect(*APP) for _ in commands]
+    for listener, command in zip(listeners, commands, strict=True):
+        assert outcome(listener, "HELLO 3") == outcome(listener, command) == "OK"
+    with requests.get(
+        follower.url + "/watch", auth=APP, stream=True, timeout=5
+    ) as events:
+        assert events.ok
+        leader.pipeline(
+            ("ACL", *change.split()),
+            ("SET", "app:late", "v"),
+            ("PUBLISH", "app:new", "app:late"),
+        )
+        for listener in listeners:
+            with suppress(ConnectionResetError):
+                assert b"app:late" not in listener.input.read()
+        with suppress(requests.exceptions.ChunkedEncodingError):
+            assert not any(b"app:late" in line for line in events.iter_lines(1))
+    with pytest.raises((ConnectionError, ReplyError)):
+        idle.call("GET", "app:k")
+
+
+def test_first_password_applies_to_open_connections(node):
+    idle, watcher, admin = (node.connect() for _ in range(3))
+    watcher.call("KWATCH", "")
+    admin.call("CONFIG", "SET", "requirepass", PASSWORD)
+    admin.call("SET", "k", "v")
+    assert outcome(idle, "GET k") == "NOAUTH"
+    with pytest.raises(ConnectionError):
+        watcher.read()
+    admin.call("CONFIG", "SET", "requirepass", "")
+    assert node.call("GET", "k") == b"v"
+
+
+def test_password_file_reloads_until_requirepass_replaces_it(node):
+    for password in ("first", "second"):
+        reload(node, password_file(node, password))
+        node.credentials = [password]
+    admin = node.connect()
+    assert outcome(admin, "AUTH first") == "WRONGPASS"
+    admin.call("ACL", "SETUSER", "default", ">third")
+    assert outcome(admin, "AUTH second") == outcome(admin, "AUTH third") == "OK"
+    admin.call("CONFIG", "SET", "requirepass", PASSWORD)
+    assert outcome(admin, "AUTH second") == "WRONGPASS"
+
+
+def test_anonymous_connection_has_a_small_buffer(follower):
+    connection = follower.connect_anonymously()
+    with suppress(ConnectionError):
+        connection.sendall(encode(("SET", "k", bytes(MIB)))[: 256 * KIB])
+        assert b"64 KiB" in connection.input.read()
+
+
+@pytest.mark.parametrize("commands", ["PING", "SAVE", "FLUSHALL", "FLUSHALL SAVE"])
+def test_users_survive_a_restart(node, commands):
+    node.fill(10_000, b"v")
+    protect(node)
+    for command in commands.split():
+        node.call(command)
+    check_protected(node)
+    node.kill()
+    node.start()
+    check_protected(node)
+
+
+def test_users_are_not_keys(node):
+    protect(node)
+    assert node.call("KEYS", "*") == [b"app:k", b"other"]
+    node.call("KDEL", "", "")
+    assert node.call("DBSIZE") == 0
+    check_protected(node)
+
+
+def test_refused_backup_reports_the_denial(follower, tmp_path):
+    user(follower, TENANT)
+    cli = (BIN / "rkv-cli", "-c", follower.address, "--user", APP[0], "-a", APP[1])
+    assert "NOPERM" in run(*cli, "snapshot", "save", tmp_path / "backup", code=1)
+
+
+def test_backup_contains_the_users(node, new_cluster, tmp_path):
+    protect(node)
+    backup, cli = tmp_path / "backup", (BIN / "rkv-cli", "-c", node.address)
+    rules = "+info +dbsize +client|readmode +raft|snapshot +raft|export %R~*"
+    user(node, rules, ("backup", "password"))
+    run(*cli, "--user", "backup", "-a", "password", "snapshot", "save", backup)
+    assert mode(backup) == 0o600
+    (restored,) = new_cluster(1).nodes
+    restored.restore(backup)
+    restored.start()
+    check_protected(restored)
+
+
+@pytest.mark.parametrize("settings", [{}, SMALL_LOG], ids=["log", "snapshot"])
+def test_joining_node_fails_closed(new_node, new_cluster, settings):
+    member, joiner = new_node(settings), Node(new_cluster(0), 2)
+    member.call("SET", "other", "theirs")
+    member.fill(3000)
+    protect(member)
+    if settings:
+        member.save()
+    joiner.start("--join", member.peer_address)
+    early = wait_for("the client port", joiner.connect)
+    for command in ("KWATCH other", "SUBSCRIBE news", "MONITOR", "RAFT REMOVE 1"):
+        assert outcome(early, command) != "OK", command
+    early.sendall(encode(("SET", "other", "overwritten")))
+    wait_for(
+        "admission",
+        lambda: member.call("RAFT", "ADD", 2, joiner.peer_address, joiner.address),
+    )
+    check_protected(joiner)
+    assert joiner.call("GET", "other") == b"theirs"
+
+
+@pytest.mark.slow
+def test_member_that_lost_its_disk_fails_closed(new_cluster):
+    leader, _, node = new_cluster(3).start().leader_first()
+    leader.call("SET", "other", "theirs")
+    leader.fill(10_000)
+    protect(leader)
+    node.kill()
+    shutil.rmtree(node.data)
+    node.start()
+    wait_for("the client port", lambda: anonymous_read(node))
+    for command in ("KWATCH other", f"RAFT ADD {node.id}"):
+        assert outcome(node.connect(), command) != "OK", command
+    wait_for("admission", lambda: leader.call("RAFT", "ADD", node.id))
+    check_protected(node)
+
+
+def test_passwords_are_never_stored_or_shown(new_node):
+    node = new_node(SMALL_LOG | {"log.level": "trace"})
+    reload(node, password_file(node, PASSWORD))
+    admin, monitor = node.connect(PASSWORD), node.connect(PASSWORD)
+    admin.call("CONFIG", "SET", "slowlog-log-slower-than", 0)
+    monitor.call("MONITOR")
+    for command in (
+        "ACL SETUSER app on >one-s3cret >two-s3cret <one-s3cret",
+        "CONFIG SET requirepass new-s3cret",
+        "CONFIG SET maxmemory 0 requirepass other-s3cret",
+        "AUTH wrong-s3cret",
+        "HELLO 2 AUTH default new-s3cret",
+        "MULTI",
+        "AUTH default new-s3cret",
+        "EXEC",
+    ):
+        outcome(admin, command)
+    assert status(node, "GET", "/kv/k", auth=("app", "two-s3cret")) == 403
+    commands = (
+        "SLOWLOG GET 100",
+        "ACL LOG",
+        "ACL LIST",
+        "CONFIG GET *",
+        "INFO everything",
+    )
+    shown = {command: str(admin.call(*command.split())) for command in commands}
+    shown["check"] = run(BIN / "raftkvd", "check", "-c", node.write_config())
+    node.stop()
+    shown["MONITOR"] = monitor.input.read().decode()
+    assert "redacted" in shown["MONITOR"]
+    files = [path for path in (node.log, *node.data.rglob("*")) if path.is_file()]
+    assert [path for path in files if b"s3cret" in path.read_bytes()] == []
+    assert [source for source, text in shown.items() if "s3cret" in text] == []
+
+
+def test_recovery_user_replaces_a_lost_password(node):
+    protect(node)
+    with suppress(ConnectionError):
+        node.call("ACL", "SETUSER", "default", "reset")
+    for name in ("default", "recovery", "local recovery"):
+        assert (
+            outcome(node.connect_anonymously(), ("AUTH", name, PASSWORD)) == "WRONGPASS"
+        )
+    node.settings |= password_file(node, "temporary", "recovery_password")
+    node.write_config()
+    node.process.send_signal(signal.SIGUSR1)
+    recovery = wait_for(
+        "the recovery user", lambda: node.connect("recovery", "temporary")
+    )
+    recovery.call(
+        "ACL", "SETUSER", "default", "on", f">{PASSWORD}", "~*", "&*", "+@all"
+    )
+    del node.settings["auth.recovery_password_file"]
+    reload(node)
+    with pytest.raises(ConnectionError):
+        recovery.call("PING")
+    check_protected(node)
