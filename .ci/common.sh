@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Functions shared by .ci/run and .ci/extended. Source it from the repository root.
 
-export PATH="$PWD/target/ci-python/bin:$PATH:/usr/sbin:/sbin"
+export PATH="$PWD/target/ci-python/bin:$PATH:$PWD/target/ci-cargo/bin:/usr/sbin:/sbin"
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 logs=$(mktemp -d)
 trap 'rm -rf "$logs"' EXIT
@@ -10,17 +10,30 @@ step() { printf '\n== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 
 
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
-# Installs the given Debian packages that are missing.
-install_packages() {
+# Installs the given Debian packages that are missing, without starting their services.
+install_packages() (
   local missing=() package
   for package in "$@"; do
     [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] ||
       missing+=("$package")
   done
   [ ${#missing[@]} -gt 0 ] || return 0
+  if [ ! -e /usr/sbin/policy-rc.d ]; then
+    trap 'as_root rm -f /usr/sbin/policy-rc.d' EXIT
+    printf '#!/bin/sh\nexit 101\n' >"$logs/policy-rc.d"
+    as_root install "$logs/policy-rc.d" /usr/sbin/
+  fi
   as_root apt-get update -q
   as_root env DEBIAN_FRONTEND=noninteractive apt-get install -qy --no-install-recommends \
     "${missing[@]}"
+)
+
+install_acceptance_tools() {
+  install_packages build-essential chromium curl haproxy libfaketime mount netcat-openbsd openssl \
+    prometheus redis-tools
+  # Newer Debian releases package it separately.
+  command -v promtool >/dev/null || install_packages promtool
+  install_python_tools
 }
 
 install_python_tools() {

@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Builds the image from local binaries, without pulling anything.
+#
+# Usage: [RAFTKV_BIN=DIR] deploy/build-image.sh [TAG]
+set -euo pipefail
+# shellcheck source=deploy/common.sh
+source "$(dirname "$0")/common.sh"
+
+find_binaries release
+context=$(mktemp -d)
+trap 'rm -rf "$context"' EXIT
+"$repository/deploy/rootfs.sh" "$RAFTKV_BIN" "$context/image"
+sed -n '/^FROM scratch/,$ { s/--from=build //; p }' "$repository/deploy/Dockerfile" \
+  >"$context/Dockerfile"
+docker build --quiet --force-rm --tag "${1:-raftkv}" "$context"

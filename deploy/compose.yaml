@@ -1,0 +1,38 @@
+# Three nodes without TLS or a password, published on loopback only.
+# Clients use ports 7101 to 7103 and HTTP 7301 to 7303; PORT_PREFIX replaces the leading 7.
+x-node: &node
+  image: ${RAFTKV_IMAGE:-raftkv}
+  pull_policy: never
+  environment:
+    # Each node finds its ID by its hostname.
+    RAFTKV_MEMBERS: node1,node2,node3
+    RAFTKV_CLIENT_ALWAYS_PRIMARY: "true"
+  restart: unless-stopped
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+services:
+  node1:
+    <<: *node
+    build: {context: .., dockerfile: deploy/Dockerfile}
+    hostname: node1
+    ports: ["127.0.0.1:${PORT_PREFIX:-7}101:7101", "127.0.0.1:${PORT_PREFIX:-7}301:7301"]
+    volumes: ["node1:/data"]
+  node2:
+    <<: *node
+    depends_on: [node1]
+    hostname: node2
+    ports: ["127.0.0.1:${PORT_PREFIX:-7}102:7101", "127.0.0.1:${PORT_PREFIX:-7}302:7301"]
+    volumes: ["node2:/data"]
+  node3:
+    <<: *node
+    depends_on: [node1]
+    hostname: node3
+    ports: ["127.0.0.1:${PORT_PREFIX:-7}103:7101", "127.0.0.1:${PORT_PREFIX:-7}303:7301"]
+    volumes: ["node3:/data"]
+
+volumes:
+  node1:
+  node2:
+  node3:

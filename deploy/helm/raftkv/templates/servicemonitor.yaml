@@ -1,0 +1,32 @@
+{{- if .Values.serviceMonitor.enabled }}
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ include "raftkv.name" . }}
+  labels: {{ merge (include "raftkv.labels" . | fromYaml) .Values.serviceMonitor.labels | toJson }}
+spec:
+  # The alerts expect job="raftkv", and the Grafana dashboard a `cluster` label.
+  jobLabel: app.kubernetes.io/name
+  selector:
+    matchLabels: {{- include "raftkv.labels" . | nindent 6 }}
+      app.kubernetes.io/component: headless
+  endpoints:
+    - port: http
+      interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        - {targetLabel: cluster, replacement: {{ include "raftkv.name" . }}.{{ .Release.Namespace }}}
+      {{- with .Values.auth.existingSecret }}
+      authorization:
+        credentials: {name: {{ quote . }}, key: password}
+      {{- end }}
+      {{- with .Values.tls.existingSecret }}
+      scheme: https
+      tlsConfig:
+        serverName: {{ include "raftkv.serviceHost" $ }}
+        ca: {secret: {name: {{ quote . }}, key: ca.crt}}
+        {{- if $.Values.tls.requireClientCertificates }}
+        cert: {secret: {name: {{ quote . }}, key: tls.crt}}
+        keySecret: {name: {{ quote . }}, key: tls.key}
+        {{- end }}
+      {{- end }}
+{{- end }}

@@ -1,0 +1,104 @@
+{{- $name := include "raftkv.name" . }}
+{{- if lt (int .Values.replicas) (int .Values.initialMembers) }}
+{{- fail "replicas is below initialMembers, so the cluster could not bootstrap; set both" }}
+{{- end }}
+{{- if and .Values.tls.requireClientCertificates (not .Values.tls.existingSecret) }}
+{{- fail "tls.requireClientCertificates needs tls.existingSecret" }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
+spec:
+  serviceName: {{ $name }}-headless
+  replicas: {{ .Values.replicas }}
+  # No pod is ready without its peers, so an ordered start would deadlock.
+  podManagementPolicy: Parallel
+  minReadySeconds: 5
+  selector:
+    matchLabels: {{- include "raftkv.labels" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "raftkv.labels" . | nindent 8 }}
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      {{- include "raftkv.pod" . | nindent 6 }}
+      {{- $selector := dict "matchLabels" (include "raftkv.labels" . | fromYaml) }}
+      {{- $term := dict "topologyKey" .Values.topologyKey "labelSelector" $selector | toJson }}
+      affinity:
+        podAntiAffinity:
+          {{- if eq .Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution: [{{ $term }}]
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - {weight: 100, podAffinityTerm: {{ $term }}}
+          {{- end }}
+      containers:
+        - name: raftkv
+          {{- include "raftkv.container" . | nindent 10 }}
+          command: [raftkvd]
+          env:
+            {{- include "raftkv.clientEnv" . | nindent 12 }}
+            - {name: RAFTKV_ENDPOINTS, value: "$(POD_NAME).{{ include "raftkv.domain" . }}"}
+            - {name: RAFTKV_DISCOVERY_DNS, value: {{ include "raftkv.domain" . }}}
+            - {name: RAFTKV_DISCOVERY_SIZE, value: {{ quote .Values.initialMembers }}}
+            {{- if .Values.auth.existingSecret }}
+            - {name: RAFTKV_AUTH_PASSWORD_FILE, value: /etc/raftkv/auth/password}
+            {{- end }}
+            {{- if .Values.tls.existingSecret }}
+            - {name: RAFTKV_TLS_CERT_FILE, value: /etc/raftkv/tls/tls.crt}
+            - {name: RAFTKV_TLS_KEY_FILE, value: /etc/raftkv/tls/tls.key}
+            - {name: RAFTKV_TLS_CA_FILE, value: /etc/raftkv/tls/ca.crt}
+            {{- end }}
+            {{- if .Values.tls.requireClientCertificates }}
+            - {name: RAFTKV_TLS_CLIENT_CERTIFICATES, value: require}
+            {{- end }}
+            {{- $cluster := dict "name" (print $name "." .Release.Namespace | trunc 64) }}
+            {{- range $section, $keys := merge (deepCopy .Values.settings) (dict "cluster" $cluster) }}
+            {{- range $key, $value := $keys }}
+            - name: RAFTKV_{{ upper $section }}_{{ upper $key }}
+              value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+            {{- end }}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 7101}
+            - {name: peer, containerPort: 7201}
+            - {name: http, containerPort: 7301}
+          {{- $scheme := empty .Values.tls.existingSecret | ternary "HTTP" "HTTPS" }}
+          {{- $live := printf "httpGet: {path: /livez, port: http, scheme: %s}" $scheme }}
+          {{- $ready := replace "/livez" "/readyz" $live }}
+          {{- if .Values.tls.requireClientCertificates }}
+          {{- /* The kubelet has no client certificate. */}}
+          {{- $live = "tcpSocket: {port: http}" }}
+          {{- $ready = "exec: {command: [raftkvd, health]}" }}
+          {{- end }}
+          # Only readiness depends on a quorum.
+          startupProbe:
+            {{ $live }}
+            periodSeconds: 2
+            failureThreshold: 450
+          livenessProbe:
+            {{ $live }}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            {{ $ready }}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            {{- include "raftkv.secretMounts" . | indent 12 }}
+      {{- with include "raftkv.secretVolumes" . }}
+      volumes: {{- indent 8 . }}
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote .Values.persistence.size }}}

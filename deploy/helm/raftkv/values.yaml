@@ -1,0 +1,56 @@
+image:
+  repository: raftkv
+  tag: ""  # Defaults to the chart's appVersion.
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+replicas: 3
+# The pods that bootstrap the cluster. Further pods wait for RAFT ADD. Never raise it later.
+initialMembers: 3
+clusterDomain: cluster.local
+
+# Sections and keys as in docs/CONFIGURATION.md.
+settings:
+  client:
+    always_primary: true
+
+auth:
+  existingSecret: ""  # A Secret with the key `password`.
+tls:
+  existingSecret: ""  # A Secret with `tls.crt`, `tls.key` and `ca.crt`.
+  requireClientCertificates: false
+
+persistence:
+  size: 8Gi
+  storageClass: ""
+resources:
+  requests: {cpu: 250m, memory: 512Mi}
+
+antiAffinity: required  # Or `preferred`, which lets pods share a machine.
+topologyKey: kubernetes.io/hostname
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  existingClaim: ""
+  # One file per run, never deleted. A fixed name keeps only the newest backup.
+  file: $(POD_NAME).rkv

@@ -1,0 +1,306 @@
+"""What operators type: flags, environment variables, units and client shorthands."""
+
+import os
+import socket
+import subprocess
+
+import pytest
+from harness import BIN, HOST, TIMEOUT_S, Cluster, wait_for
+
+
+@pytest.fixture(autouse=True)
+def isolated(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("operator") / "cluster", 3) as cluster:
+        yield cluster.start().nodes[0]
+
+
+def environment(variables):
+    return os.environ | {f"RAFTKV_{name}": str(value) for name, value in variables.items()}
+
+
+def run(program, *arguments, code=0, stdin="", **variables):
+    done = subprocess.run(
+        [BIN / program, *map(str, arguments)],
+        env=environment(variables),
+        input=stdin,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
+    assert done.returncode == code, done.stdout + done.stderr
+    return done
+
+
+def cli(node, *arguments, **options):
+    return run("rkv-cli", "-c", node.address, *arguments, **options)
+
+
+def check(text, *arguments, **options):
+    done = run("raftkvd", "check", "-c", "/dev/stdin", *arguments, stdin=text, **options)
+    return done.stdout + done.stderr
+
+
+def members(cluster):
+    return [f"{node.peer_address}:{node.port}:{node.http_port}" for node in cluster.nodes]
+
+
+def start(cluster, node, *arguments, prefix=(), **variables):
+    """Start without the harness's configuration file."""
+    with node.log.open("ab") as log:
+        command = [*prefix, BIN / "raftkvd", *arguments]
+        node.process = subprocess.Popen(command, env=environment(variables), stderr=log)
+    cluster.enter_context(node.process)
+    cluster.callback(node.process.kill)
+
+
+def test_cluster_starts_from_flags_environment_and_init(new_cluster):
+    cluster = new_cluster(3)
+    first, second, third = cluster.nodes
+    listed = ", ".join(members(cluster))
+    run("raftkvd", "init", *members(cluster), "--data-dir", cluster.root)
+    start(cluster, first, "--id", "1", "--members", listed, "--data-dir", first.data)
+    start(cluster, second, ID=2, MEMBERS=listed, DATA_DIR=second.data)
+    start(cluster, third, CONFIG="node3.toml")
+    cluster.wait_ready()
+    assert first.voters() == {1, 2, 3}
+    run("raftkvd", "health", CONFIG="node3.toml")
+
+
+def test_flags_override_the_environment_which_overrides_the_file():
+    text = "id = 1\nlimits.max_clients = 11"
+    variables = {"MEMBERS": "a,b,c", "ID": 2, "LIMITS_MAX_CLIENTS": 22}
+    outputs = [
+        check(text, MEMBERS="a,b,c"),
+        check(text, **variables),
+        check(text, "--id", 3, "--set", "limits.max_clients=33", **variables),
+    ]
+    for number, output in enumerate(outputs, 1):
+        assert f"node {number} of 3" in output
+        assert f"limits.max_clients = {11 * number}\n" in output
+
+
+def test_every_printed_setting_has_a_variable():
+    defaults = check("", LOG_FILE="stdout")
+    pairs = (line.strip().split(" = ") for line in defaults.split("settings\n")[1].splitlines())
+    variables = {key.replace(".", "_").upper(): value.strip('"') for key, value in pairs}
+    assert len(variables) > 30
+    assert check("", **variables) == defaults
+
+
+def test_errors_name_their_source():
+    assert "RAFTKV_LIMITS_MAX_MEMORY" in check("", LIMITS_MAX_MEMORY="lots", code=2)
+    assert "RAFTKV_MEMBERS" in check("", MEMBERS="a:7201", code=2)
+    assert "no such setting" in check("", "--set", "log.levl=info", code=2)
+    assert "RAFTKV_LOG_LEVL is not a setting" in check("", LOG_LEVL="info")
+    assert "warning" not in check("", CLIENT_SERVICE_HOST="a", PASSWORD_FILE="b", CERT="c")
+
+
+def test_hostname_selects_the_member():
+    assert "node 7 of 3" in check("", MEMBERS="5=a.test,7=b.test,9=c.test", HOSTNAME="b")
+
+
+def test_discovery_lists_initial_members_and_later_ordinals_join():
+    discovery = {"DISCOVERY_DNS": "kv.test", "DISCOVERY_SIZE": 5}
+    initial = check("", HOSTNAME="my-kv-1", **discovery)
+    assert "node 2 of 5" in initial
+    assert "peer my-kv-4.kv.test:7201" in initial
+    later = " ".join(check("", HOSTNAME="my-kv-5", **discovery).split())
+    assert later.startswith("node 6 ")
+    assert "join my-kv-0.kv.test:7201" in later
+    assert "hostname" in check("", HOSTNAME="laptop", code=2, **discovery)
+    assert "combined" in check("", HOSTNAME="kv-0", MEMBERS="a,b,c", code=2, **discovery)
+
+
+@pytest.mark.parametrize("flags", [[], ["--secure"]])
+def test_init_writes_commented_files_and_never_overwrites(tmp_path, flags):
+    run("raftkvd", "init", "a,", "b,c", "--dir", "out", *flags)
+    assert "already exists" in run("raftkvd", "init", "d", "--dir", "out", code=2).stderr
+    assert (tmp_path / "out/node1.toml").read_text().startswith("#")
+    assert "node 1 of 3" in run("raftkvd", "check", "-c", "out/node1.toml").stdout
+
+
+@pytest.mark.parametrize(
+    ("key", "typed", "effective"),
+    [
+        ("limits.max_memory", "512mb", "= 536870912"),
+        ("limits.max_memory", "1.5 GiB", "= 1610612736"),
+        ("limits.max_memory", "512Mi", "= 536870912"),
+        ("client.request_timeout_ms", "5s", "request_timeout_ms = 5000"),
+        ("log.level", "WARN", 'level = "warn"'),
+        ("listen.client", ":7101", "0.0.0.0:7101"),
+        ("cluster.name", "2024", 'name = "2024"'),
+        ("data_dir", "~/data", "/home/data"),
+    ],
+)
+def test_usual_spellings_work_in_every_source(key, typed, effective):
+    assert effective in check(f'{key} = "{typed}"')
+    assert effective in check("", "--set", f"{key}={typed}")
+    assert effective in check("", **{key.replace(".", "_").upper(): typed})
+
+
+@pytest.mark.parametrize("typed", ["500,1000", "[500, 1000]", "500ms, 1s"])
+def test_list_in_a_variable(typed):
+    assert "= [500, 1000]" in check("", RAFT_ELECTION_TIMEOUT_MS=typed)
+
+
+def test_existing_directory_named_tilde_stays_in_use(tmp_path):
+    (tmp_path / "~/data").mkdir(parents=True)
+    assert " ~/data\n" in check('data_dir = "~/data"')
+
+
+def test_home_and_stdout_are_not_file_names(new_cluster, tmp_path, capfd):
+    cluster = new_cluster(1, {"data_dir": "~/data", "log.file": "stdout"})
+    (node,) = cluster.nodes
+    start(cluster, node, "-c", node.write_config())
+    wait_for("a reply", lambda: node.call("PING"))
+    wait_for("a log line on stdout", lambda: capfd.readouterr().out)
+    assert (tmp_path / "home/data").is_dir()
+    assert not {"~", "stdout"} & set(os.listdir())
+
+
+def test_first_start_names_the_missing_member(new_cluster):
+    first, second, third = new_cluster(3).nodes
+    first.start()
+    second.start()
+    cause = f"waiting for node 3 at {third.peer_address}"
+    wait_for("the cause in the log", lambda: cause in first.log.read_text())
+    assert cause in run("raftkvd", "health", "-c", first.write_config(), code=1).stderr
+
+
+def test_systemd_is_notified_without_a_quorum(new_cluster):
+    node = new_cluster(3).nodes[0]
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.settimeout(TIMEOUT_S)
+        systemd.bind("notify")
+        node.env["NOTIFY_SOCKET"] = "/proc/self/cwd/notify"
+        node.start()
+        assert b"READY=1" in systemd.recv(1024)
+    assert node.call("PING") == "PONG"
+
+
+def test_own_name_may_resolve_late(new_cluster, tmp_path):
+    (tmp_path / "hosts").touch()
+    (tmp_path / "nss").write_text("hosts: files\n")
+    script = 'mount --bind hosts /etc/hosts && mount --bind nss /etc/nsswitch.conf && exec "$@"'
+    private_hosts = ["unshare", "--mount", "sh", "-c", script, "sh"]
+    if subprocess.call([*private_hosts, "true"]) != 0:
+        pytest.skip("needs the privilege to create a mount namespace")
+    cluster = new_cluster(1)
+    (node,) = cluster.nodes
+    member = members(cluster)[0].replace(HOST, "late.test")
+    start(cluster, node, prefix=private_hosts, ID=1, MEMBERS=member)
+    wait_for("a retry", lambda: "cannot resolve late.test" in node.log.read_text())
+    (tmp_path / "hosts").write_text(f"{HOST} late.test\n")
+    wait_for("a reply", lambda: node.call("PING"))
+
+
+def test_endpoint_forms(server):
+    forms = [
+        ("-h", "localhost", "-p", server.port),
+        ("-p", server.port),
+        ("-c", ", ".join(node.address for node in server.members)),
+        ("-u", f"redis://{server.address}/0"),
+    ]
+    for count, form in enumerate(forms, 1):
+        assert run("rkv-cli", *form, "INCR", "forms").stdout == f"{count}\n"
+    assert run("rkv-cli", "GET", "forms", ENDPOINTS=server.address).stdout == "4\n"
+
+
+def test_host_alone_uses_the_default_port(new_cluster):
+    cluster = new_cluster(1)
+    (node,) = cluster.nodes
+    # A loopback address that no other server uses.
+    host = f"127.71.{node.port >> 8}.{node.port & 255}"
+    start(cluster, node, ID=1, MEMBERS=host)
+    wait_for("the port", lambda: cluster.enter_context(socket.create_connection((host, 7101))))
+    for flag in ("-c", "-h"):
+        assert run("rkv-cli", flag, host, "PING").stdout == "PONG\n"
+
+
+def test_bench_takes_host_and_port(server):
+    before = server.call("DBSIZE")
+    run("rkv-bench", "-h", HOST, "-p", server.port, "-n", 10, "--clients", 1, "--warm-up", 0)
+    assert server.call("DBSIZE") > before
+
+
+@pytest.mark.parametrize("program", ["raftkvd", "rkv-cli", "rkv-bench"])
+def test_help_man_page_and_completions(program):
+    assert "Usage:" in run(program, "-h").stdout
+    markers = {"man": ".TH", "bash": "complete -F", "zsh": "#compdef", "fish": "complete -c"}
+    for what, marker in markers.items():
+        assert marker in run(program, "--generate", what).stdout
+
+
+def test_shorthands(server):
+    cli(server, "set", "mykey=hello=world")
+    assert server.call("GET", "mykey") == b"hello=world"
+    cli(server, "set", "a=b", "c")
+    assert server.call("GET", "a=b") == b"c"
+    assert cli(server, "delete", "mykey").stdout == "1\n"
+    assert "Usage:" in cli(server, "help").stdout
+    assert "GET key" in cli(server, "help", "get").stdout
+
+
+def test_ignored_and_misplaced_flags_warn(server):
+    assert "warning: -n" in cli(server, "-n", 3, "SET", "k", 1).stderr
+    assert "warning: -c" in cli(server, "DEL", "k", "-c", server.address).stderr
+    assert cli(server, "SET", "k", -1).stderr == ""
+
+
+def test_snapshot_to_stdout(server):
+    with open("backup", "wb") as backup:
+        command = [BIN / "rkv-cli", "-c", server.address, "snapshot", "save", "-"]
+        subprocess.check_call(command, stdout=backup, timeout=TIMEOUT_S)
+    run("raftkvd", "snapshot", "inspect", "backup")
+    assert os.listdir() == ["backup"]
+
+
+@pytest.mark.parametrize(
+    ("invalid", "code"),
+    [("INCR piped", 1), ("NOSUCH", 1), ('SET a "open', 2), ("*2\r\n$3\r\nGET", 2)],
+)
+def test_pipe_errors_have_line_numbers(server, invalid, code):
+    done = cli(server, "--pipe", stdin=f"# it's a comment\n\nSET piped x\n{invalid}", code=code)
+    assert "line 4:" in done.stderr
+    assert done.stderr.count("line ") == 1
+
+
+@pytest.mark.parametrize("flags", [["--pipe"], []], ids=["pipe", "lines"])
+def test_input_saved_on_windows(server, flags):
+    cli(server, *flags, stdin="\ufeff# comment\r\nSET colour #fff\r\n  # comment\r\n")
+    assert server.call("GETDEL", "colour") == b"#fff"
+
+
+def test_comment_ends_at_a_carriage_return(server):
+    cli(server, "--pipe", stdin="# comment\rSET after-comment 1\n")
+    assert server.call("GET", "after-comment") == b"1"
+
+
+def test_password_flags_override_the_environment(new_cluster, tmp_path):
+    (tmp_path / "password").write_text("secret\n")
+    (node,) = new_cluster(1, {"auth.password_file": "password"}).nodes
+    node.start()
+    wait_for("a login", lambda: node.call("AUTH", "secret"))
+    cli(node, "-a", "secret", "PING", PASSWORD="other")
+    cli(node, "--password-file", "password", "PING", PASSWORD="other")
+    run("rkv-cli", "-u", f"redis://:secret@{node.address}", "PING", PASSWORD="other")
+
+
+def test_removing_a_non_member_states_the_cause(server):
+    assert "33 is not a member" in cli(server, "RAFT", "REMOVE", 33).stderr
+
+
+def test_adding_swapped_addresses_states_the_cause(server, new_cluster):
+    (new,) = new_cluster(1).nodes
+    new.id = 4
+    new.start("--join", server.peer_address)
+    wait_for("a reply", lambda: new.call("PING"))
+    assert "swapped" in cli(server, "RAFT", "ADD", 4, new.address, new.peer_address, code=1).stderr
+    assert b"id=4" not in server.call("RAFT", "NODES")

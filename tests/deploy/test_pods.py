@@ -1,0 +1,136 @@
+"""The chart's rendered commands, environment, mounts and probes, run in Docker containers."""
+
+import os
+import socket
+import subprocess
+from contextlib import ExitStack
+
+import pytest
+from chart import BACKUP, MUTUAL_TLS, TLS, pod_specs
+from commands import run, temporary_image, unique_name
+from harness import BIN, wait_for
+
+DOMAIN = "raftkv-headless.default.svc.cluster.local"
+SERVICE = "raftkv.default.svc.cluster.local"
+
+
+class Pods(ExitStack):
+    """Stands in for the kubelet. Network aliases stand in for the services' DNS records."""
+
+    def __init__(self, root, image, values):
+        super().__init__()
+        self.root, self.image, self.network = root, image, unique_name()
+        self.server, self.backup = (spec["containers"][0] for spec in pod_specs(values))
+        self.running = set()
+        run("docker", "network", "create", "--internal", self.network)
+        self.callback(run, "docker", "network", "rm", self.network)
+        self.callback(lambda: [self.delete(ordinal) for ordinal in list(self.running)])
+
+    def name(self, ordinal):
+        return f"{self.network}-{ordinal}"
+
+    def launch(self, container, pod, *options):
+        # The caller's user ID keeps the mounted directories removable.
+        flags = [f"--user={os.getuid()}", "--read-only", "--cap-drop=ALL", "--no-healthcheck"]
+        flags += [f"--hostname={pod}", f"--network={self.network}", "--dns=127.0.0.1"]
+        flags += [f"--env={item['name']}={item.get('value', pod)}" for item in container["env"]]
+        for mount in container["volumeMounts"]:
+            source = self.root / (pod if mount["name"] == "data" else mount["name"])
+            source.mkdir(exist_ok=True)
+            flags.append(f"--volume={source}:{mount['mountPath']}")
+        arguments = [*flags, *options, "--entrypoint=", self.image, *container["command"]]
+        run("docker", "run", *(text.replace("$(POD_NAME)", pod) for text in arguments))
+
+    def create(self, ordinal):
+        pod = f"raftkv-{ordinal}"
+        aliases = (f"--network-alias={name}" for name in (f"{pod}.{DOMAIN}", SERVICE))
+        self.launch(self.server, pod, "--detach", f"--name={self.name(ordinal)}", *aliases)
+        self.running.add(ordinal)
+        wait_for(f"{pod} to start", lambda: self.probe(ordinal, "startupProbe"))
+
+    def delete(self, ordinal):
+        run("docker", "stop", self.name(ordinal))
+        subprocess.call(["docker", "logs", "--tail=10", self.name(ordinal)])
+        run("docker", "rm", self.name(ordinal))
+        self.running.remove(ordinal)
+
+    def address(self, ordinal):
+        template = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
+        address = run("docker", "inspect", "-f", template, self.name(ordinal))
+        assert address, f"pod {ordinal} has exited"
+        return address
+
+    def probe(self, ordinal, kind):
+        ports = {port["name"]: port["containerPort"] for port in self.server["ports"]}
+        match self.server[kind]:
+            case {"httpGet": {"scheme": scheme, "port": port, "path": path}}:
+                url = f"{scheme}://{self.address(ordinal)}:{ports[port]}{path}"
+                # Like the kubelet, this does not verify the certificate.
+                run("curl", "-fsSk", "--noproxy", "*", "--max-time", "5", url)
+            case {"tcpSocket": {"port": port}}:
+                socket.create_connection((self.address(ordinal), ports[port]), 5).close()
+            case probe:
+                run("docker", "exec", self.name(ordinal), *probe["exec"]["command"])
+        return True
+
+    def wait_ready(self):
+        wait_for("readiness", lambda: all(self.probe(n, "readinessProbe") for n in self.running))
+
+    def cli(self, ordinal, *command):
+        return run("docker", "exec", self.name(ordinal), "rkv-cli", *command)
+
+
+@pytest.fixture(scope="module")
+def image():
+    with temporary_image() as name:
+        yield name
+
+
+@pytest.fixture(params=[BACKUP, TLS, MUTUAL_TLS], ids=["plain", "tls", "mutual-tls"])
+def pods(request, tmp_path, image):
+    tls = tmp_path / "tls"
+    run(BIN / "raftkvd", "cert", "--dir", tls, "--san", f"*.{DOMAIN}", "--san", SERVICE)
+    for file, key in {"node1.pem": "tls.crt", "node1.key": "tls.key", "ca.pem": "ca.crt"}.items():
+        (tls / file).rename(tls / key)
+    (tmp_path / "auth").mkdir()
+    (tmp_path / "auth/password").write_text("secret")
+    with Pods(tmp_path, image, request.param) as pods:
+        yield pods
+
+
+def test_cluster_life_cycle(pods):
+    # Two initial members and a later pod are alive, but do not bootstrap.
+    for ordinal in (0, 1, 3):
+        pods.create(ordinal)
+    for ordinal in (0, 1, 3):
+        pods.probe(ordinal, "livenessProbe")
+        with pytest.raises(ChildProcessError):
+            pods.probe(ordinal, "readinessProbe")
+    pods.delete(3)
+    pods.create(2)
+    pods.wait_ready()
+    assert all(pods.cli(ordinal, "ROLE").startswith("master") for ordinal in range(3))
+
+    # A rolling restart.
+    for ordinal in (2, 1, 0):
+        pods.delete(ordinal)
+        pods.cli((ordinal + 1) % 3, "INCR", "restarts")
+        pods.create(ordinal)
+        pods.wait_ready()
+
+    # Docker assigns addresses in order, so each pod gets one that another pod had.
+    before = [pods.address(ordinal) for ordinal in range(3)]
+    for ordinal in range(3):
+        pods.delete(ordinal)
+    for ordinal in (1, 2, 0):
+        pods.create(ordinal)
+    assert all(pods.address(ordinal) != before[ordinal] for ordinal in range(3))
+    pods.wait_ready()
+
+    pods.create(3)
+    pods.cli(0, "RAFT", "ADD", "4", f"raftkv-3.{DOMAIN}:7201", f"raftkv-3.{DOMAIN}:7101")
+    pods.wait_ready()
+    assert [pods.cli(ordinal, "GET", "restarts") for ordinal in range(4)] == ["3"] * 4
+
+    pods.launch(pods.backup, "job", "--rm")
+    run(BIN / "raftkvd", "snapshot", "inspect", pods.root / "backup/job.rkv")
