@@ -12,9 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-BIN = Path(
-    os.environ.get("RAFTKV_BIN") or Path(__file__).parents[2] / "target/release"
-).resolve()
+BIN = Path(os.environ.get("RAFTKV_BIN") or Path(__file__).parents[2] / "target/release").resolve()
 HOST = "127.0.0.1"
 KIB = 1024
 MIB = 1024 * KIB
@@ -36,9 +34,7 @@ class ReplyError(Exception):
         return str(self).split()[0]
 
 
-def wait_for(
-    what: str, probe: Callable[[], T | None], timeout_s: float = TIMEOUT_S
-) -> T:
+def wait_for(what: str, probe: Callable[[], T | None], timeout_s: float = TIMEOUT_S) -> T:
     """Poll until `probe` returns a true value. Socket errors and error replies count as false."""
     deadline = time.monotonic() + timeout_s
     last: object = None
@@ -203,9 +199,7 @@ class Node:
 
     def restore(self, path: Path, *flags: str) -> None:
         config = self.write_config()
-        assert (
-            self.run("raftkvd", "snapshot", "restore", path, "-c", config, *flags) == 0
-        )
+        assert self.run("raftkvd", "snapshot", "restore", path, "-c", config, *flags) == 0
 
     def connect_anonymously(self) -> Connection:
         connection = TlsConnection(self.tls) if self.tls else Connection()
@@ -233,20 +227,14 @@ class Node:
 
     def voters(self) -> set[int]:
         lines = self.call("RAFT", "NODES").decode().splitlines()
-        return {
-            int(line.split()[0].removeprefix("id="))
-            for line in lines
-            if "vote=yes" in line
-        }
+        return {int(line.split()[0].removeprefix("id=")) for line in lines if "vote=yes" in line}
 
     def fill(self, keys: int, value: bytes = b"v" * KIB) -> int:
         """Set `keys` keys, the same ones on every call, and return the size of the data."""
         with self.connect() as connection:
             for first in range(0, keys, 500):
                 names = (b"key:%06d" % i for i in range(first, min(first + 500, keys)))
-                for reply in connection.pipeline(
-                    *(("SET", name, value) for name in names)
-                ):
+                for reply in connection.pipeline(*(("SET", name, value) for name in names)):
                     if reply != "OK":
                         raise reply
         return keys * (len("key:000000") + len(value))
@@ -264,12 +252,8 @@ class Node:
 
     def wait_healthy(self) -> None:
         def healthy() -> bool:
-            assert self.process.poll() is None, (
-                f"{self} exited: {self.log.read_text()[-400:]}"
-            )
-            return bool(
-                self.call("RAFT", "HEALTH") == "OK" and self.call("DBSIZE") >= 0
-            )
+            assert self.process.poll() is None, f"{self} exited: {self.log.read_text()[-400:]}"
+            return bool(self.call("RAFT", "HEALTH") == "OK" and self.call("DBSIZE") >= 0)
 
         wait_for(f"{self} to be healthy", healthy)
 
@@ -278,11 +262,7 @@ class Cluster(ExitStack):
     """Owns the processes, ports and connections of its nodes, and releases them on exit."""
 
     def __init__(
-        self,
-        root: Path,
-        size: int,
-        settings: dict[str, Any] | None = None,
-        binaries: Path = BIN,
+        self, root: Path, size: int, settings: dict[str, Any] | None = None, binaries: Path = BIN
     ) -> None:
         super().__init__()
         root.mkdir()
@@ -323,8 +303,7 @@ class Cluster(ExitStack):
 
     def leader_first(self) -> list[Node]:
         leader = wait_for(
-            "a leader",
-            lambda: [n for n in self.nodes if n.info()["raft_role"] == "leader"],
+            "a leader", lambda: [n for n in self.nodes if n.info()["raft_role"] == "leader"]
         )[0]
         return [leader, *(node for node in self.nodes if node is not leader)]
 

@@ -44,21 +44,13 @@ def key_of(certificate: Path) -> Path:
 
 
 def issue(
-    path: Path,
-    issuer: Path | None,
-    extensions: str = NODE,
-    key: str = "ec-pkcs8",
-    days: int = 30,
+    path: Path, issuer: Path | None, extensions: str = NODE, key: str = "ec-pkcs8", days: int = 30
 ) -> Path:
     """Write a certificate and its key. Without an issuer, it is self-signed."""
     key_of(path).write_text(run("openssl", *KEY_COMMANDS[key].split()))
     path.with_suffix(".ext").write_text(extensions)
-    request = run(
-        "openssl", "req", "-new", "-key", key_of(path), "-subj", f"/CN={path.stem}"
-    )
-    signer = (
-        ("-CA", issuer, "-CAkey", key_of(issuer)) if issuer else ("-key", key_of(path))
-    )
+    request = run("openssl", "req", "-new", "-key", key_of(path), "-subj", f"/CN={path.stem}")
+    signer = ("-CA", issuer, "-CAkey", key_of(issuer)) if issuer else ("-key", key_of(path))
     options = ("-days", days, "-extfile", path.with_suffix(".ext"), "-out", path)
     run("openssl", "x509", "-req", *signer, *options, stdin=request)
     return path
@@ -73,11 +65,7 @@ def trusting(ca: Path, own: Path | None = None) -> ssl.SSLContext:
 
 def install(node: Node, certificate: Path, ca: Path) -> None:
     """Replace the node's own copies of its TLS files, and name them in its settings."""
-    for name, source in {
-        "cert": certificate,
-        "key": key_of(certificate),
-        "ca": ca,
-    }.items():
+    for name, source in {"cert": certificate, "key": key_of(certificate), "ca": ca}.items():
         target = node.log.with_suffix(f".{name}")
         shutil.copyfile(source, target.with_suffix(".new")).replace(target)
         node.settings[f"tls.{name}_file"] = str(target)
@@ -117,10 +105,7 @@ def load(nodes: Sequence[Node]) -> Iterator[Callable[[], None]]:
         before = dict(counts)
         wait_for(
             "writes on every node",
-            lambda: all(
-                writers[node].done() or counts[node] > before[node] + 5
-                for node in nodes
-            ),
+            lambda: all(writers[node].done() or counts[node] > before[node] + 5 for node in nodes),
         )
 
     with ThreadPoolExecutor(len(nodes)) as pool:

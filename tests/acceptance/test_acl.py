@@ -9,18 +9,7 @@ from typing import NamedTuple
 import pytest
 import redis
 import requests
-from harness import (
-    BIN,
-    KIB,
-    MIB,
-    SMALL_LOG,
-    TIMEOUT_S,
-    Cluster,
-    Node,
-    ReplyError,
-    encode,
-    wait_for,
-)
+from harness import BIN, KIB, MIB, SMALL_LOG, TIMEOUT_S, Cluster, Node, ReplyError, encode, wait_for
 from security import PASSWORD, mode, password_file, reload, run
 
 APP = ("app", "app-s3cret")
@@ -64,18 +53,14 @@ class Spec(NamedTuple):
 
 
 def command_table(node):
-    entries = [
-        entry for parent in node.call("COMMAND") for entry in parent[9] or [parent]
-    ]
+    entries = [entry for parent in node.call("COMMAND") for entry in parent[9] or [parent]]
     assert len(entries) > 150
     return [Spec(*entry[:7]) for entry in entries]
 
 
 def outcome(connection, command):
     """The error code, or OK for any other reply."""
-    (reply,) = connection.pipeline(
-        command.split() if isinstance(command, str) else command
-    )
+    (reply,) = connection.pipeline(command.split() if isinstance(command, str) else command)
     return reply.code if isinstance(reply, ReplyError) else "OK"
 
 
@@ -111,9 +96,7 @@ def protect(node):
 
 def anonymous_read(node):
     with node.connect_anonymously() as connection:
-        reply = connection.pipeline(("CLIENT", "READMODE", "STALE"), ("GET", "other"))[
-            1
-        ]
+        reply = connection.pipeline(("CLIENT", "READMODE", "STALE"), ("GET", "other"))[1]
     assert reply != b"theirs", f"{node} served an anonymous client"
     return str(reply)
 
@@ -123,10 +106,7 @@ def check_protected(node):
     wait_for("NOAUTH", lambda: anonymous_read(node).startswith("NOAUTH"))
     node.wait_healthy()
     app = node.connect(*APP)
-    assert [outcome(app, f"GET {key}") for key in ("app:k", "other")] == [
-        "OK",
-        "NOPERM",
-    ]
+    assert [outcome(app, f"GET {key}") for key in ("app:k", "other")] == ["OK", "NOPERM"]
 
 
 @pytest.fixture(scope="module")
@@ -153,9 +133,7 @@ def leader(cluster):
 
 
 def test_every_command_needs_a_login(follower):
-    commands = [
-        s.example() for s in command_table(follower) if s.name not in OPEN_COMMANDS
-    ]
+    commands = [s.example() for s in command_table(follower) if s.name not in OPEN_COMMANDS]
     commands += [["HELLO", "3"], ["COMMAND"]]
     assert not_refused(follower.connect_anonymously, commands, "NOAUTH") == {}
     assert follower.connect_anonymously().call("RAFT", "HEALTH") == "OK"
@@ -164,9 +142,7 @@ def test_every_command_needs_a_login(follower):
 def test_every_command_needs_its_permission(follower):
     user(follower, "-@all ~* &*")
     exempt = OPEN_COMMANDS | {"session|open", "session|close"}
-    commands = [
-        spec.example() for spec in command_table(follower) if spec.name not in exempt
-    ]
+    commands = [spec.example() for spec in command_table(follower) if spec.name not in exempt]
     assert not_refused(lambda: follower.connect(*APP), commands, "NOPERM") == {}
 
 
@@ -178,18 +154,12 @@ def test_every_data_command_checks_its_keys(follower):
         if spec.first_key:
             keys = range(spec.first_key, spec.last_key % len(words) + 1, spec.key_step)
             commands += [
-                [
-                    "app:k" if at in keys and at != denied else word
-                    for at, word in enumerate(words)
-                ]
+                ["app:k" if at in keys and at != denied else word for at, word in enumerate(words)]
                 for denied in keys
             ]
         if "movablekeys" in spec.flags:
             commands.append(
-                [
-                    "app:k" if 0 < at == spec.first_key else word
-                    for at, word in enumerate(words)
-                ]
+                ["app:k" if 0 < at == spec.first_key else word for at, word in enumerate(words)]
             )
         elif {"@read", "@write"} & {*spec.categories} and spec.name not in KEYLESS:
             commands += [] if "@scripting" in spec.categories else [words]
@@ -256,18 +226,13 @@ def test_session_belongs_to_its_user(follower):
     write = f"SESSION DO {session} 1 1 GETSET app:k new"
     assert outcome(app, write) == "OK"
     outcome(other, "SESSION OPEN 77")
-    assert (
-        outcome(other, write) == outcome(other, f"SESSION CLOSE {session}") == "NOPERM"
-    )
+    assert outcome(other, write) == outcome(other, f"SESSION CLOSE {session}") == "NOPERM"
     assert app.call(*write.split()) == b"mine"
     assert outcome(app, f"SESSION DO {session} 2 2 DEL other") == "NOPERM"
 
 
 def test_another_user_cannot_block_the_renewal_of_a_lease(follower):
-    app, other = (
-        user(follower, TENANT),
-        user(follower, "+set ~second:*", ("second", "password")),
-    )
+    app, other = (user(follower, TENANT), user(follower, "+set ~second:*", ("second", "password")))
     lease = app.call("LEASE", "GRANT", 60_000)
     app.call("SET", "app:lock", "held", "LEASE", lease)
     outcome(other, f"SET second:k v LEASE {lease}")
@@ -276,9 +241,7 @@ def test_another_user_cannot_block_the_renewal_of_a_lease(follower):
 
 def test_transaction_is_checked_when_queued_and_when_executed(follower):
     app = user(follower, TENANT)
-    results = [
-        outcome(app, line) for line in ("MULTI", "DEL app:k", "DEL other", "EXEC")
-    ]
+    results = [outcome(app, line) for line in ("MULTI", "DEL app:k", "DEL other", "EXEC")]
     assert results == ["OK", "OK", "NOPERM", "EXECABORT"]
     assert app.pipeline(["MULTI"], ["DEL", "app:k"]) == ["OK", "QUEUED"]
     follower.call("ACL", "SETUSER", "app", "-del")
@@ -304,14 +267,7 @@ def route_statuses(node, auth):
             yield (
                 method,
                 path,
-                status(
-                    node,
-                    method,
-                    path.format(key="1"),
-                    params=query,
-                    json=example,
-                    auth=auth,
-                ),
+                status(node, method, path.format(key="1"), params=query, json=example, auth=auth),
             )
 
 
@@ -351,28 +307,14 @@ def test_http_credentials_apply_to_one_request(follower):
 
 def test_logins_and_password_rotation(follower):
     app = user(follower, TENANT + " >next")
-    assert (
-        outcome(app, "AUTH app wrong")
-        == outcome(app, "AUTH nobody wrong")
-        == "WRONGPASS"
-    )
+    assert outcome(app, "AUTH app wrong") == outcome(app, "AUTH nobody wrong") == "WRONGPASS"
     follower.call("ACL", "SETUSER", "app", f"<{APP[1]}")
     assert app.call("ACL", "WHOAMI") == b"app"
     app.call("RESET")
     assert outcome(app, ("HELLO", 3, "AUTH", *APP)) == "WRONGPASS"
     assert outcome(app, "GET app:k") == "NOAUTH"
-    assert (
-        app.pipeline(("HELLO", 3, "AUTH", "app", "next"), ("GET", "app:k"))[1]
-        == b"mine"
-    )
-    run(
-        BIN / "rkv-cli",
-        "-u",
-        f"redis://app:next@{follower.address}",
-        "SET",
-        "app:k",
-        "v",
-    )
+    assert app.pipeline(("HELLO", 3, "AUTH", "app", "next"), ("GET", "app:k"))[1] == b"mine"
+    run(BIN / "rkv-cli", "-u", f"redis://app:next@{follower.address}", "SET", "app:k", "v")
 
 
 def test_acl_commands_through_redis_py(follower):
@@ -380,10 +322,7 @@ def test_acl_commands_through_redis_py(follower):
     app = user(follower, "+get ~app:*")
     with redis.from_url(f"redis://:{PASSWORD}@{follower.address}") as client:
         assert client.acl_getuser("app")["passwords"] == [digest]
-        assert (
-            f"user app on #{digest} ~app:* resetchannels -@all +get"
-            in client.acl_list()
-        )
+        assert f"user app on #{digest} ~app:* resetchannels -@all +get" in client.acl_list()
         assert {"app", "default"} <= {*client.acl_users()}
         assert "read" in client.acl_cat()
         assert "get" in client.acl_cat("read")
@@ -391,11 +330,7 @@ def test_acl_commands_through_redis_py(follower):
         client.acl_log_reset()
         app.pipeline(*[("GET", "other")] * 2)
         (entry,) = client.acl_log()
-        assert [entry[name] for name in ("count", "reason", "object")] == [
-            2,
-            "key",
-            "other",
-        ]
+        assert [entry[name] for name in ("count", "reason", "object")] == [2, "key", "other"]
         assert client.acl_deluser("app", "nobody") == 1
 
 
@@ -411,32 +346,18 @@ def test_invalid_change_has_no_effect(follower):
 
 @pytest.mark.parametrize(
     "change",
-    [
-        "DELUSER app",
-        "SETUSER app off",
-        "SETUSER app -@all",
-        "SETUSER app resetkeys resetchannels",
-    ],
+    ["DELUSER app", "SETUSER app off", "SETUSER app -@all", "SETUSER app resetkeys resetchannels"],
 )
 def test_revocation_reaches_open_connections_on_another_node(leader, follower, change):
     idle = user(follower, "+@all ~* &*")
-    commands = (
-        "KWATCH app:",
-        "SUBSCRIBE app:new",
-        "CLIENT TRACKING ON BCAST",
-        "MONITOR",
-    )
+    commands = ("KWATCH app:", "SUBSCRIBE app:new", "CLIENT TRACKING ON BCAST", "MONITOR")
     listeners = [follower.connect(*APP) for _ in commands]
     for listener, command in zip(listeners, commands, strict=True):
         assert outcome(listener, "HELLO 3") == outcome(listener, command) == "OK"
-    with requests.get(
-        follower.url + "/watch", auth=APP, stream=True, timeout=5
-    ) as events:
+    with requests.get(follower.url + "/watch", auth=APP, stream=True, timeout=5) as events:
         assert events.ok
         leader.pipeline(
-            ("ACL", *change.split()),
-            ("SET", "app:late", "v"),
-            ("PUBLISH", "app:new", "app:late"),
+            ("ACL", *change.split()), ("SET", "app:late", "v"), ("PUBLISH", "app:new", "app:late")
         )
         for listener in listeners:
             with suppress(ConnectionResetError):
@@ -531,8 +452,7 @@ def test_joining_node_fails_closed(new_node, new_cluster, settings):
         assert outcome(early, command) != "OK", command
     early.sendall(encode(("SET", "other", "overwritten")))
     wait_for(
-        "admission",
-        lambda: member.call("RAFT", "ADD", 2, joiner.peer_address, joiner.address),
+        "admission", lambda: member.call("RAFT", "ADD", 2, joiner.peer_address, joiner.address)
     )
     check_protected(joiner)
     assert joiner.call("GET", "other") == b"theirs"
@@ -572,13 +492,7 @@ def test_passwords_are_never_stored_or_shown(new_node):
     ):
         outcome(admin, command)
     assert status(node, "GET", "/kv/k", auth=("app", "two-s3cret")) == 403
-    commands = (
-        "SLOWLOG GET 100",
-        "ACL LOG",
-        "ACL LIST",
-        "CONFIG GET *",
-        "INFO everything",
-    )
+    commands = ("SLOWLOG GET 100", "ACL LOG", "ACL LIST", "CONFIG GET *", "INFO everything")
     shown = {command: str(admin.call(*command.split())) for command in commands}
     shown["check"] = run(BIN / "raftkvd", "check", "-c", node.write_config())
     node.stop()
@@ -594,18 +508,12 @@ def test_recovery_user_replaces_a_lost_password(node):
     with suppress(ConnectionError):
         node.call("ACL", "SETUSER", "default", "reset")
     for name in ("default", "recovery", "local recovery"):
-        assert (
-            outcome(node.connect_anonymously(), ("AUTH", name, PASSWORD)) == "WRONGPASS"
-        )
+        assert outcome(node.connect_anonymously(), ("AUTH", name, PASSWORD)) == "WRONGPASS"
     node.settings |= password_file(node, "temporary", "recovery_password")
     node.write_config()
     node.process.send_signal(signal.SIGUSR1)
-    recovery = wait_for(
-        "the recovery user", lambda: node.connect("recovery", "temporary")
-    )
-    recovery.call(
-        "ACL", "SETUSER", "default", "on", f">{PASSWORD}", "~*", "&*", "+@all"
-    )
+    recovery = wait_for("the recovery user", lambda: node.connect("recovery", "temporary"))
+    recovery.call("ACL", "SETUSER", "default", "on", f">{PASSWORD}", "~*", "&*", "+@all")
     del node.settings["auth.recovery_password_file"]
     reload(node)
     with pytest.raises(ConnectionError):

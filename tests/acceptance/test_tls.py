@@ -64,9 +64,7 @@ def certificate(ca):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, certificate, ca):
-    with Cluster(
-        tmp_path_factory.mktemp("tls") / "cluster", 3, LONG_REQUESTS
-    ) as cluster:
+    with Cluster(tmp_path_factory.mktemp("tls") / "cluster", 3, LONG_REQUESTS) as cluster:
         for node in cluster.nodes:
             install(node, certificate, ca)
             node.settings |= password_file(node, PASSWORD)
@@ -93,9 +91,7 @@ def logs(pattern, *nodes):
     yield
     wait_for(
         f"{pattern!r} in the log",
-        lambda: any(
-            re.search(pattern, log.read_text()[at:]) for log, at in starts.items()
-        ),
+        lambda: any(re.search(pattern, log.read_text()[at:]) for log, at in starts.items()),
         timeout_s=10,
     )
 
@@ -108,9 +104,7 @@ def ping(port, context):
 
 def days_left(node, ca):
     metrics = requests.get(node.url + "/metrics", verify=ca, timeout=TIMEOUT_S).text
-    found = re.search(
-        r"(?m)^raftkv_certificate_expiry_timestamp_seconds\S* (\S+)", metrics
-    )
+    found = re.search(r"(?m)^raftkv_certificate_expiry_timestamp_seconds\S* (\S+)", metrics)
     return found and round((float(found[1]) - time.time()) / DAY_S)
 
 
@@ -126,16 +120,7 @@ def test_redis_cli_redis_py_and_curl(follower, ca):
         with redis.from_url(url, ssl_ca_certs=ca, protocol=protocol) as client:
             assert client.get("k") == b"v"
     for version in ("1.2", "1.3"):
-        curl = (
-            "curl",
-            "-fsS",
-            "--cacert",
-            ca,
-            "--tls-max",
-            version,
-            "-u",
-            f"default:{PASSWORD}",
-        )
+        curl = ("curl", "-fsS", "--cacert", ca, "--tls-max", version, "-u", f"default:{PASSWORD}")
         assert run(*curl, follower.url + "/kv/k?raw") == "v"
 
 
@@ -151,14 +136,10 @@ def test_rkv_cli(follower, ca, other_ca, tmp_path):
     assert mode(tmp_path / "backup") == 0o600
     assert "NOAUTH" in run(*anonymous, "GET", "k", code=1)
     assert "WRONGPASS" in run(*anonymous, "-a", "wrong", "GET", "k", code=1)
-    assert "UnknownIssuer" in run(
-        cli, "-u", url, "--cacert", other_ca, "GET", "k", code=1
-    )
+    assert "UnknownIssuer" in run(cli, "-u", url, "--cacert", other_ca, "GET", "k", code=1)
 
 
-@pytest.mark.parametrize(
-    "flags", ["", "--sessions", "--leader -P 4 --value-bytes 100000"]
-)
+@pytest.mark.parametrize("flags", ["", "--sessions", "--leader -P 4 --value-bytes 100000"])
 def test_rkv_bench(follower, ca, flags):
     follower.call("FLUSHALL")
     target = ("-u", f"rediss://:{PASSWORD}@{follower.address}", "--cacert", ca)
@@ -168,15 +149,10 @@ def test_rkv_bench(follower, ca, flags):
 
 def test_values_around_record_and_buffer_sizes(follower):
     with follower.connect() as connection:
-        sizes = [
-            size + offset for size in (16 * KIB, 64 * KIB) for offset in range(-36, 2)
-        ]
+        sizes = [size + offset for size in (16 * KIB, 64 * KIB) for offset in range(-36, 2)]
         for size in (*sizes, MIB):
             value = os.urandom(size)
-            assert connection.pipeline(("SET", "k", value), ("GET", "k")) == [
-                "OK",
-                value,
-            ]
+            assert connection.pipeline(("SET", "k", value), ("GET", "k")) == ["OK", value]
         # These replies exceed the socket's buffers.
         assert connection.pipeline(*[("GET", "k")] * 16) == [value] * 16
 
@@ -227,16 +203,9 @@ def test_refusals_are_logged_with_their_cause(tls_node, ca, other_ca, tmp_path, 
 def test_client_certificates(tls_node, ca, other_ca, tmp_path):
     own = issue(tmp_path / "client.pem", ca, CLIENT)
     reload(tls_node, {"tls.client_certificates": "optional"})
-    assert (
-        ping(tls_node.port, trusting(ca))
-        == ping(tls_node.port, trusting(ca, own))
-        == "PONG"
-    )
+    assert ping(tls_node.port, trusting(ca)) == ping(tls_node.port, trusting(ca, own)) == "PONG"
     with pytest.raises((ssl.SSLError, ConnectionError)):
-        ping(
-            tls_node.port,
-            trusting(ca, issue(tmp_path / "foreign.pem", other_ca, CLIENT)),
-        )
+        ping(tls_node.port, trusting(ca, issue(tmp_path / "foreign.pem", other_ca, CLIENT)))
     reload(tls_node, {"tls.client_certificates": "require", "tls.http": False})
     flags = ("--cacert", ca, "--cert", own, "--key", key_of(own))
     assert "PONG" in run(BIN / "rkv-cli", "-c", tls_node.address, *flags, "PING")
@@ -284,15 +253,11 @@ def test_unusable_files_are_named_and_the_old_ones_stay_in_use(tls_node, ca):
         with pytest.raises(ReplyError, match=path.name):
             reload(tls_node, {"tls.key_file": str(path)})
         assert tls_node.call("PING") == "PONG"
-        assert path.name in run(
-            BIN / "raftkvd", "check", "-c", tls_node.write_config(), code=2
-        )
+        assert path.name in run(BIN / "raftkvd", "check", "-c", tls_node.write_config(), code=2)
 
 
 @pytest.mark.slow
-def test_move_to_tls_and_ca_rotation_under_load(
-    new_cluster, certificate, ca, other_ca, tmp_path
-):
+def test_move_to_tls_and_ca_rotation_under_load(new_cluster, certificate, ca, other_ca, tmp_path):
     both = tmp_path / "both.pem"
     both.write_text(ca.read_text() + other_ca.read_text())
     renewed = issue(tmp_path / "renewed.pem", other_ca)
@@ -347,8 +312,7 @@ def test_node_joins_over_tls(tls_node, new_cluster, certificate, ca):
     joiner.tls = trusting(ca)
     joiner.start("--join", tls_node.peer_address)
     wait_for(
-        "admission",
-        lambda: tls_node.call("RAFT", "ADD", 2, joiner.peer_address, joiner.address),
+        "admission", lambda: tls_node.call("RAFT", "ADD", 2, joiner.peer_address, joiner.address)
     )
     joiner.wait_healthy()
     assert joiner.call("GET", "k") == b"v"
@@ -366,9 +330,7 @@ def test_burst_of_handshakes_causes_no_election(cluster, cleanup):
         session = leader.tls.wrap_bio(incoming, outgoing, server_hostname=HOST)
         with pytest.raises(ssl.SSLWantReadError):
             session.do_handshake()
-        clients.append(
-            (cleanup.enter_context(Connection()), session, incoming, outgoing.read())
-        )
+        clients.append((cleanup.enter_context(Connection()), session, incoming, outgoing.read()))
     with load(cluster.nodes):
         for connection, _, _, hello in clients:
             connection.connect((HOST, leader.port))
@@ -405,16 +367,7 @@ def test_cert_creates_private_keys_and_keeps_existing_files(node, tmp_path):
 
 
 def test_init_secure_writes_a_valid_configuration(tmp_path):
-    run(
-        BIN / "raftkvd",
-        "init",
-        "--secure",
-        "--dir",
-        tmp_path,
-        "--data-dir",
-        tmp_path,
-        HOST,
-    )
+    run(BIN / "raftkvd", "init", "--secure", "--dir", tmp_path, "--data-dir", tmp_path, HOST)
     assert "node1.pem" in run(BIN / "raftkvd", "check", "-c", tmp_path / "node1.toml")
     assert mode(tmp_path / "password") == 0o600
 
@@ -422,9 +375,7 @@ def test_init_secure_writes_a_valid_configuration(tmp_path):
 def test_unprotected_port_warns_unless_it_is_loopback(node):
     assert "unprotected" not in node.log.read_text()
     node.stop()
-    node.settings |= {"listen.client": f"0.0.0.0:{node.port}"} | password_file(
-        node, PASSWORD
-    )
+    node.settings |= {"listen.client": f"0.0.0.0:{node.port}"} | password_file(node, PASSWORD)
     with logs("unprotected client port.*TLS", node):
         node.start()
 
@@ -432,22 +383,14 @@ def test_unprotected_port_warns_unless_it_is_loopback(node):
 def free_demo_base_port():
     base = 10_000 + int.from_bytes(os.urandom(2)) % 20_000
     with ExitStack() as held:
-        for port in (
-            base + offset + node for offset in (0, 100, 200) for node in (1, 2, 3)
-        ):
+        for port in (base + offset + node for offset in (0, 100, 200) for node in (1, 2, 3)):
             held.enter_context(socket.socket()).bind((HOST, port))
     return base
 
 
 def test_secure_demo_prints_commands_that_work(tmp_path, cleanup):
     base, output = wait_for("free ports", free_demo_base_port), tmp_path / "output"
-    command = [
-        BIN / "raftkvd",
-        "demo",
-        "--secure",
-        f"--dir={tmp_path}/demo",
-        f"--base-port={base}",
-    ]
+    command = [BIN / "raftkvd", "demo", "--secure", f"--dir={tmp_path}/demo", f"--base-port={base}"]
     with output.open("w") as file:
         demo = cleanup.enter_context(subprocess.Popen(command, stdout=file))
     cleanup.callback(demo.terminate)
