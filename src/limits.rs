@@ -22,6 +22,15 @@ pub const KEY_BYTES: usize = 64 * 1024;
 /// The number of databases that `SELECT` chooses from.
 pub(crate) const DATABASES: u8 = 16;
 
+/// The default time limit of a script. With a heartbeat interval, it is below an election timeout.
+pub(crate) const SCRIPT_TIME: Duration = Duration::from_millis(75);
+/// The default memory limit of a script.
+pub(crate) const SCRIPT_MEMORY_BYTES: usize = 64 * 1024 * 1024;
+/// Scripts in one batch. Their outcomes share one log entry.
+pub(crate) const BATCH_SCRIPTS: usize = 64;
+/// Other commands of more bytes than this are kept out of a trial run where possible.
+pub(crate) const TRIAL_BYTES: usize = 256 * 1024;
+
 /// A value's length in bytes, and that of any one argument. A command with a longer one is refused.
 pub const VALUE_BYTES: usize = 8 * 1024 * 1024;
 

@@ -60,7 +60,7 @@ impl Client {
 
 impl Builder {
     /// Adds a node: `host`, `host:port` or `redis[s]://[user:password@]host[:port][/database]`.
-    /// The default port is 7101. What a URL says applies to all nodes.
+    /// The default port is 7101. What a URL says applies to all nodes, and its credentials win.
     pub fn endpoint(mut self, endpoint: impl Into<String>) -> Builder {
         self.endpoints.push(endpoint.into());
         self
@@ -141,7 +141,7 @@ impl Builder {
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         for (field, text) in [(&mut self.user, user), (&mut self.password, password)] {
             if !text.is_empty() {
-                field.get_or_insert(percent_decode_str(text).collect());
+                *field = Some(percent_decode_str(text).collect());
             }
         }
         let (address, database) = rest.split_once('/').unwrap_or((rest, ""));

@@ -16,6 +16,9 @@ use super::endpoints::leader_of;
 use super::error::{ClientError, Doubt, ErrorReply, LinkError};
 use super::request::Request;
 use super::session::{Session, gap, has_number, is_forgotten, is_of_node, is_over};
+use crate::kv::commands;
+use crate::kv::commands::Flags;
+use crate::kv::commands::data::scoped::Owned;
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
@@ -146,7 +149,12 @@ impl Client {
     /// says of the command see [`ClientError`].
     pub fn command(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, ClientError> {
         check_size(args)?;
-        self.command_after(args, None)
+        let timeout = self.options.reply_timeout;
+        self.options.reply_timeout =
+            timeout.saturating_add(blocking_time(args).unwrap_or_default());
+        let result = self.command_after(args, None);
+        self.options.reply_timeout = timeout;
+        result
     }
 
     /// The same for a command that was perhaps sent before: `doubt` is what it was in its session
@@ -484,4 +492,13 @@ pub(super) fn check_size(args: &[impl AsRef<[u8]>]) -> Result<(), ClientError> {
     encode_command(args, &mut encoded);
     let bytes = encoded.len();
     if bytes <= limits::COMMAND_BYTES { Ok(()) } else { Err(ClientError::TooLarge { bytes }) }
+}
+
+/// How long the server may wait for data before it replies.
+fn blocking_time(args: &[impl AsRef<[u8]>]) -> Option<Duration> {
+    let command = commands::lookup(args.first()?.as_ref())
+        .filter(|command| command.flags.contains(Flags::BLOCKING) && command.takes(args.len()))?;
+    let (_, ms) =
+        commands::collections::blocking::awaited(command, Owned::new(command, args).args())?;
+    Some(Duration::from_millis(if ms == 0 { u32::MAX.into() } else { ms.min(u32::MAX.into()) }))
 }

@@ -6,7 +6,7 @@
 
 use super::command::resolve;
 use super::error::ErrorReply;
-use crate::kv::commands::Command;
+use crate::kv::commands::Flags;
 use crate::kv::commands::data::session::{REPLY_FORGOTTEN, SESSION_GAP, SESSION_OVER};
 use crate::proto::frame::SessionMark;
 use crate::types::{RequestSeq, SessionId};
@@ -46,7 +46,8 @@ impl Session {
 
 /// Whether a command goes through the log, and is not refused before: those have numbers.
 pub(super) fn has_number(args: &[impl AsRef<[u8]>]) -> bool {
-    resolve(args).is_some_and(Command::is_write)
+    resolve(args)
+        .is_some_and(|command| command.is_write() && !command.flags.contains(Flags::BLOCKING))
 }
 
 /// The number that a server names as the next one, where a command came too early.

@@ -90,7 +90,7 @@ impl Sources {
             if let Some(address) = field
                 .as_mut()
                 .map(Spanned::get_mut)
-                .filter(|address| key != "data_dir" && address.starts_with(':'))
+                .filter(|address| key != "data_dir" && address.rfind(':') == Some(0))
             {
                 address.insert_str(0, "0.0.0.0");
             }

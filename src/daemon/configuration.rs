@@ -45,6 +45,17 @@ impl NodeArguments {
     /// The settings with their passwords, and with certificates that load.
     pub fn load(&self) -> Result<Settings, String> {
         let mut settings = self.parse()?;
+        let has_client_password = ["RAFTKV_PASSWORD", "RAFTKV_PASSWORD_FILE"]
+            .iter()
+            .any(|name| std::env::var_os(name).is_some());
+        if has_client_password
+            && settings.client_files()[3].is_none()
+            && log::max_level() == log::LevelFilter::Off
+        {
+            eprintln!(
+                "raftkvd: warning: RAFTKV_PASSWORD is for clients; set RAFTKV_AUTH_PASSWORD_FILE"
+            );
+        }
         raftkv::tls::load_secrets(
             &mut settings,
             self.config.as_deref().and_then(Path::parent).unwrap_or(Path::new("")),

@@ -14,7 +14,6 @@ use super::state::digest::Digest;
 use super::state::store::Store;
 use crate::limits;
 use crate::proto::batch::BatchCommand;
-use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::Entry;
 use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::reply::Reply;
@@ -25,15 +24,15 @@ use crate::types::{ClusterId, CommandSet, Lineage, LogIndex, SnapshotId};
 /// What the log has made of nothing.
 #[derive(Default, Debug)]
 pub struct StateMachine {
-    store: Store,
-    gateways: Gateways,
+    pub(super) store: Store,
+    pub(super) gateways: Gateways,
     /// The last entry applied.
     last: SnapshotId,
     digest: Digest,
     /// Derived when command set 2 comes into force.
     identity: Lineage,
     /// The command that an earlier call to `execute_slice` left unfinished.
-    unfinished: Resume,
+    pub(super) unfinished: Resume,
 }
 
 /// What a snapshot's header holds and the state machine does not know.
@@ -87,19 +86,19 @@ impl StateMachine {
     pub fn begin(&mut self, entry: &Entry) {
         assert_eq!(entry.index, self.last.index.next(), "monotone: entries are applied in order");
         self.digest.begin(entry, &self.store);
-        self.store.credit_leases(entry, entry.term > self.last.term);
+        self.store.begin_entry(entry, entry.term > self.last.term);
         self.last = SnapshotId { index: entry.index, term: entry.term };
-        self.store.advance_clock(entry.time);
-        if let Some(ClockNote::WallOffset(ms)) = ClockNote::of(entry) {
-            self.store.wall_offset_ms = ms;
-        }
-        self.store.expire_due(limits::EXPIRE_KEYS);
+
         self.store.sessions.expire(self.store.clock());
     }
 
     /// Whether somebody is told of changes: if not, fewer are kept.
     pub fn bound_history(&mut self, is_heard: bool) {
         self.store.bound_history(is_heard);
+    }
+
+    pub(crate) fn set_script_limits(&mut self, limits: super::script::Limits) {
+        self.store.scripts.limits = limits;
     }
 
     /// The members' gateways are these from now on.
@@ -135,7 +134,7 @@ impl StateMachine {
 
     /// Whether a command has run only in part. The store must not be shown to any client then.
     pub(crate) fn is_mid_command(&self) -> bool {
-        self.unfinished.is_some()
+        self.unfinished.is_some() || self.store.has_savepoint()
     }
 
     /// Runs a command until it ends or the work budget is spent. After `None`, the next call must

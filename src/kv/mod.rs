@@ -13,6 +13,7 @@ pub mod loader;
 pub mod machine;
 #[doc(hidden)]
 pub mod rng;
+pub(crate) mod script;
 pub(crate) mod state;
 mod unsupported;
 

@@ -261,6 +261,9 @@ impl Server {
         };
         // A vote can be requested before the first tick, and must carry the wall clock.
         server.observe_wall();
+        static START: std::sync::LazyLock<std::time::Instant> =
+            std::sync::LazyLock::new(std::time::Instant::now);
+        server.node.set_script_clock(|| START.elapsed());
         server.log_start();
         server.apply_settings();
         server.secure().map_err(|problem| LoopError::Poll(io::Error::other(problem)))?;

@@ -554,6 +554,7 @@ impl Steps for Server {
     /// Behind them the node says what it wants done.
     fn hand_over_requests(&mut self) {
         let Server { clients, node, effects, now, .. } = self;
+        clients.take_half_closed().into_iter().for_each(|client| node.client_half_closed(client));
         clients.tell_behind(|client, is_behind| {
             node.handle(*now, Input::Behind { client, is_behind }, effects);
         });

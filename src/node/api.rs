@@ -75,6 +75,16 @@ impl Node {
         self.frontend.enable_reload();
     }
 
+    /// Sets the monotonic clock that limits scripts.
+    pub(crate) fn set_script_clock(&mut self, clock: fn() -> Duration) {
+        self.script_clock = Some(clock);
+    }
+
+    /// The client has closed its side, so nothing may be popped for it any more.
+    pub(crate) fn client_half_closed(&mut self, id: ClientId) {
+        self.frontend.stop_waiting(&mut self.backend, id);
+    }
+
     /// Sets the source of `ACL GENPASS`.
     pub(crate) fn set_entropy(&mut self, fill: fn(&mut [u8]) -> bool) {
         self.backend.auth.entropy = Some(fill);
@@ -156,6 +166,7 @@ impl Node {
         let is_done = has_left_nothing
             && self.frontend.is_idle()
             && backend.members.is_idle()
+            && backend.census.deadline() == Instant::NEVER
             && !backend.snapshots.is_exporting();
         let has_handed_over = !(backend.replica.raft().is_leader() && has_successor);
         self.stopping.is_abandoned() || (self.stopping.has_begun() && is_done && has_handed_over)

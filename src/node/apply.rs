@@ -92,6 +92,7 @@ impl Node {
         effects: &mut Vec<Effect>,
     ) {
         let Backend { replica, snapshots, .. } = &mut self.backend;
+        replica.abort_trial();
         let has_replaced_log = replica.raft_mut().install(now, &snapshot_of(header, total));
         // A new snapshot lets storage remove the files that the state is still being built from.
         let is_newer = snapshots.loading_index().is_some_and(|index| header.id.index > index);
@@ -193,6 +194,7 @@ impl Node {
     ) {
         let backend = &mut self.backend;
         self.frontend.follow_users(backend, now, effects);
+        self.frontend.recheck_waiters(backend);
         backend.subscriptions.reset(&backend.replica, &mut backend.clients, effects);
         backend.clients.reset_absent_keys(backend.replica.store().history());
         self.frontend.rename_gateway(

@@ -31,6 +31,7 @@ pub struct Backend {
     pub telemetry: Telemetry,
     pub notices: Notices,
     pub auth: super::auth::Auth,
+    pub census: super::census::Census,
 }
 
 impl Backend {

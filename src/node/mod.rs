@@ -9,6 +9,7 @@ mod api;
 mod apply;
 mod auth;
 mod backend;
+mod census;
 mod clients;
 mod effect;
 mod frontend;
@@ -26,6 +27,8 @@ mod status;
 mod subscriptions;
 mod telemetry;
 mod turn;
+
+use std::time::Duration;
 
 use backend::Backend;
 use bytes::Bytes;
@@ -69,6 +72,7 @@ pub struct Node {
     followed: (Term, Option<ServerId>),
     /// Reused buffer for Raft's output.
     actions: Vec<Action>,
+    script_clock: Option<fn() -> Duration>,
 }
 
 impl Node {
@@ -137,6 +141,7 @@ impl Node {
             clients: Clients::default(),
             telemetry: Telemetry::new(now, config, seed),
             notices: Notices::default(),
+            census: census::Census::new(seed),
             auth,
         };
         Node {
@@ -145,6 +150,7 @@ impl Node {
             stopping: Stopping::default(),
             followed: (Term::ZERO, None),
             actions: Vec::new(),
+            script_clock: None,
         }
     }
 
@@ -290,7 +296,13 @@ impl Node {
             Message::ReadIndexResponse { id, index } => {
                 self.frontend.read_index_received(id, index)
             }
-            Message::Admin { term: Term::ZERO, words, .. } => notes::receive(backend, from, &words),
+            Message::Admin { term: Term::ZERO, words, .. } => match notes::parse(&words)[..] {
+                [b"lags", lags] => notes::receive_progress(backend, from, lags),
+                [b"census", &[flags], chunk] => {
+                    census::receive(backend, from, flags, chunk, effects)
+                }
+                _ => {}
+            },
             Message::Admin { id, term, words } => {
                 if backend.replica.raft().is_leader()
                     && term == backend.replica.raft().current_term()

@@ -9,7 +9,7 @@ use crate::proto::args::{Args, push_arg};
 use crate::proto::message::Message;
 use crate::types::{Boot, ServerId, Term};
 
-fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<Effect>) {
+pub fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<Effect>) {
     let mut encoded = Vec::new();
     parts.iter().for_each(|part| push_arg(&mut encoded, part));
     let words = pack_words(Args::new(parts.len() as u32, &encoded));
@@ -36,11 +36,12 @@ pub fn share_progress(backend: &Backend, effects: &mut Vec<Effect>) {
     }
 }
 
-pub fn receive(backend: &mut Backend, from: ServerId, words: &[u8]) {
-    let parts: Vec<&[u8]> = unpack_words(words).iter().flat_map(Args::iter).collect();
-    if let [b"lags", lags] = parts[..]
-        && backend.replica.raft().leader() == Some(from)
-    {
+pub fn parse(words: &[u8]) -> Vec<&[u8]> {
+    unpack_words(words).iter().flat_map(Args::iter).collect()
+}
+
+pub fn receive_progress(backend: &mut Backend, from: ServerId, lags: &[u8]) {
+    if backend.replica.raft().leader() == Some(from) {
         let lags = lags
             .as_chunks()
             .0

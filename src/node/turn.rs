@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Node;
 use super::effect::Effect;
+use crate::kv::script;
 use crate::raft::Action;
 use crate::types::{Instant, Room, SnapshotReader};
 
@@ -13,6 +14,7 @@ impl Node {
         let backend = &self.backend;
         if backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica)
             || backend.replica.machine().has_graveyard()
+            || backend.replica.can_try_scripts()
             || backend
                 .replica
                 .raft()
@@ -32,6 +34,7 @@ impl Node {
             backend.members.deadline(&backend.config),
             backend.snapshots.deadline(backend.replica.machine().snapshot_progress()),
             self.stopping.deadline(),
+            backend.census.deadline(),
         ];
         deadlines.into_iter().fold(subscriptions, Instant::min)
     }
@@ -54,14 +57,22 @@ impl Node {
     /// came in is sent.
     pub(super) fn end_turn(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.note_leadership(effects);
+        self.backend.replica.check_trial();
         self.backend.snapshots.compact_log(&mut self.backend.replica, now);
         self.frontend.advance_long_read(&mut self.backend, now, effects);
         self.apply_committed(now, effects);
+        self.backend.replica.machine_mut().set_script_limits(script::Limits {
+            time: self.backend.config.script_time,
+            memory_bytes: self.backend.config.script_memory_bytes as usize,
+            clock: self.script_clock,
+        });
         self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);
         self.frontend.release_reads(&mut self.backend, now, effects);
         self.frontend.release_held(&mut self.backend, now, self.stopping.has_begun(), effects);
         self.feed_absent();
+        super::census::finish(&mut self.backend, now, effects);
+        self.frontend.serve_waiters(&mut self.backend, now, self.stopping.has_begun(), effects);
         self.frontend.take_parked(&mut self.backend, now, effects);
         self.frontend.advance_listings(&mut self.backend, effects);
         self.frontend.seal_turn(&self.backend);
@@ -95,6 +106,11 @@ impl Node {
             now,
             effects,
         );
+        if self.backend.replica.can_try_scripts() && !self.frontend.has_long_read() {
+            // A trial run can hide the store for several turns.
+            self.publish_changes(now, effects);
+            self.backend.replica.try_scripts(now, self.backend.config.limits.turn_work);
+        }
         self.flush_raft(now, effects);
         self.backend.snapshots.compact_covered(effects);
         // Where this node is its own majority, the round that was just begun is confirmed already.

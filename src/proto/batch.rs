@@ -205,6 +205,18 @@ pub(crate) fn changes_users(entry: &Entry) -> bool {
         && std::iter::from_fn(|| next_command(&mut rest)).any(|(code, ..)| code == ACL_CODE)
 }
 
+/// The commands of a payload that is known to be a valid batch.
+pub(crate) fn commands_of(payload: &[u8]) -> impl Iterator<Item = BatchCommand<'_>> {
+    let mut rest = payload.get(HEADER_BYTES..).unwrap_or_default();
+    std::iter::from_fn(move || next_command(&mut rest))
+        .map(|(code, count, encoded)| BatchCommand { code, args: Args::new(count, encoded) })
+}
+
+/// Whether two valid payloads have the same ID.
+pub(crate) fn is_same_batch(one: &[u8], other: &[u8]) -> bool {
+    one[..STANDING_AT] == other[..STANDING_AT]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,7 +15,7 @@ use crate::limits;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Message};
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::{Instant, LogIndex, ReadRound, ServerId, Term};
+use crate::types::{ClusterTime, Instant, LogIndex, ReadRound, ServerId, Term};
 
 /// What a server knows only while it leads.
 #[derive(Debug)]
@@ -94,6 +94,18 @@ impl Raft {
             return None;
         }
         Some(self.append_own(now, kind, payload))
+    }
+
+    /// Appends a batch whose effects were computed for `time`. This server must accept proposals.
+    pub(crate) fn append_batch_at(&mut self, time: ClusterTime, payload: Bytes) {
+        assert!(self.is_leader() && time >= self.log.last_time());
+        self.append(Entry {
+            index: self.log.last_index().next(),
+            term: self.current_term,
+            time,
+            kind: EntryKind::Batch,
+            payload,
+        });
     }
 
     /// Whether [`propose`](Raft::propose) would take an entry.

@@ -160,6 +160,9 @@ pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> 
     .into_iter()
     .flatten()
     {
+        if let Some((rest, home)) = file.strip_prefix("~/").zip(std::env::home_dir()) {
+            *file = home.join(rest).display().to_string();
+        }
         if base.join(&file).exists() || !Path::new(file).exists() {
             *file = base.join(&file).display().to_string();
         }

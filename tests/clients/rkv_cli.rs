@@ -182,7 +182,7 @@ fn pipe_loads_what_the_client_port_takes_and_counts() {
     input.extend_from_slice(b"\n\nINCR key:1\nGET key:1");
     let (code, out, err) = pipe(&cluster, &[], input.clone());
     assert_eq!((code, out.as_str()), (Some(1), "replies: 10002, errors: 1\n"), "{err}");
-    assert_eq!(err, "ERR value is not an integer or out of range\n");
+    assert_eq!(err, "line 40003: ERR value is not an integer or out of range\n");
     let mut client = cluster.client(0);
     assert_eq!(client.must(&["DBSIZE"]).number(), Some(10_000));
     let (code, out, _) = pipe(&cluster, &["--json"], b"PING\nPING\n".to_vec());

@@ -74,7 +74,7 @@ fn one_shot_reports_a_maybe_as_such() {
 fn bad_usage_exits_2_and_asks_nobody() {
     let server = Server::start(script);
     assert_eq!(cli(&server, &["--bogus", "GET", "a"], "").status.code(), Some(2));
-    assert_eq!(cli(&server, &["-c", "nowhere", "GET", "a"], "").status.code(), Some(2));
+    assert_eq!(cli(&server, &["-c", "nowhere:x", "GET", "a"], "").status.code(), Some(2));
     assert!(server.asked().is_empty());
 }
 

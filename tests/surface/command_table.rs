@@ -45,7 +45,8 @@ fn codes_stay_as_they_are() {
                     81 txn, 90 session|open, 91 session|close, 92 session|writes, \
                     93 session|grows, 95 lease|grant, 96 lease|keepalive, 97 lease|revoke, \
                     98 lease|ttl, 99 lease|list";
-    assert_eq!(codes.join(", "), expected);
+    let third_set: Vec<_> = include_str!("codes_of_set_3.txt").lines().collect();
+    assert_eq!(codes.join(", "), format!("{expected}, {}", third_set.join(", ")));
 }
 
 #[test]

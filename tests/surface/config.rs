@@ -137,7 +137,7 @@ const MISTAKES: &[(&str, &str)] = &[
     (
         "hartbeat = 1\n",
         "line 1: hartbeat: is not a key here, expected one of `id`, `data_dir`, `cluster`, \
-         `listen`, `raft`, `client`, `storage`, `limits`, `log`",
+         `listen`, `raft`, `client`, `storage`, `limits`, `log`, `scripts`, `discovery`, `tls`, `auth`, `http`, `tracing`",
     ),
     (
         "[raft]\nhartbeat_ms = 50\n",
@@ -256,10 +256,6 @@ const MISTAKES: &[(&str, &str)] = &[
         "[listen]\nclient = \"127.0.0.1:7201\"\n",
         "line 2: listen.client: 127.0.0.1:7201 is cluster.node.peer already; each port needs its \
          own",
-    ),
-    (
-        "[listen]\nhttp = \"0.0.0.0:1\"\n",
-        "line 2: listen.http: node 1 serves no HTTP, expected http in its [[cluster.node]]",
     ),
     // Ranges and combinations.
     (

@@ -38,8 +38,8 @@ pub struct ConnectArguments {
     #[arg(long, env = "RAFTKV_USER")]
     user: Option<String>,
 
-    /// The password; other users of this machine can see flags
-    #[arg(short = 'a', long, alias = "pass", env = "RAFTKV_PASSWORD", hide_env_values = true)]
+    /// The password; other users of this machine can see flags [env: RAFTKV_PASSWORD]
+    #[arg(short = 'a', long, alias = "pass")]
     password: Option<String>,
 
     /// A file with the password
@@ -107,6 +107,10 @@ impl ConnectArguments {
             builder = builder.password(password.as_str());
         } else if let Some(file) = &self.password_file {
             builder = builder.password(raftkv::tls::read_password(file)?);
+        } else if let Some(password) =
+            std::env::var_os("RAFTKV_PASSWORD").filter(|password| !password.is_empty())
+        {
+            builder = builder.password(password.into_encoded_bytes());
         }
         if let Some(database) = self.db {
             builder = builder.database(database);

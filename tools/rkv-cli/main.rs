@@ -13,6 +13,7 @@ mod connect;
 #[path = "../common/generate.rs"]
 mod generate;
 mod latency;
+mod migrate;
 mod paint;
 mod pipe;
 mod prompt;
@@ -62,6 +63,7 @@ Examples:
   rkv-cli snapshot save FILE             a backup, while all goes on; restored by
                                          raftkvd snapshot restore FILE. Without a majority, --stale
                                          saves what the node has
+  rkv-cli import redis://HOST:6379       copy all keys from Redis; export copies them back
   rkv-cli --watch user:                  every change of keys that begin so, once and in order
   rkv-cli --latency GET greeting         how long a read takes
   rkv-cli --pipe < commands.txt          load much at once: RESP, or one command a line
@@ -250,6 +252,7 @@ impl Session {
 
     /// Runs one line of input.
     fn run_line(&mut self, line: &[u8]) -> io::Result<Outcome> {
+        let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
         if line.trim_ascii_start().starts_with(b"#") {
             return Ok(Outcome::Done);
         }
@@ -325,7 +328,7 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
     let connect_timeout = options.connect_timeout;
     let is_prompt = command.is_empty() && io::stdin().is_terminal();
     let mut session =
-        Session { client: connector().client(options), look, connect_timeout, is_prompt };
+        Session { client: connector().client(options.clone()), look, connect_timeout, is_prompt };
     let client = &mut session.client;
     if arguments.stat {
         stat::run(client, arguments.interval, arguments.count, look)
@@ -335,6 +338,8 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
         bigkeys::run(client, look)
     } else if arguments.pipe {
         pipe::run(client, look)
+    } else if migrate::is_one(command) {
+        Ok(migrate::run(&options, command))
     } else if !command.is_empty() {
         session.run(command)
     } else if is_prompt {

@@ -207,7 +207,8 @@ impl Load<'_> {
     fn skip_comments<'a>(&mut self, input: &'a [u8]) -> &'a [u8] {
         let mut input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
         while let [byte, rest @ ..] = input {
-            self.is_in_comment = *byte != b'\n' && (self.is_in_comment || *byte == b'#');
+            self.is_in_comment =
+                !matches!(byte, b'\n' | b'\r') && (self.is_in_comment || *byte == b'#');
             if !self.is_in_comment && !byte.is_ascii_whitespace() {
                 break;
             }

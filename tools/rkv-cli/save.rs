@@ -197,6 +197,11 @@ impl Node {
 
     fn call(&mut self, words: &[&str]) -> Result<Value, Problem> {
         let reply = self.connection.call(words, self.timeout);
+        if let Ok(Value::Error(text)) = &reply
+            && (text.starts_with("NOAUTH") || text.starts_with("NOPERM") && words[0] != "CLIENT")
+        {
+            return Err(format!("{}: {text}", self.endpoint));
+        }
         reply.map_err(|error| format!("{}: {error}", self.endpoint))
     }
 

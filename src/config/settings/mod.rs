@@ -45,6 +45,8 @@ pub struct Settings {
     pub(crate) discovery_dns: Option<String>,
     pub(crate) discovery_size: u64,
     pub(crate) always_primary: bool,
+    pub(crate) script_time: Duration,
+    pub(crate) script_memory_bytes: u64,
 }
 
 impl Settings {
@@ -110,6 +112,8 @@ impl From<Config> for Settings {
             trace_endpoint: None,
             trace_sample_ppm: 10_000,
             logs_json: false,
+            script_time: limits::SCRIPT_TIME,
+            script_memory_bytes: limits::SCRIPT_MEMORY_BYTES as u64,
             discovery_dns: None,
             discovery_size: 3,
             always_primary: false,

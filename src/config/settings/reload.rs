@@ -9,6 +9,7 @@ const RELOADABLE: &[&str] = &[
     "http.",
     "tracing.",
     "tls.",
+    "scripts.",
     "auth.",
     "log.level",
     "cluster.readmit",

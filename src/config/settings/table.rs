@@ -343,6 +343,20 @@ pub(super) static TABLE: &[Setting] = &[
         "`\"text\"`, or `\"json\"` for one object per line."
     ),
     key!(
+        "scripts.time_limit_ms",
+        script_time,
+        |time: &Duration| time.as_millis().to_string(),
+        |value| Value::millis(value, 1..=60_000).map(Duration::from_millis),
+        "A script blocks its node, so keep this below half the lowest election timeout."
+    ),
+    key!(
+        "scripts.max_memory",
+        script_memory_bytes,
+        u64::to_string,
+        |value| Value::bytes(value, 1 << 20..=1 << 30),
+        "The Lua memory of one script, in bytes."
+    ),
+    key!(
         "discovery.dns",
         discovery_dns,
         optional,

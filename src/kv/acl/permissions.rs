@@ -207,6 +207,12 @@ fn visit_targets(
             visit(Target::Prefix(&glob::literal_prefix(pattern)), Access::Read);
         }
         "set" => {
+            // Attaching a key to another user's lease would keep that user from renewing it.
+            let lease = commands::data::set::lease(args)
+                .and_then(|id| store.leases().get(id, store.clock()));
+            lease
+                .and_then(|lease| lease.keys.first())
+                .inspect(|key| visit(Target::Key(store.split(key).1), Access::Write));
             let reads = commands::data::set::reads_value(args);
             visit(
                 Target::Key(args.get(1).unwrap_or_default()),

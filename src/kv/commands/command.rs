@@ -146,6 +146,9 @@ impl Flags {
     pub const SKIP_SLOWLOG: Flags = Flags(1 << 10);
     /// About messages between clients.
     pub const PUBSUB: Flags = Flags(1 << 11);
+
+    /// Outside a transaction or script, the client can wait for data.
+    pub(crate) const BLOCKING: Flags = Flags(1 << 12);
     /// In the category `@admin` without being flagged so, as Redis has it for ROLE.
     pub const CATEGORY_ADMIN: Flags = Flags(1 << 16);
     /// In the category `@dangerous`.

@@ -8,13 +8,15 @@ use std::sync::Arc;
 
 use super::{Handler, ReadContext, Spec, WriteContext};
 use crate::kv::acl::User;
+use crate::kv::commands::Group;
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::rng::Luck;
 use crate::kv::state::store::Store;
+use crate::limits;
 use crate::proto::args::{Args, Suffix};
 use crate::proto::reply::Reply;
-use crate::types::CommandSet;
+use crate::types::{ClusterTime, CommandSet};
 
 /// Where an interrupted command continues; `None` for one that has not started.
 pub type Resume = Option<Box<Progress>>;
@@ -37,6 +39,7 @@ pub struct Progress {
     pub total: usize,
     /// The progress of the nested command that was interrupted.
     pub inner: Resume,
+    pub job: Option<Box<super::call::Job>>,
 }
 
 impl Progress {
@@ -108,6 +111,50 @@ impl<'a> Executor<'a> {
         self.store().work().is_over(self.until)
     }
 
+    /// The time that the command sees.
+    pub fn now(&self) -> ClusterTime {
+        match &self.mode {
+            Mode::Log(store) => store.clock(),
+            Mode::Read(context) => context.now,
+        }
+    }
+
+    /// In the log, the same on every replica.
+    pub fn seed(&self) -> u64 {
+        match &self.mode {
+            Mode::Log(store) => store.revision().0 ^ store.clock().0 << 20,
+            Mode::Read(context) => context.luck.draw(),
+        }
+    }
+
+    /// Runs a nested command to its end. Between slices, `may_continue` can give it up.
+    pub fn run_nested(
+        &mut self,
+        spec: &'static Spec,
+        args: Args<'_>,
+        may_continue: impl Fn() -> bool,
+    ) -> Option<Reply> {
+        let (outer, mut resume) = (self.until, None);
+        loop {
+            self.until = self.store().work().until(limits::TURN_WORK);
+            let reply = self.run(spec, args, &mut resume);
+            self.until = outer;
+            if reply.is_some() || !may_continue() {
+                return reply;
+            }
+        }
+    }
+
+    /// Whether a string command would read the value of a collection.
+    fn misuses_collection(&self, spec: &Spec, args: Args<'_>) -> bool {
+        let reads_value = match spec.command.name {
+            "set" => super::data::set::reads_value(args),
+            "setnx" | "setex" | "psetex" | "mset" | "msetnx" | "mget" => false,
+            _ => matches!(spec.command.group, Group::String | Group::Bitmap),
+        };
+        reads_value && spec.command.keys.of(args).any(|key| self.store().root(key).is_some())
+    }
+
     /// Runs one slice of a command. Returns its reply if it has ended.
     #[inline]
     pub fn run(
@@ -126,6 +173,9 @@ impl<'a> Executor<'a> {
     /// Calls a command's plain handler. This is the only caller of write handlers.
     #[inline]
     pub fn call(&mut self, spec: &Spec, args: Args<'_>) -> Result<Reply, CommandError> {
+        if self.store().has_collections() && self.misuses_collection(spec, args) {
+            return Ok(Reply::Error(super::call::WRONG_TYPE.into()));
+        }
         match (spec.command.handler, &mut self.mode) {
             (Handler::Write { apply, .. }, Mode::Log(store)) => {
                 store.begin_command(spec.command.code);

@@ -5,6 +5,7 @@
 use super::server::connection;
 use super::{Command, Flags, Group, Keys, Target};
 use crate::kv::error::CommandError;
+use crate::kv::state::collection::Kind;
 use crate::kv::{commands, glob};
 use crate::limits;
 use crate::proto::args::Args;
@@ -179,16 +180,23 @@ fn subcommand_fields(row: &'static Command) -> Reply {
 pub(crate) fn categories(row: &Command) -> impl Iterator<Item = &'static str> {
     let has = |flag| row.flags.contains(flag);
     let admin = has(Flags::ADMIN);
+    let kind = super::spec_by_code(row.code).and_then(|spec| spec.kind);
     [
-        ("@keyspace", is_generic(row) || has(Flags::CATEGORY_KEYSPACE)),
-        ("@read", has(Flags::READONLY)),
-        ("@write", has(Flags::WRITE)),
+        ("@keyspace", is_generic(row) && kind.is_none() || has(Flags::CATEGORY_KEYSPACE)),
+        ("@read", has(Flags::READONLY) && row.group != Group::Scripting || row.name == "kwatch"),
+        ("@write", has(Flags::WRITE) && row.group != Group::Scripting),
+        ("@set", kind == Some(Kind::Set)),
+        ("@sortedset", kind == Some(Kind::SortedSet)),
+        ("@list", kind == Some(Kind::List)),
+        ("@hash", kind == Some(Kind::Hash)),
         ("@string", row.group == Group::String),
         ("@bitmap", row.group == Group::Bitmap),
+        ("@stream", kind == Some(Kind::Stream)),
         ("@pubsub", row.group == Group::PubSub),
         ("@admin", admin || has(Flags::CATEGORY_ADMIN)),
         ("@fast", has(Flags::FAST)),
         ("@slow", !has(Flags::FAST)),
+        ("@blocking", has(Flags::BLOCKING)),
         ("@dangerous", admin || has(Flags::CATEGORY_DANGEROUS)),
         ("@connection", is_connection(row)),
         ("@transaction", row.group == Group::Transactions),

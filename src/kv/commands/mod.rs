@@ -1,10 +1,13 @@
 //! The commands. Each is declared once, as a [`Spec`] beside its handler in `data` or `server`.
 
+pub(crate) mod call;
+pub(crate) mod collections;
 mod command;
 pub(crate) mod data;
 pub(crate) mod dispatch;
 pub mod introspection;
 pub mod manual;
+pub(crate) mod output;
 pub(crate) mod server;
 mod spec;
 mod table;

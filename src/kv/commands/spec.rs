@@ -7,6 +7,7 @@ use super::manual::Entry;
 use super::{Extension, Flags, Group, Handler, Keys, ROW};
 use crate::config::NotifyFlags;
 use crate::kv::error::CommandError;
+use crate::kv::state::collection::Kind;
 use crate::proto::args::Args;
 use crate::types::CommandSet;
 
@@ -25,6 +26,10 @@ pub struct Spec {
     pub version: CommandSet,
     /// Identifies a local command that `ConnectionCommand` has no variant for.
     pub extension: Option<Extension>,
+    /// The handler of a command that runs as a [`super::call::Call`].
+    pub body: Option<super::call::Body>,
+    /// The collection type that it belongs to.
+    pub kind: Option<Kind>,
 }
 
 /// A part of the keyspace.
@@ -87,6 +92,8 @@ impl Command {
             targets: None,
             sliced: None,
             extension: None,
+            body: None,
+            kind: None,
             events: Events::DEFAULT,
             version: CommandSet::FIRST,
         }
@@ -145,6 +152,10 @@ impl Spec {
     pub const fn keys(mut self, keys: Keys) -> Spec {
         self.command.keys = keys;
         self
+    }
+
+    pub const fn of(self, kind: Kind) -> Spec {
+        Spec { kind: Some(kind), ..self }
     }
 
     pub const fn group(mut self, group: Group) -> Spec {

@@ -1,6 +1,7 @@
 //! Joins the command declarations into one table, indexed at compile time by name and by log code.
 
 use super::Extension;
+use super::collections;
 use super::data::{
     bits, compare, counters, expiry, get_and_modify, keys, lcs, lease, object, range, rename, scan,
     session, strings, substrings, transaction, txn,
@@ -8,6 +9,7 @@ use super::data::{
 use super::server::{cluster, connection, general, latency, monitor, pubsub, watches};
 use super::{Access, Command, Handler, Keys, NEVER_LOGGED, Spec, Target, Visitor};
 use crate::kv::error::CommandError;
+use crate::kv::script;
 use crate::limits;
 use crate::proto::args::Args;
 
@@ -24,6 +26,15 @@ static NAMED: &[&[Spec]] = &[
     rename::COMMANDS,
     scan::COMMANDS,
     range::COMMANDS,
+    script::commands::COMMANDS,
+    collections::hash::COMMANDS,
+    collections::list::COMMANDS,
+    collections::set::COMMANDS,
+    collections::sorted_set::COMMANDS,
+    collections::sorted_ranges::COMMANDS,
+    collections::algebra::COMMANDS,
+    collections::sort::COMMANDS,
+    collections::stream::COMMANDS,
     super::data::conditional::COMMANDS,
     super::data::describe::COMMANDS,
     object::COMMANDS,
@@ -46,6 +57,7 @@ static NAMED: &[&[Spec]] = &[
 static INTERNAL: &[&[Spec]] = &[
     transaction::INTERNAL,
     session::INTERNAL,
+    script::commands::INTERNAL,
     super::data::scoped::INTERNAL,
     super::server::acl::INTERNAL,
 ];

@@ -103,7 +103,10 @@ mod tests {
     #[test]
     fn this_build_names_commands_that_exist_and_versions_that_it_knows() {
         for (name, set) in THIS.newer {
-            assert!(commands::all().any(|row| row.name == *name), "there is no {name}");
+            assert!(
+                (0..=u16::MAX).filter_map(commands::by_code).any(|row| row.name == *name),
+                "there is no {name}"
+            );
             assert!(CommandSet::FIRST < *set && *set <= THIS.known, "{name}");
         }
     }

@@ -4,6 +4,7 @@
 //! It changes only as log entries are applied, and never reads a local clock.
 
 pub mod capture;
+pub(crate) mod collection;
 pub mod dedup;
 pub(super) mod digest;
 pub mod history;

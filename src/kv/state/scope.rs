@@ -26,6 +26,8 @@ pub struct Scope {
     pub database: u8,
     pub is_resp3: bool,
     pub is_http: bool,
+    /// The client will wait if a read finds nothing. Never logged.
+    pub may_block: bool,
 }
 
 impl Scope {
@@ -34,7 +36,12 @@ impl Scope {
     }
 
     pub fn from_byte(byte: u8) -> Scope {
-        Scope { database: byte & 15, is_resp3: byte & 16 != 0, is_http: byte & 32 != 0 }
+        Scope {
+            database: byte & 15,
+            is_resp3: byte & 16 != 0,
+            is_http: byte & 32 != 0,
+            may_block: false,
+        }
     }
 }
 

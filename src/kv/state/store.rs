@@ -9,6 +9,9 @@ mod savepoint;
 mod snapshots;
 mod spaces;
 
+pub(in crate::kv) use roots::HAS_PAGES;
+pub(in crate::kv) use savepoint::Savepoint;
+
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,6 +29,8 @@ use crate::kv::engine::records::Records;
 use crate::kv::engine::slab::Handle;
 use crate::kv::engine::work::Work;
 use crate::limits;
+use crate::proto::clock_note::ClockNote;
+use crate::proto::entry::Entry;
 use crate::types::{ClusterTime, CommandSet, Revision};
 
 /// What a store of one key takes for its places, which are given back when it is cleared, in bytes.
@@ -93,6 +98,7 @@ pub struct Store {
     /// Parsed from the records of the `USERS` space.
     users: Arc<Users>,
     undo: Option<Box<savepoint::UndoLog>>,
+    pub(crate) scripts: crate::kv::script::Environment,
 }
 
 impl Store {
@@ -115,6 +121,16 @@ impl Store {
     /// does it reach `NEVER`, whatever the log says: keys without a deadline would die.
     pub fn advance_clock(&mut self, time: ClusterTime) {
         self.clock = self.clock.max(time.min(NEVER.prev()));
+    }
+
+    /// Moves to an entry's time, and expires keys and leases.
+    pub(in crate::kv) fn begin_entry(&mut self, entry: &Entry, is_new_term: bool) {
+        self.credit_leases(entry, is_new_term);
+        self.advance_clock(entry.time);
+        if let Some(ClockNote::WallOffset(ms)) = ClockNote::of(entry) {
+            self.wall_offset_ms = ms;
+        }
+        self.expire_due(limits::EXPIRE_KEYS);
     }
 
     /// The Unix time in milliseconds at which the cluster clock shows `time`.

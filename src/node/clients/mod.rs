@@ -123,6 +123,9 @@ pub struct Client {
     pub is_http: bool,
     pub database: u8,
     pub login: Login,
+    /// The slot of its blocking command, whose replies go to `Clients::attempts`.
+    pub blocking_slot: Option<u64>,
+    pub is_half_closed: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -173,6 +176,8 @@ pub struct Clients {
     /// What all of them have queued and watch.
     block_bytes: usize,
     pub stats: stats::CommandStats,
+    /// The results of attempts by blocking commands.
+    pub attempts: Vec<(ClientId, Reply)>,
 }
 
 impl Clients {
@@ -224,6 +229,8 @@ impl Clients {
             pushed_bytes: 0,
             is_behind: false,
             is_http: false,
+            is_half_closed: false,
+            blocking_slot: None,
             database: 0,
             login: Login::Anonymous,
         };
@@ -367,6 +374,9 @@ impl Clients {
         let Some(client) = self.find(origin.client).filter(|client| !client.is_cut_off) else {
             return;
         };
+        if client.blocking_slot == Some(origin.slot) {
+            return self.attempts.push((origin.client, reply));
+        }
         if client.left_in != turn {
             (client.left_in, client.left_bytes) = (turn, 0);
         }
@@ -398,6 +408,9 @@ impl Clients {
 
     #[cold]
     fn count_error(&mut self, origin: Origin, error: &str) {
+        if self.get(origin.client).is_some_and(|client| client.blocking_slot == Some(origin.slot)) {
+            return;
+        }
         let slot = self.get(origin.client).and_then(|client| {
             client.slots.get(origin.slot.checked_sub(client.first_slot)? as usize)
         });
@@ -627,6 +640,7 @@ impl Client {
             database: self.database,
             is_resp3: self.protocol == Protocol::Resp3,
             is_http: self.is_http,
+            may_block: false,
         }
     }
 

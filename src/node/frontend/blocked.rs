@@ -25,6 +25,9 @@ struct Held {
     what: For,
 }
 
+const UNBLOCKED: Reply =
+    Reply::Error(std::borrow::Cow::Borrowed("UNBLOCKED client unblocked via CLIENT UNBLOCK"));
+
 /// What is waited for, the time that is the most for it apart.
 #[derive(Clone, Copy, Debug)]
 enum For {
@@ -213,6 +216,11 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) -> bool {
         backend.replica.store().work().add(self.holding.len() * limits::PASSED_WORK);
+        if let Some(id) = backend.clients.find_by_number(number as u64)
+            && self.waiters.cancel(id, if is_error { UNBLOCKED } else { Reply::NilArray })
+        {
+            return true;
+        }
         let clients = &mut backend.clients;
         let mut is_meant = |held: &Held| {
             let client = clients.find(held.origin.client);
@@ -225,7 +233,7 @@ impl Frontend {
         };
         let held = holding.held.swap_remove(place);
         let reply = match held.what {
-            _ if is_error => Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into()),
+            _ if is_error => UNBLOCKED,
             For::Replicas { index, .. } => Reply::count(replicas_with(backend, index)),
             For::Time | For::Snapshot { .. } => unreachable!("only a WAIT is meant"),
         };

@@ -9,12 +9,13 @@ use bytes::Bytes;
 
 use super::pending_reads::HeldReads;
 use crate::kv::commands::Command;
+use crate::kv::script::has_script;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{not_done, within};
 use crate::proto::args::Args;
-use crate::proto::batch::{Batch, BatchBuilder, Standing};
+use crate::proto::batch::{Batch, BatchBuilder, BatchCommand, Standing};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::reply::Reply;
 use crate::testing::{Mark, Mutation, is_on, reached};
@@ -69,6 +70,8 @@ pub struct Gateway {
     in_vain: u32,
     /// How long the last batch took from its first command until it took effect.
     took: Duration,
+    /// The commands with scripts in `gathering`.
+    scripts: usize,
 }
 
 impl Gateway {
@@ -78,6 +81,7 @@ impl Gateway {
             boot,
             id: None,
             gathering: None,
+            scripts: 0,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             pending: VecDeque::new(),
@@ -155,9 +159,20 @@ impl Gateway {
         command: &'static Command,
         args: Args<'_>,
     ) {
-        if self.gathering.as_ref().is_some_and(|gathered| !gathered.builder.fits(&args)) {
+        let has_script = has_script(BatchCommand { code: command.code, args });
+        let is_crowded = |gathered: &Gathered| {
+            self.scripts >= limits::BATCH_SCRIPTS
+                || gathered.builder.bytes() + args.encoded().len() > limits::TRIAL_BYTES
+        };
+        if self.gathering.as_ref().is_some_and(|gathered| {
+            !gathered.builder.fits(&args)
+                || (has_script || self.scripts > 0)
+                    && self.waiting.len() < limits::GATEWAY_WINDOW_BATCHES / 2
+                    && is_crowded(gathered)
+        }) {
             self.end_batch();
         }
+        self.scripts += usize::from(has_script);
         let gathered = self.gathered(now);
         gathered.builder.push(command.code, &args);
         gathered.origins.push(origin);
@@ -197,6 +212,7 @@ impl Gateway {
 
     /// What has gathered is a batch: it waits for its number.
     pub fn end_batch(&mut self) {
+        self.scripts = 0;
         if let Some(gathered) = self.gathering.take() {
             self.waiting_bytes += gathered.bytes();
             self.waiting.push_back(gathered);

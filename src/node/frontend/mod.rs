@@ -11,6 +11,7 @@ mod parking;
 mod pending_reads;
 mod pipeline;
 mod reads;
+mod waiters;
 mod writes;
 
 use std::time::Duration;
@@ -56,6 +57,7 @@ pub struct Frontend {
     reloads: Option<Vec<Origin>>,
     /// Whether this node has ever known its cluster's state up to its own admission.
     was_admitted: bool,
+    waiters: waiters::Waiters,
 }
 
 impl Frontend {
@@ -63,6 +65,7 @@ impl Frontend {
         Frontend {
             gateway: Gateway::new(boot),
             own_batch: None,
+            waiters: Default::default(),
             was_admitted: false,
             reloads: None,
             long_read: None,
@@ -89,6 +92,7 @@ impl Frontend {
             && self.listings.is_empty()
             && !self.has_long_read()
             && self.holding.len() == 0
+            && self.waiters.is_empty()
     }
 
     pub fn is_asked_to_stop(&self) -> bool {
@@ -112,6 +116,7 @@ impl Frontend {
     pub fn deadline(&self, backend: &Backend, is_stopping: bool) -> Instant {
         let wants_store = self.reads.is_cut_short() && !backend.snapshots.is_loading()
             || backend.clients.has_unparked()
+            || !backend.clients.attempts.is_empty()
             || !self.listings.is_empty();
         if wants_store && !self.is_store_busy(backend)
             || self.has_long_read()
@@ -122,7 +127,7 @@ impl Frontend {
         let timeout = decision_timeout(backend);
         let writes = self.gateway.deadline(timeout).min(self.resend_deadline(backend));
         let reads = self.reads.deadline(timeout, backend.config.resend_after());
-        writes.min(reads).min(self.holding.deadline())
+        writes.min(reads).min(self.holding.deadline()).min(self.waiters.deadline())
     }
 
     /// Answers commands that stayed undecided for too long, or all of them if `is_exiting`.
@@ -171,6 +176,7 @@ impl Frontend {
 
     pub fn client_gone(&mut self, backend: &mut Backend, client: ClientId) {
         self.reads.forget(client);
+        self.waiters.remove(client);
         self.drop_parked(backend, client);
         backend.subscriptions.leave(client);
         backend.clients.leave(client);

@@ -211,7 +211,10 @@ pub(super) fn queue_command(
     let problem = match (loading_percent, refused) {
         (Some(percent), _) if of_store => Some(loading(percent)),
         (_, Some(refused)) => Some(refusal(refused)),
-        _ if is_never_part(command) || acl::is_change((command, args)) => {
+        _ if is_never_part(command)
+            || matches!(command.name, "ssubscribe" | "sunsubscribe")
+            || acl::is_change((command, args)) =>
+        {
             Some(CommandError::NotInMulti.reply())
         }
         _ if queued_bytes + args.encoded().len() > limits::COMMAND_BYTES => {

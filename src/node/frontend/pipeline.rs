@@ -23,6 +23,7 @@ use crate::kv::commands::server::monitor;
 use crate::kv::commands::{Command, ConnectionCommand, Extension, Flags, Handler};
 use crate::kv::error::CommandError;
 use crate::node::backend::Backend;
+use crate::node::census;
 use crate::node::clients::{Login, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{left_behind, loading, refusal};
@@ -96,7 +97,9 @@ impl Resolved<'_> {
 
     /// Whether this node answers it by itself, and may take long to: not in a turn without time.
     fn may_take_long(&self) -> bool {
-        let is_fast = |command: &Command| command.flags.contains(Flags::FAST);
+        // WATCH must not see the revisions of a trial run.
+        let is_fast =
+            |command: &Command| command.flags.contains(Flags::FAST) && command.name != "watch";
         self.connection_command().is_some() && !self.command().is_some_and(is_fast)
     }
 
@@ -109,7 +112,11 @@ impl Resolved<'_> {
             command,
             Some(WAIT | SAVE | DEBUG | ConnectionCommand::Client(ClientCommand::Pause))
         );
-        may_hold || ends || self.command().is_some_and(scan::is_listing)
+        may_hold
+            || ends
+            || self.command().is_some_and(|command| {
+                scan::is_listing(command) || command.flags.contains(Flags::BLOCKING)
+            })
     }
 }
 
@@ -257,18 +264,13 @@ impl Frontend {
                 }
             }
             Resolved::Wrong(error, args) => {
-                if let Some(client) = backend.clients.get(id)
-                    && !error.is_found_early()
-                    && !access::is_authenticated(backend, client)
-                    && commands::named(*args)
-                        .is_ok_and(|command| !command.flags.contains(Flags::NO_AUTH))
+                if !access::is_unprotected(backend)
+                    && let Ok(command) = commands::named(*args)
+                    && command.takes(args.len())
+                    && let Err(denied) =
+                        self.admit(backend, now, id, (command, *args), ReadMode::Linearizable)
                 {
-                    return answer_now(
-                        backend,
-                        id,
-                        access::unauthenticated(backend, client),
-                        effects,
-                    );
+                    return answer_now(backend, id, denied, effects);
                 }
                 backend.clients.stats.count_invalid(*args, error.is_found_early());
                 let is_queued =
@@ -319,6 +321,9 @@ impl Frontend {
             return;
         };
         let own = match command.handler {
+            Handler::Connection { .. } if matches!(command.name, "ssubscribe" | "sunsubscribe") => {
+                Some(ConnectionCommand::Subscribe)
+            }
             Handler::Connection { command, .. } => Some(command),
             _ => None,
         };
@@ -372,8 +377,14 @@ impl Frontend {
             return backend.clients.answer(origin, refusal(refused), effects);
         }
         match command.handler {
+            _ if command.flags.contains(Flags::BLOCKING) => {
+                self.take_blocking(backend, now, origin, (command, args), in_batch, effects)
+            }
             Handler::Write { .. } | Handler::Read { .. } => {
                 self.take_store_command(backend, now, origin, (command, args), in_batch, effects);
+            }
+            _ if census::kind(command).is_some() => {
+                census::begin(backend, now, origin, args, effects)
             }
             _ if acl::is_change((command, args)) => {
                 self.take_acl_change(backend, now, origin, (command, args), effects)

@@ -63,15 +63,14 @@ impl BatchObserver for Answering<'_> {
         let Executed { position, command, before, mut reply } = executed;
         let Responder { clients, subscriptions, effects, .. } = &mut self.responder;
         let sent = session::sent(command);
-        let subscribers = subscriptions.subscribers();
-        if !subscribers.is_empty() {
-            let receivers = |channel: &[u8]| {
+        if !subscriptions.is_empty() {
+            let receivers = |is_sharded, channel: &[u8]| {
                 let mut steps = 0;
-                let count = subscribers.receivers(channel, &mut steps);
+                let count = subscriptions.audience(is_sharded).receivers(channel, &mut steps);
                 replica.store().work().add(steps);
                 count
             };
-            pubsub::count_receivers(sent.code, sent.args, &mut reply, &receivers);
+            pubsub::count_all_receivers(sent.code, sent.args, &mut reply, &receivers);
         }
         // A batch that timed out has no origins left: its clients already received INDOUBT.
         let Some(&origin) = self.own.pending.origins.get(position) else { return };

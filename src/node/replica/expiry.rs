@@ -15,7 +15,7 @@ impl Replica {
     /// Whether this node has to let keys expire: it leads, and no entry is on its way that would
     /// move the clock anyway. A leader that can append nothing (its log is full, it hands over)
     /// must not want a tick for it: a deadline that stays in the past has the driver spin.
-    fn is_timekeeper(&self) -> bool {
+    pub(super) fn is_timekeeper(&self) -> bool {
         let may_append = self.raft.is_ready() && self.raft.accepts_proposals();
         may_append && self.raft.log().last_index() == self.last_applied()
     }
@@ -45,7 +45,8 @@ impl Replica {
     /// it to every node.
     pub fn expire_keys(&mut self, now: Instant) {
         self.raft.logs_leader_seen = self.next_lease_tick().is_some();
-        let Some(deadline) = self.next_time_to_log() else {
+        // Held batches wait for the log to be applied, and will carry the time themselves.
+        let Some(deadline) = self.next_time_to_log().filter(|_| !self.holds_batches()) else {
             return;
         };
         let is_due = self.raft.cluster_time(now).is_some_and(|time| time >= deadline);
@@ -61,7 +62,7 @@ impl Replica {
     /// Applying one entry removes only some of the dead keys, and one entry may carry more writes
     /// that give a key its time to live: so entries are appended for those that are left, however
     /// many others are on their way.
-    fn remove_dead_keys(&mut self, now: Instant) {
+    pub(super) fn remove_dead_keys(&mut self, now: Instant) {
         let dead = self.machine.store().dead(limits::EXPIRE_KEYS * limits::EXPIRY_ENTRIES);
         let last = self.raft.log().last_index().0;
         let under_way = last.saturating_sub(self.last_applied().0);
@@ -87,7 +88,9 @@ impl Replica {
     /// applied is a state of before. They wait for an entry with the time of now: the last one,
     /// which is appended if need be. 0 where nothing is overdue.
     pub fn expire_overdue(&mut self, now: Instant) -> LogIndex {
-        let Some(deadline) = self.overdue(now).filter(|_| self.raft.accepts_proposals()) else {
+        let Some(deadline) =
+            self.overdue(now).filter(|_| self.raft.accepts_proposals() && !self.is_in_trial())
+        else {
             return LogIndex::ZERO;
         };
         reached(Mark::ReadAwaitsExpiry);

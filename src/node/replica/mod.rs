@@ -3,6 +3,7 @@
 mod apply;
 mod divergence;
 mod expiry;
+mod scripts;
 mod versions;
 mod wall_clock;
 
@@ -63,6 +64,7 @@ pub struct Replica {
     monotone: Monotone,
     /// `build.newest()`, which every command is compared with.
     newest_needed: CommandSet,
+    held: scripts::HeldBatches,
 }
 
 impl Replica {
@@ -77,6 +79,7 @@ impl Replica {
             checkpoints: Checkpoints::default(),
             skew: SkewReports::default(),
             build: THIS,
+            held: Default::default(),
             newest_needed: THIS.newest(),
             beyond: None,
             room: Room::Ample.into(),
@@ -220,7 +223,9 @@ impl Replica {
             Some(refused) => without_growth(payload, refused),
             None => payload,
         };
-        self.raft.propose(now, EntryKind::Batch, payload);
+        if let Some(payload) = self.hold(payload) {
+            self.raft.propose(now, EntryKind::Batch, payload);
+        }
     }
 
     /// Where a batch can go now, if anywhere.

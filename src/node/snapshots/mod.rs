@@ -228,6 +228,9 @@ impl Snapshots {
         effects: &mut Vec<Effect>,
     ) {
         replica.machine_mut().free_slice();
+        if replica.is_in_trial() {
+            return;
+        }
         self.load_next(replica, effects);
         if self.is_snapshot_due(config, replica, now) {
             self.begin_snapshot(config, replica, members, now);
@@ -318,6 +321,7 @@ impl Snapshots {
 
     /// Gives up the snapshot that is being taken.
     fn abandon_own(&mut self, replica: &mut Replica) {
+        replica.abort_trial();
         replica.machine_mut().abandon_snapshot();
         self.taking = None;
     }

@@ -18,7 +18,7 @@ use super::effect::Effect;
 use super::queues::{Queue, queue};
 use super::replica::Replica;
 use super::replies::split_address;
-use crate::config::Settings;
+use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::User;
 use crate::kv::commands::server::watches::parse as parse_watch;
 use crate::kv::commands::{Access, ConnectionCommand, Target, introspection};
@@ -35,6 +35,7 @@ pub struct Subscriptions {
     watches: Watches,
     /// Subscriptions to channels.
     subscribers: Subscribers,
+    shard_subscribers: Subscribers,
     /// What clients keep that they have read.
     trackers: Trackers,
 
@@ -53,7 +54,7 @@ pub struct Subscriptions {
 impl Subscriptions {
     /// Whether a client waits for what it is told, and has no reason to say anything.
     pub fn has(&self, client: ClientId) -> bool {
-        self.subscribers.count(client) > 0
+        self.subscribers.count(client) + self.shard_subscribers.count(client) > 0
             || self.watches.of_client(client) > 0
             || self.monitors.has(client)
     }
@@ -62,6 +63,7 @@ impl Subscriptions {
     pub fn leave(&mut self, client: ClientId) {
         self.watches.end_all(client);
         self.subscribers.end_all(client);
+        self.shard_subscribers.end_all(client);
         self.trackers.end(client);
         self.monitors.end(client);
     }
@@ -79,9 +81,13 @@ impl Subscriptions {
                 .broadcast_prefixes(client)
                 .into_iter()
                 .all(|prefix| may_run("client|tracking") && may_read(prefix))
-            && self.subscribers.all_of(client).all(|(command, name)| {
-                may_run(command) && user.may_use_channel(name, command == "psubscribe")
-            })
+            && self
+                .subscribers
+                .all_of(client)
+                .chain(self.shard_subscribers.all_of(client).map(|(_, name)| ("ssubscribe", name)))
+                .all(|(command, name)| {
+                    may_run(command) && user.may_use_channel(name, command == "psubscribe")
+                })
     }
 
     /// Whether so many changes are undelivered that the history could drop some within this turn.
@@ -91,6 +97,10 @@ impl Subscriptions {
 
     pub fn subscribers(&self) -> &Subscribers {
         &self.subscribers
+    }
+
+    pub fn audience(&self, is_sharded: bool) -> &Subscribers {
+        if is_sharded { &self.shard_subscribers } else { &self.subscribers }
     }
 
     pub fn monitors(&self) -> &Monitors {
@@ -116,7 +126,11 @@ impl Subscriptions {
 
     /// When there is something to deliver even if nothing else happens.
     pub fn deadline(&self) -> Instant {
-        if self.subscribers.has_more() { Instant::ZERO } else { self.watches.deadline() }
+        if self.subscribers.has_more() || self.shard_subscribers.has_more() {
+            Instant::ZERO
+        } else {
+            self.watches.deadline()
+        }
     }
 
     pub fn queues(&self) -> [Queue; 3] {
@@ -130,7 +144,9 @@ impl Subscriptions {
 
     /// Whether nobody is told of anything.
     pub fn is_empty(&self) -> bool {
-        let listens = !self.watches.is_empty() || !self.subscribers.is_empty();
+        let listens = !self.watches.is_empty()
+            || !self.subscribers.is_empty()
+            || !self.shard_subscribers.is_empty();
         !listens && self.trackers.is_empty()
     }
 }
@@ -171,10 +187,27 @@ impl Subscriptions {
         let (history, revision) = (store.history(), store.revision());
 
         if !self.is_empty() {
-            let Subscriptions { watches, subscribers, trackers, position, fed, .. } = self;
+            let Subscriptions {
+                watches,
+                shard_subscribers,
+                subscribers,
+                trackers,
+                position,
+                fed,
+                ..
+            } = self;
             let flags = config.client.notify_keyspace_events;
             if !subscribers.is_empty() {
                 subscribers.feed(history, *position, flags, clients, effects);
+            }
+            if !shard_subscribers.is_empty() {
+                shard_subscribers.feed(
+                    history,
+                    *position,
+                    NotifyFlags::default(),
+                    clients,
+                    effects,
+                );
             }
             if !trackers.is_empty() {
                 trackers.feed(history, *position, subscribers, clients, effects);
@@ -197,6 +230,7 @@ impl Subscriptions {
 
         self.watches.begin_anew(self.fed);
         self.subscribers.begin_anew(clients, effects);
+        self.shard_subscribers.begin_anew(clients, effects);
         self.trackers.invalidate_all(&self.subscribers, clients, effects);
 
         self.position = store.history().end();

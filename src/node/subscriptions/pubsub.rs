@@ -15,6 +15,7 @@ use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::server::pubsub;
 use crate::kv::glob;
 use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
@@ -40,6 +41,8 @@ pub struct Subscribers {
     bytes: usize,
     /// Where to go on, if the last turn had no time for all.
     left_at: Option<Position>,
+    /// These are shard channels, whose messages and confirmations start with `s`.
+    is_sharded: bool,
 }
 
 /// What one client listens to.
@@ -90,11 +93,17 @@ fn begin(out: &mut Vec<u8>, protocol: Protocol, count: usize) {
 }
 
 /// A message to who listens to this channel, by its name or by a pattern.
-fn message(protocol: Protocol, pattern: Option<&[u8]>, channel: &[u8], parts: &[&[u8]]) -> Bytes {
+fn message(
+    protocol: Protocol,
+    name: &[u8],
+    pattern: Option<&[u8]>,
+    channel: &[u8],
+    parts: &[&[u8]],
+) -> Bytes {
     let mut out = Vec::new();
     begin(&mut out, protocol, if pattern.is_some() { 4 } else { 3 });
     match pattern {
-        None => push_bulk(&mut out, b"message"),
+        None => push_bulk(&mut out, name),
         Some(pattern) => {
             push_bulk(&mut out, b"pmessage");
             push_bulk(&mut out, pattern);
@@ -136,6 +145,27 @@ impl Subscribers {
     /// How many channels and patterns somebody listens to.
     pub fn heard(&self) -> (usize, usize) {
         (self.channels.len(), self.patterns.len())
+    }
+
+    fn word(&self, plain: &[u8]) -> Vec<u8> {
+        [&b"s"[..usize::from(self.is_sharded)], plain].concat()
+    }
+
+    /// This node's reply to `PUBSUB NUMSUB`, or else to `PUBSUB CHANNELS`.
+    pub fn census(&self, command: ConnectionCommand, args: Args<'_>, store: &Store) -> Reply {
+        if command == ConnectionCommand::PubSubNumSub {
+            let pair = |channel| {
+                [
+                    Reply::bulk(channel),
+                    Reply::count(self.channels.get(channel).map_or(0, Audience::len)),
+                ]
+            };
+            return Reply::Array(args.iter().skip(2).flat_map(pair).collect());
+        }
+        let mut steps = 0;
+        let names = self.active(args.get(2), &mut steps);
+        store.work().add(steps);
+        names
     }
 
     /// What all subscriptions count, in bytes.
@@ -286,8 +316,11 @@ impl Subscribers {
             for (client, _) in listeners.iter().filter(|(_, since)| **since < behind) {
                 let Some(protocol) = clients.protocol(*client) else { continue };
                 let made = &mut made[protocol as usize];
-                let bytes =
-                    made.get_or_insert_with(|| message(protocol, pattern, channel, parts)).clone();
+                let bytes = made
+                    .get_or_insert_with(|| {
+                        message(protocol, &self.word(b"message"), pattern, channel, parts)
+                    })
+                    .clone();
                 cost += limits::WATCH_BYTES + bytes.len();
                 clients.push_or_cut(*client, bytes, effects);
             }
@@ -355,7 +388,7 @@ impl Subscribers {
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) -> usize {
-        if change.kind == ChangeKind::Message {
+        if change.kind == ChangeKind::Message && detail.is_special == self.is_sharded {
             return self.tell(behind, change.key, &[change.value], clients, effects);
         }
         let mut cost = 0;
@@ -406,7 +439,7 @@ impl Subscriptions {
         replica: &Replica,
         clients: &mut Clients,
         id: ClientId,
-        command: ConnectionCommand,
+        (command, is_sharded): (ConnectionCommand, bool),
         args: Args<'_>,
     ) -> Reply {
         use ConnectionCommand as C;
@@ -414,24 +447,19 @@ impl Subscriptions {
             return Reply::OK;
         };
         let end = replica.store().history().end();
-        let subscribers = &mut self.subscribers;
+        let subscribers =
+            if is_sharded { &mut self.shard_subscribers } else { &mut self.subscribers };
+        subscribers.is_sharded = is_sharded;
         match command {
             C::Subscribe => subscribe(subscribers, Kind::Channel, id, protocol, end, args),
             C::PSubscribe => subscribe(subscribers, Kind::Pattern, id, protocol, end, args),
             C::Unsubscribe => unsubscribe(subscribers, Kind::Channel, id, protocol, args),
             C::PUnsubscribe => unsubscribe(subscribers, Kind::Pattern, id, protocol, args),
-            C::PubSubChannels => {
-                let mut steps = 0;
-                let names = subscribers.active(args.get(2), &mut steps);
-                replica.store().work().add(steps);
-                names
+            C::PubSubChannels | C::PubSubNumSub => {
+                subscribers.census(command, args, replica.store())
             }
             C::PubSubNumPat => Reply::count(subscribers.patterns.len()),
-            C::PubSubNumSub => {
-                let count = |channel| subscribers.channels.get(channel).map_or(0, Audience::len);
-                let pair = |channel| [Reply::bulk(channel), Reply::count(count(channel))];
-                Reply::Array(args.iter().skip(2).flat_map(pair).collect())
-            }
+
             _ => unreachable!("connection_command sends only these here"),
         }
     }
@@ -464,7 +492,10 @@ impl Subscriptions {
 
     /// Whether messages come to this client as arrays, which replies could be taken for.
     pub fn listens_in_resp2(&mut self, clients: &mut Clients, id: ClientId) -> bool {
-        let listens = self.subscribers.count(id) + self.watches.of_client(id) > 0;
+        let listens = self.subscribers.count(id)
+            + self.shard_subscribers.count(id)
+            + self.watches.of_client(id)
+            > 0;
         listens && clients.protocol(id) == Some(Protocol::Resp2)
     }
 }
@@ -487,7 +518,13 @@ fn subscribe(
                 format!("ERR too many subscriptions on this node ({limit})").into(),
             );
         }
-        confirm(&mut out, protocol, kind.begun(), Some(name), subscribers.count(id));
+        confirm(
+            &mut out,
+            protocol,
+            &subscribers.word(kind.begun()),
+            Some(name),
+            subscribers.count(id),
+        );
     }
     Reply::Encoded(Bytes::from(out))
 }
@@ -506,10 +543,16 @@ fn unsubscribe(
     let mut out = Vec::new();
     for name in &names {
         subscribers.end(kind, id, name);
-        confirm(&mut out, protocol, kind.ended(), Some(name), subscribers.count(id));
+        confirm(
+            &mut out,
+            protocol,
+            &subscribers.word(kind.ended()),
+            Some(name),
+            subscribers.count(id),
+        );
     }
     if names.is_empty() {
-        confirm(&mut out, protocol, kind.ended(), None, subscribers.count(id));
+        confirm(&mut out, protocol, &subscribers.word(kind.ended()), None, subscribers.count(id));
     }
     Reply::Encoded(Bytes::from(out))
 }
@@ -548,7 +591,7 @@ mod tests {
         }
         let mut effects = Vec::new();
         subscribers.feed(store.history(), start, flags, &mut clients, &mut effects);
-        let message = message(Protocol::Resp2, None, CHANNEL, &[b"set"]).len();
+        let message = message(Protocol::Resp2, b"message", None, CHANNEL, &[b"set"]).len();
         let most = limits::SUBSCRIBERS_TOLD_BYTES / (limits::WATCH_BYTES + message) + LISTENERS;
         assert!(effects.len() <= most, "{} pushes in one turn", effects.len());
         assert!(subscribers.has_more());

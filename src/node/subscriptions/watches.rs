@@ -555,7 +555,7 @@ mod tests {
         let (history, revision) = (store.history(), store.revision());
 
         let mut watches = Watches::default();
-        assert!(watches.begin(Instant::ZERO, client, b"k", Revision::ZERO));
+        assert!(watches.begin(Instant::ZERO, client, b"\0k", Revision::ZERO));
         let end = history.end();
         watches.feed(history, end, revision, revision, &mut clients, &mut effects);
         assert_eq!(watches.deadline(), Instant::ZERO, "the past takes more than a turn");
@@ -573,7 +573,7 @@ mod tests {
 
         // 2. Another watches meanwhile, and is owed nothing that its socket could take.
         let (mut watches, mut store) = (Watches::default(), Store::new());
-        assert!(watches.begin(Instant::ZERO, watcher, b"k", store.revision()));
+        assert!(watches.begin(Instant::ZERO, watcher, b"\0k", store.revision()));
         let mut feed = |clients: &mut Clients| {
             let (position, fed) = (store.history().end(), store.revision());
             store.set(b"key", b"value", None);

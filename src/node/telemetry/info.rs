@@ -34,7 +34,7 @@ const SECTIONS: [&str; 13] = [
 const LATENCIES: &str = "latencystats";
 
 /// The version of Redis that this server answers like.
-pub const REDIS_VERSION: &str = "7.0.15";
+pub const REDIS_VERSION: &str = "7.4.0";
 
 /// `INFO [section ...]`
 pub fn render(metrics: &Metrics<'_>, args: Args<'_>) -> Reply {

@@ -65,7 +65,7 @@ impl Checkers {
         let watched = self.servers.get_mut(&id).expect("it has started");
         let is_whole = applied == node.machine().last_applied() && applied != watched.compared;
         // An entry may end in the very turn in which a snapshot takes the state's place.
-        if is_whole && node.status().loading_percent.is_none() {
+        if is_whole && !node.machine().is_mid_command() && node.status().loading_percent.is_none() {
             watched.compared = applied;
             self.compare_state(id, applied, node);
         }

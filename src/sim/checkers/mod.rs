@@ -130,6 +130,10 @@ pub(super) struct Checkers {
 }
 
 impl Checkers {
+    pub(crate) fn committed_store(&self) -> &Store {
+        self.once.store()
+    }
+
     pub fn new(founders: usize) -> Checkers {
         Checkers {
             payloads: BTreeMap::new(),

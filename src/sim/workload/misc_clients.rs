@@ -12,6 +12,7 @@ use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
+use super::queues;
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
@@ -165,8 +166,16 @@ impl Visitor {
             let subscribes = self.random.random_bool(0.3);
             self.said.extend(subscribes.then(|| SUBSCRIBE.to_owned()));
         }
+        let commands =
+            match self.sends_oversized && cfg!(feature = "lua") && self.random.random_bool(0.4) {
+                true => {
+                    self.said.extend(self.random.random_bool(0.8).then(|| "DISCARD".to_owned()));
+                    queues::COMMANDS
+                }
+                false => &COMMANDS[..],
+            };
         for _ in 0..self.random.random_range(1..=PIPELINE) {
-            let command = COMMANDS[self.random.random_range(0..COMMANDS.len())];
+            let command = commands[self.random.random_range(0..commands.len())];
             let line: Vec<String> = command.split(' ').map(|word| self.word(word)).collect();
             self.said.push(line.join(" "));
         }
@@ -192,6 +201,7 @@ impl Visitor {
             "B" if self.is_for_large => "8".repeat(1 << random.random_range(9..21)),
             "H" if self.is_for_large => "h".repeat(limits::KEY_BYTES + 1),
             "B" | "H" => "v0".to_owned(),
+            "J" => format!("job:{:064}", random.random::<u128>()),
             "L" => random.random_range(1..5).to_string(),
             "N" => random.random_range(1..400).to_string(),
             word => word.to_owned(),
@@ -227,7 +237,8 @@ fn encode(line: &str, out: &mut Vec<u8>) {
 fn is_refused(line: &str, value: &Value) -> bool {
     let shown = &line[..line.len().min(100)];
     if let Value::Error(text) = value {
-        let is_known = !text.contains("unknown") && !text.contains("syntax");
+        let is_known =
+            !text.contains("unknown") && !text.contains("syntax") && !text.contains("compiling");
         assert!(is_known, "known-commands: {text}, to {shown}");
     }
     let has_long_key = line.len() > limits::KEY_BYTES && line.contains(" h");
@@ -268,6 +279,7 @@ impl World {
         }
         let visitor = &mut self.visitors[number];
         let (bytes, pipeline) = (visitor.pipeline(is_new), visitor.pipelines);
+        self.ledger.sent(&visitor.said);
         self.network.send(self.now, visitor.stream.expect("just connected"), 0, bytes);
         self.strike("visitor");
         let patience = Duration::from_millis(self.script.settings.client_timeout_ms);
@@ -340,6 +352,7 @@ impl World {
             let line = &said[said.len() - visitor.awaited];
             visitor.awaited -= 1;
             check_atomic(line, &value);
+            self.ledger.answered(line, &value, self.checkers.committed_store());
             too_long_refused += u64::from(is_refused(line, &value));
         }
         *self.strikes.entry("too-long-refused").or_default() += too_long_refused;

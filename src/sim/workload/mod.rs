@@ -3,6 +3,7 @@
 pub(super) mod clients;
 pub(super) mod misc_clients;
 pub(super) mod operators;
+pub(crate) mod queues;
 pub(super) mod sessions;
 pub(super) mod traffic;
 pub(super) mod transactions;

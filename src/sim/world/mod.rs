@@ -194,6 +194,7 @@ pub struct World {
     pub(super) is_relocating: bool,
     /// An operator has said FORCE.
     pub(super) has_forced: bool,
+    pub(crate) ledger: super::workload::queues::Ledger,
 }
 
 impl World {
@@ -218,6 +219,7 @@ impl World {
             mailbag: Mailbag::new(script),
             clients,
             watchers: Watcher::all(script.seed, settings),
+            ledger: Default::default(),
             visitors: Visitor::all(script.seed, settings),
             requests: Vec::new(),
             recorder: Recorder::new(clocks::expiry_slack(script)),

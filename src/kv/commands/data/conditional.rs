@@ -1,17 +1,45 @@
 //! Redis 8's conditional string commands.
 
-use crate::kv::commands::{Flags, Group, Handler, Keys, ReadContext, Spec};
+use super::expiry::{Lifetime, Unit};
+use crate::kv::commands::call::{self, Call, Outcome, SYNTAX, Words};
+use crate::kv::commands::{Access, Flags, Group, Handler, Keys, ReadContext, Spec, Target};
 use crate::kv::error::CommandError;
+use crate::kv::state::collection::Kind;
 use crate::kv::state::store::Item;
+use crate::limits;
 use crate::proto::args::Args;
+use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
 
-pub(in crate::kv) const COMMANDS: &[Spec] =
-    &[Spec::data("digest", 105, 2, Handler::Read { check: |_| Ok(()), run: digest })
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
+    Spec::data("digest", 105, 2, Handler::Read { check: |_| Ok(()), run: digest })
         .group(Group::String)
         .with(Flags::FAST)
         .keys(Keys::one(&["RO", "access"]))
-        .doc("key", "Get the XXH3 hash of a value", "16 hexadecimal digits, or nil.")];
+        .doc("key", "Get the XXH3 hash of a value", "16 hexadecimal digits, or nil."),
+    call::write("delex", 107, -2, delex).group(Group::String).with(Flags::FAST).doc(
+        "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]",
+        "Delete a key if its value meets a condition",
+        "1 if deleted, otherwise 0.",
+    ),
+    call::grow("msetex", 108, -4, msetex)
+        .group(Group::String)
+        .keys(Keys::NONE)
+        .notifies_expire()
+        .targets(|args, visit| {
+            let count = args.get(1).and_then(parse_integer).unwrap_or(0).max(0) as usize;
+            args.iter()
+                .skip(2)
+                .step_by(2)
+                .take(count)
+                .for_each(|key| visit(Target::Key(key), Access::Write));
+        })
+        .doc(
+            "numkeys key value [key value ...] [NX|XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]",
+            "Set keys with one expiry",
+            "1 if all were set, otherwise 0.",
+        ),
+];
 
 fn digest_of(value: &[u8]) -> String {
     format!("{:016x}", xxhash_rust::xxh3::xxh3_64(value))
@@ -48,4 +76,59 @@ impl<'a> Comparison<'a> {
 fn digest(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let item = context.store.get(args.get(1).unwrap_or_default());
     Ok(item.map_or(Reply::Nil, |item| Reply::Bulk(digest_of(item.value).into())))
+}
+
+fn delex(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let holds = match *args {
+        [_] => true,
+        [key, option, operand] => {
+            call::ensure(
+                call.store().root(key).is_none(),
+                "ERR Key should be of string type if conditions are specified",
+            )?;
+            Comparison::parse(option, operand)?.holds(call.store().get(key))
+        }
+        _ => return Err(call.wrong_arity()),
+    };
+    Ok(Reply::Integer((holds && call.store_mut().delete(args[0])).into()))
+}
+
+fn msetex(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let count = call::at_least(args[0], 1, "ERR invalid numkeys value")?;
+    let (pairs, mut rest) =
+        args[1..].split_at_checked(2 * count).ok_or("ERR wrong number of key-value pairs")?;
+    let (mut must_exist, mut deadline, mut keeps_ttl) = (None, None, false);
+    while let Some(option) = rest.split_off_first().map(|option| option.to_ascii_lowercase()) {
+        match &option[..] {
+            b"nx" | b"xx" if must_exist.is_none() => must_exist = Some(option == b"xx"),
+            b"keepttl" if deadline.is_none() => keeps_ttl = true,
+            b"ex" | b"px" | b"exat" | b"pxat" if deadline.is_none() && !keeps_ttl => {
+                let parse = if option.len() == 2 { Lifetime::relative } else { Lifetime::absolute };
+                let unit = if option[0] == b'e' { Unit::Seconds } else { Unit::Milliseconds };
+                deadline = Some(
+                    parse(call::operand(&mut rest)?, unit, "msetex")?
+                        .deadline(call.store(), "msetex")?,
+                );
+            }
+            _ => return Err(SYNTAX),
+        }
+    }
+    // The first pass checks every key, and the second writes.
+    let written =
+        call.steps(&mut call.create(b"", Kind::Hash), 0..2 * count, |call, _, step| {
+            let [key, value] = pairs.as_chunks().0[step % count];
+            if step < count {
+                call.stop_if(must_exist.is_some_and(|wanted| call.store().contains(key) != wanted));
+                return call::ensure(key.len() <= limits::KEY_BYTES, CommandError::KeyTooLong);
+            }
+            let deadline = if keeps_ttl {
+                call.store().get(key).and_then(|item| item.deadline)
+            } else {
+                deadline
+            };
+            call.store_mut().set(key, value, deadline);
+            call.job.total = 1;
+            Ok(())
+        })?;
+    Ok(Reply::count(written))
 }

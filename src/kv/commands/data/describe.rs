@@ -41,8 +41,14 @@ const PAGE_BYTES: usize = 1024 * 1024;
 fn describe(context: &ReadContext<'_>, key: &[u8], item: Item<'_>, with_value: bool) -> Reply {
     let ttl_ms =
         item.deadline.map_or(-1, |deadline| deadline.0.saturating_sub(context.now.0) as i64);
-    let (kind, size) = ("string", item.value.len());
-    let value = if with_value { Reply::bulk(item.value) } else { Reply::Nil };
+    let (kind, size, value) = crate::kv::commands::collections::preview(
+        context.store,
+        key,
+        with_value,
+    )
+    .unwrap_or_else(|| {
+        ("string", item.value.len(), if with_value { Reply::bulk(item.value) } else { Reply::Nil })
+    });
     Reply::Array(vec![
         Reply::bulk(key),
         Reply::Word(kind),

@@ -184,7 +184,7 @@ fn ttl(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError>
             .filter_map(|key| store.name_of(key))
             .filter(|key| store.contains(key));
         let living = living.inspect(|key| store.work().add(key.len()));
-        replies.push(Reply::Array(living.map(|key| Reply::bulk(key)).collect()));
+        replies.push(Reply::Array(living.map(Reply::bulk).collect()));
     }
     Ok(Reply::Array(replies))
 }

@@ -4,7 +4,7 @@
 
 use crate::kv::commands::server::general;
 use crate::kv::commands::{
-    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, commands_of,
+    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, collections, commands_of,
 };
 use crate::kv::error::CommandError;
 use crate::proto::args::Args;
@@ -33,8 +33,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         handler: Handler::Read { check: |_| Ok(()), run: type_of },
         ..ROW
     }
-    .replies("`string` or `none`.")
-    .differs("Strings are the only type."),
+    .replies("`string`, `hash`, `list`, `set`, `zset`, `stream` or `none`."),
     Command {
         name: "object",
         arity: -2,
@@ -130,7 +129,11 @@ const USAGE: Spec = Command {
 
 fn type_of(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let is_there = context.store.contains(args.get(1).unwrap_or_default());
-    Ok(Reply::Simple(if is_there { "string" } else { "none" }))
+    Ok(Reply::Simple(if is_there {
+        collections::type_name(context.store, args.get(1).unwrap_or_default())
+    } else {
+        "none"
+    }))
 }
 
 /// The longest string that Redis keeps in one block with its header.
@@ -138,6 +141,9 @@ const EMBSTR_BYTES: usize = 44;
 
 /// What Redis would call the way in which it keeps such a value.
 fn encoding(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+    if let Some(name) = collections::encoding(context.store, args.get(2).unwrap_or_default()) {
+        return Ok(Reply::Word(name));
+    }
     let item = context.store.get(args.get(2).unwrap_or_default());
     Ok(item.map_or(Reply::Nil, |item| {
         Reply::Word(match item.value {
@@ -177,5 +183,9 @@ fn check_usage(args: Args<'_>) -> Result<(), CommandError> {
 
 fn usage(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let bytes = context.store.bytes_of(args.get(2).unwrap_or_default());
-    Ok(bytes.map_or(Reply::Nil, Reply::count))
+    Ok(bytes
+        .map(|bytes| {
+            bytes + collections::estimated_bytes(context.store, args.get(2).unwrap_or_default())
+        })
+        .map_or(Reply::Nil, Reply::count))
 }

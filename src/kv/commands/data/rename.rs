@@ -3,11 +3,17 @@
 //! The destination inherits the source's time to live and lease.
 
 use crate::config::NotifyFlags;
+use crate::kv::commands::call::{self, Call, Outcome, Words};
 use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, Spec, WriteContext, manual};
 use crate::kv::error::CommandError;
+use crate::kv::state::collection::Kind;
+use crate::kv::state::scope::Scope;
+use crate::kv::state::store::Store;
+use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
+use crate::types::{CommandSet, LeaseId};
 
 const MOVE: Command = Command { arity: 3, flags: Flags::WRITE.and(Flags::FAST), ..ROW };
 
@@ -56,8 +62,19 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     }
     .replies("1 if copied, otherwise 0.")
     .errors("`ERR source and destination objects are the same`, `ERR DB index is out of range`")
-    .differs("There is one database. The copy inherits the source's lease.")
+    .sliced(|executor, spec, args, resume| {
+        match executor.store().command_set() < CommandSet::THIRD {
+            true => executor.call(spec, args).map(Some),
+            false => call::run_body(copy_any, executor, spec, args, resume),
+        }
+    })
+    .differs("The copy inherits the source's lease.")
     .notifies("copy_to", NotifyFlags::GENERIC),
+    call::write("move", 106, 3, move_key)
+        .with(Flags::FAST)
+        .doc("key db", "Move a key to another database", "1 if moved, otherwise 0.")
+        .notifies("move_to", NotifyFlags::GENERIC)
+        .notifies_on_delete("move_from"),
 ];
 
 /// Gives `to` what `from` has; `false` if there is nothing.
@@ -73,8 +90,12 @@ fn duplicate(context: &mut WriteContext<'_>, from: &[u8], to: &[u8]) -> bool {
 /// Gives `to` what `from` has, its lease too, and takes it from there.
 fn carry_over(context: &mut WriteContext<'_>, from: &[u8], to: &[u8]) -> Result<(), CommandError> {
     let lease = context.store.may_take_over(from, to)?;
-    duplicate(context, from, to);
-    context.store.delete(from);
+    if context.store.root(from).is_some() {
+        relocate(context.store, from, (context.store.scope(), to), "rename_to");
+    } else {
+        duplicate(context, from, to);
+        context.store.delete(from);
+    }
     if let Some(lease) = lease {
         context.store.attach(to, lease);
     }
@@ -114,7 +135,7 @@ fn renamenx(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Com
 
 fn parse_copy(args: Args<'_>) -> Result<(&[u8], &[u8], bool), CommandError> {
     let (from, to) = two_keys(args, "copy")?;
-    let mut replaces = false;
+    let (mut replaces, mut has_database) = (false, false);
     let mut words = args.iter().skip(3);
     while let Some(word) = words.next() {
         if word.eq_ignore_ascii_case(b"replace") {
@@ -125,18 +146,22 @@ fn parse_copy(args: Args<'_>) -> Result<(&[u8], &[u8], bool), CommandError> {
             if i32::try_from(index).is_err() {
                 return Err(CommandError::NotAnInteger32);
             }
-            if index != 0 {
+            has_database = true;
+            if !(0..limits::DATABASES.into()).contains(&index) {
                 return Err(CommandError::DatabaseRange);
             }
         } else {
             return Err(CommandError::Syntax);
         }
     }
-    if from == to { Err(CommandError::SameKey) } else { Ok((from, to, replaces)) }
+    if from == to && !has_database { Err(CommandError::SameKey) } else { Ok((from, to, replaces)) }
 }
 
 fn copy(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let (from, to, replaces) = parse_copy(args)?;
+    if from == to {
+        return Err(CommandError::SameKey);
+    }
     if !replaces && context.store.contains(to) {
         return Ok(Reply::Integer(0));
     }
@@ -149,4 +174,85 @@ fn copy(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Command
         context.store.attach(to, lease);
     }
     Ok(Reply::Integer(i64::from(is_copied)))
+}
+
+/// Moves an existing value of any type, without its lease. A collection keeps its pages.
+fn relocate(store: &mut Store, from: &[u8], (scope, to): (Scope, &[u8]), event: &str) {
+    let (item, root) = (store.get(from).expect("the key exists"), store.root(from).map(Vec::from));
+    let (value, deadline) = (item.value.to_vec(), item.deadline);
+    store.delete(from);
+    let outer = store.enter(scope);
+    if let Some(root) = root {
+        store.keep_pages(&root);
+        store.set_root(to, &root, Some(deadline));
+        store.log_event(to, b'g', event);
+    } else {
+        store.set(to, &value, deadline);
+    }
+    store.enter(outer);
+}
+
+fn in_database(store: &Store, number: &[u8]) -> Outcome<Scope> {
+    let database =
+        u8::try_from(call::integer(number)?).ok().filter(|database| *database < limits::DATABASES);
+    Ok(Scope { database: database.ok_or(CommandError::DatabaseRange)?, ..store.scope() })
+}
+
+fn attach_in(store: &mut Store, scope: Scope, key: &[u8], lease: Option<LeaseId>) {
+    let outer = store.enter(scope);
+    lease.inspect(|lease| store.attach(key, *lease));
+    store.enter(outer);
+}
+
+fn move_key(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (store, key) = (call.store_mut(), args[0]);
+    let scope = in_database(store, args[1])?;
+    call::ensure(scope != store.scope(), CommandError::SameKey)?;
+    if !store.contains(key) || store.within(scope, || store.contains(key)) {
+        return Ok(Reply::Integer(0));
+    }
+    let lease = store.may_take_over(key, &store.within(scope, || store.locate(key)))?;
+    relocate(store, key, (scope, key), "move_to");
+    attach_in(store, scope, key, lease);
+    Ok(Reply::Integer(1))
+}
+
+/// `COPY` from command set 3 on, with databases and collections.
+fn copy_any(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (store, from, to, options) = (call.store(), args[0], args[1], &args[2..]);
+    let scope = options
+        .windows(2)
+        .rfind(|pair| call::is(pair[0], "db"))
+        .map_or(Ok(store.scope()), |pair| in_database(store, pair[1]))?;
+    call::ensure(scope != store.scope() || from != to, CommandError::SameKey)?;
+    let is_free = options.iter().any(|word| call::is(word, "replace"))
+        || !store.within(scope, || store.contains(to));
+    let Some((value, deadline)) =
+        store.get(from).filter(|_| is_free).map(|item| (item.value.to_vec(), item.deadline))
+    else {
+        return Ok(Reply::Integer(0));
+    };
+    let lease = store.leases().of_key(&store.locate(from));
+    lease.map_or(Ok(()), |lease| store.within(scope, || store.may_attach(to, lease)))?;
+    let mut root = None;
+    if let Some(kind) = store.root(from).map(Kind::of_root) {
+        let (source, mut target) = (call.open(from, kind)?, call.create(to, kind));
+        call.steps(&mut target, 0..source.count(), |call, target, rank| {
+            let [key, value] = <[_; 2]>::from(source.at(call.store(), rank)).map(<[u8]>::to_vec);
+            target.insert_at(call.store_mut(), rank, (&key, &value));
+            Ok(())
+        })?;
+        root = Some(target.encode());
+    }
+    let store = call.store_mut();
+    let outer = store.enter(scope);
+    if let Some(root) = root {
+        store.set_root(to, &root, Some(deadline));
+        store.log_event(to, b'g', "copy_to");
+    } else {
+        store.set(to, &value, deadline);
+    }
+    store.enter(outer);
+    attach_in(store, scope, to, lease);
+    Ok(Reply::Integer(1))
 }

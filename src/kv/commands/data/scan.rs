@@ -5,6 +5,7 @@
 //! pivots ([`crate::kv::engine::pivots`]); a cursor whose pivot was deleted long ago restarts the
 //! scan.
 
+use crate::kv::commands::collections::type_name;
 use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, ReadContext, Spec};
 use crate::kv::error::CommandError;
 use crate::kv::glob;
@@ -159,7 +160,7 @@ struct Scan<'a> {
     pattern: &'a [u8],
     count: usize,
     /// Whether the keys of the type that was asked for are ours: strings.
-    of_our_type: bool,
+    kind: Option<&'a [u8]>,
 }
 
 /// Keys that SCAN looks at in one call unless told otherwise, as in Redis.
@@ -170,7 +171,7 @@ fn parse_scan(args: Args<'_>) -> Result<Scan<'_>, CommandError> {
     let cursor = std::str::from_utf8(words.next().unwrap_or_default());
     let cursor = cursor.ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
     let cursor = cursor.and_then(|text| text.parse().ok()).ok_or(CommandError::InvalidCursor)?;
-    let mut scan = Scan { cursor, pattern: b"*", count: COUNT, of_our_type: true };
+    let mut scan = Scan { cursor, pattern: b"*", count: COUNT, kind: None };
     while let Some(word) = words.next() {
         let operand = words.next().ok_or(CommandError::Syntax)?;
         match word.to_ascii_lowercase().as_slice() {
@@ -178,7 +179,7 @@ fn parse_scan(args: Args<'_>) -> Result<Scan<'_>, CommandError> {
                 glob::check([operand].into_iter())?;
                 scan.pattern = operand;
             }
-            b"type" => scan.of_our_type = operand.eq_ignore_ascii_case(b"string"),
+            b"type" => scan.kind = Some(operand),
             b"count" => {
                 let count = parse_integer(operand).ok_or(CommandError::NotAnInteger)?;
                 let count = usize::try_from(count).ok().filter(|count| *count > 0);
@@ -216,7 +217,11 @@ fn scan(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError
             continue;
         }
         living += 1;
-        if scan.of_our_type && is_wanted(context.store, scan.pattern, key, &mut steps) {
+        if scan
+            .kind
+            .is_none_or(|kind| kind.eq_ignore_ascii_case(type_name(context.store, key).as_bytes()))
+            && is_wanted(context.store, scan.pattern, key, &mut steps)
+        {
             found.push(Reply::bulk(key));
         }
     }

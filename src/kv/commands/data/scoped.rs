@@ -71,13 +71,16 @@ pub fn wrap(scope: Scope, user: &str, command: &Command, args: Args<'_>) -> Owne
     )
 }
 
-/// The command inside this wrapper, or `command` itself.
+/// The command inside this wrapper and that of scripts, or `command` itself.
 #[inline]
 pub fn inner(command: BatchCommand<'_>) -> BatchCommand<'_> {
-    if command.code & !1 != CODE {
-        return command;
+    let mut command = command;
+    while (command.code & !1 == CODE || command.code == crate::kv::script::commands::RESOLVED_CODE)
+        && let Some((_, inner)) = unwrap(command.args)
+    {
+        command = inner;
     }
-    unwrap(command.args).map_or(command, |(_, inner)| inner)
+    command
 }
 
 fn run(

@@ -241,3 +241,7 @@ pub(in crate::kv) fn reads_value(args: Args<'_>) -> bool {
             set.get || matches!(set.condition, Condition::Equals(_) | Condition::Matches(_))
         })
 }
+
+pub(in crate::kv) fn lease(args: Args<'_>) -> Option<LeaseId> {
+    parse(args).ok()?.lease
+}

@@ -196,7 +196,11 @@ fn mget(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError
     // Where each value ends: all are in one piece of memory.
     let (mut values, mut ends) = (Vec::new(), Vec::with_capacity(args.len() - 1));
     for key in keys::looked_up(context.store, args) {
-        let value = context.store.get(key).map(|item| item.value);
+        let value = context
+            .store
+            .get(key)
+            .filter(|_| context.store.root(key).is_none())
+            .map(|item| item.value);
         values.extend_from_slice(value.unwrap_or_default());
         ends.push(value.map(|_| values.len()));
         // A key may be named many thousand times.

@@ -63,7 +63,9 @@ enum Compare<'a> {
 impl Compare<'_> {
     fn holds(self, store: &Store) -> bool {
         match self {
-            Compare::Value(key, value) => store.get(key).is_some_and(|item| item.value == value),
+            Compare::Value(key, value) => {
+                store.get(key).is_some_and(|item| item.value == value) && store.root(key).is_none()
+            }
             Compare::Revision(key, revision) => store.revision_of(key) == revision,
             Compare::Exists(key) => store.contains(key),
             Compare::Missing(key) => !store.contains(key),

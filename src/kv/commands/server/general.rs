@@ -4,9 +4,10 @@
 
 use super::connection::{ADMIN, LOADING_STALE, NOSCRIPT_LOADING_STALE};
 use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, Spec, commands_of, manual,
+    Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, commands_of, manual,
 };
 use crate::kv::error::CommandError;
+use crate::kv::script::commands as script;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -160,19 +161,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .replies(manual::OK)
     .errors("`ERR invalid first DB index`, `ERR DB index is out of range`")
     .differs("Only database 0 exists."),
-    Command {
-        name: "move",
-        arity: 3,
-        flags: Flags::FAST,
-        keys: Keys::one(&["RW", "access", "delete"]),
-        summary: "Unsupported: there is one database",
-        usage: "key db",
-        handler: checked(check_move, ServerCommand::Nothing),
-        ..ROW
-    }
-    .replies("")
-    .errors("`ERR DB index is out of range`, `ERR source and destination objects are the same`")
-    .differs("Always fails: there is one database."),
     Command {
         name: "shutdown",
         arity: -1,
@@ -369,32 +357,9 @@ const FUNCTION_SUBCOMMANDS: &[Spec] = &[
 ];
 
 const SCRIPT_SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "script|flush",
-        arity: -2,
-        since: "2.6.0",
-        summary: "Remove all the scripts from the script cache, which is empty",
-        usage: "[ASYNC | SYNC]",
-        tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-        handler: checked(check_script_flush, ServerCommand::Nothing),
-        ..SCRIPTING
-    }
-    .replies(manual::OK)
-    .errors("`ERR SCRIPT FLUSH only support SYNC|ASYNC option`")
-    .differs("Scripts are unsupported."),
-    Command {
-        name: "script|exists",
-        arity: -3,
-        since: "2.6.0",
-        complexity: "O(N) with N being the number of scripts to check",
-        summary: "Check existence of scripts in the script cache, which is empty",
-        usage: "sha1 [sha1 ...]",
-        tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
-        handler: plain(ServerCommand::ScriptExists),
-        ..SCRIPTING
-    }
-    .replies("An array of zeros.")
-    .differs("Scripts are unsupported."),
+    script::LOAD,
+    script::EXISTS,
+    script::FLUSH,
     Command {
         name: "script|kill",
         since: "2.6.0",
@@ -405,7 +370,7 @@ const SCRIPT_SUBCOMMANDS: &[Spec] = &[
     }
     .replies("")
     .errors("`NOTBUSY No scripts in execution right now.`")
-    .differs("Scripts are unsupported."),
+    .differs("A script is stopped by `scripts.time_limit_ms` instead."),
 ];
 
 /// `CONFIG SET`
@@ -536,16 +501,6 @@ fn check_swap(args: Args<'_>) -> Result<(), CommandError> {
     }
 }
 
-/// There is one database: whatever this one is moved to is itself, or nothing.
-fn check_move(args: Args<'_>) -> Result<(), CommandError> {
-    match args.get(2).and_then(parse_integer) {
-        None => Err(CommandError::NotAnInteger),
-        Some(0) => Err(CommandError::SameKey),
-        Some(index) if i32::try_from(index).is_err() => Err(CommandError::NotAnInteger32),
-        Some(_) => Err(CommandError::DatabaseRange),
-    }
-}
-
 fn check_shutdown(args: Args<'_>) -> Result<(), CommandError> {
     let (mut saves, mut aborts) = (None, false);
     for word in args.iter().skip(1) {
@@ -585,10 +540,6 @@ fn takes_async(args: Args<'_>) -> bool {
 
 fn check_function_flush(args: Args<'_>) -> Result<(), CommandError> {
     if takes_async(args) { Ok(()) } else { Err(CommandError::FlushMode("FUNCTION")) }
-}
-
-fn check_script_flush(args: Args<'_>) -> Result<(), CommandError> {
-    if takes_async(args) { Ok(()) } else { Err(CommandError::FlushMode("SCRIPT")) }
 }
 
 /// How many entries a SLOWLOG GET asks for: ten, unless it says; -1 for all.

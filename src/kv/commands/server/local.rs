@@ -119,6 +119,8 @@ pub(crate) enum Extension {
     Reload,
     Acl,
     AclChange,
+    /// The counterpart of a pub/sub command for shard channels.
+    Sharded(ConnectionCommand),
 }
 
 impl Extension {

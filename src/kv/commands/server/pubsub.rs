@@ -7,8 +7,8 @@ use crate::config::NotifyFlags;
 use crate::kv::commands::data::{transaction, txn};
 use crate::kv::commands::spec::Events;
 use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, Spec, WriteContext, commands_of,
-    manual,
+    Command, ConnectionCommand, Extension, Flags, Group, Handler, Keys, ROW, Spec, WriteContext,
+    commands_of, manual,
 };
 use crate::kv::error::CommandError;
 use crate::kv::state::history::{Change, ChangeKind};
@@ -28,6 +28,12 @@ const fn plain(command: ConnectionCommand) -> Handler {
 
 /// PUBLISH's code in the log.
 pub const PUBLISH: u16 = 80;
+
+const SPUBLISH: u16 = 109;
+
+const fn sharded(name: &'static str, arity: i32, like: ConnectionCommand) -> Spec {
+    Spec::local(name, arity, Extension::Sharded(like)).group(Group::PubSub).with(Flags::PUBSUB)
+}
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Command {
@@ -106,6 +112,24 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "Messages go through the log, so subscribers on every node receive all of them in the same \
          order.",
     ),
+    sharded("ssubscribe", -2, ConnectionCommand::Subscribe).doc(
+        "shardchannel [shardchannel ...]",
+        "Listen to shard channels",
+        "A confirmation per channel.",
+    ),
+    sharded("sunsubscribe", -1, ConnectionCommand::Unsubscribe).doc(
+        "[shardchannel ...]",
+        "Stop listening to shard channels",
+        "A confirmation per channel.",
+    ),
+    Spec::data("spublish", SPUBLISH, 3, Handler::Write { check: |_| Ok(()), apply: spublish })
+        .group(Group::PubSub)
+        .with(Flags::PUBSUB.and(Flags::FAST))
+        .doc(
+            "shardchannel message",
+            "Post a message to a shard channel",
+            "The number of receivers on this node.",
+        ),
     Command {
         name: "pubsub",
         arity: -2,
@@ -150,6 +174,16 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
     }
     .replies("An array of channels, each followed by its subscriber count.")
     .differs(manual::PER_NODE),
+    sharded("pubsub|shardchannels", -2, ConnectionCommand::PubSubChannels).doc(
+        "[pattern]",
+        "List the active shard channels of all reachable nodes",
+        "An array.",
+    ),
+    sharded("pubsub|shardnumsub", -2, ConnectionCommand::PubSubNumSub).doc(
+        "[shardchannel ...]",
+        "Count the subscribers on all reachable nodes",
+        "Channels with counts.",
+    ),
     Command {
         name: "pubsub|numpat",
         arity: 2,
@@ -173,6 +207,11 @@ fn publish(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comm
     Ok(Reply::Integer(0))
 }
 
+fn spublish(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+    context.store.publish(args.get(1).unwrap_or_default(), args.get(2).unwrap_or_default(), true);
+    Ok(Reply::Integer(0))
+}
+
 /// Puts into a command's reply how many clients get each message that it has published, by itself or as
 /// a transaction: only the node that answers knows how many of its own do.
 pub fn count_receivers(
@@ -181,15 +220,26 @@ pub fn count_receivers(
     reply: &mut Reply,
     receivers: &dyn Fn(&[u8]) -> usize,
 ) {
+    count_all_receivers(code, args, reply, &|is_sharded, channel| {
+        if is_sharded { 0 } else { receivers(channel) }
+    });
+}
+
+pub(crate) fn count_all_receivers(
+    code: u16,
+    args: Args<'_>,
+    reply: &mut Reply,
+    receivers: &dyn Fn(bool, &[u8]) -> usize,
+) {
     let mut count = |code, args: Args<'_>, reply: &mut Reply| {
-        count_receivers(code, args, reply, receivers);
+        count_all_receivers(code, args, reply, receivers);
     };
     if transaction::is_composite(code) {
         transaction::each_reply(args, reply, &mut count);
     } else if code == txn::CODE {
         txn::each_reply(args, reply, &mut count);
-    } else if code == PUBLISH && matches!(reply, Reply::Integer(_)) {
-        *reply = Reply::count(receivers(args.get(1).unwrap_or_default()));
+    } else if matches!(code, PUBLISH | SPUBLISH) && matches!(reply, Reply::Integer(_)) {
+        *reply = Reply::count(receivers(code == SPUBLISH, args.get(1).unwrap_or_default()));
     }
 }
 

@@ -1,7 +1,9 @@
 //! Declarations and parsers for client-side caching: `CLIENT TRACKING` and `CLIENT CACHING`.
 
 use crate::kv::commands::data::{transaction, txn};
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, manual};
+use crate::kv::commands::{
+    Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, Target, manual,
+};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -188,6 +190,10 @@ pub fn read_keys(command: &Command, args: Args<'_>, note: &mut dyn FnMut(&[u8]))
     } else if command.code == txn::CODE {
         txn::each_command(args, &mut |row, args| read_keys(row, args, note));
     } else if command.flags.contains(Flags::READONLY) {
-        command.keys.of(args).for_each(note);
+        crate::kv::commands::visit_targets(command, args, &mut |target, _| {
+            if let Target::Key(key) = target {
+                note(key)
+            }
+        });
     }
 }

@@ -53,11 +53,17 @@ impl Store {
         }
     }
 
-    /// Reports the change of a collection that took the current revision. An event starts with the
+    /// Reports the change of a collection that took the current revision. `class` is the
     /// letter of its notification class.
-    pub(in crate::kv) fn log_event(&mut self, key: &[u8], event: &str) {
+    pub(in crate::kv) fn log_event(&mut self, key: &[u8], class: u8, event: &str) {
         let detail = Detail { database: self.scope().database, is_special: true };
-        self.log_detailed(ChangeKind::Set, detail, key, event.as_bytes(), None);
+        self.log_detailed(
+            ChangeKind::Set,
+            detail,
+            key,
+            &[&[class], event.as_bytes()].concat(),
+            None,
+        );
     }
 
     /// Keeps the pages of a root that was deleted and written again under another key.

@@ -126,6 +126,40 @@ impl Store {
             std::mem::take(&mut self.deadlines),
         ));
     }
+
+    pub(in crate::kv) fn has_savepoint(&self) -> bool {
+        self.undo.is_some()
+    }
+
+    /// A checksum of the state, complete for stores as small as the simulator's.
+    #[cfg(feature = "testing")]
+    pub(in crate::kv) fn fingerprint(&self) -> u32 {
+        let mut hasher = crc32fast::Hasher::new();
+        for record in self.records.iter_from(b"").take(256) {
+            let RecordRef { key, value, revision, deadline } = record;
+            let is_scheduled = self.deadlines.contains(&(deadline, key.into()));
+            std::hash::Hash::hash(
+                &(
+                    key,
+                    value,
+                    revision.0,
+                    deadline.0,
+                    is_scheduled,
+                    self.leases.of_key(key).map(|id| id.0),
+                ),
+                &mut hasher,
+            );
+        }
+        let summary = (
+            self.stored(),
+            self.used_bytes(),
+            self.next_deadline(),
+            self.sessions.digest(),
+            self.history.end(),
+        );
+        hasher.update(format!("{summary:?}").as_bytes());
+        hasher.finalize()
+    }
 }
 
 impl UndoLog {

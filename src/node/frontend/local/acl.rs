@@ -46,7 +46,9 @@ impl Frontend {
             (_, Some(early)) => early.reply(),
             (Ok(change), None) => {
                 // The connection that sets the first password stays logged in.
-                client.login = Login::User(client.user().into());
+                if change.args().get(2) == Some(client.user().as_bytes()) {
+                    client.login = Login::User(client.user().into());
+                }
                 client.writing += 1;
                 backend.clients.note_write(origin);
                 return self.gateway.push_write(now, origin, change.command, change.args());

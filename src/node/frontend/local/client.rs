@@ -97,7 +97,9 @@ pub(super) fn client_info(backend: &Backend, now: Instant, id: ClientId) -> Repl
 
 /// Redis's kind of a client.
 fn kind_of(backend: &Backend, id: ClientId) -> ClientKind {
-    match backend.subscriptions.subscribers().count(id) {
+    match backend.subscriptions.subscribers().count(id)
+        + backend.subscriptions.audience(true).count(id)
+    {
         0 => ClientKind::Normal,
         _ => ClientKind::PubSub,
     }
@@ -116,6 +118,7 @@ pub(in crate::node::frontend) fn client_line(
     let listeners = &backend.subscriptions;
     let (channels, patterns) = listeners.subscribers().counts(id);
     let (database, user) = (client.database, client.user().replace(' ', "-"));
+    let shards = listeners.audience(true).count(id);
     let mut flags = String::new();
     let letters = [
         ('O', listeners.monitors().has(id)),
@@ -132,7 +135,7 @@ pub(in crate::node::frontend) fn client_line(
     }
     format!(
         "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={database} \
-             sub={channels} psub={patterns} ssub=0 multi={multi} cmd={} user={user} redir={} \
+             sub={channels} psub={patterns} ssub={shards} multi={multi} cmd={} user={user} redir={} \
              resp={} lib-name={} lib-ver={}\n",
         client.info.id,
         client.info.address,

@@ -70,12 +70,12 @@ impl Frontend {
                 introspection::get_keys(args).unwrap_or_else(|error| error.reply())
             }
             C::ConfigGet => config_get(backend, args),
-            C::Info => info::render(&backend.metrics(now, self.holding.len()), args),
-            C::Role => info::role(&backend.metrics(now, self.holding.len())),
+            C::Info => info::render(&backend.metrics(now, self.blocked_count()), args),
+            C::Role => info::role(&backend.metrics(now, self.blocked_count())),
             C::RaftInfo => Reply::Text(Bytes::from(info::raft_section(
-                &backend.metrics(now, self.holding.len()),
+                &backend.metrics(now, self.blocked_count()),
             ))),
-            C::RaftNodes => info::nodes(&backend.metrics(now, self.holding.len())),
+            C::RaftNodes => info::nodes(&backend.metrics(now, self.blocked_count())),
             C::RaftHealth => self.raft_health(backend, now),
             C::RaftAdmin => unreachable!("the pipeline hands it to the leader"),
             C::RaftSnapshot => backend.snapshots.raft_snapshot(),
@@ -98,7 +98,7 @@ impl Frontend {
                 &backend.replica,
                 &mut backend.clients,
                 id,
-                command,
+                (command, false),
                 args,
             ),
             C::ClientTracking | C::ClientCaching => {

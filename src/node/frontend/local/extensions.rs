@@ -24,6 +24,11 @@ impl Frontend {
         if let (Extension::Reload, Some(waiting)) = (extension, &mut self.reloads) {
             return waiting.push(origin);
         }
+        if let (Extension::Sharded(_), Some(client)) =
+            (extension, backend.clients.find(origin.client))
+        {
+            client.force_reply();
+        }
         let reply = self.extension_command(backend, now, origin.client, extension, args);
         backend.replica.store().work().add(reply.held_bytes());
         backend.clients.answer(origin, reply, effects);
@@ -39,8 +44,15 @@ impl Frontend {
     ) -> Reply {
         match extension {
             Extension::Report => report::render(
-                &backend.metrics(now, self.holding.len()),
+                &backend.metrics(now, self.blocked_count()),
                 args.get(2).unwrap_or_default(),
+            ),
+            Extension::Sharded(command) => backend.subscriptions.subscription_command(
+                &backend.replica,
+                &mut backend.clients,
+                id,
+                (command, true),
+                args,
             ),
             Extension::Acl => super::acl::inspect(backend, now, id, args),
             Extension::Reload | Extension::AclChange => CommandError::NotInMulti.reply(),

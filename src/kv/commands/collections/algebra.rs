@@ -1,0 +1,276 @@
+//! Unions, intersections and differences of sets and sorted sets.
+
+use super::syntax::{counted_keys, float};
+use super::{members, sorted_ranges, sorted_set};
+use crate::kv::commands::call::{
+    Call, Open, Outcome, SYNTAX, Words, at_least, grow, integer, operand, read,
+};
+use crate::kv::commands::{Access, Keys, Spec, Target, Visitor};
+use crate::kv::state::collection::Kind;
+use crate::kv::state::collection::Kind::{Set, SortedSet};
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+
+const SOURCES: Keys = Keys::all(1, &["RO", "access"]);
+
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
+    read("sunion", 196, -2, combine).of(Set).keys(SOURCES).doc(
+        "key [key ...]",
+        "Get the union of sets",
+        "A set.",
+    ),
+    grow("sunionstore", 197, -3, combine).of(Set).keys(SOURCES).targets(stored_sets).doc(
+        "destination key [key ...]",
+        "Store the union of sets",
+        "The number stored.",
+    ),
+    read("sinter", 198, -2, combine).of(Set).keys(SOURCES).doc(
+        "key [key ...]",
+        "Get the intersection of sets",
+        "A set.",
+    ),
+    grow("sinterstore", 199, -3, combine).of(Set).keys(SOURCES).targets(stored_sets).doc(
+        "destination key [key ...]",
+        "Store the intersection of sets",
+        "The number stored.",
+    ),
+    read("sdiff", 200, -2, combine).of(Set).keys(SOURCES).doc(
+        "key [key ...]",
+        "Get the difference of sets",
+        "A set.",
+    ),
+    grow("sdiffstore", 201, -3, combine).of(Set).keys(SOURCES).targets(stored_sets).doc(
+        "destination key [key ...]",
+        "Store the difference of sets",
+        "The number stored.",
+    ),
+    read("sintercard", 202, -3, combine)
+        .of(Set)
+        .keys(Keys::NONE)
+        .targets(counted_keys::<1, false>)
+        .doc("numkeys key [key ...] [LIMIT limit]", "Count the intersection of sets", "The count."),
+    read("zunion", 203, -3, combine)
+        .of(SortedSet)
+        .keys(Keys::NONE)
+        .targets(counted_keys::<1, false>)
+        .doc(
+            "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] \
+             [WITHSCORES]",
+            "Get the union of sorted sets",
+            "An array.",
+        ),
+    grow("zunionstore", 204, -4, combine).of(SortedSet).targets(stored_sorted_sets).doc(
+        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
+             SUM|MIN|MAX]",
+        "Store the union of sorted sets",
+        "The number stored.",
+    ),
+    read("zinter", 205, -3, combine)
+        .of(SortedSet)
+        .keys(Keys::NONE)
+        .targets(counted_keys::<1, false>)
+        .doc(
+            "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] \
+             [WITHSCORES]",
+            "Get the intersection of sorted sets",
+            "An array.",
+        ),
+    grow("zinterstore", 206, -4, combine).of(SortedSet).targets(stored_sorted_sets).doc(
+        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
+             SUM|MIN|MAX]",
+        "Store the intersection of sorted sets",
+        "The number stored.",
+    ),
+    read("zdiff", 207, -3, combine)
+        .of(SortedSet)
+        .keys(Keys::NONE)
+        .targets(counted_keys::<1, false>)
+        .doc(
+            "numkeys key [key ...] [WITHSCORES]",
+            "Get the difference of sorted sets",
+            "An array.",
+        ),
+    grow("zdiffstore", 208, -4, combine).of(SortedSet).targets(stored_sorted_sets).doc(
+        "destination numkeys key [key ...]",
+        "Store the difference of sorted sets",
+        "The number stored.",
+    ),
+    read("zintercard", 209, -3, combine)
+        .of(SortedSet)
+        .keys(Keys::NONE)
+        .targets(counted_keys::<1, false>)
+        .doc(
+            "numkeys key [key ...] [LIMIT limit]",
+            "Count the intersection of sorted sets",
+            "The count.",
+        ),
+];
+
+fn stored_sets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
+    for (at, key) in args.iter().enumerate().skip(1) {
+        visit(Target::Key(key), if at == 1 { Access::Write } else { Access::Read });
+    }
+}
+
+fn stored_sorted_sets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
+    visit(Target::Key(args.get(1).unwrap_or_default()), Access::Write);
+    counted_keys::<2, false>(args, visit);
+}
+
+fn number(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+struct Source<'a> {
+    set: Open<'a>,
+    weight: f64,
+}
+
+impl Source<'_> {
+    fn weigh(&self, value: &[u8]) -> f64 {
+        self.weight * if value.is_empty() { 1.0 } else { sorted_set::decode(value) }
+    }
+}
+
+struct Plan<'a> {
+    sources: Vec<Source<'a>>,
+    aggregate: fn(f64, f64) -> f64,
+    with_scores: bool,
+    limit: usize,
+}
+
+impl<'a> Plan<'a> {
+    fn keys(name: &str, args: Words<'a>) -> Outcome<(Words<'a>, Words<'a>)> {
+        if name == "sintercard" {
+            let count = at_least(args[0], 1, "ERR numkeys should be greater than 0")?;
+            return Ok(args[1..]
+                .split_at_checked(count)
+                .ok_or("ERR Number of keys can't be greater than number of args")?);
+        }
+        if name.starts_with('s') {
+            return Ok((args, &[]));
+        }
+        match integer(args[0])? {
+            ..1 => Err(format!("ERR at least 1 input key is needed for '{name}' command").into()),
+            count => args[1..].split_at_checked(count as usize).ok_or(SYNTAX),
+        }
+    }
+
+    fn parse(call: &Call<'_, '_>, args: Words<'a>, kind: Kind) -> Outcome<Plan<'a>> {
+        const SUM: fn(f64, f64) -> f64 = |left, right| number(left + right);
+        let (keys, mut rest) = Plan::keys(call.name, args)?;
+        let open = |key: &&'a [u8]| {
+            call.open(key, kind)
+                .or_else(|_| call.open(key, Set))
+                .map(|set| Source { set, weight: 1.0 })
+        };
+        let mut plan = Plan {
+            sources: keys.iter().map(open).collect::<Outcome<_>>()?,
+            aggregate: SUM,
+            with_scores: false,
+            limit: 0,
+        };
+        let counts = call.name.ends_with("card");
+        let is_weighted = !counts && !call.name.contains("diff");
+        while let Some(option) = rest.split_off_first() {
+            match &option.to_ascii_lowercase()[..] {
+                b"weights" if is_weighted && rest.len() >= keys.len() => {
+                    for source in &mut plan.sources {
+                        source.weight =
+                            float(operand(&mut rest)?).ok_or("ERR weight value is not a float")?;
+                    }
+                }
+                b"aggregate" if is_weighted => {
+                    plan.aggregate = match &operand(&mut rest)?.to_ascii_lowercase()[..] {
+                        b"sum" => SUM,
+                        b"min" => f64::min,
+                        b"max" => f64::max,
+                        _ => return Err(SYNTAX),
+                    }
+                }
+                b"withscores" if !counts && !call.name.ends_with("store") => {
+                    plan.with_scores = true
+                }
+                b"limit" if counts => {
+                    plan.limit = at_least(operand(&mut rest)?, 0, "ERR LIMIT can't be negative")?
+                }
+                _ => return Err(SYNTAX),
+            }
+        }
+        if !call.name.contains("diff") {
+            plan.sources.sort_by_key(|source| members::count(&source.set));
+        }
+        Ok(plan)
+    }
+
+    /// The member at `rank` of a source with its final score, unless it is not in the result or an
+    /// earlier source of a union has contributed it.
+    fn evaluate(&self, call: &Call<'_, '_>, source: usize, rank: usize) -> Option<(Vec<u8>, f64)> {
+        let (key, value) = self.sources[source].set.at(call.store(), rank);
+        let own = number(self.sources[source].weigh(value));
+        let score_in =
+            |other: &Source<'_>| other.set.get(call.store(), key).map(|value| other.weigh(value));
+        let mut later = self.sources[source + 1..].iter().map(score_in);
+        let score = match &call.name[1..5] {
+            "inte" => later.try_fold(own, |sum, score| Some((self.aggregate)(sum, score?)))?,
+            "diff" => later.all(|score| score.is_none()).then_some(own)?,
+            _ if self.sources[..source].iter().any(|earlier| score_in(earlier).is_some()) => {
+                return None;
+            }
+            _ => later.flatten().map(number).fold(own, self.aggregate),
+        };
+        Some((key.to_vec(), score))
+    }
+}
+
+fn combine(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let kind = if call.name.starts_with('z') { SortedSet } else { Set };
+    let (stores, counts) = (call.name.ends_with("store"), call.name.ends_with("card"));
+    let plan = Plan::parse(call, &args[usize::from(stores)..], kind)?;
+    let mut starts = vec![0];
+    for source in &plan.sources[..if call.name.contains("union") { plan.sources.len() } else { 1 }]
+    {
+        starts.push(starts[starts.len() - 1] + members::count(&source.set));
+    }
+    let (mut target, inputs) = (call.create(args[0], kind), starts[starts.len() - 1]);
+    // The steps after the inputs output a sorted result.
+    let count = call.steps(&mut target, 0..usize::MAX, |call, target, step| {
+        if step >= inputs {
+            let next = call.job.sorted.pop_first();
+            call.stop_if(next.is_none());
+            next.inspect(|key| {
+                sorted_ranges::output(&mut call.job.out, sorted_set::split(key), plan.with_scores)
+            });
+            return Ok(call.job.out.check_size()?);
+        }
+        let source = starts.partition_point(|start| *start <= step) - 1;
+        let Some((key, score)) = plan.evaluate(call, source, step - starts[source]) else {
+            return Ok(());
+        };
+        let member = members::name(&key);
+        call.job.total += 1;
+        match (kind, stores) {
+            _ if counts => call.stop_if(call.job.total == plan.limit),
+            (Set, true) => _ = target.put(call.store_mut(), &key, b""),
+            (Set, false) => call.job.out.bulk(member),
+            (_, true) => sorted_set::put(call.store_mut(), target, member, None, score),
+            (_, false) => {
+                _ = call
+                    .job
+                    .sorted
+                    .insert(sorted_set::ordered_key(sorted_set::ordinal(score), member))
+            }
+        }
+        Ok(call.job.out.check_size()?)
+    })?;
+    if stores {
+        call.save(&target, call.name);
+    }
+    Ok(if stores || counts {
+        Reply::count(count)
+    } else if kind == Set {
+        call.job.out.set()
+    } else {
+        call.job.out.array()
+    })
+}

@@ -1,0 +1,46 @@
+//! What a blocking command waits for.
+
+use super::stream::reading::Request;
+use super::{members, peek, syntax};
+use crate::kv::commands::{self, Command};
+use crate::kv::state::collection::{Collection, Kind};
+use crate::kv::state::store::Store;
+use crate::proto::args::Args;
+use crate::proto::integer::parse_integer;
+
+/// The keys and the timeout in milliseconds, where 0 means none. `None` if the command does not
+/// wait, which includes invalid ones.
+pub fn awaited(command: &Command, args: Args<'_>) -> Option<(Vec<Vec<u8>>, u64)> {
+    let words: Vec<_> = args.iter().skip(1).collect();
+    let (last, others) = words.split_last()?;
+    let (keys, timeout) = match command.name {
+        "xread" | "xreadgroup" => Request::parse(command.name, &words)
+            .map(|request| (request.keys, request.block_ms))
+            .ok()?,
+        "blmpop" | "bzmpop" => (
+            words[2..].get(..parse_integer(words[1])? as usize)?,
+            syntax::timeout_ms(words[0]).ok(),
+        ),
+        "blmove" | "brpoplpush" => (&words[..1], syntax::timeout_ms(last).ok()),
+        _ => (others, syntax::timeout_ms(last).ok()),
+    };
+    Some((keys.iter().map(|key| key.to_vec()).collect(), timeout?))
+}
+
+/// How many clients that wait with this command `key` could serve now.
+pub fn available(store: &Store, key: &[u8], command: &Command, args: Args<'_>) -> usize {
+    let kind = commands::spec_by_code(command.code)
+        .and_then(|spec| spec.kind)
+        .expect("it belongs to a type");
+    let tree = peek(store, key).filter(|tree| tree.kind == kind).unwrap_or(Collection::new(kind));
+    if kind != Kind::Stream {
+        return members::count(&tree);
+    }
+    let words: Vec<_> = args.iter().skip(1).collect();
+    let request = Request::parse(command.name, &words).unwrap_or_default();
+    (0..request.keys.len())
+        .filter(|at| request.keys[*at] == key)
+        .map(|at| request.available(store, at, &tree))
+        .max()
+        .unwrap_or(0)
+}

@@ -1,0 +1,100 @@
+//! Hashes, lists, sets, sorted sets and streams, and what commands on any key need to know of them.
+
+pub(in crate::kv) mod algebra;
+pub(crate) mod blocking;
+pub(in crate::kv) mod hash;
+pub(in crate::kv) mod list;
+mod members;
+pub(in crate::kv) mod set;
+pub(in crate::kv) mod sort;
+pub(in crate::kv) mod sorted_ranges;
+pub(in crate::kv) mod sorted_set;
+pub(in crate::kv) mod stream;
+pub(in crate::kv) mod syntax;
+
+use crate::kv::commands::call::{Call, Outcome, Words};
+use crate::kv::commands::output::format_double;
+use crate::kv::state::collection::{Collection, Kind};
+use crate::kv::state::store::Store;
+use crate::proto::reply::Reply;
+
+const PREVIEW_ROWS: usize = 100;
+const PREVIEW_BYTES: usize = 64 * 1024;
+
+fn peek(store: &Store, key: &[u8]) -> Option<Collection> {
+    store.root(key).map(Collection::decode)
+}
+
+/// The ranks of the entries that are the collection's elements, in their order.
+fn elements(store: &Store, tree: &Collection) -> std::ops::Range<usize> {
+    match tree.kind {
+        Kind::SortedSet => tree.count() / 2..tree.count(),
+        Kind::Stream => stream::layout::entries(store, tree, 0, u128::MAX),
+        _ => 0..tree.count(),
+    }
+}
+
+fn length(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
+    Ok(Reply::count(elements(call.store(), &*call.open(args[0], kind)?).len()))
+}
+
+/// The type of an existing key.
+pub(in crate::kv) fn type_name(store: &Store, key: &[u8]) -> &'static str {
+    store.root(key).map_or("string", |root| Kind::of_root(root).name())
+}
+
+/// The closest Redis encoding.
+pub(in crate::kv) fn encoding(store: &Store, key: &[u8]) -> Option<&'static str> {
+    let tree = peek(store, key)?;
+    Some(match tree.kind {
+        Kind::Stream => "stream",
+        _ if elements(store, &tree).len() <= 128 => "listpack",
+        Kind::List => "quicklist",
+        Kind::SortedSet => "skiplist",
+        Kind::Hash | Kind::Set => "hashtable",
+    })
+}
+
+/// Extrapolated from a sample of the entries.
+pub(in crate::kv) fn estimated_bytes(store: &Store, key: &[u8]) -> usize {
+    const SAMPLES: usize = 16;
+    let Some(tree) = peek(store, key) else { return 0 };
+    let samples = (0..SAMPLES).map(|sample| tree.at(store, sample * tree.count() / SAMPLES));
+    samples.map(|(key, value)| 2 + key.len() + value.len()).sum::<usize>() * tree.count() / SAMPLES
+}
+
+/// A collection's type, length and first elements.
+pub(crate) fn preview(
+    store: &Store,
+    key: &[u8],
+    with_rows: bool,
+) -> Option<(&'static str, usize, Reply)> {
+    let (tree, mut bytes) = (peek(store, key)?, 0);
+    let ranks = elements(store, &tree);
+    let rows =
+        tree.iter(store, ranks.clone(), false).take(PREVIEW_ROWS).take_while(|(key, value)| {
+            let has_room = bytes < PREVIEW_BYTES;
+            bytes += key.len() + value.len();
+            has_room
+        });
+    let rows = rows.map(|(key, value)| {
+        Reply::Array(match tree.kind {
+            Kind::Hash => vec![Reply::bulk(members::name(key)), Reply::bulk(value)],
+            Kind::List => vec![Reply::bulk(value)],
+            Kind::Set => vec![Reply::bulk(members::name(key))],
+            Kind::SortedSet => {
+                let (member, score) = sorted_set::split(key);
+                vec![Reply::bulk(member), Reply::Bulk(format_double(score).into())]
+            }
+            Kind::Stream => [stream::layout::show(stream::layout::id_of(key))]
+                .into_iter()
+                .chain(stream::layout::fields(value))
+                .collect(),
+        })
+    });
+    Some((
+        tree.kind.name(),
+        ranks.len(),
+        if with_rows { Reply::Array(rows.collect()) } else { Reply::Nil },
+    ))
+}

@@ -1,0 +1,174 @@
+//! `SORT`.
+
+use super::{elements, members, peek, sorted_set, syntax};
+use crate::kv::commands::call::{Call, Outcome, SYNTAX, Words, ensure, grow, integer, is, read};
+use crate::kv::commands::{Access, Flags, Spec, Target, Visitor};
+use crate::kv::error::CommandError;
+use crate::kv::state::collection::Kind;
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
+    grow("sort", 210, -2, sort)
+        .of(Kind::List)
+        .with(Flags::CATEGORY_DANGEROUS)
+        .targets(targets)
+        .doc(
+            "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] \
+             [STORE destination]",
+            "Sort a list, set or sorted set",
+            "An array, or the number stored.",
+        ),
+    read("sort_ro", 211, -2, sort)
+        .of(Kind::List)
+        .with(Flags::CATEGORY_DANGEROUS)
+        .targets(targets)
+        .doc(
+            "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA]",
+            "SORT without STORE",
+            "An array.",
+        ),
+];
+
+#[derive(Default)]
+struct Options<'a> {
+    by: Option<&'a [u8]>,
+    gets: Vec<&'a [u8]>,
+    limit: Option<[i64; 2]>,
+    is_descending: bool,
+    is_alpha: bool,
+    destination: Option<&'a [u8]>,
+}
+
+fn parse<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> Outcome<Options<'a>> {
+    let mut options = Options::default();
+    while let Some(option) = words.next() {
+        let mut operand = || words.next().ok_or(SYNTAX);
+        match &option.to_ascii_lowercase()[..] {
+            b"asc" | b"desc" => options.is_descending = is(option, "desc"),
+            b"alpha" => options.is_alpha = true,
+            b"limit" => options.limit = Some([integer(operand()?)?, integer(operand()?)?]),
+            b"by" => options.by = Some(operand()?),
+            b"get" => options.gets.push(operand()?),
+            b"store" => options.destination = Some(operand()?),
+            _ => return Err(SYNTAX),
+        }
+    }
+    ensure(
+        options.destination.is_none_or(|key| key.len() <= limits::KEY_BYTES),
+        CommandError::KeyTooLong,
+    )?;
+    Ok(options)
+}
+
+fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
+    visit(Target::Key(args.get(1).unwrap_or_default()), Access::Read);
+    let options = parse(args.iter().skip(2)).unwrap_or_default();
+    options.destination.inspect(|key| visit(Target::Key(key), Access::Write));
+    for pattern in options.by.iter().chain(&options.gets) {
+        pattern
+            .iter()
+            .position(|byte| *byte == b'*')
+            .inspect(|star| visit(Target::Prefix(&pattern[..*star]), Access::Read));
+    }
+}
+
+/// `#`, `prefix*suffix` or `prefix*suffix->field`.
+fn look_up(store: &Store, pattern: &[u8], element: &[u8]) -> Option<Vec<u8>> {
+    if pattern == b"#" {
+        return Some(element.to_vec());
+    }
+    let (prefix, rest) = pattern.split_at(pattern.iter().position(|byte| *byte == b'*')?);
+    let arrow = rest.windows(3).position(|window| window.starts_with(b"->"));
+    let key = [prefix, element, &rest[1..arrow.unwrap_or(rest.len())]].concat();
+    match (arrow, peek(store, &key)) {
+        (None, None) => store.get(&key).map(|item| item.value.to_vec()),
+        (Some(at), Some(hash)) if hash.kind == Kind::Hash => {
+            hash.get(store, &members::key(&rest[at + 2..])).map(Vec::from)
+        }
+        _ => None,
+    }
+}
+
+/// Bytes that sort as the element must, followed by its rank.
+fn sort_key(store: &Store, options: &Options<'_>, element: &[u8], rank: usize) -> Outcome<Vec<u8>> {
+    let text = |bytes: &[u8]| {
+        [&bytes.split(|byte| *byte == 0).collect::<Vec<_>>().join(&[0, 1][..])[..], &[0, 0]]
+            .concat()
+    };
+    let weight = look_up(store, options.by.unwrap_or(b"#"), element).unwrap_or_default();
+    let order = match options.by {
+        Some(pattern) if !pattern.contains(&b'*') => Vec::new(),
+        _ if options.is_alpha => text(&weight),
+        _ => {
+            let score = if weight.is_empty() { Some(0.0) } else { syntax::float(&weight) };
+            sorted_set::ordered_key(
+                sorted_set::ordinal(
+                    score.ok_or("ERR One or more scores can't be converted into double")?,
+                ),
+                &text(element),
+            )
+        }
+    };
+    Ok([&order[..], &(rank as u64).to_be_bytes()].concat())
+}
+
+fn sort(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let options = parse(args[1..].iter().copied())?;
+    ensure(options.destination.is_none() || call.name == "sort", SYNTAX)?;
+    let source = call
+        .open(args[0], Kind::List)
+        .or_else(|_| call.open(args[0], Kind::Set))
+        .or_else(|_| call.open(args[0], Kind::SortedSet))?;
+    let element = |store: &Store, rank| {
+        match (source.kind, source.at(store, rank)) {
+            (Kind::List, (_, value)) => value,
+            (Kind::Set, (key, _)) => members::name(key),
+            (_, (key, _)) => sorted_set::split(key).0,
+        }
+        .to_vec()
+    };
+    let (ranks, [offset, count]) =
+        (elements(call.store(), &source), options.limit.unwrap_or([0, -1]));
+    let wanted = offset.max(0) as usize..(offset.max(0) as usize).saturating_add(count as usize);
+    let mut target = call.create(options.destination.unwrap_or_default(), Kind::List);
+    // One step per element sorts it, and a second one outputs it.
+    call.steps(&mut target, ranks.start..ranks.end + ranks.len(), |call, target, step| {
+        if step < ranks.end {
+            let key = sort_key(call.store(), &options, &element(call.store(), step), step)?;
+            call.job.sorted.insert(key);
+            return Ok(());
+        }
+        let key = if options.is_descending {
+            call.job.sorted.pop_last()
+        } else {
+            call.job.sorted.pop_first()
+        };
+        let Some(rank) = key
+            .and_then(|key| key.last_chunk().copied())
+            .filter(|_| wanted.contains(&(step - ranks.end)))
+        else {
+            return Ok(());
+        };
+        let element = element(call.store(), u64::from_be_bytes(rank) as usize);
+        for pattern in
+            options.gets.iter().copied().chain(options.gets.is_empty().then_some(&b"#"[..]))
+        {
+            match (look_up(call.store(), pattern, &element), target.count()) {
+                (value, end) if options.destination.is_some() => {
+                    target.insert_at(call.store_mut(), end, (b"", &value.unwrap_or_default()))
+                }
+                (value, _) => call.job.out.push(&value.as_deref().map_or(Reply::Nil, Reply::bulk)),
+            }
+            call.job.out.check_size()?;
+        }
+        Ok(())
+    })?;
+    if options.destination.is_none() {
+        return Ok(call.job.out.array());
+    }
+    call.save(&target, "sortstore");
+    Ok(Reply::count(target.count()))
+}

@@ -1,0 +1,243 @@
+//! Ranges of a sorted set, by rank, score or member.
+
+use std::ops::Range;
+
+use super::members;
+use super::sorted_set::{self, ordered_key, ordinal, split};
+use super::syntax::{self, BLIND};
+use crate::kv::commands::call::{
+    Call, Open, Outcome, SYNTAX, Words, ensure, grow, integer, operand, read, write,
+};
+use crate::kv::commands::output::Output;
+use crate::kv::commands::{Flags, Keys, Spec};
+use crate::kv::state::collection::Collection;
+use crate::kv::state::collection::Kind::SortedSet;
+use crate::kv::state::store::Store;
+use crate::proto::reply::Reply;
+
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
+    read("zrange", 184, -4, range).of(SortedSet).doc(
+        "key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
+        "Get a range of members",
+        "An array.",
+    ),
+    read("zrevrange", 185, -4, range).of(SortedSet).doc(
+        "key start stop [WITHSCORES]",
+        "Get members by descending rank",
+        "An array.",
+    ),
+    read("zrangebyscore", 186, -4, range).of(SortedSet).doc(
+        "key min max [WITHSCORES] [LIMIT offset count]",
+        "Get members by score",
+        "An array.",
+    ),
+    read("zrevrangebyscore", 187, -4, range).of(SortedSet).doc(
+        "key max min [WITHSCORES] [LIMIT offset count]",
+        "Get members by descending score",
+        "An array.",
+    ),
+    read("zrangebylex", 188, -4, range).of(SortedSet).doc(
+        "key min max [LIMIT offset count]",
+        "Get members by name",
+        "An array.",
+    ),
+    read("zrevrangebylex", 189, -4, range).of(SortedSet).doc(
+        "key max min [LIMIT offset count]",
+        "Get members by descending name",
+        "An array.",
+    ),
+    grow("zrangestore", 190, -5, store_range)
+        .of(SortedSet)
+        .keys(Keys::two(&["OW", "update"], &["RO", "access"]))
+        .doc(
+            "destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]",
+            "Store a range of members",
+            "The number stored.",
+        ),
+    read("zcount", 191, 4, count).of(SortedSet).with(Flags::FAST).doc(
+        "key min max",
+        "Count members by score",
+        "The count.",
+    ),
+    read("zlexcount", 192, 4, count).of(SortedSet).with(Flags::FAST).doc(
+        "key min max",
+        "Count members by name",
+        "The count.",
+    ),
+    write("zremrangebyrank", 193, 4, remove).of(SortedSet).keys(BLIND).doc(
+        "key start stop",
+        "Remove members by rank",
+        "The number removed.",
+    ),
+    write("zremrangebyscore", 194, 4, remove).of(SortedSet).keys(BLIND).doc(
+        "key min max",
+        "Remove members by score",
+        "The number removed.",
+    ),
+    write("zremrangebylex", 195, 4, remove).of(SortedSet).keys(BLIND).doc(
+        "key min max",
+        "Remove members by name",
+        "The number removed.",
+    ),
+];
+
+#[derive(Clone, Copy, PartialEq)]
+enum By {
+    Rank,
+    Score,
+    Name,
+}
+
+struct Query {
+    by: By,
+    is_reverse: bool,
+    with_scores: bool,
+    limit: [i64; 2],
+}
+
+impl Query {
+    /// The older commands have their options in their names.
+    fn parse(name: &str, mut rest: Words<'_>) -> Outcome<Query> {
+        const LIMIT_BY_RANK: &str = "ERR syntax error, LIMIT is only supported in combination \
+                                     with either BYSCORE or BYLEX";
+        let by = if name.contains("lex") {
+            By::Name
+        } else if name.ends_with("score") || name == "zcount" {
+            By::Score
+        } else {
+            By::Rank
+        };
+        let mut query =
+            Query { by, is_reverse: name.starts_with("zrev"), with_scores: false, limit: [0, -1] };
+        let is_general = matches!(name, "zrange" | "zrangestore");
+        while let Some(option) = rest.split_off_first() {
+            match &option.to_ascii_lowercase()[..] {
+                b"withscores" if name != "zrangestore" => query.with_scores = true,
+                b"limit" if rest.len() >= 2 => {
+                    query.limit = [integer(operand(&mut rest)?)?, integer(operand(&mut rest)?)?]
+                }
+                b"rev" if is_general && !query.is_reverse => query.is_reverse = true,
+                b"byscore" if is_general && query.by == By::Rank => query.by = By::Score,
+                b"bylex" if is_general && query.by == By::Rank => query.by = By::Name,
+                _ => return Err(SYNTAX),
+            }
+        }
+        ensure(query.by != By::Rank || query.limit[1] == -1, LIMIT_BY_RANK)?;
+        ensure(
+            query.by != By::Name || !query.with_scores,
+            "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
+        )?;
+        Ok(query)
+    }
+
+    /// The entry at which a bound cuts the set.
+    fn cut(&self, store: &Store, set: &Collection, bound: &[u8], is_upper: bool) -> Outcome<usize> {
+        let is_after = bound.starts_with(b"(") != is_upper;
+        let key = match (self.by, bound) {
+            (By::Score, [b'(', score @ ..] | score) => {
+                let score = if score.is_empty() {
+                    Some(0.0)
+                } else {
+                    String::from_utf8_lossy(score)
+                        .parse()
+                        .ok()
+                        .filter(|score: &f64| !score.is_nan())
+                };
+                ordered_key(
+                    ordinal(score.ok_or("ERR min or max is not a float")?) + u64::from(is_after),
+                    b"",
+                )
+            }
+            (_, b"-") => return Ok(members::count(set)),
+            (_, b"+") => return Ok(set.count()),
+            (_, [b'(' | b'[', ..]) if set.count() == 0 => return Ok(0),
+            // Ranges by name are defined only if all scores are equal.
+            (_, [b'(' | b'[', name @ ..]) => {
+                [&set.at(store, members::count(set)).0[..9], name, &[0][..usize::from(is_after)]]
+                    .concat()
+            }
+            _ => return Err("ERR min or max not valid string range item".into()),
+        };
+        Ok(set.seek(store, &key).0)
+    }
+
+    fn entries(
+        &self,
+        store: &Store,
+        set: &Collection,
+        [from, to]: [&[u8]; 2],
+    ) -> Outcome<Range<usize>> {
+        let (all, taken) = if self.by == By::Rank {
+            (
+                members::count(set)..set.count(),
+                syntax::ranks([integer(from)?, integer(to)?], members::count(set)),
+            )
+        } else {
+            let (min, max) = if self.is_reverse { (to, from) } else { (from, to) };
+            let start = self.cut(store, set, min, false)?;
+            let all = start..self.cut(store, set, max, true)?.max(start);
+            let [offset, count] = self
+                .limit
+                .map(|number| usize::try_from(number).unwrap_or(usize::MAX).min(all.len()));
+            (all.clone(), offset..all.len().min(offset + count))
+        };
+        Ok(if self.is_reverse {
+            all.end - taken.end..all.end - taken.start
+        } else {
+            all.start + taken.start..all.start + taken.end
+        })
+    }
+}
+
+fn select<'a>(call: &Call<'_, '_>, args: Words<'a>) -> Outcome<(Open<'a>, Range<usize>, Query)> {
+    let (query, set) = (Query::parse(call.name, &args[3..])?, call.open(args[0], SortedSet));
+    // An invalid bound is reported before a wrong type.
+    let entries = query.entries(
+        call.store(),
+        set.as_deref().unwrap_or(&Collection::new(SortedSet)),
+        [args[1], args[2]],
+    )?;
+    Ok((set?, entries, query))
+}
+
+pub(super) fn output(out: &mut Output, (member, score): (&[u8], f64), with_score: bool) {
+    if with_score { out.pair(member, &out.double(score), out.is_resp3) } else { out.bulk(member) }
+}
+
+fn range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (set, entries, query) = select(call, args)?;
+    call.emit(&set, entries, query.is_reverse, |job, _, (key, _)| {
+        output(&mut job.out, split(key), query.with_scores)
+    })?;
+    Ok(call.job.out.array())
+}
+
+fn count(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    Ok(Reply::count(select(call, args)?.1.len()))
+}
+
+fn store_range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (source, entries, _) = select(call, &args[1..])?;
+    let mut target = call.create(args[0], SortedSet);
+    call.steps(&mut target, entries, |call, target, rank| {
+        let key = source.at(call.store(), rank).0.to_vec();
+        sorted_set::put(call.store_mut(), target, split(&key).0, None, split(&key).1);
+        Ok(())
+    })?;
+    call.save(&target, "zrangestore");
+    Ok(Reply::count(members::count(&target)))
+}
+
+fn remove(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (mut set, entries, _) = select(call, args)?;
+    let size = members::count(&set);
+    let removed =
+        call.steps(&mut set, entries.start - size..entries.end - size, |call, set, _| {
+            let rank = call.job.first;
+            sorted_set::take(call.store_mut(), set, rank);
+            call.job.total += 1;
+            Ok(())
+        })?;
+    call.save(&set, call.name);
+    Ok(Reply::count(removed))
+}

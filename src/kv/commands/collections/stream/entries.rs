@@ -1,0 +1,211 @@
+//! Adding, reading and removing the entries of a stream.
+
+use super::layout::{self, Extent, Id, Meta, entry_key, parse_bound, parse_id, show, show_entry};
+use crate::kv::commands::call::{Call, Open, Outcome, SYNTAX, Words, ensure, integer, is, operand};
+use crate::kv::error::CommandError;
+use crate::kv::state::collection::Kind::Stream;
+use crate::proto::reply::Reply;
+
+/// How many entries a trim with `~` removes at most, unless it has a LIMIT.
+const APPROXIMATE_LIMIT: usize = 10_000;
+
+#[derive(Clone, Copy)]
+enum Keep {
+    Newest(usize),
+    From(Id),
+}
+
+#[derive(Default)]
+struct Options {
+    keep: Option<Keep>,
+    limit: Option<usize>,
+    must_exist: bool,
+}
+
+impl Options {
+    /// Leaves `rest` at the first word that is no option.
+    fn parse(rest: &mut Words<'_>) -> Outcome<Options> {
+        const BOTH: &str =
+            "ERR syntax error, MAXLEN and MINID options at the same time are not compatible";
+        const NO_STRATEGY: &str =
+            "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy";
+        let (mut options, mut is_approximate) = (Options::default(), false);
+        while let [option, tail @ ..] = *rest
+            && !tail.is_empty()
+            && ["maxlen", "minid", "limit", "nomkstream"].iter().any(|name| is(option, name))
+        {
+            *rest = tail;
+            if is(option, "nomkstream") {
+                options.must_exist = true;
+            } else if is(option, "limit") {
+                options.limit = Some(
+                    usize::try_from(integer(operand(rest)?)?)
+                        .or(Err("ERR The LIMIT argument must be >= 0."))?,
+                );
+            } else {
+                ensure(options.keep.is_none(), BOTH)?;
+                is_approximate = matches!(tail, [b"~" | b"=", _, ..]) && operand(rest)? == b"~";
+                options.keep = Some(match is(option, "minid") {
+                    true => Keep::From(parse_id(operand(rest)?, 0)?),
+                    false => Keep::Newest(
+                        usize::try_from(integer(operand(rest)?)?)
+                            .or(Err("ERR The MAXLEN argument must be >= 0."))?,
+                    ),
+                });
+            }
+        }
+        ensure(options.limit.is_none() || options.keep.is_some(), NO_STRATEGY)?;
+        ensure(
+            options.limit.is_none() || is_approximate,
+            "ERR syntax error, LIMIT cannot be used without the special ~ option",
+        )?;
+        options.limit = options
+            .limit
+            .or(is_approximate.then_some(APPROXIMATE_LIMIT))
+            .filter(|limit| *limit > 0);
+        Ok(options)
+    }
+
+    fn trim(&self, call: &mut Call<'_, '_>, stream: &mut Open<'_>) -> Outcome<usize> {
+        let from = |first| layout::entries(call.store(), stream, first, Id::MAX).len();
+        let surplus = match self.keep {
+            None => 0,
+            Some(Keep::Newest(count)) => from(0).saturating_sub(count),
+            Some(Keep::From(id)) => from(0) - from(id),
+        };
+        let removed =
+            call.remove_runs(stream, 0..surplus.min(self.limit.unwrap_or(usize::MAX)), |_| {
+                (1, usize::MAX)
+            })?;
+        call.save(stream, "xtrim");
+        Ok(removed)
+    }
+}
+
+pub fn add(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let mut rest = &args[1..];
+    let options = Options::parse(&mut rest)?;
+    // The lowest and the highest acceptable ID.
+    let [low, high] = match rest.split_off_first().copied().unwrap_or(b"*") {
+        b"*" => [Id::from(call.unix_ms()) << 64, Id::MAX],
+        [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => [parse_id(ms, 0)?, parse_id(ms, u64::MAX)?],
+        id => [parse_id(id, 0)?; 2],
+    };
+    if rest.is_empty() || !rest.len().is_multiple_of(2) {
+        return Err(call.wrong_arity());
+    }
+    ensure(high > 0, "ERR The ID specified in XADD must be greater than 0-0")?;
+    let mut stream = call.open(args[0], Stream)?;
+    if options.must_exist && stream.count() == 0 {
+        return Ok(Reply::Nil);
+    }
+    let mut meta = Meta::of(call.store(), &stream);
+    if !call.job.is_resumed {
+        let next = meta
+            .last
+            .checked_add(1)
+            .ok_or("ERR The stream has exhausted the last possible ID, unable to add more items")?;
+        ensure(
+            next <= high,
+            "ERR The ID specified in XADD is equal or smaller than the target stream top item",
+        )?;
+        (meta.last, meta.added) = (next.max(low), meta.added.saturating_add(1));
+        meta.put(call.store_mut(), &mut stream);
+        stream.put(call.store_mut(), &entry_key(meta.last), &layout::pack(rest));
+        call.save(&stream, "xadd");
+        stream.is_changed = false;
+    }
+    options.trim(call, &mut stream)?;
+    Ok(show(meta.last))
+}
+
+pub fn trim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let mut rest = &args[1..];
+    let options = Options::parse(&mut rest)?;
+    ensure(rest.is_empty() && !options.must_exist, SYNTAX)?;
+    let mut stream = call.open(args[0], Stream)?;
+    options.trim(call, &mut stream).map(Reply::count)
+}
+
+pub fn check_ids(call: &Call<'_, '_>, words: Words<'_>) -> Outcome<()> {
+    if call.job.is_resumed {
+        Ok(())
+    } else {
+        words.iter().try_for_each(|word| parse_id(word, 0).map(drop))
+    }
+}
+
+pub fn delete(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let mut stream = call.open(args[0], Stream)?;
+    if stream.count() > 0 {
+        check_ids(call, &args[1..])?;
+    }
+    let deleted = call.change_each(&mut stream, &args[1..], |store, stream, word| {
+        let (id, meta) = (parse_id(word, 0).unwrap_or(0), Meta::of(store, stream));
+        let existed = stream.remove(store, &entry_key(id));
+        if existed {
+            Meta { max_deleted: meta.max_deleted.max(id), ..meta }.put(store, stream);
+        }
+        existed
+    })?;
+    call.save(&stream, "xdel");
+    Ok(Reply::count(deleted))
+}
+
+pub fn range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let is_reverse = call.name == "xrevrange";
+    let (start, end) = if is_reverse { (args[2], args[1]) } else { (args[1], args[2]) };
+    let (first, last) = (parse_bound(start, false)?, parse_bound(end, true)?);
+    let count = match args[3..] {
+        [] => usize::MAX,
+        [option, count] if is(option, "count") => integer(count)?.max(0) as usize,
+        _ => return Err(SYNTAX),
+    };
+    let stream = call.open(args[0], Stream)?;
+    if count == 0 && stream.count() > 0 {
+        return Ok(Reply::NilArray);
+    }
+    call.emit(
+        &stream,
+        layout::entries(call.store(), &stream, first, last),
+        is_reverse,
+        |job, _, entry| {
+            job.out.push(&show_entry(entry));
+            if job.out.count == count {
+                job.left = 0..0;
+            }
+        },
+    )?;
+    Ok(call.job.out.array())
+}
+
+pub fn set_id(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let smaller = |than| format!("ERR The ID specified in XSETID is smaller than {than}");
+    let (last, mut added, mut max_deleted, mut rest) = (parse_id(args[1], 0)?, None, 0, &args[2..]);
+    while let Some(option) = rest.split_off_first() {
+        match &option.to_ascii_lowercase()[..] {
+            b"entriesadded" => added = Some(integer(operand(&mut rest)?)?),
+            b"maxdeletedid" => max_deleted = parse_id(operand(&mut rest)?, 0)?,
+            _ => return Err(SYNTAX),
+        }
+        ensure(added.unwrap_or(0) >= 0, "ERR entries_added must be positive")?;
+        ensure(last >= max_deleted, smaller("the provided max_deleted_entry_id"))?;
+    }
+    let mut stream = call.open(args[0], Stream)?;
+    ensure(stream.count() > 0, CommandError::NoSuchKey)?;
+    let Extent { meta, length, .. } = Extent::of(call.store(), &stream);
+    ensure(last >= meta.max_deleted, smaller("current max_deleted_entry_id"))?;
+    ensure(
+        layout::entries_after(call.store(), &stream, last).is_empty(),
+        smaller("the target stream top item"),
+    )?;
+    ensure(
+        added.is_none_or(|added| added >= length),
+        "ERR The entries_added specified in XSETID is smaller than the target stream length",
+    )?;
+    let max_deleted = if max_deleted == 0 { meta.max_deleted } else { max_deleted };
+    Meta { last, max_deleted, added: added.unwrap_or(meta.added) }
+        .put(call.store_mut(), &mut stream);
+    call.save(&stream, "xsetid");
+    Ok(Reply::OK)
+}

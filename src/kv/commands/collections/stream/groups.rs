@@ -1,0 +1,83 @@
+//! `XGROUP`. The arguments start with the subcommand.
+
+use super::layout::{self, ALL, Group, Meta, open_group, parse_bound, parse_id};
+use crate::kv::commands::call::{Call, Open, Outcome, SYNTAX, Words, ensure, integer, operand};
+use crate::kv::state::collection::Collection;
+use crate::kv::state::collection::Kind::Stream;
+use crate::kv::state::store::Store;
+use crate::proto::reply::Reply;
+
+fn existing<'a>(call: &Call<'_, '_>, key: &'a [u8]) -> Outcome<Open<'a>> {
+    const NO_KEY: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for \
+        CREATE you may want to use the MKSTREAM option to create an empty stream automatically.";
+    Ok(Some(call.open(key, Stream)?).filter(|stream| stream.count() > 0).ok_or(NO_KEY)?)
+}
+
+/// `CREATE` and `SETID`.
+pub fn position(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (creates, mut makes_stream, mut entries_read, mut rest) =
+        (call.name == "xgroup|create", false, -1, &args[4..]);
+    while let Some(option) = rest.split_off_first() {
+        match &option.to_ascii_lowercase()[..] {
+            b"mkstream" if creates => makes_stream = true,
+            b"entriesread" => entries_read = integer(operand(&mut rest)?)?,
+            _ => return Err(SYNTAX),
+        }
+        ensure(entries_read >= -1, "ERR value for ENTRIESREAD must be positive or -1")?;
+    }
+    layout::check_name(args[2])?;
+    let mut stream =
+        if makes_stream { call.open(args[1], Stream)? } else { existing(call, args[1])? };
+    let exists = match open_group(call, args[1], args[2]) {
+        Err(missing) if !creates => return Err(missing),
+        found => found.is_ok(),
+    };
+    let meta = Meta::of(call.store(), &stream);
+    let last = match args[3] {
+        b"$" => meta.last,
+        b"-" | b"+" if !creates => parse_bound(args[3], false)?,
+        id => parse_id(id, 0)?,
+    };
+    ensure(!(creates && exists), "BUSYGROUP Consumer Group name already exists")?;
+    meta.put(call.store_mut(), &mut stream);
+    Group { name: args[2].to_vec(), last, entries_read: Some(entries_read) }
+        .put(call.store_mut(), &mut stream);
+    call.save(&stream, if creates { "xgroup-create" } else { "xgroup-setid" });
+    Ok(Reply::OK)
+}
+
+pub fn destroy(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let mut stream = existing(call, args[1])?;
+    let Some(group) = Group::find(call.store(), &stream, args[2]) else {
+        return Ok(Reply::Integer(0));
+    };
+    let contents = group.contents(call.store(), &stream, 3);
+    call.remove_runs(&mut stream, contents, |job| (job.first, usize::MAX))?;
+    stream.remove(call.store_mut(), &Group::key(args[2]));
+    call.save(&stream, "xgroup-destroy");
+    Ok(Reply::Integer(1))
+}
+
+pub fn create_consumer(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    layout::check_name(args[3])?;
+    let (mut stream, group) = existing(call, args[1]).and(open_group(call, args[1], args[2]))?;
+    let is_new = stream.get(call.store(), &group.consumer_key(args[3])).is_none()
+        && group.touch(call, &mut stream, args[3], false);
+    call.save(&stream, "xgroup-createconsumer");
+    Ok(Reply::Integer(is_new.into()))
+}
+
+pub fn delete_consumer(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (mut stream, group) = existing(call, args[1]).and(open_group(call, args[1], args[2]))?;
+    let pending =
+        |store: &Store, stream: &Collection| group.pending(store, stream, Some(args[3]), ALL);
+    let steps = pending(call.store(), &stream);
+    let count = call.steps(&mut stream, steps, |call, stream, _| {
+        let (id, _) = group.pending_at(call.store(), stream, pending(call.store(), stream).start);
+        call.job.total += usize::from(group.set_delivery(call.store_mut(), stream, id, None));
+        Ok(())
+    })?;
+    stream.remove(call.store_mut(), &group.consumer_key(args[3]));
+    call.save(&stream, "xgroup-delconsumer");
+    Ok(Reply::count(count))
+}

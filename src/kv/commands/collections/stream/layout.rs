@@ -1,0 +1,334 @@
+//! A stream as the entries of one collection. Names inside a key are prefixed with their length.
+//!
+//! | key | value |
+//! |---|---|
+//! | 0 | [`Meta`] |
+//! | 1, ID | fields and values |
+//! | 2, group | last delivered ID, entries read |
+//! | 3, group, 0, consumer | when it was last seen and last active |
+//! | 3, group, 1, ID | [`Delivery`] |
+//! | 3, group, 2, consumer, ID | nothing: the index of a consumer's pending entries |
+
+use std::ops::Range;
+
+use byteorder::{BigEndian, ByteOrder as _};
+
+use crate::kv::commands::call::{Call, Open, Outcome, Words, ensure};
+use crate::kv::state::collection::{Collection, Kind, Pair};
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::proto::reply::{Reply, escape_echo};
+use crate::proto::varint;
+
+/// Milliseconds in the upper half, and a sequence number in the lower.
+pub type Id = u128;
+
+/// A stream command's ID; `sequence` completes one that has only milliseconds.
+pub fn parse_id(word: &[u8], sequence: u64) -> Outcome<Id> {
+    let text = String::from_utf8_lossy(word);
+    let (ms, sequence) = text
+        .split_once('-')
+        .map_or((&*text, Ok(sequence)), |(ms, sequence)| (ms, sequence.parse()));
+    let (ms, sequence) = ms
+        .parse::<u64>()
+        .ok()
+        .zip(sequence.ok())
+        .ok_or("ERR Invalid stream ID specified as stream command argument")?;
+    Ok(Id::from(ms) << 64 | Id::from(sequence))
+}
+
+/// The inclusive form of a range's bound.
+pub fn parse_bound(word: &[u8], is_end: bool) -> Outcome<Id> {
+    match (word, is_end) {
+        (b"-", _) => Ok(0),
+        (b"+", _) => Ok(Id::MAX),
+        ([b'(', id @ ..], false) => {
+            Ok(parse_id(id, 0)?.checked_add(1).ok_or("ERR invalid start ID for the interval")?)
+        }
+        ([b'(', id @ ..], true) => Ok(parse_id(id, u64::MAX)?
+            .checked_sub(1)
+            .ok_or("ERR invalid end ID for the interval")?),
+        _ => parse_id(word, if is_end { u64::MAX } else { 0 }),
+    }
+}
+
+pub fn format_id(id: Id) -> String {
+    format!("{}-{}", id >> 64, id as u64)
+}
+
+pub fn show(id: Id) -> Reply {
+    Reply::Bulk(format_id(id).into())
+}
+
+pub fn id_of(key: &[u8]) -> Id {
+    BigEndian::read_u128(&key[key.len() - 16..])
+}
+
+fn with_id(prefix: &[u8], id: Id) -> Vec<u8> {
+    [prefix, &id.to_be_bytes()].concat()
+}
+
+pub fn entry_key(id: Id) -> Vec<u8> {
+    with_id(&[1], id)
+}
+
+fn id_range(
+    store: &Store,
+    stream: &Collection,
+    prefix: &[u8],
+    first: Id,
+    last: Id,
+) -> Range<usize> {
+    let (start, (end, found)) =
+        (stream.seek(store, &with_id(prefix, first)).0, stream.seek(store, &with_id(prefix, last)));
+    start..start.max(end + usize::from(found.is_some()))
+}
+
+pub fn entries(store: &Store, stream: &Collection, first: Id, last: Id) -> Range<usize> {
+    id_range(store, stream, &[1], first, last)
+}
+
+pub fn entries_after(store: &Store, stream: &Collection, id: Id) -> Range<usize> {
+    id.checked_add(1).map_or(0..0, |first| entries(store, stream, first, Id::MAX))
+}
+
+pub fn pack(words: Words<'_>) -> Vec<u8> {
+    let mut packed = Vec::new();
+    for word in words {
+        varint::push(&mut packed, word.len());
+        packed.extend_from_slice(word);
+    }
+    packed
+}
+
+pub fn fields(mut packed: &[u8]) -> impl Iterator<Item = Reply> {
+    std::iter::from_fn(move || {
+        let length = varint::take(&mut packed)?;
+        packed.split_off(..length).map(Reply::bulk)
+    })
+}
+
+pub fn show_entry((key, value): Pair<'_>) -> Reply {
+    Reply::Array(vec![show(id_of(key)), Reply::Array(fields(value).collect())])
+}
+
+#[derive(Default, Clone, Copy)]
+pub struct Meta {
+    pub last: Id,
+    pub max_deleted: Id,
+    pub added: i64,
+}
+
+impl Meta {
+    pub fn of(store: &Store, stream: &Collection) -> Meta {
+        stream.get(store, &[0]).map_or(Meta::default(), |value| Meta {
+            last: id_of(&value[..16]),
+            max_deleted: id_of(&value[..32]),
+            added: BigEndian::read_i64(&value[32..]),
+        })
+    }
+
+    pub fn put(self, store: &mut Store, stream: &mut Collection) {
+        stream.put(
+            store,
+            &[0],
+            &[
+                &self.last.to_be_bytes()[..],
+                &self.max_deleted.to_be_bytes(),
+                &self.added.to_be_bytes(),
+            ]
+            .concat(),
+        );
+    }
+}
+
+/// What determines how many entries a group has read.
+pub struct Extent {
+    pub meta: Meta,
+    pub length: i64,
+    pub first: Id,
+}
+
+impl Extent {
+    pub fn of(store: &Store, stream: &Collection) -> Extent {
+        let mut all = entries(store, stream, 0, Id::MAX);
+        Extent {
+            meta: Meta::of(store, stream),
+            length: all.len() as i64,
+            first: all.next().map_or(0, |rank| id_of(stream.at(store, rank).0)),
+        }
+    }
+
+    pub fn has_gaps_from(&self, id: Id) -> bool {
+        self.length > 0 && self.meta.max_deleted >= self.first.max(id)
+    }
+
+    /// How many entries were ever added up to `id`, if deletions leave that known.
+    pub fn position(&self, id: Id) -> Option<i64> {
+        let Meta { last, added, .. } = self.meta;
+        if added == 0 || id == last || self.length == 0 && id < last {
+            return Some(added);
+        }
+        (id <= self.first && !self.has_gaps_from(0))
+            .then(|| added - self.length + i64::from(id == self.first))
+    }
+}
+
+pub struct Delivery {
+    pub time: i64,
+    pub count: i64,
+    pub consumer: Vec<u8>,
+}
+
+pub struct Group {
+    pub name: Vec<u8>,
+    pub last: Id,
+    pub entries_read: Option<i64>,
+}
+
+impl Group {
+    pub fn key(name: &[u8]) -> Vec<u8> {
+        [&[2], name].concat()
+    }
+
+    pub fn decode((key, value): Pair<'_>) -> Group {
+        Group {
+            name: key[1..].to_vec(),
+            last: id_of(value),
+            entries_read: Some(BigEndian::read_i64(value)).filter(|count| *count >= 0),
+        }
+    }
+
+    pub fn find(store: &Store, stream: &Collection, name: &[u8]) -> Option<Group> {
+        let key = Group::key(name);
+        Some(Group::decode((&key, stream.get(store, &key)?)))
+    }
+
+    pub fn all(store: &Store, stream: &Collection) -> Range<usize> {
+        stream.seek(store, &[2]).0..stream.seek(store, &[3]).0
+    }
+
+    pub fn put(&self, store: &mut Store, stream: &mut Collection) {
+        stream.put(
+            store,
+            &Group::key(&self.name),
+            &with_id(&self.entries_read.unwrap_or(-1).to_be_bytes(), self.last),
+        );
+    }
+
+    fn inner(&self, section: u8, rest: &[u8]) -> Vec<u8> {
+        [&[3][..], &pack(&[&self.name]), &[section], rest].concat()
+    }
+
+    /// The ranks of the group's first `sections`: 1 for its consumers, 3 for everything.
+    pub fn contents(&self, store: &Store, stream: &Collection, sections: u8) -> Range<usize> {
+        stream.seek(store, &self.inner(0, b"")).0..stream.seek(store, &self.inner(sections, b"")).0
+    }
+
+    pub fn consumer_key(&self, consumer: &[u8]) -> Vec<u8> {
+        self.inner(0, consumer)
+    }
+
+    /// A consumer's name, and when it was last seen and last active.
+    pub fn consumer<'a>(&self, (key, value): Pair<'a>) -> (&'a [u8], [i64; 2]) {
+        (&key[self.inner(0, b"").len()..], [0, 8].map(|at| BigEndian::read_i64(&value[at..])))
+    }
+
+    /// Returns whether the consumer is new.
+    pub fn touch(
+        &self,
+        call: &mut Call<'_, '_>,
+        stream: &mut Collection,
+        consumer: &[u8],
+        is_active: bool,
+    ) -> bool {
+        let (key, now) = (self.consumer_key(consumer), call.unix_ms() as i64);
+        let active = if is_active {
+            now
+        } else {
+            stream.get(call.store(), &key).map_or(-1, |value| self.consumer((&key, value)).1[1])
+        };
+        stream.put(call.store_mut(), &key, [now, active].map(i64::to_be_bytes).as_flattened())
+    }
+
+    fn pending_prefix(&self, consumer: Option<&[u8]>) -> Vec<u8> {
+        consumer.map_or(self.inner(1, b""), |consumer| self.inner(2, &pack(&[consumer])))
+    }
+
+    /// Ranks whose keys end in the pending IDs of the group or of one consumer.
+    pub fn pending(
+        &self,
+        store: &Store,
+        stream: &Collection,
+        consumer: Option<&[u8]>,
+        [first, last]: [Id; 2],
+    ) -> Range<usize> {
+        id_range(store, stream, &self.pending_prefix(consumer), first, last)
+    }
+
+    pub fn delivery(&self, store: &Store, stream: &Collection, id: Id) -> Option<Delivery> {
+        let value = stream.get(store, &with_id(&self.pending_prefix(None), id))?;
+        Some(Delivery {
+            time: BigEndian::read_i64(value),
+            count: BigEndian::read_i64(&value[8..]),
+            consumer: value[16..].to_vec(),
+        })
+    }
+
+    pub fn pending_at(&self, store: &Store, stream: &Collection, rank: usize) -> (Id, Delivery) {
+        let id = id_of(stream.at(store, rank).0);
+        (id, self.delivery(store, stream, id).expect("a pending ID has a delivery"))
+    }
+
+    /// Replaces or ends a delivery, and returns whether there was one.
+    pub fn set_delivery(
+        &self,
+        store: &mut Store,
+        stream: &mut Collection,
+        id: Id,
+        new: Option<Delivery>,
+    ) -> bool {
+        let key = |consumer: Option<&[u8]>| with_id(&self.pending_prefix(consumer), id);
+        let existed = self
+            .delivery(store, stream, id)
+            .is_some_and(|old| stream.remove(store, &key(Some(&old.consumer))));
+        if let Some(Delivery { time, count, consumer }) = new {
+            stream.put(
+                store,
+                &key(None),
+                &[&time.to_be_bytes()[..], &count.to_be_bytes(), &consumer].concat(),
+            );
+            stream.put(store, &key(Some(&consumer)), b"");
+        } else {
+            stream.remove(store, &key(None));
+        }
+        existed
+    }
+}
+
+/// Every ID.
+pub const ALL: [Id; 2] = [0, Id::MAX];
+
+/// Opens a stream with one of its groups. Redis words the error differently per command.
+pub fn open_group<'a>(
+    call: &Call<'_, '_>,
+    key: &'a [u8],
+    name: &[u8],
+) -> Outcome<(Open<'a>, Group)> {
+    let stream = call.open(key, Kind::Stream)?;
+    if let Some(group) = Group::find(call.store(), &stream, name) {
+        return Ok((stream, group));
+    }
+    let [key, name] = [key, name].map(|word| escape_echo(word, limits::ECHO_BYTES));
+    let suffix = if call.name == "xreadgroup" { " in XREADGROUP with GROUP option" } else { "" };
+    Err(match call.name.contains('|') {
+        true => format!("NOGROUP No such consumer group '{name}' for key name '{key}'"),
+        false => format!("NOGROUP No such key '{key}' or consumer group '{name}'{suffix}"),
+    }
+    .into())
+}
+
+/// Group and consumer names are repeated in every pending entry.
+pub fn check_name(name: &[u8]) -> Outcome<()> {
+    ensure(name.len() <= limits::KEY_BYTES, "ERR a group or consumer name has at most 65536 bytes")
+}

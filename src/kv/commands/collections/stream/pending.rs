@@ -1,0 +1,201 @@
+//! Entries that were delivered to a consumer and are not acknowledged yet.
+
+use super::layout::{
+    self, ALL, Delivery, Group, Id, entry_key, id_of, open_group, parse_bound, parse_id, show,
+    show_entry,
+};
+use crate::kv::commands::call::{
+    Call, Open, Outcome, SYNTAX, Words, at_least, ensure, integer, is, operand,
+};
+use crate::kv::state::collection::Collection;
+use crate::kv::state::collection::Kind::Stream;
+use crate::limits;
+use crate::proto::integer::parse_integer;
+use crate::proto::reply::{Reply, escape_echo};
+
+pub fn acknowledge(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let mut stream = call.open(args[0], Stream)?;
+    let Some(group) = Group::find(call.store(), &stream, args[1]) else {
+        return Ok(Reply::Integer(0));
+    };
+    super::entries::check_ids(call, &args[2..])?;
+    let count = call.change_each(&mut stream, &args[2..], |store, stream, word| {
+        group.set_delivery(store, stream, parse_id(word, 0).unwrap_or(0), None)
+    })?;
+    call.save(&stream, "");
+    Ok(Reply::count(count))
+}
+
+fn summary(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (mut stream, group) = open_group(call, args[0], args[1])?;
+    let (all, consumers) =
+        (group.pending(call.store(), &stream, None, ALL), group.contents(call.store(), &stream, 1));
+    if all.is_empty() {
+        return Ok(Reply::Array(vec![Reply::Integer(0), Reply::Nil, Reply::Nil, Reply::NilArray]));
+    }
+    call.steps(&mut stream, consumers, |call, stream, rank| {
+        let (store, out) = call.io();
+        let (name, _) = group.consumer(stream.at(store, rank));
+        if let count @ 1.. = group.pending(store, stream, Some(name), ALL).len() {
+            out.pair(name, &Reply::Bulk(count.to_string().into()), true);
+        }
+        Ok(out.check_size()?)
+    })?;
+    let [first, last] =
+        [all.start, all.end - 1].map(|rank| show(id_of(stream.at(call.store(), rank).0)));
+    Ok(Reply::Array(vec![Reply::count(all.len()), first, last, call.job.out.array()]))
+}
+
+pub fn list(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (min_idle, rest) = match &args[2..] {
+        [] => return summary(call, args),
+        [option, ms, rest @ ..] if is(option, "idle") => (integer(ms)?, rest),
+        rest => (0, rest),
+    };
+    ensure(matches!(rest.len(), 3 | 4), SYNTAX)?;
+    let (count, bounds) =
+        (integer(rest[2])?, [parse_bound(rest[0], false)?, parse_bound(rest[1], true)?]);
+    let (mut stream, group) = open_group(call, args[0], args[1])?;
+    let ranks = if count > 0 {
+        group.pending(call.store(), &stream, rest.get(3).copied(), bounds)
+    } else {
+        0..0
+    };
+    call.steps(&mut stream, ranks, |call, stream, rank| {
+        let (id, delivery) = group.pending_at(call.store(), stream, rank);
+        let idle = (call.unix_ms() as i64 - delivery.time).max(0);
+        if idle >= min_idle {
+            call.job.out.push(&Reply::Array(vec![
+                show(id),
+                Reply::bulk(&delivery.consumer),
+                Reply::Integer(idle),
+                Reply::Integer(delivery.count),
+            ]));
+        }
+        call.stop_if(call.job.out.count as i64 == count);
+        Ok(call.job.out.check_size()?)
+    })?;
+    Ok(call.job.out.array())
+}
+
+#[derive(Default)]
+struct Claim<'a> {
+    consumer: &'a [u8],
+    min_idle: i64,
+    time: Option<i64>,
+    count: Option<i64>,
+    is_forced: bool,
+    is_id_only: bool,
+}
+
+impl<'a> Claim<'a> {
+    fn new(call: &Call<'_, '_>, args: Words<'a>) -> Outcome<Claim<'a>> {
+        layout::check_name(args[2])?;
+        let invalid =
+            || format!("ERR Invalid min-idle-time argument for {}", call.name.to_uppercase());
+        Ok(Claim {
+            consumer: args[2],
+            min_idle: parse_integer(args[3]).ok_or_else(invalid)?,
+            ..Claim::default()
+        })
+    }
+
+    /// Outputs the entry if it is taken over. A deleted entry goes to `job.parts`.
+    fn take(&self, call: &mut Call<'_, '_>, stream: &mut Collection, group: &Group, id: Id) {
+        let (key, now) = (entry_key(id), call.unix_ms() as i64);
+        let (store, out) = call.io();
+        let Some(value) = stream.get(store, &key) else {
+            if group.set_delivery(call.store_mut(), stream, id, None) {
+                call.job.parts.push(show(id));
+            }
+            return;
+        };
+        let count = match group.delivery(store, stream, id) {
+            Some(old) if (now - old.time).max(0) >= self.min_idle => old.count,
+            None if self.is_forced => 1,
+            _ => return,
+        };
+        out.push(&if self.is_id_only { show(id) } else { show_entry((&key, value)) });
+        let delivery = Delivery {
+            time: self.time.filter(|time| (0..now).contains(time)).unwrap_or(now),
+            count: self
+                .count
+                .filter(|count| *count >= 0)
+                .unwrap_or(count.saturating_add((!self.is_id_only).into())),
+            consumer: self.consumer.to_vec(),
+        };
+        group.set_delivery(call.store_mut(), stream, id, Some(delivery));
+        call.stop_if(call.job.out.is_full());
+    }
+
+    fn finish(&self, call: &mut Call<'_, '_>, stream: &mut Open<'_>, group: &Group) -> Reply {
+        let is_new = group.touch(call, stream, self.consumer, call.job.out.count > 0);
+        call.save(stream, if is_new { "xgroup-createconsumer" } else { "" });
+        call.job.out.array()
+    }
+}
+
+pub fn claim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (mut stream, mut group) = open_group(call, args[0], args[1])?;
+    let mut claim = Claim::new(call, args)?;
+    let ids: Vec<Id> = args[4..].iter().map_while(|word| parse_id(word, 0).ok()).collect();
+    let mut rest = &args[4 + ids.len()..];
+    while let Some(option) = rest.split_off_first() {
+        let (shown, has_operand) = (escape_echo(option, limits::ECHO_BYTES), !rest.is_empty());
+        let name = shown.to_uppercase();
+        let mut number = || {
+            operand(&mut rest)
+                .and_then(integer)
+                .map_err(|_| format!("ERR Invalid {name} option argument for XCLAIM"))
+        };
+        match (name.as_str(), has_operand) {
+            ("FORCE", _) => claim.is_forced = true,
+            ("JUSTID", _) => claim.is_id_only = true,
+            ("IDLE", true) => claim.time = (call.unix_ms() as i64).checked_sub(number()?),
+            ("TIME", true) => claim.time = Some(number()?),
+            ("RETRYCOUNT", true) => claim.count = Some(number()?),
+            ("LASTID", true) => group.last = group.last.max(parse_id(operand(&mut rest)?, 0)?),
+            _ => return Err(format!("ERR Unrecognized XCLAIM option '{shown}'").into()),
+        }
+    }
+    call.steps(&mut stream, 0..ids.len(), |call, stream, at| {
+        claim.take(call, stream, &group, ids[at]);
+        Ok(())
+    })?;
+    group.put(call.store_mut(), &mut stream);
+    Ok(claim.finish(call, &mut stream, &group))
+}
+
+pub fn auto_claim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    const BAD_COUNT: &str = "ERR COUNT must be > 0";
+    let (mut claim, start, mut count, mut rest) =
+        (Claim::new(call, args)?, parse_bound(args[4], false)?, 100, &args[5..]);
+    while let Some(option) = rest.split_off_first() {
+        match &option.to_ascii_lowercase()[..] {
+            b"justid" => claim.is_id_only = true,
+            b"count" => count = at_least(operand(&mut rest)?, 1, BAD_COUNT)?,
+            _ => return Err(SYNTAX),
+        }
+    }
+    ensure(count <= i64::MAX as usize / 16, BAD_COUNT)?;
+    let (mut stream, group) = open_group(call, args[0], args[1])?;
+    // `job.total` counts the attempts. Deleted entries have left the list.
+    let next = |call: &Call<'_, '_>, stream: &Collection| {
+        let rank = group
+            .pending(call.store(), stream, None, [start, Id::MAX])
+            .nth(call.job.total - call.job.parts.len())?;
+        Some(id_of(stream.at(call.store(), rank).0))
+    };
+    call.steps(&mut stream, 0..10 * count, |call, stream, _| {
+        let id = next(call, stream).inspect(|id| claim.take(call, stream, &group, *id));
+        call.job.total += 1;
+        call.stop_if(id.is_none() || call.job.out.count + call.job.parts.len() == count);
+        Ok(())
+    })?;
+    let cursor = show(next(call, &stream).unwrap_or(0));
+    Ok(Reply::Array(vec![
+        cursor,
+        claim.finish(call, &mut stream, &group),
+        Reply::Array(std::mem::take(&mut call.job.parts)),
+    ]))
+}

@@ -1,0 +1,218 @@
+//! `XREAD` and `XREADGROUP`.
+
+use super::layout::{
+    self, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
+    show_entry,
+};
+use crate::kv::commands::call::{Call, Open, Outcome, SYNTAX, Words, ensure, integer, is, operand};
+use crate::kv::commands::{Access, Target, Visitor};
+use crate::kv::state::collection::Kind::Stream;
+use crate::kv::state::collection::{Collection, Pair};
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::proto::admin::pack_words;
+use crate::proto::args::{Args, push_arg};
+use crate::proto::integer::parse_integer;
+use crate::proto::reply::Reply;
+
+/// The entries of one step.
+const STEP_ENTRIES: usize = 64;
+
+#[derive(Default)]
+pub struct Request<'a> {
+    /// The group and the consumer.
+    reader: Option<Pair<'a>>,
+    count: usize,
+    pub block_ms: Option<u64>,
+    skips_ack: bool,
+    pub keys: Words<'a>,
+    ids: Words<'a>,
+}
+
+impl<'a> Request<'a> {
+    pub fn parse(name: &str, mut rest: Words<'a>) -> Outcome<Request<'a>> {
+        let (mut request, has_group) = (Request::default(), name == "xreadgroup");
+        loop {
+            match &operand(&mut rest)?.to_ascii_lowercase()[..] {
+                b"streams" if !rest.is_empty() => break,
+                b"count" => request.count = integer(operand(&mut rest)?)?.max(0) as usize,
+                b"block" => {
+                    let ms = parse_integer(operand(&mut rest)?)
+                        .ok_or("ERR timeout is not an integer or out of range")?;
+                    request.block_ms = Some(ms.try_into().or(Err("ERR timeout is negative"))?);
+                }
+                b"group" if has_group => {
+                    request.reader = Some((operand(&mut rest)?, operand(&mut rest)?))
+                }
+                b"noack" if has_group => request.skips_ack = true,
+                _ => return Err(SYNTAX),
+            }
+        }
+        if !rest.len().is_multiple_of(2) {
+            let rule =
+                format!("an ID or '{}' must be specified.", if has_group { '>' } else { '$' });
+            return Err(format!(
+                "ERR Unbalanced '{name}' list of streams: for each stream key {rule}"
+            )
+            .into());
+        }
+        ensure(request.reader.is_some() == has_group, "ERR Missing GROUP option for XREADGROUP")?;
+        layout::check_name(request.reader.unwrap_or_default().1)?;
+        (request.keys, request.ids) = rest.split_at(rest.len() / 2);
+        request.count = if request.count == 0 { usize::MAX } else { request.count };
+        Ok(request)
+    }
+
+    /// Opens a stream, and finds the ID after which to read.
+    fn open(&self, call: &Call<'_, '_>, at: usize) -> Outcome<(Open<'a>, Option<Group>, Id)> {
+        let (stream, group) = match self.reader {
+            Some((name, _)) => open_group(call, self.keys[at], name)
+                .map(|(stream, group)| (stream, Some(group)))?,
+            None => (call.open(self.keys[at], Stream)?, None),
+        };
+        let last = || Meta::of(call.store(), &stream).last;
+        let after = match (self.ids[at], &group) {
+            (b">", Some(group)) => group.last,
+            (b">", None) => {
+                return Err("ERR The > ID can be specified only when calling XREADGROUP".into());
+            }
+            (b"$", None) => last(),
+            (b"$", Some(_)) => {
+                return Err("ERR The $ ID is meaningless in the context of XREADGROUP".into());
+            }
+            (b"+", None) => layout::entries(call.store(), &stream, 0, Id::MAX)
+                .next_back()
+                .map_or_else(last, |rank| id_of(stream.at(call.store(), rank).0) - 1),
+            (id, _) => parse_id(id, 0)?,
+        };
+        Ok((stream, group, after))
+    }
+
+    /// How many waiting readers the stream could serve. A missing group wakes all, with an error.
+    pub fn available(&self, store: &Store, at: usize, stream: &Collection) -> usize {
+        let unread = |after| layout::entries_after(store, stream, after).len();
+        match self.reader {
+            Some((name, _)) => {
+                Group::find(store, stream, name).map_or(usize::MAX, |group| unread(group.last))
+            }
+            None => unread(parse_id(self.ids[at], 0).unwrap_or(Id::MAX)).saturating_mul(usize::MAX),
+        }
+    }
+
+    /// Outputs some more entries of one stream, and returns whether that stream is done.
+    fn step(&self, call: &mut Call<'_, '_>, at: usize) -> Outcome<bool> {
+        let (mut stream, group, after) = self.open(call, at)?;
+        let (done, now) = (call.job.out.count, call.unix_ms() as i64);
+        let wanted = STEP_ENTRIES.min(self.count - done);
+        let (store, out) = call.io();
+        let consumer = self.reader.unwrap_or_default().1;
+        let is_new = self.ids[at] == b">";
+        let mut ranks = match &group {
+            Some(group) if !is_new => after.checked_add(1).map_or(0..0, |first| {
+                group.pending(store, &stream, Some(consumer), [first, Id::MAX])
+            }),
+            _ => layout::entries_after(store, &stream, after),
+        };
+        ranks.start += if is_new { 0 } else { done };
+        let mut delivered = Vec::new();
+        for (key, value) in stream.iter(store, ranks, false).take(wanted) {
+            let id = id_of(key);
+            let value = if group.is_none() || is_new {
+                Some(value)
+            } else {
+                stream.get(store, &entry_key(id))
+            };
+            out.push(&value.map_or_else(
+                || Reply::Array(vec![show(id), Reply::NilArray]),
+                |value| show_entry((key, value)),
+            ));
+            delivered.extend(value.and(Some(id)));
+            if out.is_full() {
+                break;
+            }
+        }
+        if let Some(mut group) = group {
+            let extent = Extent::of(call.store(), &stream);
+            for id in delivered {
+                let earlier = if is_new {
+                    0
+                } else {
+                    group.delivery(call.store(), &stream, id).map_or(0, |old| old.count)
+                };
+                if is_new {
+                    let counted = group.entries_read.filter(|_| !extent.has_gaps_from(id));
+                    (group.last, group.entries_read) =
+                        (id, counted.map_or(extent.position(id), |count| count.checked_add(1)));
+                }
+                if !(is_new && self.skips_ack) {
+                    group.set_delivery(
+                        call.store_mut(),
+                        &mut stream,
+                        id,
+                        Some(Delivery {
+                            time: now,
+                            count: earlier.saturating_add(1),
+                            consumer: consumer.to_vec(),
+                        }),
+                    );
+                }
+            }
+            group.put(call.store_mut(), &mut stream);
+            let has_joined =
+                group.touch(call, &mut stream, consumer, is_new && call.job.out.count > 0);
+            call.save(&stream, if has_joined { "xgroup-createconsumer" } else { "" });
+        }
+        Ok(call.job.out.count - done < STEP_ENTRIES || call.job.out.is_full())
+    }
+}
+
+pub fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
+    let words: Vec<_> = args.iter().collect();
+    let (name, access) = if is(words[0], "xread") {
+        ("xread", Access::Read)
+    } else {
+        ("xreadgroup", Access::ReadWrite)
+    };
+    let count = Request::parse(name, &words[1..]).map_or(0, |request| request.keys.len());
+    words[words.len() - 2 * count..][..count]
+        .iter()
+        .for_each(|key| visit(Target::Key(key), access));
+}
+
+pub fn run(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let request = Request::parse(call.name, args)?;
+    let streams = 0..request.keys.len();
+    if !call.job.is_resumed {
+        streams.clone().try_for_each(|at| request.open(call, at).map(drop))?;
+    }
+    // Each step saves its own stream, and repeats until that is done.
+    call.steps(&mut call.create(b"", Stream), streams.clone(), |call, _, at| {
+        if !request.step(call, at)? {
+            call.job.left.start = at;
+        } else if call.job.out.count > 0 || request.reader.is_some() && request.ids[at] != b">" {
+            let entries = call.job.out.array();
+            call.job.total += entries.held_bytes();
+            call.job.parts.extend([Reply::bulk(request.keys[at]), entries]);
+            call.stop_if(call.job.total > limits::RANGE_REPLY_BYTES);
+        }
+        Ok(())
+    })?;
+    let pairs = call.job.parts.as_chunks::<2>().0.iter().cloned();
+    Ok(match (pairs.len(), call.job.out.is_resp3) {
+        (0, _) if call.store().scope().may_block => {
+            // The command to repeat, with `$` fixed at this point of the history.
+            let mut encoded = Vec::new();
+            [&b"xread"[..]]
+                .iter()
+                .chain(&args[..args.len() - streams.len()])
+                .for_each(|word| push_arg(&mut encoded, word));
+            for at in streams {
+                push_arg(&mut encoded, layout::format_id(request.open(call, at)?.2).as_bytes());
+            }
+            Reply::Text(pack_words(Args::new(args.len() as u32 + 1, &encoded)))
+        }
+        (0, _) => Reply::NilArray,
+        (_, true) => Reply::Map(pairs.map(Into::into).collect()),
+        (_, false) => Reply::Array(pairs.map(|pair| Reply::Array(pair.into())).collect()),
+    })
+}

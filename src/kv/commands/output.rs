@@ -1,0 +1,113 @@
+//! Replies that are encoded as they are built, in the client's protocol.
+
+use crate::limits;
+use crate::proto::reply::{Protocol, Reply, push_bulk, push_count};
+
+/// Pops stop here, so that their reply is never dropped for its size.
+const POP_BYTES: usize = 16 * 1024 * 1024;
+
+/// The items of an aggregate.
+#[derive(Debug, Default, Clone)]
+pub struct Output {
+    pub is_resp3: bool,
+    pub count: usize,
+    bytes: Vec<u8>,
+}
+
+impl Output {
+    pub fn new(is_resp3: bool) -> Output {
+        Output { is_resp3, ..Output::default() }
+    }
+
+    pub fn bulk(&mut self, bytes: &[u8]) {
+        self.count += 1;
+        push_bulk(&mut self.bytes, bytes);
+    }
+
+    pub fn push(&mut self, reply: &Reply) {
+        self.count += 1;
+        reply
+            .encode(if self.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut self.bytes);
+    }
+
+    /// Two items, or one array of both.
+    pub fn pair(&mut self, first: &[u8], second: &Reply, is_nested: bool) {
+        if is_nested {
+            push_count(&mut self.bytes, b'*', 2);
+        }
+        self.bulk(first);
+        self.push(second);
+        self.count -= usize::from(is_nested);
+    }
+
+    pub fn double(&self, value: f64) -> Reply {
+        match self.is_resp3 {
+            true => Reply::Encoded(format!(",{}\r\n", format_double(value)).into()),
+            false => Reply::Bulk(format_double(value).into()),
+        }
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.bytes.len() > POP_BYTES
+    }
+
+    pub fn check_size(&self) -> Result<(), &'static str> {
+        if self.bytes.len() <= limits::CLIENT_OUTPUT_BYTES {
+            Ok(())
+        } else {
+            Err("ERR the reply exceeds 64 MiB; read it in ranges or with a scan")
+        }
+    }
+
+    pub fn array(&mut self) -> Reply {
+        Reply::Items {
+            count: std::mem::take(&mut self.count),
+            encoded: std::mem::take(&mut self.bytes).into(),
+        }
+    }
+
+    pub fn set(&mut self) -> Reply {
+        self.aggregate(b'~', self.count)
+    }
+
+    pub fn map(&mut self) -> Reply {
+        self.aggregate(b'%', self.count / 2)
+    }
+
+    fn aggregate(&mut self, marker: u8, count: usize) -> Reply {
+        if !self.is_resp3 {
+            return self.array();
+        }
+        let mut head = Vec::new();
+        push_count(&mut head, marker, count);
+        self.bytes.splice(..0, head);
+        self.single()
+    }
+
+    /// The only item, or nil.
+    pub fn single(&mut self) -> Reply {
+        if self.bytes.is_empty() {
+            Reply::Nil
+        } else {
+            Reply::Encoded(std::mem::take(&mut self.bytes).into())
+        }
+    }
+}
+
+/// The shortest digits that read back the same, with an exponent where Redis uses one.
+pub fn format_double(value: f64) -> String {
+    if value.fract() == 0.0 && value.abs() <= (i64::MAX / 2) as f64 {
+        return (value as i64).to_string();
+    }
+    let scientific = format!("{value:e}");
+    let Some((mantissa, exponent)) = scientific.split_once('e') else {
+        return scientific.to_lowercase();
+    };
+    let exponent: i32 = exponent.parse().expect("just formatted");
+    let scale = exponent + 1 - mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    if (-6..8).contains(&scale) || exponent.abs() < 4 {
+        value.to_string()
+    } else {
+        format!("{mantissa}e{exponent:+}")
+    }
+}

@@ -1,0 +1,111 @@
+//! `cmsgpack`.
+
+use byteorder::{BigEndian, ByteOrder as _};
+use mlua::{ExternalResult as _, Lua, LuaString, MultiValue, Result, Value};
+use rmp::{Marker, encode as write};
+
+use super::{budget, fail, values};
+
+/// Deeper tables are encoded as nil, which also ends cycles.
+const ENCODE_DEPTH: usize = 16;
+const DECODE_DEPTH: usize = 120;
+const RESULTS: usize = 1000;
+
+pub fn encode(lua: &Lua, items: MultiValue) -> Result<LuaString> {
+    let mut out = Vec::new();
+    items.iter().try_for_each(|item| push(&mut out, item, 0))?;
+    if out.is_empty() { fail("MessagePack pack needs input.") } else { lua.create_string(out) }
+}
+
+fn push(out: &mut Vec<u8>, value: &Value, depth: usize) -> Result<()> {
+    budget::tick_with(out.len())?;
+    match *value {
+        Value::Boolean(value) => write::write_bool(out, value).into_lua_err(),
+        Value::Integer(number) => write::write_sint(out, number).map(drop).into_lua_err(),
+        Value::Number(number) if f64::from(number as f32) == number => {
+            write::write_f32(out, number as f32).into_lua_err()
+        }
+        Value::Number(number) => write::write_f64(out, number).into_lua_err(),
+        Value::String(ref text) => write::write_str_len(out, text.as_bytes().len() as u32)
+            .map(|_| out.extend_from_slice(&text.as_bytes()))
+            .into_lua_err(),
+        Value::Table(ref table) if depth < ENCODE_DEPTH => {
+            let (length, count) = values::shape(table)?;
+            if length == Some(count) {
+                write::write_array_len(out, count as u32).into_lua_err()?;
+                return (1..=count)
+                    .try_for_each(|index| push(out, &table.raw_get(index)?, depth + 1));
+            }
+            write::write_map_len(out, count as u32).into_lua_err()?;
+            table.for_each(|key, value| {
+                push(out, &key, depth + 1).and_then(|()| push(out, &value, depth + 1))
+            })
+        }
+        _ => write::write_nil(out).into_lua_err(),
+    }
+}
+
+/// Returns the offset after the values, or -1 at the end, and then the values.
+pub fn decode(
+    lua: &Lua,
+    (bytes, limit, offset): (LuaString, Option<usize>, Option<usize>),
+) -> Result<(f64, MultiValue)> {
+    let (bytes, mut items) = (bytes.as_bytes(), MultiValue::new());
+    let Some(mut rest) = bytes.get(offset.unwrap_or(0)..) else {
+        return fail("Start offset greater than input length.");
+    };
+    while !rest.is_empty() && Some(items.len()) != limit {
+        if items.len() == RESULTS {
+            return fail("too many return values at once; use unpack_one or unpack_limit instead.");
+        }
+        items.push_back(take(lua, &mut rest, 0)?);
+    }
+    Ok((if rest.is_empty() { -1.0 } else { (bytes.len() - rest.len()) as f64 }, items))
+}
+
+fn bytes<'a>(rest: &mut &'a [u8], count: usize) -> Result<&'a [u8]> {
+    rest.split_off(..count).map_or_else(|| fail("Missing bytes in input."), Ok)
+}
+
+fn take(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
+    use Marker::*;
+    budget::tick()?;
+    let marker = Marker::from_u8(bytes(rest, 1)?[0]);
+    let width = match marker {
+        U8 | I8 | Str8 | Bin8 => 1,
+        U16 | I16 | Str16 | Bin16 | Array16 | Map16 => 2,
+        U32 | I32 | F32 | Str32 | Bin32 | Array32 | Map32 => 4,
+        U64 | I64 | F64 => 8,
+        _ => 0,
+    };
+    let field = bytes(rest, width)?;
+    let size = match marker {
+        FixPos(size) | FixStr(size) | FixArray(size) | FixMap(size) => size.into(),
+        _ => field.iter().fold(0, |size, byte| size << 8 | u64::from(*byte)),
+    };
+    Ok(match marker {
+        Null => Value::Nil,
+        True | False => Value::Boolean(marker == True),
+        FixPos(_) | U8 | U16 | U32 | U64 => Value::Number(size as f64),
+        FixNeg(number) => Value::Number(number.into()),
+        I8 | I16 | I32 | I64 => Value::Number(BigEndian::read_int(field, width) as f64),
+        F32 => Value::Number(BigEndian::read_f32(field).into()),
+        F64 => Value::Number(BigEndian::read_f64(field)),
+        FixStr(_) | Str8 | Str16 | Str32 | Bin8 | Bin16 | Bin32 => {
+            Value::String(lua.create_string(bytes(rest, size as usize)?)?)
+        }
+        FixArray(_) | Array16 | Array32 | FixMap(_) | Map16 | Map32 if depth < DECODE_DEPTH => {
+            let table = lua.create_table()?;
+            for index in 1..=size {
+                let key = if matches!(marker, FixMap(_) | Map16 | Map32) {
+                    take(lua, rest, depth + 1)?
+                } else {
+                    Value::Number(index as f64)
+                };
+                table.raw_set(key, take(lua, rest, depth + 1)?)?;
+            }
+            Value::Table(table)
+        }
+        _ => return fail("Bad data format in input."),
+    })
+}

@@ -1,0 +1,426 @@
+//! The one structure behind all collection types: a B-tree of key-value entries that also counts
+//! them, so an entry is found by key or by rank. A list has empty keys and uses only ranks.
+//!
+//! The root is the value of the collection's key, so a small collection is one packed record. Every
+//! other node is a record in the `PAGES` space. A node is a sequence of entries. In an inner node,
+//! an entry's key is a lower bound for its child, and its value is the child's number and count.
+//! Empty nodes are removed; nodes vary in size, so sparse ones need no merging.
+
+use std::ops::Range;
+
+use byteorder::{ByteOrder as _, LittleEndian};
+
+use super::scope::PAGES;
+use super::store::{HAS_PAGES, Store};
+use crate::limits;
+use crate::proto::varint;
+
+const NODE_BYTES: usize = 768;
+/// Pages are padded to a multiple of this, so that most writes stay in their slot.
+const PADDING_BYTES: usize = 64;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Hash,
+    List,
+    Set,
+    SortedSet,
+    Stream,
+}
+
+impl Kind {
+    pub fn of_root(root: &[u8]) -> Kind {
+        [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream]
+            [usize::from(root[0] & !HAS_PAGES)]
+    }
+
+    pub fn name(self) -> &'static str {
+        ["hash", "list", "set", "zset", "stream"][self as usize]
+    }
+}
+
+pub type Pair<'a> = (&'a [u8], &'a [u8]);
+
+/// The rest of a node.
+#[derive(Clone, Copy)]
+struct Entries<'a>(&'a [u8]);
+
+impl<'a> Iterator for Entries<'a> {
+    type Item = Pair<'a>;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Pair<'a>> {
+        let (key, value, rest) = match self.0 {
+            [key @ ..0x80, value @ ..0x80, rest @ ..] => {
+                (usize::from(*key), usize::from(*value), rest)
+            }
+            mut rest => (varint::take(&mut rest)?, varint::take(&mut rest)?, rest),
+        };
+        let (key, rest) = rest.split_at(key);
+        let (value, rest) = rest.split_at(value);
+        self.0 = rest;
+        Some((key, value))
+    }
+}
+
+fn push_entry(node: &mut Vec<u8>, (key, value): Pair<'_>) {
+    varint::push(node, key.len());
+    varint::push(node, value.len());
+    node.extend_from_slice(key);
+    node.extend_from_slice(value);
+}
+
+fn child(value: &[u8]) -> (u64, usize) {
+    (LittleEndian::read_u64(value), LittleEndian::read_u48(&value[8..]) as usize)
+}
+
+fn push_child(node: &mut Vec<u8>, bound: &[u8], number: u64, count: usize) {
+    push_entry(node, (bound, &(u128::from(number) | (count as u128) << 64).to_le_bytes()[..14]));
+}
+
+/// Most comparisons end within a few bytes, where a loop beats `memcmp`.
+#[inline]
+fn is_less(left: &[u8], right: &[u8]) -> bool {
+    left.iter()
+        .zip(right)
+        .find(|(left, right)| left != right)
+        .map_or(left.len() < right.len(), |(left, right)| left < right)
+}
+
+#[derive(Clone, Copy)]
+enum At<'a> {
+    Key(&'a [u8]),
+    Rank(usize),
+}
+
+impl At<'_> {
+    /// The node's entries from the one that leads here, and the number of elements before it. A
+    /// rank becomes relative to that entry.
+    fn find<'n>(&mut self, node: &'n [u8], height: u8) -> (Entries<'n>, usize) {
+        let (mut found, mut rest, mut before) = (Entries(node), Entries(node), 0);
+        let mut current = rest.next();
+        while let Some((key, value)) = current {
+            let after = rest;
+            current = rest.next();
+            let count = if height == 0 { 1 } else { child(value).1 };
+            let is_later = match (*self, height, current) {
+                (_, 1.., None) => false,
+                (At::Rank(rank), ..) => before + count <= rank,
+                (At::Key(wanted), 0, _) => is_less(key, wanted),
+                (At::Key(wanted), _, Some((bound, _))) => !is_less(wanted, bound),
+            };
+            if !is_later {
+                break;
+            }
+            (found, before) = (after, before + count);
+        }
+        if let At::Rank(rank) = self {
+            *rank -= before;
+        }
+        (found, before)
+    }
+}
+
+/// Removes up to `remove` entries of one leaf and inserts one in their place.
+struct Edit<'a> {
+    at: At<'a>,
+    remove: usize,
+    insert: Option<Pair<'a>>,
+    removed: usize,
+}
+
+impl Edit<'_> {
+    fn adjust(&self, count: usize) -> usize {
+        count + usize::from(self.insert.is_some()) - self.removed
+    }
+}
+
+/// An opened collection. Edits write pages at once, so a changed root must be stored too.
+#[derive(Debug, Clone)]
+pub struct Collection {
+    pub kind: Kind,
+    pub is_changed: bool,
+    /// The prefix of its pages' keys; 0 until it has pages.
+    id: u64,
+    height: u8,
+    count: usize,
+    root: Vec<u8>,
+}
+
+impl Collection {
+    pub fn new(kind: Kind) -> Collection {
+        Collection { kind, is_changed: false, id: 0, height: 0, count: 0, root: Vec::new() }
+    }
+
+    pub fn decode(root: &[u8]) -> Collection {
+        let (id, height, mut rest) = match root[0] & HAS_PAGES {
+            0 => (0, 0, &root[1..]),
+            _ => (LittleEndian::read_u64(&root[1..]), root[9], &root[10..]),
+        };
+        let count = varint::take(&mut rest).expect("a root has a count");
+        Collection {
+            id,
+            height,
+            count,
+            root: rest.to_vec(),
+            ..Collection::new(Kind::of_root(root))
+        }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        let mut root = Vec::with_capacity(20 + self.root.len());
+        root.push(self.kind as u8);
+        if self.id != 0 {
+            root[0] |= HAS_PAGES;
+            root.extend(self.id.to_le_bytes());
+            root.push(self.height);
+        }
+        varint::push(&mut root, self.count);
+        root.extend_from_slice(&self.root);
+        root
+    }
+
+    /// The number of entries.
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    fn page_key(&self, number: u64) -> [u8; 16] {
+        (u128::from(self.id) | u128::from(number.swap_bytes()) << 64).to_le_bytes()
+    }
+
+    /// A page's last byte is the length of its padding.
+    fn page<'a>(&self, store: &'a Store, number: u64) -> &'a [u8] {
+        let page = store.internal(PAGES, &self.page_key(number)).expect("a node's children exist");
+        &page[..page.len() - usize::from(page[page.len() - 1])]
+    }
+
+    fn write_page(&self, store: &mut Store, number: u64, mut node: Vec<u8>) {
+        let padding = PADDING_BYTES - node.len() % PADDING_BYTES;
+        node.resize(node.len() + padding, padding as u8);
+        store.set_internal(PAGES, &self.page_key(number), Some(&node));
+    }
+
+    /// The leaf that holds a position, and the rank of its first entry.
+    fn leaf<'a>(&'a self, store: &'a Store, at: &mut At<'_>) -> (&'a [u8], usize) {
+        store.work().add(limits::LOOKUP_WORK);
+        (1..=self.height).rev().fold((&self.root[..], 0), |(node, rank), height| {
+            let (mut found, before) = at.find(node, height);
+            (
+                self.page(store, child(found.next().expect("no inner node is empty").1).0),
+                rank + before,
+            )
+        })
+    }
+
+    /// The number of smaller keys, and the value of `key`.
+    pub fn seek<'a>(&'a self, store: &'a Store, key: &[u8]) -> (usize, Option<&'a [u8]>) {
+        let (leaf, rank) = self.leaf(store, &mut At::Key(key));
+        let (mut found, before) = At::Key(key).find(leaf, 0);
+        (rank + before, found.next().filter(|(found, _)| *found == key).map(|(_, value)| value))
+    }
+
+    pub fn get<'a>(&'a self, store: &'a Store, key: &[u8]) -> Option<&'a [u8]> {
+        self.seek(store, key).1
+    }
+
+    pub fn at<'a>(&'a self, store: &'a Store, rank: usize) -> Pair<'a> {
+        let mut at = At::Rank(rank);
+        let (leaf, _) = self.leaf(store, &mut at);
+        let (key, value) = at.find(leaf, 0).0.next().expect("the rank is below the count");
+        store.work().add(key.len() + value.len());
+        (key, value)
+    }
+
+    pub fn iter<'a>(
+        &'a self,
+        store: &'a Store,
+        mut ranks: Range<usize>,
+        is_reverse: bool,
+    ) -> impl Iterator<Item = Pair<'a>> {
+        let (mut entries, mut first) = (Vec::new(), 0);
+        std::iter::from_fn(move || {
+            let rank = if is_reverse { ranks.next_back() } else { ranks.next() }?;
+            if !(first..first + entries.len()).contains(&rank) {
+                let leaf;
+                (leaf, first) = self.leaf(store, &mut At::Rank(rank));
+                entries.clear();
+                entries.extend(Entries(leaf));
+                store.work().add(leaf.len() + entries.len() * limits::PASSED_WORK);
+            }
+            entries.get(rank - first).copied()
+        })
+    }
+
+    /// Returns whether the key is new.
+    pub fn put(&mut self, store: &mut Store, key: &[u8], value: &[u8]) -> bool {
+        self.edit(store, At::Key(key), 1, Some((key, value))) == 0
+    }
+
+    pub fn remove(&mut self, store: &mut Store, key: &[u8]) -> bool {
+        self.edit(store, At::Key(key), 1, None) == 1
+    }
+
+    /// For lists, and for appending a key that is greater than all others.
+    pub fn insert_at(&mut self, store: &mut Store, rank: usize, entry: Pair<'_>) {
+        self.edit(store, At::Rank(rank), 0, Some(entry));
+    }
+
+    /// Removes up to `count` entries, but none beyond one leaf, and returns their number.
+    pub fn remove_at(&mut self, store: &mut Store, rank: usize, count: usize) -> usize {
+        self.edit(store, At::Rank(rank), count, None)
+    }
+
+    fn edit(
+        &mut self,
+        store: &mut Store,
+        at: At<'_>,
+        remove: usize,
+        insert: Option<Pair<'_>>,
+    ) -> usize {
+        let mut edit = Edit { at, remove, insert, removed: 0 };
+        let mut root = std::mem::take(&mut self.root);
+        self.edit_node(store, &mut root, self.height, &mut edit);
+        self.is_changed |= edit.removed > 0 || insert.is_some();
+        self.count = edit.adjust(self.count);
+        while is_oversized(&root, self.height) {
+            if self.id == 0 {
+                self.id = store.take_revision().0;
+            }
+            self.write_split(store, std::mem::take(&mut root), self.height, (b"", None), &mut root);
+            self.height += 1;
+        }
+        while self.height > 0 && Entries(&root).nth(1).is_none() {
+            if let Some((number, _)) = Entries(&root).next().map(|(_, value)| child(value)) {
+                root = self.page(store, number).to_vec();
+                store.set_internal(PAGES, &self.page_key(number), None);
+            }
+            self.height -= 1;
+        }
+        self.root = root;
+        edit.removed
+    }
+
+    /// Returns whether `node` has changed.
+    fn edit_node(
+        &self,
+        store: &mut Store,
+        node: &mut Vec<u8>,
+        height: u8,
+        edit: &mut Edit<'_>,
+    ) -> bool {
+        store.work().add(limits::LOOKUP_WORK);
+        let (mut rest, _) = edit.at.find(node, height);
+        let start = node.len() - rest.0.len();
+        let mut new = Vec::new();
+        if height == 0 {
+            if let At::Key(key) = edit.at
+                && { rest }.next().is_none_or(|(found, _)| found != key)
+            {
+                edit.remove = 0;
+            }
+            edit.removed = rest.by_ref().take(edit.remove).count();
+            if let Some(entry) = edit.insert {
+                new.reserve(8 + entry.0.len() + entry.1.len());
+                push_entry(&mut new, entry);
+            }
+        } else {
+            let (bound, value) = rest.next().expect("no inner node is empty");
+            let (number, count) = child(value);
+            let mut page = Vec::with_capacity(NODE_BYTES + 4 * PADDING_BYTES);
+            page.extend_from_slice(self.page(store, number));
+            if !self.edit_node(store, &mut page, height - 1, edit) {
+                return false;
+            } else if page.is_empty() {
+                store.set_internal(PAGES, &self.page_key(number), None);
+            } else if is_oversized(&page, height - 1) {
+                self.write_split(store, page, height - 1, (bound, Some(number)), &mut new);
+            } else {
+                self.write_page(store, number, page);
+                let count_at = node.len() - rest.0.len() - 6;
+                LittleEndian::write_u48(&mut node[count_at..], edit.adjust(count) as u64);
+                return edit.adjust(count) != count;
+            }
+        }
+        let old = start..node.len() - rest.0.len();
+        let is_changed = node[old.clone()] != new;
+        node.splice(old, new);
+        is_changed
+    }
+
+    /// Writes a node as pages that fit, and appends their entries to `parent`.
+    fn write_split(
+        &self,
+        store: &mut Store,
+        node: Vec<u8>,
+        height: u8,
+        (bound, number): (&[u8], Option<u64>),
+        parent: &mut Vec<u8>,
+    ) {
+        if !is_oversized(&node, height) {
+            // Freeing outpaces allocation, however fast collections are replaced.
+            store.sweep_pages(2);
+            let number = number.unwrap_or_else(|| store.take_revision().0);
+            push_child(
+                parent,
+                bound,
+                number,
+                Entries(&node).map(|(_, value)| if height == 0 { 1 } else { child(value).1 }).sum(),
+            );
+            return self.write_page(store, number, node);
+        }
+        let mut rest = Entries(&node);
+        let (last, _) = rest.nth(rest.count() / 2 - 1).expect("it has several entries");
+        let (left, right) = node.split_at(node.len() - rest.0.len());
+        let (mut middle, _) = rest.next().expect("it has several entries");
+        if height == 0 {
+            let shared = last.iter().zip(middle).take_while(|(left, right)| left == right).count();
+            middle = &middle[..middle.len().min(shared + 1)];
+        }
+        self.write_split(store, left.to_vec(), height, (bound, number), parent);
+        self.write_split(store, right.to_vec(), height, (middle, None), parent);
+    }
+}
+
+fn is_oversized(node: &[u8], height: u8) -> bool {
+    node.len() > NODE_BYTES && Entries(node).nth(if height == 0 { 1 } else { 3 }).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::rng::Luck;
+
+    #[test]
+    fn matches_an_ordered_map_and_frees_its_pages() {
+        let (store, rng) = (&mut Store::new(), Luck::new(1));
+        store.raise(crate::types::CommandSet::THIRD);
+        let (mut tree, mut model) =
+            (Collection::new(Kind::Hash), std::collections::BTreeMap::new());
+        for step in 0..40_000 {
+            let number = rng.draw() % 5000;
+            let key = format!("{number:0width$}", width = if number % 50 == 0 { 900 } else { 1 })
+                .into_bytes();
+            let value = vec![0; (rng.draw() % if step % 20 == 0 { 3000 } else { 30 }) as usize];
+            if rng.draw() % 40_000 > step {
+                assert_eq!(
+                    tree.put(store, &key, &value),
+                    model.insert(key.clone(), value).is_none()
+                );
+            } else {
+                assert_eq!(tree.remove(store, &key), model.remove(&key).is_some());
+            }
+            if step % 500 == 0 {
+                tree = Collection::decode(&tree.encode());
+                assert_eq!(tree.seek(store, &key).0, model.range(..key).count());
+                assert!(
+                    tree.iter(store, 0..tree.count(), true)
+                        .eq(model.iter().rev().map(|(key, value)| (&key[..], &value[..])))
+                );
+            }
+        }
+        assert!(tree.height > 1);
+        while tree.remove_at(store, tree.count() / 2, 7) > 0 {}
+        assert_eq!((tree.count(), store.stored()), (0, 0));
+    }
+}

@@ -1,0 +1,186 @@
+//! `PUBSUB CHANNELS` and `NUMSUB` for the whole cluster: the node asks its connected peers and
+//! merges their replies with its own. A peer that does not answer in time is left out.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::backend::Backend;
+use super::notes;
+use crate::kv::commands::{self, Command, ConnectionCommand};
+use crate::limits;
+use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::proto::admin::{pack_words, unpack_words};
+use crate::proto::args::Args;
+use crate::proto::kept_reply::{decode_reply, encode_reply, stable_size};
+use crate::proto::reply::Reply;
+use crate::types::{CommandSet, Instant, ServerId};
+
+/// A message is split into notes of this size, which carry these flags.
+const CHUNK_BYTES: usize = limits::ADMIN_BYTES - 64;
+const FIRST: u8 = 1;
+const LAST: u8 = 2;
+const IS_ANSWER: u8 = 4;
+/// Raft shares the connection, so larger replies are refused.
+const MESSAGE_BYTES: usize = 4 * 1024 * 1024;
+const TOO_LARGE: &str = "ERR the channels of one node exceed 4 MiB; ask for fewer";
+
+#[derive(Debug)]
+struct Query {
+    origin: Origin,
+    is_count: bool,
+    reply: Reply,
+    awaited: Vec<ServerId>,
+    until: Instant,
+}
+
+#[derive(Debug)]
+pub struct Census {
+    queries: BTreeMap<u64, Query>,
+    /// Starts at random, so that an answer to an earlier process matches nothing.
+    next_id: u64,
+    incoming: BTreeMap<ServerId, Vec<u8>>,
+}
+
+impl Census {
+    pub fn new(seed: u64) -> Census {
+        Census { queries: BTreeMap::new(), next_id: seed / 2, incoming: BTreeMap::new() }
+    }
+
+    pub fn deadline(&self) -> Instant {
+        self.queries.values().next().map_or(Instant::NEVER, |query| query.until)
+    }
+}
+
+/// The plain command, and whether it is about shard channels.
+pub fn kind(command: &Command) -> Option<(ConnectionCommand, bool)> {
+    let name = command.name.strip_prefix("pubsub|")?;
+    match name.trim_start_matches("shard") {
+        "channels" => Some((ConnectionCommand::PubSubChannels, name.starts_with("shard"))),
+        "numsub" => Some((ConnectionCommand::PubSubNumSub, name.starts_with("shard"))),
+        _ => None,
+    }
+}
+
+fn local(backend: &Backend, args: Args<'_>) -> Option<(bool, Reply)> {
+    let (command, is_sharded) = kind(commands::resolve(args).ok()?)?;
+    Some((
+        command == ConnectionCommand::PubSubNumSub,
+        backend.subscriptions.audience(is_sharded).census(command, args, backend.replica.store()),
+    ))
+}
+
+fn send(backend: &Backend, to: ServerId, kind: u8, message: &[u8], effects: &mut Vec<Effect>) {
+    let last = (message.len() - 1) / CHUNK_BYTES;
+    for (number, chunk) in message.chunks(CHUNK_BYTES).enumerate() {
+        let flags =
+            kind | if number == 0 { FIRST } else { 0 } | if number == last { LAST } else { 0 };
+        notes::send(backend, to, &[b"census", &[flags], chunk], effects);
+    }
+}
+
+pub fn begin(
+    backend: &mut Backend,
+    now: Instant,
+    origin: Origin,
+    args: Args<'_>,
+    effects: &mut Vec<Effect>,
+) {
+    let (is_count, reply) = local(backend, args).expect("the caller checked the command");
+    let raft = backend.replica.raft();
+    let awaited: Vec<_> = raft
+        .membership()
+        .members()
+        .iter()
+        .map(|member| member.id)
+        .filter(|id| raft.has_link(*id))
+        .collect();
+    backend.replica.store().work().add(reply.held_bytes());
+    if awaited.is_empty() || backend.replica.machine().command_set() < CommandSet::THIRD {
+        return backend.clients.answer(origin, reply, effects);
+    }
+    if args.encoded().len() > MESSAGE_BYTES {
+        return backend.clients.answer(origin, Reply::Error(TOO_LARGE.into()), effects);
+    }
+    backend.census.next_id += 1;
+    let id = backend.census.next_id;
+    let message = [&id.to_le_bytes()[..], &pack_words(args)].concat();
+    awaited.iter().for_each(|peer| send(backend, *peer, 0, &message, effects));
+    let until = now.after(2 * backend.config.raft.election_timeout.1);
+    backend.census.queries.insert(id, Query { origin, is_count, reply, awaited, until });
+}
+
+pub fn receive(
+    backend: &mut Backend,
+    from: ServerId,
+    flags: u8,
+    chunk: &[u8],
+    effects: &mut Vec<Effect>,
+) {
+    let earlier = backend
+        .census
+        .incoming
+        .remove(&from)
+        .filter(|earlier| flags & FIRST == 0 && earlier.len() <= MESSAGE_BYTES);
+    let mut message = earlier.unwrap_or_default();
+    message.extend_from_slice(chunk);
+    if flags & LAST == 0 {
+        backend.census.incoming.insert(from, message);
+        return;
+    }
+    let Some((id, body)) = message.split_first_chunk() else { return };
+    if flags & IS_ANSWER != 0 {
+        if let Some((query, reply)) =
+            backend.census.queries.get_mut(&u64::from_le_bytes(*id)).zip(decode_reply(body))
+            && query.awaited.contains(&from)
+        {
+            query.awaited.retain(|peer| *peer != from);
+            query.merge(reply);
+        }
+    } else if let Some((_, reply)) = unpack_words(body).and_then(|args| local(backend, args)) {
+        let mut answer = id.to_vec();
+        encode_reply(
+            &if stable_size(&reply) > MESSAGE_BYTES {
+                Reply::Error(TOO_LARGE.into())
+            } else {
+                reply
+            },
+            &mut answer,
+        );
+        send(backend, from, IS_ANSWER, &answer, effects);
+    }
+}
+
+impl Query {
+    fn merge(&mut self, other: Reply) {
+        match (&mut self.reply, other) {
+            (Reply::Array(own), Reply::Array(other)) if self.is_count => {
+                for pair in own.iter_mut().zip(other) {
+                    if let (Reply::Integer(sum), Reply::Integer(count)) = pair {
+                        *sum = sum.saturating_add(count);
+                    }
+                }
+            }
+            (Reply::Array(own), Reply::Array(other)) => {
+                let names: BTreeSet<_> = own
+                    .drain(..)
+                    .chain(other)
+                    .filter_map(|name| if let Reply::Bulk(name) = name { Some(name) } else { None })
+                    .collect();
+                own.extend(names.into_iter().map(Reply::Bulk));
+            }
+            (Reply::Array(_), error) => self.reply = error,
+            _ => {}
+        }
+    }
+}
+
+/// Replies to the queries that have all the answers they can get.
+pub fn finish(backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+    while let Some(oldest) = backend.census.queries.first_entry()
+        && (oldest.get().until <= now
+            || !oldest.get().awaited.iter().any(|peer| backend.replica.raft().has_link(*peer)))
+    {
+        let Query { origin, reply, .. } = oldest.remove();
+        backend.clients.answer(origin, reply, effects);
+    }
+}

@@ -1,0 +1,301 @@
+//! Clients in `BLPOP` and the other blocking commands.
+//!
+//! A client waits on its own node. Whenever a key can serve it, its command is attempted like any
+//! other, and an empty result puts it back in its place in the queue. A timeout takes effect only
+//! between attempts, so a popped element always reaches the reply.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Frontend;
+use super::pipeline::Call;
+use crate::kv::commands::collections::blocking;
+use crate::kv::commands::data::scoped::Owned;
+use crate::kv::state::history::{ChangeKind, History, Position};
+use crate::kv::state::store::Store;
+use crate::node::backend::Backend;
+use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::proto::admin::unpack_words;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, Instant};
+
+/// A database and a key.
+type Key = (u8, Vec<u8>);
+
+#[derive(Debug)]
+struct Waiter {
+    origin: Origin,
+    call: Owned,
+    keys: Vec<Key>,
+    ticket: u64,
+    until: Instant,
+    /// The reply when `until` has passed.
+    timeout_reply: Reply,
+    is_attempting: bool,
+    /// An attempt has found nothing, which makes a timeout linearizable.
+    has_missed: bool,
+}
+
+#[derive(Debug, Default)]
+pub struct Waiters {
+    by_client: BTreeMap<ClientId, Waiter>,
+    queues: BTreeMap<Key, BTreeMap<u64, ClientId>>,
+    /// The waiters that are between attempts.
+    idle: BTreeSet<(Instant, ClientId)>,
+    /// The keys whose queues must be looked at.
+    touched: BTreeSet<Key>,
+    position: Position,
+    tickets: u64,
+}
+
+impl Waiters {
+    pub fn is_empty(&self) -> bool {
+        self.by_client.is_empty()
+    }
+
+    pub fn deadline(&self) -> Instant {
+        self.idle.first().map_or(Instant::NEVER, |(until, _)| *until)
+    }
+
+    pub fn remove(&mut self, id: ClientId) -> Option<Origin> {
+        let waiter = self.by_client.remove(&id)?;
+        self.idle.remove(&(waiter.until, id));
+        for key in waiter.keys {
+            let queue = self.queues.entry(key.clone()).or_default();
+            queue.remove(&waiter.ticket);
+            if queue.is_empty() {
+                self.queues.remove(&key);
+            } else {
+                self.touched.insert(key);
+            }
+        }
+        Some(waiter.origin)
+    }
+
+    /// Times a client out now. Returns whether it was waiting.
+    pub fn cancel(&mut self, id: ClientId, reply: Reply) -> bool {
+        let Some(waiter) = self.by_client.get_mut(&id) else { return false };
+        if self.idle.remove(&(waiter.until, id)) {
+            self.idle.insert((Instant::ZERO, id));
+        }
+        (waiter.until, waiter.timeout_reply, waiter.has_missed) = (Instant::ZERO, reply, true);
+        true
+    }
+
+    fn follow(&mut self, history: &History) {
+        let mut touches_all = !history.has(self.position);
+        while let Some((change, detail)) = history.next_detailed(&mut self.position) {
+            touches_all |= change.kind == ChangeKind::Cleared;
+            self.touched.extend(
+                Some((detail.database, change.key.to_vec()))
+                    .filter(|key| self.queues.contains_key(key)),
+            );
+        }
+        if touches_all {
+            self.touch_all(history);
+        }
+    }
+
+    fn touch_all(&mut self, history: &History) {
+        self.position = history.end();
+        self.touched.extend(self.queues.keys().cloned());
+    }
+
+    /// The first idle waiters that the key has elements for.
+    fn servable(&self, store: &Store, key: &Key) -> Vec<ClientId> {
+        let (mut served, mut claimed, mut exhausted) = (Vec::new(), 0, None);
+        for waiter in self.queues.get(key).into_iter().flatten().map(|(_, id)| &self.by_client[id])
+        {
+            let (command, args) = (waiter.call.command, waiter.call.args());
+            if waiter.is_attempting {
+                claimed += 1;
+            } else if exhausted != Some(args.encoded())
+                && store.within(waiter.origin.scope, || {
+                    blocking::available(store, &key.1, command, args)
+                }) > claimed
+            {
+                claimed += 1;
+                served.push(waiter.origin.client);
+            } else {
+                exhausted = Some(args.encoded());
+            }
+        }
+        served
+    }
+}
+
+impl Frontend {
+    pub(super) fn blocked_count(&self) -> usize {
+        self.holding.len() + self.waiters.idle.len()
+    }
+
+    pub fn stop_waiting(&mut self, backend: &mut Backend, id: ClientId) {
+        if let Some(client) = backend.clients.find(id) {
+            client.is_half_closed = true;
+        }
+        self.waiters.cancel(id, Reply::NilArray);
+    }
+
+    /// The state was replaced by a snapshot.
+    pub fn recheck_waiters(&mut self, backend: &Backend) {
+        self.waiters.touch_all(backend.replica.store().history());
+    }
+
+    /// In a session, a command has one sequence number and therefore one attempt.
+    pub(super) fn take_blocking(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        mut origin: Origin,
+        call @ (command, args): Call<'_>,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let id = origin.client;
+        let client = backend
+            .clients
+            .find(id)
+            .filter(|client| client.mark.is_none() && !client.is_half_closed);
+        let Some((client, (keys, timeout_ms))) = client.zip(blocking::awaited(command, args))
+        else {
+            return self.take_store_command(backend, now, origin, call, in_batch, effects);
+        };
+        (client.is_held, client.blocking_slot, origin.scope.may_block) =
+            (true, Some(origin.number()), true);
+        let waiters = &mut self.waiters;
+        if waiters.is_empty() {
+            waiters.position = backend.replica.store().history().end();
+        }
+        let keys: Vec<Key> = keys.into_iter().map(|key| (origin.scope.database, key)).collect();
+        // A plain pop must not overtake those that are waiting.
+        let is_contended = |key: &Key| {
+            waiters
+                .queues
+                .get(key)
+                .is_some_and(|queue| queue.values().any(|id| waiters.by_client[id].has_missed))
+        };
+        let queues_up = matches!(command.name, "blpop" | "brpop" | "bzpopmin" | "bzpopmax")
+            && keys.iter().all(is_contended);
+        waiters.tickets += 1;
+        for key in &keys {
+            waiters.queues.entry(key.clone()).or_default().insert(waiters.tickets, id);
+            waiters.touched.insert(key.clone());
+        }
+        let until = if timeout_ms == 0 {
+            Instant::NEVER
+        } else {
+            now.after(Duration::from_millis(timeout_ms.min(1 << 40)))
+        };
+        let waiter = Waiter {
+            origin,
+            call: Owned::new(command, args.iter()),
+            keys,
+            ticket: waiters.tickets,
+            until,
+            timeout_reply: Reply::NilArray,
+            is_attempting: !queues_up,
+            has_missed: false,
+        };
+        waiters.by_client.insert(id, waiter);
+        if queues_up {
+            waiters.idle.insert((until, id));
+        } else {
+            self.take_store_command(backend, now, origin, call, in_batch, effects);
+        }
+    }
+
+    pub fn serve_waiters(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        is_stopping: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.waiters.is_empty() {
+            return backend.clients.attempts.clear();
+        }
+        for (id, reply) in std::mem::take(&mut backend.clients.attempts) {
+            self.attempt_ended(backend, id, reply, effects);
+        }
+        while let Some(&(until, id)) = self.waiters.idle.first()
+            && (until <= now || is_stopping)
+        {
+            match &self.waiters.by_client[&id] {
+                waiter if waiter.has_missed || is_stopping => {
+                    self.release(backend, id, waiter.timeout_reply.clone(), effects)
+                }
+                _ => self.attempt(backend, now, id, effects),
+            }
+        }
+        if backend.has_visible_state() && !self.holding.is_paused(now, true) {
+            self.waiters.follow(backend.replica.store().history());
+            while let Some(key) = self.waiters.touched.pop_first() {
+                for id in self.waiters.servable(backend.replica.store(), &key) {
+                    self.attempt(backend, now, id, effects);
+                }
+            }
+        }
+    }
+
+    fn attempt(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        effects: &mut Vec<Effect>,
+    ) {
+        let waiter = self.waiters.by_client.get_mut(&id).expect("it is idle");
+        waiter.is_attempting = true;
+        self.waiters.idle.remove(&(waiter.until, id));
+        let (origin, call) = (waiter.origin, waiter.call.clone());
+        match backend.clients.awaits(origin) {
+            true => self.take_store_command(
+                backend,
+                now,
+                origin,
+                (call.command, call.args()),
+                false,
+                effects,
+            ),
+            false => _ = self.waiters.remove(id),
+        }
+    }
+
+    fn attempt_ended(
+        &mut self,
+        backend: &mut Backend,
+        id: ClientId,
+        reply: Reply,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(waiter) = self.waiters.by_client.get_mut(&id) else { return };
+        match &reply {
+            Reply::Nil | Reply::NilArray => {}
+            Reply::Text(repeated) => {
+                waiter.call = Owned::new(
+                    waiter.call.command,
+                    unpack_words(repeated).expect("XREAD packed it").iter(),
+                )
+            }
+            _ => return self.release(backend, id, reply, effects),
+        }
+        (waiter.is_attempting, waiter.has_missed) = (false, true);
+        self.waiters.idle.insert((waiter.until, id));
+        self.waiters.touched.extend(waiter.keys.iter().cloned());
+    }
+
+    fn release(
+        &mut self,
+        backend: &mut Backend,
+        id: ClientId,
+        reply: Reply,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some((origin, client)) = self.waiters.remove(id).zip(backend.clients.find(id)) {
+            client.blocking_slot = None;
+            backend.clients.answer(origin, reply, effects);
+            backend.clients.released(id);
+        }
+    }
+}

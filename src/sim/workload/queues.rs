@@ -1,0 +1,82 @@
+//! Job queues, scripts and databases, as the miscellaneous clients use them.
+//!
+//! Every job is unique. No job may be popped twice, and an acknowledged one may leave the queues
+//! only through a pop whose reply showed it or is unknown.
+
+use std::collections::BTreeSet;
+
+use crate::kv::commands::collections::preview;
+use crate::kv::state::store::Store;
+use crate::proto::reply_decoder::Value;
+
+/// Scripts keep `made` equal to the elements of two lists plus `done`.
+const AUDIT: &str = "EVAL_RO return((redis.call('GET','made')or(0))-redis.call('LLEN','new')\
+    -redis.call('LLEN','active')-(redis.call('GET','done')or(0))) 0";
+
+/// `J` stands for a new job.
+pub const COMMANDS: &[&str] = &[
+    "RPUSH jobs J",
+    "LPUSH jobs J",
+    "SADD job-set J",
+    "ZADD job-ranks N J",
+    "EVAL return(redis.call('RPUSH','jobs',ARGV[1])) 0 J",
+    "EVAL return(redis.call('RPUSH','jobs',ARGV[1])) 0 J",
+    "LPOP jobs",
+    "BRPOP jobs 0.02",
+    "SPOP job-set",
+    "BZPOPMIN job-ranks 0.02",
+    "EVAL return(redis.call('LPOP','jobs')) 0",
+    "EVAL redis.call('INCR','made');redis.call('LPUSH','new',ARGV[1]..math.random()) 0 V",
+    "BLMOVE new active RIGHT LEFT 0.01",
+    "EVAL if(redis.call('LREM','active',1,redis.call('LINDEX','active',0)or'')>0)\
+     then\tredis.call('INCR','done')end 0",
+    "EVAL redis.call('INCR','made');redis.call('FLUSHALL');string.rep('x',2^40) 0",
+    AUDIT,
+    "EVAL redis.call('SELECT',1);redis.call('HSET',KEYS[1],ARGV[1],redis.call('TIME')[2]) 1 K V",
+    "EVAL redis.call('SELECT',1);redis.call('FLUSHDB') 0",
+    "EVAL redis.pcall('SET',KEYS[1],1,'LEASE',ARGV[1]);redis.call('PEXPIRE',KEYS[2],9) 2 K K L",
+    "COPY jobs K REPLACE",
+    "XADD K MAXLEN 9 * field V",
+    "MOVE K 1",
+];
+
+#[derive(Default)]
+pub struct Ledger {
+    acknowledged: usize,
+    /// Pops that were sent and are not known to have found nothing.
+    pops: usize,
+    popped: BTreeSet<Vec<u8>>,
+}
+
+impl Ledger {
+    pub fn sent(&mut self, lines: &[String]) {
+        self.pops += lines.iter().filter(|line| line.contains("POP")).count();
+    }
+
+    /// `committed` is the state after every entry that any node has applied.
+    pub fn answered(&mut self, line: &str, reply: &Value, committed: &Store) {
+        match reply {
+            Value::Integer(balance) if line == AUDIT => {
+                assert_eq!(*balance, 0, "linearizable: a script was split")
+            }
+            Value::Integer(_) if line.contains(" job:") => self.acknowledged += 1,
+            _ if !line.contains("POP") => return,
+            Value::Nil => self.pops -= 1,
+            Value::Error(error) => self.pops -= usize::from(!error.starts_with("INDOUBT")),
+            Value::Array(parts) => return self.answered(line, &parts[1], committed),
+            Value::Bulk(job) => {
+                assert!(self.popped.insert(job.clone()), "exactly-once: a job was popped twice")
+            }
+            _ => {}
+        }
+        let queued: usize = ["jobs", "job-set", "job-ranks"]
+            .iter()
+            .filter_map(|key| preview(committed, key.as_bytes(), false))
+            .map(|(_, length, _)| length)
+            .sum();
+        assert!(
+            queued + self.pops >= self.acknowledged,
+            "exactly-once: an acknowledged job was lost"
+        );
+    }
+}

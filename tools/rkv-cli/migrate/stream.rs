@@ -1,0 +1,97 @@
+//! A stream with its groups, consumers and pending entries, as commands. Idle times restart.
+
+use std::collections::BTreeMap;
+
+use raftkv::proto::reply_decoder::Value;
+
+use super::server::{PAGE, Result, Server, Words, flatten, words};
+
+fn items(value: Value) -> Vec<Value> {
+    if let Value::Array(items) = value { items } else { Vec::new() }
+}
+
+/// A field of an `XINFO` map; `None` if it is nil or this server version lacks it.
+fn field(map: &Value, name: &str) -> Option<Vec<u8>> {
+    let Value::Array(items) = map else { return None };
+    flatten(items.chunks_exact(2).find(|pair| pair[0] == Value::Bulk(name.into()))?[1].clone())
+        .pop()
+}
+
+fn order(id: &[u8]) -> Vec<u64> {
+    String::from_utf8_lossy(id).split('-').filter_map(|part| part.parse().ok()).collect()
+}
+
+/// All rows of `XRANGE` or `XPENDING`. Each starts with its ID.
+fn rows(server: &mut Server, command: &[&[u8]], end: &[&[u8]]) -> Result<Vec<Words>> {
+    let mut rows: Vec<Words> = Vec::new();
+    loop {
+        let start = rows.last().map_or(b"-".to_vec(), |row| [b"(", &row[0][..]].concat());
+        let page = items(
+            server
+                .0
+                .command(&[command, &[&start], end, &[PAGE.to_string().as_bytes()]].concat())?,
+        );
+        let is_last = page.len() < PAGE;
+        rows.extend(page.into_iter().map(flatten));
+        if is_last {
+            return Ok(rows);
+        }
+    }
+}
+
+pub fn read(server: &mut Server, key: &[u8]) -> Result<Vec<Words>> {
+    let mut entries: BTreeMap<_, _> = rows(server, &[b"XRANGE", key], &[b"+", b"COUNT"])?
+        .into_iter()
+        .map(|row| (order(&row[0]), row))
+        .collect();
+    let (length, oldest) = (entries.len().to_string(), entries.keys().next().cloned());
+    let (mut groups, mut deletions) = (Vec::new(), Vec::new());
+    for group in items(server.0.command(&[&b"XINFO"[..], b"GROUPS", key])?) {
+        let [name, last, read] = ["name", "last-delivered-id", "entries-read"]
+            .map(|name| field(&group, name).unwrap_or("-1".into()));
+        groups.push(words(&[b"XGROUP", b"CREATE", key, &name, &last, b"ENTRIESREAD", &read]));
+        let consumers = items(server.0.command(&[&b"XINFO"[..], b"CONSUMERS", key, &name])?);
+        groups.extend(consumers.iter().filter_map(|consumer| {
+            Some(words(&[b"XGROUP", b"CREATECONSUMER", key, &name, &field(consumer, "name")?]))
+        }));
+        for row in rows(server, &[b"XPENDING", key, &name], &[b"+"])? {
+            let [id, consumer, _, count] = &row[..] else {
+                return Err("unexpected reply to XPENDING".into());
+            };
+            groups.push(words(&[
+                b"XCLAIM",
+                key,
+                &name,
+                consumer,
+                b"0",
+                id,
+                b"RETRYCOUNT",
+                count,
+                b"FORCE",
+                b"JUSTID",
+            ]));
+            // A deleted entry can still be pending. It is recreated until it has been claimed.
+            entries.entry(order(id)).or_insert_with(|| {
+                deletions.extend(
+                    oldest
+                        .as_ref()
+                        .is_some_and(|oldest| *oldest < order(id))
+                        .then(|| words(&[b"XDEL", key, id])),
+                );
+                words(&[id, b"", b""])
+            });
+        }
+    }
+    let info = server.0.command(&[&b"XINFO"[..], b"STREAM", key])?;
+    let [last, deleted] = ["last-generated-id", "max-deleted-entry-id"]
+        .map(|name| field(&info, name).unwrap_or("0-0".into()));
+    let added = field(&info, "entries-added").unwrap_or(length.clone().into());
+    let placeholder = entries.is_empty().then(|| words(&[b"0-1", b"", b""]));
+    let additions =
+        entries.into_values().chain(placeholder).map(|row| [words(&[b"XADD", key]), row].concat());
+    let finish = [
+        words(&[b"XTRIM", key, b"MAXLEN", length.as_bytes()]),
+        words(&[b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted]),
+    ];
+    Ok(additions.chain(groups).chain(deletions).chain(finish).collect())
+}
