@@ -257,8 +257,8 @@ impl CommandError {
                     .into()
             }
             CommandError::NotYet { name, needed, in_force } => format!(
-                "CLUSTERDOWN '{name}' needs command set {needed}, and this node has seen {in_force} \
-                 in force: it is behind, or not all nodes know {needed} yet (INFO raft: \
+                "CLUSTERDOWN '{name}' needs command set {needed}, but {in_force} is active on \
+                 this node: it is lagging, or not all nodes support {needed} yet (INFO raft: \
                  raft_command_set_awaits)"
             )
             .into(),
@@ -331,7 +331,7 @@ impl CommandError {
             }
             CommandError::NoKeys => "ERR The command has no key arguments".into(),
             CommandError::ServerId(word) => {
-                format!("ERR {word} is no server's id: expected a number, 1 or above").into()
+                format!("ERR {word} is not a valid server ID: expected a number, 1 or above").into()
             }
             CommandError::Address(problem) => format!("ERR {problem}").into(),
             CommandError::NotAFloat => "ERR value is not a valid float".into(),
@@ -438,7 +438,7 @@ impl CommandError {
             }
             CommandError::TransactionsFull => {
                 let mib = limits::TRANSACTIONS_BYTES >> 20;
-                format!("ERR this node's clients have queued and watched {mib} MiB").into()
+                format!("ERR queued commands and watched keys on this node exceed {mib} MiB").into()
             }
             CommandError::IdleTime => "ERR when a key was last used is not kept".into(),
             CommandError::Frequency => {

@@ -313,7 +313,7 @@ fn a_client_that_leaves_gives_back_what_it_queued() {
         cluster.run_for(Duration::from_secs(1));
         let replies = cluster.replies(*client);
         let expected = match place {
-            9 => error("ERR this node's clients have queued and watched 64 MiB"),
+            9 => error("ERR queued commands and watched keys on this node exceed 64 MiB"),
             _ => simple("QUEUED"),
         };
         assert_eq!(replies, [ok(), expected], "client {place}");

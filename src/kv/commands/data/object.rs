@@ -69,8 +69,8 @@ const OBJECT_SUBCOMMANDS: &[Spec] = &[
         handler: Handler::Read { check: |_| Ok(()), run: encoding },
         ..OBJECT
     }
-    .replies("`int`, `embstr` or `raw`, or nil.")
-    .differs("Reports the encoding that Redis would use."),
+    .replies("Redis's name for the encoding, such as `embstr` or `listpack`, or nil.")
+    .differs("Approximates the encoding that Redis would use."),
     Command {
         name: "object|refcount",
         code: 45,

@@ -31,7 +31,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .replies("An array of names.")
     .errors(
         "`ERR the pattern is longer than 1024 bytes`, `ERR matching these keys takes too long: \
-         use SCAN`, `ERR too many KEYS over many keys are under way`, in a transaction `ERR \
+         use SCAN`, `ERR too many large KEYS commands are in progress`, in a transaction `ERR \
          there are more than 65536 keys: KEYS outside a transaction, or SCAN`",
     )
     .differs(

@@ -40,7 +40,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
 }
 .replies(
     "`[1, [reply, ...]]` for the THEN commands if all comparisons hold, otherwise `[0, [reply, \
-         ...]]` for the ELSE commands. In the request, each command is preceded by its word count.",
+     ...]]` for the ELSE commands. In the request, each command is preceded by its argument count.",
 )
 .sliced(run)
 .errors(

@@ -126,13 +126,13 @@ pub(in crate::kv) const UNBLOCK: Spec = Command {
     arity: -3,
     since: "5.0.0",
     complexity: "O(log N) where N is the number of client connections",
-    summary: "Unblock a client blocked in WAIT, from a different connection",
+    summary: "Unblock a client that is waiting in a blocking command",
     usage: "client-id [TIMEOUT | ERROR]",
     ..row("client|unblock", |args| unblock(args).map(drop), ClientCommand::Unblock)
 }
 .replies("1 if the client was blocked, otherwise 0.")
 .errors("`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`")
-.differs("WAIT is the only blocking command.");
+.differs("Affects only this node's clients.");
 
 /// `CLIENT NO-EVICT`
 pub(in crate::kv) const NO_EVICT: Spec = Command {

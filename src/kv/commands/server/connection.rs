@@ -75,7 +75,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     }
     .replies(manual::OK)
     .errors("`ERR DB index is out of range`")
-    .differs("Only database 0 exists."),
+    .differs("There are always 16 databases, numbered 0 to 15."),
     Command {
         name: "hello",
         arity: -1,
@@ -94,7 +94,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "`NOPROTO unsupported protocol version`, `WRONGPASS ...`, `ERR Syntax error in HELLO \
          option '...'`",
     )
-    .differs("There are no passwords: AUTH accepts any password for the user `default`."),
+    .differs("AUTH checks the ACL users, which are replicated to all nodes."),
     Command {
         name: "command",
         arity: -1,
@@ -437,7 +437,7 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
         ..RAFT
     }
     .replies("`OK` once the snapshot has started.")
-    .errors("`ERR a snapshot at index ... is being taken already`")
+    .errors("`ERR a snapshot at index ... is already in progress`")
     .differs(manual::NOT_IN_REDIS),
     export::EXPORT,
     membership::ADD,

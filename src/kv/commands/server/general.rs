@@ -136,7 +136,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "`ERR AUTH <password> called without any password configured for the default user. \
          ...`, `WRONGPASS ...`",
     )
-    .differs("There are no passwords: behaves like Redis with none configured."),
+    .differs("Users and passwords set with ACL SETUSER are replicated to all nodes."),
     Command {
         name: "reset",
         flags: NOSCRIPT_LOADING_STALE.and(Flags::FAST).and(Flags::NO_AUTH).and(Flags::ALLOW_BUSY),
@@ -153,14 +153,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         arity: 3,
         flags: Flags::FAST,
         since: "4.0.0",
-        summary: "Swaps two Redis databases",
+        summary: "Unsupported: databases cannot be swapped",
         usage: "index1 index2",
         handler: checked(check_swap, ServerCommand::Nothing),
         ..SERVER
     }
     .replies(manual::OK)
     .errors("`ERR invalid first DB index`, `ERR DB index is out of range`")
-    .differs("Only database 0 exists."),
+    .differs("Only `SWAPDB 0 0` is accepted, and it has no effect."),
     Command {
         name: "shutdown",
         arity: -1,
@@ -198,7 +198,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..SERVER
     }
     .replies("`OK`, once the snapshot is durable.")
-    .errors("`ERR a snapshot at index ... is being taken already`")
+    .errors("`ERR a snapshot at index ... is already in progress`")
     .differs(
         "Snapshots this node without blocking other clients. Write durability does not depend on \
          it.",
@@ -213,7 +213,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..SERVER
     }
     .replies("`Background saving started`.")
-    .errors("`ERR a snapshot at index ... is being taken already`")
+    .errors("`ERR a snapshot at index ... is already in progress`")
     .differs("Like SAVE, but replies immediately."),
     Command {
         name: "debug",
@@ -248,7 +248,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         arity: -2,
         since: "7.0.0",
         complexity: "Depends on subcommand.",
-        summary: "A container for function commands; there are no functions",
+        summary: "A container for function commands; functions are unsupported",
         subcommands: commands_of!(FUNCTION_SUBCOMMANDS),
         ..SCRIPTING
     }
@@ -260,7 +260,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         arity: -2,
         since: "2.6.0",
         complexity: "Depends on subcommand.",
-        summary: "A container for Lua scripts management commands; there are no scripts",
+        summary: "A container for Lua script management commands",
         subcommands: commands_of!(SCRIPT_SUBCOMMANDS),
         ..SCRIPTING
     }

@@ -174,7 +174,7 @@ impl Rest {
         let http = words.next().unwrap_or_default();
         for (one, other) in [(&peer, &client), (&peer, &http), (&client, &http)] {
             if one.eq_ignore_ascii_case(other) {
-                let problem = format!("{one} is there twice; each port needs its own");
+                let problem = format!("{one} is given twice; each port needs its own");
                 return Err(CommandError::Address(problem));
             }
         }
@@ -219,7 +219,7 @@ fn server_id(word: Option<&[u8]>) -> Result<ServerId, CommandError> {
 fn address(word: &[u8]) -> Result<String, CommandError> {
     let shown = || escape_echo(word, limits::ECHO_BYTES);
     let Ok(text) = std::str::from_utf8(word) else {
-        return Err(CommandError::Address(format!("{:?} is no address", shown())));
+        return Err(CommandError::Address(format!("{:?} is not an address", shown())));
     };
     match address_problem(text) {
         None => Ok(text.to_owned()),
@@ -227,7 +227,7 @@ fn address(word: &[u8]) -> Result<String, CommandError> {
         Some(problem) if problem.len() <= 2 * limits::ECHO_BYTES => {
             Err(CommandError::Address(problem))
         }
-        Some(_) => Err(CommandError::Address(format!("{:?} is no host:port", shown()))),
+        Some(_) => Err(CommandError::Address(format!("{:?} is not a host:port", shown()))),
     }
 }
 

@@ -162,7 +162,7 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
     }
     .replies("An array of channels.")
     .errors("`ERR the pattern is longer than 1024 bytes`")
-    .differs(manual::PER_NODE),
+    .differs("Covers the subscribers of all reachable nodes."),
     Command {
         name: "pubsub|numsub",
         arity: -2,
@@ -173,7 +173,7 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         ..SUBSCRIBING
     }
     .replies("An array of channels, each followed by its subscriber count.")
-    .differs(manual::PER_NODE),
+    .differs("Covers the subscribers of all reachable nodes."),
     sharded("pubsub|shardchannels", -2, ConnectionCommand::PubSubChannels).doc(
         "[pattern]",
         "List the active shard channels of all reachable nodes",
@@ -188,7 +188,7 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         name: "pubsub|numpat",
         arity: 2,
         since: "2.8.0",
-        summary: "Get the count of unique patterns pattern subscriptions",
+        summary: "Get the number of unique subscribed patterns",
         handler: plain(ConnectionCommand::PubSubNumPat),
         ..SUBSCRIBING
     }
