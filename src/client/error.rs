@@ -45,12 +45,12 @@ impl fmt::Display for LinkError {
             LinkError::Connect(error) => write!(f, "cannot connect: {error}"),
             LinkError::Io(error) => write!(f, "connection lost: {error}"),
             LinkError::Closed => write!(f, "the server closed the connection"),
-            LinkError::TimedOut => write!(f, "no answer in time"),
+            LinkError::TimedOut => write!(f, "timed out waiting for a reply"),
             LinkError::Refused(refused) => write!(f, "refused: {}", refused.text),
             LinkError::Hello(error) => write!(f, "{error}"),
             LinkError::Frame(error) => write!(f, "{error}"),
             LinkError::UnexpectedFrame(kind) => write!(f, "unexpected frame {kind:?}"),
-            LinkError::UnexpectedTag => write!(f, "a reply to another request"),
+            LinkError::UnexpectedTag => write!(f, "reply does not match the request"),
             LinkError::Reply(error) => write!(f, "{error}"),
         }
     }
@@ -160,7 +160,7 @@ impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ClientError::Unreachable { attempts } => {
-                write!(f, "no node could be reached")?;
+                write!(f, "connection setup failed")?;
                 for (number, (endpoint, error)) in attempts.iter().enumerate() {
                     let separator = if number == 0 { ": " } else { "; " };
                     write!(f, "{separator}{endpoint}: {error}")?;
@@ -168,19 +168,28 @@ impl fmt::Display for ClientError {
                 Ok(())
             }
             ClientError::NoEndpoint => write!(f, "no endpoint was given"),
-            ClientError::NoCommand => write!(f, "an empty command"),
+            ClientError::NoCommand => write!(f, "the command is empty"),
             ClientError::TooLarge { bytes } => {
-                write!(f, "a command of {bytes} bytes, limit {}", crate::limits::COMMAND_BYTES)
+                write!(
+                    f,
+                    "command too large: {bytes} bytes, limit {}",
+                    crate::limits::COMMAND_BYTES
+                )
             }
-            ClientError::NotSent => write!(f, "not done: an earlier command was refused or lost"),
+            ClientError::NotSent => {
+                write!(f, "not executed: an earlier command was refused or lost")
+            }
             ClientError::BlockLost => write!(
                 f,
-                "not done: the connection was lost, and its MULTI or WATCH with it (until EXEC, \
+                "not executed: the connection was lost during MULTI or WATCH (reset with EXEC, \
                  DISCARD or UNWATCH)"
             ),
             ClientError::Reply(reply) => write!(f, "{}", reply.text),
             ClientError::InDoubt(Doubt::Link { endpoint, error }) => {
-                write!(f, "INDOUBT it may have been done or not ({endpoint}: {error})")
+                write!(
+                    f,
+                    "INDOUBT the command may or may not have been executed ({endpoint}: {error})"
+                )
             }
             ClientError::InDoubt(Doubt::Server(text)) => write!(f, "{text}"),
         }

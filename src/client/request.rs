@@ -102,7 +102,7 @@ fn misplaced(block: Block) -> Option<ClientError> {
         Block { is_lost: true, .. } => return Some(ClientError::BlockLost),
         Block { is_open: true, .. } => "ERR MULTI calls can not be nested",
         Block { is_watching: true, .. } => {
-            "ERR a transaction that may be sent again can't depend on WATCH: see TXN and IFREV"
+            "ERR a retryable transaction can't depend on WATCH: see TXN and IFREV"
         }
         _ => return None,
     };
@@ -129,7 +129,7 @@ impl Client {
             return Err(ClientError::NoCommand);
         }
         if let Some(word) = commands.iter().find_map(|args| ends_a_block(args)) {
-            let text = format!("ERR {word} can't be one of a transaction's commands");
+            let text = format!("ERR {word} is not allowed in a transaction");
             return Err(ClientError::Reply(ErrorReply { text }));
         }
         commands.iter().try_for_each(|args| check_size(args))?;

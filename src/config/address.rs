@@ -33,8 +33,8 @@ pub fn advertised_problem(address: &str) -> Option<String> {
     problem(address).or_else(|| {
         is_unspecified().then(|| {
             format!(
-                "{address:?} can't be dialled by others; expected this server's own address here, \
-                 and such a one under [listen]"
+                "{address:?} can't be dialled by other nodes; expected this server's own address \
+                 (wildcard addresses belong under [listen])"
             )
         })
     })

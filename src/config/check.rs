@@ -174,7 +174,7 @@ impl Checker<'_> {
                 let address = value.get_ref().to_ascii_lowercase();
                 if let Some((_, id, other)) = taken.iter().find(|(taken, ..)| *taken == address) {
                     let problem = format!(
-                        "{address} is node {id}'s {other} address already; each port needs its own"
+                        "{address} is already node {id}'s {other} address; each port needs its own"
                     );
                     let key = format!("cluster.node.{name}");
                     return Err(self.mistake(value.span(), &key, &problem));
@@ -191,7 +191,7 @@ impl Checker<'_> {
         let node = table.get_ref();
         let absent = |name: &str, example: &str| {
             let key = format!("cluster.node.{name}");
-            let problem = format!("is missing, expected such as {name} = {example}");
+            let problem = format!("is missing, expected a line such as {name} = {example}");
             self.mistake(table.span(), &key, &problem)
         };
         let id = node.id.as_ref().ok_or_else(|| absent("id", "1"))?;
@@ -281,7 +281,8 @@ impl Checker<'_> {
             let address = address.to_ascii_lowercase();
             let other = bound.iter().find(|(taken, ..)| *taken == address);
             let mistake = |span, key: &str, other: &str| {
-                let problem = format!("{address} is {other} already; each port needs its own");
+                let problem =
+                    format!("{address} is already used by {other}; each port needs its own");
                 Err(self.mistake(span, key, &problem))
             };
             match (value, other) {

@@ -230,8 +230,8 @@ pub(super) fn values<'a>(
 
 fn not_one_of(names: &[&str]) -> String {
     match names {
-        [first, second] => format!("is not a key here, expected `{first}` or `{second}`"),
-        _ => format!("is not a key here, expected one of `{}`", names.join("`, `")),
+        [first, second] => format!("is an unknown key, expected `{first}` or `{second}`"),
+        _ => format!("is an unknown key, expected one of `{}`", names.join("`, `")),
     }
 }
 
@@ -250,7 +250,7 @@ pub(super) fn parse(text: &str) -> Result<File, Mistake> {
             Some(rest) => (key, unknown_key(rest)),
             None if message == "duplicate key" => {
                 let key = span.as_ref().and_then(|span| duplicate_key(text, span));
-                (key, "is there twice; keep one".to_owned())
+                (key, "is set twice; keep one".to_owned())
             }
             None => (key, message.to_owned()),
         };
@@ -261,8 +261,8 @@ pub(super) fn parse(text: &str) -> Result<File, Mistake> {
 /// From serde's "`x`, expected one of `a`, `b`".
 fn unknown_key(rest: &str) -> String {
     match rest.split_once(", ") {
-        Some((_, expected)) => format!("is not a key here, {expected}"),
-        None => "is not a key here".to_owned(),
+        Some((_, expected)) => format!("is an unknown key, {expected}"),
+        None => "is an unknown key".to_owned(),
     }
 }
 

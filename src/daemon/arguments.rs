@@ -10,11 +10,11 @@ use raftkv::types::ServerId;
 
 /// A small, durable, strongly consistent key-value server that speaks Redis's protocol.
 ///
-/// Three or five nodes keep the same data by Raft, and every one of them serves every client.
-/// Without a file it runs a single node: data in ./raftkv-data, clients on 127.0.0.1:7101. To see a
-/// cluster at once, run `raftkvd demo`.
+/// Three or five nodes replicate the data with Raft, and any node serves any client. Without a
+/// configuration file it runs a single node: data in ./raftkv-data, clients on 127.0.0.1:7101. To
+/// try a local cluster, run `raftkvd demo`.
 ///
-/// Exit codes: 0 ended cleanly, 1 a fault while running, 2 a wrong command line or configuration.
+/// Exit codes: 0 clean exit, 1 runtime failure, 2 invalid command line or configuration.
 #[derive(Parser, Debug)]
 #[command(name = "raftkvd", version, disable_help_subcommand = true)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -22,7 +22,7 @@ pub struct Arguments {
     #[command(flatten)]
     pub node: NodeArguments,
 
-    /// End when the process with this id, which is our parent, ends: what `demo` asks its nodes.
+    /// Exit when the parent process with this ID exits; used by `demo`
     #[arg(long, value_name = "PID", hide = true)]
     pub end_with_parent: Option<i32>,
 
@@ -35,20 +35,20 @@ pub struct Arguments {
 
 #[derive(Args, Debug, Clone, Default)]
 pub struct NodeArguments {
-    /// The node's configuration; it is the same on all nodes but for `id` and `data_dir`
+    /// The configuration file; identical on all nodes except for `id` and `data_dir`
     #[arg(short, long, value_name = "FILE", env = "RAFTKV_CONFIG")]
     pub config: Option<PathBuf>,
 
-    /// Which of the listed nodes this is; beats the file's `id`
+    /// This node's ID; overrides the file's `id`
     #[arg(long, value_name = "N")]
     pub id: Option<u64>,
 
-    /// Where the node's files are; beats the file's `data_dir`
+    /// The data directory; overrides the file's `data_dir`
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
-    /// Join the cluster whose members have these peer addresses, instead of founding one; of
-    /// FILE's nodes only this one counts. It waits until it is added: RAFT ADD, to any member
+    /// Join the cluster at these peer addresses instead of bootstrapping one. Other nodes in FILE
+    /// are ignored. The node waits until you run RAFT ADD on any member
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub join: Vec<String>,
 
@@ -71,14 +71,13 @@ impl NodeArguments {
 
 #[derive(Subcommand, Debug)]
 pub enum Subcommands {
-    /// Run a whole cluster on this machine, to look at and to break
+    /// Run a local cluster for experiments
     ///
-    /// Writes a configuration for each node into DIR, runs that many real nodes as processes of
-    /// their own, and prints how to talk to them. Ctrl-C ends them; run it again and it goes on
-    /// with the data that is there.
+    /// Writes a configuration for each node into DIR, starts one process per node, and prints how
+    /// to connect. Ctrl-C stops the nodes; the next run reuses their data.
     Demo(DemoArguments),
 
-    /// Print what a configuration would run, and run nothing; exit code 2 if it has a mistake
+    /// Validate and print a configuration; exit code 2 if it is invalid
     Check(NodeArguments),
     /// Write a commented configuration for each of a list of hosts
     Init(super::init::InitArguments),
@@ -87,42 +86,42 @@ pub enum Subcommands {
     /// Exit with 0 if the configured node on this machine can serve a write
     Health(NodeArguments),
 
-    /// Look into a backup, or make a data directory of one
+    /// Inspect or restore a backup
     ///
-    /// `rkv-cli snapshot save FILE` makes a backup of a cluster that runs.
+    /// `rkv-cli snapshot save FILE` backs up a running cluster.
     Snapshot {
         #[command(subcommand)]
         command: SnapshotSubcommands,
     },
 
-    /// Go on with this server alone, when a majority of the members is gone for good
+    /// Recover from this server alone after permanently losing a majority of the members
     ///
-    /// For a stopped node. Keeps all that its log holds, keeps the old files beside, and makes it
-    /// the only member of a new cluster of the same name. What was acknowledged and never reached
-    /// this node is lost. It says what it is about to do, and asks.
+    /// Makes a stopped node the only member of a new cluster with the same name, keeping its whole
+    /// log and a copy of the old files. Acknowledged writes that never reached this node are lost.
+    /// Prints the plan and asks for confirmation.
     RecoverQuorum(RecoverArguments),
 
-    /// Check every byte of a stopped node's data directory, and change nothing
+    /// Verify a stopped node's data directory without changing it
     ///
-    /// Prints a line for each file, and what a start would do. Exit code 0 if all is sound, 1 with
-    /// the first bad byte's file and offset if not. A last write that a crash has torn is sound: it
-    /// was never acknowledged.
+    /// Prints each file's status and what startup would do. Exits with 0 if the data is intact, or
+    /// with 1 and the file and offset of the first corrupt byte. A final write torn by a crash is
+    /// not corruption: it was never acknowledged.
     Verify(VerifyArguments),
 
-    /// Show what a stopped node's data directory holds, and change nothing
+    /// Show the contents of a stopped node's data directory without changing it
     Inspect(InspectArguments),
 }
 
 #[derive(Subcommand, Debug)]
 pub enum SnapshotSubcommands {
-    /// Make a data directory from a backup: a new cluster, whose only member is this server
+    /// Restore a backup as a new cluster, by default with this server as its only member
     ///
-    /// The whole file is verified first; a directory that isn't empty is refused. Revisions go on at
-    /// a number made of the time, so that no fencing token that a client has seen comes again.
-    /// Further servers join with empty directories (`--join`, RAFT ADD).
+    /// The whole file is verified first, and the data directory must be empty. Revisions continue
+    /// from a time-based number, so fencing tokens are never reused. Other servers join with empty
+    /// directories (`--join`, RAFT ADD).
     Restore(RestoreArguments),
 
-    /// Verify a backup from its first byte to its last, and say what it holds
+    /// Verify a backup and summarize its contents
     Inspect {
         /// The backup
         file: PathBuf,
@@ -152,22 +151,22 @@ pub struct RecoverArguments {
     #[command(flatten)]
     pub node: NodeArguments,
 
-    /// Do it without asking
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub yes_i_lost_the_majority_for_good: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct VerifyArguments {
-    /// The data directory, or one that was set aside (damaged-N) [default: FILE's]
+    /// The data directory, or a quarantined one (damaged-N) [default: FILE's]
     #[arg(required_unless_present = "config")]
     pub dir: Option<PathBuf>,
 
-    /// A node's configuration: whether the directory is this node's, of this cluster, is checked too
+    /// Also check that the directory belongs to the node and cluster in this configuration
     #[arg(short, long, value_name = "FILE")]
     pub config: Option<PathBuf>,
 
-    /// Which of FILE's nodes; beats its `id`
+    /// The node's ID; overrides FILE's `id`
     #[arg(long, value_name = "N", requires = "config")]
     pub id: Option<u64>,
 
@@ -178,14 +177,14 @@ pub struct VerifyArguments {
 
 #[derive(Args, Debug)]
 pub struct InspectArguments {
-    /// The data directory, or one that was set aside (damaged-N)
+    /// The data directory, or a quarantined one (damaged-N)
     pub dir: PathBuf,
 
     /// Print JSON
     #[arg(long)]
     pub json: bool,
 
-    /// List every record of the log that can be read, a line (or a JSON document) each
+    /// List every readable log record, one line or JSON document each
     #[arg(long)]
     pub log: bool,
 }

@@ -43,7 +43,7 @@ fn describe(config: &Settings) -> String {
     line(
         "election",
         format!(
-            "{} to {} ms without a leader, who speaks every {} ms",
+            "timeout {} to {} ms, heartbeat every {} ms",
             low.as_millis(),
             high.as_millis(),
             config.raft.heartbeat.as_millis()

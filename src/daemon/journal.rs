@@ -30,7 +30,7 @@ pub fn start(config: &Settings) -> Result<(), String> {
         Some(path) => {
             let file = open(path).map_err(|error| refused(path, &error))?;
             signal_hook::flag::register(SIGHUP, is_moved.clone())
-                .map_err(|error| format!("no handler for SIGHUP: {error}"))?;
+                .map_err(|error| format!("cannot handle SIGHUP: {error}"))?;
             Target::File { path: path.clone(), file }
         }
     };
@@ -56,7 +56,7 @@ pub fn start(config: &Settings) -> Result<(), String> {
         .build();
     // The global level filters, because a reload can change it.
     WriteLogger::init(LevelFilter::Trace, format, queue)
-        .map_err(|_| "a logger was set already".to_owned())?;
+        .map_err(|_| "a logger is already installed".to_owned())?;
     log::set_max_level(config.log.level);
     Ok(())
 }
@@ -127,7 +127,7 @@ impl Lines {
                 self.is_moved.store(true, Ordering::Relaxed);
                 if !std::mem::replace(&mut self.has_complained, true) {
                     let what = refused(path, &error);
-                    let line = format!("{}{what}; the old file is written on\n", self.prefix);
+                    let line = format!("{}{what}; still writing to the old file\n", self.prefix);
                     let _lost = file.write_all(line.as_bytes());
                     let _lost = io::stderr().write_all(line.as_bytes());
                 }
@@ -234,7 +234,9 @@ mod tests {
         lines.write_all(b"[INFO] e\n").unwrap();
         lines.write_all(b"[INFO] f\n").unwrap();
         let text = read(&path);
-        assert!(text.ends_with("f\n") && text.matches("the old file is written on").count() == 1);
+        assert!(
+            text.ends_with("f\n") && text.matches("still writing to the old file").count() == 1
+        );
         std::fs::create_dir(missing.parent().unwrap()).unwrap();
         lines.write_all(b"[INFO] g\n").unwrap();
         assert!(read(&missing).ends_with("g\n") && read(&path) == text);

@@ -45,7 +45,7 @@ impl From<String> for Problem {
 /// Recovers; 0, 1 or 2.
 pub fn recover_quorum(arguments: &RecoverArguments) -> ExitCode {
     if !arguments.node.join.is_empty() {
-        return fail(USAGE, "what is left is a cluster of its own: it joins none (--join)");
+        return fail(USAGE, "recover-quorum creates a new cluster and cannot be used with --join");
     }
     let config = match arguments.node.parse() {
         Ok(config) => config,
@@ -64,7 +64,7 @@ pub fn recover_quorum(arguments: &RecoverArguments) -> ExitCode {
 fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Problem> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     if !config.data_dir.join("meta").exists() {
-        let text = format!("{} is no data directory: nothing there", config.data_dir.display());
+        let text = format!("{} is not a data directory: not found", config.data_dir.display());
         return Err(Problem::Fault(text));
     }
     let options = storage_options(config);
@@ -72,14 +72,14 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Prob
     let membership = membership(&recovered);
     let Some(membership) = membership.filter(|membership| !membership.is_empty()) else {
         storage.close().map_err(|error| text(&error))?;
-        let text = "there is no data in this directory: there is nothing to go on with";
+        let text = "there is no data in this directory: nothing to recover";
         return Err(Problem::Fault(format!("{text}\n{}", set_aside(config)).trim_end().to_owned()));
     };
     eprint!("{}{}", warning(config, &recovered, &membership), set_aside(config));
     if !arguments.yes_i_lost_the_majority_for_good && !is_confirmed(&config.cluster.name)? {
         storage.close().map_err(|error| text(&error))?;
-        let text = "not confirmed: nothing was changed. Type the cluster's name at a terminal, or \
-                    say --yes-i-lost-the-majority-for-good";
+        let text = "not confirmed: nothing was changed. Type the cluster's name at a terminal, \
+                    or pass --yes-i-lost-the-majority-for-good";
         return Err(Problem::Usage(text.to_owned()));
     }
     let (header, mut machine) = load(config, &recovered)?;
@@ -90,7 +90,7 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Prob
     founding.finish().map_err(|error| text(&error))?;
     Ok(format!(
         "server {} is the only member of a new cluster \"{}\" (lineage {:016x}): {} records\n\
-         revisions go on behind {}\n\
+         revisions continue after {}\n\
          the old files are in {}\n\
          start it; then, for each further server, with an empty data directory:\n  \
          raftkvd -c node.toml --id N --join {}\n  \
@@ -130,21 +130,19 @@ fn warning(config: &Config, recovered: &Recovered, membership: &Membership) -> S
     let directory = match (&recovered.recovering, membership.member(config.id)) {
         (Some(why), _) => format!("  MIND: {why}.\n"),
         (None, None) => {
-            "  This server is NO MEMBER by its log: it may lag far behind.\n".to_owned()
+            "  This server is NOT A MEMBER according to its log: its data may be stale.\n"
+                .to_owned()
         }
         (None, Some(_)) => String::new(),
     };
     format!(
         "WARNING: recover-quorum makes server {} the only member of a new cluster \"{}\".\n  \
-         Do this only if a majority of these members is gone for good, with their disks:\n\
-         {members}  \
-         This server's log ends with entry {} of term {}. Whatever was acknowledged behind that is \
-         LOST;\n  \
-         entries that were never acknowledged may come to count. If another server of them is \
-         left,\n  \
-         the one with the highest term, then the highest entry, knows most: recover that one.\n\
-         {directory}  \
-         The other members of the old cluster can never come back with their data.\n",
+         Do this only if a majority of these members is permanently lost, with their disks:\n\
+         {members}  This server's log ends with entry {} of term {}. Writes acknowledged after \
+         that entry will be LOST;\n  \
+         entries that were never acknowledged may be committed. If another member survives,\n  \
+         recover the one with the highest term, then the highest entry.\n\
+         {directory}  The other members of the old cluster can never rejoin with their data.\n",
         config.id, config.cluster.name, last.0, last.1,
     )
 }
@@ -161,8 +159,9 @@ fn set_aside(config: &Config) -> String {
     }
     if !text.is_empty() {
         text = format!(
-            "  Of this server's files some were set aside before. They are not used here:\n{text}  \
-             To go on with one of these instead, copy it to a directory of its own, and say\n    \
+            "  This server has quarantined files, which will not be used:\n\
+             {text}  To recover from one of these instead, copy it to a directory of its own, and \
+             run\n    \
              raftkvd recover-quorum -c node.toml --id {} --data-dir COPY\n",
             config.id
         );
@@ -178,7 +177,7 @@ fn contents(path: &Path) -> String {
     };
     if let Some((file, offset, what)) = report.first_bad() {
         let file = file.display();
-        return format!("cannot be gone on with: {file} is bad from offset {offset} on: {what}");
+        return format!("unusable: {file} is corrupt at offset {offset}: {what}");
     }
     let mut logged = report.segments.iter().rev().filter_map(|segment| Some(segment.entries?.1));
     let headers = report.snapshots.iter().filter_map(|snapshot| snapshot.header.as_ref());
@@ -186,12 +185,12 @@ fn contents(path: &Path) -> String {
     match (last, &report.start) {
         (Some(last), Start::SetsAside { why, .. }) => {
             format!(
-                "whole up to entry {} of term {}, set aside because {why}",
+                "intact up to entry {} of term {}, quarantine reason: {why}",
                 last.index, last.term
             )
         }
-        (Some(last), _) => format!("whole up to entry {} of term {}", last.index, last.term),
-        (None, _) => "holds nothing".to_owned(),
+        (Some(last), _) => format!("intact up to entry {} of term {}", last.index, last.term),
+        (None, _) => "contains no data".to_owned(),
     }
 }
 
@@ -199,7 +198,7 @@ fn is_confirmed(name: &str) -> Result<bool, String> {
     if !io::stdin().is_terminal() {
         return Ok(false);
     }
-    eprint!("Type the cluster's name to go on: ");
+    eprint!("Type the cluster's name to continue: ");
     io::stderr().flush().map_err(|error| error.to_string())?;
     let mut line = String::new();
     io::stdin().read_line(&mut line).map_err(|error| error.to_string())?;

@@ -40,10 +40,10 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     if let Some(parent) = arguments.end_with_parent
         && !end_with(parent)
     {
-        return fail(FAULT, "the parent has ended already");
+        return fail(FAULT, "the parent process has already exited");
     }
     config.limits.max_clients = allow_clients(config.limits.max_clients);
-    info!("raftkvd {} begins, process {}", env!("CARGO_PKG_VERSION"), std::process::id());
+    info!("raftkvd {} starting, process {}", env!("CARGO_PKG_VERSION"), std::process::id());
     let ends_at_once = match end_by_signals() {
         Ok(ends_at_once) => ends_at_once,
         Err(error) => return fail(FAULT, &format!("signals: {error}")),
@@ -51,7 +51,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     // An old copy is set aside by the start behind it, which is not one: it has another incarnation.
     let ended = loop {
         match serve(&config, &arguments.node, &ends_at_once) {
-            Ok(Ended::OldCopy) => info!("starts over, to set the old copy aside"),
+            Ok(Ended::OldCopy) => info!("restarting to quarantine the outdated data directory"),
             ended => break ended,
         }
     };
@@ -94,7 +94,9 @@ fn serve(
         return Err(format!("data_dir: {} is a file", config.data_dir.display()));
     }
 
-    let seed = SysRng.try_next_u64().map_err(|error| format!("no randomness: {error}"))?;
+    let seed = SysRng
+        .try_next_u64()
+        .map_err(|error| format!("system randomness is unavailable: {error}"))?;
     wait_for_own_names(config);
     let server = Server::open(config, &storage_options(config), seed);
     // Ready means listening. Waiting for a quorum would block the first node of a cluster.
@@ -139,8 +141,8 @@ fn close(storage: Storage) -> Result<(), StorageError> {
     let _watches = thread::Builder::new().name("stop".to_owned()).spawn(move || {
         if waits.recv_timeout(limits::STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             log::error!(
-                "the disk has not answered for {} s: ends without sealing the log; nothing that was \
-                 answered is lost",
+                "disk unresponsive for {} s: exiting without sealing the log; no acknowledged \
+                 write is lost",
                 limits::STOP_TIMEOUT.as_secs()
             );
             log_queue::drain(None);
@@ -213,7 +215,7 @@ fn allow_clients(max_clients: usize) -> usize {
     let room = usize::try_from(allowed - spare).unwrap_or(usize::MAX).min(max_clients);
     warn!(
         "limits.max_clients is {max_clients}, but the system allows this process {allowed} open \
-         files, and {needed} are needed: {room} clients are taken; raise ulimit -n"
+         files, and {needed} are needed: accepting at most {room} clients; raise ulimit -n"
     );
     room
 }

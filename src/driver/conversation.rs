@@ -312,7 +312,7 @@ fn take_one_command(
     }
     // Whatever of it was decoded is taken back.
     inbox.requests.arena().truncate(start);
-    let error = "ERR Protocol error: a frame holds exactly one command";
+    let error = "ERR Protocol error: a frame must contain exactly one command";
     inbox.requests.push_malformed(inbox.client, error);
     false
 }
@@ -335,19 +335,19 @@ fn greet(frame: &Frame<'_>, host: &Hello, output: &mut Vec<u8>) -> bool {
 
 fn judge(frame: &Frame<'_>, host: &Hello) -> Result<(), (Refusal, &'static str)> {
     if frame.kind != FrameKind::Hello {
-        return Err((Refusal::Malformed, "the first frame is a hello"));
+        return Err((Refusal::Malformed, "the first frame must be a handshake"));
     }
     let Ok(hello) = Hello::decode(frame.payload) else {
-        return Err((Refusal::Malformed, "the hello cannot be read; is its version another one?"));
+        return Err((Refusal::Malformed, "invalid handshake; check the protocol version"));
     };
     if hello.role != Role::Client {
-        return Err((Refusal::Role, "this is the client port; peers have one of their own"));
+        return Err((Refusal::Role, "this is the client port; peers must use the peer port"));
     }
     if !hello.cluster.is_empty() && hello.cluster != host.cluster {
         return Err((Refusal::Cluster, "this server belongs to another cluster"));
     }
     if hello.receiver != ServerId::ZERO && hello.receiver != host.sender {
-        return Err((Refusal::Receiver, "this is another server"));
+        return Err((Refusal::Receiver, "server ID mismatch"));
     }
     Ok(())
 }

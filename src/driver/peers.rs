@@ -47,7 +47,7 @@ impl fmt::Display for Nonsense {
             Nonsense::Frame(error) => write!(f, "{error}"),
             Nonsense::Hello(error) => write!(f, "{error}"),
             Nonsense::Message(error) => write!(f, "{error}"),
-            Nonsense::Misplaced(kind) => write!(f, "a {kind:?} frame out of its place"),
+            Nonsense::Misplaced(kind) => write!(f, "unexpected {kind:?} frame"),
         }
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct Ask {
 impl Ask {
     fn complain(&mut self, why: &dyn Display) {
         if !std::mem::replace(&mut self.complained, true) {
-            log::warn!("no server answers at {}: {why}; trying on", self.name);
+            log::warn!("cannot reach a server at {}: {why}; retrying", self.name);
         }
     }
 }

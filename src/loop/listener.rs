@@ -64,7 +64,7 @@ impl Listeners {
         {
             if is_hidden(configured, listener.address) {
                 log::warn!(
-                    "{configured} is {} on this machine, where no other one reaches it: say \
+                    "{configured} resolves to {}, which other machines cannot reach: set \
                      listen.{key} = \"0.0.0.0:{}\"",
                     listener.address,
                     listener.address.port()

@@ -77,7 +77,7 @@ impl fmt::Display for LoopError {
             LoopError::Bind { address, error } => write!(f, "cannot listen on {address}: {error}"),
             LoopError::Poll(error) => write!(f, "the poll loop failed: {error}"),
             LoopError::Storage(error) => write!(f, "{error}"),
-            LoopError::Interrupted => write!(f, "ended by a second signal before a clean stop"),
+            LoopError::Interrupted => write!(f, "shutdown interrupted by a second signal"),
         }
     }
 }
@@ -348,19 +348,20 @@ impl Server {
         }
         let term = current.term;
         match (current.role, current.leader) {
-            (Role::Leader, _) => log::info!("leads in term {term}"),
+            (Role::Leader, _) => log::info!("became leader in term {term}"),
             (Role::Removed, _) => {
-                log::warn!("was removed from the cluster: takes part in nothing, and stays quiet");
+                log::warn!("this node was removed from the cluster and is inactive");
             }
             (Role::Learner, Some(leader)) => {
-                log::info!("learns from server {leader} in term {term}, without a vote");
+                log::info!("following server {leader} in term {term} as a learner");
             }
             (Role::Recovering, _) => {
-                let reason = self.node.recovering_reason().unwrap_or("its disk is not known");
-                log::warn!("takes part in nothing until it is admitted again: {reason}");
+                let reason =
+                    self.node.recovering_reason().unwrap_or("its data directory is not recognized");
+                log::warn!("this node is inactive until it is admitted again: {reason}");
             }
-            (_, Some(leader)) => log::info!("follows server {leader} in term {term}"),
-            (_, None) => log::info!("knows no leader in term {term}"),
+            (_, Some(leader)) => log::info!("following server {leader} in term {term}"),
+            (_, None) => log::info!("no known leader in term {term}"),
         }
         self.leadership = current;
     }
@@ -373,10 +374,10 @@ impl Server {
         }
         match is_stalled {
             true => log::warn!(
-                "the disk has been at one write for longer than an election timeout: others go on \
-                 without it, and if this node leads it hands over"
+                "disk stalled: a WAL write has exceeded the election timeout; if this node is \
+                 leader, it will transfer leadership"
             ),
-            false => log::info!("the disk goes on"),
+            false => log::info!("disk stall cleared; WAL writes resumed"),
         }
         self.disk_is_stalled = is_stalled;
     }

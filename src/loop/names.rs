@@ -122,7 +122,7 @@ impl Name {
         let answer = match self.answer.as_ref().map(Receiver::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => return,
             Some(Ok(answer)) => answer,
-            Some(Err(TryRecvError::Disconnected)) => Err(io::Error::other("the lookup has failed")),
+            Some(Err(TryRecvError::Disconnected)) => Err(io::Error::other("lookup failed")),
         };
         self.answer = None;
         match answer {
@@ -143,7 +143,7 @@ impl Name {
 
     fn complain(&mut self, name: &str, error: &io::Error) {
         if !std::mem::replace(&mut self.complained, true) {
-            log::error!("{name} cannot be looked up: {error}; trying on");
+            log::error!("cannot resolve {name}: {error}; retrying");
         }
     }
 }

@@ -96,12 +96,12 @@ impl fmt::Display for Fault {
             Fault::Io(error) => write!(f, "{error}"),
             Fault::Closed => write!(f, "the peer closed the connection"),
             Fault::Nonsense(nonsense) => write!(f, "{nonsense}"),
-            Fault::WrongSender(id) => write!(f, "a message in the name of server {id}"),
-            Fault::TimedOut => write!(f, "no connection or no hello in time"),
-            Fault::Overflow => write!(f, "the peer does not read what it is sent"),
-            Fault::Replaced => write!(f, "the peer connected anew"),
-            Fault::NotAccepted(why) => write!(f, "the hello was not accepted: {why}"),
-            Fault::Stranger => write!(f, "one of both sides does not want it"),
+            Fault::WrongSender(id) => write!(f, "message has the wrong sender: server {id}"),
+            Fault::TimedOut => write!(f, "connection or handshake timed out"),
+            Fault::Overflow => write!(f, "the peer is not reading its messages"),
+            Fault::Replaced => write!(f, "the peer reconnected"),
+            Fault::NotAccepted(why) => write!(f, "handshake rejected: {why}"),
+            Fault::Stranger => write!(f, "connection rejected or dropped by this node or the peer"),
         }
     }
 }

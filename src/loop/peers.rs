@@ -219,7 +219,7 @@ impl Peers {
             || self.established.contains_key(&id);
         if !dial.complained && !is_there {
             dial.complained = true;
-            log::info!("peer {id} at {} cannot be reached: {fault}; trying on", dial.name);
+            log::info!("peer {id} at {} cannot be reached: {fault}; retrying", dial.name);
         }
     }
 
@@ -511,7 +511,7 @@ impl Peers {
                 }
             }
             _ if !connection.dialled => {
-                log::debug!("a connection on the peer port is closed: {fault}");
+                log::debug!("peer port connection closed: {fault}");
             }
             _ => {}
         }

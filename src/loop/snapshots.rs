@@ -30,7 +30,7 @@ impl SnapshotLines {
             }
             SnapshotEvent::Full { id, .. } if !self.lacks_space => {
                 let index = id.index;
-                log::warn!("no space for a snapshot up to entry {index}: it will be tried again");
+                log::warn!("no space for a snapshot up to entry {index}: will retry");
                 self.lacks_space = true;
             }
             SnapshotEvent::Full { .. } => {}

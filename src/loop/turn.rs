@@ -155,7 +155,7 @@ impl Server {
     /// closes sends it more than once, and a session manager right behind SIGTERM.
     fn hear_signals(&mut self) -> Result<(), LoopError> {
         if self.node.is_asked_to_stop() && self.stop.is_none() {
-            log::info!("asked to stop by a client's SHUTDOWN");
+            log::info!("shutdown requested by a client's SHUTDOWN");
             self.begin_to_stop();
         }
         if !std::mem::take(&mut self.signals_ready) {
@@ -178,7 +178,7 @@ impl Server {
             return Ok(());
         }
         log::info!(
-            "asked to stop by {}",
+            "shutdown requested by {}",
             signal_hook::low_level::signal_name(stops[0]).unwrap_or("a signal")
         );
         self.begin_to_stop();
@@ -219,7 +219,7 @@ impl Server {
                     let is_known = self.peers.is_dialled_or_known(slot);
                     if is_known {
                         let peer = self.peers.peer(slot);
-                        log::debug!("our hello is not accepted: {}", refused.text);
+                        log::debug!("peer rejected the handshake: {}", refused.text);
                         if refused.code == Refusal::OldCopy {
                             self.storage.note_old_copy()?;
                             log::error!("{}", refused.text);
@@ -293,7 +293,7 @@ impl Server {
     }
 
     fn refuse_peer(&mut self, slot: usize, refused: &HelloRefused) {
-        log::debug!("refused the hello of a server: {}", refused.text);
+        log::debug!("refused a peer handshake: {}", refused.text);
         self.peers.refuse(slot, refused, self.poll.registry(), self.now);
     }
 
@@ -378,10 +378,10 @@ impl Server {
         let before = std::mem::replace(&mut self.room, room);
         match room.state {
             state if state == before.state => {}
-            Room::Ample => log::info!("room for the log: there is space again"),
-            Room::Scarce => log::warn!("room for the log: the disk is full; a reserve is left"),
+            Room::Ample => log::info!("WAL space: free space is available again"),
+            Room::Scarce => log::warn!("WAL space: the disk is full; using the reserve"),
             Room::Exhausted => {
-                log::warn!("room for the log: the disk is full, and the reserve used")
+                log::warn!("WAL space: the disk is full and the reserve is exhausted")
             }
         }
         self.handle(Input::LogRoom { room });
@@ -444,7 +444,7 @@ impl Server {
         }
         self.longest_turn = took;
         if took > limits::LONG_TURN {
-            log::info!("a turn of the loop took {} ms, longer than any before", took.as_millis());
+            log::info!("longest event loop turn so far: {} ms", took.as_millis());
         }
     }
 

@@ -53,7 +53,7 @@ impl Backend {
     pub fn outsider(&self) -> Option<Reply> {
         let refused = |text: String| Some(Reply::Error(text.into()));
         if let Some(reason) = self.members.recovering_reason() {
-            return refused(format!("CLUSTERDOWN this node takes part in nothing: {reason}"));
+            return refused(format!("CLUSTERDOWN this node is inactive: {reason}"));
         }
         if self.status().role == Role::Removed {
             return refused("CLUSTERDOWN this node was removed from the cluster".to_owned());

@@ -32,8 +32,7 @@ pub fn loading(percent: u64) -> Reply {
 
 /// This node's disk is full, and the cluster goes on without it: nothing was done.
 pub fn left_behind() -> Reply {
-    let text = "CLUSTERDOWN this node's disk is full and it can't follow the others: another node \
-                may serve";
+    let text = "CLUSTERDOWN this node's disk is full and it can't replicate: try another node";
     Reply::Error(text.into())
 }
 
@@ -41,8 +40,8 @@ pub fn left_behind() -> Reply {
 pub fn refusal(refused: GrowthRefusal) -> Reply {
     Reply::Error(match refused {
         GrowthRefusal::Disk => {
-            "MISCONF too many of the nodes' disks are full: only commands that don't grow the store \
-             are taken until there is space again"
+            "MISCONF too many of the nodes' disks are full: only commands that don't grow the \
+             store are accepted until space is freed"
                 .into()
         }
         GrowthRefusal::Memory => "OOM command not allowed when used memory > 'maxmemory'.".into(),

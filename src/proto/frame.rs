@@ -112,14 +112,16 @@ impl fmt::Display for FrameError {
                 write!(f, "frame version {version}, expected {FRAME_VERSION}")
             }
             FrameError::TooLarge(length) => {
-                write!(f, "a frame of {length} bytes, limit {}", limits::FRAME_BYTES)
+                write!(f, "frame too large: {length} bytes, limit {}", limits::FRAME_BYTES)
             }
-            FrameError::Empty => write!(f, "a frame without a payload"),
-            FrameError::ReservedNotZero(value) => write!(f, "a reserved field of {value}, not 0"),
+            FrameError::Empty => write!(f, "frame has no payload"),
+            FrameError::ReservedNotZero(value) => {
+                write!(f, "reserved field is {value}, expected 0")
+            }
             FrameError::UnknownKind(code) => write!(f, "unknown frame kind {code}"),
-            FrameError::BadChecksum => write!(f, "a frame whose checksum does not match"),
-            FrameError::BadMark => write!(f, "a command of no session, or without a number"),
-            FrameError::Truncated => write!(f, "a payload that ends too early"),
+            FrameError::BadChecksum => write!(f, "frame checksum mismatch"),
+            FrameError::BadMark => write!(f, "command has no session ID or sequence number"),
+            FrameError::Truncated => write!(f, "truncated payload"),
         }
     }
 }

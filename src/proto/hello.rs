@@ -89,12 +89,12 @@ impl fmt::Display for HelloError {
             HelloError::Version(version) => {
                 write!(f, "protocol version {version}, expected {PROTOCOL_VERSION}")
             }
-            HelloError::Truncated => write!(f, "a hello that ends too early"),
-            HelloError::TrailingBytes => write!(f, "bytes behind the end of a hello"),
-            HelloError::BadFlag => write!(f, "a hello with a flag that is neither 0 nor 1"),
-            HelloError::UnknownRole(code) => write!(f, "a hello of unknown role {code}"),
-            HelloError::TextTooLong => write!(f, "a hello whose text is too long"),
-            HelloError::TextNotUtf8 => write!(f, "a hello whose text is not UTF-8"),
+            HelloError::Truncated => write!(f, "invalid handshake: truncated"),
+            HelloError::TrailingBytes => write!(f, "invalid handshake: trailing bytes"),
+            HelloError::BadFlag => write!(f, "invalid handshake: flag is neither 0 nor 1"),
+            HelloError::UnknownRole(code) => write!(f, "invalid handshake: unknown role {code}"),
+            HelloError::TextTooLong => write!(f, "invalid handshake: text is too long"),
+            HelloError::TextNotUtf8 => write!(f, "invalid handshake: text is not UTF-8"),
         }
     }
 }

@@ -35,10 +35,10 @@ pub enum PeerError {
 impl std::fmt::Display for PeerError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            PeerError::Truncated => f.write_str("the message ends before its fields do"),
-            PeerError::TrailingBytes => f.write_str("bytes follow on the message's last field"),
+            PeerError::Truncated => f.write_str("truncated message"),
+            PeerError::TrailingBytes => f.write_str("trailing bytes after the message"),
             PeerError::UnknownKind(kind) => write!(f, "unknown message kind {kind}"),
-            PeerError::BadField(field) => write!(f, "a value that {field} can't have"),
+            PeerError::BadField(field) => write!(f, "invalid value for {field}"),
         }
     }
 }
@@ -327,10 +327,10 @@ fn decode_install_snapshot(reader: &mut Reader) -> Result<InstallSnapshot, PeerE
     let bytes = std::mem::take(&mut reader.rest);
     let ends_at = offset.checked_add(bytes.len() as u64);
     if bytes.len() > limits::SNAPSHOT_CHUNK_BYTES || ends_at.is_none_or(|end| end > total) {
-        return Err(PeerError::BadField("the length of a snapshot's piece"));
+        return Err(PeerError::BadField("snapshot chunk length"));
     }
     if crc32fast::hash(&bytes) != crc {
-        return Err(PeerError::BadField("the checksum of a snapshot's piece"));
+        return Err(PeerError::BadField("snapshot chunk checksum"));
     }
     Ok(InstallSnapshot { term, snapshot, offset, total, cluster_time, bytes })
 }
@@ -354,7 +354,7 @@ fn decode_admin(reader: &mut Reader) -> Result<Message, PeerError> {
     let words = std::mem::take(&mut reader.rest);
     let fits = words.len() <= limits::ADMIN_BYTES;
     if !fits || admin::unpack_words(&words).is_none() {
-        return Err(PeerError::BadField("the words of a request"));
+        return Err(PeerError::BadField("request arguments"));
     }
     Ok(Message::Admin { id, term, words })
 }
@@ -532,10 +532,10 @@ mod tests {
         };
         let mut changed = encoded(install(b"a piece"));
         *changed.last_mut().unwrap() ^= 1;
-        let error = PeerError::BadField("the checksum of a snapshot's piece");
+        let error = PeerError::BadField("snapshot chunk checksum");
         assert_eq!(decode(&Bytes::from(changed)), Err(error));
 
-        let error = PeerError::BadField("the length of a snapshot's piece");
+        let error = PeerError::BadField("snapshot chunk length");
         for (offset, total) in [(11, 17), (u64::MAX, u64::MAX), (0, 6)] {
             let request = InstallSnapshot { offset, total, ..install(b"a piece") };
             assert_eq!(decode(&Bytes::from(encoded(request))), Err(error), "{offset} of {total}");

@@ -106,10 +106,10 @@ impl std::fmt::Display for RecordError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             RecordError::TooLong => "a record's length is over the limit",
-            RecordError::OtherSegment => "a record bears another segment's number",
+            RecordError::OtherSegment => "record has the wrong segment number",
             RecordError::BadChecksum => "a record fails its checksum",
             RecordError::UnknownKind => "a record is of an unknown kind",
-            RecordError::BadPayload => "a record's payload is not what its kind has",
+            RecordError::BadPayload => "record payload is invalid for its kind",
         })
     }
 }

@@ -63,14 +63,14 @@ impl fmt::Display for ReplyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ReplyError::UnknownType(byte) => {
-                write!(f, "a reply that begins with '{}'", byte.escape_ascii())
+                write!(f, "invalid reply: unexpected type byte '{}'", byte.escape_ascii())
             }
-            ReplyError::BadLength => write!(f, "a reply with an impossible length"),
-            ReplyError::BadNumber => write!(f, "a reply with a number that is none"),
-            ReplyError::BadLineEnd => write!(f, "a reply that does not end in CRLF"),
-            ReplyError::LineTooLong => write!(f, "a reply whose line has no end"),
-            ReplyError::TooDeep => write!(f, "a reply nested too deeply"),
-            ReplyError::TooLarge => write!(f, "a reply over {} bytes", limits::REPLY_BYTES),
+            ReplyError::BadLength => write!(f, "invalid reply: bad length"),
+            ReplyError::BadNumber => write!(f, "invalid reply: malformed number"),
+            ReplyError::BadLineEnd => write!(f, "invalid reply: missing CRLF"),
+            ReplyError::LineTooLong => write!(f, "invalid reply: unterminated line"),
+            ReplyError::TooDeep => write!(f, "invalid reply: nested too deeply"),
+            ReplyError::TooLarge => write!(f, "reply exceeds {} bytes", limits::REPLY_BYTES),
         }
     }
 }

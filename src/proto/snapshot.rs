@@ -193,24 +193,24 @@ impl fmt::Display for SnapshotFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SnapshotFault::BadLength(length) => {
-                write!(f, "a block of {length} bytes, which its kind can't have")
+                write!(f, "invalid block length {length} for its kind")
             }
-            SnapshotFault::BadKind(kind) => write!(f, "a block of kind {kind} at this place"),
-            SnapshotFault::NotZero => f.write_str("a reserved field that is not zero"),
-            SnapshotFault::BadNumber(number) => write!(f, "a block with number {number}"),
-            SnapshotFault::BadMagic => f.write_str("not a snapshot of raftkv"),
+            SnapshotFault::BadKind(kind) => write!(f, "unexpected block kind {kind}"),
+            SnapshotFault::NotZero => f.write_str("reserved field is not zero"),
+            SnapshotFault::BadNumber(number) => write!(f, "unexpected block number {number}"),
+            SnapshotFault::BadMagic => f.write_str("not a raftkv snapshot"),
             SnapshotFault::BadChecksum => f.write_str("a block fails its checksum"),
             SnapshotFault::UnknownVersion(version) => {
                 write!(f, "snapshot format {version}, expected {FORMAT_VERSION}")
             }
-            SnapshotFault::BadHeader => f.write_str("a header whose fields are not a header's"),
-            SnapshotFault::BadSection => f.write_str("a section of an unknown kind or form"),
-            SnapshotFault::BadRecord => f.write_str("a record that is none"),
-            SnapshotFault::DuplicateKey => f.write_str("a key for the second time"),
-            SnapshotFault::OutOfOrder => f.write_str("a key behind one that it comes before"),
-            SnapshotFault::BadCount => f.write_str("a footer that counts something else"),
-            SnapshotFault::Cut => f.write_str("the file ends before the snapshot does"),
-            SnapshotFault::TrailingBytes => f.write_str("bytes follow on the snapshot"),
+            SnapshotFault::BadHeader => f.write_str("invalid header fields"),
+            SnapshotFault::BadSection => f.write_str("unknown or malformed section"),
+            SnapshotFault::BadRecord => f.write_str("malformed record"),
+            SnapshotFault::DuplicateKey => f.write_str("duplicate key"),
+            SnapshotFault::OutOfOrder => f.write_str("keys out of order"),
+            SnapshotFault::BadCount => f.write_str("footer counts do not match the contents"),
+            SnapshotFault::Cut => f.write_str("the snapshot is truncated"),
+            SnapshotFault::TrailingBytes => f.write_str("trailing bytes after the snapshot"),
         }
     }
 }

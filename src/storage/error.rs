@@ -158,22 +158,22 @@ impl fmt::Display for StorageError {
                     f,
                     "DIVERGENCE: up to entry {index} this node's state has the digest {own:016x}, \
                      and that of a majority {majority:016x}: nothing in its data directory can be \
-                     trusted, which {} remembers. The next start keeps the files for inspection \
-                     and begins with none: then say RAFT ADD and this server's id to any member. \
-                     If it happens again, look at this machine's memory",
+                     trusted, as recorded in {}. The next start quarantines the files and starts \
+                     empty: then run RAFT ADD with this server's ID on any member. If it happens \
+                     again, check this machine's memory",
                     file.display()
                 )
             }
             StorageError::Outdated { in_force, known } => write!(
                 f,
-                "version {in_force} of the command set is in force in this cluster, and this build \
-                 of raftkvd knows it up to version {known}: start a newer one. Nothing is lost"
+                "version {in_force} of the command set is active in this cluster, and this build \
+                 of raftkvd supports up to version {known}: start a newer one. Nothing is lost"
             ),
             StorageError::Unfinished { file } => write!(
                 f,
-                "{} says that a restore, or recover-quorum, into this directory did not come to \
-                 its end. Empty the directory and restore again; if there is a directory before-* \
-                 in it, move meta, log and snap from there back, and run recover-quorum again",
+                "{} shows that a restore or recover-quorum was interrupted. Empty the directory \
+                 and restore again; if there is a directory before-* in it, move meta, log and \
+                 snap from there back, and run recover-quorum again",
                 file.display()
             ),
             StorageError::NotEmpty { directory, name } => {
@@ -183,7 +183,7 @@ impl fmt::Display for StorageError {
                 write!(f, "no space left in {}", directory.display())
             }
             StorageError::TooManyPeers { file } => {
-                write!(f, "{} has no room for another peer", file.display())
+                write!(f, "{} cannot record more peers", file.display())
             }
         }
     }

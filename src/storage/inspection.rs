@@ -247,7 +247,7 @@ pub fn inspect_on(disk: &mut dyn Disk, dir: &Path) -> Result<Report, StorageErro
                 let (bytes, verdict) = (length(disk, &path)?, Verdict::NotRead);
                 report.files.push(FileReport { path, bytes, verdict });
             }
-            let hint = "whose directory this is cannot be told".to_owned();
+            let hint = "cannot identify the directory's node".to_owned();
             report.start = Start::Refuses { error, hint };
             return Ok(report);
         }
@@ -260,9 +260,10 @@ pub fn inspect_on(disk: &mut dyn Disk, dir: &Path) -> Result<Report, StorageErro
         });
         let verdict = match (&one.error, other) {
             (Some(error), _) => bad(error),
-            (None, Some(_)) => {
-                Verdict::Bad { offset: 0, what: "another snapshot under its name".to_owned() }
-            }
+            (None, Some(_)) => Verdict::Bad {
+                offset: 0,
+                what: "the snapshot does not match its file name".to_owned(),
+            },
             (None, None) => Verdict::Sound,
         };
         report.files.push(FileReport { path: one.path.clone(), bytes: one.bytes, verdict });

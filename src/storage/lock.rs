@@ -98,8 +98,7 @@ fn check_mounts(directory: &Path) -> Result<(), StorageError> {
             return Err(DiskError::new("open", &path, io::Error::other(what)).into());
         }
         if device(&path).is_some_and(|own| device(directory) != Some(own)) {
-            let what =
-                "it is a filesystem of its own: mount the whole data directory there instead";
+            let what = "it is a separate filesystem: mount the whole data directory there instead";
             return Err(DiskError::new("open", &path, io::Error::other(what)).into());
         }
     }

@@ -248,7 +248,7 @@ impl Meta {
     pub fn replace(&self, disk: &mut dyn Disk, directory: &Path) -> Result<(), StorageError> {
         match self.put(disk, directory) {
             Err(error) if error.is_full() => {
-                log::warn!("{error}: the space that is kept for the meta file is used");
+                log::warn!("{error}: using the space reserved for the meta file");
                 self.put_into_spare(disk, directory, error)?;
             }
             put => put?,
@@ -391,11 +391,11 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Meta, StorageError> {
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let bytes = &bytes[..end];
     if bytes.len() > limits::META_BYTES {
-        return Err(corrupt(limits::META_BYTES, "longer than a meta file may be"));
+        return Err(corrupt(limits::META_BYTES, "the meta file is too long"));
     }
     let sum_line = "crc32 00000000\n".len();
     let body = bytes.len().checked_sub(sum_line);
-    let body = body.ok_or_else(|| corrupt(bytes.len(), "cut short"))?;
+    let body = body.ok_or_else(|| corrupt(bytes.len(), "truncated"))?;
     let sum = format!("crc32 {:08x}\n", crc32fast::hash(&bytes[..body]));
     if bytes[body..] != *sum.as_bytes() {
         return Err(corrupt(body, "the checksum doesn't match"));
@@ -407,7 +407,7 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Meta, StorageError> {
         let what = format!("its format is {first:?}, this program's is {FORMAT:?}");
         return Err(StorageError::foreign(path, 0, what));
     }
-    parse_lines(&mut lines).ok_or_else(|| corrupt(0, "a line is not what this format has"))
+    parse_lines(&mut lines).ok_or_else(|| corrupt(0, "malformed line"))
 }
 
 fn parse_lines<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Option<Meta> {

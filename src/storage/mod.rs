@@ -574,7 +574,7 @@ fn own_meta(disk: &mut dyn Disk, options: &Options) -> Result<Meta, StorageError
         (!snapshot::catalog::ids(disk, &options.dir.join("snap"))?.is_empty(), "a snapshot"),
     ] {
         if held {
-            let what = format!("the file is missing, and {what} is there");
+            let what = format!("the file is missing, but {what} exists");
             return Err(StorageError::corrupt(&path, 0, what));
         }
     }

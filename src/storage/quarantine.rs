@@ -61,9 +61,9 @@ pub fn fate(disk: &mut dyn Disk, options: &Options, meta: &Meta) -> Result<Fate,
     };
     if !others && !is_on(Mutation::SetsOnlyCopyAside) {
         return Ok(Fate::Refused(format!(
-            "no other server is known that holds this data, so all is left as it is; restore a \
-             backup, or, if others do hold it, move the directory away, start again, and say RAFT \
-             ADD {id} to one of them"
+            "no other server is known to hold this data, so nothing was changed; restore a backup \
+             or, if other members do hold it, move the directory away, restart, and run RAFT ADD \
+             {id} on one of them"
         )));
     }
     Ok(match free_number(disk, options)? {
@@ -87,8 +87,8 @@ pub(super) fn free_number(
 
 pub(super) fn too_many(options: &Options) -> String {
     format!(
-        "{} directories damaged-* are kept in {} already: this disk may be failing; look at them, \
-         move them away, and start again",
+        "{} damaged-* directories already exist in {}: this disk may be failing; inspect them, \
+         move them away, and restart",
         limits::DAMAGED_KEPT,
         options.dir.display()
     )
@@ -133,9 +133,9 @@ pub fn unknown_owner(options: &Options, error: StorageError) -> StorageError {
     };
     let id = options.server;
     let what = format!(
-        "{what}; whose directory this is cannot be told, so all is left as it is: move it away, \
-         start again, and say RAFT ADD {id} to another member, or, if there is none that holds \
-         the data, restore a backup"
+        "{what}; cannot identify the directory's node, so nothing was changed: move it away, \
+         restart, and run RAFT ADD {id} on another member or, if no member holds the data, \
+         restore a backup"
     );
     StorageError::corrupt(file, *offset, what)
 }
@@ -144,12 +144,12 @@ pub fn unknown_owner(options: &Options, error: StorageError) -> StorageError {
 pub(super) fn told(meta: &Meta) -> Option<String> {
     match meta.standing {
         Standing::OldCopy => {
-            let why = "a peer has met a later state of this data directory: it was an old copy";
+            let why = "a peer has seen a later state of this data directory: it was an old copy";
             Some(why.to_owned())
         }
         Standing::Contradicted(Divergence { index, own, majority }) => Some(format!(
-            "a majority has come to another state: up to entry {index} the digest here was \
-             {own:016x}, and theirs {majority:016x}"
+            "state diverged from the majority: at entry {index} the digest here was {own:016x}, \
+             the majority's {majority:016x}"
         )),
         _ => None,
     }
@@ -224,11 +224,10 @@ pub fn finish(disk: &mut dyn Disk, options: &Options, meta: &mut Meta) -> Result
     meta.replace(disk, &options.dir)?;
     let id = options.server;
     log::error!(
-        "all files of data directory {before} were put into {}, and data directory {} begins: \
-         server {id} has forgotten what it promised, and takes part in nothing until it is \
-         admitted again, by RAFT ADD {id} to any member, or by itself where cluster.readmit is \
-         \"auto\"; where no majority of the members is left, it stays out: see raftkvd \
-         recover-quorum",
+        "quarantined data directory {before} in {} and created data directory {}: server {id} has \
+         lost its persistent state and is inactive until it is admitted again, by RAFT ADD {id} \
+         on any member, or automatically if cluster.readmit is \"auto\"; if a majority of the \
+         members is lost, see raftkvd recover-quorum",
         kept.display(),
         meta.incarnation
     );
@@ -242,7 +241,7 @@ fn move_files(disk: &mut dyn Disk, from: &Path, to: &Path) -> Result<(), Storage
         for (name, _) in disk.list(from)? {
             let (old, new) = (from.join(&name), to.join(&name));
             if disk.kind(&new)?.is_some() {
-                let what = format!("it was set aside already, but {} is there", old.display());
+                let what = format!("already quarantined, but {} exists", old.display());
                 return Err(StorageError::corrupt(&new, 0, what));
             }
             disk.rename(&old, &new)?;

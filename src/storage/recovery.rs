@@ -181,7 +181,7 @@ fn read(
         if current == segments.len() {
             let number = segments[0].key.number + current as u64;
             let missing = segment::path(log, number);
-            let what = "the segment is missing: the one before it says that it follows";
+            let what = "the segment is missing: the previous segment refers to it";
             return Err(StorageError::corrupt(&missing, 0, what));
         }
     };
@@ -252,7 +252,7 @@ fn open_all(
             None if name.ends_with(".tmp") && kind == FileKind::Regular => {
                 disk.remove(&log.join(name))?;
             }
-            None => log::warn!("{} is no segment of the log: left alone", log.join(name).display()),
+            None => log::warn!("{} is not a log segment: ignored", log.join(name).display()),
         }
     }
     let numbers = segment::numbers(disk, log)?;
@@ -260,7 +260,7 @@ fn open_all(
     for (number, expected) in numbers.into_iter().zip(first..) {
         if number != expected {
             let missing = segment::path(log, expected);
-            let what = format!("the segment is missing, and {number:016x}.wal is there");
+            let what = format!("the segment is missing, but {number:016x}.wal exists");
             return Err(StorageError::corrupt(&missing, 0, what));
         }
         let segment = segment::open(disk, log, number, owner)?;
@@ -284,7 +284,7 @@ fn follow_on(
 ) -> Result<Option<SnapshotId>, StorageError> {
     let number = first.key.number;
     if replay.last_write.is_none() {
-        let what = "it is the log's first segment, and holds no whole write";
+        let what = "the log's first segment contains no complete write";
         return Err(StorageError::corrupt(&first.path, FIRST_RECORD, what));
     }
     let snapshot = shelf.newest_id().unwrap_or_default();
@@ -302,7 +302,7 @@ fn follow_on(
             None => (segment::path(log, number - 1), "the segment is missing"),
         };
         let what = format!(
-            "{what}: the log begins with entry {}, and what there is of snapshots ends with {}",
+            "{what}: the log begins with entry {}, but the newest snapshot ends at {}",
             base.next(),
             snapshot.index
         );
@@ -318,8 +318,8 @@ fn follow_on(
     }
     if replay.terms.last() > LogIndex::ZERO {
         log::warn!(
-            "the log has not the last entry of snapshot {}: it goes on behind that, and what it \
-             has from entry {} to {} is given up",
+            "the log lacks the last entry of snapshot {}: continuing after the snapshot and \
+             discarding entries {} to {}",
             catalog::name(snapshot),
             base.next(),
             replay.terms.last()
@@ -334,7 +334,7 @@ fn expect_blank(disk: &mut dyn Disk, segment: &Segment, from: u64) -> Result<(),
     match scan::behind(disk, segment, from, u64::MAX)? {
         Behind { written_to: None, .. } => Ok(()),
         _ => {
-            let what = "the segment has ended here, but what follows is not zeros";
+            let what = "non-zero bytes after the end of the segment";
             Err(StorageError::corrupt(&segment.path, from, what))
         }
     }
@@ -380,7 +380,7 @@ fn judge_tail(
         && !is_on(Mutation::CutsCorruption)
     {
         reached(Mark::CorruptionRefused);
-        let what = format!("{what}, and a later write is there at offset {later}");
+        let what = format!("{what}, and a later write exists at offset {later}");
         return Err(StorageError::corrupt(&segment.path, at, what));
     }
     let pending = replay.pending.take();
@@ -409,7 +409,7 @@ impl Torn {
         let Torn { write, cut, at, end, what } = self;
         log::warn!(
             "{}: write {write} was torn by a crash ({what} at offset {at}); it was never \
-             acknowledged, and is cut off at offset {cut}",
+             acknowledged, and is truncated at offset {cut}",
             segment.path.display()
         );
         if is_on(Mutation::TornTailStays) {

@@ -64,7 +64,7 @@ pub fn give_back() -> bool {
         let began = processor_nanoseconds();
         let (free_bytes, end_bytes) = free_heap_bytes();
         if processor_nanoseconds() - began > COUNTING_NANOSECONDS {
-            log::debug!("freed memory is in too many pieces to be given back");
+            log::debug!("freed memory is too fragmented to return to the system");
             IS_IN_PIECES.store(true, Ordering::Relaxed);
         } else if free_bytes >= LEAST_BYTES && free_bytes - end_bytes <= GIVEN_BACK_BYTES {
             let of_end_bytes = GIVEN_BACK_BYTES - (free_bytes - end_bytes);

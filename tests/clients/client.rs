@@ -314,7 +314,7 @@ fn transaction_takes_no_command_that_would_end_it() {
     let mut client = client_of(&["127.0.0.1:1"]);
     for word in ["MULTI", "exec", "DISCARD", "RESET", "WATCH", "UNWATCH", "QUIT"] {
         let refused = client.transaction(&[vec!["SET", "a", "1"], vec![word, "a"]]);
-        let text = format!("ERR {} can't be one of a transaction's", word.to_ascii_uppercase());
+        let text = format!("ERR {} is not allowed in a transaction", word.to_ascii_uppercase());
         match refused {
             Err(ClientError::Reply(reply)) => assert!(reply.text.starts_with(&text), "{reply:?}"),
             other => panic!("{word}: {other:?}"),

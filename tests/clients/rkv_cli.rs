@@ -128,7 +128,7 @@ fn watch_leaves_a_node_that_has_no_majority() {
     let line = said.next().unwrap().unwrap();
     let endpoint = &cluster.nodes[watched].client;
     assert!(line.starts_with(&format!("rkv-cli: {endpoint}: ")), "{line}");
-    assert!(line.ends_with("; going on from 1"), "{line}");
+    assert!(line.ends_with("; resuming from 1"), "{line}");
     others.iter().for_each(|other| cluster.resume(*other));
     cluster.wait_until_even();
     cluster.client(leader).must(&["SET", "k", "2"]);

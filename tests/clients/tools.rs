@@ -101,7 +101,7 @@ fn pipe_says_that_a_multi_was_lost_with_its_connection() {
     });
     let output = cli(&server, &[], "MULTI\nSET a 1\nSET b 1\nDISCARD\nSET c 1\n");
     assert_eq!(shown(&output), (Some(1), "OK\nOK\nOK\n".to_owned()));
-    let lost = "rkv-cli: not done: the connection was lost, and its MULTI or WATCH with it";
+    let lost = "rkv-cli: not executed: the connection was lost during MULTI or WATCH";
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(errors.matches(lost).count(), 2, "{errors}");
     assert_eq!(server.asked(), ["RAFT NODES", "MULTI", "SET a 1", "SET c 1"]);

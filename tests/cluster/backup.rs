@@ -84,7 +84,7 @@ fn a_backup_comes_from_a_node_that_sends_its_clients_to_the_leader() {
     let follower = cluster.others(cluster.wait_for_leader())[0];
     expect(&save(&cluster.nodes[follower].client, &[name(&file)]), 0);
     let text = expect(&raftkvd(&["snapshot", "inspect", name(&file)]), 0);
-    assert!(text.contains("whole"), "{text}");
+    assert!(text.contains("intact"), "{text}");
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn a_backup_under_load_begins_a_new_cluster() {
     assert!(text.contains("saving: 100%") && text.contains("saved "), "{text}");
     // 2. It is never overwritten by mistake.
     let text = expect(&save(&old.nodes[follower].client, &[name(&file)]), 1);
-    assert!(text.contains("is there already"), "{text}");
+    assert!(text.contains("already exists"), "{text}");
     expect(&save(&old.nodes[leader].client, &[name(&file), "--force"]), 0);
     let total = load.finish()[0].operations[0].action.words()[1].clone();
     assert_eq!(client.must(&["SET", "after", "1"]), Reply::ok());
@@ -114,7 +114,7 @@ fn a_backup_under_load_begins_a_new_cluster() {
     let last_revision = old.figure(leader, "raft_revision");
     // 3. It says what it holds.
     let text = expect(&raftkvd(&["snapshot", "inspect", name(&file)]), 0);
-    assert!(text.contains("whole") && text.contains("member 3"), "{text}");
+    assert!(text.contains("intact") && text.contains("member 3"), "{text}");
     let text = expect(&raftkvd(&["snapshot", "inspect", name(&file), "--json"]), 0);
     assert!(text.contains("\"expiring\":1,"), "{text}");
     let lost_one = old.nodes[1].data.clone();
@@ -154,7 +154,7 @@ fn a_backup_under_load_begins_a_new_cluster() {
     new.restart(1);
     for position in [0, 1] {
         eventually("it says that a restore lies between them", PATIENCE, || {
-            new.nodes[position].logged().contains("a restore lies between them").then_some(())
+            new.nodes[position].logged().contains("the cluster was restored").then_some(())
         });
     }
     assert_eq!(new.client(2).must(&["SET", "new", "2"]), Reply::ok());
@@ -267,9 +267,12 @@ fn a_full_disk_leaves_no_half_backup_and_no_half_directory_that_starts() {
     assert!(text.to_lowercase().contains("no space left"), "{text}");
     if data.join("meta").exists() {
         let text = expect(&raftkvd(&["--data-dir", name(&data)]), 1);
-        assert!(text.contains("did not come to its end"), "{text}");
+        assert!(text.contains("recover-quorum was interrupted"), "{text}");
         let text = expect(&raftkvd(&["verify", name(&data)]), 1);
-        assert!(text.contains("no start") && text.contains("did not come to its end"), "{text}");
+        assert!(
+            text.contains("cannot start") && text.contains("recover-quorum was interrupted"),
+            "{text}"
+        );
     }
 }
 
@@ -322,5 +325,5 @@ fn who_is_left_of_three_goes_on_alone_when_told_so() {
     // 5. Where there is no data, there is nothing to go on with.
     std::fs::remove_dir_all(&cluster.nodes[0].data).unwrap();
     let text = expect(&raftkvd(&words), 1);
-    assert!(text.contains("nothing there"), "{text}");
+    assert!(text.contains("is not a data directory: not found"), "{text}");
 }

@@ -471,7 +471,7 @@ fn second_signal_ends_a_stop_that_takes_long() {
     client.send(&["SET", "a", "1"]).unwrap();
     cluster.nodes[leader].signal(Signal::TERM);
     eventually("the stop has begun", PATIENCE, || {
-        cluster.nodes[leader].logged().contains("asked to stop").then_some(())
+        cluster.nodes[leader].logged().contains("shutdown requested").then_some(())
     });
     let began = Instant::now();
     cluster.nodes[leader].signal(Signal::INT);

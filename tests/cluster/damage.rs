@@ -91,18 +91,18 @@ fn a_damaged_log_is_set_aside_and_one_command_readmits_its_node() {
     let (shown, said) = (text(&verified.stdout), text(&verified.stderr));
     println!("{shown}{said}");
     assert_eq!(verified.status.code(), Some(1));
-    assert!(said.contains(&format!("{} is bad from offset ", file.display())), "{said}");
-    assert!(shown.contains("a start sets all files aside, into"), "{shown}");
+    assert!(said.contains(&format!("{} is corrupt at offset ", file.display())), "{said}");
+    assert!(shown.contains("startup quarantines all files in"), "{shown}");
     assert!(!data.join("damaged-1").exists(), "verify changes nothing");
     // 3. The start does so, and tells it in its log and in INFO; the leader shows it too.
     cluster.restart(bad);
     let why = wait_until_recovering(&cluster, bad);
     assert!(why.contains("is corrupt at offset") && why.contains("damaged-1"), "{why}");
-    let offset = said.split(" offset ").nth(1).unwrap().split(' ').next().unwrap();
+    let offset = said.split(" offset ").nth(1).unwrap().split(':').next().unwrap();
     assert!(why.contains(&format!("offset {offset}:")), "{why} / {said}");
     let logged = cluster.nodes[bad].logged();
     let id = cluster.nodes[bad].id.to_string();
-    assert!(logged.contains(&format!("RAFT ADD {id} to any member")), "{logged}");
+    assert!(logged.contains(&format!("RAFT ADD {id} on any member")), "{logged}");
     eventually("the leader shows it", PATIENCE, || {
         let nodes = cluster.client(leader).must(&["RAFT", "NODES"]).text();
         let line = nodes.lines().find(|line| line.starts_with(&format!("id={id} ")))?.to_owned();
@@ -171,7 +171,7 @@ fn an_old_copy_is_set_aside_and_readmitted_without_a_restart() {
     cluster.restart(position);
     let process = cluster.nodes[position].process_id();
     eventually("it says so", PATIENCE, || {
-        cluster.nodes[position].logged().contains("starts over").then_some(())
+        cluster.nodes[position].logged().contains("restarting to quarantine").then_some(())
     });
     eventually("it is healthy again", PATIENCE, || cluster.is_healthy(position).then_some(()));
     assert_eq!(cluster.nodes[position].process_id(), process);
@@ -220,7 +220,7 @@ fn a_node_that_is_alone_refuses_to_start_on_damage_and_keeps_everything() {
     assert!(fs::read(&file).unwrap() == before && !data.join("damaged-1").exists());
     let verified = raftkvd(&["verify"], &data);
     assert_eq!(verified.status.code(), Some(1));
-    assert!(text(&verified.stdout).contains("no start: "), "{}", text(&verified.stdout));
+    assert!(text(&verified.stdout).contains("cannot start: "), "{}", text(&verified.stdout));
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn a_node_with_a_wrong_value_is_contradicted_and_comes_back_with_nothing() {
         let info = cluster.info(WRONG)?;
         (info.get("raft_role")? == "recovering").then(|| info["raft_recovering_reason"].clone())
     });
-    assert!(reason.contains("a majority has come to another state"), "{reason}");
+    assert!(reason.contains("state diverged from the majority"), "{reason}");
     let kept = data.join("damaged-1");
     assert!(newest_snapshot(&kept).exists());
     // 4. The others have what is right.
@@ -123,7 +123,7 @@ fn a_node_with_a_wrong_value_is_contradicted_and_comes_back_with_nothing() {
     let output = raftkvd(&["recover-quorum", "-c", &file, consent]);
     assert_eq!(output.status.code(), Some(1), "{}", said(&output));
     let text = said(&output);
-    for word in ["there is no data", "damaged-1: whole up to entry", "another state", "COPY"] {
+    for word in ["there is no data", "damaged-1: intact up to entry", "state diverged", "COPY"] {
         assert!(text.contains(word), "{word}: {text}");
     }
     let copy = cluster.directory().join("copy");

@@ -342,7 +342,7 @@ fn a_rename_without_space_is_tried_again_and_ends_nobody() {
     write_beside(&cluster, victim, 0, 200);
     eventually("it says that there is no space", PATIENCE, || {
         let log = cluster.nodes[victim].logged();
-        let has_said = log.contains("no space for a snapshot") && log.contains("room for the log:");
+        let has_said = log.contains("no space for a snapshot") && log.contains("WAL space:");
         has_said.then_some(())
     });
     // 2. There is space: the log and the snapshot go on by themselves.

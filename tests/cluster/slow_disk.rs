@@ -117,10 +117,10 @@ fn a_leader_whose_disk_hangs_hands_over() {
     let (count, longest) = write_for(&cluster, other, Duration::from_secs(1));
     assert!(longest < UNDELAYED && count > 20, "{count} writes, the longest {longest:?}");
     let log = cluster.nodes[leader].logged();
-    assert!(log.contains("the disk has been at one write"), "it says why it hands over: {log}");
+    assert!(log.contains("disk stalled: a WAL write"), "it says why it hands over: {log}");
     drop(delay);
     eventually("the disk goes on", PATIENCE, || {
-        cluster.nodes[leader].logged().contains("the disk goes on").then_some(())
+        cluster.nodes[leader].logged().contains("disk stall cleared").then_some(())
     });
     cluster.wait_until_even();
 }

@@ -57,7 +57,7 @@ fn who_a_majority_contradicts_stops_and_comes_back_with_nothing() {
             assert_eq!(cluster.struck("diverged-start"), 1);
             assert_eq!(info(&mut cluster, WRONG, "raft_role"), "recovering");
             let reason = info(&mut cluster, WRONG, "raft_recovering_reason");
-            assert!(reason.contains("majority has come to another state"), "{reason}");
+            assert!(reason.contains("state diverged from the majority"), "{reason}");
             // 3. The others go on, and say who it was that differed.
             let reply = cluster.call(ServerId(3), "GET key3");
             assert_eq!(reply, Value::Bulk(b"value".to_vec()));

@@ -114,7 +114,7 @@ fn data_of_two_lineages_never_meets() {
     let told_by_old = old.judge_hello(NOW, &new.hello_to(ServerId(2))).unwrap_err();
     for refused in [&told_by_new, &told_by_old] {
         assert_eq!(refused.code, Refusal::Lineage);
-        assert!(refused.text.contains("server 2 belongs to the cluster before it"), "{refused:?}");
+        assert!(refused.text.contains("server 2 belongs to the old cluster"), "{refused:?}");
         assert!(refused.text.len() <= raftkv::limits::REFUSAL_BYTES, "{}", refused.text.len());
     }
     // 2. Once each, however often they try.

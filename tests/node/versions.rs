@@ -150,8 +150,8 @@ fn a_server_that_was_left_behind_is_refused_and_told_why() {
     assert_eq!(refused.code, Refusal::CommandSet);
     assert_eq!(
         refused.text,
-        "server 2 knows the command set up to version 1, and 2 is in force: start a newer build of \
-         raftkvd there"
+        "server 2 supports the command set up to version 1, and 2 is active: start a newer build \
+         of raftkvd there"
     );
     assert!(leader.judge_hello(now, &hello(NEW)).is_ok());
 }

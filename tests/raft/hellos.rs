@@ -149,7 +149,7 @@ fn founder_of_a_list_of_one_that_has_founded_anew_says_so_to_both_sides() {
     assert_eq!(alone.status().role, Role::Leader, "what it was told to keep since is kept");
     let notices = alone.take_notices();
     assert!(
-        notices.iter().any(|line| line.contains("founded a cluster of its own")),
+        notices.iter().any(|line| line.contains("bootstrapped a separate cluster")),
         "{notices:?}"
     );
     // 3. It says so once.

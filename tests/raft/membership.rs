@@ -202,7 +202,7 @@ fn transfer_goes_where_it_is_asked_to_through_any_node() {
     cluster.kill(down);
     cluster.run_for(Duration::from_millis(50));
     let reply = cluster.call(leads, &format!("RAFT TRANSFER {down}"));
-    assert!(error(&reply).contains("can't take over"), "{reply:?}");
+    assert!(error(&reply).contains("cannot transfer leadership"), "{reply:?}");
     let reply = cluster.call(leads, "RAFT TRANSFER 9");
     assert!(error(&reply).contains("not a member"), "{reply:?}");
 }
@@ -213,19 +213,19 @@ fn dry_run_tells_and_changes_nothing() {
     let follower = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
     let index = cluster.node(leader).unwrap().raft().membership_index();
     let said = text(cluster.call(follower, &format!("RAFT REMOVE {follower} DRYRUN")));
-    assert!(said.contains("voters now: 1, 2, 3; 2 of 3 are needed; in touch: 1, 2, 3"), "{said}");
+    assert!(said.contains("voters now: 1, 2, 3; 2 of 3 are needed; reachable: 1, 2, 3"), "{said}");
     assert!(said.contains("2 of 2 are needed"), "{said}");
-    assert!(said.contains("0 failures would be survived, instead of 1"), "{said}");
+    assert!(said.contains("0 failures would be tolerated, instead of 1"), "{said}");
     let said = text(cluster.call(follower, &format!("RAFT REMOVE {leader} DRYRUN")));
-    assert!(said.contains("would hand over"), "{said}");
+    assert!(said.contains("would transfer leadership"), "{said}");
     let said = text(cluster.call(follower, &format!("RAFT ADD {} DRYRUN", words(4))));
-    assert!(said.contains("voters then: 1, 2, 3, 4; 3 of 4 are needed"), "{said}");
-    assert!(said.contains("4 votes once it has caught up"), "{said}");
+    assert!(said.contains("voters after: 1, 2, 3, 4; 3 of 4 are needed"), "{said}");
+    assert!(said.contains("4 becomes a voter only after catching up"), "{said}");
     let said =
         text(cluster.call(follower, &format!("RAFT REPLACE {follower} {} DRYRUN", words(4))));
-    assert!(said.contains("voters then: ") && said.contains("2 of 3 are needed"), "{said}");
+    assert!(said.contains("voters after: ") && said.contains("2 of 3 are needed"), "{said}");
     let said = text(cluster.call(follower, &format!("RAFT TRANSFER {follower} DRYRUN")));
-    assert!(said.contains(&format!("leads then: server {follower}")), "{said}");
+    assert!(said.contains(&format!("leader after: server {follower}")), "{said}");
     let said = text(cluster.call(follower, "RAFT ADD 2 DRYRUN"));
     assert!(said.contains("nothing would change"), "{said}");
     // With one of three down, another's leaving would stop the cluster.
@@ -233,7 +233,7 @@ fn dry_run_tells_and_changes_nothing() {
     let other = cluster.alive().into_iter().find(|id| ![leader, follower].contains(id)).unwrap();
     cluster.run_for(SECOND);
     let said = text(cluster.call(leader, &format!("RAFT REMOVE {other} DRYRUN")));
-    assert!(said.contains("a majority would be missing"), "{said}");
+    assert!(said.contains("change would lose quorum"), "{said}");
     let reply = cluster.call(leader, &format!("RAFT REMOVE {other}"));
     assert!(error(&reply).contains("FORCE"), "{reply:?}");
     assert_eq!(cluster.node(leader).unwrap().raft().membership_index(), index);
@@ -260,7 +260,7 @@ fn a_wiped_node_is_readmitted_by_one_command() {
         // 1. Nothing is assumed of one that is merely down.
         cluster.run_for(SECOND);
         let reply = cluster.call(leader, &format!("RAFT ADD {wiped}"));
-        assert!(error(&reply).contains("out of touch"), "{reply:?}");
+        assert!(error(&reply).contains("is unreachable"), "{reply:?}");
         cluster.wipe(wiped);
         cluster.start(wiped);
         cluster.run_for(SECOND);

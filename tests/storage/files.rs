@@ -73,7 +73,7 @@ fn open_refuses_a_segment_of_another_directory() {
     fs::copy(other.path().join(SECOND), dir.path().join(SECOND)).unwrap();
     assert!(refused(dir.path(), SECOND).to_string().contains("incarnation"));
     fs::copy(dir.path().join(FIRST), dir.path().join(SECOND)).unwrap();
-    assert!(refused(dir.path(), SECOND).to_string().contains("another's name"));
+    assert!(refused(dir.path(), SECOND).to_string().contains("does not match its file name"));
 }
 
 #[test]

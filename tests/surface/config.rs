@@ -136,25 +136,25 @@ const MISTAKES: &[(&str, &str)] = &[
     // Unknown, twice, of a wrong type.
     (
         "hartbeat = 1\n",
-        "line 1: hartbeat: is not a key here, expected one of `id`, `data_dir`, `cluster`, \
+        "line 1: hartbeat: is an unknown key, expected one of `id`, `data_dir`, `cluster`, \
          `listen`, `raft`, `client`, `storage`, `limits`, `log`, `scripts`, `discovery`, `tls`, `auth`, `http`, `tracing`",
     ),
     (
         "[raft]\nhartbeat_ms = 50\n",
-        "line 2: raft.hartbeat_ms: is not a key here, expected one of `election_timeout_ms`, \
+        "line 2: raft.hartbeat_ms: is an unknown key, expected one of `election_timeout_ms`, \
          `heartbeat_ms`, `lease`",
     ),
     (
         "[[cluster.node]]\nid = 1\nadress = \"a:1\"\n",
-        "line 3: cluster.node.adress: is not a key here, expected one of `id`, `peer`, `client`, \
+        "line 3: cluster.node.adress: is an unknown key, expected one of `id`, `peer`, `client`, \
          `http`",
     ),
-    ("id = 1\nid = 2\n", "line 2: id: is there twice; keep one"),
+    ("id = 1\nid = 2\n", "line 2: id: is set twice; keep one"),
     (
         "[raft]\nlease = true\nheartbeat_ms = 1\nlease = false\n",
-        "line 4: raft.lease: is there twice; keep one",
+        "line 4: raft.lease: is set twice; keep one",
     ),
-    ("[raft]\n[log]\n[raft]\n", "line 3: raft: is there twice; keep one"),
+    ("[raft]\n[log]\n[raft]\n", "line 3: raft: is set twice; keep one"),
     (
         "id = \"one\"\n",
         "line 1: id: invalid type: string \"one\", expected a whole number, 0 or above",
@@ -184,15 +184,16 @@ const MISTAKES: &[(&str, &str)] = &[
     // The list of nodes.
     (
         "id = 1\n[[cluster.node]]\npeer = \"a:1\"\nclient = \"a:2\"\n",
-        "line 2: cluster.node.id: is missing, expected such as id = 1",
+        "line 2: cluster.node.id: is missing, expected a line such as id = 1",
     ),
     (
         "id = 1\n[[cluster.node]]\nid = 1\nclient = \"a:2\"\n",
-        "line 2: cluster.node.peer: is missing, expected such as peer = \"10.0.0.1:7201\"",
+        "line 2: cluster.node.peer: is missing, expected a line such as peer = \"10.0.0.1:7201\"",
     ),
     (
         "id = 1\n[[cluster.node]]\nid = 1\npeer = \"a:2\"\n",
-        "line 2: cluster.node.client: is missing, expected such as client = \"10.0.0.1:7101\"",
+        "line 2: cluster.node.client: is missing, expected a line such as \
+         client = \"10.0.0.1:7101\"",
     ),
     (
         "id = 1\n[[cluster.node]]\nid = 0\npeer = \"a:1\"\nclient = \"a:2\"\n",
@@ -206,12 +207,12 @@ const MISTAKES: &[(&str, &str)] = &[
     (
         "id = 1\n[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:2\"\n\
          [[cluster.node]]\nid = 2\npeer = \"A:2\"\nclient = \"b:2\"\n",
-        "line 8: cluster.node.peer: a:2 is node 1's client address already; each port needs its \
+        "line 8: cluster.node.peer: a:2 is already node 1's client address; each port needs its \
          own",
     ),
     (
         "id = 1\n[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:2\"\nhttp = \"a:1\"\n",
-        "line 6: cluster.node.http: a:1 is node 1's peer address already; each port needs its own",
+        "line 6: cluster.node.http: a:1 is already node 1's peer address; each port needs its own",
     ),
     (
         "id = 4\n[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:2\"\n",
@@ -250,12 +251,12 @@ const MISTAKES: &[(&str, &str)] = &[
     ),
     (
         "[listen]\nclient = \"0.0.0.0:1\"\npeer = \"0.0.0.0:1\"\n",
-        "line 3: listen.peer: 0.0.0.0:1 is listen.client already; each port needs its own",
+        "line 3: listen.peer: 0.0.0.0:1 is already used by listen.client; each port needs its own",
     ),
     (
         "[listen]\nclient = \"127.0.0.1:7201\"\n",
-        "line 2: listen.client: 127.0.0.1:7201 is cluster.node.peer already; each port needs its \
-         own",
+        "line 2: listen.client: 127.0.0.1:7201 is already used by cluster.node.peer; each port \
+         needs its own",
     ),
     // Ranges and combinations.
     (

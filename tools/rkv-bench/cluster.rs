@@ -184,7 +184,7 @@ impl Cluster {
             if let Some(child) = child
                 && let Some(status) = child.try_wait()?
             {
-                return Err(io::Error::other(format!("node {} ended: {status}", node + 1)));
+                return Err(io::Error::other(format!("node {} exited: {status}", node + 1)));
             }
         }
         Ok(())

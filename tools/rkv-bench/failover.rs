@@ -41,11 +41,11 @@ const WRITES_BEFORE: usize = 50;
 /// The command line of a fail-over run.
 #[derive(Args, Debug)]
 pub struct FailoverArguments {
-    /// The server's program; by default `raftkvd` beside this one
+    /// The server binary; by default `raftkvd` next to this program
     #[arg(long, value_name = "PATH")]
     raftkvd: Option<PathBuf>,
 
-    /// How often to take the leader away
+    /// The number of failovers
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rounds: u32,
 
@@ -53,7 +53,7 @@ pub struct FailoverArguments {
     #[arg(long)]
     stop: bool,
 
-    /// Write through the leader itself, in a client session that goes on at another node
+    /// Write through the leader itself, in a client session that fails over to another node
     #[arg(long)]
     own_node: bool,
 
@@ -97,7 +97,7 @@ pub fn run(arguments: &FailoverArguments) -> io::Result<bool> {
     let rounds =
         Cluster::start(&raftkvd, &dir).and_then(|mut cluster| run_rounds(arguments, &mut cluster));
     let rounds = rounds.map_err(|error| {
-        io::Error::new(error.kind(), format!("{error} (what the nodes said: {})", dir.display()))
+        io::Error::new(error.kind(), format!("{error} (node logs: {})", dir.display()))
     })?;
     if arguments.dir.is_none() {
         fs::remove_dir_all(&dir)?;

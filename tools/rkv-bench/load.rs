@@ -65,7 +65,7 @@ pub struct LoadArguments {
     #[arg(long, conflicts_with_all = ["rate", "threads"])]
     sessions: bool,
 
-    /// Send so many commands a second, whether or not the server keeps up (an open loop)
+    /// Send this many commands per second, whether or not the server keeps up (an open loop)
     #[arg(long, value_name = "COMMANDS", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     rate: Option<u64>,
 
@@ -86,7 +86,7 @@ pub struct LoadArguments {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(0..=3600))]
     warm_up: u64,
 
-    /// Threads that send
+    /// The number of sending threads
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     threads: u32,
 
@@ -103,12 +103,12 @@ pub struct LoadArguments {
     #[arg(long)]
     json: bool,
 
-    /// Print what each so many milliseconds came to, and not each second
+    /// The reporting interval in milliseconds, instead of one second
     #[arg(long, default_value_t = 1000, requires_all = ["json", "quiet"])]
     #[arg(value_parser = clap::value_parser!(u64).range(10..=1000))]
     interval_ms: u64,
 
-    /// Show nothing while it runs
+    /// Hide progress output
     #[arg(short, long)]
     quiet: bool,
 }
@@ -165,7 +165,7 @@ fn find_leader(endpoints: &[String]) -> io::Result<String> {
     let text = String::from_utf8_lossy(&text).into_owned();
     let leads = text.lines().find(|line| line.contains(" role=leader "));
     let word = leads.and_then(|line| line.split(' ').find_map(|word| word.strip_prefix("client=")));
-    word.map(str::to_owned).ok_or_else(|| io::Error::other("--leader: no node leads"))
+    word.map(str::to_owned).ok_or_else(|| io::Error::other("--leader: there is no leader"))
 }
 
 fn plan_of(arguments: &LoadArguments, endpoints: &[String]) -> io::Result<Plan> {

@@ -41,12 +41,12 @@ latency is from when a batch was due, so that a stall counts for all that it del
 const AFTER_HELP: &str = "\
 Examples:
   rkv-bench                                   50 connections write for 10 seconds
-  rkv-bench --workload get --fill -P 16       pipelined reads of keys that are there
+  rkv-bench --workload get --fill -P 16       pipelined reads of existing keys
   rkv-bench --workload mixed --reads 90 -c 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   rkv-bench --rate 20000 --zipf 0.99          20,000 a second, some keys more often than others
-  rkv-bench --leader --json > a.json          only through the node that leads
+  rkv-bench --leader --json > a.json          only through the leader
   rkv-bench --compare a.json b.json           two such results, and their ratio
-  rkv-bench --sessions -w incr -c A,B,C       numbered writes, that go on when a node dies
+  rkv-bench --sessions -w incr -c A,B,C       session writes, retried when a node fails
   rkv-bench failover --rounds 20              kills leaders of a cluster that it starts itself
 
 Exit code: 0 if there was no error, 1 if there was one, 2 for bad usage.";
@@ -75,7 +75,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum What {
-    /// Kill the leader again and again, and measure how long writes wait
+    /// Kill the leader repeatedly, and measure how long writes wait
     Failover(failover::FailoverArguments),
 }
 

@@ -19,7 +19,7 @@ pub enum Kind {
     Get,
     /// INCR of a random key (of its own key space)
     Incr,
-    /// CAS of a key of the connection's own, each time to the next number (raftkv only)
+    /// CAS that increments one key per connection (raftkv only)
     Cas,
     /// GET and SET of random keys: see --reads
     Mixed,

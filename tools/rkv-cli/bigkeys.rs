@@ -103,7 +103,7 @@ fn scan(client: &mut Client, seen: &mut Seen) -> Result<(), ClientError> {
 }
 
 fn odd() -> ClientError {
-    ClientError::Reply(ErrorReply { text: "the server answers what is no answer".to_owned() })
+    ClientError::Reply(ErrorReply { text: "unexpected reply from the server".to_owned() })
 }
 
 fn read_page(page: Value) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {

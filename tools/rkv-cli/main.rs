@@ -46,34 +46,34 @@ use watch::Watch;
 use crate::connect::connector;
 
 const LONG_ABOUT: &str = "\
-A client for raftkv. With a command it runs that one; at a terminal without one it prompts; from a
-pipe it runs one command a line.
+A client for raftkv. Runs the given command. Without one, it prompts at a terminal; from a
+pipe it runs one command per line.
 
-Any node serves any command. If the node it talks to fails, it goes on with the next one. Writes are
-numbered: one whose reply was lost is sent again and counts once. INDOUBT is left for what no node
-could settle in time, and for writes with --text, which have no numbers.";
+Any node serves any command. If a node fails, the client switches to the next one. Writes are
+numbered: one whose reply was lost is retried and applied once. INDOUBT is returned when no node
+confirms the outcome in time, and for writes with --text, which are not numbered.";
 
 const AFTER_HELP: &str = "\
 Examples:
   rkv-cli SET greeting hello
   rkv-cli GET greeting
   rkv-cli -c 10.0.0.1:7101,10.0.0.2:7101,10.0.0.3:7101 INCR visits
-  rkv-cli RAFT NODES                     who is in the cluster, and who leads
-  rkv-cli RAFT ADD 4 10.0.0.4:7201 10.0.0.4:7101    a new member, followed until it votes
-  rkv-cli snapshot save FILE             a backup, while all goes on; restored by
+  rkv-cli RAFT NODES                     list the members and the leader
+  rkv-cli RAFT ADD 4 10.0.0.4:7201 10.0.0.4:7101    add a member and wait until it votes
+  rkv-cli snapshot save FILE             back up a running cluster; restore with
                                          raftkvd snapshot restore FILE. Without a majority, --stale
-                                         saves what the node has
+                                         saves the node's local state
   rkv-cli import redis://HOST:6379       copy all keys from Redis; export copies them back
-  rkv-cli --watch user:                  every change of keys that begin so, once and in order
+  rkv-cli --watch user:                  stream changes under a prefix, once and in order
   rkv-cli --latency GET greeting         how long a read takes
-  rkv-cli --pipe < commands.txt          load much at once: RESP, or one command a line
-  printf 'SET a 1\\nGET a\\n' | rkv-cli    one command a line, each reply shown
+  rkv-cli --pipe < commands.txt          bulk load: RESP, or one command per line
+  printf 'SET a 1\\nGET a\\n' | rkv-cli    one command per line, each reply shown
   rkv-cli                                a prompt with history, completion and hints
 
 Replies are shown with their types at a terminal and bare elsewhere; colour is for terminals alone,
 and NO_COLOR turns it off.
 
-Exit code: 0 if all is done, 1 if a reply was an error, a write is in doubt or no node could be
+Exit code: 0 on success, 1 if a reply was an error, a write is in doubt or no node could be
 reached, 2 for bad usage.";
 
 /// The command line.
@@ -86,7 +86,7 @@ struct Arguments {
     #[arg(help_heading = "Instead of a command")]
     watch: Option<OsString>,
 
-    /// With --watch: begin behind this revision, rather than now
+    /// With --watch: start after this revision instead of now
     #[arg(long, value_name = "REVISION", requires = "watch")]
     #[arg(help_heading = "Instead of a command")]
     from: Option<u64>,
@@ -106,7 +106,7 @@ struct Arguments {
     #[arg(help_heading = "Instead of a command")]
     bigkeys: bool,
 
-    /// Send what comes on stdin, RESP or one command a line, and only count the replies
+    /// Send commands from stdin, as RESP or one per line, and only count the replies
     #[arg(long, group = "mode")]
     #[arg(help_heading = "Instead of a command")]
     pipe: bool,
@@ -116,7 +116,7 @@ struct Arguments {
     #[arg(help_heading = "Instead of a command")]
     interval: Duration,
 
-    /// End after so many changes of --watch, lines of --stat, commands of --latency
+    /// Exit after this many changes (--watch), lines (--stat) or commands (--latency)
     #[arg(short = 'n', long, value_name = "NUMBER")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(help_heading = "Instead of a command")]
@@ -147,7 +147,7 @@ struct Arguments {
     #[arg(help_heading = "Output")]
     color: When,
 
-    /// The file that keeps what was typed at the prompt, '' for none [default: ~/.rkv_history]
+    /// The prompt's history file, '' for none [default: ~/.rkv_history]
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
 

@@ -264,7 +264,7 @@ impl Load<'_> {
             || results.iter().all(is_undone);
         self.in_vain = if is_refused { self.in_vain + 1 } else { 0 };
         if self.in_vain > 1 && !std::mem::replace(&mut self.is_over, true) {
-            self.show("no node does anything for now: the rest is not sent", 1);
+            self.show("no node is accepting commands: the rest is not sent", 1);
         }
     }
 
@@ -287,7 +287,7 @@ fn problem(error: ProtocolError) -> String {
         Some(Reply::Error(text)) => text,
         _ => "ERR it is neither RESP nor text".into(),
     };
-    format!("the input is no list of commands: {text}")
+    format!("the input is not a list of commands: {text}")
 }
 
 /// Whether the pipe has something now, or has ended.

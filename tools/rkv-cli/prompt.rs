@@ -26,9 +26,9 @@ use super::{Outcome, Session};
 
 const HELP: &str = "\
 Type a command, such as: SET greeting hello   GET greeting   CAS greeting hello bye   RAFT NODES
-`help SET` tells what a command takes and answers. Tab completes names; the arrow keys and Ctrl-R go
+`help SET` shows a command's arguments and reply. Tab completes names; the arrow keys and Ctrl-R go
 through earlier lines. Quotes as in a shell: SET a \"two words\\n\". `clear` clears the screen; `quit`,
-`exit` or Ctrl-D ends. INDOUBT means: may have been done, or not.
+`exit` or Ctrl-D exits. INDOUBT means the command may or may not have been executed.
 ";
 
 /// Lines that the history keeps.

@@ -91,7 +91,7 @@ pub fn follow(client: &mut Client, goal: &Goal) -> io::Result<bool> {
         if since.elapsed() > PATIENCE {
             let seconds = PATIENCE.as_secs();
             let advice = match goal {
-                Goal::IsGone(_) => "RAFT NODES shows when it is over",
+                Goal::IsGone(_) => "RAFT NODES shows when the change is complete",
                 _ => "is the node running with --join, and was its peer address given first?",
             };
             writeln!(io::stderr(), "rkv-cli: nothing changed for {seconds} seconds: {advice}")?;
@@ -120,7 +120,7 @@ fn state(nodes: &str, goal: &Goal) -> (String, bool) {
         ("yes", _, _) => ("voter".to_owned(), false),
         ("joining", ..) => ("learner, becoming a voter".to_owned(), false),
         ("leaving", ..) => ("leaving".to_owned(), false),
-        (_, "no", _) => ("learner, waiting for its first hello".to_owned(), false),
+        (_, "no", _) => ("learner, waiting for its first handshake".to_owned(), false),
         // Only the leader knows how far the others are.
         _ if caught_up == "-" => ("learner".to_owned(), matches!(goal, Goal::Learns(_))),
         _ => {
@@ -154,7 +154,7 @@ mod tests {
     fn state_tells_each_step() {
         let nodes = |fields: &str| format!("id=1 role=leader vote=yes\r\nid=4 {fields}\r\n");
         let steps = [
-            ("role=learner vote=no met=no caught_up=-", "waiting for its first hello", false),
+            ("role=learner vote=no met=no caught_up=-", "waiting for its first handshake", false),
             ("role=learner vote=no met=yes caught_up=37%", "catching up 37%", false),
             ("role=follower vote=joining met=yes caught_up=100%", "becoming a voter", false),
             ("role=follower vote=yes met=yes caught_up=100%", "voter", true),

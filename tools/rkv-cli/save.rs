@@ -102,7 +102,7 @@ pub fn save(
         return Err("stdout is a terminal; redirect it or name a file".to_owned());
     }
     if !wanted.force && !wanted.is_stdout() && path.symlink_metadata().is_ok() {
-        return Err(format!("{} is there already; --force overwrites it", path.display()));
+        return Err(format!("{} already exists; --force overwrites it", path.display()));
     }
     let mut node = Node::reach(endpoints, wire, timeout)?;
     let mut tried = 0;
@@ -117,7 +117,7 @@ pub fn save(
         }
         tried += 1;
         if tried == ATTEMPTS || wanted.is_stdout() {
-            let text = "newer snapshots replace what is being read faster than it comes";
+            let text = "snapshots are being replaced faster than they can be downloaded";
             return Err(format!("{}: {text}", node.endpoint));
         }
     }
@@ -144,8 +144,9 @@ fn fetch(node: &mut Node, source: Source, wanted: &Save) -> Result<Option<Snapsh
             under_way.into_iter().try_for_each(|length| node.piece(length).map(drop))?;
             return Ok(None);
         };
-        check(&mut decoder, &piece, source.id)
-            .map_err(|problem| format!("{}: what it sends is damaged: {problem}", node.endpoint))?;
+        check(&mut decoder, &piece, source.id).map_err(|problem| {
+            format!("{}: the received snapshot is corrupt: {problem}", node.endpoint)
+        })?;
         match &mut target {
             Some(target) => target.write(&piece)?,
             None => io::stdout()
@@ -212,7 +213,7 @@ impl Node {
             // no node sends it to the leader.
             self.call(&["CLIENT", "READMODE", "linearizable"])?;
             if let Value::Error(text) = self.call(&["DBSIZE"])? {
-                let advice = "--stale saves what this node has, which may not be all";
+                let advice = "--stale saves this node's local state, which may lack recent writes";
                 return Err(format!("{}: {text} ({advice})", self.endpoint));
             }
         }
@@ -240,7 +241,7 @@ impl Node {
             last = state;
             if since.elapsed() > PATIENCE {
                 let seconds = PATIENCE.as_secs();
-                let text = "it has taken no snapshot; is its disk full? Its log says why";
+                let text = "it has taken no snapshot; is its disk full? Check its log";
                 return Err(format!("{}: for {seconds} seconds {text}", self.endpoint));
             }
             std::thread::sleep(INTERVAL);
@@ -251,7 +252,7 @@ impl Node {
         match self.call(&["INFO", "raft"])? {
             Value::Bulk(text) | Value::Text(text) => Ok(String::from_utf8_lossy(&text).into()),
             Value::Error(text) => Err(format!("{}: {text}", self.endpoint)),
-            _ => Err(format!("{}: it is no raftkv", self.endpoint)),
+            _ => Err(format!("{}: not a raftkv server", self.endpoint)),
         }
     }
 
@@ -269,19 +270,19 @@ impl Node {
             Value::Bulk(piece) if piece.len() as u64 == length => Ok(Some(piece)),
             Value::Nil => Ok(None),
             Value::Error(text) => Err(format!("{}: {text}", self.endpoint)),
-            _ => Err(format!("{}: a piece of another length than was asked for", self.endpoint)),
+            _ => Err(format!("{}: snapshot chunk has an unexpected length", self.endpoint)),
         }
     }
 }
 
 fn value<'a>(info: &'a str, name: &str) -> Result<&'a str, Problem> {
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    line.ok_or_else(|| format!("the node does not say {name}: it is of another version"))
+    line.ok_or_else(|| format!("the node does not report {name}: it runs a different version"))
 }
 
 fn number(info: &str, name: &str) -> Result<u64, Problem> {
     let text = value(info, name)?;
-    text.trim().parse().map_err(|_| format!("the node says {name}:{text}"))
+    text.trim().parse().map_err(|_| format!("the node reports {name}:{text}"))
 }
 
 /// The file that is being made, under another name until it is whole.
@@ -307,8 +308,7 @@ impl Target {
         };
         let file = options.open(&temporary).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => format!(
-                "{} is there: another backup is being made, or one was killed; --force \
-                 overwrites it",
+                "{} exists: another backup is being made, or one was killed; --force overwrites it",
                 temporary.display()
             ),
             _ => named(&temporary, &error),

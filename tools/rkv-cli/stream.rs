@@ -41,7 +41,7 @@ pub fn run(
     };
     let interrupt = if is_prompt { Some(Interrupt::listen()?) } else { None };
     if look.style == Style::Typed {
-        writeln!(io::stderr(), "Reading messages... (Ctrl-C to end)")?;
+        writeln!(io::stderr(), "Reading messages... (Ctrl-C to quit)")?;
     }
     connection.queue(args);
     let sent = connection.flush(Instant::now() + timeout);

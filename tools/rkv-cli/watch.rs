@@ -109,7 +109,7 @@ struct Watching {
 impl Watching {
     fn where_it_goes_on(&self) -> String {
         match self.position {
-            Some(position) if self.was_connected => format!("; going on from {position}"),
+            Some(position) if self.was_connected => format!("; resuming from {position}"),
             _ => String::new(),
         }
     }
@@ -144,7 +144,7 @@ impl Watching {
             // This node can't serve for now, or was removed; others may.
             Ok(Value::Error(text)) if is_passing(&text) => return Ok(End::Lost(text)),
             Ok(Value::Error(text)) => return Ok(End::Refused(text)),
-            Ok(_) => return Ok(End::Refused("it is no raftkv".to_owned())),
+            Ok(_) => return Ok(End::Refused("not a raftkv server".to_owned())),
             Err(error) => return Ok(End::Lost(error.to_string())),
         }
         while self.left > 0 {
@@ -157,12 +157,12 @@ impl Watching {
                 Err(error) => return Ok(End::Lost(error.to_string())),
             };
             let Some(change) = change else {
-                return Ok(End::Refused("it tells what is no change".to_owned()));
+                return Ok(End::Refused("invalid watch event".to_owned()));
             };
             if change.event == "compacted" {
                 return Ok(End::Refused(format!(
-                    "COMPACTED {} changes up to this revision are gone: read the keys, and watch \
-                     from the revision of what was read",
+                    "COMPACTED {} changes up to this revision were discarded: read the keys again \
+                     and watch from their revision",
                     change.revision
                 )));
             }

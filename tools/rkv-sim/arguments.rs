@@ -9,36 +9,35 @@ use clap::Parser;
 #[derive(Parser, Debug)]
 #[command(version, max_term_width = 100)]
 pub struct Arguments {
-    /// Runs one seed; a failing one is told and made small.
+    /// Runs one seed; a failure is traced and shrunk.
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Runs the seeds A..B and sums up; every kind of fault must have struck.
+    /// Runs the seeds A..B and prints a summary; every kind of fault must be injected.
     #[arg(long, value_name = "A..B", value_parser = range)]
     pub seeds: Option<Range<u64>>,
-    /// Breaks one rule of the server after the other: each must be caught by one of the seeds
-    /// (--seeds, 0..2000 where it isn't given), and none may fail without. Needs a build with
-    /// --features testing.
+    /// Enables each mutation in turn. One of the seeds (--seeds, default 0..2000) must catch it,
+    /// and no seed may fail without a mutation. Needs a build with --features testing.
     #[arg(long)]
     pub mutants: bool,
-    /// Breaks this rule while --seed or --script runs.
+    /// Enables this mutation while --seed or --script runs.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["mutants", "seeds"])]
     pub mutation: Option<String>,
-    /// Only mutations whose name holds this.
+    /// Only mutations whose name contains this.
     #[arg(long, value_name = "PART", requires = "mutants")]
     pub only: Option<String>,
     /// Writes which seed caught which mutation.
     #[arg(long, value_name = "FILE", requires = "mutants")]
     pub record: Option<PathBuf>,
-    /// Runs a script, as a shrunken seed has printed it.
+    /// Runs a script, such as one printed by shrinking a seed.
     #[arg(long, value_name = "FILE")]
     pub script: Option<PathBuf>,
-    /// Tells the story of a good run too.
+    /// Prints the trace of a passing run too.
     #[arg(long)]
     pub story: bool,
-    /// Threads for a range of seeds, one for each processor unless said; each seed is one thread's.
+    /// Threads for a range of seeds; by default one per processor.
     #[arg(long, default_value_t = processors())]
     pub jobs: usize,
-    /// Leaves a failing seed as it is.
+    /// Does not shrink a failing seed.
     #[arg(long)]
     pub no_shrink: bool,
 
@@ -56,5 +55,5 @@ fn range(text: &str) -> Result<Range<u64>, String> {
         let (from, to): (u64, u64) = (from.parse().ok()?, to.parse().ok()?);
         (from < to).then_some(from..to)
     });
-    parsed.ok_or_else(|| format!("'{text}' is no range of seeds, such as 0..100"))
+    parsed.ok_or_else(|| format!("'{text}' is not a range of seeds, such as 0..100"))
 }

@@ -96,7 +96,7 @@ pub fn sweep(range: Range<u64>, jobs: usize, shrinks: bool, needs_coverage: bool
     let missing: Vec<&str> =
         names.filter(|name| sum.strikes.get(name).is_none_or(|times| *times == 0)).collect();
     if !missing.is_empty() {
-        println!("FAILED these faults never struck: {}", missing.join(" "));
+        println!("FAILED these faults were never injected: {}", missing.join(" "));
     }
     let unreached = sum.marks.missing();
     if !unreached.is_empty() {
@@ -131,7 +131,7 @@ fn work(next: &AtomicU64, range: &Range<u64>, since: Instant, sum: &Mutex<Sum>) 
 }
 
 fn print_sum(sum: &Sum, took: Duration) {
-    println!("how often each fault struck:");
+    println!("how often each fault was injected:");
     for (name, times) in &sum.strikes {
         println!("  {name:24} {times}");
     }

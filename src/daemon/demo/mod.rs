@@ -50,7 +50,7 @@ pub fn demo(arguments: &DemoArguments) -> ExitCode {
     say(&introduction(&running, arguments));
     let outcome = watch(&mut running, began, &mut asked);
     if running.iter().any(DemoNode::runs) {
-        say("\nEnding the nodes.\n");
+        say("\nStopping the nodes.\n");
     }
     nodes::end(&mut running, || asked.times() > 1);
     match outcome {
@@ -99,23 +99,23 @@ fn watch(running: &mut [DemoNode], began: Instant, asked: &mut Asked) -> Result<
             let file = node.files.file.display();
             let data = node.files.data.display();
             say(&format!(
-                "Node {id} {}. To bring it back: raftkvd -c {file} --data-dir {data}\n",
+                "Node {id} {}. To restart it: raftkvd -c {file} --data-dir {data}\n",
                 ending(status)
             ));
         }
         if !running.iter().any(DemoNode::runs) {
-            return Err("no node is left".to_owned());
+            return Err("all nodes have exited".to_owned());
         }
         if !ready && let Some(leader) = running.iter().find_map(DemoNode::leader) {
             ready = true;
             let seconds = began.elapsed().as_secs_f64();
             say(&format!(
-                "Ready after {seconds:.2} s: node {leader} leads. Ctrl-C ends them all.\n"
+                "Ready after {seconds:.2} s: node {leader} leads. Ctrl-C stops all nodes.\n"
             ));
         }
         if !ready && Instant::now() > patience {
             patience = Instant::now() + PATIENCE;
-            say("Still no leader; the nodes' logs say why.\n");
+            say("Still no leader; check the nodes' logs.\n");
         }
         // No server runs on this thread: it only watches processes, which nothing wakes it for.
         std::thread::sleep(POLL);
@@ -126,15 +126,15 @@ fn watch(running: &mut [DemoNode], began: Instant, asked: &mut Asked) -> Result<
 fn ending(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt as _;
     match (status.code(), status.signal()) {
-        (Some(code), _) => format!("ended with code {code}"),
-        (None, Some(signal)) => format!("was ended by signal {signal}"),
+        (Some(code), _) => format!("exited with code {code}"),
+        (None, Some(signal)) => format!("was killed by signal {signal}"),
         (None, None) => "ended".to_owned(),
     }
 }
 
 fn last_line(log: &std::path::Path) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
-    text.lines().last().unwrap_or("it said nothing").to_owned()
+    text.lines().last().unwrap_or("no output").to_owned()
 }
 
 fn introduction(running: &[DemoNode], arguments: &DemoArguments) -> String {

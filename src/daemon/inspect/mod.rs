@@ -40,7 +40,7 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
     };
     let configured = options.as_ref().map(|options| &options.dir);
     let Some(dir) = dir.as_ref().or(configured) else {
-        return fail(USAGE, "neither a directory nor a configuration is given");
+        return fail(USAGE, "specify a data directory or a configuration");
     };
     let report = match look_into(dir) {
         Ok(report) => report,
@@ -60,7 +60,7 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
     }
     match (report.first_bad(), &report.start) {
         (Some((path, offset, what)), _) => {
-            fail(FAULT, &format!("{} is bad from offset {offset} on: {what}", path.display()))
+            fail(FAULT, &format!("{} is corrupt at offset {offset}: {what}", path.display()))
         }
         (None, Start::Recovers { .. }) => ExitCode::SUCCESS,
         (None, start) => fail(FAULT, &table::start(start)),
@@ -93,7 +93,7 @@ fn look_into(dir: &Path) -> Result<Report, String> {
     let is_ours = |name: &OsStr| ["meta", "log", "snap"].iter().any(|own| *own == name);
     if !found.flatten().any(|entry| is_ours(&entry.file_name())) {
         return Err(format!(
-            "{} is no data directory: it holds neither meta, log nor snap",
+            "{} is not a data directory: it has no meta, log or snap",
             dir.display()
         ));
     }

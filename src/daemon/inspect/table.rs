@@ -34,11 +34,11 @@ pub fn verify(report: &Report) -> String {
         let verdict = match &file.verdict {
             Verdict::Sound => "ok".to_owned(),
             Verdict::Torn { offset, what } => {
-                format!("ok, torn by a crash: a start cuts it off at offset {offset} ({what})")
+                format!("ok, torn by a crash: startup truncates it at offset {offset} ({what})")
             }
-            Verdict::Bad { offset, what } => format!("BAD from offset {offset} on: {what}"),
-            Verdict::Leftover => "a leftover: a start removes it".to_owned(),
-            Verdict::NotRead => "not read: whose it is cannot be told".to_owned(),
+            Verdict::Bad { offset, what } => format!("BAD at offset {offset}: {what}"),
+            Verdict::Leftover => "leftover file: startup removes it".to_owned(),
+            Verdict::NotRead => "not read: its node and cluster are unknown".to_owned(),
         };
         let name = relative(report, &file.path).to_string();
         text.line(&format!("{name:<34} {:>12} bytes  {verdict}", file.bytes));
@@ -52,20 +52,20 @@ pub fn start(start: &Start) -> String {
     match start {
         Start::Recovers { snapshot, last, .. } => match snapshot {
             Some(id) if id.index == *last => {
-                format!("a start recovers the snapshot at entry {last}, and no entry behind it")
+                format!("startup recovers the snapshot at entry {last}, and no later entries")
             }
             Some(id) => format!(
-                "a start recovers the snapshot at entry {}, and the entries up to {last}",
+                "startup recovers the snapshot at entry {}, and the entries up to {last}",
                 id.index
             ),
-            None => format!("a start recovers the entries up to {last}"),
+            None => format!("startup recovers the entries up to {last}"),
         },
         Start::SetsAside { kept, why } => format!(
-            "a start sets all files aside, into {}, and the server must be admitted again: {why}",
+            "startup quarantines all files in {}, and the server must be admitted again: {why}",
             kept.display()
         ),
-        Start::Refuses { error, hint } if hint.is_empty() => format!("no start: {error}"),
-        Start::Refuses { error, hint } => format!("no start: {error}; {hint}"),
+        Start::Refuses { error, hint } if hint.is_empty() => format!("cannot start: {error}"),
+        Start::Refuses { error, hint } => format!("cannot start: {error}; {hint}"),
     }
 }
 
@@ -78,13 +78,13 @@ pub fn inspect(report: &Report) -> String {
     }
     if let Start::Recovers { hard_state, is_sealed, .. } = &report.start {
         text.named("term", &voted(hard_state.current_term.0, hard_state.voted_for));
-        let sealed = if *is_sealed { "ended cleanly" } else { "not ended cleanly" };
+        let sealed = if *is_sealed { "stopped cleanly" } else { "not stopped cleanly" };
         text.named("log", sealed);
     }
     for file in &report.files {
         if let Verdict::Bad { offset, what } | Verdict::Torn { offset, what } = &file.verdict {
             let kind = if matches!(file.verdict, Verdict::Bad { .. }) { "bad" } else { "torn" };
-            let place = format!("{} from offset {offset} on: {what}", relative(report, &file.path));
+            let place = format!("{} at offset {offset}: {what}", relative(report, &file.path));
             text.named(kind, &place);
         }
     }
@@ -118,28 +118,30 @@ fn describe(meta: &Meta, text: &mut Text) {
         Standing::Sound => "sound".to_owned(),
         Standing::OldCopy => "an old copy of a directory".to_owned(),
         Standing::Contradicted(Divergence { index, own, majority }) => format!(
-            "contradicted by a majority: up to entry {index} its digest was {own:016x}, and theirs \
-             {majority:016x}"
+            "diverged from the majority: at entry {index} its digest was {own:016x}, the \
+             majority's {majority:016x}"
         ),
-        Standing::Unfinished => "unfinished: a restore or recover-quorum was broken off".to_owned(),
+        Standing::Unfinished => {
+            "unfinished: a restore or recover-quorum was interrupted".to_owned()
+        }
         Standing::SettingAside(aside) => {
-            format!("being set aside into damaged-{}: {}", aside.number, aside.why)
+            format!("being quarantined in damaged-{}: {}", aside.number, aside.why)
         }
         Standing::Recovering(aside) => {
-            format!("recovering, set aside into damaged-{}: {}", aside.number, aside.why)
+            format!("recovering, quarantined in damaged-{}: {}", aside.number, aside.why)
         }
     };
     text.named("standing", &standing);
     for peer in &meta.peers {
         let known = format!("on data directory {}, boot {}", peer.incarnation, peer.boot);
-        text.named(&format!("has met {}", peer.server), &known);
+        text.named(&format!("known peer {}", peer.server), &known);
     }
 }
 
 fn voted(term: u64, voted_for: Option<ServerId>) -> String {
     match voted_for {
         Some(server) => format!("{term}, voted for server {server}"),
-        None => format!("{term}, no vote given"),
+        None => format!("{term}, not voted"),
     }
 }
 
@@ -225,7 +227,7 @@ pub fn record(segment: u64, offset: u64, record: &Record) -> String {
         }
         Body::HardState(state) => voted(state.current_term.0, state.voted_for),
         Body::Truncation(from) => format!("from {from} on"),
-        Body::Reset(id) | Body::Continued(id) => format!("behind {} of term {}", id.index, id.term),
+        Body::Reset(id) | Body::Continued(id) => format!("after {} of term {}", id.index, id.term),
         Body::Seal(boot) if boot.0 == 0 => "while running".to_owned(),
         Body::Seal(boot) => format!("by boot {boot}"),
         Body::Continues => String::new(),

@@ -35,17 +35,17 @@ fn role(member: &Member) -> &'static str {
 
 fn as_table(path: &Path, contents: &Contents) -> String {
     let Contents { header, end, .. } = contents;
-    let mut text = format!("{}: whole\n", path.display());
+    let mut text = format!("{}: intact\n", path.display());
     let mut line = |name: &str, value: String| {
         writeln!(text, "  {name:<12} {value}").expect("a String takes all that is written");
     };
     line("bytes", end.bytes.to_string());
-    line("records", format!("{}, {} of them with a deadline", end.records, contents.expiring));
+    line("records", format!("{}, {} of them with a TTL", end.records, contents.expiring));
     line("keys", format!("{} bytes", contents.key_bytes));
     line("values", format!("{} bytes", contents.value_bytes));
     line("last entry", format!("{} of term {}", header.id.index, header.id.term));
     line("revision", header.revision.to_string());
-    line("clock", format!("{} ms since 1970, by the cluster", header.clock));
+    line("clock", format!("{} ms since 1970 (cluster clock)", header.clock));
     line("cluster", format!("{:016x}", header.cluster.0));
     line("digest", format!("{:016x}", header.digest));
     line("command set", header.command_set.to_string());

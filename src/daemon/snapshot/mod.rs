@@ -37,7 +37,7 @@ pub fn verify(path: &Path) -> Result<Contents, String> {
     let (mut key_bytes, mut value_bytes, mut expiring) = (0, 0, 0);
     each_piece(path, "verifying", |mut bytes| {
         let is_begun = header.is_some();
-        let what = if is_begun { "" } else { "it is no backup of raftkv: " };
+        let what = if is_begun { "" } else { "not a raftkv backup: " };
         while let Some(item) =
             decoder.decode(&mut bytes).map_err(|error| format!("{what}{error}"))?
         {

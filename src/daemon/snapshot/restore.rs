@@ -22,7 +22,7 @@ use crate::daemon::{FAULT, USAGE, fail, storage_options};
 /// Restores; 0, 1 or 2.
 pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     if !arguments.node.join.is_empty() {
-        return fail(USAGE, "a restored server begins a cluster: it joins none (--join)");
+        return fail(USAGE, "restore creates a new cluster and cannot be used with --join");
     }
     let config = match arguments.node.parse() {
         Ok(config) => config,
@@ -80,7 +80,7 @@ fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String,
     Ok(format!(
         "restored {} records into {}\n\
          server {} is the only member of a new cluster \"{name}\" (lineage {:016x})\n\
-         revisions go on behind {revision}\n\
+         revisions continue after {revision}\n\
          start it; then, for each further server, with an empty data directory:\n  \
          raftkvd -c node.toml --id N --join {}\n  \
          rkv-cli -c {} RAFT ADD N peer-address client-address\n\
@@ -99,7 +99,9 @@ fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String,
 /// # Errors
 /// The system has no randomness.
 pub fn new_lineage() -> Result<Lineage, String> {
-    let number = SysRng.try_next_u64().map_err(|error| format!("no randomness: {error}"))?;
+    let number = SysRng
+        .try_next_u64()
+        .map_err(|error| format!("system randomness is unavailable: {error}"))?;
     Ok(Lineage(number.max(1)))
 }
 

@@ -187,7 +187,7 @@ impl Frontend {
             let reply = match held.what {
                 For::Time => is_due.then_some(Reply::OK),
                 For::Snapshot { through } => saved(backend, through).or_else(|| {
-                    let stops = "MISCONF this node is stopping; the snapshot is not done";
+                    let stops = "MISCONF this node is stopping; the snapshot was not completed";
                     is_stopping.then(|| Reply::Error(stops.into()))
                 }),
                 For::Replicas { wanted, index } => {
@@ -254,7 +254,7 @@ fn saved(backend: &Backend, through: LogIndex) -> Option<Reply> {
         return None;
     }
     let has = backend.replica.raft().snapshot().is_some_and(|(newest, _)| newest.index >= through);
-    let given_up = "MISCONF the snapshot was given up: the disk is full";
+    let given_up = "MISCONF the snapshot was aborted: the disk is full";
     Some(if has { Reply::OK } else { Reply::Error(given_up.into()) })
 }
 

@@ -444,8 +444,7 @@ impl Pending {
 
 /// The command was surely not done: this node left the cluster, or was let in anew.
 fn left() -> Reply {
-    let text = "CLUSTERDOWN this node left the cluster or joined it anew meanwhile; the command was \
-                not executed";
+    let text = "CLUSTERDOWN this node left or rejoined the cluster; the command was not executed";
     Reply::Error(text.into())
 }
 

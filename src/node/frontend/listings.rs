@@ -43,7 +43,7 @@ impl Listings {
     /// A read was released that is a KEYS over many keys. At the bound it is refused.
     pub fn begin(&mut self, origin: Origin, args: Args<'_>) -> Option<Reply> {
         if self.running.len() >= limits::LISTINGS {
-            let text = "ERR too many KEYS over many keys are under way";
+            let text = "ERR too many large KEYS commands are in progress";
             return Some(Reply::Error(text.into()));
         }
         let pattern: Box<[u8]> = args.get(1).unwrap_or_default().into();

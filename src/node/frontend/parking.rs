@@ -85,8 +85,8 @@ impl Frontend {
             let most = limits::HELD_CLIENT_BYTES;
             let command = self.holding.command_of(id);
             backend.notices.push(format!(
-                "closed the client at {address}: it has sent {held} bytes behind {command} \
-                 (at most {most} wait there)"
+                "closed the client at {address}: it sent {held} bytes while blocked in {command} \
+                 (limit {most})"
             ));
             self.drop_parked(backend, id);
             backend.clients.cut_off(id, effects);

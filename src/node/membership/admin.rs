@@ -192,7 +192,7 @@ impl Members {
         let requested = &mut self.requested;
         let Ok(admin) = parse(args) else { unreachable!("the table's check has read it") };
         if requested.own.len() >= limits::ADMIN_REQUESTS {
-            let text = "ERR too many requests about the membership wait for an answer";
+            let text = "ERR too many requests for membership changes are pending";
             return clients.answer(origin, Reply::Error(text.into()), effects);
         }
         let id = AdminId { boot: requested.boot, number: requested.next_number };
@@ -332,7 +332,7 @@ impl Members {
             return;
         }
         if requested.held.len() >= limits::ADMIN_REQUESTS {
-            let text = "ERR too many requests about the membership wait at the leader";
+            let text = "ERR too many requests for membership changes are pending at the leader";
             return self.respond(
                 replica,
                 clients,
@@ -391,7 +391,7 @@ impl Members {
                 Ok(Stage::Over(Answer::Done))
             }
             Stage::HandingOver if !replica.raft().is_handing_over() => {
-                let text = "ERR nobody took over within an election timeout; the leader leads on";
+                let text = "ERR leadership transfer timed out; the leader is unchanged";
                 Ok(Stage::Over(Answer::Refused(text.to_owned())))
             }
             Stage::Begun(_) | Stage::HandingOver | Stage::Over(_) => return,
@@ -450,8 +450,8 @@ impl Members {
                 let Some(member) = membership.member(id) else {
                     let addresses = addresses.clone().ok_or_else(|| {
                         format!(
-                            "ERR server {id} is not a member: say where it will be, as in \
-                             RAFT ADD {id} peer-address client-address"
+                            "ERR server {id} is not a member: give its addresses, as in RAFT ADD \
+                             {id} peer-address client-address"
                         )
                     })?;
                     return Ok(add(addresses));
@@ -463,13 +463,13 @@ impl Members {
                 }
                 match self.requested.stray(now, id) {
                     Some(Refusal::OldCopy) => Err(format!(
-                        "ERR server {id} ran on an old copy of its data directory, and sets that \
-                         aside when it starts: start it if it doesn't run, and say this again"
+                        "ERR server {id} ran on an old copy of its data directory, which it \
+                         quarantines at startup: start it if it doesn't run, and say this again"
                     )),
                     Some(_) => Ok(Change::Readmit { id }),
                     None if addresses.is_some() => Ok(add(own)),
                     None => Err(format!(
-                        "ERR server {id} is a member already, and out of touch: if it lost its \
+                        "ERR server {id} is already a member and is unreachable: if it lost its \
                          disk, start it first, and say this again"
                     )),
                 }
@@ -484,8 +484,8 @@ impl Members {
                 let votes = membership.member(*new).is_some_and(|member| member.voter);
                 if old == new || (votes && is_member(old)) {
                     return Err(format!(
-                        "ERR server {new} is a member already: give the new one an id of its own, \
-                         or say RAFT REMOVE {old}"
+                        "ERR server {new} is already a member: give the new server an unused ID, \
+                         or run RAFT REMOVE {old}"
                     ));
                 }
                 let (id, addresses) = (*new, addresses.clone());
@@ -519,52 +519,55 @@ impl Members {
 
 /// The change may have been made, or be made yet.
 fn in_doubt(timeout: Duration) -> Reply {
-    let why = within(timeout, "the request was not concluded");
-    Reply::Error(format!("INDOUBT {why}; it may be yet: see RAFT NODES").into())
+    let why = within(timeout, "the request did not complete");
+    Reply::Error(format!("INDOUBT {why}; it may still take effect: see RAFT NODES").into())
 }
 
 /// The error line of a refused change: what is wrong, and what would be right.
 pub fn refusal(refused: &ChangeRefused) -> String {
     use ChangeRefused as R;
     match refused {
-        R::NotLeader => "CLUSTERDOWN this server doesn't lead any more".to_owned(),
+        R::NotLeader => "CLUSTERDOWN this server is no longer the leader".to_owned(),
         R::NotReady => {
             "CLUSTERDOWN the leader has not committed an entry of its term yet; try again"
                 .to_owned()
         }
         R::Underway => {
-            "ERR another change of members is under way; try again when RAFT NODES shows \
-                        nobody joining or leaving"
+            "ERR another change of membership is in progress; try again when RAFT NODES shows no \
+             member joining or leaving"
                 .to_owned()
         }
-        R::Transferring => "ERR leadership is being handed over; try again".to_owned(),
-        R::LogFull => "MISCONF the leader's disk is full; the membership stays as it is".to_owned(),
-        R::BadId => "ERR 0 is no server's id: expected a number, 1 or above".to_owned(),
+        R::Transferring => "ERR leadership is being transferred; try again".to_owned(),
+        R::LogFull => "MISCONF the leader's disk is full; the membership is unchanged".to_owned(),
+        R::BadId => "ERR 0 is not a valid server ID: expected a number, 1 or above".to_owned(),
         R::TooMany => {
             format!("ERR a cluster has at most {} members; RAFT REMOVE one first", limits::MEMBERS)
         }
         R::IdTaken(known) => format!(
-            "ERR there is a member of this id, at peer address {} and client address {}: choose \
-             another id, or say RAFT MOVE",
+            "ERR a member with this ID exists at peer address {} and client address {}: choose \
+             another ID, or run RAFT MOVE",
             known.peer, known.client
         ),
         R::AddressTaken(address, id) => {
             format!("ERR {address} is an address of server {id}; each port needs its own")
         }
-        R::NotMember(id) => format!("ERR server {id} is not a member; RAFT NODES shows who is"),
+        R::NotMember(id) => {
+            format!("ERR server {id} is not a member; RAFT NODES lists the members")
+        }
         R::LastVoter => {
-            "ERR nobody would be left to vote; RAFT ADD another server first".to_owned()
+            "ERR change would leave no voters; RAFT ADD another server first".to_owned()
         }
         R::QuorumAtRisk { voters, in_touch } => format!(
-            "ERR of the voters there would be ({}) only {} in touch, and {} are needed: bring the \
-             others back first, or say FORCE and risk that nothing can be written",
+            "ERR of the voters there would be ({}) only {} reachable, {} required: the change \
+             would lose quorum; restore the others first, or use FORCE and risk losing write \
+             availability",
             list(voters),
             in_touch.len(),
             voters.len() / 2 + 1
         ),
         R::NotSuccessor(id) => format!(
-            "ERR server {id} can't take over, or nobody can: a successor is another voter that is \
-             in touch; RAFT NODES shows who is"
+            "ERR cannot transfer leadership to server {id}: the target must be another reachable \
+             voter; see RAFT NODES"
         ),
     }
 }

@@ -126,7 +126,7 @@ impl Members {
         if (&own.peer, &own.client) != (&member.peer, &member.client) {
             let text = format!(
                 "the cluster knows this server at peer {}, client {}; its configuration says peer \
-                 {}, client {}. RAFT MOVE {id} {} {} tells the others",
+                 {}, client {}. RAFT MOVE {id} {} {} updates the membership",
                 member.peer, member.client, own.peer, own.client, own.peer, own.client
             );
             notices.push(text);
@@ -167,7 +167,7 @@ impl Members {
         if replica.raft().is_recovering() && !self.admission.is_old_copy {
             replica.raft_mut().take_part_again();
             self.admission.recovering_reason = None;
-            notices.push("was admitted again on its new data directory".to_owned());
+            notices.push("this node was admitted again on its new data directory".to_owned());
         }
     }
 

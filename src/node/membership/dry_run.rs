@@ -33,7 +33,7 @@ impl Members {
         };
         let current = replica.raft().membership();
         let Some(target) = &plan.target else {
-            return Answer::Text("nothing would change: it is so already\r\n".to_owned());
+            return Answer::Text("nothing would change: already in effect\r\n".to_owned());
         };
         let before: Vec<ServerId> = current.voters().collect();
         let after = voters_in_the_end(target);
@@ -42,10 +42,10 @@ impl Members {
         };
         let mut text = String::new();
         line(&mut text, "voters now", &described(&before, &heard(&before)));
-        line(&mut text, "voters then", &described(&after, &heard(&after)));
+        line(&mut text, "voters after", &described(&after, &heard(&after)));
         let joint =
             if before == after { "one entry" } else { "a joint membership, then the new one" };
-        line(&mut text, "by way of", joint);
+        line(&mut text, "transition", joint);
         for risk in self.list_risks(&before, &after, &heard(&after), plan.keeps_quorum()) {
             line(&mut text, "mind", &risk);
         }
@@ -61,17 +61,17 @@ impl Members {
     ) -> Vec<String> {
         let mut risks = Vec::new();
         if before != after && !keeps_quorum {
-            risks.push("a majority would be missing: refused, unless by FORCE".to_owned());
+            risks.push("change would lose quorum: refused without FORCE".to_owned());
         }
         let newcomers: Vec<ServerId> =
             after.iter().copied().filter(|id| !before.contains(id)).collect();
         if !newcomers.is_empty() {
-            risks.push(format!("{} votes once it has caught up, not before", list(&newcomers)));
+            risks.push(format!("{} becomes a voter only after catching up", list(&newcomers)));
         }
         let spare = |voters: usize| voters.saturating_sub(1) / 2;
         if spare(after.len()) < spare(before.len()) {
             risks.push(format!(
-                "{} failures would be survived, instead of {}",
+                "{} failures would be tolerated, instead of {}",
                 spare(after.len()),
                 spare(before.len())
             ));
@@ -81,12 +81,14 @@ impl Members {
             risks.push(format!("{fewer} voters survive as many failures as {} do", after.len()));
         }
         if heard.len() == after.len() / 2 + 1 && heard.len() < after.len() {
-            risks
-                .push("all voters in touch would be needed: one failure more stops all".to_owned());
+            risks.push(
+                "all reachable voters would be required: one more failure would lose quorum"
+                    .to_owned(),
+            );
         }
         let own = self.identity.server;
         if before.contains(&own) && !after.contains(&own) {
-            risks.push(format!("server {own} leads, and would hand over"));
+            risks.push(format!("server {own} is leader and would transfer leadership"));
         }
         risks
     }
@@ -102,7 +104,9 @@ impl Members {
         let behind = |id: &ServerId| last_index.0 - matches.get(id).map_or(0, |index| index.0);
         let successor = match to {
             Some(id) if id == own => {
-                return Answer::Text("nothing would change: it leads already\r\n".to_owned());
+                return Answer::Text(
+                    "nothing would change: it is already the leader\r\n".to_owned(),
+                );
             }
             Some(id) if replica.raft().membership().member(id).is_none() => {
                 return refused(ChangeRefused::NotMember(id));
@@ -114,9 +118,9 @@ impl Members {
             return refused(ChangeRefused::NotSuccessor(to.unwrap_or(own)));
         };
         let mut text = String::new();
-        line(&mut text, "leads now", &format!("server {own}"));
+        line(&mut text, "leader now", &format!("server {own}"));
         let entries = behind(&successor);
-        line(&mut text, "leads then", &format!("server {successor}, {entries} entries behind"));
+        line(&mut text, "leader after", &format!("server {successor}, {entries} entries behind"));
         Answer::Text(text)
     }
 }
@@ -133,7 +137,7 @@ fn described(voters: &[ServerId], heard: &[ServerId]) -> String {
     let quorum = voters.len() / 2 + 1;
     let (voters, count) = (list(voters), voters.len());
     let heard = if heard.is_empty() { "nobody".to_owned() } else { list(heard) };
-    format!("{voters}; {quorum} of {count} are needed; in touch: {heard}")
+    format!("{voters}; {quorum} of {count} are needed; reachable: {heard}")
 }
 
 fn line(text: &mut String, name: &str, value: &str) {

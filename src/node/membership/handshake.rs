@@ -86,7 +86,7 @@ impl Members {
         let mut members = membership.members().iter();
         let taken = members.find(|other| other.incarnation == incarnation && other.id != peer);
         if let Some(other) = taken {
-            let text = format!("data directory {incarnation} is server {}'s", other.id);
+            let text = format!("data directory {incarnation} belongs to server {}", other.id);
             return Err(HelloRefused { code: Refusal::Sender, text });
         }
         let cluster = self.cluster_of(config, hello.lineage, hello.is_blank);
@@ -142,7 +142,7 @@ impl Members {
             Some(known) => self.known_peers.insert(verdict.peer, known),
             None => self.known_peers.remove(&verdict.peer),
         };
-        let text = "the disk is full: no new process of a peer can be remembered".to_owned();
+        let text = "the disk is full: cannot record a peer's restart".to_owned();
         HelloRefused { code: Refusal::DiskFull, text }
     }
 
@@ -158,7 +158,7 @@ impl Members {
         let own = self.identity;
         let refused = |code: Refusal, text: String| Err(HelloRefused { code, text });
         if hello.role != Role::Peer {
-            let text = "this is the peer port; clients connect elsewhere".to_owned();
+            let text = "this is the peer port; clients must use the client port".to_owned();
             return refused(Refusal::Role, text);
         }
         if hello.cluster != config.cluster.name {
@@ -173,7 +173,7 @@ impl Members {
             return refused(Refusal::Receiver, text);
         }
         if hello.sender == own.server || hello.sender == ServerId::ZERO {
-            let text = format!("server {} is this one, or none", hello.sender);
+            let text = format!("server ID {} is invalid or is this node's own", hello.sender);
             return refused(Refusal::Sender, text);
         }
         // Before anything else that could be wrong: a server that was wiped may have founded a
@@ -292,10 +292,10 @@ impl Members {
         };
         let is_new = !self.known_peers.contains_key(&peer);
         let text = if is_stranger && strangers.count() >= limits::GUESTS {
-            format!("too many servers are linked that are no members; server {peer} is another")
+            format!("too many non-members are connected; refusing server {peer}")
         } else if is_new && self.known_peers.len() >= bound {
             let count = self.known_peers.len();
-            format!("too many servers were met: {count}; this one remembers no further one")
+            format!("too many known servers ({count}); cannot record another")
         } else {
             return Ok(());
         };
@@ -368,18 +368,16 @@ impl Members {
         }
         let is_asking = !self.asks_to_join(config, replica).is_empty();
         let hint = match refused.code {
-            Refusal::InUse => {
-                "; stop this one: it would take the other one's place as soon as that ends"
-            }
-            Refusal::Sender if is_asking => "; waiting to be added: RAFT ADD, to any member",
+            Refusal::InUse => "; stop this node, or it will replace the other one when that exits",
+            Refusal::Sender if is_asking => "; waiting to be added: run RAFT ADD on any member",
             Refusal::Sender if replica.raft().is_leader() => {
-                "; if that server has founded a cluster of its own, stop it, empty its data \
+                "; if that server has bootstrapped a separate cluster, stop it, empty its data \
                  directory, and start it with --join"
             }
             _ => "",
         };
         let by = peer.map_or(String::new(), |peer| format!(" by server {peer}"));
-        notices.push(format!("is not let in{by}: {}{hint}", refused.text));
+        notices.push(format!("not admitted{by}: {}{hint}", refused.text));
     }
 
     /// Somebody takes this server, which is a member by its own log, for one of another cluster:
@@ -387,8 +385,8 @@ impl Members {
     fn doubt(&mut self, notices: &mut Notices, text: &str) {
         if !std::mem::replace(&mut self.admission.is_doubted, true) {
             notices.push(format!(
-                "{text}: if this server has lost its disk, it has founded a cluster of its own. \
-                 Then stop it, move its data directory away, and start it with --join"
+                "{text}: if this server has lost its disk, it has bootstrapped a separate \
+                 cluster. Then stop it, move its data directory away, and start it with --join"
             ));
         }
     }

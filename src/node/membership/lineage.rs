@@ -182,7 +182,7 @@ impl Members {
             peer.cluster = cluster;
         }
         notices.push(format!(
-            "belongs to the cluster's lineage {:016x} from now on, which admits it",
+            "adopted lineage {:016x} from the cluster that is admitting this node",
             lineage.0
         ));
         Some(lineage)
@@ -212,9 +212,9 @@ fn lineage_text(hello: &Hello, own: ServerId, lineage: Lineage) -> String {
         }
     };
     format!(
-        "server {peer} has data of lineage {:016x}, server {own} of {:016x}: a restore lies \
-         between them, and {before} belongs to the cluster before it; with an empty data \
-         directory it can join the other",
+        "server {peer} has data of lineage {:016x}, server {own} of {:016x}: the cluster was \
+         restored, and {before} belongs to the old cluster; with an empty data directory it can \
+         join the other",
         theirs.0, lineage.0
     )
 }

@@ -91,8 +91,8 @@ pub(super) fn check_version(replica: &Replica, hello: &Hello) -> Result<(), Hell
         return Ok(());
     }
     let text = format!(
-        "server {} knows the command set up to version {}, and {in_force} is in force: start a \
-             newer build of raftkvd there",
+        "server {} supports the command set up to version {}, and {in_force} is active: start a \
+         newer build of raftkvd there",
         hello.sender, hello.command_set
     );
     Err(HelloRefused { code: Refusal::CommandSet, text })

@@ -130,9 +130,9 @@ impl Replica {
             } else if self.checkpoints.differing.insert(peer) {
                 notices.push(format!(
                     "DIVERGENCE: server {peer} and this one have applied the same log up to entry \
-                     {index} and come to different states (digests {digest:016x} and {own:016x}); \
-                     whoever a majority contradicts stops; as long as there is none, nobody does, \
-                     and what these two answer cannot be trusted"
+                     {index} and reached different states (digests {digest:016x} and {own:016x}); \
+                     a node stops once a majority disagrees with it; until then, replies from \
+                     these two cannot be trusted"
                 ));
             }
         }

@@ -34,7 +34,7 @@ impl Replica {
             // A new cluster sets it in its second entry, which is no upgrade to report.
             if entry.index.0 > 2 {
                 notices.push(format!(
-                    "version {set} of the command set is in force: all nodes know it"
+                    "version {set} of the command set is active: all nodes support it"
                 ));
             }
         }

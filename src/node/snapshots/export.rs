@@ -50,7 +50,7 @@ impl Snapshots {
             Err(error) => return clients.answer(origin, error.reply(), effects),
         };
         if self.exports.asked.len() >= limits::EXPORT_PIECES {
-            let text = "ERR too many pieces of snapshots are asked for at once";
+            let text = "ERR too many concurrent snapshot chunk requests";
             return clients.answer(origin, Reply::Error(text.into()), effects);
         }
         self.exports.last_asked = Some(now);

@@ -58,9 +58,9 @@ impl std::fmt::Display for RefoundError {
             RefoundError::Damaged(error) => error.fmt(f),
             RefoundError::CommandSet(version) => {
                 let known = THIS.known;
-                write!(f, "it needs command set {version}, this version knows {known}")
+                write!(f, "it needs command set {version}, this version supports {known}")
             }
-            RefoundError::Exhausted => f.write_str("its numbers are at the end of their range"),
+            RefoundError::Exhausted => f.write_str("its counters are too close to overflow"),
         }
     }
 }

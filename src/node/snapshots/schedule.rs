@@ -95,7 +95,7 @@ impl Snapshots {
             None => Reply::OK,
             Some(id) => {
                 let index = id.index;
-                let text = format!("ERR a snapshot at index {index} is being taken already");
+                let text = format!("ERR a snapshot at index {index} is already in progress");
                 Reply::Error(text.into())
             }
         }

@@ -278,8 +278,8 @@ impl Subscriptions {
         let floor = store.history().floor();
         if after < floor {
             let text = format!(
-                "COMPACTED {floor} changes up to this revision are gone: read the keys, and watch \
-                 from the revision of what was read"
+                "COMPACTED {floor} changes up to this revision were discarded: read the keys \
+                 again and watch from their revision"
             );
             return Reply::Error(text.into());
         }

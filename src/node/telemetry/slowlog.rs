@@ -208,8 +208,8 @@ impl Slowlog {
         let sum: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
         format!(
             "{EVENT}: {count} seconds with a command over the threshold; the slowest of each took \
-             {} ms on average, {} ms at most. A command's time includes its way to a majority and \
-             their disks: see raft_longest_turn_us and raft_disk_stalled in INFO raft.\n",
+             {} ms on average, {} ms at most. A command's time includes replication and disk \
+             writes on a majority: see raft_longest_turn_us and raft_disk_stalled in INFO raft.\n",
             sum / count as u64,
             self.longest_ms
         )

@@ -126,7 +126,7 @@ impl RealDisk {
     /// # Errors
     /// The process may have no more threads or files.
     pub fn blocking(directory: &Path) -> Result<RealDisk, DiskError> {
-        RealDisk::on_thread(directory, "nothing is written".to_owned())
+        RealDisk::on_thread(directory, "read-only access".to_owned())
     }
 
     fn on_thread(directory: &Path, why: String) -> Result<RealDisk, DiskError> {

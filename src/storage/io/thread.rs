@@ -181,8 +181,8 @@ impl Drop for Worker {
 }
 
 fn gone(path: &Path) -> DiskError {
-    let source = io::Error::other("the disk thread has ended");
-    DiskError::new("handing over a write", path, source)
+    let source = io::Error::other("the disk thread has exited");
+    DiskError::new("submitting a write", path, source)
 }
 
 fn work(inbox: &Receiver<Job>, outbox: &Sender<Ended>, event: &OwnedFd) {

@@ -428,7 +428,7 @@ impl UnderWay {
                 return Some(write(file.as_raw_fd(), bytes, *offset));
             }
             (0, written, Memory::Blocks(blocks)) if written as usize != blocks.blocks().len() => {
-                io::Error::new(io::ErrorKind::WriteZero, "a part was written")
+                io::Error::new(io::ErrorKind::WriteZero, "partial write")
             }
             (0, written, Memory::Zeros(zeros)) if written as usize != zeros.blocks().len() => {
                 io::ErrorKind::StorageFull.into()
@@ -455,7 +455,8 @@ fn read(fd: RawFd, bytes: &mut [u8], offset: u64) -> squeue::Entry {
 
 fn c_name(path: &Path) -> Result<CString, DiskError> {
     let name = CString::new(path.as_os_str().as_bytes());
-    let invalid = || DiskError::new("using the name", path, io::ErrorKind::InvalidInput.into());
+    let invalid =
+        || DiskError::new("converting the path", path, io::ErrorKind::InvalidInput.into());
     name.map_err(|_| invalid())
 }
 

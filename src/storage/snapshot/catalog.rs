@@ -123,7 +123,7 @@ impl Shelf {
         for id in found {
             let path = path(&shelf.directory, id);
             if disk.kind(&path)? != Some(FileKind::Regular) {
-                log::warn!("{} is not a regular file: left alone", path.display());
+                log::warn!("{} is not a regular file: ignored", path.display());
                 continue;
             }
             let file = disk.open(&path, Open::Existing)?;
@@ -152,8 +152,8 @@ impl Shelf {
         let newest = self.newest_id().map(name).unwrap_or_default();
         for damaged in std::mem::take(&mut self.damaged) {
             log::error!(
-                "{}; the log has all that it held behind snapshot {newest}, which takes its \
-                 place; the damaged file is kept with the suffix .{ASIDE}",
+                "{}; recovering from snapshot {newest} and the log after it; the corrupt file is \
+                 kept with the suffix .{ASIDE}",
                 self.refusal(&damaged)
             );
             let path = path(&self.directory, damaged.id);
@@ -173,7 +173,7 @@ impl Shelf {
         let surplus = aside.len().saturating_sub(limits::DAMAGED_KEPT);
         for id in aside.drain(..surplus) {
             let path = self.directory.join(format!("{}.{ASIDE}", name(id)));
-            log::warn!("{} makes way for newer ones", path.display());
+            log::warn!("removing {} to keep newer ones", path.display());
             disk.remove(&path)?;
         }
         Ok(())
@@ -191,7 +191,7 @@ fn list(disk: &mut dyn Disk, directory: &Path) -> Result<Vec<SnapshotId>, Storag
             }
             None if name.ends_with(ASIDE) => {}
             None => {
-                log::warn!("{} is no snapshot: left alone", directory.join(name).display());
+                log::warn!("{} is not a snapshot: ignored", directory.join(name).display());
             }
         }
     }
@@ -236,7 +236,8 @@ pub fn verify(
         return Err(StorageError::foreign(path, 0, what));
     }
     if header.id != id {
-        let what = format!("it is snapshot {} under another's name", name(header.id));
+        let what =
+            format!("it contains snapshot {}, which does not match its file name", name(header.id));
         return Err(StorageError::corrupt(path, 0, what));
     }
     Ok((header, length))

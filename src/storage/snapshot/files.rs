@@ -471,7 +471,7 @@ impl Snapshots {
         kind: SnapshotKind,
         id: SnapshotId,
     ) -> Result<(), StorageError> {
-        log::debug!("the disk is full: snapshot {} was given up", catalog::name(id));
+        log::debug!("the disk is full: snapshot {} was aborted", catalog::name(id));
         self.events.push_back(SnapshotEvent::Full { kind, id });
         self.drop_surplus(1);
         self.sweep.go_on(disk)

@@ -144,7 +144,7 @@ impl Reads {
                 if bytes.len() < piece.length {
                     let end = piece.offset + bytes.len() as u64;
                     let path = catalog::path(directory, piece.id);
-                    let what = "the snapshot ends here, and was longer when it was opened";
+                    let what = "the snapshot was truncated after it was opened";
                     return Err(StorageError::corrupt(&path, end, what));
                 }
                 answers((piece, Some(Bytes::from(bytes))));

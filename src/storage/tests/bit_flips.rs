@@ -203,7 +203,10 @@ fn every_removed_file_is_survived_or_named() {
                     assert!(matches!(look(&image).start, Start::Recovers { .. }), "{path:?}");
                 }
                 Err(StorageError::Corrupt { file, offset, what }) => {
-                    assert!(what.contains("missing") || what.contains("no whole write"), "{what}");
+                    assert!(
+                        what.contains("missing") || what.contains("no complete write"),
+                        "{what}"
+                    );
                     let report = look(&image);
                     let (bad, first, _) = report.first_bad().expect("it is told");
                     assert_eq!((bad, first), (&*file, offset));

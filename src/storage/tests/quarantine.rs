@@ -133,7 +133,7 @@ fn a_directory_that_nobody_else_holds_is_left_as_it_is() {
             Some(StorageError::Corrupt { file, offset, what }) => {
                 assert_eq!(file, Path::new(LOG));
                 assert!((4096..9000).contains(&offset), "{offset}");
-                assert!(what.contains("a later write is there"), "{what}");
+                assert!(what.contains("a later write exists"), "{what}");
                 assert!(what.contains("restore a backup"), "{what}");
             }
             other => panic!("{other:?}"),

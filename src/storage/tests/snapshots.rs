@@ -369,7 +369,7 @@ fn open_refuses_a_log_that_a_snapshot_does_not_reach() {
             }
             Err(error) => {
                 let what = error.to_string();
-                let named = what.contains("missing") || what.contains("holds no whole write");
+                let named = what.contains("missing") || what.contains("contains no complete write");
                 assert!(named && place > 0, "without {removed:x}: {what}");
             }
         }

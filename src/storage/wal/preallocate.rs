@@ -222,7 +222,7 @@ impl Ahead {
         reached(Mark::DiskFull);
         self.starved = true;
         self.retrying = false;
-        log::debug!("the log finds no more space: {error}");
+        log::debug!("cannot allocate WAL space: {error}");
     }
 
     /// Submits a log write that ends at `end` of the current segment, or holds it while a slice of

@@ -96,7 +96,8 @@ impl Replay {
             let last_write = *self.last_write.get_or_insert(record.write.saturating_sub(1));
             if record.write != last_write + 1 {
                 let due = last_write + 1;
-                let what = format!("a record of write {} where write {due} is due", record.write);
+                let what =
+                    format!("found a record of write {}, expected write {due}", record.write);
                 return Err(StorageError::corrupt(&segment.path, at, what));
             }
             let (start, bodies) = self.pending.get_or_insert_with(|| (at, Vec::new()));
@@ -121,7 +122,7 @@ impl Replay {
             if std::mem::take(&mut is_first) {
                 self.begin_segment(&body)?;
             } else if matches!(body, Body::Continued(_)) {
-                return Err("a segment's first record within the segment".to_owned());
+                return Err("segment start record in the middle of a segment".to_owned());
             }
             self.apply(body)?;
         }
@@ -137,7 +138,7 @@ impl Replay {
         let Body::Continued(last) = first else {
             held.stands_alone = number == 1;
             return match is_first_there && number > 1 {
-                true => Err("the segment doesn't say what came before it".to_owned()),
+                true => Err("the segment has no start record".to_owned()),
                 false => Ok(()),
             };
         };
@@ -171,7 +172,7 @@ impl Replay {
                 let term = self.hard_state.unwrap_or_default().current_term;
                 if state.current_term < term {
                     let now = state.current_term;
-                    return Err(format!("the term falls from {term} to {now}"));
+                    return Err(format!("the term decreases from {term} to {now}"));
                 }
                 self.hard_state = Some(state);
                 Ok(())
@@ -182,7 +183,7 @@ impl Replay {
                 // so that its segments could go.
                 if let Some(last) = self.reset.filter(|last| last.index > id.index) {
                     let (to, base) = (id.index, last.index);
-                    return Err(format!("a reset to {to} of a log that begins behind {base}"));
+                    return Err(format!("a reset to {to} of a log that begins after {base}"));
                 }
                 self.terms = Terms::new(id);
                 self.reset = Some(id);
@@ -207,7 +208,7 @@ impl Replay {
     fn append(&mut self, entry: Entry) -> Result<(), String> {
         let (last, next) = (self.terms.last_id(), self.terms.last().next());
         if entry.index != next {
-            return Err(format!("entry {} where entry {next} is due", entry.index));
+            return Err(format!("found entry {}, expected entry {next}", entry.index));
         }
         if entry.term < last.term {
             return Err(format!(
@@ -233,7 +234,7 @@ impl Replay {
         // refused at the end. Those before a reset are not part of the log.
         if let Some(reset) = self.reset.filter(|reset| from <= reset.index) {
             let base = reset.index;
-            return Err(format!("a truncation at {from} of a log that begins behind {base}"));
+            return Err(format!("a truncation at {from} of a log that begins after {base}"));
         }
         self.terms.truncate(from);
         self.discard_from(from);

@@ -136,7 +136,7 @@ fn read_header(
     let mut block = [0; BLOCK_BYTES];
     let read = disk.read_at(file, 0, &mut block)?;
     if read < BLOCK_BYTES {
-        let what = "the segment is cut short within its header";
+        let what = "the segment header is truncated";
         return Err(StorageError::corrupt(path, read as u64, what));
     }
     let (key, capacity) = check_header(path, &block, number, owner)?;
@@ -157,13 +157,13 @@ fn check_header(
     let corrupt = |offset, what| Err(StorageError::corrupt(path, offset, what));
     let (header, rest) = block.split_at(HEADER_BYTES);
     if header[0..8] != *MAGIC {
-        return corrupt(0, "the header doesn't begin as a segment's");
+        return corrupt(0, "invalid magic number in the segment header");
     }
     if LittleEndian::read_u32(&rest[0..4]) != crc32fast::hash(header) {
         return corrupt(HEADER_BYTES as u64, "the header fails its checksum");
     }
     if let Some(at) = rest[4..].iter().position(|byte| *byte != 0) {
-        return corrupt((HEADER_BYTES + 4 + at) as u64, "the header's block holds more");
+        return corrupt((HEADER_BYTES + 4 + at) as u64, "trailing bytes in the header block");
     }
     let format = LittleEndian::read_u32(&header[8..12]);
     if format != FORMAT {
@@ -182,12 +182,13 @@ fn check_header(
         }
     }
     if field(40) != number {
-        let what = format!("it is segment {:x} under another's name", field(40));
+        let what =
+            format!("it contains segment {:x}, which does not match its file name", field(40));
         return Err(StorageError::corrupt(path, 40, what));
     }
     let capacity = field(56);
     if capacity < 2 * FIRST_RECORD || !capacity.is_multiple_of(FIRST_RECORD) {
-        return corrupt(56, "its length is not whole blocks");
+        return corrupt(56, "its length is not a multiple of the block size");
     }
     let salt = field(48);
     Ok((SegmentKey { number, salt }, capacity))

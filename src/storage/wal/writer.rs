@@ -404,7 +404,7 @@ impl Writer {
     pub fn seal(&mut self, disk: &mut dyn Disk, boot: Boot) -> Result<bool, StorageError> {
         assert!(!self.is_under_way(), "a seal is the last write");
         if !self.gathered.is_empty() {
-            log::warn!("the disk is full: what was not yet written to the log was never promised");
+            log::warn!("the disk is full: the unwritten log entries were never acknowledged");
         }
         if self.current.capacity - self.position < END_BYTES {
             return Ok(false);

@@ -191,7 +191,7 @@ fn who_is_cut_off_behind_what_holds_it_is_told_by_what() {
         }
         assert_eq!(world.closed(), [1], "{held_by}");
         let notices = world.node.take_notices();
-        let said = format!("bytes behind {held_by} (");
+        let said = format!("bytes while blocked in {held_by} (");
         assert!(notices.iter().any(|notice| notice.contains(&said)), "{notices:?}");
     }
 }

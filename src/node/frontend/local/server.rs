@@ -136,8 +136,8 @@ impl Frontend {
         };
         if !backend.replica.raft().is_in_touch(now) {
             return refused(format!(
-                "CLUSTERDOWN no majority was heard of within an election timeout; server {leader} \
-                 led last"
+                "CLUSTERDOWN no contact with a majority within an election timeout; the last \
+                 leader was server {leader}"
             ));
         }
         if backend.replica.raft().is_leader() && !backend.replica.raft().is_ready() {
