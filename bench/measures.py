@@ -80,11 +80,17 @@ def rows(tools, running, arguments):
 
 def row(tools, server, words, arguments, holds):
     """One run. Reads find what was written: keys are filled where the size of values changes."""
-    size = words[words.index("--value-bytes") + 1] if "--value-bytes" in words else "64"
+    words = sized(words, arguments)
+    size = words[words.index("--value-bytes") + 1]
     fill = [] if holds.get(server.name) == size else ["--fill"]
     result = bench(tools, server, words + fill, arguments.seconds)
     holds[server.name] = size
+    server.settle()
     return result
+
+
+def sized(words, arguments):
+    return words + ["--keys", str(arguments.keys)] + ([] if "--value-bytes" in words else ["--value-bytes", "100"])
 
 
 def medians(results):
@@ -93,6 +99,7 @@ def medians(results):
     for name in results[0]["latency_ms"]:
         figures[name] = statistics.median(one["latency_ms"][name] for one in results)
     figures["errors"] = sum(sum(one["errors"].values()) for one in results)
+    figures["spread"] = [pick(one["requests_per_second"] for one in results) for pick in (min, max)]
     figures["runs"] = len(results)
     return figures
 
@@ -101,7 +108,7 @@ def over_clients(tools, running, arguments):
     """SET at more and more clients: pairs of clients and commands a second."""
     by = {server.name: [] for server in running}
     for clients in matrix.CLIENTS:
-        words = ["-w", "set", "--clients", str(clients)]
+        words = sized(["-w", "set", "--clients", str(clients)], arguments)
         for server in running:
             run = lambda: bench(tools, server, words, arguments.seconds)["requests_per_second"]
             rate = attempt(server, f"{clients} clients", run)

@@ -3,7 +3,7 @@
 import math
 
 WIDTH, HEIGHT, LEFT, TOP, RIGHT, BOTTOM = 720, 400, 70, 40, 20, 90
-COLOURS = ["#0b6e4f", "#c1292e", "#235789", "#8a8d91", "#f1a208"]
+COLOURS = ["#0b6e4f", "#c1292e", "#235789", "#8a8d91", "#f1a208", "#7b3294", "#17a2b8"]
 
 
 def write_all(result, out):
@@ -68,8 +68,8 @@ def lines(series, title, x_name, scale, x_labels=None, log=False, even=True):
         colour = COLOURS[number % len(COLOURS)]
         path = " ".join(f"{across(x):.1f},{up(y * scale):.1f}" for x, y in of if y > 0)
         out.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"/>')
-        x = LEFT + (number % 2) * 320
-        y = HEIGHT - 32 + (number // 2) * 18
+        x = LEFT + (number % 3) * 215
+        y = HEIGHT - 38 + (number // 3) * 15
         out.append(f'<rect x="{x}" y="{y - 9}" width="14" height="4" fill="{colour}"/>')
         out.append(f'<text x="{x + 20}" y="{y}">{server}</text>')
     return "\n".join(out + ["</svg>"]) + "\n"

@@ -68,6 +68,11 @@ class Failed(Exception):
     """A server does not do what it should: its own results are lost, and nobody else's."""
 
 
+def info(endpoint, section):
+    lines = (ask(endpoint, "INFO", section, timeout=30) or "").splitlines()
+    return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
 def wait_for(what, condition, seconds=START_SECONDS, pause=0.05):
     end = time.time() + seconds
     while time.time() < end:
@@ -157,6 +162,13 @@ class Server:
         value = ask(endpoint, "GET", key)
         return value if value and value[:1] not in "-$" else None
 
+    def settle(self):
+        """Wait for background work that would slow down the next server's run."""
+
+    def snapshots(self, endpoint):
+        """The number of snapshots that a node has completed; counted only for raftkv."""
+        return 0
+
     def resident_mib(self):
         """Memory of the process that has most."""
         sizes = []
@@ -201,7 +213,8 @@ class Raftkv(Cluster):
         return f"no {' and no '.join(wanted)} in {tools}" if wanted else None
 
     def prepare(self):
-        ports = free_ports(6)
+        ports = free_ports(9)
+        self.spare_ports = ports[6:]
         self.endpoints = [f"127.0.0.1:{port}" for port in ports[:3]]
         text = '[cluster]\nname = "bench"\n'
         for number in range(3):
@@ -217,6 +230,84 @@ class Raftkv(Cluster):
 
     def leads(self, endpoint):
         return super().leads(endpoint) and ask(endpoint, "RAFT", "HEALTH") == "+OK"
+
+    def settle(self):
+        committed = int(info(self.leader(), "raft")["raft_commit_index"])
+
+        def is_idle(endpoint):
+            state = info(endpoint, "raft")
+            return state["raft_snapshot_state"] == "idle" and int(state["raft_applied_index"]) >= committed
+
+        wait_for("snapshots and replication finish", lambda: all(map(is_idle, self.endpoints)), LOAD_SECONDS)
+
+    def snapshots(self, endpoint):
+        metrics = ask(endpoint, "RAFT", "REPORT", "METRICS", timeout=30) or ""
+        return int(metrics.partition("\nraftkv_snapshots_total ")[2].partition("\n")[0])
+
+
+class RaftkvHttp(Raftkv):
+    def prepare(self):
+        super().prepare()
+        self.http = [f"127.0.0.1:{port}" for port in self.spare_ports]
+        for command, address in zip(self.commands, self.http):
+            command += ["--set", f"listen.http={address}"]
+
+
+class RaftkvTls(Raftkv):
+    """Peers and the load use TLS. The client port also accepts plaintext, for status queries."""
+
+    name = "raftkv, 3 nodes, TLS"
+
+    def prepare(self):
+        super().prepare()
+        certify = [f"{self.tools}/raftkvd", "cert", "-c", "node.toml", "--dir", "."]
+        subprocess.run(certify, cwd=self.folder, check=True, stdout=subprocess.DEVNULL)
+        self.words = ["--cacert", str(self.folder / "ca.pem")]
+        for number, command in enumerate(self.commands, 1):
+            files = [f"cert_file=node{number}.pem", f"key_file=node{number}.key", "ca_file=ca.pem"]
+            for setting in files + ["peer=require", "client=accept"]:
+                command += ["--set", f"tls.{setting}"]
+
+
+class Valkey(Server):
+    """Syncs every write and never rewrites its AOF. Replicas are asynchronous."""
+
+    name = "Valkey alone"
+    replicas = 0
+
+    @staticmethod
+    def missing(tools):
+        return None if shutil.which("valkey-server") else "no valkey-server (conda-forge: valkey-server)"
+
+    def prepare(self):
+        ports = free_ports(1 + self.replicas)
+        self.endpoints = [f"127.0.0.1:{port}" for port in ports]
+        for number, port in enumerate(ports):
+            (self.folder / f"data{number}").mkdir()
+            command = ["valkey-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", f"data{number}"]
+            command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
+            command += ["--auto-aof-rewrite-percentage", "0", "--repl-diskless-sync-delay", "0"]
+            # A lagging replica must stay connected, or the primary would be measured without it.
+            command += ["--client-output-buffer-limit", "replica 0 0 0"]
+            self.commands.append(command + (["--replicaof", "127.0.0.1", str(ports[0])] if number else []))
+
+    def found(self):
+        wait_for(f"{self.name} accepts writes", lambda: self.write(self.leader(), 2))
+        self.settle()
+
+    def settle(self):
+        offset = int(info(self.leader(), "replication")["master_repl_offset"])
+
+        def is_current(endpoint):
+            state = info(endpoint, "replication")
+            return state.get("master_link_status") == "up" and int(state["slave_repl_offset"]) >= offset
+
+        wait_for("replicas catch up", lambda: all(map(is_current, self.endpoints[1:])), LOAD_SECONDS)
+
+
+class ValkeyReplicated(Valkey):
+    name = "Valkey + 2 replicas"
+    replicas = 2
 
 
 class Redis(Server):
@@ -333,4 +424,4 @@ class Etcd(Cluster):
         return base64.b64decode(values[0]).decode() if values else None
 
 
-ALL = [Raftkv, Etcd, RedisRaft, RedisSynced, RedisUnsynced]
+ALL = [Raftkv, Valkey, ValkeyReplicated, Etcd, RedisRaft, RedisSynced, RedisUnsynced]

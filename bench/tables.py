@@ -1,19 +1,28 @@
 """bench/run's results as Markdown: what each server did, and ours against what is aimed at."""
 
 import matrix
+import ratios
 
 
 def markdown(result):
     out = [
         f"Measured on {result['date']}, {result['machine']}; everything on that one machine, over the",
-        f"loopback, data on one disk. `{result['command']}`: medians of {result['rounds']} runs of",
-        f"{result['seconds']} s in turn, 64-byte values unless said, 100,000 keys, through the leader.",
-        "Thousands of commands a second, and p50/p99 in milliseconds.",
+        f"loopback, data on one disk. `{result['command']}`: median (min–max) of {result['rounds']} interleaved runs.",
+        f"Unless noted: {result['seconds']} s per run, {result['keys']:,} prefilled keys, 100-byte values, 50 clients on the leader.",
+        "A bold ratio is the first column divided by that column. RSS is that of the largest process.",
+        "Snapshots are the raftkv leader's over all rounds: completed during a run + completed after it.",
+        "Valkey uses `appendfsync always`, no AOF rewriting and asynchronous replicas.",
         "",
     ]
-    out += throughput(result)
-    out += [""] + apart(result)
-    out += ["", "Ours against each peer, and what is aimed at:", ""] + targets(result)
+    out += [f"- `{program}`: {version}" for program, version in result["versions"].items()]
+    out += [ratios.table(name, rows).rstrip() for name, rows in result["groups"].items() if rows]
+    if result["rows"]:
+        out += ["", "## matrix", "", "Thousands of commands a second, and p50/p99 in milliseconds.", ""]
+        out += throughput(result)
+    if result["loaded"] or result["failover"]:
+        out += ["", "## restart and failover", ""] + apart(result)
+    if result["rows"] or result["loaded"] or result["failover"]:
+        out += ["", "Ours against each peer, and what is aimed at:", ""] + targets(result)
     for name, failures in result["failed"].items():
         out += [line for why in failures for line in ("", f"FAILED: {name}: {why}")]
     for name, why in result["skipped"].items():
@@ -35,7 +44,8 @@ def two_cells(figures):
     if figures is None:
         return "-", "-"
     errors = f" ({figures['errors']} errors)" if figures["errors"] else ""
-    return f"{figures['per_second'] / 1000:.1f}{errors}", f"{figures['p50']:.2f}/{figures['p99']:.2f}"
+    spread = "–".join(f"{rate / 1000:.1f}" for rate in figures["spread"])
+    return f"{figures['per_second'] / 1000:.1f} ({spread}){errors}", f"{figures['p50']:.2f}/{figures['p99']:.2f}"
 
 
 def apart(result):

@@ -1,0 +1,242 @@
+"""The comparison groups of bench/run. Each starts fresh servers and yields rows.
+
+Only one server is under load at a time, and its snapshots and replication finish before the next run.
+"""
+
+import shutil
+import tempfile
+import time
+from argparse import Namespace
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import loads
+import measures
+import servers
+from ratios import RATE, Row
+from servers import Etcd, Raftkv, Server, Valkey, ValkeyReplicated
+
+S = TypeVar("S", bound=Server)
+Cases = dict[str, tuple[Server, Callable[[], float]]]
+
+# Name, rkv-bench flags, percentile, multiple of --seconds, baseline, target. At a million keys a
+# snapshot is due about every two million SETs, so pipelined writes run longer. The 1 KiB row is last
+# because it overwrites the 100-byte values.
+HEADLINE = [
+    ("SET, 1 client, p50", "--clients 1", "p50", 1, Valkey.name, 1.5),
+    ("SET at 5,000/s, p99", "--rate 5000", "p99", 1, ValkeyReplicated.name, 1.0),
+    ("SET, 50 clients", "", "", 1, ValkeyReplicated.name, 1.25),
+    ("SET, pipeline 16", "-P 16", "", 4, Valkey.name, 1.0),
+    ("GET, pipeline 16", "-w get -P 16", "", 1, Valkey.name, 1.0),
+    ("SET 1 KiB, pipeline 16", "-P 16 --value-bytes 1024", "", 2, ValkeyReplicated.name, 1.5),
+]
+BASIC = {"SET, 50 clients": "-w set", "GET, 50 clients": "-w get"}
+PIPELINED = {"SET, pipeline 16": "-w set -P 16", "GET, pipeline 16": "-w get -P 16"}
+
+
+@dataclass
+class Run:
+    """The settings of one group. Closing `cleanup` stops its servers and collects their failures."""
+
+    tools: str
+    options: Namespace
+    kinds: list[type[Server]]
+    failed: dict[str, list[str]]
+    cleanup: ExitStack
+
+    def start(self, kind: type[S], keys: int) -> S:
+        folder = self.cleanup.enter_context(tempfile.TemporaryDirectory(dir=self.options.dir))
+        server = kind(self.tools, Path(folder).resolve())
+        self.cleanup.callback(self.failed.setdefault(server.name, []).extend, server.failures)
+        self.cleanup.callback(server.stop)
+        measures.attempt(server, "start", server.start)
+        if keys and not server.failures:
+            measures.attempt(server, "fill", partial(loads.fill, server, keys))
+        server.is_given_up = bool(server.failures)
+        return server
+
+    def start_available(self, kinds: list[type[Server]], keys: int) -> list[Server]:
+        return [self.start(kind, keys) for kind in kinds if kind in self.kinds]
+
+    def wanted(self, rows: dict[str, str]) -> dict[str, str]:
+        return {name: flags for name, flags in rows.items() if self.options.only in name}
+
+    def resp(self, server: Server, flags: str, follower: bool = False) -> tuple[Server, Callable[[], float]]:
+        return server, partial(loads.resp, server, flags, self.options.keys, self.options.seconds, follower=follower)
+
+    def compare(self, name: str, cases: Cases, baseline: str = "", target: float = 0, unit: str = RATE) -> Row:
+        """Run every case once per round, in an order that rotates between rounds."""
+        row = Row(name, unit, {label: [] for label in cases}, baseline, target, snapshots=[0, 0])
+        labels = list(cases)
+
+        def sample(label: str) -> None:
+            server, load = cases[label]
+            count = partial(server.snapshots, server.leader())
+            before = count()
+            value = load()
+            after = count()
+            server.settle()
+            if label == labels[0]:
+                row.snapshots[0] += after - before
+                row.snapshots[1] += count() - after
+            row.samples[label].append(value)
+            measures.say(f"{name:<28} {label:<22} {value:9.2f} {unit}")
+
+        for number in range(self.options.rounds):
+            first = number % len(labels)
+            for label in labels[first:] + labels[:first]:
+                measures.attempt(cases[label][0], f"{name}, {label}", partial(sample, label))
+        return row
+
+
+def headline(run: Run) -> Iterator[Row]:
+    if not (rows := [row for row in HEADLINE if run.options.only in row[0]]):
+        return
+    running = run.start_available([Raftkv, Valkey, ValkeyReplicated, Etcd], run.options.keys)
+    for name, flags, percentile, factor, baseline, target in rows:
+        seconds = factor * run.options.seconds
+        cases: Cases = {
+            server.name: (server, partial(loads.resp, server, flags, run.options.keys, seconds, percentile))
+            for server in running
+            if not (isinstance(server, Etcd) and "-P" in flags)  # etcd has no pipelines
+        }
+        row = run.compare(name, cases, baseline, target, "ms" if percentile else RATE)
+        row.note = f"{seconds} s per run" + ("; overwrites 100-byte values" if "KiB" in name else "")
+        yield row
+
+
+def followers(run: Run) -> Iterator[Row]:
+    if rows := run.wanted(BASIC):
+        server = run.start(Raftkv, run.options.keys)
+        for name, flags in rows.items():
+            yield run.compare(name, {"both followers": run.resp(server, flags, True), "leader": run.resp(server, flags)})
+
+
+def http(run: Run) -> Iterator[Row]:
+    if rows := run.wanted(BASIC):
+        server = run.start(servers.RaftkvHttp, run.options.keys)
+        for name, flags in rows.items():
+            load = partial(loads.http, server, "GET" if "GET" in name else "PUT", run.options.keys, run.options.seconds)
+            yield run.compare(name, {"HTTP": (server, load), "RESP": run.resp(server, flags)}, "RESP", 0.7)
+
+
+def tls(run: Run) -> Iterator[Row]:
+    if rows := run.wanted(BASIC | PIPELINED):
+        secure, plain = run.start(servers.RaftkvTls, run.options.keys), run.start(Raftkv, run.options.keys)
+        for name, flags in rows.items():
+            cases = {"TLS": run.resp(secure, flags), "plaintext": run.resp(plain, flags)}
+            yield run.compare(name, cases, "plaintext", 0.75)
+
+
+def script(run: Run) -> Iterator[Row]:
+    if run.options.only in (name := "Rate-limit script, one key, all nodes"):
+        running = run.start_available([Raftkv, Valkey], run.options.keys)
+        cases: Cases = {one.name: (one, partial(loads.rate_limit, one, run.options.seconds)) for one in running}
+        yield run.compare(name, cases, Valkey.name, 0.5)
+
+
+def collections(run: Run) -> Iterator[Row]:
+    commands = {
+        "HSET": f"hash __rand_int__ {loads.VALUE}",
+        "LPUSH": f"list {loads.VALUE}",
+        "LPOP": "",
+        "SADD": "set __rand_int__",
+        "ZADD": "zset __rand_int__ __rand_int__",
+    }
+    if not (rows := run.wanted(commands)):
+        return
+    keys, seconds = run.options.keys, run.options.seconds
+    server = run.start(Raftkv, keys)
+    cases: Cases = {
+        name: (server, partial(loads.command, server, f"{name} {arguments}", keys, seconds))
+        for name, arguments in {"SET": f"bench:__rand_int__ {loads.VALUE}", **rows}.items()
+    }
+    if "LPOP" in cases:
+        cases["LPOP"] = server, partial(loads.lpop, server, min(keys, 40_000 * seconds))
+    samples = run.compare("collections", cases).samples
+    for name in rows:
+        yield Row(name, RATE, {"command": samples[name], "SET": samples["SET"]}, "SET", 0.7, "one key")
+
+
+def once(name: str, unit: str, running: list[Server], measure: Callable[[Server], float], target: float = 0) -> Row:
+    values = {server.name: measures.attempt(server, name, partial(measure, server)) for server in running}
+    samples = {label: [] if value is None else [value] for label, value in values.items()}
+    return Row(name, unit, samples, Valkey.name, target, "one run")
+
+
+def resident(server: Server) -> float:
+    return float(server.resident_mib())
+
+
+def growth(count: int, command: str, check: str, server: Server) -> float:
+    before = resident(server)
+    loads.integer(server, "DEL", "bench:probe")
+    loads.benchmark(server.leader(), f"-n {count} -r {count} --sequential -P 20 {command}")
+    loads.expect(server, check, count)
+    server.settle()
+    return resident(server) - before
+
+
+def elections(members: int, server: Server) -> float:
+    """Count the terms that start while the sorted set is changed, snapshotted under load and deleted."""
+
+    def term() -> int:
+        return max(int(servers.info(one, "raft")["raft_term"]) for one in server.endpoints)
+
+    before = term()
+    change = partial(loads.command, server, "ZINCRBY zset 1000 member:__rand_int__", members, 1)
+    change()
+    server.settle()
+    counts = {endpoint: server.snapshots(endpoint) for endpoint in server.endpoints}
+    for endpoint in counts:
+        servers.ask(endpoint, "RAFT", "SNAPSHOT")
+    change()
+    servers.wait_for("a snapshot on each node", lambda: all(server.snapshots(one) > counts[one] for one in counts))
+    loads.expect(server, "DEL zset", 1)
+    time.sleep(2)  # Longer than an election timeout: the set may be freed after the reply.
+    return term() - before
+
+
+def memory(run: Run) -> Iterator[Row]:
+    members, hashes = run.options.keys, max(1, run.options.keys // 10)
+    fields = " ".join(f"field{number} {'x' * 16}" for number in range(5))
+    for name, count, command, check in [
+        (f"{hashes:,} hashes of five 16-byte values", hashes, f"HSET hash:__rand_int__ {fields}", "DBSIZE"),
+        (f"Sorted set of {members:,}", members, "ZADD zset __rand_1st__ member:__rand_int__", "ZCARD zset"),
+    ]:
+        if run.options.only not in name:
+            continue
+        running = run.start_available([Raftkv, Valkey], 0)
+        yield once(f"{name}, RSS growth", "MiB", running, partial(growth, count, command, check), 1.25)
+        for server in running:
+            server.is_given_up = bool(server.failures)
+        yield once(f"{name}, total RSS", "MiB", running, resident)
+        if "zset" in command:
+            yield once("Changing, snapshotting and deleting it", "elections", running[:1], partial(elections, members))
+        run.cleanup.close()
+
+
+def large(run: Run) -> Iterator[Row]:
+    if rows := run.wanted(PIPELINED):
+        keys = 10 * run.options.keys
+        running = run.start_available([Raftkv, Valkey], keys)
+        yield once(f"{keys:,} keys, total RSS", "MiB", running, resident)
+        for name, flags in rows.items():
+            cases: Cases = {one.name: (one, partial(loads.resp, one, flags, keys, run.options.seconds)) for one in running}
+            yield run.compare(f"{keys:,} keys, {name}", cases)
+
+
+ALL = {group.__name__: group for group in (headline, followers, http, tls, script, collections, memory, large)}
+
+
+def missing(group: str) -> str | None:
+    """Return the reason why a group cannot run here, if any."""
+    if group == "http" and not shutil.which("wrk"):
+        return "no wrk (Debian: wrk)"
+    if group in ("script", "collections", "memory") and not shutil.which("valkey-benchmark"):
+        return "no valkey-benchmark 9.1 or later (conda-forge: valkey-server)"
+    return None

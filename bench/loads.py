@@ -1,0 +1,106 @@
+"""Load generators for bench/run. A run with any error reply raises Failed and yields no figure."""
+
+import csv
+import re
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import measures
+from servers import Failed, RaftkvHttp, RaftkvTls, Server, ask
+
+VALUE = "x" * 100
+TIMEOUT_SECONDS = 600
+# The limit is never reached, so every call writes.
+RATE_LIMIT = """
+local count = redis.call('INCR', KEYS[1])
+if count == 1 then redis.call('EXPIRE', KEYS[1], 3600) end
+return count <= tonumber(ARGV[1]) and 1 or 0
+"""
+
+
+def output(command: list[str]) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
+    if done.returncode:
+        raise Failed(f"{command[0]} exited with {done.returncode}: {done.stderr.strip()}")
+    return done.stdout
+
+
+def integer(server: Server, *command: str) -> int:
+    reply = ask(server.leader(), *command, timeout=30) or "no reply"
+    if not reply.startswith(":"):
+        raise Failed(f"{command[0]}: {reply}")
+    return int(reply[1:])
+
+
+def expect(server: Server, command: str, expected: int) -> None:
+    if (actual := integer(server, *command.split())) != expected:
+        raise Failed(f"{command} returned {actual}, expected {expected}")
+
+
+def resp(server: Server, flags: str, keys: int, seconds: int, percentile: str = "", follower: bool = False) -> float:
+    """Run rkv-bench; return thousands of requests per second, or a latency percentile in ms."""
+    # A warm-up hides part of each snapshot cycle, so only TLS gets one, to exclude its handshakes.
+    options = f"{flags} --keys {keys} --warm-up {int(isinstance(server, RaftkvTls))}".split()
+    if "--value-bytes" not in options:
+        options += ["--value-bytes", str(len(VALUE))]
+    leader = server.leader()
+    endpoints = ",".join(one for one in server.endpoints if one != leader) if follower else leader
+    result = measures.bench(server.tools, server, options, seconds, endpoints, TIMEOUT_SECONDS)
+    if result["errors"] or not result["requests"]:
+        raise Failed(f"{result['requests']} requests, errors: {result['errors']}")
+    return float(result["latency_ms"][percentile] if percentile else result["requests_per_second"] / 1000)
+
+
+def fill(server: Server, keys: int) -> None:
+    resp(server, "-w get --fill", keys, 1)
+    server.settle()
+
+
+def http(server: RaftkvHttp, method: str, keys: int, seconds: int) -> float:
+    """Run wrk on random prefilled keys, with JSON bodies and 50 keep-alive connections."""
+    body = f"""'{{"value":"{VALUE}"}}'""" if method == "PUT" else "nil"
+    script = server.folder / "wrk.lua"
+    script.write_text(
+        f'function init() template = wrk.format("{method}", "/kv/bench:%012d", nil, {body}) end\n'
+        f"function request() return template:format(math.random(0, {keys - 1})) end\n"
+    )
+    url = f"http://{server.http[server.position()]}"
+    text = output(["wrk", "-t1", "-c50", f"-d{seconds}s", "-s", str(script), url])
+    if errors := re.search(r"(Non-2xx|Socket errors).*", text):
+        raise Failed(f"wrk: {errors[0]}")
+    return float(text.partition("Requests/sec:")[2].split()[0]) / 1000
+
+
+def benchmark(endpoint: str, flags: str) -> float:
+    """Run valkey-benchmark, which exits with status 1 at the first error reply."""
+    host, port = endpoint.split(":")
+    text = output(["valkey-benchmark", "-h", host, "-p", port, "--csv", *flags.split()])
+    return float(next(csv.DictReader(text.splitlines()))["rps"]) / 1000
+
+
+def command(server: Server, text: str, keys: int, seconds: int) -> float:
+    return benchmark(server.leader(), f"-r {keys} --duration {seconds} {text}")
+
+
+def lpop(server: Server, count: int) -> float:
+    """Pop from a list that stays non-empty, so that no reply is nil."""
+    integer(server, "DEL", "queue")
+    benchmark(server.leader(), f"-n {count // 10 + 100} LPUSH queue" + f" {VALUE}" * 10)
+    server.settle()
+    before = integer(server, "LLEN", "queue")
+    rate = benchmark(server.leader(), f"-n {count} LPOP queue")
+    if not 0 < (after := integer(server, "LLEN", "queue")) <= before - count:
+        raise Failed(f"{count} LPOPs left {after} of {before} elements")
+    return rate
+
+
+def rate_limit(server: Server, seconds: int) -> float:
+    """Spread 50 clients over all nodes. A single node also gets three generator processes."""
+    sha = ask(server.leader(), "SCRIPT", "LOAD", RATE_LIMIT)
+    flags = [f"-c {clients} --duration {seconds} EVALSHA {sha} 1 limit {10**12}" for clients in (17, 17, 16)]
+    integer(server, "DEL", "limit")
+    with ThreadPoolExecutor(3) as pool:
+        rate = sum(pool.map(benchmark, server.endpoints * 3, flags))
+    if (count := integer(server, "INCRBY", "limit", "0")) < 0.95 * rate * 1000 * seconds:
+        raise Failed(f"the script counted only {count} calls at a reported {rate:.1f} k/s")
+    return rate
