@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from harness import BIN, Cluster
+from harness import BIN, SLOW_SCRIPTS, Cluster
 
 
 @pytest.fixture
@@ -69,3 +69,17 @@ def old_bin():
     if not os.environ.get("RAFTKV_OLD_BIN"):
         pytest.skip("RAFTKV_OLD_BIN does not name the previous release's binaries")
     return Path(os.environ["RAFTKV_OLD_BIN"]).resolve()
+
+
+@pytest.fixture(scope="module")
+def module_cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("module") / "cluster", 3, SLOW_SCRIPTS) as cluster:
+        yield cluster.start()
+
+
+@pytest.fixture
+def trio(module_cluster):
+    """Three empty nodes, leader first. The tests of a module share them and must not stop them."""
+    module_cluster.wait_ready()
+    module_cluster.nodes[0].call("FLUSHALL")
+    return module_cluster.leader_first()

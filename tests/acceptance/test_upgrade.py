@@ -7,8 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from harness import BIN, KIB, SMALL_LOG, Node, ReplyError, wait_for
-
-HOUR_MS = 3_600_000
+from keyspace import HOUR_MS, TYPES, add, dump, run, select
 
 
 class Load:
@@ -183,3 +182,80 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
         assert info["raft_diverging_peers"] == 0
     states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
     assert states[0] == states[1] == states[2]
+
+
+@pytest.fixture
+def string_only_cluster(new_cluster, old_bin):
+    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    if cluster.nodes[0].info()["raft_command_set_known"] >= 3:
+        pytest.skip("the previous release already has collections and databases")
+    return cluster
+
+
+@pytest.mark.slow
+def test_new_commands_are_refused_until_all_nodes_are_upgraded(string_only_cluster):
+    cluster = string_only_cluster
+    first, second, third = cluster.nodes
+    commands = [
+        *(add(kind, kind) for kind in TYPES),
+        ["EVAL", "return redis.call('INCR', 'script')", 0],
+        ["SCRIPT", "LOAD", "return 1"],
+        ["SET", "conditional", 1, "IFNE", 2],
+        ["MSETEX", 1, "expiring", 1, "PX", HOUR_MS],
+        ["COPY", "old", "copy", "DB", 1],
+        ["MOVE", "old", 1],
+        ["DELEX", "old"],
+        ["SPUBLISH", "channel", "message"],
+    ]
+    first.call("SET", "old", 1)
+    for upgraded in (first, second):
+        upgrade(cluster, upgraded)
+        for leader in (third, upgraded):
+            leader.lead()
+            for command in commands:
+                assert isinstance(upgraded.pipeline(command)[0], ReplyError), command
+                reply = upgraded.pipeline(["MULTI"], command, ["EXEC"])[-1]
+                assert isinstance(reply[0] if isinstance(reply, list) else reply, ReplyError)
+            with pytest.raises(ReplyError, match="command set"):
+                select(upgraded, 1).call("SET", "selected", 1)
+            assert [node.call("KEYS", "*") for node in cluster.nodes] == [[b"old"]] * 3
+    upgrade(cluster, third)
+    run(third, *commands)
+    assert dump(first) == dump(second) == dump(third)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["log", "snapshot"])
+def test_old_keys_that_look_like_an_internal_prefix_survive(string_only_cluster, source):
+    cluster = string_only_cluster
+    first, mark = cluster.nodes[0], b"\xff" * 8
+    lease = first.call("LEASE", "GRANT", HOUR_MS)
+    # The last one is what the first becomes when it is escaped.
+    plain = [mark, mark + b"\0", mark + b"\0" + mark]
+    expiring = [mark + bytes([space]) + b"ttl" for space in (*range(24), 255)]
+    leased = [mark + bytes([space]) + b"lease" for space in (*range(24), 255)]
+    for names, options in ((plain, []), (expiring, ["PX", HOUR_MS]), (leased, ["LEASE", lease])):
+        run(first, *(["SET", key, key, *options] for key in names))
+    keys = sorted(plain + expiring + leased)
+
+    def check():
+        for node in cluster.nodes:
+            assert sorted(node.call("KEYS", "*")) == node.call("MGET", *keys) == keys
+            ttls = run(node, *(["PTTL", key] for key in expiring))
+            assert HOUR_MS / 2 < min(ttls) <= max(ttls) <= HOUR_MS
+            assert node.call("LEASE", "TTL", lease, "KEYS")[2] == leased
+            assert node.info()["raft_diverging_peers"] == 0
+            if source == "snapshot":
+                node.save()
+
+    check()
+    for node in cluster.nodes:
+        upgrade(cluster, node)
+        check()
+    cluster.kill()
+    cluster.start()
+    check()
+    run(first, ["LEASE", "REVOKE", lease], *(["PEXPIRE", key, 1] for key in expiring))
+    wait_for("the expiry", lambda: first.call("DBSIZE") == len(plain))
+    for node in cluster.nodes:
+        assert dump(node) == {(0, key): (key, False) for key in plain}

@@ -1,0 +1,75 @@
+"""Producers and workers of stock job queues. `python job_queues.py NAME URL` runs a worker.
+
+A job returns the square of its argument, which the producer reads from the queue's result store.
+"""
+
+import asyncio
+import sys
+
+import bullmq
+import celery
+import redis
+import rq
+
+
+def square(number):
+    return number * number
+
+
+class Celery:
+    def __init__(self, url):
+        self.app = celery.Celery(broker=url, backend=url)
+        self.app.conf.task_acks_late = True
+        self.task = self.app.task(name="square")(square)
+
+    def submit(self, number):
+        return self.task.delay(number).id
+
+    def result(self, job):
+        return self.app.backend.get_result(job)
+
+    def work(self):
+        self.app.worker_main(["worker", "--concurrency=2"])
+
+
+class Rq:
+    def __init__(self, url):
+        self.queue = rq.Queue(connection=redis.from_url(url))
+
+    def submit(self, number):
+        return self.queue.enqueue(square, number, result_ttl=3600).id
+
+    def result(self, job):
+        return self.queue.fetch_job(job).return_value()
+
+    def work(self):
+        rq.SimpleWorker([self.queue]).work(logging_level="WARNING")
+
+
+class Bullmq:
+    def __init__(self, url):
+        self.options = {"connection": url}
+        self.run = asyncio.new_event_loop().run_until_complete
+        self.queue = bullmq.Queue("jobs", self.options)
+
+    def submit(self, number):
+        return self.run(self.queue.add("square", {"number": number})).id
+
+    def result(self, job):
+        return self.run(bullmq.Job.fromId(self.queue, job)).returnvalue
+
+    def work(self):
+        async def process(job, _token):
+            return square(job.data["number"])
+
+        async def serve():
+            options = self.options | {"concurrency": 4, "autorun": False}
+            await bullmq.Worker("jobs", process, options).run()
+
+        self.run(serve())
+
+
+QUEUES = {"celery": Celery, "rq": Rq, "bullmq": Bullmq}
+
+if __name__ == "__main__":
+    QUEUES[sys.argv[1]](sys.argv[2]).work()

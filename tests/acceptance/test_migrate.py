@@ -1,0 +1,110 @@
+"""`rkv-cli import` and `export` against a real redis-server."""
+
+import shutil
+import subprocess
+
+import pytest
+from harness import BIN, HOST, MIB, TIMEOUT_S, wait_for
+from keyspace import HOUR_MS, dump, populate, run, select
+
+PASSWORD = "redis-password"
+
+
+@pytest.fixture
+def redis(new_cluster):
+    """A Node whose port is served by Redis."""
+    if not shutil.which("redis-server"):
+        pytest.skip("needs redis-server")
+    cluster = new_cluster(1)
+    (server,) = cluster.nodes
+    server.credentials = [PASSWORD]
+    options = f"--bind {HOST} --port {server.port} --databases 32 --requirepass {PASSWORD}"
+    process = subprocess.Popen(["redis-server", *options.split(), "--save", ""], cwd=cluster.root)
+    cluster.callback(process.wait)
+    cluster.callback(process.kill)
+    wait_for("redis-server", lambda: server.call("PING"))
+    return server
+
+
+@pytest.fixture
+def migrate(node, redis):
+    def call(direction, *flags, path="", password=PASSWORD, code=0):
+        url = f"redis://:{password}@{redis.address}{path}"
+        command = [BIN / "rkv-cli", "-c", node.address, direction, url, *flags]
+        result = subprocess.run(
+            command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        )
+        output = result.stdout + result.stderr
+        assert result.returncode == code, output
+        assert password not in output
+        return output
+
+    return call
+
+
+@pytest.fixture(params=["import", "export"])
+def route(request, node, redis):
+    """The direction, the source and the target."""
+    return request.param, *((redis, node) if request.param == "import" else (node, redis))
+
+
+def test_copies_types_databases_and_ttls(migrate, route):
+    direction, source, target = route
+    populate(source)
+    source.fill(300, b"")
+    source.call("ZADD", "scores", "-inf", "a", "inf", "b", "1e-300", "c", "0.1", "")
+    expected = dump(source)
+    assert f"copied: {len(expected)}, verified: {len(expected)}, problems: 0" in migrate(direction)
+    assert dump(target) == expected
+    assert HOUR_MS - 60_000 < target.call("PTTL", "hash") <= HOUR_MS
+    assert "copied: 0," in migrate(direction)
+
+
+def test_copies_empty_streams_and_deleted_pending_entries(migrate, route):
+    direction, source, target = route
+    for key in ("holes", "emptied"):
+        run(source, *(["XADD", key, number, "f", "v"] for number in range(1, 6)))
+        source.call("XGROUP", "CREATE", key, "group", 0)
+        source.call("XREADGROUP", "GROUP", "group", "worker", "STREAMS", key, ">")
+    run(source, ["XDEL", "holes", 1, 3, 5], ["XTRIM", "emptied", "MAXLEN", 0])
+    source.call("XGROUP", "CREATE", "unused", "group", "$", "MKSTREAM")
+    migrate(direction)
+    assert dump(target) == dump(source)
+
+
+def test_overwrites_only_with_replace(migrate, route):
+    direction, source, target = route
+    source.call("RPUSH", "key", "new")
+    target.call("MSET", "key", "old", "unrelated", "kept")
+    assert 'db 0 key "key": not copied' in migrate(direction, code=1)
+    assert target.call("GET", "key") == b"old"
+    migrate(direction, "--replace")
+    assert run(target, ["LPOP", "key"], ["GET", "unrelated"]) == [b"new", b"kept"]
+
+
+def test_url_selects_one_database(migrate, route):
+    direction, source, target = route
+    for database in range(3):
+        select(source, database).call("SET", "key", database)
+    migrate(direction, path="/1")
+    assert dump(target) == {(1, b"key"): (b"1", False)}
+
+
+def test_lists_what_it_cannot_copy(migrate, node, redis):
+    redis.call("MSET", "large", b"x" * 9 * MIB, "small", 1)
+    select(redis, 20).call("SET", "key", 1)
+    redis.call("FUNCTION", "LOAD", "#!lua name=l\nredis.register_function('f', function() end)")
+    output = migrate("import", code=1)
+    for text in ('"large"', "db 20", "functions", "copied: 1, verified: 1, problems: 3"):
+        assert text in output
+    assert set(dump(node)) == {(0, b"small")}
+
+
+def test_reports_a_hyperloglog(migrate, redis):
+    """Redis stores it as a string, but no command here can read it."""
+    redis.call("PFADD", "visitors", "a")
+    assert '"visitors"' in migrate("import", code=1)
+
+
+def test_wrong_password(migrate):
+    assert "WRONGPASS" in migrate("import", password="incorrect", code=1)

@@ -1,0 +1,233 @@
+"""A Lua script runs exactly once, within its user's permissions and within its budgets."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from harness import KIB, LONG_REQUESTS, MIB, SLOW_SCRIPTS, ReplyError, wait_for
+from keyspace import TYPES, add, dump, fill, no_election, read, replace_leader, run
+
+INCR = "return redis.call('INCR', KEYS[1])"
+CALL = "return redis.call(unpack(ARGV))"
+
+
+def test_exactly_once_through_a_leader_kill(new_cluster):
+    cluster = new_cluster(3, LONG_REQUESTS | SLOW_SCRIPTS).start()
+    gateway = cluster.leader_first()[1]
+    digest = gateway.call("SCRIPT", "LOAD", INCR)
+    script = ["EVALSHA", digest, 1, "n"]
+    replies, stopping = [], threading.Event()
+
+    def client(in_multi):
+        connection = gateway.connect()
+        while not stopping.is_set():
+            if in_multi:
+                replies.extend(run(connection, ["MULTI"], script, script, ["EXEC"])[-1])
+            else:
+                replies.extend(run(connection, script, ["INCR", "n"], script))
+
+    def advance():
+        goal = len(replies) + 100
+        wait_for("more replies", lambda: len(replies) > goal)
+
+    with ThreadPoolExecutor(4) as pool:
+        clients = pool.map(client, [False, True] * 2)
+        try:
+            advance()
+            replace_leader(cluster, gateway)
+            advance()
+        finally:
+            stopping.set()
+            list(clients)
+    assert sorted(replies) == list(range(1, len(replies) + 1))
+    assert {int(node.call("GET", "n")) for node in cluster.nodes} == {len(replies)}
+
+
+def test_session_repeats_the_reply_after_a_leader_kill(new_cluster):
+    cluster = new_cluster(3, SLOW_SCRIPTS).start()
+    leader, follower, _ = cluster.leader_first()
+    script = "return {redis.call('INCR', 'n'), redis.call('TIME')}"
+    request = ["SESSION", "DO", leader.call("SESSION", "OPEN"), 1, 1, "EVAL", script, 0]
+    first, repeated = run(leader, request, request)
+    assert first == repeated
+    replace_leader(cluster, follower)
+    for node in cluster.nodes:
+        assert run(node, request, ["GET", "n"]) == [first, b"1"]
+
+
+def test_multi_and_watch(trio):
+    connection, script = trio[1].connect(), ["EVAL", INCR, 1, "n"]
+    commands = [["SET", "n", 5], script, ["EVAL_RO", CALL, 0, "GET", "n"], script]
+    assert run(connection, ["MULTI"], *commands, ["EXEC"])[-1] == ["OK", 6, b"6", 7]
+    connection.call("WATCH", "n")
+    assert trio[2].call(*script) == 8
+    assert run(connection, ["MULTI"], script, ["EXEC"], script)[-2:] == [None, 9]
+
+
+def test_nondeterministic_script_leaves_equal_replicas(trio):
+    fill(trio[0], "set", "set")
+    script = """
+        redis.call('RPUSH', 'list', math.random(), tostring({}), redis.call('TIME')[2],
+                   redis.call('SPOP', 'set'), redis.call('XADD', 'stream', '*', 'f', 'v'))
+        return redis.call('LRANGE', 'list', 0, -1)"""
+    reply = trio[1].call("EVAL", script, 0)
+    assert read(trio[2], "list") == reply
+    assert read(trio[2], "set") & set(reply) == set()
+    assert read(trio[2], "stream")[1] == reply[-1]
+    assert dump(trio[0]) == dump(trio[1]) == dump(trio[2])
+
+
+def test_ordinary_error_keeps_earlier_writes(trio):
+    with pytest.raises(ReplyError, match="failed"):
+        trio[1].call("EVAL", "redis.call('INCR', 'n') error('failed')", 0)
+    assert trio[2].call("GET", "n") == b"1"
+
+
+def test_read_only_script_stays_out_of_the_log(trio):
+    leader, follower, _ = trio
+    leader.call("SET", "n", 1)
+    index = leader.info()["raft_last_log_index"]
+    assert follower.call("EVAL_RO", CALL, 0, "GET", "n") == b"1"
+    with pytest.raises(ReplyError, match="read-only"):
+        follower.call("EVAL_RO", INCR, 1, "n")
+    assert leader.info()["raft_last_log_index"] == index
+
+
+@pytest.mark.parametrize(
+    "denied",
+    ["GET secret", "SET secret 2", "DEL app:n", "RENAME app:n secret", "PUBLISH secret message"],
+)
+def test_acl_applies_to_each_call(trio, denied):
+    node = trio[1]
+    node.call("ACL", "SETUSER", "app", "on", ">password", "~app:*", "&app:*", "+@all", "-del")
+    node.call("SET", "secret", 1)
+    app = node.connect("app", "password")
+    assert app.call("EVAL", INCR, 1, "app:n") == 1
+    script = [CALL, 0, *denied.split()]
+    session = app.call("SESSION", "OPEN")
+    replies = app.pipeline(
+        ["EVAL", *script], ["EVAL_RO", *script], ["SESSION", "DO", session, 1, 1, "EVAL", *script]
+    )
+    replies += run(app, ["MULTI"], ["EVAL", *script], ["EXEC"])[-1]
+    for reply in replies:
+        assert isinstance(reply, ReplyError) and "permissions" in str(reply), replies
+    assert node.call("MGET", "app:n", "secret") == [b"1", b"1"]
+
+
+def test_cache_is_replicated(trio):
+    digest = trio[1].call("SCRIPT", "LOAD", INCR)
+    assert [node.call("EVALSHA", digest, 1, "n") for node in trio] == [1, 2, 3]
+    trio[2].call("SCRIPT", "FLUSH")
+    for node in trio:
+        with pytest.raises(ReplyError, match="^NOSCRIPT"):
+            node.call("EVALSHA", digest, 1, "n")
+
+
+@pytest.mark.parametrize("source", ["log", "snapshot"])
+def test_cache_survives_flushall_and_a_restart(new_node, source):
+    node = new_node(SLOW_SCRIPTS)
+    loaded = node.call("SCRIPT", "LOAD", INCR)
+    script = "return redis.sha1hex(ARGV[1])"
+    evaluated = node.call("EVAL", script, 0, script)
+    run(node, ["FLUSHALL"], ["EVALSHA", loaded, 1, "n"])
+    if source == "snapshot":
+        node.save()
+    node.kill()
+    node.start()
+    node.wait_healthy()
+    assert node.call("SCRIPT", "EXISTS", loaded, evaluated) == [1, 1]
+    assert node.call("EVALSHA", loaded, 1, "n") == 2
+
+
+def test_script_can_read_and_delete_at_max_memory(new_node):
+    node = new_node(SLOW_SCRIPTS | {"limits.max_memory": 64 * KIB})
+    node.call("SET", "large", b"x" * 100 * KIB)
+    with pytest.raises(ReplyError, match="^OOM"):
+        node.call("EVAL", INCR, 1, "n")
+    assert node.call("EVAL", CALL, 0, "STRLEN", "large") == 100 * KIB
+    assert node.call("EVAL", CALL, 0, "DEL", "large") == 1
+    assert node.call("EVAL", INCR, 1, "n") == 1
+
+
+SPIN = "function() while true do end end"
+TIME, MEMORY, OUTPUT = "scripts.time_limit_ms", "scripts.max_memory", "output limit"
+LARGE = f"local s = string.rep(string.rep('x', {KIB}), {KIB}) "
+RUNAWAYS = {
+    "loop": (TIME, "while true do end"),
+    "pcall": (TIME, f"while true do pcall({SPIN}) end"),
+    "pcall-then-return": (TIME, f"pcall({SPIN}) return 1"),
+    "xpcall": (TIME, f"while true do xpcall({SPIN}, {SPIN}) end"),
+    "calls": (TIME, "while true do redis.pcall('INCR', 'n') end"),
+    "find": (TIME, "return string.find(('a'):rep(60), ('a*'):rep(30) .. 'b')"),
+    "gsub": (TIME, "return ('a'):rep(60):gsub(('a-'):rep(30) .. 'b', '')"),
+    "doubling": (MEMORY, "local s = 'x' while true do s = s .. s end"),
+    "rep": (MEMORY, f"pcall(string.rep, 'x', {1024 * MIB}) return 1"),
+    "reply": (OUTPUT, LARGE + "local t = {} for i = 1, 100 do t[i] = s end return t"),
+    "writes": (OUTPUT, LARGE + "for i = 1, 100 do redis.call('SET', 'n', s) end"),
+}
+WRITES = """
+    redis.call('INCR', 'n') redis.call('DEL', 'hash') redis.call('LPOP', 'list', 50)
+    redis.call('PEXPIRE', 'set', 1) redis.call('RENAME', 'zset', 'stream')
+    redis.call('PUBLISH', 'channel', 'void')
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RUNAWAYS)
+def test_runaway_script_causes_no_election(new_cluster, name):
+    cluster = new_cluster(3).start()
+    nodes = cluster.leader_first()
+    with no_election(nodes):
+        for node in nodes:
+            with pytest.raises(ReplyError, match="had no effect"):
+                node.call("EVAL", "redis.call('INCR', 'n') " + RUNAWAYS[name][1], 0)
+        assert nodes[1].call("INCR", "n") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+@pytest.mark.parametrize("in_multi", [False, True])
+def test_many_endless_loops_cause_no_election(new_cluster, command, in_multi):
+    nodes = new_cluster(3, LONG_REQUESTS).start().leader_first()
+    loops = [[command, "while true do end", 0]] * 15
+    with no_election(nodes):
+        if in_multi:
+            replies = run(nodes[0], ["MULTI"], *loops, ["EXEC"])[-1]
+        else:
+            replies = nodes[0].pipeline(*loops)
+        assert all(TIME in str(reply) for reply in replies)
+
+
+QUICK = ("xpcall", "find", "rep", "reply")
+
+
+@pytest.mark.parametrize(
+    "name", [n if n in QUICK else pytest.param(n, marks=pytest.mark.slow) for n in RUNAWAYS]
+)
+def test_runaway_script_names_its_limit_and_has_no_effect(new_node, name):
+    limit, script = RUNAWAYS[name]
+    node = new_node({} if limit == TIME else SLOW_SCRIPTS | LONG_REQUESTS)
+    for kind in TYPES:
+        fill(node, kind, kind)
+    before = dump(node)
+    watcher, subscriber = node.connect(), node.connect()
+    watcher.call("WATCH", "n", *TYPES)
+    subscriber.call("SUBSCRIBE", "channel")
+    with pytest.raises(ReplyError, match=limit):
+        node.call("EVAL", WRITES + script, 0)
+    assert run(watcher, ["MULTI"], ["PUBLISH", "channel", "next"], ["EXEC"])[-1] is not None
+    assert subscriber.read()[-1] == b"next"
+    assert node.call("EVAL", "return 1", 0) == 1
+    assert dump(node) == before
+    node.kill()
+    node.start()
+    node.wait_healthy()
+    assert dump(node) == before
+
+
+def test_runaway_script_does_not_undo_the_rest_of_its_transaction(node):
+    runaway = ["EVAL", "redis.call('FLUSHALL') while true do end", 0]
+    push = add("list", "list")
+    first, error, last = run(node, ["MULTI"], push, runaway, push, ["EXEC"])[-1]
+    assert (first, last) == (1, 2)
+    assert TIME in str(error)
