@@ -1,0 +1,312 @@
+"""Sends seeded random commands from differential.txt to raftkv and Redis, and compares the replies.
+
+REDIS_SERVER names a Redis 7.4 binary, and REDIS8_SERVER one of 8.4 or later.
+DIFFERENTIAL_SEEDS=FIRST:END selects other seeds.
+"""
+
+import os
+import random
+import subprocess
+from pathlib import Path
+
+import pytest
+from harness import HOST, LONG_REQUESTS, Connection, wait_for
+
+SEEDS = range(*map(int, os.environ.get("DIFFERENTIAL_SEEDS", "0:2").split(":")))
+TYPES = ["hash", "list", "set", "zset", "stream"]
+BAD_ARGUMENTS = ["", "x", "-1", "0", "1.5", "nan", "COUNT", "99999999999999999999", "<any>"]
+UNORDERED = {"KEYS", "HKEYS", "HVALS", "SMEMBERS", "SUNION", "SINTER", "SDIFF", "SPOP"}
+# Fields of XINFO that depend on the clock or on Redis's memory layout.
+VOLATILE = b"idle inactive seen-time active-time radix-tree-keys radix-tree-nodes".split()
+# Returns an expression's values, also as text. The wording of library errors is not compared.
+LUA = """
+local function collect(next) local all = {} for a, b in next do all[#all + 1] = {a, b} end
+  return all end
+local function strings(n) local all = {} for i = 1, n do all[i] = 'k' end return all end
+local function sorted(list) table.sort(list) return list end
+local values = {pcall(function() return %s end)}
+if not values[1] then return 'failed' end
+for i, v in ipairs(values) do if type(v) == 'number' then values[i] = tostring(v) end end
+return values
+"""
+
+
+def load_grammar():
+    sections = Path(__file__).with_name("differential.txt").read_text().split("\n== ")[1:]
+    return {
+        name: [line.split() for line in lines if line and not line.startswith("#")]
+        for name, *lines in map(str.splitlines, sections)
+    }
+
+
+GRAMMAR = load_grammar()
+
+
+class Generator(random.Random):
+    """`size` scales members, indexes and counts. Keys start with `prefix`."""
+
+    def __init__(self, prefix, size=6):
+        super().__init__(prefix)
+        self.prefix, self.size, self.last_id = prefix, size, 0
+
+    def symbol(self, name):
+        scale = self.choice([6, self.size])
+        match name:
+            case "count":
+                return [self.randrange(scale)]
+            case "int":
+                return [self.randrange(-scale, scale)]
+            case "word":
+                text = self.choice(["a", "b", "c", "", "é\r\n", "long" * 300])
+                return [self.choice([text, self.randrange(self.size)])]
+            case "id":
+                return [f"{max(0, self.last_id - self.randrange(2 * scale))}{self.sequence()}"]
+            case "next":
+                self.last_id += 1
+                return [f"{self.last_id}{self.sequence() or '-*'}"]
+        return self.expand(self.choice(GRAMMAR[name]))
+
+    def sequence(self):
+        return self.choice(["", "-0", "-0", "-1"])
+
+    def expand(self, template):
+        words, tokens = [], iter(template)
+        for token in tokens:
+            if token in ("[", "{"):
+                group, depth = [], 1
+                for inner in tokens:
+                    depth += (inner in ("[", "{")) - (inner in ("]", "}"))
+                    if depth == 0:
+                        break
+                    group.append(inner)
+                for _ in range(self.randint(0, 1) if token == "[" else self.randint(1, 4)):
+                    words += self.expand(group)
+            elif (word := self.choice(token.split("|"))).startswith("<"):
+                words += self.symbol(word[1:-1])
+            else:
+                words.append(word.replace("@", self.prefix))
+        return words
+
+    def command(self, topic):
+        """Return a command, and whether it was mutated."""
+        words = self.symbol(topic)
+        if topic == "lua":
+            return ["EVAL", LUA % " ".join(map(str, words)), 0], False
+        if words[0] == "!":
+            return words[1:], False
+        at = self.randrange(1, len(words))
+        if self.random() < 0.15:
+            words[at : at + self.randint(0, 1)] = self.expand(
+                self.sample(BAD_ARGUMENTS, self.randint(0, 1))
+            )
+            return words, True
+        if self.random() < 0.1 and str(words[at]).startswith(self.prefix):
+            words[at : at + 1] = self.symbol("any")
+        return words, False
+
+    def fill(self, topic):
+        """Commands that give two keys of a type `size` elements each."""
+        for number in (1, 2):
+            members = self.sample(range(self.size * 3 // 2), self.size)
+            pairs = [word for member in members for word in (self.randrange(self.size), member)]
+            if topic == "stream":
+                key, self.last_id = f"{self.prefix}x{number}", self.size
+                yield from (["XADD", key, at + 1, "f", "v" * 200] for at in range(self.size))
+                yield ["XGROUP", "CREATE", key, "g1", 0]
+                yield ["XREADGROUP", "GROUP", "g1", "ann", "STREAMS", key, ">"]
+            else:
+                name = {"hash": "HSET", "list": "RPUSH", "set": "SADD", "zset": "ZADD"}[topic]
+                elements = members if topic in ("list", "set") else pairs
+                yield [name, f"{self.prefix}{topic[0]}{number}", *elements]
+
+
+class TypedConnection(Connection):
+    """Keeps RESP types apart: an aggregate is a list that starts with its marker."""
+
+    def read(self):
+        line = self.input.readline()
+        assert line, "the server closed the connection"
+        kind = chr(line[0])
+        if kind == "-":
+            return line.decode(errors="replace")
+        if kind not in "$=*%~" or line[1:] == b"-1\r\n":
+            return line
+        if kind in "$=":
+            return self.input.read(int(line[1:]) + 2)[:-2]
+        return [kind, *[self.read() for _ in range(int(line[1:]) * (2 if kind == "%" else 1))]]
+
+
+def mask_info(reply):
+    if not isinstance(reply, list):
+        return reply
+    masked = []
+    for label, value in zip([None, *reply], reply, strict=False):
+        if label == b"pending" and isinstance(value, list):
+            masked.append(without_times(value))
+        elif label not in VOLATILE:
+            masked.append(mask_info(value))
+    return masked
+
+
+def without_times(deliveries):
+    return [[*delivery[:-2], delivery[-1]] for delivery in deliveries[1:]]
+
+
+def normalize(command, reply, is_mutated):
+    name = command[0]
+    if isinstance(reply, str):
+        # A mutated command can be invalid in several ways, and either error is right.
+        return "error" if is_mutated else reply
+    if not isinstance(reply, list):
+        return reply
+    if name in UNORDERED or "RAND" in name:
+        return [reply[0], *sorted(reply[1:])]
+    if name == "HGETALL":
+        return [reply[0], *sorted(zip(reply[1::2], reply[2::2], strict=True))]
+    if name == "XPENDING" and len(command) > 3:
+        return without_times(reply)
+    if name.startswith(("Z", "BZ")):
+        return unsigned_zeros(reply)
+    return mask_info(reply) if name == "XINFO" else reply
+
+
+def unsigned_zeros(reply):
+    """Whether Redis keeps the sign of a zero score depends on the set's encoding."""
+    if isinstance(reply, list):
+        return [unsigned_zeros(item) for item in reply]
+    return {b"-0": b"0", b",-0\r\n": b",0\r\n"}.get(reply, reply)
+
+
+def first_difference(ours, theirs):
+    if isinstance(ours, list) and isinstance(theirs, list) and len(ours) == len(theirs):
+        at = next(at for at in range(len(ours)) if ours[at] != theirs[at])
+        return f"[{at}]{first_difference(ours[at], theirs[at])}"
+    return f"\n  raftkv: {ours!r:.300}\n  Redis:  {theirs!r:.300}"
+
+
+class Servers:
+    def __init__(self, node, redis_port):
+        self.node, self.redis_port = node, redis_port
+
+    def differences(self, commands, protocol, script_share=0.0):
+        requests, positions, rng = [["HELLO", protocol]], [], random.Random(0)
+        for command, _ in commands:
+            # A blocking command does not wait in a transaction.
+            if in_multi := command[0].startswith(("BL", "BR", "BZ")) or rng.random() < 0.05:
+                requests += [["MULTI"], command, ["EXEC"]]
+            elif len(command) < 100 and rng.random() < script_share:
+                script = f"redis.setresp({protocol}) return redis.pcall(unpack(ARGV))"
+                # Lua would shuffle the maps in RESP3 replies.
+                keeps_order = protocol == 2 or not command[0].startswith(("XINFO", "XREAD"))
+                requests.append(["EVAL", script, 0, *command] if keeps_order else command)
+            else:
+                requests.append(command)
+            positions.append((len(requests) - 1, in_multi))
+        replies = [self.send(port, requests) for port in (self.node.port, self.redis_port)]
+        for (command, is_mutated), (at, in_multi) in zip(commands, positions, strict=True):
+            ours, theirs = (
+                normalize(command, r[1] if in_multi and isinstance(r, list) else r, is_mutated)
+                for r in (replies[0][at], replies[1][at])
+            )
+            if ours != theirs:
+                shown = command[1] if command[0] == "EVAL" else [f"{w!s:.30}" for w in command[:20]]
+                yield f"{shown} via {requests[at][0]} {first_difference(ours, theirs)}"
+
+    def compare(self, commands, protocol, script_share=0.0):
+        if difference := next(self.differences(commands, protocol, script_share), None):
+            pytest.fail(f"RESP{protocol}: {difference}")
+
+    @staticmethod
+    def send(port, requests, kind=TypedConnection):
+        with kind() as connection:
+            connection.connect((HOST, port))
+            return connection.pipeline(*requests)
+
+    def compare_contents(self):
+        readers = {
+            "string": "GET @",
+            "hash": "HGETALL @",
+            "list": "LRANGE @ 0 -1",
+            "set": "SMEMBERS @",
+            "zset": "ZRANGE @ 0 -1 WITHSCORES",
+            "stream": "XRANGE @ - +,XINFO STREAM @ FULL COUNT 500",
+        }
+        commands = []
+        for database in range(16):
+            select = ["SELECT", database]
+            commands += [select, ["DBSIZE"], ["KEYS", "*"]]
+            scans = [["SCAN", 0, "COUNT", 10**6, "TYPE", kind] for kind in readers]
+            found = self.send(self.redis_port, [select, *scans], Connection)[1:]
+            for lines, (_, keys) in zip(readers.values(), found, strict=True):
+                for line in ["PEXPIRETIME @", *lines.split(",")]:
+                    commands += ([key if w == "@" else w for w in line.split()] for key in keys)
+        self.compare([(command, False) for command in commands], 2)
+
+    def restart(self):
+        self.node.kill()
+        self.node.start()
+        self.node.wait_healthy()
+
+
+@pytest.fixture
+def servers(request, new_node, new_cluster):
+    variable = getattr(request, "param", "REDIS_SERVER")
+    if not os.environ.get(variable):
+        pytest.skip(f"{variable} does not name a redis-server binary")
+    owner = new_cluster(0)
+    port = owner.reserve_port()
+    process = subprocess.Popen(
+        [os.environ[variable], "--bind", HOST, "--port", str(port), "--save", ""],
+        cwd=owner.root,
+        env=os.environ | {"LC_ALL": "C"},
+        stdout=subprocess.DEVNULL,
+    )
+    owner.callback(process.wait)
+    owner.callback(process.kill)
+    wait_for("Redis", lambda: Servers.send(port, [["PING"]]))
+    return Servers(new_node(LONG_REQUESTS | {"scripts.time_limit_ms": 10_000}), port)
+
+
+def test_small_collections(servers):
+    mixes = [[topic] for topic in TYPES]
+    mixes += [["sort", "list", "set", "zset"], [*TYPES, "string", "keyspace", "keyspace"]]
+    for seed in SEEDS:
+        # The restart loads a snapshot, and replays the last seed from the log.
+        servers.node.save()
+        for number, topics in enumerate(mixes):
+            rng = Generator(f"{seed}.{number}:")
+            commands = [rng.command(rng.choice(topics)) for _ in range(800)]
+            servers.compare(commands, 2 + seed % 2, script_share=0.1)
+    servers.restart()
+    servers.compare_contents()
+
+
+@pytest.mark.parametrize("topic", TYPES)
+def test_large_collections(servers, topic):
+    for seed in SEEDS:
+        # The smaller size has pages. Commands on the larger one also take several slices.
+        large = {"stream": 1200, "zset": 5000}.get(topic, 10_000)
+        size, count = (400, 100) if seed % 2 else (large, 20)
+        rng = Generator(f"{seed}:", size)
+        commands = [(command, False) for command in rng.fill(topic)]
+        topics = [topic] * 6 + ["sort", "keyspace"]
+        commands.append((["COPY", commands[0][0][1], f"{seed}:copy", "DB", 1], False))
+        commands += [rng.command(rng.choice(topics)) for _ in range(count)]
+        servers.compare(commands, rng.choice([2, 3]), script_share=0.1)
+    servers.node.save()
+    servers.restart()
+    servers.compare_contents()
+
+
+def test_lua_libraries(servers):
+    for seed in SEEDS:
+        rng = Generator(f"{seed}:")
+        servers.compare([rng.command("lua") for _ in range(600)], 2 + seed % 2)
+
+
+@pytest.mark.parametrize("servers", ["REDIS8_SERVER"], indirect=True)
+def test_conditional_commands(servers):
+    for seed in SEEDS:
+        rng = Generator(f"{seed}:")
+        servers.compare([rng.command("conditional") for _ in range(800)], 2 + seed % 2, 0.1)
+    servers.compare_contents()
