@@ -127,7 +127,9 @@ impl Waiters {
 
 impl Frontend {
     pub(super) fn blocked_count(&self) -> usize {
-        self.holding.len() + self.waiters.idle.len()
+        // A client stays blocked while its pop is in flight.
+        let is_blocked = |waiter: &&Waiter| waiter.has_missed || !waiter.is_attempting;
+        self.holding.len() + self.waiters.by_client.values().filter(is_blocked).count()
     }
 
     pub fn stop_waiting(&mut self, backend: &mut Backend, id: ClientId) {

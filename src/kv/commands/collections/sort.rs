@@ -116,12 +116,16 @@ fn sort_key(store: &Store, options: &Options<'_>, element: &[u8], rank: usize) -
 }
 
 fn sort(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let options = parse(args[1..].iter().copied())?;
+    let mut options = parse(args[1..].iter().copied())?;
     ensure(options.destination.is_none() || call.name == "sort", SYNTAX)?;
     let source = call
         .open(args[0], Kind::List)
         .or_else(|_| call.open(args[0], Kind::Set))
         .or_else(|_| call.open(args[0], Kind::SortedSet))?;
+    // A set has no order of its own to keep.
+    if source.kind == Kind::Set && options.by.is_some_and(|pattern| !pattern.contains(&b'*')) {
+        (options.by, options.is_alpha) = (None, true);
+    }
     let element = |store: &Store, rank| {
         match (source.kind, source.at(store, rank)) {
             (Kind::List, (_, value)) => value,

@@ -150,12 +150,7 @@ impl Query {
             }
             (_, b"-") => return Ok(members::count(set)),
             (_, b"+") => return Ok(set.count()),
-            (_, [b'(' | b'[', ..]) if set.count() == 0 => return Ok(0),
-            // Ranges by name are defined only if all scores are equal.
-            (_, [b'(' | b'[', name @ ..]) => {
-                [&set.at(store, members::count(set)).0[..9], name, &[0][..usize::from(is_after)]]
-                    .concat()
-            }
+            (_, [b'(' | b'[', name @ ..]) => return Ok(cut_by_name(store, set, name, is_after)),
             _ => return Err("ERR min or max not valid string range item".into()),
         };
         Ok(set.seek(store, &key).0)
@@ -187,6 +182,21 @@ impl Query {
             all.start + taken.start..all.start + taken.end
         })
     }
+}
+
+/// A binary search that ignores scores, so it works whenever the members are in the order of names.
+fn cut_by_name(store: &Store, set: &Collection, name: &[u8], is_after: bool) -> usize {
+    let (mut low, mut high) = (members::count(set), set.count());
+    while low < high {
+        let middle = low.midpoint(high);
+        let (member, _) = split(set.at(store, middle).0);
+        if member < name || is_after && member == name {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    low
 }
 
 fn select<'a>(call: &Call<'_, '_>, args: Words<'a>) -> Outcome<(Open<'a>, Range<usize>, Query)> {

@@ -49,7 +49,7 @@ pub fn structs(lua: &Lua) -> Result<Table> {
     let size = |_: &Lua, format: LuaString| {
         parse(&format.as_bytes())?.iter().try_fold(0_usize, |at, field| match field.size {
             0 => fail("the options 'c0' and 's' have no fixed size"),
-            size => Ok(at.next_multiple_of(field.alignment) + size),
+            size => Ok(field.align(at) + size),
         })
     };
     lua.create_table_from([
@@ -67,6 +67,12 @@ struct Field {
 }
 
 impl Field {
+    /// Redis masks even if the alignment is not a power of two.
+    fn align(&self, at: usize) -> usize {
+        let mask = self.alignment - 1;
+        at + ((self.alignment - (at & mask)) & mask)
+    }
+
     /// Converts between little-endian and the field's byte order.
     fn ordered(&self, bytes: &[u8]) -> Vec<u8> {
         if self.is_big_endian { bytes.iter().rev().copied().collect() } else { bytes.to_vec() }
@@ -116,10 +122,11 @@ fn parse(mut format: &[u8]) -> Result<Vec<Field>> {
 }
 
 fn pack(lua: &Lua, (format, mut items): (LuaString, MultiValue)) -> Result<LuaString> {
+    super::check_count(&items)?;
     let mut out = Vec::new();
     for field in parse(&format.as_bytes())? {
         budget::tick_with(out.len())?;
-        out.resize(out.len().next_multiple_of(field.alignment), 0);
+        out.resize(field.align(out.len()), 0);
         let mut next = || items.pop_front().unwrap_or_default();
         match field.option {
             b'x' => out.push(0),
@@ -154,7 +161,7 @@ fn unpack(
         return fail("offset must be 1 or greater, and within the data");
     };
     for field in parse(&format.as_bytes())? {
-        at = at.next_multiple_of(field.alignment);
+        at = field.align(at);
         let rest = data.get(at..).unwrap_or_default();
         let size = match (field.option, field.size) {
             (b's', _) => rest.iter().position(|byte| *byte == 0),

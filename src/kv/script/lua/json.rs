@@ -146,7 +146,7 @@ impl<'de> DeserializeSeed<'de> for Decoder<'_> {
     type Value = Value;
 
     fn deserialize<D: de::Deserializer<'de>>(self, parser: D) -> Decoded<D::Error> {
-        lift(budget::tick()).and_then(|()| parser.deserialize_any(self))
+        lift(super::enforce_limits(self.lua)).and_then(|()| parser.deserialize_any(self))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The Lua 5.1 interpreter. It keeps compiled scripts, and nothing that a script could observe.
 //!
-//! The collector runs only from the hook and between scripts. That bounds the copying which can
-//! happen between two hooks, and keeps it out of the parser (CVE-2025-49844).
+//! The collector runs only in `enforce_limits` and between scripts. That bounds the copying which
+//! can happen between two hooks, and keeps it out of the parser (CVE-2025-49844).
 
 mod binary;
 mod budget;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use mlua::chunk::ChunkMode;
 use mlua::{
-    Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, Variadic, VmState,
+    Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState,
 };
 
 use super::commands::sha1;
@@ -49,6 +49,7 @@ struct Compiled {
     function: Function,
     is_read_only: bool,
     may_grow: bool,
+    has_shebang: bool,
 }
 
 thread_local! {
@@ -73,11 +74,35 @@ fn fail<T>(message: impl std::fmt::Display) -> mlua::Result<T> {
     Err(mlua::Error::runtime(message))
 }
 
+/// mlua has 8000 slots for the values that Rust holds, and can panic when they run out.
+fn check_count(arguments: &MultiValue) -> mlua::Result<()> {
+    if arguments.len() > 4096 { fail("more than 4096 values to pack") } else { Ok(()) }
+}
+
 fn collect(lua: &Lua) -> usize {
     // A failure to shrink a buffer leaves the heap valid.
     let _ = lua.gc_collect();
     lua.gc_stop();
     lua.used_memory()
+}
+
+/// Decoders call this too, because each of their calls into Lua leaves garbage.
+fn enforce_limits(lua: &Lua) -> mlua::Result<()> {
+    budget::tick()?;
+    let (threshold, limit) = HEAP.get();
+    if lua.used_memory() > threshold {
+        let live = collect(lua);
+        HEAP.set((live + limit.saturating_sub(live) / 4, limit));
+    }
+    Ok(())
+}
+
+/// Sets the hook, and restarts its instruction count.
+fn start_hook(lua: &Lua) -> mlua::Result<()> {
+    lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), |lua, _| {
+        enforce_limits(lua)?;
+        Ok(VmState::Continue)
+    })
 }
 
 fn message(error: &mlua::Error) -> String {
@@ -169,6 +194,10 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
             })?,
         ),
     ])?;
+    native.set(
+        "defer_hook",
+        lua.create_function(|lua, ()| enforce_limits(lua).and(start_hook(lua)))?,
+    )?;
     native.set("null", Value::NULL)?;
     native.set("bit", binary::bit(lua)?)?;
     native.set("struct", binary::structs(lua)?)?;
@@ -182,15 +211,7 @@ impl Interpreter {
         lua.gc_stop();
         let (globals, run) =
             lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(natives(&lua)?)?;
-        lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), |lua, _| {
-            budget::tick()?;
-            let (threshold, limit) = HEAP.get();
-            if lua.used_memory() > threshold {
-                let live = collect(lua);
-                HEAP.set((live + limit.saturating_sub(live) / 4, limit));
-            }
-            Ok(VmState::Continue)
-        })?;
+        start_hook(&lua)?;
         Ok(Interpreter {
             live_bytes: collect(&lua),
             lua,
@@ -215,6 +236,7 @@ impl Interpreter {
             function,
             is_read_only: flags.contains(&"no-writes"),
             may_grow: flags.contains(&"allow-oom"),
+            has_shebang: body.len() < source.len(),
         };
         if self.compiled_bytes > COMPILED_BYTES {
             (self.compiled, self.compiled_bytes) = Default::default();
@@ -231,6 +253,14 @@ impl Interpreter {
         let (compiled, limits) = (self.prepare(store, script)?, store.scripts.limits);
         host.is_read_only |= compiled.is_read_only;
         host.may_grow |= compiled.may_grow;
+        // A script that declares its flags is refused before it starts.
+        if let Some(refusal) = &store.scripts.refusal
+            && compiled.has_shebang
+            && script.arguments.is_some()
+            && !(host.is_read_only || host.may_grow)
+        {
+            return Ok(refusal.clone());
+        }
         RANDOM.set(Luck::new(host.executor.seed()));
         HEAP.set((used + limits.memory_bytes / 4, used + limits.memory_bytes));
         budget::start(limits);
@@ -270,9 +300,7 @@ impl Interpreter {
                 .map(|()| table)
         });
         let (result, has_resp3_booleans): (Value, bool) = self.lua.scope(|scope| {
-            let dispatch = scope.create_function_mut(|lua, (protocol, words)| {
-                dispatch(lua, host, protocol, &words)
-            })?;
+            let dispatch = scope.create_function_mut(|lua, call| dispatch(lua, host, call))?;
             self.run.call((function, keys?, argv?, dispatch, script.digest.as_str()))
         })?;
         values::Encoder {
@@ -286,22 +314,26 @@ impl Interpreter {
 }
 
 /// Runs a command under a protocol version. Without one, only checks its permissions.
+/// The `count` arguments are in `table`, if there is one.
 fn dispatch(
     lua: &Lua,
     host: &mut Host<'_, '_>,
-    protocol: Option<u8>,
-    words: &Variadic<Value>,
+    (protocol, count, table, mut words): (Option<u8>, u32, Option<Table>, MultiValue),
 ) -> mlua::Result<Value> {
     let mut encoded = Vec::with_capacity(128);
-    if words.is_empty() {
+    if count == 0 {
         return values::tagged(
             lua,
             "err",
             "ERR Please specify at least one argument for this redis lib call",
         );
     }
-    for word in words.iter() {
-        match (word, values::number(word)) {
+    for index in 1..=count {
+        let word = match &table {
+            Some(table) => table.raw_get(index)?,
+            None => words.pop_front().unwrap_or_default(),
+        };
+        match (&word, values::number(&word)) {
             (Value::String(text), _) => push_arg(&mut encoded, &text.as_bytes()),
             (_, Some(number)) => push_arg(&mut encoded, format_double(number).as_bytes()),
             _ => {
@@ -316,7 +348,7 @@ fn dispatch(
             return Err(budget::exceed(OUTPUT_LIMIT));
         }
     }
-    let args = Args::new(words.len() as u32, &encoded);
+    let args = Args::new(count, &encoded);
     if protocol.is_none() {
         let command = crate::kv::commands::named(args)
             .or_else(|_| fail("Invalid command passed to redis.acl_check_cmd()"))?;

@@ -12,6 +12,7 @@ const DECODE_DEPTH: usize = 120;
 const RESULTS: usize = 1000;
 
 pub fn encode(lua: &Lua, items: MultiValue) -> Result<LuaString> {
+    super::check_count(&items)?;
     let mut out = Vec::new();
     items.iter().try_for_each(|item| push(&mut out, item, 0))?;
     if out.is_empty() { fail("MessagePack pack needs input.") } else { lua.create_string(out) }
@@ -69,7 +70,7 @@ fn bytes<'a>(rest: &mut &'a [u8], count: usize) -> Result<&'a [u8]> {
 
 fn take(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
     use Marker::*;
-    budget::tick()?;
+    super::enforce_limits(lua)?;
     let marker = Marker::from_u8(bytes(rest, 1)?[0]);
     let width = match marker {
         U8 | I8 | Str8 | Bin8 => 1,

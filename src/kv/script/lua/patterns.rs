@@ -152,6 +152,7 @@ impl Matcher<'_> {
                         Some(&(start, End::At(end))) => {
                             (self.literal(at, &self.text[start..end])?, rest)
                         }
+                        Some((_, End::Position)) => return Ok(None),
                         _ => return fail("invalid capture index"),
                     }
                 }

@@ -66,6 +66,10 @@ function globals.unpack(list, first, last)
     for index = first, last do copy[index - first] = rawget(list, index) end
     return unpack(copy, 0, last - first)
   end
+  -- The hook needs stack space, so it must not run until the caller has consumed the values.
+  if last - first > 7900 then native.defer_hook() end
+  -- The arguments count towards Lua's limit of 8000 values.
+  if first == 1 and last == #list then return unpack(list) end
   return unpack(list, first, last)
 end
 
@@ -196,15 +200,22 @@ local function check(holds, message)
   if not holds then error({ err = "ERR " .. message }) end
 end
 
-function redis.pcall(...) return dispatch(protocol, ...) end
+-- Rust can hold only some thousand Lua values at once, so long commands are passed in a table.
+local function send(version, ...)
+  local count = select("#", ...)
+  if count > 256 then return dispatch(version, count, { ... }) end
+  return dispatch(version, count, nil, ...)
+end
+
+function redis.pcall(...) return send(protocol, ...) end
 
 function redis.call(...)
-  local reply = dispatch(protocol, ...)
+  local reply = send(protocol, ...)
   if type(reply) == "table" and reply.err then error(reply) end
   return reply
 end
 
-function redis.acl_check_cmd(...) return dispatch(nil, ...) end
+function redis.acl_check_cmd(...) return send(nil, ...) end
 
 function redis.status_reply(text)
   return type(text) == "string" and { ok = text } or { err = "ERR wrong number or type of arguments" }
@@ -260,9 +271,14 @@ end
 
 function cjson.encode_keep_buffer() end
 
-local cmsgpack = { pack = native.msgpack_encode, unpack_limit = native.msgpack_decode }
+local cmsgpack = { pack = native.msgpack_encode }
 
 function cmsgpack.unpack(bytes) return select(2, native.msgpack_decode(bytes)) end
+
+function cmsgpack.unpack_limit(bytes, limit, offset)
+  if limit == 0 and (offset or 0) == 0 then return cmsgpack.unpack(bytes) end
+  return native.msgpack_decode(bytes, limit, offset)
+end
 
 function cmsgpack.unpack_one(bytes, offset) return native.msgpack_decode(bytes, 1, offset) end
 

@@ -51,7 +51,7 @@ fn from_wire(lua: &Lua, wire: Wire, is_resp3: bool) -> mlua::Result<Value> {
     let table = |pairs: &mut dyn Iterator<Item = (Wire, Wire)>| {
         let table = lua.create_table()?;
         for (key, value) in pairs {
-            budget::tick()?;
+            super::enforce_limits(lua)?;
             table.raw_set(from_wire(lua, key, is_resp3)?, from_wire(lua, value, is_resp3)?)?;
         }
         mlua::Result::Ok(Value::Table(table))

@@ -25,9 +25,8 @@ fn existing<'a>(call: &Call<'_, '_>, key: &'a [u8]) -> Outcome<Open<'a>> {
 }
 
 fn progress(extent: &Extent, group: &Group) -> Fields {
-    let counted =
-        group.entries_read.filter(|_| extent.meta.added > 0 && !extent.has_gaps_from(group.last));
-    let lag = counted.or(extent.position(group.last)).map(|read| extent.meta.added - read);
+    let read = extent.counted(group).or(extent.position(group.last));
+    let lag = if extent.length == 0 { Some(0) } else { read.map(|read| extent.meta.added - read) };
     let [read, lag] =
         [group.entries_read, lag].map(|count| count.map_or(Reply::Nil, Reply::Integer));
     vec![("last-delivered-id", show(group.last)), ("entries-read", read), ("lag", lag)]
@@ -85,10 +84,12 @@ pub fn stream(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     };
     let extent = Extent::of(store, stream);
     let (entries, groups) = (layout::entries(store, stream, 0, Id::MAX), Group::all(store, stream));
+    // What Redis would report with its default of 100 entries per node.
+    let nodes = entries.len().div_ceil(100);
     let mut fields = vec![
         ("length", Reply::Integer(extent.length)),
-        ("radix-tree-keys", Reply::Integer(0)),
-        ("radix-tree-nodes", Reply::Integer(0)),
+        ("radix-tree-keys", Reply::count(nodes)),
+        ("radix-tree-nodes", Reply::count(nodes + 1)),
         ("last-generated-id", show(extent.meta.last)),
         ("max-deleted-entry-id", show(extent.meta.max_deleted)),
         ("entries-added", Reply::Integer(extent.meta.added)),

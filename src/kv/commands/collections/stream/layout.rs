@@ -159,8 +159,13 @@ impl Extent {
         }
     }
 
-    pub fn has_gaps_from(&self, id: Id) -> bool {
+    fn has_gaps_from(&self, id: Id) -> bool {
         self.length > 0 && self.meta.max_deleted >= self.first.max(id)
+    }
+
+    /// The group's count of read entries, unless unread ones may have been trimmed or deleted.
+    pub fn counted(&self, group: &Group) -> Option<i64> {
+        group.entries_read.filter(|_| group.last >= self.first && !self.has_gaps_from(group.last))
     }
 
     /// How many entries were ever added up to `id`, if deletions leave that known.

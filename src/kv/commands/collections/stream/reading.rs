@@ -140,7 +140,7 @@ impl<'a> Request<'a> {
                     group.delivery(call.store(), &stream, id).map_or(0, |old| old.count)
                 };
                 if is_new {
-                    let counted = group.entries_read.filter(|_| !extent.has_gaps_from(id));
+                    let counted = extent.counted(&group);
                     (group.last, group.entries_read) =
                         (id, counted.map_or(extent.position(id), |count| count.checked_add(1)));
                 }
