@@ -30,10 +30,20 @@ install_packages() (
 
 install_acceptance_tools() {
   install_packages build-essential chromium curl haproxy libfaketime mount netcat-openbsd openssl \
-    prometheus redis-tools
+    prometheus redis-server redis-tools
   # Newer Debian releases package it separately.
   command -v promtool >/dev/null || install_packages promtool
   install_python_tools
+  # The differential tests need newer Redis versions than Debian's, and are skipped without them.
+  if command -v micromamba >/dev/null; then
+    local version
+    for version in 7.4 8.8; do
+      [ -x "target/redis-$version/bin/redis-server" ] ||
+        micromamba create -qy -p "$PWD/target/redis-$version" -c conda-forge "redis-server=$version"
+    done
+    export REDIS_SERVER=$PWD/target/redis-7.4/bin/redis-server
+    export REDIS8_SERVER=$PWD/target/redis-8.8/bin/redis-server
+  fi
 }
 
 install_python_tools() {

@@ -15,7 +15,7 @@ pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 * 1024;
 /// See [`SNAPSHOT_LOG_BYTES_MIN`].
 pub const SNAPSHOT_LOG_BYTES_MAX: u64 = 1 << 40;
 /// Twice the size of the last snapshot makes the next one due, but no more log than this, unless the
-/// configuration says so: a start holds it in memory.
+/// configuration says so: a start has to replay it.
 pub const SNAPSHOT_LOG_BYTES_DOUBLED: u64 = 2 * 1024 * 1024 * 1024;
 /// Bytes of one slice of a snapshot that is being taken; one a turn.
 pub const SNAPSHOT_SLICE_BYTES: usize = 64 * 1024;

@@ -8,6 +8,9 @@ use crate::kv::script;
 use crate::raft::Action;
 use crate::types::{Instant, Room, SnapshotReader};
 
+/// About 30 ms of a script. A second slow script in the same turn could cost an election.
+const LONG_TURN_WORK: u64 = 16 * 1024 * 1024;
+
 impl Node {
     /// When the next [`Input::Tick`] and [`Input::EndOfTurn`] are wanted.
     pub fn deadline(&self, now: Instant) -> Instant {
@@ -68,6 +71,7 @@ impl Node {
         });
         self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);
+        let long_turn = self.backend.replica.store().work().until(LONG_TURN_WORK);
         self.frontend.release_reads(&mut self.backend, now, effects);
         self.frontend.release_held(&mut self.backend, now, self.stopping.has_begun(), effects);
         self.feed_absent();
@@ -114,7 +118,11 @@ impl Node {
         self.flush_raft(now, effects);
         self.backend.snapshots.compact_covered(effects);
         // Where this node is its own majority, the round that was just begun is confirmed already.
-        self.frontend.release_reads(&mut self.backend, now, effects);
+        if !(self.frontend.has_spent_read_budget()
+            && self.backend.replica.store().work().is_over(long_turn))
+        {
+            self.frontend.release_reads(&mut self.backend, now, effects);
+        }
         self.publish_changes(now, effects);
         self.backend.clients.prevent_resends(effects);
         self.backend.clients.end_turn();

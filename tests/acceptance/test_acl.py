@@ -519,3 +519,16 @@ def test_recovery_user_replaces_a_lost_password(node):
     with pytest.raises(ConnectionError):
         recovery.call("PING")
     check_protected(node)
+
+
+def test_open_node_refuses_logins_as_redis_does(node):
+    replies = node.pipeline(
+        ["HELLO", 2, "AUTH", "nobody", "x"], ["AUTH", "nobody", "secret"], ["AUTH", "x"]
+    )
+    assert [str(reply) for reply in replies] == [
+        *["WRONGPASS invalid username-password pair or user is disabled."] * 2,
+        (
+            "ERR AUTH <password> called without any password configured for the default user. "
+            "Are you sure your configuration is correct?"
+        ),
+    ]

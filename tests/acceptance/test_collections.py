@@ -1,5 +1,6 @@
 """Collection types work with every feature that applies to a key, and blocking pops are safe."""
 
+import subprocess
 import time
 
 import pytest
@@ -232,3 +233,21 @@ def test_million_member_sorted_set_causes_no_election(new_cluster):
         assert [node.call("ZCARD", "key") for node in nodes] == [900_000] * 3
         assert connection.call("DEL", "key") == 1
         wait_for("the pages to be freed", lambda: max(map(used, nodes)) < empty + KIB)
+
+
+def test_bigkeys_measures_collections(new_node):
+    node = new_node()
+    run(node, ["SET", "short", "x"], ["RPUSH", "long", *["x" * 100] * 100])
+    cli = node.bin / "rkv-cli"
+    output = subprocess.check_output([cli, "-c", node.address, "--bigkeys"])
+    assert output.index(b"long") < output.index(b"short")
+
+
+def test_read_after_a_push_sees_the_pops_that_it_woke(trio):
+    node = trio[1]
+    connection = node.connect()
+    for count in range(1, 11):
+        waiters = [block(node, f"BRPOPLPUSH {keys} 0") for keys in ("a b", "b c")]
+        connection.call("RPUSH", "a", "job")
+        assert connection.call("LLEN", "c") == count
+        assert [waiter.read() for waiter in waiters] == [b"job"] * 2

@@ -27,5 +27,6 @@ mod smoke;
 mod snapshot;
 mod sync_failure;
 mod synced_writes;
+mod typed_client;
 mod watch;
 mod wiped_node;

@@ -53,11 +53,11 @@ fn publish_reaches_subscribers_of_every_node_in_one_order() {
     assert_eq!(subscriber.must(&["GET", "a"]), Reply::Error(refused.to_owned()));
     assert_eq!(subscriber.must(&["PING"]), words(&["pong", ""]));
     assert_eq!(subscriber.must(&["PING", "hello"]), words(&["pong", "hello"]));
-    // 3. PUBSUB is about one node.
+    // 3. PUBSUB counts the subscribers of all nodes.
     let mut other = cluster.client(0);
     assert_eq!(other.must(&["PUBSUB", "CHANNELS"]), words(&["news", "other"]));
     assert_eq!(other.must(&["PUBSUB", "CHANNELS", "o*"]), words(&["other"]));
-    let counts = vec![Reply::bulk("news"), Reply::Integer(1), Reply::bulk("x"), Reply::Integer(0)];
+    let counts = vec![Reply::bulk("news"), Reply::Integer(3), Reply::bulk("x"), Reply::Integer(0)];
     assert_eq!(other.must(&["PUBSUB", "NUMSUB", "news", "x"]), Reply::Array(counts));
     assert_eq!(other.must(&["PUBSUB", "NUMPAT"]), Reply::Integer(1));
     // 4. It ends, and the connection is like any other again.

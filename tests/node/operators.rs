@@ -439,7 +439,8 @@ fn shutdown_is_asked_of_the_driver_and_answered_by_the_end() {
 fn what_harnesses_say_is_answered() {
     let (mut cluster, leader) = founded(13);
     let client = cluster.connect(leader);
-    let rows: [(&str, Value); 16] = [
+    let rows: [(&str, Value); 17] = [
+        ("CLIENT KILL USER nobody", error("ERR No such user 'nobody'")),
         ("FUNCTION FLUSH", ok()),
         ("FUNCTION FLUSH NOW", error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
         ("FUNCTION LIST", Value::Array(vec![])),
@@ -447,21 +448,15 @@ fn what_harnesses_say_is_answered() {
         ("SCRIPT FLUSH ASYNC", ok()),
         ("SCRIPT EXISTS a b", Value::Array(vec![Value::Integer(0), Value::Integer(0)])),
         ("SWAPDB 0 0", ok()),
-        ("SWAPDB 0 1", error("ERR DB index is out of range")),
+        ("SWAPDB 0 1", error("ERR SWAPDB is not supported")),
         ("SWAPDB x 1", error("ERR invalid first DB index")),
-        ("MOVE a 1", error("ERR DB index is out of range")),
+        ("MOVE a 16", error("ERR DB index is out of range")),
         ("MOVE a 0", error("ERR source and destination objects are the same")),
         ("AUTH default x", ok()),
         ("AUTH x y", error("WRONGPASS invalid username-password pair or user is disabled.")),
         ("CLIENT NO-EVICT on", ok()),
         ("CLIENT GETREDIR", Value::Integer(-1)),
-        (
-            "LPUSH a b",
-            error(
-                "ERR unknown command 'LPUSH', with args beginning with: 'a' 'b' ; raftkv stores \
-                 strings, and no other type",
-            ),
-        ),
+        ("LPUSH a b", Value::Integer(1)),
     ];
     for (line, expected) in rows {
         assert_eq!(say(&mut cluster, client, &[line]), [expected], "{line}");

@@ -27,12 +27,12 @@ t=1201.885ms n1 is leader, term 3
 t=1400.000ms n3 starts (boot 2, term 2, 17 entries)
 t=1400.000ms -- at 1400 start
 t=1700.000ms -- at 1700 power-loss
-t=1886.899ms n3 is pre_candidate, term 3
-t=1887.005ms n3 is candidate, term 4
-t=1887.117ms n2 votes for n3, term 4 (waiting for disk)
-t=1887.211ms n2 votes for n3, term 4
-t=1887.232ms n3 is leader, term 4
+t=1886.948ms n3 is pre_candidate, term 3
+t=1887.053ms n3 is candidate, term 4
+t=1887.280ms n2 votes for n3, term 4 (waiting for disk)
+t=1887.375ms n2 votes for n3, term 4
+t=1887.395ms n3 is leader, term 4
 t=2100.000ms n1 starts (boot 2, term 3, 27 entries)
 t=2100.000ms -- at 2100 start
 t=2500.000ms -- everything heals
-trace d78d3a6f7ec5a4cc
+trace 0c8bb7c4a6f4a920

@@ -21,7 +21,7 @@ fn by_code_finds_what_is_logged_and_nothing_else() {
     for row in all().filter(|row| row.code != NEVER_LOGGED) {
         assert!(std::ptr::eq(by_code(row.code).expect(row.name), row));
     }
-    for code in [NEVER_LOGGED, 17, 127, 128, u16::MAX] {
+    for code in [NEVER_LOGGED, 17, 255, 256, u16::MAX] {
         assert!(by_code(code).is_none(), "{code}");
     }
 }

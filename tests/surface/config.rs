@@ -351,7 +351,7 @@ fn raftkvd(arguments: &[&str], directory: &std::path::Path) -> std::process::Out
 fn raftkvd_refuses_a_mistake_with_one_line_code_2_and_no_data_directory() {
     let directory = tempfile::tempdir().unwrap();
     let mistakes: &[(&str, &str)] = &[
-        ("[raft]\nhartbeat_ms = 1\n", "raftkvd: node.toml: line 2: raft.hartbeat_ms: is not"),
+        ("[raft]\nhartbeat_ms = 1\n", "raftkvd: node.toml: line 2: raft.hartbeat_ms: is an"),
         ("id = 7\n[[cluster.node]]\n", "raftkvd: node.toml: line 2: cluster.node.id: is missing"),
         ("\u{1}", "raftkvd: node.toml: line 1: "),
     ];

@@ -83,7 +83,16 @@ fn scan(client: &mut Client, seen: &mut Seen) -> Result<(), ClientError> {
         let asked: Vec<Vec<&[u8]>> = keys.iter().map(|key| vec![&b"STRLEN"[..], key]).collect();
         let lengths = client.pipeline(&asked);
         for (key, length) in keys.iter().zip(lengths) {
-            let Value::Integer(bytes) = length? else {
+            let length = match length {
+                Err(ClientError::Reply(reply)) if reply.text.starts_with("WRONGTYPE") => {
+                    client.command(&[b"MEMORY", &b"USAGE"[..], key])?
+                }
+                length => length?,
+            };
+            if length == Value::Nil {
+                continue;
+            }
+            let Value::Integer(bytes) = length else {
                 return Err(odd());
             };
             seen.note(key.clone(), bytes.unsigned_abs());

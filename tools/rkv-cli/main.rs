@@ -371,7 +371,9 @@ fn main() -> ExitCode {
     {
         eprintln!("rkv-cli: warning: -n is a count and is ignored here; --db selects a database");
     }
-    shorthand::warn_about_flags(&Arguments::command(), &command);
+    if !migrate::is_one(&command) {
+        shorthand::warn_about_flags(&Arguments::command(), &command);
+    }
     if let Some(wanted) = save::parse(&command) {
         return run_save(wanted, &options);
     }

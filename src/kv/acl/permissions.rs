@@ -232,7 +232,8 @@ fn visit_targets(
                 }
             }
         }
-        "lease|keepalive" | "lease|revoke" | "lease|ttl" => {
+        "lease|keepalive" | "lease|revoke" | "lease|ttl" | "lease|attach" => {
+            commands::visit_targets(command, args, &mut |target, access| visit(target, access));
             let lease = lease::lease_id(args.get(2))
                 .ok()
                 .and_then(|id| store.leases().get(id, store.clock()));

@@ -1,5 +1,8 @@
 //! Joins the command declarations into one table, indexed at compile time by name and by log code.
 
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
 use super::Extension;
 use super::collections;
 use super::data::{
@@ -198,6 +201,15 @@ pub fn named(args: Args<'_>) -> Result<&'static Command, CommandError> {
     }
 }
 
+/// All containers share one `HELP` command, but an error names it `container|help`.
+#[cold]
+fn full_name(command: &'static Command, args: Args<'_>) -> &'static str {
+    static NAMES: LazyLock<BTreeMap<&str, String>> =
+        LazyLock::new(|| all().map(|row| (row.name, format!("{}|help", row.name))).collect());
+    let container = args.get(0).and_then(lookup).filter(|_| command.name == "help");
+    container.and_then(|row| NAMES.get(row.name)).map_or(command.name, String::as_str)
+}
+
 /// Finds what a client asks for, and every error that can be known without the store: the command
 /// or subcommand, the number of its arguments, then what its own check says.
 pub fn resolve(args: Args<'_>) -> Result<&'static Command, CommandError> {
@@ -208,7 +220,7 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Command, CommandError> {
         return Err(CommandError::TooManyArguments(args.len()));
     }
     if !command.takes(args.len()) {
-        return Err(CommandError::WrongArity(command.name));
+        return Err(CommandError::WrongArity(full_name(command, args)));
     }
     if command.keys.of(args).any(|key| key.len() > limits::KEY_BYTES) {
         return Err(CommandError::KeyTooLong);

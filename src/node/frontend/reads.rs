@@ -26,6 +26,8 @@ use crate::types::{Boot, ClientId, ClusterTime, Instant, LogIndex, ReadRound, Se
 struct Group {
     reads: HeldReads,
     since: Instant,
+    /// When the timeout starts. A group that is being answered does not time out.
+    progressed: Instant,
     state: State,
     /// The first one that is not answered.
     next: usize,
@@ -66,6 +68,7 @@ impl Group {
         Group {
             reads: HeldReads::default(),
             since: now,
+            progressed: now,
             state,
             next: 0,
             asked_from: None,
@@ -303,6 +306,7 @@ impl Reads {
             front.is_in_part |= aside_bytes(&self.aside) > before;
             if front.reads.is_due(front.next, 0) {
                 reached(Mark::ReadsCutShort);
+                front.progressed = now;
                 self.is_cut_short = true;
                 break;
             }
@@ -319,7 +323,7 @@ impl Reads {
 
     /// When [`time_out`](Reads::time_out) or asking again is due.
     pub fn deadline(&self, timeout: Duration, resend_after: Duration) -> Instant {
-        let Some(oldest) = self.groups.iter().map(|group| group.since).min() else {
+        let Some(oldest) = self.groups.iter().map(|group| group.progressed).min() else {
             return Instant::NEVER;
         };
         let times_out = oldest.after(timeout);
@@ -339,7 +343,7 @@ impl Reads {
         effects: &mut Vec<Effect>,
     ) {
         let had_unparked = clients.has_unparked();
-        let is_over = |group: &Group| now >= group.since.after(timeout);
+        let is_over = |group: &Group| now >= group.progressed.after(timeout);
         while let Some(place) = self.groups.iter().position(is_over) {
             reached(Mark::ReadTimedOut);
             let group = self.groups.remove(place).expect("just seen");
@@ -420,7 +424,7 @@ impl Frontend {
             return;
         }
         let context = backend.replica.read_context(now, &self.luck);
-        let last_applied = backend.replica.last_applied();
+        let last_applied = self.waiters.readable_through(backend.replica.last_applied());
         let mut responder = Responder {
             clients: &mut backend.clients,
             subscriptions: &mut backend.subscriptions,

@@ -18,7 +18,10 @@ use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::proto::admin::unpack_words;
 use crate::proto::reply::Reply;
-use crate::types::{ClientId, Instant};
+use crate::types::{ClientId, Instant, LogIndex};
+
+/// The longest chain of blocked moves that a read waits for. Busy queues form endless chains.
+const CHAINED_MOVES: u8 = 3;
 
 /// A database and a key.
 type Key = (u8, Vec<u8>);
@@ -45,6 +48,8 @@ pub struct Waiters {
     idle: BTreeSet<(Instant, ClientId)>,
     /// The keys whose queues must be looked at.
     touched: BTreeSet<Key>,
+    /// Woken pops in flight, with the entry that woke them and the number of moves in between.
+    woken: BTreeMap<ClientId, (LogIndex, u8)>,
     position: Position,
     tickets: u64,
 }
@@ -58,7 +63,13 @@ impl Waiters {
         self.idle.first().map_or(Instant::NEVER, |(until, _)| *until)
     }
 
+    /// As in Redis, a read after a push waits for the pops that the push woke on this node.
+    pub fn readable_through(&self, applied: LogIndex) -> LogIndex {
+        self.woken.values().map(|(cause, _)| cause.prev()).fold(applied, LogIndex::min)
+    }
+
     pub fn remove(&mut self, id: ClientId) -> Option<Origin> {
+        self.woken.remove(&id);
         let waiter = self.by_client.remove(&id)?;
         self.idle.remove(&(waiter.until, id));
         for key in waiter.keys {
@@ -217,7 +228,14 @@ impl Frontend {
         if self.waiters.is_empty() {
             return backend.clients.attempts.clear();
         }
+        let mut cause = (backend.replica.last_applied().max(LogIndex(1)), 0);
         for (id, reply) in std::mem::take(&mut backend.clients.attempts) {
+            // Only moves reply with a single element.
+            if let Some((index, moves @ ..CHAINED_MOVES)) = self.waiters.woken.remove(&id)
+                && matches!(reply, Reply::Bulk(_))
+            {
+                cause = cause.min((index, moves + 1));
+            }
             self.attempt_ended(backend, id, reply, effects);
         }
         while let Some(&(until, id)) = self.waiters.idle.first()
@@ -234,6 +252,9 @@ impl Frontend {
             self.waiters.follow(backend.replica.store().history());
             while let Some(key) = self.waiters.touched.pop_first() {
                 for id in self.waiters.servable(backend.replica.store(), &key) {
+                    if self.waiters.by_client[&id].call.command.is_write() {
+                        self.waiters.woken.insert(id, cause);
+                    }
                     self.attempt(backend, now, id, effects);
                 }
             }

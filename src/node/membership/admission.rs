@@ -124,9 +124,10 @@ impl Members {
             return;
         };
         if (&own.peer, &own.client) != (&member.peer, &member.client) {
+            let http = own.http.as_ref().map(|address| format!(" {address}")).unwrap_or_default();
             let text = format!(
                 "the cluster knows this server at peer {}, client {}; its configuration says peer \
-                 {}, client {}. RAFT MOVE {id} {} {} updates the membership",
+                 {}, client {}. RAFT MOVE {id} {} {}{http} updates the membership",
                 member.peer, member.client, own.peer, own.client, own.peer, own.client
             );
             notices.push(text);

@@ -111,8 +111,8 @@ fn has_news(replica: &Replica) -> bool {
 }
 
 /// So many bytes of log make a snapshot due: twice as many as the last one has at least, so that
-/// of what is written snapshots are no more than a third. But for very large ones: a start holds
-/// the log behind the newest in memory.
+/// of what is written snapshots are no more than a third. But for very large ones: a start has to
+/// replay the log after the newest.
 pub(super) fn snapshot_threshold(config: &Settings, replica: &Replica) -> u64 {
     let by_size = last_doubled(replica).min(limits::SNAPSHOT_LOG_BYTES_DOUBLED);
     config.storage.snapshot_log_bytes.max(by_size)

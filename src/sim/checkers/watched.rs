@@ -13,15 +13,29 @@ use crate::types::Revision;
 
 /// The first change of a prefix behind a revision, or none. Nothing at all where that is more than
 /// the history keeps: of large values it keeps few.
-fn next<'a>(history: &'a History, prefix: &[u8], after: Revision) -> Option<Option<Change<'a>>> {
+fn next(
+    history: &History,
+    prefix: &[u8],
+    after: Revision,
+) -> Option<Option<(Revision, Vec<Value>)>> {
     let mut position = history.behind_revision(after)?;
     let next =
-        std::iter::from_fn(|| history.next(&mut position)).find(|change| match change.kind {
-            ChangeKind::Message => false,
-            ChangeKind::Cleared => true,
-            _ => change.key.starts_with(prefix),
+        std::iter::from_fn(|| history.next_detailed(&mut position)).find(|(change, detail)| {
+            match change.kind {
+                ChangeKind::Message => false,
+                ChangeKind::Cleared => detail.database == 0 || !detail.is_special,
+                _ => detail.database == 0 && change.key.starts_with(prefix),
+            }
         });
-    Some(next)
+    Some(next.map(|(change, detail)| {
+        let mut words = words_of(prefix, &change);
+        if change.kind == ChangeKind::Set && detail.is_special {
+            // A collection's change is reported without a value.
+            words[2] = Value::Bulk(b"update".to_vec());
+            words.truncate(5);
+        }
+        (change.revision, words)
+    }))
 }
 
 /// The words in which a watcher is told of a change.
@@ -56,7 +70,7 @@ impl Checkers {
                 None
             }
             b"progress" => {
-                let skips = expected.flatten().is_some_and(|change| change.revision <= told);
+                let skips = expected.flatten().is_some_and(|(revision, _)| revision <= told);
                 assert!(!skips && told >= after, "watch-lossless: {after} to {told} has changes");
                 self.check_begun(told);
                 Some(told)
@@ -64,8 +78,7 @@ impl Checkers {
             _ => {
                 assert!(told > after, "watch-lossless: {told} behind {after}");
                 if let Some(expected) = expected {
-                    let expected = expected.map(|change| words_of(prefix, &change));
-                    let expected = expected.unwrap_or_default();
+                    let (_, expected) = expected.unwrap_or_default();
                     assert_eq!(words, expected, "watch-lossless: the next behind {after}");
                 }
                 Some(told)

@@ -4,8 +4,9 @@
 //! attached keys expire atomically with the lease. The lease table is in `state/leases.rs`.
 
 use super::expiry::{Lifetime, Unit};
+use crate::kv::commands::call::{self, Call, Outcome, Words};
 use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, ROW, ReadContext, Spec, WriteContext,
+    Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext,
     commands_of, manual,
 };
 use crate::kv::error::CommandError;
@@ -112,6 +113,17 @@ const SUBCOMMANDS: &[Spec] = &[
     }
     .replies("A sorted array of lease IDs.")
     .differs(manual::NOT_IN_REDIS),
+    call::grow("lease|attach", 118, 4, attach)
+        .keys(Keys { first: 3, last: 3, ..Keys::one(&["RW", "update"]) })
+        .group(Group::Generic)
+        .complexity("O(log N) where N is the number of attached keys.")
+        .doc(
+            "lease key",
+            "Attach a key of any type to a lease",
+            "1, or 0 if the key does not exist.",
+        )
+        .errors(manual::NO_LEASE)
+        .differs("Not in Redis. A collection stays attached until it is deleted or replaced."),
     Command {
         name: "lease|help",
         arity: 2,
@@ -150,6 +162,13 @@ fn grant(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comman
     let (lifetime, ttl_ms, id) = parse_grant(args)?;
     let deadline = lifetime.deadline(context.store, "lease|grant")?;
     context.store.grant_lease(id, ttl_ms, deadline).map(number)
+}
+
+fn attach(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+    let (store, lease, key) = (call.store_mut(), lease_id(Some(args[1]))?, args[2]);
+    store.may_attach(key, lease)?;
+    store.attach(key, lease);
+    Ok(Reply::Integer(store.contains(key).into()))
 }
 
 fn keep_alive(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {

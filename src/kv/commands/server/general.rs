@@ -497,6 +497,7 @@ fn check_swap(args: Args<'_>) -> Result<(), CommandError> {
     };
     match (index(1, "first")?, index(2, "second")?) {
         (0, 0) => Ok(()),
+        (0..16, 0..16) => Err(CommandError::SwapIndex("")),
         _ => Err(CommandError::DatabaseRange),
     }
 }
