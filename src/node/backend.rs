@@ -184,10 +184,7 @@ impl Backend {
                 last_contact: raft.last_contact(now, id),
                 lag: match raft.is_leader() {
                     true if is_self => Some(0),
-                    true => matches
-                        .get(&id)
-                        .filter(|index| index.0 > 0 || raft.has_link(id))
-                        .map(|index| raft.commit_index().0.saturating_sub(index.0)),
+                    true => raft.lag_of(id),
                     false => raft.leader().and(self.telemetry.reported_lags.get(&id).copied()),
                 },
             }

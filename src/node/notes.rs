@@ -26,10 +26,7 @@ pub fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<
 pub fn share_progress(backend: &Backend, effects: &mut Vec<Effect>) {
     let raft = backend.replica.raft();
     let matches = raft.match_indexes();
-    let lags = matches
-        .iter()
-        .filter(|(id, index)| index.0 > 0 || raft.has_link(**id))
-        .flat_map(|(id, index)| [id.0, raft.commit_index().0.saturating_sub(index.0)]);
+    let lags = matches.keys().flat_map(|id| [id.0, raft.lag_of(*id).unwrap_or(0)]);
     let lags: Vec<u8> = lags.flat_map(u64::to_le_bytes).collect();
     for id in matches.keys() {
         send(backend, *id, &[b"lags", &lags], effects);

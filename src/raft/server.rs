@@ -359,6 +359,17 @@ impl Raft {
         leading.followers.iter().map(|(id, progress)| (*id, progress.match_index)).collect()
     }
 
+    /// On a leader, the committed entries that a follower lacks. For one that has not answered in
+    /// this term, only this term's entries are known to be missing.
+    pub(crate) fn lag_of(&self, id: ServerId) -> Option<u64> {
+        let Role::Leader(leading) = &self.role else { return None };
+        let held = match leading.followers.get(&id)?.match_index {
+            LogIndex::ZERO if !self.has_link(id) => leading.term_start.prev(),
+            matched => matched,
+        };
+        Some(self.commit_index.0.saturating_sub(held.0))
+    }
+
     /// Messages that wait for the disk; and messages and bytes under way to the follower that has
     /// the most.
     pub fn held(&self) -> (usize, usize, usize) {

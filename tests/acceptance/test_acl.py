@@ -9,7 +9,18 @@ from typing import NamedTuple
 import pytest
 import redis
 import requests
-from harness import BIN, KIB, MIB, SMALL_LOG, TIMEOUT_S, Cluster, Node, ReplyError, encode, wait_for
+from harness import (
+    BIN,
+    KIB,
+    MIB,
+    SMALL_LOG,
+    TIMEOUT_S,
+    Cluster,
+    Node,
+    ReplyError,
+    encode,
+    wait_for,
+)
 from security import PASSWORD, mode, password_file, reload, run
 
 APP = ("app", "app-s3cret")
@@ -169,7 +180,7 @@ def test_every_data_command_checks_its_keys(follower):
 def test_every_write_needs_write_access(follower):
     user(follower, "+@all %R~*")
     commands = [
-        spec.example()
+        [*spec.example(), *(["STORE", "k"] if spec.name == "sort" else [])]
         for spec in command_table(follower)
         if "write" in spec.flags
         and spec.name not in KEYLESS

@@ -99,7 +99,8 @@ def test_errors_name_their_source():
     assert "RAFTKV_MEMBERS" in check("", MEMBERS="a:7201", code=2)
     assert "no such setting" in check("", "--set", "log.levl=info", code=2)
     assert "RAFTKV_LOG_LEVL is not a setting" in check("", LOG_LEVL="info")
-    assert "warning" not in check("", CLIENT_SERVICE_HOST="a", PASSWORD_FILE="b", CERT="c")
+    assert "warning" not in check("", CLIENT_SERVICE_HOST="a", CERT="c")
+    assert "set RAFTKV_AUTH_PASSWORD_FILE" in check("", PASSWORD_FILE="b")
 
 
 def test_hostname_selects_the_member():

@@ -47,7 +47,7 @@ fn redis_cli_prints_replies_on_every_node() {
             .spawn()
             .unwrap();
         let mut stdin = child.stdin.take().unwrap();
-        stdin.write_all(b"INCR n\nGET n\nNOSUCH\nSELECT 1\nSELECT 0\n").unwrap();
+        stdin.write_all(b"INCR n\nGET n\nNOSUCH\nSELECT 16\nSELECT 0\n").unwrap();
         drop(stdin);
         let answer = text(&child.wait_with_output().unwrap());
         let n = position + 1;

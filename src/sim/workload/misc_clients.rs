@@ -188,7 +188,7 @@ impl Visitor {
         }
         let mut out = Vec::new();
         self.said.iter().for_each(|line| encode(line, &mut out));
-        self.awaited = self.said.iter().filter(|line| *line != SUBSCRIBE).count();
+        self.awaited = self.said.len();
         self.pipelines += 1;
         out.into()
     }
@@ -342,13 +342,14 @@ impl World {
         let was_listening = visitor.awaited > 0;
         let mut too_long_refused = 0;
         while let Some(value) = visitor.decoder.decode(&mut rest).expect("servers speak RESP") {
-            if let Value::Push(_) = value {
+            // `SUBSCRIBE` is answered by a push, or refused by a node that is joining.
+            if matches!(&value, Value::Push(words) if words[0] != Value::Bulk(b"subscribe".to_vec()))
+            {
                 continue;
             }
             let said = &visitor.said;
             assert!(visitor.awaited > 0, "exactly-once: one reply too many to {said:?}: {value:?}");
-            // The last ones are awaited. A subscription is answered by a push: HELLO, before it,
-            // takes its place here.
+
             let line = &said[said.len() - visitor.awaited];
             visitor.awaited -= 1;
             check_atomic(line, &value);
