@@ -2,6 +2,8 @@
 //!
 //! A buffer never reallocates while it is being filled, because that would lose the alignment.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use crate::sys::huge_pages;
 
 /// The unit of every write of the log, in bytes: whole blocks at multiples of a block.
@@ -12,7 +14,10 @@ pub const BLOCK_BYTES: usize = 4096;
 /// ([`crate::sys::huge_pages`]).
 fn aligned(bytes: usize) -> (Vec<u8>, usize) {
     let capacity = bytes.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES;
-    let memory: Vec<u8> = match bytes > BLOCK_BYTES {
+    // Startup needs a few dozen large buffers. An idle node should not keep a huge page for them.
+    static LARGE_BUFFERS: AtomicUsize = AtomicUsize::new(0);
+    let is_busy = || LARGE_BUFFERS.fetch_add(1, Ordering::Relaxed) >= 64;
+    let memory: Vec<u8> = match bytes > BLOCK_BYTES && is_busy() {
         true => huge_pages::with_capacity(capacity),
         false => Vec::with_capacity(capacity),
     };
