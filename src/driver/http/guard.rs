@@ -1,4 +1,4 @@
-//! Who is asking: credentials, and the checks that keep other web pages from using a browser
+//! Authentication: credentials, and the checks that keep other web pages from using a browser
 //! against this server.
 
 use std::net::IpAddr;

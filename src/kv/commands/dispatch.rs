@@ -69,7 +69,7 @@ enum Mode<'a> {
 pub struct Executor<'a> {
     mode: Mode<'a>,
     until: Until,
-    /// Who runs the command; `None` if the cluster has no users.
+    /// The calling user; `None` if the cluster has no users.
     pub user: Option<Arc<User>>,
 }
 

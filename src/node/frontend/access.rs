@@ -102,7 +102,7 @@ pub(super) fn auth(backend: &mut Backend, now: Instant, id: ClientId, args: Args
     log_in(backend, now, id, Some(credentials)).err().unwrap_or(Reply::OK)
 }
 
-/// Every HTTP request is authenticated anew, by `user:password` or the default user's password.
+/// Every HTTP request is authenticated again, by `user:password` or the default user's password.
 pub(super) fn log_in_http(backend: &mut Backend, now: Instant, id: ClientId, token: Option<&[u8]>) {
     let Some(token) = token else { return set_login(backend, id, Login::Anonymous) };
     let whole = [DEFAULT.as_bytes(), token];
