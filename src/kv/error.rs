@@ -273,7 +273,7 @@ impl CommandError {
                 let limits = [limits::ARGS, limits::LOCAL_COMMAND_ARGS];
                 let exceeded = limits.into_iter().find(|most| count > most);
                 let most = exceeded.unwrap_or(limits::COMMAND_ARGS);
-                format!("ERR a command of {count} arguments: at most {most} at once").into()
+                format!("ERR the command has {count} arguments; the limit is {most}").into()
             }
             CommandError::Syntax => "ERR syntax error".into(),
             CommandError::NotAnInteger => "ERR value is not an integer or out of range".into(),
@@ -348,7 +348,7 @@ impl CommandError {
             }
             CommandError::NoSuchKey => "ERR no such key".into(),
             CommandError::NoLease => "NOLEASE no such lease".into(),
-            CommandError::LeaseExists => "ERR there is a lease of that number".into(),
+            CommandError::LeaseExists => "ERR this lease ID is already in use".into(),
             CommandError::TooManyLeases => {
                 format!("ERR too many leases (at most {})", limits::LEASES).into()
             }
@@ -425,22 +425,22 @@ impl CommandError {
                 format!("ERR the transaction is longer than {} bytes", limits::COMMAND_BYTES).into()
             }
             CommandError::WatchTooWide => {
-                format!("ERR a client watches {} keys at most", limits::LOCAL_COMMAND_ARGS).into()
+                format!("ERR a client can watch at most {} keys", limits::LOCAL_COMMAND_ARGS).into()
             }
             CommandError::TransactionTooWide => {
                 let most = limits::ARGS;
-                format!("ERR the transaction has more than {most} arguments in all").into()
+                format!("ERR the transaction has more than {most} arguments in total").into()
             }
             CommandError::TransactionKeys => {
                 let most = limits::TRANSACTION_KEYS;
-                format!("ERR there are more than {most} keys: KEYS outside a transaction, or SCAN")
+                format!("ERR more than {most} keys: run KEYS outside the transaction, or use SCAN")
                     .into()
             }
             CommandError::TransactionsFull => {
                 let mib = limits::TRANSACTIONS_BYTES >> 20;
                 format!("ERR queued commands and watched keys on this node exceed {mib} MiB").into()
             }
-            CommandError::IdleTime => "ERR when a key was last used is not kept".into(),
+            CommandError::IdleTime => "ERR access times of keys are not tracked".into(),
             CommandError::Frequency => {
                 "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
                  note that when switching between policies at runtime LRU and LFU data will take \
@@ -455,8 +455,8 @@ impl CommandError {
             CommandError::TransactionTakesLong => {
                 let mib = limits::TRANSACTION_WORK >> 20;
                 format!(
-                    "ERR not carried out: the commands of this transaction before it have read and \
-                     written {mib} MiB already; use smaller ones"
+                    "ERR not executed: earlier commands in this transaction have already read and \
+                     written {mib} MiB; use a smaller transaction"
                 )
                 .into()
             }
@@ -466,7 +466,7 @@ impl CommandError {
             }
             CommandError::RangeKeys => {
                 let keys = limits::RANGE_REPLY_KEYS;
-                format!("ERR the range has more than {keys} keys: use LIMIT, and go on").into()
+                format!("ERR the range has more than {keys} keys: use LIMIT for paging").into()
             }
             CommandError::RangeDelete => {
                 let keys = limits::RANGE_DELETE_KEYS;
@@ -476,8 +476,8 @@ impl CommandError {
                 format!("ERR the pattern is longer than {} bytes", limits::PATTERN_BYTES).into()
             }
             CommandError::Matching => "ERR matching these keys takes too long: use SCAN".into(),
-            CommandError::ScanPage => "ERR these keys can't be told in pages: use KRANGE".into(),
-            CommandError::TooManyNames => "ERR more names than there are commands".into(),
+            CommandError::ScanPage => "ERR unable to page through these keys: use KRANGE".into(),
+            CommandError::TooManyNames => "ERR too many command names".into(),
             CommandError::RangeDead => {
                 let keys = limits::RANGE_DEAD_KEYS;
                 format!("ERR the range has more than {keys} expired keys: repeat in a moment")
@@ -513,8 +513,7 @@ impl CommandError {
             }
             CommandError::NotBusy => "NOTBUSY No scripts in execution right now.".into(),
             CommandError::NoRewrite => {
-                "ERR node.toml is never written by the server: edit it, and start the node again"
-                    .into()
+                "ERR node.toml is never written by the server: edit it and restart the node".into()
             }
             CommandError::UnknownParameter(name) => {
                 format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'")

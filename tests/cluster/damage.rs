@@ -120,7 +120,7 @@ fn a_damaged_log_is_set_aside_and_one_command_readmits_its_node() {
             .output()
             .unwrap();
         let said = text(&output.stdout) + &text(&output.stderr);
-        let is_early = said.contains("say this again");
+        let is_early = said.contains("then retry");
         assert!(output.status.success() || is_early, "{said}");
         (!is_early).then_some(())
     });

@@ -182,7 +182,7 @@ fn a_wiped_node_is_readmitted_by_one_command() {
     //    Until the leader has heard its hello, the answer is to say it again.
     eventually("the leader has met the wiped node", PATIENCE, || {
         let reply = cluster.client(other).must(&["RAFT", "ADD", &id]);
-        let is_early = matches!(&reply, Reply::Error(text) if text.contains("say this again"));
+        let is_early = matches!(&reply, Reply::Error(text) if text.contains("then retry"));
         assert!(is_early || reply == Reply::ok(), "{reply:?}");
         (!is_early).then_some(())
     });

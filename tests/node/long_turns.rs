@@ -186,7 +186,7 @@ fn a_transaction_of_what_a_node_answers_by_itself_ends_in_its_turn() {
         panic!("EXEC answers an array")
     };
     assert_eq!((answers.len(), &answers[0]), (lines.len(), &Value::Array(Vec::new())));
-    assert!(matches!(&answers[2999], Value::Error(text) if text.contains("not carried out")));
+    assert!(matches!(&answers[2999], Value::Error(text) if text.contains("earlier commands")));
 }
 
 #[test]

@@ -369,7 +369,7 @@ fn what_would_hold_the_loop_is_refused_and_nothing_of_it_is_done() {
     assert_eq!(say(&mut cluster, client, &[&last]), [ok()]);
     let keys = " k0".repeat(65_536);
     let (exists, subscribe) = (format!("EXISTS{keys}"), format!("SUBSCRIBE{keys}"));
-    let too_many = error("ERR a command of 65537 arguments: at most 65536 at once");
+    let too_many = error("ERR the command has 65537 arguments; the limit is 65536");
     assert_eq!(
         say(&mut cluster, client, &[&exists, &subscribe]),
         [Value::Integer(65_536), too_many]
@@ -377,7 +377,7 @@ fn what_would_hold_the_loop_is_refused_and_nothing_of_it_is_done() {
 
     // 2. A transaction has no more in all than one command, and is aborted.
     let widest = format!("DEL{}", " k0".repeat(1_048_575));
-    let wide = error("ERR the transaction has more than 1048576 arguments in all");
+    let wide = error("ERR the transaction has more than 1048576 arguments in total");
     let aborted = error("EXECABORT Transaction discarded because of previous errors.");
     let lines = ["MULTI", &widest, "SET k0 w", "EXEC", "GET k0"];
     assert_eq!(
@@ -394,9 +394,9 @@ fn what_would_hold_the_loop_is_refused_and_nothing_of_it_is_done() {
     assert_eq!(say(&mut cluster, client, &["DBSIZE"]), [Value::Integer(65_537)]);
     let lines = ["MULTI", "KEYS *", "EXEC", "KRANGE a z", "KDEL a z LIMIT 16385"];
     let replies = say(&mut cluster, client, &lines);
-    let keys = "ERR there are more than 65536 keys: KEYS outside a transaction, or SCAN";
+    let keys = "ERR more than 65536 keys: run KEYS outside the transaction, or use SCAN";
     assert_eq!(replies[2], Value::Array(vec![error(keys)]));
-    assert_eq!(replies[3], error("ERR the range has more than 65536 keys: use LIMIT, and go on"));
+    assert_eq!(replies[3], error("ERR the range has more than 65536 keys: use LIMIT for paging"));
     let kdel = "ERR one KDEL deletes at most 16384 keys: use LIMIT, and repeat";
     assert_eq!(replies[4], error(kdel));
 }
@@ -412,12 +412,12 @@ fn watched_keys_are_bounded_as_arguments_are() {
     // 1. They count towards what a transaction may have.
     let delete = format!("DEL{}", " k".repeat(1_000_000));
     let lines = [&watch, "MULTI", &delete, "EXEC"];
-    let wide = error("ERR the transaction has more than 1048576 arguments in all");
+    let wide = error("ERR the transaction has more than 1048576 arguments in total");
     let aborted = error("EXECABORT Transaction discarded because of previous errors.");
     assert_eq!(say(&mut cluster, client, &lines), [ok(), ok(), wide, aborted]);
 
     // 2. One more than that many can't be watched, one that is watched already can.
     let lines = [&watch, "WATCH a", "WATCH b", "WATCH a", "UNWATCH", "WATCH b"];
-    let refused = error("ERR a client watches 65536 keys at most");
+    let refused = error("ERR a client can watch at most 65536 keys");
     assert_eq!(say(&mut cluster, client, &lines), [ok(), ok(), refused, ok(), ok(), ok()]);
 }

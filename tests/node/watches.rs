@@ -435,7 +435,7 @@ fn one_watch_of_a_client_too_many_is_refused_and_others_go_on() {
     cluster.run_for(Duration::from_secs(1));
     let replies = cluster.replies(client);
     assert_eq!(replies.len(), lines.len());
-    let refused = Value::Error("ERR too many watches of this client (at most 16384)".to_owned());
+    let refused = Value::Error("ERR too many watches for this client (at most 16384)".to_owned());
     assert_eq!(replies.iter().position(|reply| *reply == refused), Some(limits::CLIENT_WATCHES));
     cluster.send(other, &["KWATCH k0"]);
     cluster.send(client, &["KUNWATCH k0", "KWATCH another"]);

@@ -178,7 +178,7 @@ fn asking_twice_changes_nothing_more() {
     let reply = cluster.call(server(1), "RAFT ADD 4 10.0.0.9:7201 10.0.0.9:7101");
     assert!(error(&reply).contains("RAFT MOVE"), "{reply:?}");
     let reply = cluster.call(server(1), "RAFT ADD 5 10.0.0.5:7201 10.0.0.4:7101");
-    assert!(error(&reply).contains("10.0.0.4:7101 is an address of server 4"), "{reply:?}");
+    assert!(error(&reply).contains("10.0.0.4:7101 is already used by server 4"), "{reply:?}");
     let reply = cluster.call(server(1), "RAFT ADD 5");
     assert!(error(&reply).contains("is not a member"), "{reply:?}");
 }

@@ -68,7 +68,7 @@ impl Model {
         let count = |is_done: bool| Reply::Integer(i64::from(is_done));
         let reply = match *step {
             Step::Grant(lease, _) if self.leases.contains_key(&lease) => {
-                Reply::Error("ERR there is a lease of that number".into())
+                Reply::Error("ERR this lease ID is already in use".into())
             }
             Step::Grant(lease, ms) => {
                 self.leases.insert(lease, (ms, self.clock + ms));

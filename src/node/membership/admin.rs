@@ -192,7 +192,7 @@ impl Members {
         let requested = &mut self.requested;
         let Ok(admin) = parse(args) else { unreachable!("the table's check has read it") };
         if requested.own.len() >= limits::ADMIN_REQUESTS {
-            let text = "ERR too many requests for membership changes are pending";
+            let text = "ERR too many membership change requests are pending";
             return clients.answer(origin, Reply::Error(text.into()), effects);
         }
         let id = AdminId { boot: requested.boot, number: requested.next_number };
@@ -332,7 +332,7 @@ impl Members {
             return;
         }
         if requested.held.len() >= limits::ADMIN_REQUESTS {
-            let text = "ERR too many requests for membership changes are pending at the leader";
+            let text = "ERR too many membership change requests are pending at the leader";
             return self.respond(
                 replica,
                 clients,
@@ -464,13 +464,13 @@ impl Members {
                 match self.requested.stray(now, id) {
                     Some(Refusal::OldCopy) => Err(format!(
                         "ERR server {id} ran on an old copy of its data directory, which it \
-                         quarantines at startup: start it if it doesn't run, and say this again"
+                         quarantines at startup: start it if it is not running, then retry"
                     )),
                     Some(_) => Ok(Change::Readmit { id }),
                     None if addresses.is_some() => Ok(add(own)),
                     None => Err(format!(
                         "ERR server {id} is already a member and is unreachable: if it lost its \
-                         disk, start it first, and say this again"
+                         disk, start it first, then retry"
                     )),
                 }
             }
@@ -533,7 +533,7 @@ pub fn refusal(refused: &ChangeRefused) -> String {
                 .to_owned()
         }
         R::Underway => {
-            "ERR another change of membership is in progress; try again when RAFT NODES shows no \
+            "ERR another membership change is in progress; try again when RAFT NODES shows no \
              member joining or leaving"
                 .to_owned()
         }
@@ -549,7 +549,7 @@ pub fn refusal(refused: &ChangeRefused) -> String {
             known.peer, known.client
         ),
         R::AddressTaken(address, id) => {
-            format!("ERR {address} is an address of server {id}; each port needs its own")
+            format!("ERR {address} is already used by server {id}; choose another address")
         }
         R::NotMember(id) => {
             format!("ERR server {id} is not a member; RAFT NODES lists the members")
@@ -558,9 +558,8 @@ pub fn refusal(refused: &ChangeRefused) -> String {
             "ERR change would leave no voters; RAFT ADD another server first".to_owned()
         }
         R::QuorumAtRisk { voters, in_touch } => format!(
-            "ERR of the voters there would be ({}) only {} reachable, {} required: the change \
-             would lose quorum; restore the others first, or use FORCE and risk losing write \
-             availability",
+            "ERR change would lose quorum: of the resulting voters ({}), {} reachable, {} \
+             required; restore the others first, or use FORCE and risk losing write availability",
             list(voters),
             in_touch.len(),
             voters.len() / 2 + 1

@@ -126,8 +126,8 @@ impl Members {
         if (&own.peer, &own.client) != (&member.peer, &member.client) {
             let http = own.http.as_ref().map(|address| format!(" {address}")).unwrap_or_default();
             let text = format!(
-                "the cluster knows this server at peer {}, client {}; its configuration says peer \
-                 {}, client {}. RAFT MOVE {id} {} {}{http} updates the membership",
+                "the membership lists this server at peer {}, client {}, but its configuration \
+                 has peer {}, client {}; run RAFT MOVE {id} {} {}{http} to update the membership",
                 member.peer, member.client, own.peer, own.client, own.peer, own.client
             );
             notices.push(text);

@@ -44,10 +44,10 @@ impl Members {
         line(&mut text, "voters now", &described(&before, &heard(&before)));
         line(&mut text, "voters after", &described(&after, &heard(&after)));
         let joint =
-            if before == after { "one entry" } else { "a joint membership, then the new one" };
+            if before == after { "one entry" } else { "joint consensus, then the new membership" };
         line(&mut text, "transition", joint);
         for risk in self.list_risks(&before, &after, &heard(&after), plan.keeps_quorum()) {
-            line(&mut text, "mind", &risk);
+            line(&mut text, "warning", &risk);
         }
         Answer::Text(text)
     }
@@ -78,7 +78,7 @@ impl Members {
         }
         if after.len().is_multiple_of(2) {
             let fewer = after.len() - 1;
-            risks.push(format!("{fewer} voters survive as many failures as {} do", after.len()));
+            risks.push(format!("{fewer} voters tolerate as many failures as {}", after.len()));
         }
         if heard.len() == after.len() / 2 + 1 && heard.len() < after.len() {
             risks.push(
@@ -136,7 +136,7 @@ fn voters_in_the_end(target: &Membership) -> Vec<ServerId> {
 fn described(voters: &[ServerId], heard: &[ServerId]) -> String {
     let quorum = voters.len() / 2 + 1;
     let (voters, count) = (list(voters), voters.len());
-    let heard = if heard.is_empty() { "nobody".to_owned() } else { list(heard) };
+    let heard = if heard.is_empty() { "none".to_owned() } else { list(heard) };
     format!("{voters}; {quorum} of {count} are needed; reachable: {heard}")
 }
 

@@ -79,7 +79,7 @@ impl Members {
                  lost its disk, or was given another one, and must be admitted again"
             );
             if replica.raft().link(peer) == Some(known) {
-                text += "; or two servers run under this id, of which one is connected now";
+                text += "; or another server with the same ID is already connected";
             }
             return Err(HelloRefused { code: Refusal::LostDisk, text });
         }
@@ -230,8 +230,8 @@ impl Members {
         }
         reached(Mark::DirectoryInUse);
         let text = format!(
-            "server {peer} runs on data directory {incarnation} already, and is connected: a copy \
-             of it was started"
+            "server {peer} is already connected with data directory {incarnation}: a copy of that \
+             directory was started"
         );
         Err(HelloRefused { code: Refusal::InUse, text })
     }
@@ -385,8 +385,8 @@ impl Members {
     fn doubt(&mut self, notices: &mut Notices, text: &str) {
         if !std::mem::replace(&mut self.admission.is_doubted, true) {
             notices.push(format!(
-                "{text}: if this server has lost its disk, it has bootstrapped a separate \
-                 cluster. Then stop it, move its data directory away, and start it with --join"
+                "{text}: if this server lost its disk, it has bootstrapped a separate cluster; in \
+                 that case stop it, move its data directory away, and start it with --join"
             ));
         }
     }

@@ -286,8 +286,11 @@ impl Subscriptions {
         let watches = &mut self.watches;
         if watches.of_client(id) >= limits::CLIENT_WATCHES {
             return Reply::Error(
-                format!("ERR too many watches of this client (at most {})", limits::CLIENT_WATCHES)
-                    .into(),
+                format!(
+                    "ERR too many watches for this client (at most {})",
+                    limits::CLIENT_WATCHES
+                )
+                .into(),
             );
         }
         match watches.begin(now, id, &[&[database], watch.prefix].concat(), after) {

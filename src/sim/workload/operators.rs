@@ -32,20 +32,20 @@ const PASSING: [&str; 8] = [
     "INDOUBT",
     "LOADING",
     "MISCONF",
-    "ERR another change",
+    "ERR another membership change",
     "ERR leadership is being",
-    "ERR too many requests",
+    "ERR too many membership change requests",
     RISKY,
 ];
 
 /// What is refused for want of servers that are heard, some of which may never be heard again.
-const RISKY: &str = "ERR of the voters there would be";
+const RISKY: &str = "ERR change would lose quorum";
 
 /// What comes of a request to readmit a server that nobody has heard of its loss yet.
 const NOT_MET: &str = "if it lost its disk, start it first";
 
 /// The same, where the server ran on an old copy and the cluster has yet to meet it on another.
-const RAN_ON_COPY: &str = "start it if it doesn't run, and say this again";
+const RAN_ON_COPY: &str = "start it if it is not running, then retry";
 
 /// Something that an operator wants.
 #[derive(Debug)]

@@ -71,7 +71,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .targets(counted_keys::<2, true>)
     .doc(
         "timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
-        "LMPOP that waits",
+        "Blocking variant of LMPOP",
         "The key and the elements, or nil.",
     ),
     write("lmove", 156, 5, transfer).of(List).keys(MOVES).doc(
@@ -81,7 +81,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     ),
     write("blmove", 157, 6, transfer).of(List).with(Flags::BLOCKING).keys(MOVES).doc(
         "source destination LEFT|RIGHT LEFT|RIGHT timeout",
-        "LMOVE that waits",
+        "Blocking variant of LMOVE",
         "The element, or nil.",
     ),
     write("rpoplpush", 158, 3, transfer).of(List).keys(MOVES).doc(
@@ -91,7 +91,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     ),
     write("brpoplpush", 159, 4, transfer).of(List).with(Flags::BLOCKING).keys(MOVES).doc(
         "source destination timeout",
-        "RPOPLPUSH that waits",
+        "Blocking variant of RPOPLPUSH",
         "The element, or nil.",
     ),
     read("llen", 160, 2, |call, args| length(call, args, List)).of(List).with(Flags::FAST).doc(

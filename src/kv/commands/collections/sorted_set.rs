@@ -67,13 +67,21 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .with(Flags::FAST)
         .with(Flags::BLOCKING)
         .keys(POPS)
-        .doc("key [key ...] timeout", "ZPOPMIN that waits", "The key, member and score, or nil."),
+        .doc(
+            "key [key ...] timeout",
+            "Blocking variant of ZPOPMIN",
+            "The key, member and score, or nil.",
+        ),
     write("bzpopmax", 179, -3, blocking_pop)
         .of(SortedSet)
         .with(Flags::FAST)
         .with(Flags::BLOCKING)
         .keys(POPS)
-        .doc("key [key ...] timeout", "ZPOPMAX that waits", "The key, member and score, or nil."),
+        .doc(
+            "key [key ...] timeout",
+            "Blocking variant of ZPOPMAX",
+            "The key, member and score, or nil.",
+        ),
     write("zmpop", 180, -4, multi_pop)
         .of(SortedSet)
         .keys(Keys::NONE)
@@ -92,7 +100,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .targets(counted_keys::<2, true>)
     .doc(
         "timeout numkeys key [key ...] MIN|MAX [COUNT count]",
-        "ZMPOP that waits",
+        "Blocking variant of ZMPOP",
         "The key and members with scores, or nil.",
     ),
     read("zrandmember", 182, -2, |call, args| members::random(call, args, SortedSet))

@@ -45,8 +45,8 @@ const SUBCOMMANDS: &[Spec] = &[
     }
     .replies("The lease ID: the one requested, or a new one.")
     .errors(
-        "`ERR invalid expire time in 'lease|grant' command`, `ERR there is a lease of that \
-         number`, `ERR too many leases (at most 65536)`",
+        "`ERR invalid expire time in 'lease|grant' command`, `ERR this lease ID is already in \
+         use`, `ERR too many leases (at most 65536)`",
     )
     .differs(
         "Not in Redis. The lease expires by the cluster clock, and all its keys expire with it \

@@ -91,7 +91,7 @@ const OBJECT_SUBCOMMANDS: &[Spec] = &[
         ..OBJECT
     }
     .replies("Nil if the key does not exist.")
-    .errors("`ERR when a key was last used is not kept`")
+    .errors("`ERR access times of keys are not tracked`")
     .differs("Returns an error for any existing key."),
     Command {
         name: "object|freq",

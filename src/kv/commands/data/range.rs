@@ -34,9 +34,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
          (exclusive; empty means no upper bound). With VALUES, each item is key, value, revision.",
     )
     .errors(
-        "`ERR the range has more than 65536 keys: use LIMIT, and go on`, `ERR the range's \
-         reply exceeds ... MiB: use LIMIT`, `ERR the range has more than 65536 expired keys: \
-         repeat in a moment`, `ERR syntax error`",
+        "`ERR the range has more than 65536 keys: use LIMIT for paging`, `ERR the range's reply \
+         exceeds ... MiB: use LIMIT`, `ERR the range has more than 65536 expired keys: repeat in \
+         a moment`, `ERR syntax error`",
     )
     .differs(manual::NOT_IN_REDIS)
     .targets(|args, visit| visit(target(args), Access::Read)),

@@ -32,7 +32,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .errors(
         "`ERR the pattern is longer than 1024 bytes`, `ERR matching these keys takes too long: \
          use SCAN`, `ERR too many large KEYS commands are in progress`, in a transaction `ERR \
-         there are more than 65536 keys: KEYS outside a transaction, or SCAN`",
+         more than 65536 keys: run KEYS outside the transaction, or use SCAN`",
     )
     .differs(
         "Runs incrementally over many keys, so other clients are not blocked. Keys created or \

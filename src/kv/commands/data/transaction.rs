@@ -85,7 +85,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..TRANSACTION
     }
     .replies(manual::OK)
-    .errors("`ERR WATCH inside MULTI is not allowed`, `ERR a client watches 65536 keys at most`")
+    .errors("`ERR WATCH inside MULTI is not allowed`, `ERR a client can watch at most 65536 keys`")
     .differs(
         "Keys are watched by revision: setting a key to its current value counts as a change.",
     ),

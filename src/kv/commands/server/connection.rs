@@ -212,7 +212,7 @@ const COMMAND_SUBCOMMANDS: &[Spec] = &[
         ..COMMAND
     }
     .replies("An array of each command's fields, with nil for unknown commands.")
-    .errors("`ERR more names than there are commands`"),
+    .errors("`ERR too many command names`"),
     Command {
         name: "command|getkeys",
         arity: -4,
@@ -265,7 +265,7 @@ const COMMAND_SUBCOMMANDS: &[Spec] = &[
         ..COMMAND
     }
     .replies("A map from names to documentation.")
-    .errors("`ERR more names than there are commands`")
+    .errors("`ERR too many command names`")
     .differs("A bracketed group is shown as one argument."),
 ];
 

@@ -174,7 +174,7 @@ impl Rest {
         let http = words.next().unwrap_or_default();
         for (one, other) in [(&peer, &client), (&peer, &http), (&client, &http)] {
             if one.eq_ignore_ascii_case(other) {
-                let problem = format!("{one} is given twice; each port needs its own");
+                let problem = format!("{one} is given twice; each port needs its own address");
                 return Err(CommandError::Address(problem));
             }
         }

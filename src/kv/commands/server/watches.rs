@@ -43,7 +43,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .errors(
         "`COMPACTED revision ...`: changes up to that revision were discarded; `CLUSTERDOWN ...`: \
          this node receives no updates because it was removed or lost its disk; `ERR too many \
-         watches on this node`, `... of this client`: at most 16,384",
+         watches on this node`, `... for this client`: at most 16,384",
     )
     .differs(
         "Not in Redis. Each change is delivered once, in order. To resume on any node, pass the \

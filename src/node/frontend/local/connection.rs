@@ -163,8 +163,8 @@ fn client_command(
         C::ReadWrite => client.read_mode = ReadMode::Linearizable,
         C::ClientReadMode => match read_mode(args) {
             Ok(ReadMode::Lease) if !has_leases => {
-                let text = "ERR lease reads are off: they need 'lease = true' under [raft] in \
-                                every node's configuration";
+                let text = "ERR lease reads are off: set 'lease = true' under [raft] in every \
+                            node's configuration";
                 return Reply::Error(text.into());
             }
             Ok(mode) => client.read_mode = mode,

@@ -192,8 +192,8 @@ fn memory_doctor(backend: &Backend) -> Reply {
     let used = backend.snapshots.used_bytes(&backend.replica);
     let quota = backend.config.limits.max_memory;
     let text = match quota {
-        0 => format!("The store takes {used} bytes; there is no quota (max_memory).\n"),
-        _ => format!("The store takes {used} of {quota} bytes (max_memory).\n"),
+        0 => format!("The store uses {used} bytes; there is no quota (max_memory).\n"),
+        _ => format!("The store uses {used} of {quota} bytes (max_memory).\n"),
     };
     Reply::Text(Bytes::from(text))
 }
