@@ -33,7 +33,7 @@ pub fn advertised_problem(address: &str) -> Option<String> {
     problem(address).or_else(|| {
         is_unspecified().then(|| {
             format!(
-                "{address:?} can't be dialled by other nodes; expected this server's own address \
+                "{address:?} is not reachable by other nodes; expected this server's own address \
                  (wildcard addresses belong under [listen])"
             )
         })

@@ -160,7 +160,7 @@ impl Checker<'_> {
             let node = self.node(table)?;
             if nodes.iter().any(|other| other.id == node.id) {
                 let span = table.get_ref().id.as_ref().map_or(table.span(), Spanned::span);
-                let problem = format!("two nodes have the id {}; each needs its own", node.id);
+                let problem = format!("two nodes have the id {}; IDs must be unique", node.id);
                 return Err(self.mistake(span, "cluster.node.id", &problem));
             }
             let table = table.get_ref();
@@ -174,7 +174,8 @@ impl Checker<'_> {
                 let address = value.get_ref().to_ascii_lowercase();
                 if let Some((_, id, other)) = taken.iter().find(|(taken, ..)| *taken == address) {
                     let problem = format!(
-                        "{address} is already node {id}'s {other} address; each port needs its own"
+                        "{address} is already node {id}'s {other} address; each port needs its \
+                         own address"
                     );
                     let key = format!("cluster.node.{name}");
                     return Err(self.mistake(value.span(), &key, &problem));
@@ -237,7 +238,8 @@ impl Checker<'_> {
         if nodes.iter().any(|node| node.id == id) {
             return Ok((id, nodes));
         }
-        let problem = format!("is {id}, which no [[cluster.node]] has, expected one of {listed}");
+        let problem =
+            format!("is {id}, which matches no [[cluster.node]], expected one of {listed}");
         Err(match (&file.id, overrides.id) {
             (Some(value), None) => self.mistake(value.span(), "id", &problem),
             _ => missing("--id", &problem),
@@ -281,8 +283,9 @@ impl Checker<'_> {
             let address = address.to_ascii_lowercase();
             let other = bound.iter().find(|(taken, ..)| *taken == address);
             let mistake = |span, key: &str, other: &str| {
-                let problem =
-                    format!("{address} is already used by {other}; each port needs its own");
+                let problem = format!(
+                    "{address} is already used by {other}; each port needs its own address"
+                );
                 Err(self.mistake(span, key, &problem))
             };
             match (value, other) {

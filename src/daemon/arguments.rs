@@ -191,16 +191,16 @@ pub struct InspectArguments {
 
 #[derive(Args, Debug)]
 pub struct DemoArguments {
-    /// How many nodes [default: 3, or what DIR holds]
+    /// The number of nodes [default: 3, or as configured in DIR]
     #[arg(long, value_name = "N")]
     pub nodes: Option<u16>,
 
-    /// Where the nodes' configurations, data and logs are
+    /// The directory for the nodes' configurations, data and logs
     #[arg(long, value_name = "DIR", default_value = "./raftkv-demo")]
     pub dir: PathBuf,
 
-    /// Node N serves clients on this port + N, peers on + 100 + N [default: 7100, or what DIR
-    /// holds]
+    /// Node N serves clients on this port + N, peers on + 100 + N [default: 7100, or as
+    /// configured in DIR]
     #[arg(long, value_name = "PORT")]
     pub base_port: Option<u16>,
 

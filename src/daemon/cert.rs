@@ -31,7 +31,7 @@ pub struct CertArguments {
     #[arg(long, value_name = "NAME", default_value = "client")]
     client: Vec<String>,
 
-    /// A further name for every node, such as a load balancer's; can be repeated
+    /// An additional name for every node, such as a load balancer's; can be repeated
     #[arg(long, value_name = "NAME")]
     san: Vec<String>,
 

@@ -62,7 +62,7 @@ fn describe(config: &Settings) -> String {
     }
     if nodes.len() > 1 && nodes.len().is_multiple_of(2) {
         let fewer = nodes.len() - 1;
-        line("note", format!("{fewer} nodes survive as many failures as {} do", nodes.len()));
+        line("note", format!("{fewer} nodes tolerate as many failures as {}", nodes.len()));
     }
     text.push_str("settings\n");
     text.extend(config.effective_values().map(|(key, value)| format!("  {key} = {value}\n")));

@@ -92,7 +92,7 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Prob
         "server {} is the only member of a new cluster \"{}\" (lineage {:016x}): {} records\n\
          revisions continue after {}\n\
          the old files are in {}\n\
-         start it; then, for each further server, with an empty data directory:\n  \
+         start it; then, for each additional server, with an empty data directory:\n  \
          raftkvd -c node.toml --id N --join {}\n  \
          rkv-cli -c {} RAFT ADD N peer-address client-address\n",
         config.id,

@@ -105,10 +105,10 @@ pub enum RecordError {
 impl std::fmt::Display for RecordError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            RecordError::TooLong => "a record's length is over the limit",
+            RecordError::TooLong => "record length exceeds the limit",
             RecordError::OtherSegment => "record has the wrong segment number",
-            RecordError::BadChecksum => "a record fails its checksum",
-            RecordError::UnknownKind => "a record is of an unknown kind",
+            RecordError::BadChecksum => "record checksum mismatch",
+            RecordError::UnknownKind => "unknown record kind",
             RecordError::BadPayload => "record payload is invalid for its kind",
         })
     }

@@ -199,7 +199,7 @@ impl fmt::Display for SnapshotFault {
             SnapshotFault::NotZero => f.write_str("reserved field is not zero"),
             SnapshotFault::BadNumber(number) => write!(f, "unexpected block number {number}"),
             SnapshotFault::BadMagic => f.write_str("not a raftkv snapshot"),
-            SnapshotFault::BadChecksum => f.write_str("a block fails its checksum"),
+            SnapshotFault::BadChecksum => f.write_str("block checksum mismatch"),
             SnapshotFault::UnknownVersion(version) => {
                 write!(f, "snapshot format {version}, expected {FORMAT_VERSION}")
             }

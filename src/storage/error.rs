@@ -143,7 +143,7 @@ impl fmt::Display for StorageError {
             }
             StorageError::Foreign { file, offset, what } => {
                 let file = file.display();
-                write!(f, "{file} is not this node's, at offset {offset}: {what}")
+                write!(f, "{file} does not belong to this node (offset {offset}): {what}")
             }
             StorageError::Locked { file, pid } => {
                 write!(f, "{} is held by ", file.display())?;
@@ -156,11 +156,11 @@ impl fmt::Display for StorageError {
                 let Divergence { index, own, majority } = divergence;
                 write!(
                     f,
-                    "DIVERGENCE: up to entry {index} this node's state has the digest {own:016x}, \
-                     and that of a majority {majority:016x}: nothing in its data directory can be \
-                     trusted, as recorded in {}. The next start quarantines the files and starts \
-                     empty: then run RAFT ADD with this server's ID on any member. If it happens \
-                     again, check this machine's memory",
+                    "DIVERGENCE: at entry {index} this node's state digest is {own:016x}, but the \
+                     majority's is {majority:016x}: nothing in its data directory can be trusted, \
+                     as recorded in {}. The next start quarantines the files and starts empty: \
+                     then run RAFT ADD with this server's ID on any member. If it happens again, \
+                     check this machine's memory",
                     file.display()
                 )
             }

@@ -398,13 +398,13 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Meta, StorageError> {
     let body = body.ok_or_else(|| corrupt(bytes.len(), "truncated"))?;
     let sum = format!("crc32 {:08x}\n", crc32fast::hash(&bytes[..body]));
     if bytes[body..] != *sum.as_bytes() {
-        return Err(corrupt(body, "the checksum doesn't match"));
+        return Err(corrupt(body, "checksum mismatch"));
     }
     let text = std::str::from_utf8(&bytes[..body]).map_err(|_| corrupt(0, "not text"))?;
     let mut lines = text.lines();
     let first = lines.next().unwrap_or_default();
     if first != FORMAT {
-        let what = format!("its format is {first:?}, this program's is {FORMAT:?}");
+        let what = format!("unsupported format {first:?}, expected {FORMAT:?}");
         return Err(StorageError::foreign(path, 0, what));
     }
     parse_lines(&mut lines).ok_or_else(|| corrupt(0, "malformed line"))

@@ -88,7 +88,7 @@ fn open_refuses_files_of_a_newer_format() {
     fs::write(&path, &newer).unwrap();
     let error = refused(dir.path(), "meta");
     assert!(matches!(error, StorageError::Foreign { offset: 0, .. }), "{error}");
-    assert!(error.to_string().contains("its format is \"raftkv meta 2\""), "{error}");
+    assert!(error.to_string().contains("unsupported format \"raftkv meta 2\""), "{error}");
     assert_eq!(fs::read_to_string(&path).unwrap(), newer, "nothing was touched");
     // 2. A segment says so in its header.
     let dir = directory(SyncMode::Thread);
@@ -100,7 +100,7 @@ fn open_refuses_files_of_a_newer_format() {
     fs::write(&path, &segment).unwrap();
     let error = refused(dir.path(), SECOND);
     assert!(matches!(error, StorageError::Foreign { offset: 8, .. }), "{error}");
-    assert!(error.to_string().contains("its format is 2, this program's is 1"), "{error}");
+    assert!(error.to_string().contains("unsupported format 2, expected 1"), "{error}");
     assert_eq!(fs::read(&path).unwrap(), segment, "nothing was touched");
 }
 

@@ -123,7 +123,7 @@ fn parse_command_line_beats_the_file() {
     let mistake = Config::parse(THREE, &overrides).unwrap_err();
     assert_eq!(
         mistake.to_string(),
-        "--id: is 9, which no [[cluster.node]] has, expected one of 1, 2, 3"
+        "--id: is 9, which matches no [[cluster.node]], expected one of 1, 2, 3"
     );
     assert_eq!(mistake.line, None);
 }
@@ -202,21 +202,22 @@ const MISTAKES: &[(&str, &str)] = &[
     (
         "id = 1\n[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:2\"\n\
          [[cluster.node]]\nid = 1\npeer = \"b:1\"\nclient = \"b:2\"\n",
-        "line 7: cluster.node.id: two nodes have the id 1; each needs its own",
+        "line 7: cluster.node.id: two nodes have the id 1; IDs must be unique",
     ),
     (
         "id = 1\n[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:2\"\n\
          [[cluster.node]]\nid = 2\npeer = \"A:2\"\nclient = \"b:2\"\n",
         "line 8: cluster.node.peer: a:2 is already node 1's client address; each port needs its \
-         own",
+         own address",
     ),
     (
         "id = 1\n[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:2\"\nhttp = \"a:1\"\n",
-        "line 6: cluster.node.http: a:1 is already node 1's peer address; each port needs its own",
+        "line 6: cluster.node.http: a:1 is already node 1's peer address; each port needs its own \
+         address",
     ),
     (
         "id = 4\n[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:2\"\n",
-        "line 1: id: is 4, which no [[cluster.node]] has, expected one of 1",
+        "line 1: id: is 4, which matches no [[cluster.node]], expected one of 1",
     ),
     (
         "[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:2\"\n",
@@ -251,12 +252,13 @@ const MISTAKES: &[(&str, &str)] = &[
     ),
     (
         "[listen]\nclient = \"0.0.0.0:1\"\npeer = \"0.0.0.0:1\"\n",
-        "line 3: listen.peer: 0.0.0.0:1 is already used by listen.client; each port needs its own",
+        "line 3: listen.peer: 0.0.0.0:1 is already used by listen.client; each port needs its own \
+         address",
     ),
     (
         "[listen]\nclient = \"127.0.0.1:7201\"\n",
         "line 2: listen.client: 127.0.0.1:7201 is already used by cluster.node.peer; each port \
-         needs its own",
+         needs its own address",
     ),
     // Ranges and combinations.
     (

@@ -89,9 +89,9 @@ pub(super) static TABLE: &[Setting] = &[
             },
         }),
         parameter: None,
-        help: "A follower that hears no leader for a random time in this range starts an \
-               election. For members more than 50 ms apart, use at least five times the round \
-               trip.",
+        help: "A follower that receives nothing from a leader for a random time in this range \
+               starts an election. For members more than 50 ms apart, use at least five times the \
+               round trip.",
     },
     Setting {
         key: Some(Key {
@@ -150,7 +150,7 @@ pub(super) static TABLE: &[Setting] = &[
                 Ok(())
             }),
         }),
-        help: "Closes a client that is silent for this long, unless it subscribes, watches or \
+        help: "Disconnects a client that is idle for this long, unless it subscribes, watches or \
                monitors. 0 disables it. The parameter is in seconds.",
     },
     Setting {
@@ -432,7 +432,7 @@ pub(super) static TABLE: &[Setting] = &[
         allowed_hosts,
         |hosts| format!("{hosts:?}"),
         Value::parse,
-        "Further `Host` names that a loopback listener without a password accepts."
+        "Additional `Host` names that a loopback listener without a password accepts."
     ),
     key!(
         "tracing.endpoint",

@@ -95,18 +95,19 @@ fn resume(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>, Strin
     let shown = arguments.dir.display();
     if arguments.nodes.is_some_and(|asked| usize::from(asked) != held) {
         return Err(format!(
-            "--nodes: {shown} holds a demo of {held}; leave --nodes out, or give another --dir"
+            "--nodes: {shown} contains a demo with --nodes {held}; omit --nodes or use another \
+             --dir"
         ));
     }
     if arguments.secure && nodes[0].config.client_files().contains(&None) {
-        return Err(format!("--secure: {shown} holds a plaintext demo; give another --dir"));
+        return Err(format!("--secure: {shown} contains a plaintext demo; use another --dir"));
     }
     let first = nodes.first().map(|node| node.config.own().client.clone()).unwrap_or_default();
     let asked = arguments.base_port.map(|base| format!("127.0.0.1:{}", base.saturating_add(1)));
     if asked.is_some_and(|asked| asked != first) {
         return Err(format!(
-            "--base-port: {shown} holds a demo whose node 1 is at {first}; leave --base-port out, \
-             or give another --dir"
+            "--base-port: {shown} contains a demo whose node 1 is at {first}; omit --base-port or \
+             use another --dir"
         ));
     }
     Ok(nodes)

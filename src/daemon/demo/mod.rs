@@ -182,7 +182,7 @@ Every node serves every client:
 
 Dashboard: http://{http}/
 
-Kill one (kill -9 {pid}) and go on with the others.
+Kill one (kill -9 {pid}) and keep using the others.
 
 "
     )

@@ -44,7 +44,7 @@ pub fn check_ports(nodes: &[NodeFiles]) -> Result<(), String> {
             if let Err(error) = TcpListener::bind(address) {
                 let id = node.config.id;
                 let port = format!("{address}, the {what} port of node {id}: {error}");
-                let hint = "stop the process using it, or give another --base-port and --dir";
+                let hint = "stop the process using it, or choose another --base-port and --dir";
                 return Err(format!("{port}; {hint}"));
             }
         }

@@ -173,7 +173,7 @@ pub fn snapshot(report: &SnapshotReport) -> String {
         members.join(", ")
     });
     let members = members.unwrap_or_else(|| "not readable".to_owned());
-    text.named("  members", &format!("{members} (by entry {})", header.membership_index));
+    text.named("  members", &format!("{members} (as of entry {})", header.membership_index));
     text.0
 }
 
@@ -226,7 +226,7 @@ pub fn record(segment: u64, offset: u64, record: &Record) -> String {
             format!("{} of term {}, {} bytes", entry.index, entry.term, entry.payload.len())
         }
         Body::HardState(state) => voted(state.current_term.0, state.voted_for),
-        Body::Truncation(from) => format!("from {from} on"),
+        Body::Truncation(from) => format!("from entry {from}"),
         Body::Reset(id) | Body::Continued(id) => format!("after {} of term {}", id.index, id.term),
         Body::Seal(boot) if boot.0 == 0 => "while running".to_owned(),
         Body::Seal(boot) => format!("by boot {boot}"),

@@ -81,7 +81,7 @@ fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String,
         "restored {} records into {}\n\
          server {} is the only member of a new cluster \"{name}\" (lineage {:016x})\n\
          revisions continue after {revision}\n\
-         start it; then, for each further server, with an empty data directory:\n  \
+         start it; then, for each additional server, with an empty data directory:\n  \
          raftkvd -c node.toml --id N --join {}\n  \
          rkv-cli -c {} RAFT ADD N peer-address client-address\n\
          do not restore on the other nodes: each would become a separate cluster (see --cluster)\n",

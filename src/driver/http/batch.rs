@@ -76,7 +76,7 @@ pub(super) fn call(body: &[u8]) -> Result<Call, Response> {
     for (position, json::Object(operation)) in operations.into_iter().enumerate() {
         if operation.has_foreign_fields() {
             return Err(Response::invalid(format!(
-                "operation {position} has a field that its type does not take"
+                "operation {position} has a field that its type does not accept"
             )));
         }
         let key = json::bytes("key", operation.key, operation.key_base64)?;

@@ -80,7 +80,7 @@ pub(super) fn check_site(request: &Request, is_get_write: bool) -> Result<(), Re
                     .header("user-agent")
                     .is_some_and(|agent| agent.starts_with(b"Mozilla/")) =>
         {
-            "a browser's GET cannot be told from a cross-site request; use POST"
+            "a browser's GET cannot be distinguished from a cross-site request; use POST"
         }
         (None, None) => return Ok(()),
         _ => "cross-site requests are not allowed",

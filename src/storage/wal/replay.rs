@@ -155,8 +155,8 @@ impl Replay {
         if known.index != last.index || terms_differ {
             let SnapshotId { index, term } = last;
             return Err(format!(
-                "the log ends with entry {} of term {} before this segment, which says {index} of \
-                 term {term}",
+                "the log ends with entry {} of term {} before this segment, but the segment \
+                 continues from entry {index} of term {term}",
                 known.index, known.term
             ));
         }
@@ -212,7 +212,7 @@ impl Replay {
         }
         if entry.term < last.term {
             return Err(format!(
-                "entry {next} is of term {}, the one before it of term {}",
+                "entry {next} has term {}, but the previous entry has term {}",
                 entry.term, last.term
             ));
         }

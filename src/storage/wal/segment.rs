@@ -142,7 +142,8 @@ fn read_header(
     let (key, capacity) = check_header(path, &block, number, owner)?;
     let length = disk.length(file)?;
     if length != capacity {
-        let what = format!("the segment is {length} bytes long, its header says {capacity}");
+        let what =
+            format!("the segment is {length} bytes long, but its header specifies {capacity}");
         return Err(StorageError::corrupt(path, length.min(capacity), what));
     }
     Ok((key, capacity))
@@ -160,14 +161,14 @@ fn check_header(
         return corrupt(0, "invalid magic number in the segment header");
     }
     if LittleEndian::read_u32(&rest[0..4]) != crc32fast::hash(header) {
-        return corrupt(HEADER_BYTES as u64, "the header fails its checksum");
+        return corrupt(HEADER_BYTES as u64, "header checksum mismatch");
     }
     if let Some(at) = rest[4..].iter().position(|byte| *byte != 0) {
         return corrupt((HEADER_BYTES + 4 + at) as u64, "trailing bytes in the header block");
     }
     let format = LittleEndian::read_u32(&header[8..12]);
     if format != FORMAT {
-        let what = format!("its format is {format}, this program's is {FORMAT}");
+        let what = format!("unsupported format {format}, expected {FORMAT}");
         return Err(StorageError::foreign(path, 8, what));
     }
     let field = |at: usize| LittleEndian::read_u64(&header[at..at + 8]);
