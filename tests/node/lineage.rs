@@ -105,6 +105,17 @@ fn a_blank_server_keeps_its_lineage_where_it_is_not_let_in() {
 }
 
 #[test]
+fn refusal_between_empty_nodes_is_not_a_cluster_mismatch() {
+    let mut adopted = node(2, NEW, Vec::new());
+    let mut waiting = node(3, OLD, Vec::new());
+    let refused = waiting.judge_hello(NOW, &adopted.hello_to(ServerId(3))).unwrap_err();
+    assert_eq!(refused.code, Refusal::Lineage);
+    adopted.hello_refused(NOW, Some(ServerId(3)), &refused);
+    assert!(adopted.take_notices().is_empty());
+    assert!(waiting.take_notices().is_empty());
+}
+
+#[test]
 fn data_of_two_lineages_never_meets() {
     let members = || vec![member(1, true), member(2, true)];
     let mut new = node(1, NEW, members());

@@ -14,6 +14,9 @@ use crate::node::replica::Replica;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::types::{ClusterId, Instant, Lineage, ServerId};
 
+/// Starts the text of a refusal between two nodes that both have no data.
+const BOTH_BLANK: &str = "neither server";
+
 /// Which cluster of its name a server belongs to.
 #[derive(Debug)]
 pub struct Descent {
@@ -99,6 +102,11 @@ impl Members {
         peer: Option<ServerId>,
         text: &str,
     ) {
+        // After a restore, empty nodes adopt the new lineage one by one and refuse each other until
+        // both have. The text decides: this node may have received data since it sent its hello.
+        if text.starts_with(BOTH_BLANK) {
+            return;
+        }
         self.descent.mismatch_seen = Some(now);
         self.tell_stranger(
             notices,
@@ -194,7 +202,7 @@ fn lineage_text(hello: &Hello, own: ServerId, lineage: Lineage) -> String {
     let (peer, theirs) = (hello.sender, hello.lineage);
     if hello.is_blank {
         return format!(
-            "neither server {peer} nor server {own} has data, and they were admitted to different \
+            "{BOTH_BLANK} {peer} nor server {own} has data, and they were admitted to different \
              lineages of the cluster"
         );
     }
