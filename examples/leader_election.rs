@@ -120,9 +120,13 @@ fn main() -> RedisResult<()> {
     let endpoints = cluster::endpoints();
     let candidate = || Candidate::new(Cluster::new(&endpoints), "election:example", ttl);
     let (mut first, mut second) = (candidate(), candidate());
-    println!("the first leads in term {:?}", first.campaign()?);
-    println!("the second: {:?}, it knows who does: {:?}", second.campaign()?, second.leader()?);
+    println!("the first candidate is leader in term {:?}", first.campaign()?);
+    println!(
+        "the second candidate's campaign: {:?}, current leader: {:?}",
+        second.campaign()?,
+        second.leader()?
+    );
     first.resign()?;
-    println!("the first has resigned; the second leads in term {:?}", second.campaign()?);
+    println!("the first candidate resigned; the second is leader in term {:?}", second.campaign()?);
     second.resign()
 }

@@ -108,10 +108,10 @@ fn main() -> RedisResult<()> {
     let mut file = Guarded::default();
     let ttl = Duration::from_secs(5);
     let Some(mut lock) = acquire(&mut cluster, "lock:report", ttl)? else {
-        println!("somebody else makes the report");
+        println!("another client holds the lock");
         return Ok(());
     };
-    println!("the lock is ours, with token {}", lock.token);
+    println!("acquired the lock with fencing token {}", lock.token);
     assert!(acquire(&mut cluster, "lock:report", ttl)?.is_none(), "one at a time");
     println!("extended: {}", lock.extend(&mut cluster, ttl)?);
     println!("written: {:?}", file.write(lock.token, "the report"));

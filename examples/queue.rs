@@ -123,7 +123,7 @@ fn main() -> RedisResult<()> {
         producer.push(payload)?;
     }
     while let Some(job) = worker.take(Duration::from_secs(30))? {
-        println!("worked on: {}, done: {}", job.payload, worker.done(&job)?);
+        println!("processed: {}, acknowledged: {}", job.payload, worker.done(&job)?);
     }
     Ok(())
 }

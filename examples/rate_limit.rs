@@ -54,9 +54,9 @@ fn main() -> RedisResult<()> {
     let cluster = Cluster::new(&cluster::endpoints());
     let mut limit = RateLimit::new(cluster, 3, Duration::from_secs(1));
     for number in 1..=5 {
-        println!("request {number} may pass: {}", limit.allow("example")?);
+        println!("request {number} allowed: {}", limit.allow("example")?);
     }
     std::thread::sleep(Duration::from_millis(1100));
-    println!("a second later: {}", limit.allow("example")?);
+    println!("allowed one second later: {}", limit.allow("example")?);
     Ok(())
 }

@@ -43,57 +43,57 @@ mutations! {
     LeadsWithoutEntry = "leads-without-entry":
         "A new leader appends no entry of its own term.",
     CommitsUnverified = "commits-unverified":
-        "A follower takes over the leader's commit index beyond what it knows to be the same.",
+        "A follower adopts the leader's commit index beyond the entries known to match.",
     SkipsLogMatching = "skips-log-matching":
-        "A follower appends without a look at the entry before.",
+        "A follower appends without checking the previous entry.",
     TruncatesOnDuplicate = "truncates-on-duplicate":
         "A follower that gets entries again truncates its log there.",
     TruncationKeepsPending = "truncation-keeps-pending":
-        "A late completion vouches for entries that were replaced meanwhile.",
+        "A late completion marks as durable entries that were replaced meanwhile.",
     PreVoteIgnoresLog = "pre-vote-ignores-log":
         "A pre-vote doesn't compare the logs.",
     SkipsPreVote = "skips-pre-vote":
         "A server campaigns without asking first whether it could win.",
     LeadsUnheard = "leads-unheard":
-        "A leader goes on though it hears no majority any more.",
+        "A leader stays leader after losing contact with a majority.",
     VoteIgnoresLog = "vote-ignores-log":
         "A vote doesn't compare the logs.",
     VotesTwice = "votes-twice":
-        "A server votes for whoever asks, whomever it voted for.",
+        "A server grants every vote request, ignoring its earlier vote.",
     VoteNotSaved = "vote-not-saved":
         "The vote is not written, only the term.",
     TermNotSaved = "term-not-saved":
         "A term that comes without a vote is not written.",
     VoteNotWithheld = "vote-not-withheld":
-        "Votes leave before the disk has them.",
+        "Votes are sent before they are durable.",
     ReadWithoutRound = "read-without-round":
         "A leader serves reads without asking whether it still leads.",
     QuestionIsMajority = "question-is-majority":
-        "A leader takes a follower's question for a round, however many voters there are.",
+        "A leader treats a follower's read index request as a quorum, whatever the cluster size.",
     ReadBeforeTermCommits = "read-before-term-commits":
         "A new leader serves reads before an entry of its term is committed.",
     LeaseTooLong = "lease-too-long":
-        "A lease holds for longer than the others wait with an election.",
+        "A lease outlasts the followers' election timeout.",
     VotesInLease = "votes-in-lease":
-        "A server votes though it heard a leader, or started, just before.",
+        "A server votes right after starting or hearing from a leader.",
     ContactStampedBeforeRead = "contact-stamped-before-read":
-        "A server takes what it reads for as old as its poll.",
+        "A server timestamps input with the time of its poll, not of the read.",
     LeaseFromAnswer = "lease-from-answer":
         "A lease counts from when its round was answered, not from when it was sent.",
     OldTermAcksCount = "old-term-acks-count":
         "A leader counts what followers answered in former terms.",
     AnswerServesLaterQuestion = "answer-serves-later-question":
-        "A read index serves reads that came after the question that it answers.",
+        "A read index serves reads that arrived after it was requested.",
     WriteOvertakesRead = "write-overtakes-read":
         "A write doesn't wait for the held read before it on its connection.",
     ReadOvertakesWrite = "read-overtakes-write":
         "A read doesn't wait for the unapplied write before it on its connection.",
     ExecIgnoresWatch = "exec-ignores-watch":
-        "EXEC carries out what was queued though what was watched has changed.",
+        "EXEC runs the queued commands although a watched key changed.",
     ExecDiscardsAtWill = "exec-discards-at-will":
-        "EXEC behind WATCH is not carried out, now and then, though nothing has changed.",
+        "EXEC after WATCH sometimes aborts although no watched key changed.",
     AppliesDuplicate = "applies-duplicate":
-        "A batch takes effect as often as the log has it.",
+        "Duplicate batches in the log are all applied.",
     AppliesBehindGap = "applies-behind-gap":
         "A batch takes effect though one before it is missing.",
     RetryRenumbers = "retry-renumbers":
@@ -101,9 +101,9 @@ mutations! {
     NeverSendsAgain = "never-sends-again":
         "A batch is sent once.",
     MaybeReportedAsFailure = "maybe-reported-as-failure":
-        "A batch that may have been done is answered as surely not done.",
+        "A batch that may have been applied is reported as not executed.",
     GivenUpLeavesGap = "given-up-leaves-gap":
-        "A batch that was given up is forgotten with its number.",
+        "An abandoned batch is dropped together with its sequence number.",
     ExpiryByOwnClock = "expiry-by-own-clock":
         "A server expires keys by its own clock, not by the log's.",
     LeadsByWallClock = "leads-by-wall-clock":
@@ -115,25 +115,25 @@ mutations! {
     BootNotSaved = "boot-not-saved":
         "The boot counter is used without being written.",
     CutsCorruption = "cuts-corruption":
-        "Damage in the middle of the log is cut off like a torn write.",
+        "Corruption in the middle of the log is truncated like a torn write.",
     SetsOnlyCopyAside = "sets-only-copy-aside":
-        "A damaged directory is set aside though no other server has the data.",
+        "A corrupt directory is quarantined although no other server has the data.",
     IgnoresChecksum = "ignores-checksum":
-        "A record of the log counts whatever its checksum.",
+        "Log record checksums are ignored.",
     TornWriteCounts = "torn-write-counts":
-        "What is readable of a torn write counts.",
+        "The readable part of a torn write is accepted.",
     TornTailStays = "torn-tail-stays":
         "A torn write is not overwritten with zeros.",
     IgnoresSyncError = "ignores-sync-error":
-        "A failed write is taken for a good one, as a second sync would say.",
+        "A failed write is treated as successful, as a retried sync would report.",
     SkipsDirectorySync = "skips-directory-sync":
         "A new segment is used before its name is durable.",
     RenamesUnsynced = "renames-unsynced":
         "The meta file gets its name before its bytes are on the disk.",
     LosesForeignWrite = "loses-foreign-write":
-        "Server 1 applies the writes of other servers' clients to nothing.",
+        "Server 1 skips the writes of other servers' clients.",
     ZerosOverRecords = "zeros-over-records":
-        "A log write doesn't wait for the zeros that are under way in its place.",
+        "A log write doesn't wait for in-flight zeroing of the same range.",
     JointCountsNewHalf = "joint-counts-new-half":
         "In a joint membership a majority of the new voters is enough.",
     SkipsJoint = "skips-joint":
@@ -141,7 +141,7 @@ mutations! {
     ChangesBeforeTermCommits = "changes-before-term-commits":
         "A new leader changes the members before an entry of its term is committed.",
     ChangesTwice = "changes-twice":
-        "A leader begins a change while another is not committed.",
+        "A leader starts a change while another is not committed.",
     LearnerCounts = "learner-counts":
         "A learner counts like a voter.",
     PromotesAtOnce = "promotes-at-once":
@@ -149,15 +149,15 @@ mutations! {
     RemovedLeaderCounts = "removed-leader-counts":
         "A leader that has left counts itself in the place of a voter.",
     WatchOutlivesInstall = "watch-outlives-install":
-        "Watchers that know everything aren't set back when a snapshot replaces their history.",
+        "Up-to-date watchers are not rewound when a snapshot replaces their history.",
     WatchResumesTooFar = "watch-resumes-too-far":
-        "A watch that is resumed goes on one change too late.",
+        "A resumed watch skips one change.",
     InstallIgnoresTerm = "install-ignores-term":
         "A follower takes snapshots from leaders of former terms.",
     InstallAckedBeforeDurable = "install-acked-before-durable":
-        "A follower acknowledges a snapshot as soon as all of it has come.",
+        "A follower acknowledges a snapshot as soon as it is fully received.",
     SnapshotAheadOfApplied = "snapshot-ahead-of-applied":
-        "A snapshot bears the index after the last entry that is in it.",
+        "A snapshot is labelled with the index after its last entry.",
     SnapshotForgetsMembers = "snapshot-forgets-members":
         "A snapshot names the oldest membership that the server remembers.",
     SnapshotForgetsGateways = "snapshot-forgets-gateways":
@@ -165,17 +165,17 @@ mutations! {
     SnapshotForgetsSessions = "snapshot-forgets-sessions":
         "A snapshot leaves out the clients' sessions.",
     SnapshotWithoutDigest = "snapshot-without-digest":
-        "A snapshot doesn't carry the running digest on.",
+        "A snapshot omits the running digest.",
     SnapshotKeepsNewValues = "snapshot-keeps-new-values":
-        "A record that changes while a snapshot is taken is in it as it has become.",
+        "A snapshot includes changes made while it is being written.",
     SessionForgetsReplies = "session-forgets-replies":
         "A session's command takes effect as often as it is sent.",
     CompactsPastSnapshot = "compacts-past-snapshot":
         "Segments are removed whose entries no snapshot includes.",
     RaisesCommandSetAlone = "raises-command-set-alone":
-        "A leader puts a version of the command set in force without asking who knows it.",
+        "A leader activates a command set without checking that all nodes support it.",
     TakesCommandsEarly = "takes-commands-early":
-        "A node sends commands to the log before every node knows them.",
+        "A node sends commands to the log before every node supports them.",
 }
 
 #[cfg(feature = "testing")]

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 /// The figures that are compared: their place in the JSON, and whether more is better.
 const FIGURES: [(&str, &str, bool); 8] = [
-    ("a second", "/requests_per_second", true),
+    ("requests/s", "/requests_per_second", true),
     ("mean ms", "/latency_ms/mean", false),
     ("p50 ms", "/latency_ms/p50", false),
     ("p90 ms", "/latency_ms/p90", false),
@@ -36,7 +36,7 @@ fn read(path: &Path) -> io::Result<Value> {
     match FIGURES.iter().find(|(_, place, _)| number(&result, place).is_none()) {
         None => Ok(result),
         Some((_, place, _)) => {
-            let what = format!("has no number at {place}: expected what --json prints");
+            let what = format!("has no number at {place}: expected the output of --json");
             Err(wrong(what))
         }
     }

@@ -95,7 +95,7 @@ pub fn fill(endpoints: &[String], keys: u64, value_bytes: usize) -> io::Result<(
         Ok(())
     };
     let filled: Result<(), Error> = runtime.block_on(all);
-    filled.map_err(|error| io::Error::other(format!("filling the keys: {error}")))
+    filled.map_err(|error| io::Error::other(format!("cannot prefill the keys: {error}")))
 }
 
 async fn run_connections(

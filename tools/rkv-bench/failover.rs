@@ -267,8 +267,8 @@ fn receive_until(
 
 fn show_round(number: usize, round: &Round) {
     println!(
-        "round {number:>3}: node {} led, writes through node {}: {:>8.1} ms to the next write, \
-         {} writes",
+        "round {number:>3}: leader was node {}, writes through node {}: {:>8.1} ms to the next \
+         write, {} writes",
         round.leader + 1,
         round.through + 1,
         ms(round.failover),
@@ -285,7 +285,7 @@ fn show_summary(arguments: &FailoverArguments, rounds: &[Round]) {
     if !arguments.json {
         println!(
             "{how} of the leader{whose}, {} rounds: median {:.1} ms, max {:.1} ms to the next \
-             acknowledged write; no error, every count exact",
+             acknowledged write; no errors, no lost or duplicated writes",
             rounds.len(),
             ms(median(&waits)),
             ms(longest),

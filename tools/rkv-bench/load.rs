@@ -31,15 +31,15 @@ pub struct LoadArguments {
     #[arg(skip)]
     pub connect: Vec<String>,
 
-    /// Send everything to the node that leads when the run begins
+    /// Send all requests to the node that is leader when the run starts
     #[arg(long)]
     leader: bool,
 
-    /// What to send
+    /// The workload
     #[arg(short, long, value_enum, default_value_t = Kind::Set)]
     workload: Kind,
 
-    /// Connections
+    /// The number of connections
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     clients: u32,
 
@@ -53,15 +53,15 @@ pub struct LoadArguments {
     #[arg(value_parser = clap::value_parser!(u32).range(0..=8_388_608))]
     value_bytes: u32,
 
-    /// How many keys there are
+    /// The number of keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
 
-    /// Use some keys more often than others, by Zipf's law with this exponent (0.99 is customary)
+    /// Choose keys from a Zipf distribution with this exponent (0.99 is typical)
     #[arg(long, value_name = "EXPONENT", value_parser = parse_exponent)]
     zipf: Option<f64>,
 
-    /// Send everything in client sessions, through the Rust client: one thread for each connection
+    /// Use client sessions through the Rust client, with one thread per connection
     #[arg(long, conflicts_with_all = ["rate", "threads"])]
     sessions: bool,
 
@@ -78,11 +78,11 @@ pub struct LoadArguments {
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
 
-    /// Requests to measure, instead of a time
+    /// The number of requests to measure, instead of a duration
     #[arg(short = 'n', long, value_parser = clap::value_parser!(u64).range(1..))]
     requests: Option<u64>,
 
-    /// Seconds of the same load before measuring begins
+    /// Seconds of warm-up before measuring starts
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(0..=3600))]
     warm_up: u64,
 
@@ -90,12 +90,12 @@ pub struct LoadArguments {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     threads: u32,
 
-    /// Speak etcd's protocol (v3), not Redis's: only SET, GET and both mixed
+    /// Use the etcd v3 protocol; supports only the set, get and mixed workloads
     #[cfg(feature = "etcd")]
     #[arg(long, conflicts_with_all = ["leader", "sessions"])]
     etcd: bool,
 
-    /// Set every key before the run, so that GET finds something
+    /// Set every key before the run, so that GET never misses
     #[arg(long)]
     fill: bool,
 
@@ -137,7 +137,9 @@ pub fn run(arguments: &LoadArguments) -> io::Result<bool> {
     }
     let driver = driver_of(arguments)?;
     if arguments.sessions && arguments.clients > SESSION_CLIENTS {
-        let text = format!("--sessions: at most {SESSION_CLIENTS} --clients, each is a thread");
+        let text = format!(
+            "--sessions supports at most {SESSION_CLIENTS} --clients, because each uses a thread"
+        );
         return Err(io::Error::other(text));
     }
     let threads = if arguments.sessions { arguments.clients } else { arguments.threads } as usize;
@@ -213,7 +215,9 @@ fn driver_of(arguments: &LoadArguments) -> io::Result<Driver> {
     if arguments.etcd {
         return match arguments.workload {
             Kind::Set | Kind::Get | Kind::Mixed => Ok(etcd::run),
-            Kind::Incr | Kind::Cas => Err(io::Error::other("--etcd: only set, get and mixed")),
+            Kind::Incr | Kind::Cas => {
+                Err(io::Error::other("--etcd supports only the set, get and mixed workloads"))
+            }
         };
     }
     Ok(worker::run)
@@ -252,7 +256,8 @@ fn fill(arguments: &LoadArguments) -> io::Result<()> {
             number = end;
         }
         for result in client.pipeline(&commands) {
-            result.map_err(|error| io::Error::other(format!("filling the keys: {error}")))?;
+            result
+                .map_err(|error| io::Error::other(format!("cannot prefill the keys: {error}")))?;
         }
     }
     Ok(())
@@ -292,8 +297,8 @@ fn title(arguments: &LoadArguments, endpoints: &[String]) -> String {
         Kind::Mixed => format!("GET {} %, SET {} %", arguments.reads, 100 - arguments.reads),
         kind => format!("{kind:?}").to_uppercase(),
     };
-    let rate = arguments.rate.map(|rate| format!("open loop, {rate} a second"));
-    let zipf = arguments.zipf.map(|exponent| format!(" by Zipf's law, {exponent}"));
+    let rate = arguments.rate.map(|rate| format!("open loop, {rate} requests/s"));
+    let zipf = arguments.zipf.map(|exponent| format!(" (Zipf exponent {exponent})"));
     format!(
         "{kind}: {}, {} {} to {}, pipeline {}, values of {} bytes, {} keys{}",
         rate.as_deref().unwrap_or("closed loop"),

@@ -31,29 +31,31 @@ use clap::CommandFactory as _;
 use clap::{Parser, Subcommand};
 
 const LONG_ABOUT: &str = "\
-Measures a server that speaks Redis's protocol. Without --rate, by a closed loop: each connection
-sends a batch of commands (-P of them), waits for all replies, and sends the next. Latency is from
-the sending of the batch to the reply. While a closed loop waits, it sends nothing, so that a stall
-of the server counts once for each connection and not for all requests that it would have delayed.
-With --rate, by an open loop: batches are due at that rate whether or not the server keeps up, and
-latency is from when a batch was due, so that a stall counts for all that it delays.";
+Benchmarks a Redis-protocol server.
+
+By default the load is a closed loop: each connection sends a batch of -P commands, waits for all
+replies, then sends the next batch. Latency is measured from sending the batch to the reply. A
+waiting connection sends nothing, so a server stall is counted only once per connection.
+
+With --rate the load is an open loop: batches are scheduled at that rate whether or not the server
+keeps up. Latency is measured from the scheduled time, so a stall counts for every delayed batch.";
 
 const AFTER_HELP: &str = "\
 Examples:
-  rkv-bench                                   50 connections write for 10 seconds
+  rkv-bench                                   write from 50 connections for 10 seconds
   rkv-bench --workload get --fill -P 16       pipelined reads of existing keys
   rkv-bench --workload mixed --reads 90 -c 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
-  rkv-bench --rate 20000 --zipf 0.99          20,000 a second, some keys more often than others
-  rkv-bench --leader --json > a.json          only through the leader
-  rkv-bench --compare a.json b.json           two such results, and their ratio
+  rkv-bench --rate 20000 --zipf 0.99          20,000 requests/s, skewed key distribution
+  rkv-bench --leader --json > a.json          send only to the leader
+  rkv-bench --compare a.json b.json           compare two saved results
   rkv-bench --sessions -w incr -c A,B,C       session writes, retried when a node fails
-  rkv-bench failover --rounds 20              kills leaders of a cluster that it starts itself
+  rkv-bench failover --rounds 20              start a cluster and kill its leader 20 times
 
-Exit code: 0 if there was no error, 1 if there was one, 2 for bad usage.";
+Exit code: 0 on success, 1 if any error occurred, 2 for bad usage.";
 
 /// The command line.
 #[derive(Parser)]
-#[command(name = "rkv-bench", version, about = "Measures a Redis-protocol server")]
+#[command(name = "rkv-bench", version, about = "Benchmark a Redis-protocol server")]
 #[command(long_about = LONG_ABOUT, after_help = AFTER_HELP, args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]
@@ -62,7 +64,7 @@ struct Arguments {
     #[command(flatten)]
     load: load::LoadArguments,
 
-    /// Compare two results that --json printed, and run nothing
+    /// Compare two results saved with --json, without running a benchmark
     #[arg(long, num_args = 2, value_names = ["A.json", "B.json"], exclusive = true)]
     compare: Option<Vec<PathBuf>>,
 

@@ -69,7 +69,7 @@ fn bar(measure: Measure) -> ProgressBar {
         Measure::For(duration) => (duration.as_secs(), "s"),
         Measure::Requests(requests) => (requests, "requests"),
     };
-    let template = format!("{{wide_bar}} {{pos}}/{{len}} {unit}, {{eta}} to go");
+    let template = format!("{{wide_bar}} {{pos}}/{{len}} {unit}, {{eta}} left");
     let style = ProgressStyle::with_template(&template)
         .expect("the template is made of constants and well-formed");
     ProgressBar::new(length).with_style(style)

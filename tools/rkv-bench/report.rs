@@ -107,7 +107,7 @@ impl Report {
     /// For people. `title` says what was run.
     pub fn table(&self, title: &str) -> String {
         let mut out = format!(
-            "{title}\n  requests    {} in {:.2} s, {:.0} a second\n",
+            "{title}\n  requests    {} in {:.2} s, {:.0} requests/s\n",
             self.requests(),
             self.elapsed.as_secs_f64(),
             self.per_second()
@@ -121,7 +121,7 @@ impl Report {
             out.push('\n');
         }
         if self.retries > 0 {
-            out.push_str(&format!("  sent again  {}\n", self.retries));
+            out.push_str(&format!("  retries     {}\n", self.retries));
         }
         let errors: Vec<_> =
             self.errors.iter().map(|(word, count)| format!("{word} {count}")).collect();
@@ -161,7 +161,7 @@ impl Report {
     pub fn line(&self, second: u64) -> String {
         let errors: u64 = self.errors.values().sum();
         format!(
-            "{second:>5} s {:>9} a second   p50 {:>8.3}   p99 {:>8.3}   max {:>8.3} ms{}",
+            "{second:>5} s {:>9} requests/s   p50 {:>8.3}   p99 {:>8.3}   max {:>8.3} ms{}",
             self.requests(),
             self.quantile_ms(0.5),
             self.quantile_ms(0.99),
@@ -231,10 +231,10 @@ mod tests {
         let chart = first.distribution();
         assert!(chart.lines().count() > 8, "{chart}");
         assert!(chart.ends_with(" 100.0000 %\n"), "{chart}");
-        assert!(first.line(3).starts_with("    3 s       101 a second"), "{}", first.line(3));
+        assert!(first.line(3).starts_with("    3 s       101 requests/s"), "{}", first.line(3));
         assert!(first.line(3).ends_with("   2 errors"));
         let table = first.table("SET");
-        assert!(table.contains("101 in 2.00 s, 50 a second"), "{table}");
-        assert!(table.ends_with("sent again  3\n  errors      CLUSTERDOWN 2\n"), "{table}");
+        assert!(table.contains("101 in 2.00 s, 50 requests/s"), "{table}");
+        assert!(table.ends_with("retries     3\n  errors      CLUSTERDOWN 2\n"), "{table}");
     }
 }

@@ -17,7 +17,7 @@ pub enum Kind {
     Set,
     /// GET of a random key
     Get,
-    /// INCR of a random key (of its own key space)
+    /// INCR of a random key (in a separate key space)
     Incr,
     /// CAS that increments one key per connection (raftkv only)
     Cas,

@@ -131,7 +131,7 @@ fn read_page(page: Value) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
 
 fn progress(total: u64) -> Option<ProgressBar> {
     io::stderr().is_terminal().then(|| {
-        let template = "[{bar:30}] {pos} of {len} keys, {eta} to go";
+        let template = "[{bar:30}] {pos} of {len} keys, {eta} left";
         let style = ProgressStyle::with_template(template);
         let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
         bar.with_style(style.expect("the template is a constant, and a good one"))

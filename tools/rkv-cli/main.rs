@@ -65,13 +65,13 @@ Examples:
                                          saves the node's local state
   rkv-cli import redis://HOST:6379       copy all keys from Redis; export copies them back
   rkv-cli --watch user:                  stream changes under a prefix, once and in order
-  rkv-cli --latency GET greeting         how long a read takes
+  rkv-cli --latency GET greeting         measure read latency
   rkv-cli --pipe < commands.txt          bulk load: RESP, or one command per line
   printf 'SET a 1\\nGET a\\n' | rkv-cli    one command per line, each reply shown
   rkv-cli                                a prompt with history, completion and hints
 
-Replies are shown with their types at a terminal and bare elsewhere; colour is for terminals alone,
-and NO_COLOR turns it off.
+Replies are shown with their types on a terminal and raw otherwise. Colour is used only on a
+terminal, and NO_COLOR turns it off.
 
 Exit code: 0 on success, 1 if a reply was an error, a write is in doubt or no node could be
 reached, 2 for bad usage.";
@@ -81,7 +81,7 @@ reached, 2 for bad usage.";
 #[command(name = "rkv-cli", version, about = "A client for raftkv", long_about = LONG_ABOUT)]
 #[command(after_help = AFTER_HELP)]
 struct Arguments {
-    /// Watch the keys with this prefix: each change with its revision, through fail-overs
+    /// Stream changes to keys with this prefix, with their revisions, across failovers
     #[arg(long, value_name = "PREFIX", group = "mode")]
     #[arg(help_heading = "Instead of a command")]
     watch: Option<OsString>,
@@ -91,17 +91,17 @@ struct Arguments {
     #[arg(help_heading = "Instead of a command")]
     from: Option<u64>,
 
-    /// Show a line about the node each second: keys, memory, clients, commands, Raft
+    /// Print node statistics every second: keys, memory, clients, commands, Raft
     #[arg(long, group = "mode")]
     #[arg(help_heading = "Instead of a command")]
     stat: bool,
 
-    /// Measure how long a command takes, PING unless one is given
+    /// Measure the latency of a command (PING by default)
     #[arg(long, group = "mode")]
     #[arg(help_heading = "Instead of a command")]
     latency: bool,
 
-    /// Look through all keys for the largest values
+    /// Scan all keys for the largest values
     #[arg(long, group = "mode")]
     #[arg(help_heading = "Instead of a command")]
     bigkeys: bool,
@@ -132,7 +132,7 @@ struct Arguments {
     #[arg(help_heading = "Output")]
     csv: bool,
 
-    /// Show replies bare, as when the output is not a terminal
+    /// Show raw replies, as when the output is not a terminal
     #[arg(long, conflicts_with = "no_raw")]
     #[arg(help_heading = "Output")]
     raw: bool,
@@ -151,7 +151,7 @@ struct Arguments {
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
 
-    /// Speak plain RESP instead of frames (works with any Redis server)
+    /// Use plain RESP instead of frames (works with any Redis server)
     #[arg(long)]
     text: bool,
 

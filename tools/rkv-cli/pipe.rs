@@ -285,7 +285,7 @@ impl Load<'_> {
 fn problem(error: ProtocolError) -> String {
     let text = match error.reply() {
         Some(Reply::Error(text)) => text,
-        _ => "ERR it is neither RESP nor text".into(),
+        _ => "ERR expected RESP or one command per line".into(),
     };
     format!("the input is not a list of commands: {text}")
 }
@@ -306,7 +306,7 @@ fn progress() -> Option<ProgressBar> {
     let length = fstat(io::stdin()).ok().and_then(|stat| u64::try_from(stat.st_size).ok());
     let length = length.filter(|length| *length > 0);
     let template = match length {
-        Some(_) => "[{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} to go",
+        Some(_) => "[{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left",
         None => "{spinner} {bytes}, {bytes_per_sec}",
     };
     let style = ProgressStyle::with_template(template);

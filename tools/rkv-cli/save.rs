@@ -169,7 +169,7 @@ fn check(decoder: &mut SnapshotDecoder, mut piece: &[u8], id: SnapshotId) -> Res
         if let SnapshotItem::Header(header) = item
             && header.id != id
         {
-            return Err(format!("it is the snapshot of entry {}", header.id.index));
+            return Err(format!("it is an unexpected snapshot, at entry {}", header.id.index));
         }
     }
     Ok(())
@@ -241,8 +241,9 @@ impl Node {
             last = state;
             if since.elapsed() > PATIENCE {
                 let seconds = PATIENCE.as_secs();
-                let text = "it has taken no snapshot; is its disk full? Check its log";
-                return Err(format!("{}: for {seconds} seconds {text}", self.endpoint));
+                let text =
+                    "the node has not completed a snapshot; check its log and free disk space";
+                return Err(format!("{}: after {seconds} seconds, {text}", self.endpoint));
             }
             std::thread::sleep(INTERVAL);
         }
@@ -308,13 +309,14 @@ impl Target {
         };
         let file = options.open(&temporary).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => format!(
-                "{} exists: another backup is being made, or one was killed; --force overwrites it",
+                "{} exists: another backup is in progress, or one was killed; --force overwrites \
+                 it",
                 temporary.display()
             ),
             _ => named(&temporary, &error),
         })?;
         if !is_ours(&file, &temporary).map_err(|error| named(&temporary, &error))? {
-            return Err(format!("{}: another backup is being made", temporary.display()));
+            return Err(format!("{}: another backup is in progress", temporary.display()));
         }
         file.set_len(0).map_err(|error| named(&temporary, &error))?;
         Ok(Target { path, temporary, file, force: wanted.force, is_done: false })
@@ -384,7 +386,7 @@ struct Progress {
 impl Progress {
     fn new(total: u64) -> Progress {
         let bar = io::stderr().is_terminal().then(|| {
-            let template = "[{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} to go";
+            let template = "[{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
             let style = ProgressStyle::with_template(template);
             let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
             bar.with_style(style.expect("the template is a constant, and a good one"))

@@ -152,7 +152,10 @@ impl Watching {
                 Ok(Value::Error(text)) => return Ok(End::Lost(text)),
                 Ok(value) => change(value),
                 Err(LinkError::TimedOut) => {
-                    return Ok(End::Lost(format!("silent for {} seconds", PATIENCE.as_secs())));
+                    return Ok(End::Lost(format!(
+                        "no response for {} seconds",
+                        PATIENCE.as_secs()
+                    )));
                 }
                 Err(error) => return Ok(End::Lost(error.to_string())),
             };

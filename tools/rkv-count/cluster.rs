@@ -66,7 +66,7 @@ impl Cluster {
             }
         }
         let statuses: Vec<_> = cluster.servers.iter().map(|one| one.node.status()).collect();
-        panic!("nobody leads after {STEPS_MAX} steps: {statuses:#?}");
+        panic!("no leader after {STEPS_MAX} steps: {statuses:#?}");
     }
 
     /// A client connects to the leader.
@@ -99,7 +99,7 @@ impl Cluster {
             }
             return Ok(());
         }
-        panic!("not at rest after {STEPS_MAX} steps");
+        panic!("the cluster is not idle after {STEPS_MAX} steps");
     }
 
     /// Every server that has something to do takes a turn; what it says arrives in the next step.

@@ -18,16 +18,16 @@ use matrix::Row;
 
 /// The command line.
 #[derive(Parser)]
-#[command(name = "rkv-count", version, about = "A fixed amount of work, for a profiler to count")]
+#[command(name = "rkv-count", version, about = "Run fixed workloads for a profiler to measure")]
 struct Arguments {
-    /// Only these rows
+    /// Run only these benchmarks
     only: Vec<String>,
 
-    /// Rows that take minutes too
+    /// Include benchmarks that take minutes
     #[arg(long)]
     deep: bool,
 
-    /// Print the rows' names, and run nothing
+    /// List the benchmark names without running them
     #[arg(long)]
     list: bool,
 }

@@ -98,8 +98,8 @@ fn report(script: &Script, failure: &Failure) {
 
 fn print_outcome(seed: u64, outcome: &Outcome) {
     println!(
-        "seed {seed}: good, {:.1} s simulated, {} entries, {} answered, {} refused, {} in doubt, \
-         trace {:016x}",
+        "seed {seed}: passed, {:.1} s simulated, {} entries, {} answered, {} refused, {} in \
+         doubt, trace {:016x}",
         outcome.simulated.as_secs_f64(),
         outcome.committed,
         outcome.answered,

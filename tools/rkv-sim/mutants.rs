@@ -40,7 +40,7 @@ mod with_mutations {
     /// Runs something with that rule broken.
     pub fn with(name: &str, run: impl FnOnce() -> ExitCode) -> ExitCode {
         let Some(mutation) = Mutation::ALL.iter().find(|mutation| mutation.name() == name) else {
-            eprintln!("rkv-sim: no mutation is called '{name}'; available:");
+            eprintln!("rkv-sim: unknown mutation '{name}'; available:");
             Mutation::ALL.iter().for_each(|m| eprintln!("  {:28} {}", m.name(), m.what()));
             return ExitCode::from(2);
         };

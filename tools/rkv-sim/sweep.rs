@@ -145,7 +145,7 @@ fn print_sum(sum: &Sum, took: Duration) {
         speed / 60.0
     );
     println!(
-        "a night of {NIGHT_HOURS} hours: {:.1} million seeds, {:.2} simulated years",
+        "projected for {NIGHT_HOURS} hours: {:.1} million seeds, {:.2} simulated years",
         rate * NIGHT_HOURS * 3600.0 / 1e6,
         speed * NIGHT_HOURS / (24.0 * 365.25)
     );
@@ -153,9 +153,9 @@ fn print_sum(sum: &Sum, took: Duration) {
         "{} entries committed; {} commands answered, {} refused, {} in doubt",
         sum.committed, sum.answered, sum.refused, sum.in_doubt
     );
-    println!("the sum of all traces: {:016x}", sum.traces);
+    println!("combined trace hash: {:016x}", sum.traces);
     let (share, seed) = sum.convergence;
     let (slowest, of) = sum.slowest;
     println!("the slowest run took {:.1} s: seed {of}", slowest.as_secs_f64());
-    println!("the longest convergence took {:.0} % of its time: seed {seed}", 100.0 * share);
+    println!("the longest convergence took {:.0} % of its time limit: seed {seed}", 100.0 * share);
 }
