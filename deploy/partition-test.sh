@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Disconnects, kills and pauses the nodes of a Compose cluster under load; see docs/DEPLOYMENT.md.
+# Disconnects, kills and pauses the nodes of a Compose cluster under load; see docs/TESTING.md.
 #
 # Usage: [RAFTKV_BIN=DIR] deploy/partition-test.sh [--rounds N]
 set -euo pipefail
