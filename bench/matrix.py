@@ -52,7 +52,7 @@ TARGETS = [
 
 # How a figure is called in the table of targets.
 FIGURES = {
-    "per_second": "commands a second",
+    "per_second": "commands/s",
     "p50": "p50",
     "p99": "p99",
     "mib": "resident memory",

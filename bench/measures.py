@@ -35,7 +35,7 @@ def attempt(server, what, measure):
         server.check_alive()
         return measure()
     except (Failed, OSError, ValueError, KeyError, subprocess.SubprocessError) as error:
-        why = "no end in time" if isinstance(error, subprocess.TimeoutExpired) else error
+        why = "timed out" if isinstance(error, subprocess.TimeoutExpired) else error
         server.failures.append(f"{what}: {why}")
         server.is_given_up = len(server.failures) >= FAILURES or not server.is_alive()
         print(f"FAILED {server.name}: {server.failures[-1]}", file=sys.stderr)
@@ -179,7 +179,7 @@ def next_write_ms(server, survivors, kill):
     for thread in probes:
         thread.join()
     if not acknowledged:
-        raise Failed(f"no write is acknowledged {FAILOVER_SECONDS} s after the leader's death")
+        raise Failed(f"no write was acknowledged within {FAILOVER_SECONDS} s of killing the leader")
     return 1000 * (min(acknowledged) - killed[0])
 
 
@@ -205,7 +205,7 @@ def restart(server, keys):
     waiting = list(server.endpoints)
     while waiting:
         if time.monotonic() - began > 120:
-            raise Failed("no read is answered two minutes after a restart")
+            raise Failed("no read was answered within two minutes of a restart")
         waiting = [endpoint for endpoint in waiting if len(server.read(endpoint, last) or "") != 100]
         time.sleep(0.005)
     return time.monotonic() - began

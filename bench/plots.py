@@ -10,7 +10,7 @@ def write_all(result, out):
     """throughput.svg, latency.svg and kill.svg, each where there is something to draw."""
     series = result["clients"]
     if series:
-        text = lines(series, "SET: thousands a second against clients", "clients", 1e-3)
+        text = lines(series, "SET: thousands of commands per second, by client count", "clients", 1e-3)
         (out / "throughput.svg").write_text(text)
     row = result["rows"].get("SET, 256 clients") or next(iter(result["rows"].values()), None)
     if row:
@@ -26,7 +26,7 @@ def write_all(result, out):
             server: [[(one["second"] + 1) * kill["interval_ms"] / 1000, one["max_ms"]] for one in kill["intervals"]]
             for server, kill in result["kill"].items()
         }
-        title = "The longest write of each tenth of a second, in milliseconds; the leader is killed after four"
+        title = "Maximum write latency per 100 ms interval, in ms; the leader is killed at 4 s"
         (out / "kill.svg").write_text(lines(series, title, "seconds", 1, log=True, even=False))
 
 

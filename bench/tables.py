@@ -17,12 +17,12 @@ def markdown(result):
     out += [f"- `{program}`: {version}" for program, version in result["versions"].items()]
     out += [ratios.table(name, rows).rstrip() for name, rows in result["groups"].items() if rows]
     if result["rows"]:
-        out += ["", "## matrix", "", "Thousands of commands a second, and p50/p99 in milliseconds.", ""]
+        out += ["", "## matrix", "", "Thousands of commands per second, and p50/p99 in milliseconds.", ""]
         out += throughput(result)
     if result["loaded"] or result["failover"]:
         out += ["", "## restart and failover", ""] + apart(result)
     if result["rows"] or result["loaded"] or result["failover"]:
-        out += ["", "Ours against each peer, and what is aimed at:", ""] + targets(result)
+        out += ["", "Ratio of raftkv to each other server, with targets:", ""] + targets(result)
     for name, failures in result["failed"].items():
         out += [line for why in failures for line in ("", f"FAILED: {name}: {why}")]
     for name, why in result["skipped"].items():
@@ -54,10 +54,10 @@ def apart(result):
     keys = next((f"{one['keys']:,}" for one in result["loaded"].values()), "")
     lines = [
         (f"resident MiB with {keys} keys of 100 bytes, of the largest process", "loaded", "mib", "{:.0f}"),
-        ("restart with them: seconds until a read through each node is answered", "loaded", "seconds", "{:.2f}"),
+        ("restart with these keys: seconds until every node serves a read", "loaded", "seconds", "{:.2f}"),
         ("`kill -9` of the leader to the next write, ms", "failover", "median_ms", "{:.1f}"),
-        ("longest write when the leader is killed under 1,000 a second, ms", "kill", "longest_ms", "{:.0f}"),
-        ("errors that these writes met", "kill", "errors", "{}"),
+        ("longest write when the leader is killed at 1,000 writes/s, ms", "kill", "longest_ms", "{:.0f}"),
+        ("errors during these writes", "kill", "errors", "{}"),
     ]
     out = ["| | " + " | ".join(names) + " |", "|---" * (len(names) + 1) + "|"]
     for what, kind, figure, form in lines:
@@ -82,7 +82,7 @@ def targets(result):
             if peer not in aims:
                 cells.append("")
             elif mine is None or not theirs:
-                cells.append(f"not measured (aim: {aim(figure, aims[peer])})")
+                cells.append(f"not measured (target: {aim(figure, aims[peer])})")
             else:
                 cells.append(verdict(figure, mine / theirs, aims[peer]))
         if any(cells):
@@ -104,4 +104,4 @@ def aim(figure, target):
 
 def verdict(figure, ratio, target):
     is_met = ratio >= target if figure == "per_second" else ratio <= target
-    return f"{'**' if is_met else ''}{ratio:.2g}{'**' if is_met else ''} (aim: {aim(figure, target)})"
+    return f"{'**' if is_met else ''}{ratio:.2g}{'**' if is_met else ''} (target: {aim(figure, target)})"
