@@ -23,6 +23,8 @@ impl NotifyFlags {
     pub const STRING: NotifyFlags = NotifyFlags(1 << 1);
     /// Keys that expire.
     pub const EXPIRED: NotifyFlags = NotifyFlags(1 << 6);
+    /// Keys that are created.
+    pub(crate) const NEW: NotifyFlags = NotifyFlags(1 << 10);
     /// Told to who listens to the key.
     pub const KEYSPACE: NotifyFlags = NotifyFlags(1 << 11);
     /// Told to who listens to the event.

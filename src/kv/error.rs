@@ -207,7 +207,7 @@ pub enum CommandError {
     TimeoutNegative,
     /// AUTH with a password, where there is none.
     NoPassword,
-    /// SWAPDB with an invalid `first` or `second` index. Empty for a valid swap, which is refused.
+    /// SWAPDB with an invalid `first` or `second` index.
     SwapIndex(&'static str),
     /// SHUTDOWN ABORT: nothing is to be aborted.
     NoShutdown,
@@ -502,7 +502,6 @@ impl CommandError {
                  Are you sure your configuration is correct?"
                     .into()
             }
-            CommandError::SwapIndex("") => "ERR SWAPDB is not supported".into(),
             CommandError::SwapIndex(which) => format!("ERR invalid {which} DB index").into(),
             CommandError::NoShutdown => "ERR No shutdown in progress.".into(),
             CommandError::FlushMode("FUNCTION") => {

@@ -58,6 +58,65 @@ def test_move_and_copy_keep_value_and_ttl(trio, kind):
     assert info["db2"].startswith("keys=1,expires=1")
 
 
+@pytest.mark.parametrize(("first", "second"), [(0, 1), (15, 2)])
+def test_swapdb_exchanges_values_ttls_and_leases(trio, first, second):
+    left, right = select(trio[1], first), select(trio[1], second)
+    lease = left.call("LEASE", "GRANT", HOUR_MS)
+    for kind, other in zip(TYPES, [*TYPES][1:] + [*TYPES][:1]):
+        fill(left, kind, f"both:{kind}")
+        fill(right, other, f"both:{kind}")
+        fill(left, kind, f"left:{kind}")
+        left.call("PEXPIRE", f"left:{kind}", HOUR_MS)
+        right.call("LEASE", "ATTACH", lease, f"both:{kind}")
+    run(left, ["SET", "", "empty"], ["SET", b"\xff" * 9, "marked"])
+    select(trio[1], 7).call("SET", "bystander", 1)
+    moved = {first: second, second: first}
+    swapped = {(moved.get(db, db), key): value for (db, key), value in dump(trio[1]).items()}
+    assert left.call("SWAPDB", first, second) == "OK"
+    assert dump(trio[2]) == swapped
+    assert left.call("LEASE", "REVOKE", lease) == len(TYPES)
+    assert dump(trio[0]) == {key: value for key, value in swapped.items() if key[0] != first}
+
+
+def test_swapdb_of_many_keys_is_atomic(trio):
+    trio[1].fill(20_000, b"v")
+    reader = select(trio[2], 1)
+    with trio[1].connect() as swapper:
+        swapper.sendall(b"SWAPDB 0 1\r\n")
+        assert wait_for("the swap", lambda: reader.call("DBSIZE")) == 20_000
+        assert swapper.read() == "OK"
+    assert trio[0].call("DBSIZE") == 0
+
+
+def test_observers_see_swapdb(trio):
+    node = trio[1]
+    node.call("CONFIG", "SET", "notify-keyspace-events", "KAn")
+    node.call("RPUSH", "list", "swapped")
+    select(node, 1).call("SET", "gone", 1)
+    transaction, watcher = select(node, 1), select(node, 1)
+    transaction.call("WATCH", "gone")
+    watcher.call("KWATCH", "")
+    blocked = block(node, "BLPOP list 0", database=1)
+    with node.connect() as subscriber:
+        subscriber.call("PSUBSCRIBE", "__keyspace@*")
+        node.call("SWAPDB", 0, 1)
+        assert subscriber.read()[2:] == [b"__keyspace@1__:list", b"lpop"]
+    assert blocked.read() == [b"list", b"swapped"]
+    assert run(transaction, ["MULTI"], ["PING"], ["EXEC"])[-1] is None
+    assert [watcher.read()[2::2] for _ in range(2)] == [[b"del", b"gone"], [b"update", b"list"]]
+
+
+@pytest.mark.parametrize("kind", TYPES)
+def test_new_event_is_emitted_once_per_created_key(trio, kind):
+    node = trio[1]
+    node.call("CONFIG", "SET", "notify-keyspace-events", "En")
+    with node.connect() as subscriber:
+        subscriber.call("SUBSCRIBE", "__keyevent@0__:new")
+        fill(node, kind, "first", 3)
+        run(node, ["RENAME", "first", "second"], ["SET", "second", 1], ["INCR", "third"])
+        assert [subscriber.read()[2] for _ in range(3)] == [b"first", b"second", b"third"]
+
+
 def test_scope_of_select(trio):
     connection = select(trio[1], 1)
     with pytest.raises(ReplyError, match="out of range"):

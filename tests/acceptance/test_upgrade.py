@@ -206,6 +206,7 @@ def test_new_commands_are_refused_until_all_nodes_are_upgraded(string_only_clust
         ["MOVE", "old", 1],
         ["DELEX", "old"],
         ["SPUBLISH", "channel", "message"],
+        ["SWAPDB", 0, 1],
     ]
     first.call("SET", "old", 1)
     for upgraded in (first, second):
@@ -216,6 +217,8 @@ def test_new_commands_are_refused_until_all_nodes_are_upgraded(string_only_clust
                 assert isinstance(upgraded.pipeline(command)[0], ReplyError), command
                 reply = upgraded.pipeline(["MULTI"], command, ["EXEC"])[-1]
                 assert isinstance(reply[0] if isinstance(reply, list) else reply, ReplyError)
+            swap = ["SWAPDB", 0, 0]
+            assert run(upgraded, swap, ["MULTI"], swap, ["EXEC"]) == ["OK", "OK", "QUEUED", ["OK"]]
             with pytest.raises(ReplyError, match="command set"):
                 select(upgraded, 1).call("SET", "selected", 1)
             assert [node.call("KEYS", "*") for node in cluster.nodes] == [[b"old"]] * 3

@@ -448,7 +448,7 @@ fn what_harnesses_say_is_answered() {
         ("SCRIPT FLUSH ASYNC", ok()),
         ("SCRIPT EXISTS a b", Value::Array(vec![Value::Integer(0), Value::Integer(0)])),
         ("SWAPDB 0 0", ok()),
-        ("SWAPDB 0 1", error("ERR SWAPDB is not supported")),
+        ("SWAPDB 0 1", ok()),
         ("SWAPDB x 1", error("ERR invalid first DB index")),
         ("MOVE a 16", error("ERR DB index is out of range")),
         ("MOVE a 0", error("ERR source and destination objects are the same")),

@@ -196,6 +196,7 @@ fn visit_targets(
     let everything = Target::Prefix(b"");
     match command.name {
         "flushall" | "flushdb" => visit(everything, Access::Write),
+        "swapdb" => visit(everything, Access::ReadWrite),
         "randomkey" | "monitor" | "raft|export" | "slowlog|get" => visit(everything, Access::Read),
         "keys" | "scan" => {
             let options = args.iter().zip(args.iter().skip(1)).step_by(2);

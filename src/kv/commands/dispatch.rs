@@ -39,6 +39,8 @@ pub struct Progress {
     pub total: usize,
     /// The progress of the nested command that was interrupted.
     pub inner: Resume,
+    /// Where a walk over the keys continues.
+    pub next_key: Vec<u8>,
     pub job: Option<Box<super::call::Job>>,
 }
 

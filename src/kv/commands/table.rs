@@ -27,6 +27,7 @@ static NAMED: &[&[Spec]] = &[
     compare::COMMANDS,
     keys::COMMANDS,
     rename::COMMANDS,
+    super::data::swap::COMMANDS,
     scan::COMMANDS,
     range::COMMANDS,
     script::commands::COMMANDS,

@@ -31,7 +31,10 @@ pub enum ChangeKind {
     Message,
 }
 
-const KINDS: [ChangeKind; 7] = [
+/// The stored kind of a `Set` that created its key.
+const CREATED: u8 = 7;
+
+const KINDS: [ChangeKind; 8] = [
     ChangeKind::Set,
     ChangeKind::Appended,
     ChangeKind::Deadline,
@@ -39,6 +42,7 @@ const KINDS: [ChangeKind; 7] = [
     ChangeKind::Expired,
     ChangeKind::Cleared,
     ChangeKind::Message,
+    ChangeKind::Set,
 ];
 
 /// One change.
@@ -65,6 +69,8 @@ pub(crate) struct Detail {
     /// A `Set` is an event of a collection, named by its value; a `Cleared` affects only this
     /// database; a `Message` is for a shard channel.
     pub is_special: bool,
+    /// A `Set` created its key.
+    pub is_new: bool,
 }
 
 /// A place between two changes.
@@ -179,7 +185,8 @@ impl History {
         }
         let command = if kind == ChangeKind::Expired { NEVER_LOGGED } else { self.command };
         let mut head = [0; HEAD_BYTES];
-        head[0] = kind as u8 | u8::from(detail.is_special) << 3 | detail.database << 4;
+        let stored_kind = if detail.is_new { CREATED } else { kind as u8 };
+        head[0] = stored_kind | u8::from(detail.is_special) << 3 | detail.database << 4;
         LittleEndian::write_u16(&mut head[1..3], command);
         LittleEndian::write_u64(&mut head[3..11], revision.0);
         LittleEndian::write_u64(&mut head[11..19], deadline.map_or(NO_DEADLINE, |time| time.0));
@@ -268,7 +275,8 @@ impl History {
             if let Some((change, length)) = read(&chunk.bytes[position.offset..]) {
                 let tag = chunk.bytes[position.offset];
                 position.offset += length;
-                return Some((change, Detail { database: tag >> 4, is_special: tag & 8 != 0 }));
+                let (is_special, is_new) = (tag & 8 != 0, tag & 7 == CREATED);
+                return Some((change, Detail { database: tag >> 4, is_special, is_new }));
             }
             if place + 1 == self.chunks.len() {
                 return None;

@@ -95,6 +95,8 @@ pub struct Store {
     /// The scope of the running command. Keys are looked up in its database.
     scope: Cell<Scope>,
     counts: spaces::Counts,
+    /// Whether the root that was written last created its key, until its event is logged.
+    is_root_new: bool,
     /// Parsed from the records of the `USERS` space.
     users: Arc<Users>,
     undo: Option<Box<savepoint::UndoLog>>,
@@ -434,15 +436,16 @@ impl Store {
             }
             return self.revision;
         }
-        let key = &*self.locate(key);
-        self.put(key, value, deadline, 0);
-        self.log_change(ChangeKind::Set, key, value, given);
+        let is_new = self.put(&self.locate(key), value, deadline, 0);
+        let detail = Detail { database: self.scope().database, is_special: false, is_new };
+        self.log_detailed(ChangeKind::Set, detail, key, value, given);
         self.revision
     }
 
-    /// Writes a record under its stored key, at a new revision that is tagged with `flag`.
+    /// Writes a record under its stored key, at a new revision that is tagged with `flag`. Returns
+    /// whether the key was missing or expired.
     #[inline(always)]
-    fn put(&mut self, key: &[u8], value: &[u8], deadline: ClusterTime, flag: u64) {
+    fn put(&mut self, key: &[u8], value: &[u8], deadline: ClusterTime, flag: u64) -> bool {
         self.remember(key);
         let next = self.revision.next();
         let record = RecordRef { key, value, revision: Revision(next.0 | flag), deadline };
@@ -450,15 +453,16 @@ impl Store {
             Ok(()) => {
                 self.revision = next;
                 self.count_new(record);
+                true
             }
             Err(place) => self.replace(place, record),
         }
     }
 
     /// Gives the record at this place another value and deadline; its revision is the next one, or
-    /// that behind it where the record was dead.
+    /// the one after if the record had expired. Returns whether it had.
     #[inline]
-    fn replace(&mut self, place: Handle, record: RecordRef<'_>) {
+    fn replace(&mut self, place: Handle, record: RecordRef<'_>) -> bool {
         let RecordRef { key, value, deadline, .. } = record;
         if self.counts.collections > 0 || record.is_collection() {
             self.replace_root(place, Some(record));
@@ -466,7 +470,8 @@ impl Store {
         let before = self.records.at(place);
         let (value_before, deadline_before) = (before.value.len(), before.deadline);
         let is_captured = self.is_captured(before);
-        if !self.is_alive(before) {
+        let has_expired = !self.is_alive(before);
+        if has_expired {
             self.revision = self.revision.next();
             self.log_change(ChangeKind::Expired, key, b"", None);
         }
@@ -490,6 +495,7 @@ impl Store {
             self.leases.detach(key);
         }
         self.move_deadline(key, deadline_before, deadline);
+        has_expired
     }
 
     /// Appends to the living key's value and keeps its deadline, or makes the key. Returns the
@@ -533,7 +539,7 @@ impl Store {
             self.leases.detach(key);
             self.content_bytes += length - length_before;
             let RecordRef { value, deadline, .. } = self.records.at(place);
-            let detail = Detail { database: self.scope().database, is_special: false };
+            let detail = Detail { database: self.scope().database, ..Detail::default() };
             if self.undo.is_none() {
                 self.history.push_detailed(
                     (ChangeKind::Set, detail),
@@ -614,7 +620,7 @@ impl Store {
     pub(in crate::kv) fn publish(&mut self, channel: &[u8], message: &[u8], is_sharded: bool) {
         self.log_detailed(
             ChangeKind::Message,
-            Detail { database: 0, is_special: is_sharded },
+            Detail { is_special: is_sharded, ..Detail::default() },
             channel,
             message,
             None,

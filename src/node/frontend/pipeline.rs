@@ -15,7 +15,7 @@ use super::multi::{has_write, queue_command, queue_wrong};
 use super::pending_reads::Responder;
 use crate::kv::commands;
 use crate::kv::commands::data::session::InSession;
-use crate::kv::commands::data::{scan, session};
+use crate::kv::commands::data::{scan, session, swap};
 use crate::kv::commands::server::clients::ClientCommand;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::commands::server::general::ServerCommand;
@@ -349,7 +349,10 @@ impl Frontend {
         if let Some(early) = backend.replica.not_yet(command, args)
             && (!is_http || command.is_write())
         {
-            let reply = queue_wrong(backend, id, early, args);
+            let reply = match swap::local_equivalent(command, args) {
+                Some(local) => queue_command(backend, id, local, args).unwrap_or(Reply::OK),
+                None => queue_wrong(backend, id, early, args),
+            };
             return backend.clients.answer(origin, reply, effects);
         }
         if origin.scope.database > 0

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::Subscriptions;
 use crate::config::NotifyFlags;
 use crate::kv::commands::ConnectionCommand;
+use crate::kv::commands::data::swap;
 use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::server::pubsub;
 use crate::kv::glob;
@@ -391,6 +392,10 @@ impl Subscribers {
         if change.kind == ChangeKind::Message && detail.is_special == self.is_sharded {
             return self.tell(behind, change.key, &[change.value], clients, effects);
         }
+        // As in Redis, swapping databases emits no events.
+        if change.command == swap::CODE {
+            return 0;
+        }
         let mut cost = 0;
         let named = (detail.is_special && change.kind == ChangeKind::Set).then(|| {
             let (class, event) = change.value.split_at(1);
@@ -402,7 +407,8 @@ impl Subscribers {
         let events = pubsub::events(change)
             .filter(|_| named.is_none())
             .map(|(event, class)| (event as &str, class));
-        for (event, _) in events
+        for (event, _) in (detail.is_new.then_some(("new", NotifyFlags::NEW)).into_iter())
+            .chain(events)
             .chain(named.filter(|(event, _)| !event.is_empty()))
             .filter(|(_, class)| flags.contains(*class))
         {

@@ -38,6 +38,7 @@ pub const COMMANDS: &[&str] = &[
     "COPY jobs K REPLACE",
     "XADD K MAXLEN 9 * field V",
     "MOVE K 1",
+    "SWAPDB 1 2",
 ];
 
 #[derive(Default)]

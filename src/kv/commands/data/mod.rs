@@ -21,5 +21,6 @@ pub mod session;
 pub mod set;
 pub mod strings;
 pub mod substrings;
+pub(crate) mod swap;
 pub mod transaction;
 pub mod txn;

@@ -149,19 +149,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .replies("`RESET`.")
     .differs("Also cancels watches, subscriptions and tracking."),
     Command {
-        name: "swapdb",
-        arity: 3,
-        flags: Flags::FAST,
-        since: "4.0.0",
-        summary: "Unsupported: databases cannot be swapped",
-        usage: "index1 index2",
-        handler: checked(check_swap, ServerCommand::Nothing),
-        ..SERVER
-    }
-    .replies(manual::OK)
-    .errors("`ERR invalid first DB index`, `ERR DB index is out of range`")
-    .differs("Only `SWAPDB 0 0` is accepted, and it has no effect."),
-    Command {
         name: "shutdown",
         arity: -1,
         flags: ADMIN.and(Flags::ALLOW_BUSY),
@@ -488,18 +475,6 @@ pub(in crate::kv) fn timeout_ms(number: Option<i64>) -> Result<u64, CommandError
 /// The node checks the credentials.
 fn check_auth(args: Args<'_>) -> Result<(), CommandError> {
     if args.len() <= 3 { Ok(()) } else { Err(CommandError::Syntax) }
-}
-
-fn check_swap(args: Args<'_>) -> Result<(), CommandError> {
-    let index = |at, which| {
-        let index = args.get(at).and_then(parse_integer);
-        index.and_then(|index| i32::try_from(index).ok()).ok_or(CommandError::SwapIndex(which))
-    };
-    match (index(1, "first")?, index(2, "second")?) {
-        (0, 0) => Ok(()),
-        (0..16, 0..16) => Err(CommandError::SwapIndex("")),
-        _ => Err(CommandError::DatabaseRange),
-    }
 }
 
 fn check_shutdown(args: Args<'_>) -> Result<(), CommandError> {

@@ -47,7 +47,8 @@ impl Store {
         self.work.touch(root.len());
         let stored = &*self.locate(key);
         let kept = self.find(stored).filter(|_| replace.is_none()).map(|record| record.deadline);
-        self.put(stored, root, kept.or(replace.flatten()).unwrap_or(NEVER), COLLECTION);
+        let deadline = kept.or(replace.flatten()).unwrap_or(NEVER);
+        self.is_root_new = self.put(stored, root, deadline, COLLECTION);
         if kept.is_none() {
             self.leases.detach(stored);
         }
@@ -56,7 +57,8 @@ impl Store {
     /// Reports the change of a collection that took the current revision. `class` is the
     /// letter of its notification class.
     pub(in crate::kv) fn log_event(&mut self, key: &[u8], class: u8, event: &str) {
-        let detail = Detail { database: self.scope().database, is_special: true };
+        let is_new = std::mem::take(&mut self.is_root_new);
+        let detail = Detail { database: self.scope().database, is_special: true, is_new };
         self.log_detailed(
             ChangeKind::Set,
             detail,

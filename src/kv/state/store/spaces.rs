@@ -114,7 +114,7 @@ impl Store {
         deadline: Option<ClusterTime>,
     ) {
         let (database, key) = self.split(stored);
-        self.log_detailed(kind, Detail { database, is_special: false }, key, value, deadline);
+        self.log_detailed(kind, Detail { database, ..Detail::default() }, key, value, deadline);
     }
 
     #[inline]
@@ -134,7 +134,7 @@ impl Store {
     /// Removes keys of the selected database, and returns whether it is empty now.
     pub(in crate::kv) fn flush_slice(&mut self) -> bool {
         let database = self.scope().database;
-        let detail = Detail { database, is_special: true };
+        let detail = Detail { database, is_special: true, is_new: false };
         if (0..limits::DATABASES).all(|other| other == database || self.count_in(other).0 == 0) {
             self.clear_with(detail);
             return true;
@@ -169,7 +169,7 @@ impl Store {
     pub(in crate::kv) fn set_internal(&mut self, space: u8, key: &[u8], value: Option<&[u8]>) {
         self.work.touch(value.map_or(0, <[u8]>::len));
         match value {
-            Some(value) => self.put(&scope::qualify(space, key), value, NEVER, 0),
+            Some(value) => _ = self.put(&scope::qualify(space, key), value, NEVER, 0),
             None => self.remove(&scope::qualify(space, key)),
         }
     }
