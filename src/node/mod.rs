@@ -22,6 +22,7 @@ mod replica;
 mod replies;
 mod requests;
 mod shutdown;
+mod slow_work;
 mod snapshots;
 mod status;
 mod subscriptions;
@@ -68,6 +69,7 @@ pub struct Node {
     frontend: Frontend,
     backend: Backend,
     stopping: Stopping,
+    slow_work: slow_work::SlowWork,
     /// The term and leader that pending requests were sent to.
     followed: (Term, Option<ServerId>),
     /// Reused buffer for Raft's output.
@@ -148,6 +150,7 @@ impl Node {
             frontend: Frontend::new(config, identity.boot, seed),
             backend,
             stopping: Stopping::default(),
+            slow_work: slow_work::SlowWork::new(),
             followed: (Term::ZERO, None),
             actions: Vec::new(),
             script_clock: None,
@@ -203,7 +206,8 @@ impl Node {
             Input::ReceivePart { peer } => self.backend.replica.raft_mut().receive_part(now, peer),
             Input::ClientArrived { client, info } => self.backend.clients.arrive(now, client, info),
             Input::Requests { batch } => {
-                self.frontend.take_turn(&mut self.backend, now, &batch, effects)
+                let has_time = !self.slow_work.has_waiting();
+                self.frontend.take_turn(&mut self.backend, now, &batch, has_time, effects)
             }
             Input::Drained { client, bytes } => {
                 self.backend.clients.drained(client, bytes);

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use super::Node;
 use super::effect::Effect;
+use super::slow_work::Stage;
 use crate::kv::script;
 use crate::raft::Action;
 use crate::types::{Instant, Room, SnapshotReader};
-
-/// About 30 ms of a script. A second slow script in the same turn could cost an election.
-const LONG_TURN_WORK: u64 = 16 * 1024 * 1024;
 
 impl Node {
     /// When the next [`Input::Tick`] and [`Input::EndOfTurn`] are wanted.
@@ -18,6 +16,7 @@ impl Node {
         if backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica)
             || backend.replica.machine().has_graveyard()
             || backend.replica.can_try_scripts()
+            || self.slow_work.has_skipped()
             || backend
                 .replica
                 .raft()
@@ -71,13 +70,17 @@ impl Node {
         });
         self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);
-        let long_turn = self.backend.replica.store().work().until(LONG_TURN_WORK);
-        self.frontend.release_reads(&mut self.backend, now, effects);
+        self.slow_work.begin_stages();
+        if self.admits(Stage::Reads) {
+            self.frontend.release_reads(&mut self.backend, now, effects);
+        }
         self.frontend.release_held(&mut self.backend, now, self.stopping.has_begun(), effects);
         self.feed_absent();
         super::census::finish(&mut self.backend, now, effects);
         self.frontend.serve_waiters(&mut self.backend, now, self.stopping.has_begun(), effects);
-        self.frontend.take_parked(&mut self.backend, now, effects);
+        if self.admits(Stage::ParkedCommands) {
+            self.frontend.take_parked(&mut self.backend, now, effects);
+        }
         self.frontend.advance_listings(&mut self.backend, effects);
         self.frontend.seal_turn(&self.backend);
         let room = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
@@ -110,7 +113,10 @@ impl Node {
             now,
             effects,
         );
-        if self.backend.replica.can_try_scripts() && !self.frontend.has_long_read() {
+        if self.admits(Stage::Trial)
+            && self.backend.replica.can_try_scripts()
+            && !self.frontend.has_long_read()
+        {
             // A trial run can hide the store for several turns.
             self.publish_changes(now, effects);
             self.backend.replica.try_scripts(now, self.backend.config.limits.turn_work);
@@ -118,15 +124,18 @@ impl Node {
         self.flush_raft(now, effects);
         self.backend.snapshots.compact_covered(effects);
         // Where this node is its own majority, the round that was just begun is confirmed already.
-        if !(self.frontend.has_spent_read_budget()
-            && self.backend.replica.store().work().is_over(long_turn))
-        {
+        if self.admits(Stage::Reads) {
             self.frontend.release_reads(&mut self.backend, now, effects);
         }
         self.publish_changes(now, effects);
         self.backend.clients.prevent_resends(effects);
         self.backend.clients.end_turn();
         self.backend.observe_turn(now, effects);
+        self.slow_work.end_turn(self.backend.replica.store().work());
+    }
+
+    fn admits(&mut self, stage: Stage) -> bool {
+        self.slow_work.admits(stage, self.backend.replica.store().work())
     }
 
     /// Under a new leader, or in a new term, everything pending is sent and asked again.

@@ -1,10 +1,11 @@
 """A Lua script runs exactly once, within its user's permissions and within its budgets."""
 
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import KIB, LONG_REQUESTS, MIB, SLOW_SCRIPTS, ReplyError, wait_for
+from harness import KIB, LONG_REQUESTS, MIB, SLOW_SCRIPTS, ReplyError, encode, wait_for
 from keyspace import TYPES, add, dump, fill, no_election, read, replace_leader, run
 
 INCR = "return redis.call('INCR', KEYS[1])"
@@ -196,6 +197,20 @@ def test_many_endless_loops_cause_no_election(new_cluster, command, in_multi):
         else:
             replies = nodes[0].pipeline(*loops)
         assert all(TIME in str(reply) for reply in replies)
+
+
+@pytest.mark.parametrize("mode", ["linearizable", "stale"])
+def test_endless_read_and_write_scripts_never_share_a_turn(new_node, mode):
+    """Two in one turn would delay heartbeats by twice the limit, which can cost an election."""
+    limit_ms = 300
+    node = new_node(LONG_REQUESTS | {"scripts.time_limit_ms": limit_ms})
+    reader, writer = node.connect(), node.connect()
+    reader.call("CLIENT", "READMODE", mode)
+    for connection, command in ((reader, "EVAL_RO"), (writer, "EVAL")):
+        connection.sendall(encode(*[[command, "while true do end", 0]] * 3))
+    assert all(TIME in str(connection.read()) for connection in (reader, writer) * 3)
+    turns = re.findall(r"longest event loop turn so far: (\d+) ms", node.log.read_text())
+    assert limit_ms <= max(map(int, turns)) < 2 * limit_ms
 
 
 QUICK = ("xpcall", "find", "rep", "reply")

@@ -50,11 +50,6 @@ impl Frontend {
         self.long_read.is_some()
     }
 
-    /// Whether reads were left for the next turn, which is then due at once.
-    pub fn has_spent_read_budget(&self) -> bool {
-        self.reads.is_cut_short()
-    }
-
     /// Whether a long read or a half-applied command keeps other commands away from the store.
     pub(super) fn is_store_busy(&self, backend: &Backend) -> bool {
         self.has_long_read() || backend.replica.machine().is_mid_command()

@@ -121,15 +121,17 @@ impl Resolved<'_> {
 }
 
 impl Frontend {
-    /// Takes all commands of a turn.
+    /// Takes all commands of a turn. Without `has_time`, those that may be slow are only queued.
     pub fn take_turn(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         batch: &Requests,
+        has_time: bool,
         effects: &mut Vec<Effect>,
     ) {
-        self.take_until = backend.replica.store().work().until(backend.config.limits.turn_work);
+        let budget = if has_time { backend.config.limits.turn_work } else { 0 };
+        self.take_until = backend.replica.store().work().until(budget);
         for (id, context) in batch.http_contexts() {
             let Some(client) = backend.clients.find(*id) else { continue };
             client.is_http = true;
@@ -186,7 +188,7 @@ impl Frontend {
         }
         client.active = now;
         let resolved: Vec<Resolved<'_>> =
-            run.clone().filter_map(|position| resolve(batch, position)).collect();
+            run.clone().map(|position| resolve(batch, position)).collect();
         let mut begin = 0;
         while begin < resolved.len() {
             let rest = &resolved[begin..];
@@ -570,14 +572,15 @@ pub(super) fn show_monitors(
     monitors.show(&Bytes::from(line), &mut backend.clients, effects);
 }
 
-fn resolve(batch: &Requests, position: usize) -> Option<Resolved<'_>> {
-    let (_, request) = batch.get(position)?;
+#[inline]
+fn resolve(batch: &Requests, position: usize) -> Resolved<'_> {
+    let (_, request) = batch.get(position).expect("a run lies within its batch");
     let found = |mark: Option<SessionMark>, args| match (commands::resolve(args), mark) {
         (Ok(command), Some(mark)) => Resolved::InSession(mark, command, args),
         (Ok(command), None) => Resolved::Command(command, args),
         (Err(error), _) => Resolved::Wrong(error, args),
     };
-    Some(match request {
+    match request {
         Request::InSession(mark, args) => found(Some(mark), args),
         Request::Command(args) => match session::parse_do(args) {
             Some((mark, inner)) => found(Some(mark), inner),
@@ -585,5 +588,5 @@ fn resolve(batch: &Requests, position: usize) -> Option<Resolved<'_>> {
         },
         Request::Refused(error) => Resolved::Refused(error),
         Request::Malformed(error) => Resolved::Malformed(error),
-    })
+    }
 }
