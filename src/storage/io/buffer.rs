@@ -2,6 +2,7 @@
 //!
 //! A buffer never reallocates while it is being filled, because that would lose the alignment.
 
+use std::cell::UnsafeCell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::sys::huge_pages;
@@ -84,15 +85,22 @@ impl Window {
 
 /// Zeros for filling, aligned like a [`BlockBuffer`].
 #[repr(align(4096))]
-pub struct Zeros([u8; crate::limits::FILL_SLICE_BYTES]);
+pub struct Zeros(UnsafeCell<[u8; crate::limits::FILL_SLICE_BYTES]>);
 
-/// A part of the program's file, which all its processes share.
-pub static ZEROS: Zeros = Zeros([0; crate::limits::FILL_SLICE_BYTES]);
+/// The cell places them in zero-initialised memory, where reading makes no page resident.
+pub static ZEROS: Zeros = Zeros(UnsafeCell::new([0; crate::limits::FILL_SLICE_BYTES]));
+
+#[allow(unsafe_code, reason = "the cell only selects the section")]
+// SAFETY: the bytes are never written.
+unsafe impl Sync for Zeros {}
 
 impl Zeros {
     /// The first `length` of them.
+    #[allow(unsafe_code, reason = "the cell only selects the section")]
     pub fn first(&self, length: usize) -> &[u8] {
-        &self.0[..length]
+        // SAFETY: the bytes are never written.
+        let bytes = unsafe { &*self.0.get() };
+        &bytes[..length]
     }
 }
 

@@ -251,6 +251,30 @@ fn a_log_write_waits_only_for_zeros_in_its_own_place() {
 }
 
 #[test]
+fn zero_filling_pauses_during_large_writes_unless_it_reserves_the_space() {
+    for has_no_promise in [false, true] {
+        let disk = MemoryDisk::new(BTreeMap::new());
+        disk.0.borrow_mut().has_no_promise = has_no_promise;
+        let options = crate::storage::Options { segment_bytes: 32 << 20, ..options(false) };
+        let open = || Storage::open_on(Box::new(disk.clone()), &options).unwrap();
+        let (mut storage, mut index) = (open().0, 0);
+        let mut fills_during = |writes: u64, length| {
+            disk.0.borrow_mut().submitted.clear();
+            for _ in 0..writes {
+                index += 1;
+                persist(&mut storage, index, &write(vec![entry(index, 1, length)], 1));
+            }
+            disk.0.borrow().submitted.contains(&Token::Fill)
+        };
+        fills_during(10, 512 << 10);
+        assert_eq!(fills_during(10, 512 << 10), has_no_promise);
+        assert!(fills_during(100, 8 << 10));
+        drop(storage);
+        assert_eq!(open().1.entries.last().unwrap().index, LogIndex(120));
+    }
+}
+
+#[test]
 fn every_failed_write_is_final_and_named() {
     let mut failed = 0;
     for good in 0.. {

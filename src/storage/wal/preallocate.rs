@@ -12,6 +12,10 @@ use crate::storage::error::{DiskError, StorageError};
 use crate::storage::io::disk::{Disk, FileId, Operation, Token};
 use crate::testing::{Mark, Mutation, is_on, reached};
 
+/// While writes are this large on average, nothing is filled: writing everything twice would cost
+/// more than the metadata update that it saves.
+const LARGE_WRITE_BYTES: u64 = 128 * 1024;
+
 /// The segment after the current one, and the zeros ahead of the last record.
 pub struct Ahead {
     log: PathBuf,
@@ -26,6 +30,8 @@ pub struct Ahead {
     /// Whether a full disk is being asked again; until it has answered it counts as full.
     retrying: bool,
     stopping: bool,
+    /// A moving average of the size of log writes.
+    usual_write_bytes: u64,
 }
 
 enum Next {
@@ -63,12 +69,18 @@ impl Ahead {
             starved: false,
             retrying: false,
             stopping: false,
+            usual_write_bytes: 0,
         }
     }
 
     /// Starts no further slice, nor a segment that no write waits for.
     pub fn stop_filling(&mut self) {
         self.stopping = true;
+    }
+
+    /// Records the size of a log write.
+    pub(super) fn note_write(&mut self, bytes: u64) {
+        self.usual_write_bytes = (15 * self.usual_write_bytes + bytes) / 16;
     }
 
     /// The configured size of a segment in bytes.
@@ -325,6 +337,10 @@ impl Ahead {
             self.prepare(disk, current, 0)?;
         }
         if self.filling.is_some() || !self.may_ask() || self.held.is_some() {
+            return Ok(());
+        }
+        // Without `fallocate`, the zeros are also what reserves the space.
+        if self.usual_write_bytes >= LARGE_WRITE_BYTES && current.promised >= current.capacity {
             return Ok(());
         }
         let target = current.capacity.min(position + limits::FILL_AHEAD_BYTES);

@@ -207,6 +207,7 @@ impl Writer {
         let bytes: usize = bodies.iter().map(Body::encoded_len).sum();
         let end = self.position + bytes as u64;
         assert!(end <= self.current.capacity);
+        self.ahead.note_write(bytes as u64);
         let last = bodies.len() - 1;
         bodies.iter().for_each(|body| self.note(body));
         self.compaction.reader.note_write(&self.current, self.position, &bodies);
