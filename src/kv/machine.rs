@@ -5,14 +5,13 @@
 use bytes::Bytes;
 
 use super::commands;
-use super::commands::data::session;
-use super::commands::dispatch::{Executor, Resume};
+use super::commands::data::{scoped, session};
+use super::commands::dispatch::{Executor, Resume, prefetch_keys};
 use super::engine::work::Until;
 use super::state::capture::SnapshotProgress;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
 use super::state::store::Store;
-use crate::limits;
 use crate::proto::batch::BatchCommand;
 use crate::proto::entry::Entry;
 use crate::proto::message::{BatchId, GatewayId};
@@ -112,19 +111,16 @@ impl StateMachine {
     }
 
     /// Brings near what these commands are about to look up, as far as that is no more than
-    /// [`limits::WARMED_KEYS`]. Changes nothing.
+    /// [`crate::limits::WARMED_KEYS`]. Changes nothing.
     pub fn warm(&self, commands: &[BatchCommand<'_>]) {
-        let mut keys: [&[u8]; limits::WARMED_KEYS] = [b""; limits::WARMED_KEYS];
-        let mut count = 0;
-        for command in commands {
-            let command = session::sent(*command);
-            let Some(row) = commands::by_code(command.code) else { continue };
-            for (place, key) in keys[count..].iter_mut().zip(row.keys.of(command.args)) {
-                *place = key;
-                count += 1;
-            }
-        }
-        self.store.warm(&keys[..count]);
+        let in_database_0 = commands.iter().filter(|command| scoped::database(**command) == 0);
+        prefetch_keys(
+            &self.store,
+            in_database_0.filter_map(|command| {
+                let command = session::sent(*command);
+                Some((commands::by_code(command.code)?, command.args))
+            }),
+        );
     }
 
     /// Carries out one command of a batch that takes effect.
@@ -195,7 +191,7 @@ impl StateMachine {
 
     /// Appends the next bytes of the snapshot file to `out`, behind those of the calls before: some
     /// `max_bytes` (a record of the largest size more at most), or fewer where
-    /// [`limits::SNAPSHOT_SLICE_KEYS`] ends it first; perhaps none. Returns the file's counts once
+    /// [`crate::limits::SNAPSHOT_SLICE_KEYS`] ends it first; perhaps none. Returns the file's counts once
     /// it is whole: then the snapshot is no longer being taken.
     ///
     /// # Panics
@@ -235,8 +231,8 @@ impl StateMachine {
         self.store.graveyard().is_crowded()
     }
 
-    /// Gives back the memory of some of them: at most [`limits::DISCARD_KEYS`] and, but for one
-    /// value, [`limits::DISCARD_BYTES`].
+    /// Gives back the memory of some of them: at most [`crate::limits::DISCARD_KEYS`] and, but for one
+    /// value, [`crate::limits::DISCARD_BYTES`].
     pub fn free_slice(&mut self) {
         self.store.free_slice();
     }

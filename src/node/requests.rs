@@ -150,6 +150,7 @@ impl Requests {
     }
 
     /// The client and the request at `position`.
+    #[inline]
     pub fn get(&self, position: usize) -> Option<(ClientId, Request<'_>)> {
         let head = self.heads.get(position)?;
         let bytes = &self.arena[head.start..head.end];

@@ -8,6 +8,7 @@
 use byteorder::{ByteOrder, LittleEndian};
 
 /// Appends one argument in the encoded form.
+#[inline]
 pub fn push_arg(out: &mut Vec<u8>, arg: &[u8]) {
     let length =
         u32::try_from(arg.len()).expect("an argument is far below 4 GiB: limits::VALUE_BYTES");

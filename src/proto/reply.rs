@@ -74,16 +74,18 @@ impl Reply {
 
     /// Bytes of what it carries, and of the memory that its elements take beside that: many short ones
     /// take more here than once they are encoded.
+    #[inline]
     pub fn held_bytes(&self) -> usize {
-        let each = |reply: &Reply| size_of::<Reply>() + reply.held_bytes();
         match self {
             Reply::Simple(text) | Reply::Word(text) => text.len(),
             Reply::Error(text) => text.len(),
             Reply::Bulk(bytes) | Reply::Text(bytes) | Reply::Encoded(bytes) => bytes.len(),
             Reply::Items { encoded, .. } => encoded.len(),
             Reply::Integer(_) | Reply::Nil | Reply::NilArray => 0,
-            Reply::Array(replies) | Reply::Set(replies) => replies.iter().map(each).sum(),
-            Reply::Map(pairs) => pairs.iter().map(|(key, value)| each(key) + each(value)).sum(),
+            Reply::Array(replies) | Reply::Set(replies) => held_by_elements(replies),
+            Reply::Map(pairs) => {
+                held_by_elements(pairs.iter().flat_map(|(key, value)| [key, value]))
+            }
         }
     }
 
@@ -142,6 +144,11 @@ impl Reply {
             }
         }
     }
+}
+
+#[inline(never)]
+fn held_by_elements<'a>(replies: impl IntoIterator<Item = &'a Reply>) -> usize {
+    replies.into_iter().map(|reply| size_of::<Reply>() + reply.held_bytes()).sum()
 }
 
 fn push_line(out: &mut Vec<u8>, marker: u8, text: &[u8]) {

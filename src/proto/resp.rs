@@ -178,6 +178,50 @@ struct Target<'a> {
     start: usize,
 }
 
+/// The fast path: a valid array that has arrived whole. Returns its length and argument count.
+/// Anything else, including every error, is left to the state machine.
+#[inline]
+fn decode_whole_array(input: &[u8], out: &mut Vec<u8>) -> Option<(usize, u32)> {
+    // The wire form is longer than the encoded one, so a command in this window is within limits.
+    let window = &input[..input.len().min(limits::VALUE_BYTES)];
+    let mut rest = window;
+    let count = take_length(b'*', &mut rest).filter(|count| (1..=limits::ARGS).contains(count))?;
+    for _ in 0..count {
+        let length = take_length(b'$', &mut rest)?;
+        let (argument, [b'\r', b'\n', after @ ..]) = rest.split_at_checked(length)? else {
+            return None;
+        };
+        push_arg(out, argument);
+        rest = after;
+    }
+    Some((window.len() - rest.len(), count as u32))
+}
+
+const _: () = assert!(limits::VALUE_BYTES <= limits::COMMAND_BYTES);
+
+/// Takes a line of `marker` and a number of up to seven digits without leading zeros.
+#[inline(always)]
+fn take_length(marker: u8, input: &mut &[u8]) -> Option<usize> {
+    let (mut length, mut rest) = match *input {
+        [first, digit @ b'0'..=b'9', rest @ ..] if *first == marker => {
+            (usize::from(digit - b'0'), rest)
+        }
+        _ => return None,
+    };
+    loop {
+        match rest {
+            [b'\r', b'\n', after @ ..] => {
+                *input = after;
+                return Some(length);
+            }
+            [digit @ b'0'..=b'9', after @ ..] if (1..1_000_000).contains(&length) => {
+                (length, rest) = (length * 10 + usize::from(digit - b'0'), after);
+            }
+            _ => return None,
+        }
+    }
+}
+
 impl RequestDecoder {
     /// A decoder at the start of a connection, or behind its preface.
     pub fn new() -> RequestDecoder {
@@ -193,6 +237,13 @@ impl RequestDecoder {
     /// found; call it again with the rest until it is [`Decoded::Incomplete`], which consumes all.
     /// `out` is appended to for [`Decoded::Command`] only.
     pub fn decode(&mut self, input: &[u8], out: &mut Vec<u8>) -> (usize, Decoded) {
+        if self.state == State::Start {
+            let start = out.len();
+            match decode_whole_array(input, out) {
+                Some((consumed, count)) => return (consumed, Decoded::Command { count }),
+                None => out.truncate(start),
+            }
+        }
         let mut input = Input { bytes: input, at: 0 };
         if self.pending.is_empty() {
             // The common case: the arguments go where they are wanted, and are copied once.

@@ -210,13 +210,21 @@ impl Keys {
     }
 
     /// The keys among `args`, in order.
+    #[inline]
     pub fn of<'a>(self, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> {
         let last = match usize::try_from(self.last) {
             Ok(last) => last,
             Err(_) => args.len().saturating_sub(self.last.unsigned_abs() as usize),
         };
-        let span = if self.first == 0 { 0 } else { (last + 1).saturating_sub(self.first) };
-        args.iter().skip(self.first).take(span).step_by(self.step.max(1))
+        let (mut rest, mut position, mut next) = (args.iter(), 0, self.first);
+        std::iter::from_fn(move || {
+            if next == 0 || next > last {
+                return None;
+            }
+            let key = rest.nth(next - position);
+            (position, next) = (next + 1, next + self.step.max(1));
+            key
+        })
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::{Handler, ReadContext, Spec, WriteContext};
+use super::{Command, Handler, ReadContext, Spec, WriteContext};
 use crate::kv::acl::User;
 use crate::kv::commands::Group;
 use crate::kv::engine::work::Until;
@@ -202,4 +202,17 @@ pub fn run_whole(
 ) -> Result<Reply, CommandError> {
     executor.until = Until::UNLIMITED;
     sliced(&mut executor, spec, args, &mut None).map(|reply| reply.expect("nothing interrupts it"))
+}
+
+/// Prefetches the first [`limits::WARMED_KEYS`] keys of commands that will run in database 0.
+#[inline]
+pub fn prefetch_keys<'a>(store: &Store, calls: impl Iterator<Item = (&'a Command, Args<'a>)>) {
+    let (mut keys, mut count) = ([&[][..]; limits::WARMED_KEYS], 0);
+    for (command, args) in calls {
+        for key in command.keys.of(args).take(limits::WARMED_KEYS - count) {
+            keys[count] = key;
+            count += 1;
+        }
+    }
+    store.warm(&keys[..count]);
 }

@@ -241,7 +241,7 @@ const fn hash(name: &[u8]) -> usize {
     let mut hash: u32 = 0x811c_9dc5;
     let mut at = 0;
     while at < name.len() && at < 16 {
-        hash ^= name[at].to_ascii_lowercase() as u32;
+        hash ^= (name[at] | 0x20) as u32;
         hash = hash.wrapping_mul(0x0100_0193);
         at += 1;
     }

@@ -5,6 +5,7 @@
 //! overflow is not indexed, so deliberate collisions cost only a tree lookup. The index stores no
 //! keys, and its order is never observable.
 
+use super::prefetch::prefetch;
 use super::slab::Handle;
 use crate::limits;
 
@@ -43,6 +44,7 @@ pub(in crate::kv) struct Index {
 
 impl Index {
     /// The record with this hash for which `is_it`, if the table knows it.
+    #[inline]
     pub(in crate::kv) fn find(&self, hash: u64, is_it: impl Fn(Handle) -> bool) -> Option<Handle> {
         if self.buckets == 0 {
             return None;
@@ -51,21 +53,20 @@ impl Index {
         bucket.with_tag(tag(hash)).find(|handle| is_it(*handle))
     }
 
-    /// Brings a hash's bucket near. Returns what can't be known without it, so that no compiler
-    /// leaves that out.
-    pub(in crate::kv) fn touch(&self, hash: u64) -> u8 {
-        match self.buckets {
-            0 => 0,
-            _ => self.bucket(self.place(hash)).count,
+    #[inline]
+    pub(in crate::kv) fn prefetch(&self, hash: u64) {
+        if self.buckets > 0 {
+            prefetch(self.bucket(self.place(hash)));
         }
     }
 
     /// A record that probably has this hash.
+    #[inline]
     pub(in crate::kv) fn guess(&self, hash: u64) -> Option<Handle> {
         self.find(hash, |_| true)
     }
 
-    /// Learns of a record, where there is room for it. There are `records` in all.
+    /// Adds a record, in place of another if its bucket is full. There are `records` in all.
     pub(in crate::kv) fn insert(
         &mut self,
         hash: u64,
@@ -77,7 +78,12 @@ impl Index {
             self.grow(hash_of);
         }
         let place = self.place(hash);
-        self.bucket_mut(place).push(tag(hash), handle);
+        let bucket = self.bucket_mut(place);
+        // Evict, so that a key that is written often does not stay unindexed.
+        if usize::from(bucket.count) == BUCKET_RECORDS {
+            bucket.remove(bucket.handles[(hash >> 32) as usize % BUCKET_RECORDS]);
+        }
+        bucket.push(tag(hash), handle);
     }
 
     /// Forgets a record, which is about to leave or to move. `records` are left.
@@ -212,6 +218,7 @@ fn tag(hash: u64) -> u16 {
 
 /// A key's hash: eight bytes a step, and all of its bits good for a place. Nothing that nodes agree
 /// on comes of it.
+#[inline]
 pub(in crate::kv) fn hash(key: &[u8]) -> u64 {
     const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
     let step = |hash: u64, word: u64| {

@@ -5,12 +5,11 @@
 //! comparison costs a cache miss. See prefix truncation and poor man's normalized keys in Graefe,
 //! "Modern B-Tree Techniques", 2011, §3.4 to §3.6.
 
+use super::prefetch::prefetch;
+
 /// Bytes of the shared beginning that are skipped at most: they are kept here, so that a search
 /// compares them without a look at a key.
 const SKIPPED_BYTES: usize = 23;
-
-/// Heads that fit a line of the processor's cache.
-const LINE_HEADS: usize = 64 / size_of::<u32>();
 
 /// The heads of a node's keys, in the keys' order. It may hold none.
 #[derive(Clone, Default, Debug)]
@@ -64,9 +63,14 @@ impl Heads {
         Err(low)
     }
 
-    /// Brings all of them near. Returns what can't be known without them.
-    pub(in crate::kv) fn touch(&self) -> u32 {
-        self.heads.iter().step_by(LINE_HEADS).fold(0, |seen, head| seen ^ head)
+    pub(in crate::kv) fn prefetch(&self) {
+        prefetch(&self.heads[..]);
+    }
+
+    /// Where `key` probably is or belongs, without reading a key.
+    pub(in crate::kv) fn guess(&self, key: &[u8]) -> usize {
+        let head = head(key.get(usize::from(self.skipped)..).unwrap_or_default());
+        self.heads.partition_point(|other| *other < head)
     }
 
     /// Puts in the head of a key that was put in at `place`, where it is found by now.

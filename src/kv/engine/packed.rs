@@ -56,6 +56,28 @@ pub(in crate::kv) fn overwrite(bytes: &mut [u8], record: &RecordRef<'_>) {
     }
 }
 
+/// Replaces part of the value and the revision of the record at the beginning of `bytes`. Returns
+/// false, having done nothing, if the record's length would change.
+pub(in crate::kv) fn patch(
+    bytes: &mut [u8],
+    offset: usize,
+    patch: &[u8],
+    revision: Revision,
+) -> bool {
+    let head = read_head(bytes);
+    let is_wide = |revision: Revision| revision.0 > u32::MAX.into();
+    if offset + patch.len() > head.value_bytes || is_wide(revision) != is_wide(head.revision) {
+        return false;
+    }
+    let revision_end = head.bytes - if head.deadline == NEVER { 0 } else { 8 };
+    match is_wide(revision) {
+        true => LittleEndian::write_u64(&mut bytes[revision_end - 8..], revision.0),
+        false => LittleEndian::write_u32(&mut bytes[revision_end - 4..], revision.0 as u32),
+    }
+    bytes[head.bytes + head.key_bytes + offset..][..patch.len()].copy_from_slice(patch);
+    true
+}
+
 /// The key of the record at the beginning of `bytes`.
 #[inline]
 pub(in crate::kv) fn key(bytes: &[u8]) -> &[u8] {
@@ -127,14 +149,23 @@ fn write_long_head<'a>(bytes: &'a mut [u8], record: &RecordRef<'_>) -> &'a mut [
     let flags = flags(record);
     let (head, rest) = bytes.split_at_mut(head_bytes(flags));
     head[0] = LONG | flags;
-    let lengths = if flags & WIDE_LENGTHS == 0 { 1 } else { 2 };
-    LittleEndian::write_uint(&mut head[1..], key.len() as u64, lengths);
-    LittleEndian::write_uint(&mut head[1 + lengths..], value.len() as u64, lengths);
-    let at = 1 + 2 * lengths;
-    let revision_bytes = if flags & WIDE_REVISION == 0 { 4 } else { 8 };
-    LittleEndian::write_uint(&mut head[at..], revision.0, revision_bytes);
+    let fields = if flags & WIDE_LENGTHS == 0 {
+        (head[1], head[2]) = (key.len() as u8, value.len() as u8);
+        &mut head[3..]
+    } else {
+        LittleEndian::write_u16(&mut head[1..], key.len() as u16);
+        LittleEndian::write_u16(&mut head[3..], value.len() as u16);
+        &mut head[5..]
+    };
+    let fields = if flags & WIDE_REVISION == 0 {
+        LittleEndian::write_u32(fields, revision.0 as u32);
+        &mut fields[4..]
+    } else {
+        LittleEndian::write_u64(fields, revision.0);
+        &mut fields[8..]
+    };
     if flags & HAS_DEADLINE != 0 {
-        LittleEndian::write_u64(&mut head[at + revision_bytes..], deadline.0);
+        LittleEndian::write_u64(fields, deadline.0);
     }
     rest
 }
@@ -153,22 +184,23 @@ fn read_head(bytes: &[u8]) -> Head {
     }
 }
 
+#[inline]
 fn read_long_head(bytes: &[u8]) -> Head {
     let flags = bytes[0] & !LONG;
-    let lengths = if flags & WIDE_LENGTHS == 0 { 1 } else { 2 };
-    let at = 1 + 2 * lengths;
-    let revision_bytes = if flags & WIDE_REVISION == 0 { 4 } else { 8 };
+    let wide = |at: usize| LittleEndian::read_u16(&bytes[at..]).into();
+    let (key_bytes, value_bytes, fields) = match flags & WIDE_LENGTHS {
+        0 => (bytes[1].into(), bytes[2].into(), &bytes[3..]),
+        _ => (wide(1), wide(3), &bytes[5..]),
+    };
+    let (revision, fields) = match flags & WIDE_REVISION {
+        0 => (Revision(LittleEndian::read_u32(fields).into()), &fields[4..]),
+        _ => (Revision(LittleEndian::read_u64(fields)), &fields[8..]),
+    };
     let deadline = match flags & HAS_DEADLINE {
         0 => NEVER,
-        _ => ClusterTime(LittleEndian::read_u64(&bytes[at + revision_bytes..])),
+        _ => ClusterTime(LittleEndian::read_u64(fields)),
     };
-    Head {
-        bytes: head_bytes(flags),
-        key_bytes: LittleEndian::read_uint(&bytes[1..], lengths) as usize,
-        value_bytes: LittleEndian::read_uint(&bytes[1 + lengths..], lengths) as usize,
-        revision: Revision(LittleEndian::read_uint(&bytes[at..], revision_bytes)),
-        deadline,
-    }
+    Head { bytes: head_bytes(flags), key_bytes, value_bytes, revision, deadline }
 }
 
 #[cfg(test)]
@@ -217,6 +249,22 @@ mod tests {
                 write(&mut bytes, &old);
                 overwrite(&mut bytes, &new);
                 assert_eq!(read(&bytes), new);
+            }
+        }
+    }
+
+    #[test]
+    fn patch_does_what_write_does_unless_the_length_changes() {
+        for (key, value, revision, deadline) in records().step_by(5) {
+            let old = RecordRef { key: &key, value: &value, revision, deadline };
+            for next in [Revision(2), Revision(1 << 33)] {
+                let patched = [&[7], value.get(1..).unwrap_or_default()].concat();
+                let new = RecordRef { value: &patched, revision: next, ..old };
+                let mut bytes = vec![0; length(&old)];
+                write(&mut bytes, &old);
+                let is_done = patch(&mut bytes, 0, &[7], next);
+                assert!(is_done || value.is_empty() || length(&new) != length(&old));
+                assert_eq!(read(&bytes), if is_done { new } else { old });
             }
         }
     }

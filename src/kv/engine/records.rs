@@ -3,6 +3,8 @@
 //! A slab holds the bytes, a tree of handles gives the order, a hash index speeds up lookups, and
 //! pivots sample the handles for SCAN. The tree is authoritative: an index miss falls back to it.
 
+use std::cell::Cell;
+
 use super::index::{self, Index};
 use super::pivots::{self, Pivots};
 use super::record::{Record, RecordRef};
@@ -10,6 +12,12 @@ use super::slab::{Handle, Slab};
 use super::tree::Tree;
 use crate::limits;
 use crate::types::{ClusterTime, Revision};
+
+/// A store with fewer records stays in the processor's caches, so prefetching only costs time.
+const CACHED_RECORDS: usize = if cfg!(feature = "testing") { 0 } else { 4096 };
+
+/// Bytes of a record that a batch prefetches. The processor streams the rest of a longer one.
+const PREFETCHED_BYTES: usize = 256;
 
 /// See the file's head.
 #[derive(Clone, Default, Debug)]
@@ -21,9 +29,11 @@ pub(in crate::kv) struct Records {
     pivots: Pivots,
     /// What was restored and is yet to be learned by the index.
     unlearned: Vec<Handle>,
+    /// Records that have moved since the last prefetch.
+    moves: Cell<usize>,
     /// How many keys were brought near.
     #[cfg(test)]
-    pub(in crate::kv) warmed: std::cell::Cell<usize>,
+    pub(in crate::kv) warmed: Cell<usize>,
 }
 
 impl Records {
@@ -37,7 +47,16 @@ impl Records {
         self.known(key).or_else(|| self.tree.get(key, &self.slab))
     }
 
-    /// The same, where the record is about to change: the index learns what it didn't know.
+    /// Like `find`, for a caller that will read the whole record.
+    pub(in crate::kv) fn find_whole(&self, key: &[u8]) -> Option<Handle> {
+        let has_key = |handle| {
+            self.slab.prefetch(handle, usize::MAX);
+            self.slab.key(handle) == key
+        };
+        self.index.find(index::hash(key), has_key).or_else(|| self.tree.get(key, &self.slab))
+    }
+
+    /// Like `find`, where the record is about to change: the index learns what it didn't know.
     pub(in crate::kv) fn seek(&mut self, key: &[u8]) -> Option<Handle> {
         self.known(key).or_else(|| {
             let handle = self.tree.get(key, &self.slab)?;
@@ -46,28 +65,43 @@ impl Records {
         })
     }
 
-    /// Brings near what a look-up of these keys will need: at most [`limits::WARMED_KEYS`] of them.
-    /// One look-up after the other would wait for memory each time; here none depends on another
-    /// one, so that the processor waits for many at once.
+    /// Prefetches what the lookups of up to [`limits::WARMED_KEYS`] keys will read.
     pub(in crate::kv) fn warm(&self, keys: &[&[u8]]) {
-        let mut hashes = [0; limits::WARMED_KEYS];
-        let mut seen = 0;
-        for (hash, key) in hashes.iter_mut().zip(keys) {
-            *hash = index::hash(key);
-            seen ^= self.index.touch(*hash);
-        }
-        for hash in hashes.iter().take(keys.len()) {
-            seen ^= self.index.guess(*hash).map_or(0, |handle| self.slab.touch(handle));
-        }
-        std::hint::black_box(seen);
-        #[cfg(test)]
-        self.warmed.set(self.warmed.get() + keys.len());
+        // Records that change size move, which updates the tree. If many just did, more will.
+        self.prefetch(keys, self.moves.take() > limits::WARMED_KEYS / 4);
     }
 
     /// The same for keys whose records are about to be taken out: they leave the tree too.
     pub(in crate::kv) fn warm_to_remove(&self, keys: &[&[u8]]) {
-        self.warm(keys);
-        std::hint::black_box(self.tree.touch(keys, &self.slab));
+        self.prefetch(keys, true);
+    }
+
+    fn prefetch(&self, keys: &[&[u8]], needs_tree: bool) {
+        #[cfg(test)]
+        self.warmed.set(self.warmed.get() + keys.len());
+        if keys.len() < 2 || self.len() < CACHED_RECORDS {
+            return;
+        }
+        let mut hashes = [0; limits::WARMED_KEYS];
+        for (hash, key) in hashes.iter_mut().zip(keys) {
+            *hash = index::hash(key);
+            self.index.prefetch(*hash);
+        }
+        let (mut searched, mut count) = ([&[][..]; limits::WARMED_KEYS], 0);
+        for (hash, key) in hashes.iter().zip(keys) {
+            let guess = self
+                .index
+                .guess(*hash)
+                .inspect(|handle| self.slab.prefetch(*handle, PREFETCHED_BYTES));
+            if guess.is_none() || needs_tree {
+                searched[count] = key;
+                count += 1;
+            }
+        }
+        // A single search has no other to overlap with.
+        if count > 1 {
+            self.tree.prefetch(&searched[..count], &self.slab);
+        }
     }
 
     /// The record of `key`.
@@ -76,11 +110,13 @@ impl Records {
     }
 
     /// The record at a place that `find` has told.
+    #[inline]
     pub(in crate::kv) fn at(&self, handle: Handle) -> RecordRef<'_> {
         self.slab.record(handle)
     }
 
     /// Where the record of `key` is, as far as the index knows. What it doesn't know may be there.
+    #[inline]
     pub(in crate::kv) fn known(&self, key: &[u8]) -> Option<Handle> {
         self.index.find(index::hash(key), |handle| self.slab.key(handle) == key)
     }
@@ -128,11 +164,9 @@ impl Records {
 
     /// The index learns what was restored.
     pub(in crate::kv) fn learn_all(&mut self) {
-        let mut seen = 0;
         for handle in &self.unlearned {
-            seen ^= self.index.touch(index::hash(self.slab.key(*handle)));
+            self.index.prefetch(index::hash(self.slab.key(*handle)));
         }
-        std::hint::black_box(seen);
         let mut unlearned = std::mem::take(&mut self.unlearned);
         for handle in unlearned.drain(..) {
             self.learn(handle);
@@ -267,6 +301,7 @@ impl Records {
         let Some(after) = moved else {
             return;
         };
+        self.moves.update(|count| count + 1);
         let key: &[u8] = self.slab.key(after);
         self.index.remove(index::hash(key), before, self.tree.len());
         // Both are still there: the tree looks at the one that it has.
@@ -306,14 +341,13 @@ impl<'a, I: Iterator<Item = Handle>> Iterator for Walk<'a, I> {
 
     fn next(&mut self) -> Option<RecordRef<'a>> {
         if self.next == self.count {
-            let (most, mut seen) = ((2 * self.count).clamp(1, AHEAD), 0);
+            let most = (2 * self.count).clamp(1, AHEAD);
             (self.next, self.count) = (0, 0);
             for (place, handle) in self.ahead[..most].iter_mut().zip(&mut self.handles) {
                 *place = handle;
-                seen ^= self.slab.touch(handle);
+                self.slab.prefetch(handle, PREFETCHED_BYTES);
                 self.count += 1;
             }
-            std::hint::black_box(seen);
         }
         let handle = *self.ahead[..self.count].get(self.next)?;
         self.next += 1;

@@ -7,6 +7,7 @@
 use byteorder::{ByteOrder, LittleEndian};
 
 use super::packed;
+use super::prefetch::prefetch;
 use super::record::{Record, RecordRef};
 use crate::limits;
 use crate::types::{ClusterTime, Revision};
@@ -30,8 +31,7 @@ const CLASSES: usize = class_of(SMALL_BYTES) + 1;
 /// Pages at most, 32 GiB of them; from there on small records stand alone too.
 const PAGES: usize = 1 << (31 - SLOT_BITS);
 
-/// How far from a record's beginning its second touch is: a cache line.
-const TOUCHED_BYTES: usize = 64;
+const SPARE_PAGES: usize = 4;
 
 /// Set in the handle of a record that stands alone.
 const ALONE: u32 = 1 << 31;
@@ -54,6 +54,9 @@ pub(in crate::kv) struct Slab {
     vacant: Vec<u32>,
     /// By the class of slots: the pages that have a free one.
     roomy: Vec<Vec<u32>>,
+    /// The last pages that became empty. A record that keeps changing its size, such as the end of
+    /// a queue, would otherwise allocate and release a page on every write.
+    spare: Vec<Box<[u8; PAGE_BYTES]>>,
     alone: Vec<Option<Alone>>,
     vacant_alone: Vec<u32>,
 }
@@ -110,6 +113,7 @@ impl Slab {
     }
 
     /// The key of a record.
+    #[inline]
     pub(in crate::kv) fn key(&self, handle: Handle) -> &[u8] {
         match place_of(handle) {
             Place::Slot(page, slot) => packed::key(self.at_slot(page, slot)),
@@ -120,6 +124,7 @@ impl Slab {
     }
 
     /// A record as it is.
+    #[inline]
     pub(in crate::kv) fn record(&self, handle: Handle) -> RecordRef<'_> {
         match place_of(handle) {
             Place::Slot(page, slot) => packed::read(self.at_slot(page, slot)),
@@ -130,15 +135,15 @@ impl Slab {
         }
     }
 
-    /// Brings the beginning of a record near. Returns what can't be known without it, so that no
-    /// compiler leaves that out.
-    pub(in crate::kv) fn touch(&self, handle: Handle) -> u8 {
+    /// Prefetches up to `bytes` from the start of a record.
+    #[inline]
+    pub(in crate::kv) fn prefetch(&self, handle: Handle, bytes: usize) {
         match place_of(handle) {
             Place::Slot(page, slot) => {
-                let bytes = self.at_slot(page, slot);
-                bytes[0] ^ bytes[TOUCHED_BYTES.min(bytes.len() - 1)]
+                let bytes = usize::from(self.pages[page].slot).min(bytes);
+                prefetch(&self.at_slot(page, slot)[..bytes]);
             }
-            Place::Alone(place) => u8::from(self.alone[place].is_some()),
+            Place::Alone(place) => prefetch(&self.alone[place]),
         }
     }
 
@@ -191,7 +196,7 @@ impl Slab {
     }
 
     /// Puts `patch` into a record's value in place, behind zeros where that is shorter. False, and
-    /// nothing done, where the record is so small that it may as well be written anew.
+    /// nothing done, if a record in a slot would change its length.
     pub(in crate::kv) fn patch(
         &mut self,
         handle: Handle,
@@ -199,8 +204,11 @@ impl Slab {
         patch: &[u8],
         revision: Revision,
     ) -> bool {
-        let Place::Alone(place) = place_of(handle) else {
-            return false;
+        let place = match place_of(handle) {
+            Place::Alone(place) => place,
+            Place::Slot(page, slot) => {
+                return packed::patch(self.slot_mut(page, slot), offset, patch, revision);
+            }
         };
         let Alone { record, .. } = self.alone_mut(place);
         let end = offset + patch.len();
@@ -317,8 +325,10 @@ impl Slab {
             }
             None => return None,
         };
-        let bytes = vec![0; PAGE_BYTES].into_boxed_slice();
-        let bytes = bytes.try_into().expect("it has the length of a page");
+        let bytes = self.spare.pop().unwrap_or_else(|| {
+            let bytes = vec![0; PAGE_BYTES].into_boxed_slice();
+            bytes.try_into().expect("it has the length of a page")
+        });
         let slot = slot_bytes(class);
         self.pages[page] = Page { bytes: Some(bytes), slot: slot as u16 };
         let (slots, place) = ((PAGE_BYTES / slot) as u16, self.roomy[class].len() as u32);
@@ -343,7 +353,8 @@ impl Slab {
             if let Some(moved) = roomy.get(place) {
                 self.states[*moved as usize].place = place as u32;
             }
-            self.pages[page].bytes = None;
+            let bytes = self.pages[page].bytes.take();
+            self.spare.extend(bytes.filter(|_| self.spare.len() < SPARE_PAGES));
             self.vacant.push(page as u32);
         }
     }

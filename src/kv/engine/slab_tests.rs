@@ -40,6 +40,16 @@ fn free_gives_back_pages_and_places() {
 }
 
 #[test]
+fn an_emptied_page_is_reused_for_another_size() {
+    let mut slab = Slab::default();
+    let small = slab.put(record(b"k", &[1; 100], NEVER));
+    slab.free(small);
+    assert_eq!(slab.spare.len(), 1);
+    let large = slab.put(record(b"k", &[2; 700], NEVER));
+    assert_eq!((slab.spare.len(), slab.record(large).value), (0, &[2; 700][..]));
+}
+
+#[test]
 fn put_beyond_a_page_stands_alone() {
     let mut slab = Slab::default();
     // A head for such a length takes 9 bytes, and a deadline 8 more.

@@ -5,6 +5,7 @@
 //! (`key_prefixes.rs`), so a search reads only the record where it ends.
 
 use super::key_prefixes::{Heads, grow, shared_bytes};
+use super::prefetch::prefetch;
 use super::slab::{Handle, Slab};
 use crate::limits;
 
@@ -15,6 +16,9 @@ const WIDTH: usize = 128;
 /// So many keys that were put into a leaf each behind the one before are taken for a run that goes
 /// on: then the leaf is parted where the run is, and what lies behind it stays full.
 const RISING_KEYS: u8 = 8;
+
+/// Bytes of a record that hold its header and a typical key.
+const KEY_PREFETCH_BYTES: usize = 48;
 
 /// The handles of all records, in the order of their keys. See the file's head.
 #[derive(Clone, Debug)]
@@ -83,30 +87,30 @@ impl Tree {
         }
     }
 
-    /// Brings near what a search for these keys passes: at most [`limits::WARMED_KEYS`] of them. They go
-    /// down one level after the other, so that the processor waits for many nodes at once. Returns what
-    /// can't be known without them, so that no compiler leaves that out.
-    pub(in crate::kv) fn touch(&self, keys: &[&[u8]], slab: &Slab) -> u32 {
+    /// Prefetches the search paths of up to [`limits::WARMED_KEYS`] keys, level by level.
+    pub(in crate::kv) fn prefetch(&self, keys: &[&[u8]], slab: &Slab) {
         let mut nodes = [&self.root; limits::WARMED_KEYS];
         let nodes = &mut nodes[..keys.len()];
-        let mut seen = 0;
         // All leaves are at the same depth.
-        let mut is_at_leaves = keys.is_empty();
-        while !is_at_leaves {
-            // The whole array of heads first: a search alone would wait for one line after the other.
-            seen ^= nodes.iter().fold(0, |seen, node| seen ^ node.heads().touch());
+        while let Some(TreeNode::Branch(_)) = nodes.first() {
             for (node, key) in nodes.iter_mut().zip(keys) {
-                match node {
-                    TreeNode::Branch(branch) => *node = &branch.children[branch.child_of(key)],
-                    TreeNode::Leaf(leaf) => {
-                        let place = leaf.find(key, slab);
-                        seen ^= place.map_or(0, |place| leaf.handles[place].0);
-                        is_at_leaves = true;
-                    }
+                if let TreeNode::Branch(branch) = node {
+                    *node = &branch.children[branch.child_of(key)];
+                    prefetch(*node);
                 }
             }
+            nodes.iter().for_each(|node| node.heads().prefetch());
         }
-        seen
+        let mut candidates = [None; limits::WARMED_KEYS];
+        for ((candidate, node), key) in candidates.iter_mut().zip(nodes).zip(keys) {
+            if let TreeNode::Leaf(leaf) = node {
+                *candidate = leaf.handles.get(leaf.heads.guess(key)).inspect(|at| prefetch(*at));
+            }
+        }
+        candidates[..keys.len()]
+            .iter()
+            .flatten()
+            .for_each(|handle| slab.prefetch(**handle, KEY_PREFETCH_BYTES));
     }
 
     /// Puts a record in.

@@ -10,14 +10,15 @@ use std::ops::Range;
 
 use byteorder::{ByteOrder as _, LittleEndian};
 
-use super::scope::PAGES;
-use super::store::{HAS_PAGES, Store};
+use super::store::{HAS_PAGES, Page, PageKey, Store};
 use crate::limits;
 use crate::proto::varint;
 
 const NODE_BYTES: usize = 768;
 /// Pages are padded to a multiple of this, so that most writes stay in their slot.
 const PADDING_BYTES: usize = 64;
+/// A child's count ends its entry.
+const COUNT_BYTES: usize = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -135,6 +136,36 @@ impl Edit<'_> {
     }
 }
 
+/// How a node changes because of an edit in or below it.
+enum Change {
+    None,
+    /// The count of one child, at this offset.
+    Count(usize, [u8; COUNT_BYTES]),
+    /// These bytes are replaced by other entries.
+    Entries(Range<usize>, Vec<u8>),
+}
+
+/// A page's last byte is the length of its padding.
+fn node_in(store: &Store, page: Page) -> &[u8] {
+    let bytes = store.page_bytes(page);
+    &bytes[..bytes.len() - usize::from(bytes[bytes.len() - 1])]
+}
+
+fn write_page(store: &mut Store, key: PageKey, mut node: Vec<u8>) {
+    let padding = PADDING_BYTES - node.len() % PADDING_BYTES;
+    node.resize(node.len() + padding, padding as u8);
+    store.put_page(key, &node);
+}
+
+/// A copy of `node` with `old` replaced, and with capacity for padding.
+fn spliced(node: &[u8], old: Range<usize>, new: &[u8]) -> Vec<u8> {
+    let mut copy = Vec::with_capacity(node.len() - old.len() + new.len() + PADDING_BYTES);
+    for part in [&node[..old.start], new, &node[old.end..]] {
+        copy.extend_from_slice(part);
+    }
+    copy
+}
+
 /// An opened collection. Edits write pages at once, so a changed root must be stored too.
 #[derive(Debug, Clone)]
 pub struct Collection {
@@ -185,20 +216,8 @@ impl Collection {
         self.count
     }
 
-    fn page_key(&self, number: u64) -> [u8; 16] {
-        (u128::from(self.id) | u128::from(number.swap_bytes()) << 64).to_le_bytes()
-    }
-
-    /// A page's last byte is the length of its padding.
     fn page<'a>(&self, store: &'a Store, number: u64) -> &'a [u8] {
-        let page = store.internal(PAGES, &self.page_key(number)).expect("a node's children exist");
-        &page[..page.len() - usize::from(page[page.len() - 1])]
-    }
-
-    fn write_page(&self, store: &mut Store, number: u64, mut node: Vec<u8>) {
-        let padding = PADDING_BYTES - node.len() % PADDING_BYTES;
-        node.resize(node.len() + padding, padding as u8);
-        store.set_internal(PAGES, &self.page_key(number), Some(&node));
+        node_in(store, store.find_page(PageKey::new(self.id, number)))
     }
 
     /// The leaf that holds a position, and the rank of its first entry.
@@ -279,8 +298,13 @@ impl Collection {
         insert: Option<Pair<'_>>,
     ) -> usize {
         let mut edit = Edit { at, remove, insert, removed: 0 };
+        let change = self.edit_node(store, None, self.height, &mut edit);
         let mut root = std::mem::take(&mut self.root);
-        self.edit_node(store, &mut root, self.height, &mut edit);
+        match change {
+            Change::None => {}
+            Change::Count(at, count) => root[at..][..COUNT_BYTES].copy_from_slice(&count),
+            Change::Entries(old, new) => root = spliced(&root, old, &new),
+        }
         self.is_changed |= edit.removed > 0 || insert.is_some();
         self.count = edit.adjust(self.count);
         while is_oversized(&root, self.height) {
@@ -293,7 +317,7 @@ impl Collection {
         while self.height > 0 && Entries(&root).nth(1).is_none() {
             if let Some((number, _)) = Entries(&root).next().map(|(_, value)| child(value)) {
                 root = self.page(store, number).to_vec();
-                store.set_internal(PAGES, &self.page_key(number), None);
+                store.remove_page(PageKey::new(self.id, number));
             }
             self.height -= 1;
         }
@@ -301,15 +325,21 @@ impl Collection {
         edit.removed
     }
 
-    /// Returns whether `node` has changed.
+    fn node<'a>(&'a self, store: &'a Store, page: Option<Page>) -> &'a [u8] {
+        page.map_or(&self.root, |page| node_in(store, page))
+    }
+
+    /// Edits the pages below a node, which is the root if `page` is `None`. The caller changes the
+    /// node itself.
     fn edit_node(
         &self,
         store: &mut Store,
-        node: &mut Vec<u8>,
+        page: Option<Page>,
         height: u8,
         edit: &mut Edit<'_>,
-    ) -> bool {
+    ) -> Change {
         store.work().add(limits::LOOKUP_WORK);
+        let node = self.node(store, page);
         let (mut rest, _) = edit.at.find(node, height);
         let start = node.len() - rest.0.len();
         let mut new = Vec::new();
@@ -324,28 +354,36 @@ impl Collection {
                 new.reserve(8 + entry.0.len() + entry.1.len());
                 push_entry(&mut new, entry);
             }
-        } else {
-            let (bound, value) = rest.next().expect("no inner node is empty");
-            let (number, count) = child(value);
-            let mut page = Vec::with_capacity(NODE_BYTES + 4 * PADDING_BYTES);
-            page.extend_from_slice(self.page(store, number));
-            if !self.edit_node(store, &mut page, height - 1, edit) {
-                return false;
-            } else if page.is_empty() {
-                store.set_internal(PAGES, &self.page_key(number), None);
-            } else if is_oversized(&page, height - 1) {
-                self.write_split(store, page, height - 1, (bound, Some(number)), &mut new);
-            } else {
-                self.write_page(store, number, page);
-                let count_at = node.len() - rest.0.len() - 6;
-                LittleEndian::write_u48(&mut node[count_at..], edit.adjust(count) as u64);
-                return edit.adjust(count) != count;
+            let old = start..node.len() - rest.0.len();
+            return if node[old.clone()] == new { Change::None } else { Change::Entries(old, new) };
+        }
+        let (number, count) = child(rest.next().expect("no inner node is empty").1);
+        let entry = start..node.len() - rest.0.len();
+        let below = store.find_page(PageKey::new(self.id, number));
+        match self.edit_node(store, Some(below), height - 1, edit) {
+            Change::None => return Change::None,
+            Change::Count(at, count) => store.patch_page(below, at, &count),
+            Change::Entries(old, entries) => {
+                let changed = spliced(node_in(store, below), old, &entries);
+                if changed.is_empty() {
+                    store.remove_page(below.key);
+                    return Change::Entries(entry, new);
+                }
+                if is_oversized(&changed, height - 1) {
+                    let mut entries = Entries(&self.node(store, page)[start..]);
+                    let bound = entries.next().expect("it was just read").0.to_vec();
+                    self.write_split(store, changed, height - 1, (&bound, Some(number)), &mut new);
+                    return Change::Entries(entry, new);
+                }
+                write_page(store, below.key, changed);
             }
         }
-        let old = start..node.len() - rest.0.len();
-        let is_changed = node[old.clone()] != new;
-        node.splice(old, new);
-        is_changed
+        if edit.adjust(count) == count {
+            return Change::None;
+        }
+        let mut bytes = [0; COUNT_BYTES];
+        LittleEndian::write_u48(&mut bytes, edit.adjust(count) as u64);
+        Change::Count(entry.end - COUNT_BYTES, bytes)
     }
 
     /// Writes a node as pages that fit, and appends their entries to `parent`.
@@ -367,7 +405,7 @@ impl Collection {
                 number,
                 Entries(&node).map(|(_, value)| if height == 0 { 1 } else { child(value).1 }).sum(),
             );
-            return self.write_page(store, number, node);
+            return write_page(store, PageKey::new(self.id, number), node);
         }
         let mut rest = Entries(&node);
         let (last, _) = rest.nth(rest.count() / 2 - 1).expect("it has several entries");

@@ -136,6 +136,7 @@ impl Leases {
     }
 
     /// Whether the key's lease has ended.
+    #[inline]
     pub(in crate::kv) fn is_dead(&self, key: &[u8], now: ClusterTime) -> bool {
         // As a rule none has, and nothing is looked up.
         let has_ended = self.next_deadline().is_some_and(|deadline| deadline <= now);

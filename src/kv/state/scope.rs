@@ -58,7 +58,12 @@ pub fn qualify(space: u8, key: &[u8]) -> Cow<'_, [u8]> {
 
 #[cold]
 fn marked(space: u8, key: &[u8]) -> Vec<u8> {
-    [&MARK[..], &[space], key].concat()
+    [&prefix(space), key].concat()
+}
+
+/// What the stored keys of a space start with.
+pub fn prefix(space: u8) -> [u8; PREFIX_BYTES] {
+    std::array::from_fn(|at| MARK.get(at).copied().unwrap_or(space))
 }
 
 /// The inverse of [`qualify`].

@@ -3,12 +3,14 @@
 //! Time comes from the log, never from a local clock. A key is invisible to every method once the
 //! store's clock reaches its deadline.
 
+mod pages;
 mod random;
 mod roots;
 mod savepoint;
 mod snapshots;
 mod spaces;
 
+pub(in crate::kv) use pages::{Page, PageKey};
 pub(in crate::kv) use roots::HAS_PAGES;
 pub(in crate::kv) use savepoint::Savepoint;
 
@@ -26,6 +28,7 @@ use crate::kv::engine::lazy_free::Graveyard;
 use crate::kv::engine::record::{COLLECTION, untagged};
 use crate::kv::engine::record::{NEVER, RecordRef, known_deadline};
 use crate::kv::engine::records::Records;
+use crate::kv::engine::reply_arena::ReplyArena;
 use crate::kv::engine::slab::Handle;
 use crate::kv::engine::work::Work;
 use crate::limits;
@@ -85,6 +88,7 @@ pub struct Store {
     /// Which keys die together.
     pub(in crate::kv) leases: Leases,
     work: Work,
+    pub(in crate::kv) reply_arena: ReplyArena,
     /// The version whose rules commands follow.
     command_set: CommandSet,
     /// The cluster clock minus the wall clocks of a majority.
@@ -335,6 +339,7 @@ impl Store {
     }
 
     /// The same for who looks at no byte of the value.
+    #[inline]
     fn peek(&self, key: &[u8]) -> Option<Item<'_>> {
         self.work.touch(0);
         let record = self.find(&self.locate(key));
@@ -668,6 +673,7 @@ impl Store {
         self.records.len()
     }
 
+    #[inline]
     fn is_alive(&self, record: RecordRef<'_>) -> bool {
         record.deadline > self.clock && !self.leases.is_dead(record.key, self.clock)
     }

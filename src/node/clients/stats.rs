@@ -32,6 +32,7 @@ impl CommandStats {
         *self = CommandStats { expired_baseline, ..CommandStats::default() };
     }
 
+    #[inline]
     pub fn of(&mut self, command: &'static Command) -> &mut Calls {
         if command.code == NEVER_LOGGED {
             return self.local.entry(command.name).or_default();

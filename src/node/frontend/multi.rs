@@ -190,7 +190,19 @@ impl Frontend {
 
 /// Queues a command of a client with an open transaction. `None`: there is none, or this
 /// command is never queued.
+#[inline]
 pub(super) fn queue_command(
+    backend: &mut Backend,
+    id: ClientId,
+    command: &'static Command,
+    args: Args<'_>,
+) -> Option<Reply> {
+    backend.clients.get(id)?.block.transaction.as_ref()?;
+    queue_in_transaction(backend, id, command, args)
+}
+
+#[inline(never)]
+fn queue_in_transaction(
     backend: &mut Backend,
     id: ClientId,
     command: &'static Command,

@@ -9,7 +9,7 @@ use super::listings::Listings;
 use super::long_read::LongRead;
 use crate::kv::acl;
 use crate::kv::commands::data::scan;
-use crate::kv::commands::dispatch::Executor;
+use crate::kv::commands::dispatch::{Executor, prefetch_keys};
 use crate::kv::commands::{Command, ReadContext, spec_by_code};
 use crate::kv::engine::work::Until;
 use crate::limits;
@@ -57,6 +57,10 @@ impl HeldReads {
         self.reads.push(HeldRead { origin, command, count, start, end, position });
     }
 
+    fn args(&self, read: &HeldRead) -> Args<'_> {
+        Args::new(read.count, &self.arena[read.start..read.end])
+    }
+
     /// Bytes of arguments.
     pub fn bytes(&self) -> usize {
         self.arena.len()
@@ -85,8 +89,7 @@ impl HeldReads {
         }
         let passed = slowlog.note_all(at, took, self.reads.len());
         for read in &self.reads[passed..] {
-            let args = Args::new(read.count, &self.arena[read.start..read.end]);
-            slowlog.note(at, took, read.origin, (read.command, args), clients);
+            slowlog.note(at, took, read.origin, (read.command, self.args(read)), clients);
         }
     }
 
@@ -109,8 +112,13 @@ impl HeldReads {
     ) -> usize {
         let mut next = next;
         while self.is_due(next, position) && !context.store.work().is_over(until) {
+            if next.is_multiple_of(limits::WARMED_KEYS) {
+                let ahead = self.reads[next..].iter().take(limits::WARMED_KEYS);
+                let ahead = ahead.filter(|read| read.origin.scope.database == 0);
+                prefetch_keys(context.store, ahead.map(|read| (read.command, self.args(read))));
+            }
             let read = self.reads[next];
-            let args = Args::new(read.count, &self.arena[read.start..read.end]);
+            let args = self.args(&read);
             if let Some(aside) = &mut aside
                 && responder.clients.sets_aside(read.origin.client)
             {

@@ -61,6 +61,7 @@ impl Replica {
     }
 
     /// Why a command cannot be taken before all nodes know it.
+    #[inline]
     pub fn not_yet(&self, command: &Command, args: Args<'_>) -> Option<CommandError> {
         if args.len() > limits::COMMAND_ARGS
             && let Some(refused) = self.refuses_many_args(command.name)

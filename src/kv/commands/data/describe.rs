@@ -15,7 +15,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .doc(
             "key [key ...]",
             "Get keys with their metadata",
-            "Per key, nil or `[key, type, revision, TTL in ms or -1, size, value]`.",
+            "Per key, nil or `[key, type, revision, TTL in ms or -1, size, value]`. The size is \
+             a string's bytes or a collection's elements. A collection's value is its first 100 \
+             elements, or about 64 KiB.",
         )
         .complexity("O(N) where N is the number of keys.")
         .own(),

@@ -71,6 +71,13 @@ pub fn wrap(scope: Scope, user: &str, command: &Command, args: Args<'_>) -> Owne
     )
 }
 
+/// The database that a logged command starts in.
+#[inline]
+pub fn database(command: BatchCommand<'_>) -> u8 {
+    let scope = (command.code & !1 == CODE).then(|| unwrap(command.args)?.0.first()).flatten();
+    scope.map_or(0, |scope| Scope::from_byte(*scope).database)
+}
+
 /// The command inside this wrapper and that of scripts, or `command` itself.
 #[inline]
 pub fn inner(command: BatchCommand<'_>) -> BatchCommand<'_> {

@@ -87,11 +87,24 @@ enum LifetimeOption {
 }
 
 /// Reads a SET and finds every error that needs no store.
+#[inline]
 pub(in crate::kv) fn parse(args: Args<'_>) -> Result<Set<'_>, CommandError> {
     let mut words = args.iter().skip(1);
     let (Some(key), Some(value)) = (words.next(), words.next()) else {
         return Err(CommandError::WrongArity("set"));
     };
+    if args.len() > 3 {
+        return parse_with_options(key, value, words);
+    }
+    let (condition, expiry) = (Condition::Always, Expiry::Clear);
+    Ok(Set { key, value, condition, expiry, get: false, lease: None, rev: false })
+}
+
+fn parse_with_options<'a>(
+    key: &'a [u8],
+    value: &'a [u8],
+    words: impl Iterator<Item = &'a [u8]>,
+) -> Result<Set<'a>, CommandError> {
     let options = parse_options(words)?;
     let expiry = match options.lifetime {
         None if options.keep => Expiry::Keep,

@@ -189,7 +189,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
 ];
 
 fn get(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    Ok(value_of(context, args.get(1).unwrap_or_default()))
+    let Some(item) = context.store.get(args.get(1).unwrap_or_default()) else {
+        return Ok(Reply::Nil);
+    };
+    // A session can keep a logged reply for long.
+    Ok(match context.is_logged {
+        true => Reply::bulk(item.value),
+        false => Reply::Bulk(context.store.reply_arena.copy(item.value)),
+    })
 }
 
 fn mget(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
@@ -214,10 +221,6 @@ fn mget(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError
         None => Reply::Nil,
     };
     Ok(Reply::Array(ends.into_iter().map(value).collect()))
-}
-
-fn value_of(context: &ReadContext<'_>, key: &[u8]) -> Reply {
-    context.store.get(key).map_or(Reply::Nil, |item| Reply::bulk(item.value))
 }
 
 fn check_pairs(args: Args<'_>, command: &'static str) -> Result<(), CommandError> {

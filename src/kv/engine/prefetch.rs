@@ -1,0 +1,16 @@
+//! Cache prefetching. A lookup in a large store is a chain of cache misses, so the lookups of a
+//! batch are prefetched together, one link of the chain at a time.
+
+const LINE_BYTES: usize = 64;
+
+/// Starts loading the cache lines that `data` occupies, and does not wait for them.
+#[inline(always)]
+pub(super) fn prefetch<T: ?Sized>(data: &T) {
+    let start = std::ptr::from_ref(data).cast::<u8>();
+    let (mut line, end) =
+        (start.map_addr(|at| at & !(LINE_BYTES - 1)), start.wrapping_add(size_of_val(data)));
+    while line < end {
+        branches::prefetch_read_data::<u8, 0>(line);
+        line = line.wrapping_add(LINE_BYTES);
+    }
+}
