@@ -30,7 +30,7 @@ for name in raftkvd rkv-cli rkv-bench; do
   "$program" --generate zsh >"$share/zsh/site-functions/_$name"
   "$program" --generate fish >"$share/fish/vendor_completions.d/$name.fish"
 done
-install -Dm644 -t "$share/doc/raftkv" LICENSE README.md CHANGELOG.md
+install -Dm644 -t "$share/doc/raftkv" LICENSE README.md ARCHITECTURE.md CHANGELOG.md
 install -Dm644 -t "$share/doc/raftkv/examples" deploy/{node.toml,haproxy.cfg}
 cp -r docs "$share/doc/raftkv/"
 install -Dm644 -t "$stage/lib/systemd/system" deploy/debian/raftkv.service
