@@ -22,7 +22,7 @@ ROWS = [
 CLIENTS = [1, 4, 16, 64, 256]
 
 ETCD, REDISRAFT = "etcd, 3 nodes", "RedisRaft, 3 nodes, log fsync"
-REDIS, PLAIN = "Redis, 1 node, appendfsync always", "Redis, 1 node, keeps nothing"
+REDIS, PLAIN = "Redis, 1 node, appendfsync always", "Redis, 1 node, no persistence"
 
 # What takes long and nothing is aimed at: etcd has no pipelines, and its rows would take a third of
 # the time of all.

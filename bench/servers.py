@@ -336,7 +336,7 @@ class RedisSynced(Redis):
 
 class RedisUnsynced(Redis):
     keeps_nothing = True
-    name = "Redis, 1 node, keeps nothing"
+    name = "Redis, 1 node, no persistence"
     options = ["--appendonly", "no"]
 
 
