@@ -55,13 +55,18 @@ impl Members {
         if replica.machine().command_set() >= known {
             return;
         }
-        // A new cluster raises it in its second entry, so that no command runs under old rules.
+        // A new cluster raises it before its first command, also after an early leader change.
         // Otherwise the leader first applies the log, which may already raise it.
         let raft = replica.raft();
-        let is_new = raft.is_leader() && raft.log().last_index() == LogIndex(1);
+        let is_setup = |index| {
+            let entry = raft.log().entry(LogIndex(index));
+            entry
+                .is_some_and(|entry| matches!(entry.kind, EntryKind::Membership | EntryKind::Empty))
+        };
+        let is_new = || raft.is_leader() && (1..=raft.log().last_index().0).all(is_setup);
         let is_current = raft.is_ready()
             && raft.log().term_at(replica.last_applied()) == Some(raft.current_term());
-        if !(is_new || is_current) {
+        if !(is_current || is_new()) {
             return;
         }
         let awaits = !self.awaited_for_upgrade(replica).is_empty();
