@@ -30,8 +30,12 @@ impl SlowWork {
     }
 
     /// Whether `stage` may run now.
+    #[inline]
     pub fn admits(&mut self, stage: Stage, work: &Work) -> bool {
         let is_long = work.is_over(self.long_turn);
+        if !is_long && self.waiting.is_empty() {
+            return true;
+        }
         let may_run = !is_long && self.waiting.front().is_none_or(|first| *first == stage);
         if may_run {
             self.waiting.pop_front();

@@ -134,6 +134,7 @@ impl Node {
         self.slow_work.end_turn(self.backend.replica.store().work());
     }
 
+    #[inline]
     fn admits(&mut self, stage: Stage) -> bool {
         self.slow_work.admits(stage, self.backend.replica.store().work())
     }

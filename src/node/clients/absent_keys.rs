@@ -39,12 +39,14 @@ impl AbsentKeys {
         }
     }
 
+    /// Ignores the changes so far.
+    pub fn skip(&mut self, history: &History) {
+        self.position = history.end();
+    }
+
     /// Finds those that have come since it was last called.
     pub fn feed(&mut self, history: &History, clients: &mut Clients) {
         let mut position = std::mem::replace(&mut self.position, history.end());
-        if self.watchers.is_empty() {
-            return;
-        }
         if !history.has(position) {
             // So much has changed at once that nobody can say what.
             return self.change_all(clients);

@@ -599,6 +599,9 @@ impl Clients {
 
     /// Invalidates the watches on missing keys that were created since the last call.
     pub fn check_absent_keys(&mut self, history: &History) {
+        if self.absent.is_empty() {
+            return self.absent.skip(history);
+        }
         let mut absent = std::mem::take(&mut self.absent);
         absent.feed(history, self);
         self.absent = absent;

@@ -407,6 +407,10 @@ impl Frontend {
         now: Instant,
         effects: &mut Vec<Effect>,
     ) {
+        let Reads { groups, remote, is_cut_short, .. } = &self.reads;
+        if groups.is_empty() && remote.is_empty() && !is_cut_short {
+            return;
+        }
         if backend.replica.raft().is_leader() {
             let round = backend.replica.raft().confirmed_round();
             self.reads.round_confirmed(round);

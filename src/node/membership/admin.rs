@@ -231,6 +231,9 @@ impl Members {
             self.requested.held.clear();
             self.requested.answered.clear();
         }
+        if self.requested.own.is_empty() && self.requested.held.is_empty() {
+            return self.readmit_strays(config, replica, now);
+        }
         self.note_transfers(replica, clients, effects);
         self.send_requests(config, replica, clients, now, effects);
         let mut held = std::mem::take(&mut self.requested.held);

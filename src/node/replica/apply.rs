@@ -159,7 +159,9 @@ impl Replica {
     ) -> bool {
         near.clear();
         near.extend(rest.take(limits::WARMED_KEYS));
-        self.machine.warm(near);
+        if near.len() > 1 {
+            self.machine.warm(near);
+        }
         !near.is_empty()
     }
 }
