@@ -14,7 +14,8 @@ use crate::limits;
 use crate::types::{ClusterTime, Revision};
 
 /// A store with fewer records stays in the processor's caches, so prefetching only costs time.
-const CACHED_RECORDS: usize = if cfg!(feature = "testing") { 0 } else { 4096 };
+/// Tests prefetch in small stores too.
+const CACHED_RECORDS: usize = if cfg!(feature = "testing") { 2 } else { 4096 };
 
 /// Bytes of a record that a batch prefetches. The processor streams the rest of a longer one.
 const PREFETCHED_BYTES: usize = 256;
