@@ -10,7 +10,7 @@ use crate::types::Lineage;
 impl Client {
     /// Reads a key linearizably.
     pub fn get(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, ClientError> {
-        self.command(&[b"GET", key.as_ref()]).map(bytes)
+        self.command(&[&b"GET"[..], key.as_ref()]).map(bytes)
     }
 
     /// Writes a key, exactly once.
@@ -19,7 +19,7 @@ impl Client {
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<(), ClientError> {
-        self.command(&[b"SET", key.as_ref(), value.as_ref()]).map(drop)
+        self.command(&[&b"SET"[..], key.as_ref(), value.as_ref()]).map(drop)
     }
 
     /// Replaces `old` with `new`, and returns whether the key had that value.
@@ -29,12 +29,13 @@ impl Client {
         old: impl AsRef<[u8]>,
         new: impl AsRef<[u8]>,
     ) -> Result<bool, ClientError> {
-        Ok(self.command(&[b"CAS", key.as_ref(), old.as_ref(), new.as_ref()])? == Value::Integer(1))
+        Ok(self.command(&[&b"CAS"[..], key.as_ref(), old.as_ref(), new.as_ref()])?
+            == Value::Integer(1))
     }
 
     /// Deletes a key, and returns whether it existed.
     pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<bool, ClientError> {
-        Ok(self.command(&[b"DEL", key.as_ref()])? == Value::Integer(1))
+        Ok(self.command(&[&b"DEL"[..], key.as_ref()])? == Value::Integer(1))
     }
 
     /// Watches the keys with a prefix on a new connection, from after a revision or from now.

@@ -85,7 +85,7 @@ fn scan(client: &mut Client, seen: &mut Seen) -> Result<(), ClientError> {
         for (key, length) in keys.iter().zip(lengths) {
             let length = match length {
                 Err(ClientError::Reply(reply)) if reply.text.starts_with("WRONGTYPE") => {
-                    client.command(&[b"MEMORY", &b"USAGE"[..], key])?
+                    client.command(&[&b"MEMORY"[..], b"USAGE", key])?
                 }
                 length => length?,
             };

@@ -141,7 +141,10 @@ impl Server {
         loop {
             let [first, last] =
                 [elements.len(), elements.len() + page - 1].map(|index| index.to_string());
-            match self.0.command(&[b"LRANGE", key, first.as_bytes(), last.as_bytes()]).map(flatten)
+            match self
+                .0
+                .command(&[&b"LRANGE"[..], key, first.as_bytes(), last.as_bytes()])
+                .map(flatten)
             {
                 Ok(more) if more.is_empty() => return Ok(elements),
                 // The reply may have been too large.
