@@ -90,12 +90,13 @@ impl Node {
         };
         let is_over_quota = self.backend.is_over_quota();
         self.backend.replica.raft_mut().set_room(now, room, is_over_quota);
+        // Before a handover, which refuses proposals.
+        self.backend.members.raise_command_set(&mut self.backend.replica, now);
         if self.stopping.has_begun()
             || self.backend.snapshots.is_loading_full(&self.backend.replica)
         {
             self.backend.replica.raft_mut().hand_over(now);
         }
-        self.backend.members.raise_command_set(&mut self.backend.replica, now);
         self.frontend.send_batches(&mut self.backend, now, effects);
         self.frontend.ask_for_reads(&mut self.backend, now, effects);
         self.backend.members.progress_admin(
