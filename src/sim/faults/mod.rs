@@ -322,7 +322,12 @@ impl World {
         };
         let newest = self.checkers.newest_committed();
         let others = newest.is_some_and(|newest| newest.voters().any(|voter| voter != id));
-        let is_known = self.would_be_told(id, boot.next()) && !(votes_alone && others);
+        // Copies of removed nodes have forgotten each other's later boots and could form a majority
+        // of their old membership. `may_damage` bounds only the current voters.
+        let is_voter = newest.is_some_and(|newest| newest.voters().any(|voter| voter == id));
+        let has_other_copy = self.servers.iter().any(|(other, one)| *other != id && one.is_copy);
+        let is_undetectable = votes_alone && others || !is_voter && has_other_copy;
+        let is_known = self.would_be_told(id, boot.next()) && !is_undetectable;
         let is_sound = self.servers[&id].rotten.is_none();
         if !is_known || !is_sound || !self.may_damage(id) || boot == Boot::ZERO {
             return false;

@@ -136,6 +136,13 @@ impl World {
         }
         server.moves += 1;
         let moves = server.moves;
+        // An operator who is still retrying to add this node now gives its new addresses.
+        let addresses =
+            |moves| format!("{} {}", peer_address(id, moves), client_address(id, moves));
+        let adding = |request: &&mut Request| !request.line.starts_with("RAFT MOVE");
+        for request in self.requests.iter_mut().filter(adding) {
+            request.line = request.line.replace(&addresses(moves - 1), &addresses(moves));
+        }
         let line =
             format!("RAFT MOVE {id} {} {}", peer_address(id, moves), client_address(id, moves));
         self.kill(id);
