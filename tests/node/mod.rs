@@ -11,6 +11,7 @@ mod long_turns;
 mod monitor;
 mod operators;
 mod redis_replies;
+mod scripts;
 mod tracking;
 mod transactions;
 mod values;

@@ -108,10 +108,10 @@ impl Replica {
             self.raft.append_batch_at(time, payload);
         }
         let plain = self.held.batches.iter().take_while(|payload| !has_scripts(payload)).count();
-        self.held
-            .batches
-            .drain(..plain)
-            .for_each(|payload| self.raft.append_batch_at(time, payload));
+        // These may have arrived after the trial began, so they must not get its time.
+        for payload in self.held.batches.drain(..plain) {
+            self.raft.propose(now, crate::proto::entry::EntryKind::Batch, payload);
+        }
         self.remove_dead_keys(now);
     }
 }
