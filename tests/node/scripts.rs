@@ -53,3 +53,24 @@ fn lock_taken_while_scripts_run_lasts_its_whole_ttl() {
         assert!(expires - sent >= 408, "{command} on {node} lasts {} ms", expires - sent);
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn transaction_of_refused_scripts_never_outgrows_a_frame() {
+    let (mut cluster, leader) = founded_with(1, Cluster::calm());
+    let client = cluster.connect(leader);
+    let Value::Bulk(digest) = call(&mut cluster, client, "SCRIPT LOAD #!lua\nreturn(1)") else {
+        panic!("no digest")
+    };
+    assert_eq!(call(&mut cluster, client, "CONFIG SET maxmemory 1"), ok());
+    let script = format!("EVALSHA {} 0", String::from_utf8_lossy(&digest));
+    let lines = [&["MULTI"], &[script.as_str(); 120_000][..], &["EXEC"]].concat();
+    cluster.send(client, &lines);
+    let errors = match replies(&mut cluster, client, lines.len()).pop().unwrap() {
+        Value::Array(errors) => errors,
+        error => vec![error],
+    };
+    assert!(errors.iter().all(|e| matches!(e, Value::Error(text) if text.starts_with("OOM"))));
+    assert_eq!(call(&mut cluster, client, "DEL a"), Value::Integer(0));
+    assert_eq!(cluster.leader(), Some(leader));
+}

@@ -131,8 +131,17 @@ impl Trial {
                     }
                 }
             }
-            self.batches[self.done] =
-                self.current.take().map_or(payload.clone(), |resolved| resolved.finish(batch.id));
+            self.batches[self.done] = match self.current.take() {
+                None => payload.clone(),
+                Some(resolved) if resolved.bytes() <= limits::FRAME_BYTES - 512 * 1024 => {
+                    resolved.finish(batch.id)
+                }
+                // Later batches have run on the effects of this one, so they are tried again.
+                Some(_) => {
+                    self.batches.truncate(self.done + 1);
+                    batch.emptied(crate::proto::batch::Standing::RefusedMemory)
+                }
+            };
             self.done += 1;
         }
         true
