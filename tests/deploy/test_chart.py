@@ -1,13 +1,16 @@
 """The Helm chart against a real kube-apiserver, without controllers or a kubelet."""
 
+import base64
 import json
+import os
+import re
 import secrets
 from pathlib import Path
 
 import pytest
 from chart import CHART, MUTUAL_TLS, TLS, pod_specs
-from commands import background, run
-from harness import HOST, Cluster, wait_for
+from commands import DEPLOY, background, run
+from harness import BIN, HOST, Cluster, wait_for
 
 
 @pytest.fixture(scope="module")
@@ -73,6 +76,15 @@ def test_chart_installs_and_upgrades(api_server, values):
         assert headless["selector"] == stateful_set["template"]["metadata"]["labels"]
     finally:
         run("helm", "uninstall", "raftkv")
+
+
+def test_documented_password_is_a_valid_bearer_token(api_server, monkeypatch):
+    page = (DEPLOY.parent / "docs/KUBERNETES.md").read_text()
+    (commands,) = (block for block in page.split("```sh\n") if "create secret" in block)
+    monkeypatch.setenv("PATH", str(BIN), prepend=os.pathsep)
+    run("bash", "-eo", "pipefail", "-c", commands.partition("```")[0])
+    encoded = run("kubectl", "get", "secret/raftkv-auth", "-o", "jsonpath={.data.password}")
+    assert re.fullmatch(rb"[!-~]+", base64.b64decode(encoded))
 
 
 @pytest.mark.parametrize(
