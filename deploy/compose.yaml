@@ -1,16 +1,17 @@
 # Three nodes without TLS or a password, published on loopback only.
-# Clients use ports 7101 to 7103 and HTTP 7301 to 7303; PORT_PREFIX replaces the leading 7.
+# Clients use ports 7101 to 7103 and HTTP 7301 to 7303. PORT_PREFIX replaces the leading 7;
+# if you set it, put the same ports in compose.toml.
 x-node: &node
   image: ${RAFTKV_IMAGE:-raftkv}
   pull_policy: never
   environment:
-    # Each node finds its ID by its hostname.
-    RAFTKV_MEMBERS: node1,node2,node3
-    RAFTKV_CLIENT_ALWAYS_PRIMARY: "true"
+    RAFTKV_CONFIG: /etc/raftkv/node.toml
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+
+x-config: &config ./compose.toml:/etc/raftkv/node.toml:ro,z
 
 services:
   node1:
@@ -18,19 +19,19 @@ services:
     build: {context: .., dockerfile: deploy/Dockerfile}
     hostname: node1
     ports: ["127.0.0.1:${PORT_PREFIX:-7}101:7101", "127.0.0.1:${PORT_PREFIX:-7}301:7301"]
-    volumes: ["node1:/data"]
+    volumes: ["node1:/data", *config]
   node2:
     <<: *node
     depends_on: [node1]
     hostname: node2
     ports: ["127.0.0.1:${PORT_PREFIX:-7}102:7101", "127.0.0.1:${PORT_PREFIX:-7}302:7301"]
-    volumes: ["node2:/data"]
+    volumes: ["node2:/data", *config]
   node3:
     <<: *node
     depends_on: [node1]
     hostname: node3
     ports: ["127.0.0.1:${PORT_PREFIX:-7}103:7101", "127.0.0.1:${PORT_PREFIX:-7}303:7301"]
-    volumes: ["node3:/data"]
+    volumes: ["node3:/data", *config]
 
 volumes:
   node1:

@@ -13,6 +13,11 @@ clusterDomain: cluster.local
 settings:
   client:
     always_primary: true
+  # These accept IPv4 and IPv6. On a kernel without IPv6, use ":7101" and so on. Keep the ports.
+  listen:
+    client: "[::]:7101"
+    peer: "[::]:7201"
+    http: "[::]:7301"
 
 auth:
   existingSecret: ""  # A Secret with the key `password`.
