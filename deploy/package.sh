@@ -32,7 +32,9 @@ for name in raftkvd rkv-cli rkv-bench; do
 done
 install -Dm644 -t "$share/doc/raftkv" LICENSE README.md ARCHITECTURE.md CHANGELOG.md
 install -Dm644 -t "$share/doc/raftkv/examples" deploy/{node.toml,haproxy.cfg}
-cp -r docs "$share/doc/raftkv/"
+# These keep their paths in the checkout, so that the manual's links and commands work.
+cp -r --parents --no-preserve=mode docs examples \
+  deploy/{monitoring,helm,compose.toml,haproxy.cfg,debian/raftkv.service} "$share/doc/raftkv/"
 install -Dm644 -t "$stage/lib/systemd/system" deploy/debian/raftkv.service
 sed -i 's|/usr/bin/raftkvd|/usr/local/bin/raftkvd|' "$stage/lib/systemd/system/raftkv.service"
 
