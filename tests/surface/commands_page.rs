@@ -13,14 +13,15 @@ const HEAD: &str = "\
 # Commands
 
 Generated from the command table by `RAFTKV_WRITE=1 cargo test --test library commands_page`;
-do not edit. Unless a difference is noted, replies and error messages match Redis 7.0 exactly.
+do not edit. Replies and error messages match Redis 7.4, except where this page or
+[Redis compatibility](COMPATIBILITY.md) notes a difference.
 
 Any node accepts any command. These errors are common to many commands:
 
 | error | cause |
 |---|---|
-| `ERR unknown command ...` | No such command. For non-string types and scripting, the message \
-says they are unsupported. |
+| `ERR unknown command ...` | No such command. For an unsupported Redis feature such as \
+HyperLogLog, the message names the feature. |
 | `ERR wrong number of arguments for '...' command` | Too few or too many arguments. |
 | `ERR command has more than 1048576 arguments` | The limit also applies to a whole transaction. \
 Commands that do not access data take at most 65,536. |
