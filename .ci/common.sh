@@ -29,8 +29,8 @@ install_packages() (
 )
 
 install_acceptance_tools() {
-  install_packages build-essential chromium curl haproxy libfaketime mount netcat-openbsd openssl \
-    prometheus redis-server redis-tools
+  install_packages build-essential chromium curl haproxy libfaketime mount netcat-openbsd \
+    nginx-light openssl prometheus redis-server redis-tools
   # Newer Debian releases package it separately.
   command -v promtool >/dev/null || install_packages promtool
   install_python_tools

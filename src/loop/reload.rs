@@ -43,13 +43,8 @@ impl Server {
     pub(super) fn apply_settings(&mut self) {
         let settings = self.node.settings();
         self.clients.set_budget(settings.max_client_buffers);
-        let own = settings
-            .own()
-            .http
-            .iter()
-            .filter_map(|address| address.rsplit_once(':'))
-            .map(|(host, _)| host.to_owned());
-        self.clients.policy.hosts = own.chain(settings.allowed_hosts.clone()).collect();
+        self.clients.policy.own_address.clone_from(&settings.own().http);
+        self.clients.policy.allowed_hosts.clone_from(&settings.allowed_hosts);
         self.exporter =
             Exporter::start(settings, self.exporter.as_ref().map_or(0, Exporter::dropped));
     }

@@ -22,6 +22,7 @@ const fn malformed(message: &'static str) -> Invalid {
 
 const HEAD_TOO_LARGE: Invalid =
     Invalid(431, "headers_too_large", "the request line and headers exceed 64 KiB or 100 fields");
+const TARGET_TOO_LONG: Invalid = Invalid(414, "uri_too_long", "the request line exceeds 64 KiB");
 const BODY_TOO_LARGE: Invalid = Invalid(413, "too_large", "the body exceeds 16 MiB");
 const BAD_CHUNK: Invalid = malformed("invalid chunked encoding");
 
@@ -41,8 +42,31 @@ impl Request {
         &self.head[self.method.clone()]
     }
 
-    pub(crate) fn target(&self) -> &[u8] {
-        &self.head[self.target.clone()]
+    /// The authority of a target in absolute form, and the rest of the target.
+    fn split_target(&self) -> (Option<&[u8]>, &[u8]) {
+        let target = &self.head[self.target.clone()];
+        let strip = |scheme: &[u8]| {
+            let (start, rest) = target.split_at_checked(scheme.len())?;
+            start.eq_ignore_ascii_case(scheme).then_some(rest)
+        };
+        let Some(rest) = strip(b"http://").or_else(|| strip(b"https://")) else {
+            return (None, target);
+        };
+        let end = rest.iter().position(|byte| matches!(byte, b'/' | b'?')).unwrap_or(rest.len());
+        (Some(&rest[..end]), &rest[end..])
+    }
+
+    pub(crate) fn path_and_query(&self) -> &[u8] {
+        self.split_target().1
+    }
+
+    /// The host and port. A target in absolute form overrides `Host` (section 3.2.2).
+    pub(crate) fn host(&self) -> Option<&[u8]> {
+        self.split_target().0.or_else(|| self.header("host"))
+    }
+
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.head.len() + self.body.len()
     }
 
     pub(crate) fn headers(&self, name: &'static str) -> impl Iterator<Item = &[u8]> {
@@ -69,6 +93,7 @@ impl Request {
         let length = match parsed.parse_with_uninit_headers(input, &mut headers) {
             Ok(Status::Complete(length)) => length,
             Ok(Status::Partial) if input.len() < HEAD_BYTES => return Ok(None),
+            Ok(Status::Partial) if !input.contains(&b'\n') => return Err(TARGET_TOO_LONG),
             Ok(Status::Partial) | Err(Error::TooManyHeaders) => return Err(HEAD_TOO_LARGE),
             Err(Error::HeaderName | Error::HeaderValue) => return Err(malformed("invalid header")),
             Err(_) => return Err(malformed("invalid request line; this port speaks HTTP/1.1")),
@@ -91,6 +116,21 @@ impl Request {
             is_http_10: parsed.version == Some(0),
             body: Vec::new(),
         }))
+    }
+
+    /// Section 3.2, except that a missing `Host` is accepted: hand-written health checks omit it.
+    fn check_host(&self) -> Result<(), Invalid> {
+        let is_valid =
+            |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~%!$&'()*+,;=:[]".contains(byte);
+        if self.headers("host").count() > 1 {
+            return Err(malformed("more than one Host header"));
+        }
+        match self.headers("host").chain(self.split_target().0).flatten().all(is_valid) {
+            true => Ok(()),
+            false => {
+                Err(malformed("invalid host; expected a name or address, and an optional port"))
+            }
+        }
     }
 
     fn framing(&self) -> Result<Stage, Invalid> {
@@ -152,7 +192,12 @@ impl Decoder {
 
     /// The buffered part of the next requests.
     pub fn held_bytes(&self) -> usize {
-        self.input.len() - self.consumed + self.request.head.len() + self.request.body.len()
+        self.input.len() - self.consumed + self.request.held_bytes()
+    }
+
+    /// Whether the request that is being decoded is known to be a `HEAD`.
+    pub(crate) fn is_head(&self) -> bool {
+        self.request.method() == b"HEAD"
     }
 
     /// The request whose body is still arriving.
@@ -169,12 +214,16 @@ impl Decoder {
                 Stage::Body(0) => return Ok(Some(self.finish())),
                 Stage::Chunk(0) => (0, Stage::ChunkEnd),
                 _ if input.is_empty() => return Ok(None),
+                // An empty line after a body does not start another request (section 2.2).
+                Stage::Head if input.starts_with(b"\r\n") => (2, Stage::Head),
+                Stage::Head if input.starts_with(b"\n") => (1, Stage::Head),
                 Stage::Head => {
                     let Some(request) = Request::parse(&input[..input.len().min(HEAD_BYTES)])?
                     else {
                         return Ok(None);
                     };
                     self.request = request;
+                    self.request.check_host()?;
                     (self.request.head.len(), self.request.framing()?)
                 }
                 Stage::Body(left) | Stage::Chunk(left) => {

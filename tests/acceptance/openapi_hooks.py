@@ -4,13 +4,6 @@ import schemathesis
 
 
 @schemathesis.hook
-def map_case(context, case):
-    if "If-Match" in (case.headers or ()) and case.headers.get("If-None-Match") == "*":
-        del case.headers["If-None-Match"]
-    return case
-
-
-@schemathesis.hook
 def filter_case(context, case):
     is_raw = str((case.query or {}).get("raw")).lower() in ("", "true", "1")
     return case.method != "PUT" or is_raw == (case.media_type == "application/octet-stream")

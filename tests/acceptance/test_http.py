@@ -6,8 +6,10 @@ import json
 import shutil
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from email.utils import parsedate_to_datetime
 
 import pytest
 import requests
@@ -182,8 +184,26 @@ def test_preconditions(follower):
     for request, headers in itertools.product(["PUT /kv/k?raw", "DELETE /kv/k"], [create, old]):
         assert error(send(follower, request, headers=headers)) == (412, "precondition_failed")
     assert ok(follower, "DELETE /kv/k", headers=new)["deleted"]
-    for tag, status in [("*", 412), (f'"{2**63 - 1}"', 412), (f'"{2**63}"', 400), ("x", 400)]:
+    for tag, status in [("*", 412), (f'"{2**63 - 1}"', 412), (f'"{2**63}"', 412), ("x", 400)]:
         assert send(follower, "PUT /kv/k?raw", headers={"If-Match": tag}).status_code == status
+
+
+@pytest.mark.parametrize("options", [("-C", "100"), ("-H", "Content-Range: bytes 0-199/400")])
+def test_partial_upload_is_refused(follower, tmp_path, options):
+    follower.call("SET", "k", "whole")
+    (tmp_path / "value").write_text('{"value":"v"}'.rjust(200))
+    for path in ("/kv/k?raw", "/kv/k"):
+        status, body = curl(follower, path, "-T", tmp_path / "value", *options)
+        assert (status, follower.call("GET", "k")) == (400, b"whole")
+        assert "Content-Range" in body["error"]["message"]
+
+
+@pytest.mark.parametrize(
+    ("codings", "status"), [([b"Identity"], 200), ([b"gzip"], 400), ([b"identity", b"gzip"], 400)]
+)
+def test_encoded_body_is_never_stored(wire, codings, status):
+    wire.sendall(PUT + b"".join(b"Content-Encoding: %b\r\n" % c for c in codings) + b"\r\n")
+    assert read_response(wire)[0] == status
 
 
 def test_batch_is_atomic_and_ordered(follower):
@@ -240,6 +260,13 @@ MALFORMED = {
     "two-lengths": (PUT + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab", 400),
     "length-and-chunks": (PUT + b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", 400),
     "negative-length": (PUT + b"Content-Length: -1\r\n\r\n", 400),
+    "two-hosts": (PUT + b"Host: other.example\r\n\r\n", 400),
+    "same-host-twice": (PUT + b"host: localhost\r\n\r\n", 400),
+    "two-hosts-1.0": (b"GET /livez HTTP/1.0\r\nHost: a\r\nHost: b\r\n\r\n", 400),
+    "host-list": (b"GET /livez HTTP/1.1\r\nHost: a, b\r\n\r\n", 400),
+    "host-path": (b"GET /livez HTTP/1.1\r\nHost: a/b\r\n\r\n", 400),
+    "target-user": (b"GET http://a@localhost/livez HTTP/1.1\r\nHost: localhost\r\n\r\n", 400),
+    "large-target": (b"GET /" + b"x" * 64 * KIB, 414),
     "chunk-size": (CHUNKED + b"z\r\n", 400),
     "large-chunk": (CHUNKED + b"1000001\r\n", 413),
     "large-body": (PUT + b"Content-Length: 16777217\r\n\r\n", 413),
@@ -285,8 +312,44 @@ def test_chunked_body_after_100_continue(follower, wire):
     assert follower.call("GET", "k") == b"abc"
 
 
-def test_http_10_probe(wire):
-    wire.sendall(b"GET /health HTTP/1.0\r\n\r\n")
+@pytest.mark.parametrize(
+    ("target", "host", "status"),
+    [
+        (b"http://localhost/kv", b"other.example", 200),
+        (b"HTTP://localhost:1/kv?limit=1", b"other.example", 200),
+        (b"http://localhost?a=/missing", b"localhost", 200),
+        (b"http://other.example/kv", b"localhost", 403),
+        (b"/kv", b"[::1]:1", 200),
+    ],
+)
+def test_absolute_target_overrides_host(wire, target, host, status):
+    wire.sendall(b"GET %b HTTP/1.1\r\nHost: %b\r\n\r\n" % (target, host))
+    assert read_response(wire)[0] == status
+
+
+def test_malformed_head_request_gets_no_body(wire):
+    wire.sendall(b"HEAD /livez HTTP/1.1\r\nHost: localhost\r\nContent-Length: x\r\n\r\n")
+    assert read_head(wire)[0] == 400
+    assert wire.input.read() == b""
+
+
+@pytest.mark.slow
+def test_empty_line_after_a_body_starts_no_request(wire):
+    for pause_s in (11.5, 0):  # Longer than the time limit for a request's headers.
+        wire.sendall(PUT + b"Content-Length: 1\r\n\r\nv\r\n")
+        assert read_response(wire)[0] == 200
+        time.sleep(pause_s)
+
+
+@pytest.mark.parametrize("path", ["/", "/kv", "/missing", "/watch"])
+def test_responses_are_dated(follower, path):
+    with send(follower, f"GET {path}", stream=True) as response:
+        assert abs(parsedate_to_datetime(response.headers["Date"]).timestamp() - time.time()) < 60
+
+
+@pytest.mark.parametrize("rest", [b"HTTP/1.0", b"HTTP/1.1\r\nConnection: close"])
+def test_probe_without_host(wire, rest):
+    wire.sendall(b"GET /health %b\r\n\r\n" % rest)
     assert read_response(wire)[0] == 200
     assert wire.input.read() == b""
 

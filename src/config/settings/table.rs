@@ -432,7 +432,7 @@ pub(super) static TABLE: &[Setting] = &[
         allowed_hosts,
         |hosts| format!("{hosts:?}"),
         Value::parse,
-        "Additional `Host` names that a loopback listener without a password accepts."
+        "The names of reverse proxies, each with an optional port. See [HTTP](HTTP.md#reverse-proxies)."
     ),
     key!(
         "tracing.endpoint",

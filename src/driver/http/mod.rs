@@ -2,8 +2,12 @@
 //!
 //! A connection has one request in flight at a time, so credentials, consistency and database can
 //! differ from one request to the next. Pipelined requests wait in the decoder.
+//!
+//! A write whose conditions no command can express takes two commands: it reads the key's revision,
+//! then writes only if the key still has that revision. If it does not, the write starts over.
 
 mod batch;
+mod conditions;
 mod guard;
 mod json;
 mod render;
@@ -14,10 +18,14 @@ mod watch;
 use super::conversation::{Flow, Inbox};
 use crate::proto::http::{Decoder, Invalid, Request};
 use crate::proto::reply::Reply;
+use conditions::Conditions;
 pub(crate) use guard::Policy;
 use render::Shape;
 use response::{Framing, Response};
 use routes::Call;
+
+/// How often a two-step write may lose a race for its key before it gets a 503.
+const WRITE_ATTEMPTS: u32 = 16;
 
 /// The state of one HTTP connection.
 #[derive(Debug, Default)]
@@ -31,6 +39,11 @@ pub(crate) struct Session {
     /// The head of the request whose body is arriving has been accepted.
     is_admitted: bool,
     requests: u64,
+    /// The conditions of the `GET` or `HEAD` in flight.
+    read_conditions: Conditions,
+    /// The two-step write in flight, and how many races it has lost.
+    two_step_write: Option<Request>,
+    lost_races: u32,
 }
 
 #[derive(Debug, Default)]
@@ -40,6 +53,8 @@ enum State {
     /// The node checks the credentials before the body is read.
     Admitting,
     Executing(Shape),
+    /// A two-step write waits to submit its next command, with the revision that it has read.
+    Resuming(Option<u64>),
     Streaming,
     Closed,
 }
@@ -50,11 +65,12 @@ impl Session {
     }
 
     pub fn held_bytes(&self) -> usize {
-        self.decoder.held_bytes()
+        self.decoder.held_bytes() + self.two_step_write.as_ref().map_or(0, Request::held_bytes)
     }
 
     pub fn has_input(&self) -> bool {
         self.has_input && matches!(self.state, State::Reading)
+            || matches!(self.state, State::Resuming(_))
     }
 
     pub fn is_closed(&self) -> bool {
@@ -82,11 +98,16 @@ impl Session {
         assert_eq!(*awaited, 0, "the connection is not read while a request is in flight");
         self.decoder.push(bytes);
         self.has_input = false;
-        match self.decoder.decode() {
-            Err(invalid) => self.abort(invalid, out),
-            Ok(Some(request)) => self.start(&request, inbox, out),
-            Ok(None) if self.is_admitted => {}
-            Ok(None) => self.admit(inbox, out),
+        if let State::Resuming(observed) = self.state {
+            let request = self.two_step_write.take().expect("only a two-step write resumes");
+            self.execute(request, observed, inbox, out);
+        } else {
+            match self.decoder.decode() {
+                Err(invalid) => self.abort(invalid, out),
+                Ok(Some(request)) => self.start(request, inbox, out),
+                Ok(None) if self.is_admitted => {}
+                Ok(None) => self.admit(inbox, out),
+            }
         }
         *awaited += u32::from(matches!(self.state, State::Admitting | State::Executing(_)));
         if self.is_closed() { Flow::Ended } else { Flow::Open }
@@ -105,13 +126,37 @@ impl Session {
         }
     }
 
-    fn start(&mut self, request: &Request, inbox: &mut Inbox<'_>, out: &mut Vec<u8>) {
+    fn start(&mut self, request: Request, inbox: &mut Inbox<'_>, out: &mut Vec<u8>) {
         self.requests += 1;
         self.is_admitted = false;
-        self.has_input = self.held_bytes() > 0;
-        self.framing = Framing::of(request);
-        match routes::route(request, inbox.policy, self.is_loopback) {
-            Ok((call, context)) => self.state = State::Executing(call.submit(context, inbox)),
+        self.lost_races = 0;
+        self.framing = Framing::of(&request);
+        self.execute(request, None, inbox, out);
+    }
+
+    fn execute(
+        &mut self,
+        request: Request,
+        observed: Option<u64>,
+        inbox: &mut Inbox<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        self.has_input = self.decoder.held_bytes() > 0;
+        let conditions = match Conditions::of(&request) {
+            Ok(conditions) => conditions,
+            Err(response) => return self.respond(&response, out),
+        };
+        let routed = routes::route(&request, &conditions, observed, inbox.policy, self.is_loopback);
+        if matches!(request.method(), b"GET" | b"HEAD") {
+            self.read_conditions = conditions;
+        }
+        match routed {
+            Ok((call, context)) => {
+                if observed.is_some() || matches!(call.shape, Shape::Revision) {
+                    self.two_step_write = Some(request);
+                }
+                self.state = State::Executing(call.submit(context, inbox));
+            }
             Err(response) => self.respond(&response, out),
         }
     }
@@ -130,11 +175,34 @@ impl Session {
                 }
             }
             (State::Executing(Shape::Watch), Reply::Integer(revision)) => {
+                if let Some(response) = self.read_conditions.check_read(None) {
+                    // Closing the connection ends the watch.
+                    self.framing = self.framing.closing();
+                    return self.respond(&response, out);
+                }
                 watch::begin(self.framing, *revision, out);
                 self.state = if self.framing.is_head { State::Closed } else { State::Streaming };
             }
-            (State::Executing(shape), _) => self.respond(&shape.render(reply), out),
+            (State::Executing(Shape::Revision), Reply::Array(items)) => {
+                self.state = State::Resuming(Some(render::revision(items)));
+            }
+            (State::Executing(shape), _) => match shape.render(reply) {
+                response if response.status == 412 && self.two_step_write.is_some() => {
+                    self.restart_write(out)
+                }
+                response => self.respond(&response, out),
+            },
             (state, _) => self.state = state,
+        }
+    }
+
+    fn restart_write(&mut self, out: &mut Vec<u8>) {
+        self.lost_races += 1;
+        self.state = State::Resuming(None);
+        if self.lost_races == WRITE_ATTEMPTS {
+            let message =
+                "the key changes too often to check these conditions; nothing was changed";
+            self.respond(&Response::error(503, "unavailable", message), out);
         }
     }
 
@@ -147,13 +215,16 @@ impl Session {
 
     /// Ends the connection with an error.
     pub fn abort(&mut self, Invalid(status, code, message): Invalid, out: &mut Vec<u8>) {
-        self.framing = Framing::default();
+        self.framing = Framing { is_head: self.decoder.is_head(), ..Framing::default() };
         self.decoder = Decoder::default();
         self.respond(&Response::error(status, code, message), out);
     }
 
     fn respond(&mut self, response: &Response, out: &mut Vec<u8>) {
-        response.write(self.framing, out);
+        let conditions = std::mem::take(&mut self.read_conditions);
+        let replacement = conditions.check_read(response.etag).filter(|_| response.status == 200);
+        replacement.as_ref().unwrap_or(response).write(self.framing, out);
+        self.two_step_write = None;
         self.state = if self.framing.keeps_alive { State::Reading } else { State::Closed };
     }
 }

@@ -1,6 +1,7 @@
 //! From a command's reply to a response.
 
 use super::batch::{self, Kind};
+use super::conditions::MISSING;
 use super::json::Json;
 use super::response::{Response, TEXT};
 use crate::proto::reply::Reply;
@@ -14,6 +15,8 @@ pub(super) enum Shape {
     Bare(&'static str),
     Put(Vec<u8>),
     Delete(Vec<u8>),
+    /// The first step of a two-step write. Only an error becomes a response.
+    Revision,
     List,
     Batch(Vec<(Kind, Vec<u8>)>),
     Watch,
@@ -77,6 +80,14 @@ impl Shape {
 
 pub(super) fn parts(reply: &Reply) -> &[Reply] {
     if let Reply::Array(parts) = reply { parts } else { &[] }
+}
+
+/// The revision of the only key in a `KINFO` reply.
+pub(super) fn revision(items: &[Reply]) -> u64 {
+    match items.first().map(parts) {
+        Some([_, _, Reply::Integer(revision), ..]) => *revision as u64,
+        _ => MISSING,
+    }
 }
 
 /// An item of `KINFO` or `KLIST`.

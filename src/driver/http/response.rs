@@ -1,6 +1,7 @@
 //! Responses, and the statuses of command errors.
 
-use std::borrow::Cow;
+use std::io::Write as _;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -10,8 +11,8 @@ use crate::proto::integer::push_integer;
 
 pub(super) const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
-pub(super) const COMMON_HEADERS: &str =
-    "Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n";
+/// The start of the year 10000 in Unix seconds. An HTTP date has a four-digit year.
+const END_OF_DATES_S: u64 = 253_402_300_800;
 
 /// How a request wants its response delivered.
 #[derive(Debug, Default, Clone, Copy)]
@@ -36,15 +37,20 @@ impl Framing {
 
 #[derive(Debug)]
 pub(super) struct Response {
-    status: u16,
+    pub status: u16,
+    pub etag: Option<u64>,
     content_type: &'static str,
-    header: Option<(&'static str, Cow<'static, str>)>,
+    header: Option<(&'static str, &'static str)>,
     body: Bytes,
 }
 
 impl Response {
     pub fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Response {
-        Response { status: 200, content_type, header: None, body: body.into() }
+        Response { status: 200, etag: None, content_type, header: None, body: body.into() }
+    }
+
+    pub fn not_modified(etag: Option<u64>) -> Response {
+        Response { status: 304, etag, ..Response::ok(TEXT, "") }
     }
 
     pub fn json(value: &impl Serialize) -> Response {
@@ -95,25 +101,23 @@ impl Response {
         Response::error(status, code, message)
     }
 
-    pub fn with(self, name: &'static str, value: impl Into<Cow<'static, str>>) -> Response {
-        Response { header: Some((name, value.into())), ..self }
+    pub fn with(self, name: &'static str, value: &'static str) -> Response {
+        Response { header: Some((name, value)), ..self }
     }
 
     pub fn with_etag(self, revision: i64) -> Response {
-        self.with("ETag", format!("\"{revision}\""))
+        Response { etag: Some(revision as u64), ..self }
     }
 
     pub fn write(&self, framing: Framing, out: &mut Vec<u8>) {
+        write_common_head(self.status, out);
+        if let Some(revision) = self.etag {
+            out.extend_from_slice(b"ETag: \"");
+            push_integer(out, revision as i64);
+            out.extend_from_slice(b"\"\r\n");
+        }
         let mut put =
             |parts: &[&str]| parts.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
-        put(&[
-            "HTTP/1.1 ",
-            status_line(self.status),
-            "\r\nContent-Type: ",
-            self.content_type,
-            "\r\n",
-            COMMON_HEADERS,
-        ]);
         if let Some((name, value)) = &self.header {
             put(&[name, ": ", value, "\r\n"]);
         }
@@ -122,7 +126,10 @@ impl Response {
             (true, true) => "Connection: keep-alive\r\n",
             (true, false) => "",
         };
-        put(&[connection, "Content-Length: "]);
+        if self.status == 304 {
+            return put(&[connection, "\r\n"]);
+        }
+        put(&[connection, "Content-Type: ", self.content_type, "\r\nContent-Length: "]);
         push_integer(out, self.body.len() as i64);
         out.extend_from_slice(b"\r\n\r\n");
         if !framing.is_head {
@@ -131,9 +138,24 @@ impl Response {
     }
 }
 
+/// Writes the status line and the headers that every response has.
+pub(super) fn write_common_head(status: u16, out: &mut Vec<u8>) {
+    for part in ["HTTP/1.1 ", status_line(status), "\r\n"] {
+        out.extend_from_slice(part.as_bytes());
+    }
+    // The simulator has no HTTP clients, so this clock does not affect its determinism.
+    let now = SystemTime::now();
+    if now.duration_since(UNIX_EPOCH).is_ok_and(|unix| unix.as_secs() < END_OF_DATES_S) {
+        write!(out, "Date: {}\r\n", httpdate::HttpDate::from(now))
+            .expect("a Vec accepts all writes");
+    }
+    out.extend_from_slice(b"Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n");
+}
+
 fn status_line(status: u16) -> &'static str {
     match status {
         200 => "200 OK",
+        304 => "304 Not Modified",
         400 => "400 Bad Request",
         401 => "401 Unauthorized",
         403 => "403 Forbidden",
@@ -144,6 +166,7 @@ fn status_line(status: u16) -> &'static str {
         410 => "410 Gone",
         412 => "412 Precondition Failed",
         413 => "413 Request Entity Too Large",
+        414 => "414 URI Too Long",
         431 => "431 Request Header Fields Too Large",
         503 => "503 Service Unavailable",
         504 => "504 Gateway Timeout",

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use percent_encoding::percent_decode;
 use serde::Deserialize;
 
+use super::conditions::{Check, Conditions};
 use super::guard::{self, Policy};
 use super::render::Shape;
 use super::response::{JSON, Response, TEXT};
@@ -191,15 +192,16 @@ fn allow(request: &Request, methods: &'static str) -> Result<(), Response> {
     }
 }
 
+/// `observed` is the key's revision, once a two-step write has read it.
 pub(super) fn route(
     request: &Request,
+    conditions: &Conditions,
+    observed: Option<u64>,
     policy: &Policy,
     is_loopback: bool,
 ) -> Result<(Call, HttpContext), Response> {
-    let (mut path, encoded_query) = split(request.target(), b'?');
-    if let Some(rest) = path.strip_prefix(b"http://").or(path.strip_prefix(b"https://")) {
-        path = rest.iter().position(|byte| *byte == b'/').map_or(b"/", |at| &rest[at..]);
-    }
+    let (path, encoded_query) = split(request.path_and_query(), b'?');
+    let path = if path.is_empty() { b"/" } else { path };
     if let Some((_, content_type, body)) = ASSETS.iter().find(|(name, ..)| name.as_bytes() == path)
     {
         allow(request, READ)?;
@@ -215,7 +217,11 @@ pub(super) fn route(
     if is_loopback {
         guard::check_host(request, policy)?;
     }
-    guard::check_site(request, matches!(path, b"/set" | b"/cas") && request.method() == b"GET")?;
+    guard::check_site(
+        request,
+        policy,
+        matches!(path, b"/set" | b"/cas") && request.method() == b"GET",
+    )?;
     let mut context = guard::context(request)?;
     let report: Option<(&[u8], _)> = match path {
         b"/metrics" => Some((b"METRICS", "text/plain; version=0.0.4; charset=utf-8")),
@@ -233,11 +239,11 @@ pub(super) fn route(
     }
     let mut query = Query::default();
     query.add(encoded_query)?;
-    let call = data_route(request, path, &mut query)?;
+    let call = data_route(request, conditions, observed, path, &mut query)?;
     context.database = query.number("db", 0..=u64::from(limits::DATABASES) - 1)?.unwrap_or(0) as u8;
     context.is_stale = match query.take("consistency").as_deref() {
         None | Some(b"linearizable") => false,
-        Some(b"stale") => true,
+        Some(b"stale") => !matches!(call.shape, Shape::Revision),
         Some(_) => return Err(Response::invalid("consistency must be linearizable or stale")),
     };
     query.finish()?;
@@ -247,10 +253,12 @@ pub(super) fn route(
 
 fn data_route<'a>(
     request: &'a Request,
+    conditions: &Conditions,
+    observed: Option<u64>,
     path: &[u8],
     query: &mut Query<'a>,
 ) -> Result<Call, Response> {
-    if request.header("content-encoding").is_some_and(|coding| coding != b"identity") {
+    if request.headers("content-encoding").any(|coding| !coding.eq_ignore_ascii_case(b"identity")) {
         return Err(Response::invalid("Content-Encoding is not supported"));
     }
     if let Some(key) = path.strip_prefix(b"/kv/") {
@@ -258,17 +266,33 @@ fn data_route<'a>(
         let key = unescape(key)?;
         return match request.method() {
             _ if key.is_empty() => Err(Response::invalid("the key is missing; expected /kv/{key}")),
-            b"PUT" => put(request, &key, query),
-            b"DELETE" => delete(request, &key),
+            b"PUT" | b"DELETE" => {
+                let check = conditions.check_for_write(observed)?;
+                let needs_revision = check.is_none();
+                // Building the write validates the request before the first step, too.
+                let check = check.unwrap_or(Check::None);
+                let write = match request.method() {
+                    b"PUT" => put(request, &key, query, check)?,
+                    _ => delete(&key, check),
+                };
+                if needs_revision {
+                    return write
+                        .check_size()
+                        .map(|()| Call::new(Shape::Revision, &[b"KINFO", &key]));
+                }
+                Ok(write)
+            }
             _ if query.flag("raw")? => {
                 Ok(Call::new(Shape::Bare("application/octet-stream"), &[b"KINFO", &key]))
             }
             _ => Ok(Call::new(Shape::Get, &[b"KINFO", &key])),
         };
     }
-    let unconditional = || match Condition::of(request)? {
-        Condition::Always => Ok(()),
-        _ => Err(Response::invalid("If-Match and If-None-Match apply only to /kv/{key}")),
+    let unconditional = || match conditions.is_empty() {
+        true => Ok(()),
+        false => {
+            Err(Response::invalid("only /kv/{key} accepts If-Match or If-None-Match on a write"))
+        }
     };
     match path {
         b"/kv" => allow(request, READ).and_then(|()| list(query)),
@@ -321,29 +345,6 @@ fn list(query: &mut Query<'_>) -> Result<Call, Response> {
     Ok(call)
 }
 
-enum Condition {
-    Always,
-    Exists,
-    Missing,
-    Revision(u64),
-}
-
-impl Condition {
-    fn of(request: &Request) -> Result<Condition, Response> {
-        match (request.header("if-match"), request.header("if-none-match")) {
-            (None, None) => Ok(Condition::Always),
-            (None, Some(b"*")) => Ok(Condition::Missing),
-            (Some(b"*"), None) => Ok(Condition::Exists),
-            (Some([b'"', tag @ .., b'"'] | tag), None) => {
-                number("the revision in If-Match", tag, REVISIONS).map(Condition::Revision)
-            }
-            _ => Err(Response::invalid(
-                "expected either If-Match: \"<revision>\" or If-None-Match: *",
-            )),
-        }
-    }
-}
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Put {
@@ -352,8 +353,16 @@ struct Put {
     ttl_ms: Option<f64>,
 }
 
-fn put(request: &Request, key: &[u8], query: &mut Query<'_>) -> Result<Call, Response> {
+fn put(
+    request: &Request,
+    key: &[u8],
+    query: &mut Query<'_>,
+    check: Check,
+) -> Result<Call, Response> {
     const EXPECTED: &str = r#"{"value":"..."}, or ?raw to store the body as it is"#;
+    if request.header("content-range").is_some() {
+        return Err(Response::invalid("Content-Range is not supported; send the whole value"));
+    }
     let mut call = Call::new(Shape::Put(key.to_vec()), &[b"SET", key]);
     let mut ttl_ms = query.number("ttl_ms", TTLS_MS)?;
     if query.flag("raw")? {
@@ -371,25 +380,25 @@ fn put(request: &Request, key: &[u8], query: &mut Query<'_>) -> Result<Call, Res
     if query.flag("keep_ttl")? && ttl_ms.is_none() {
         call.push(&[b"KEEPTTL"]);
     }
-    match Condition::of(request)? {
-        Condition::Always => {}
-        Condition::Exists => call.push(&[b"XX"]),
-        Condition::Missing => call.push(&[b"NX"]),
-        Condition::Revision(revision) => call.option("IFREV", Some(revision)),
+    match check {
+        Check::None => {}
+        Check::Exists => call.push(&[b"XX"]),
+        Check::Missing => call.push(&[b"NX"]),
+        Check::Revision(revision) => call.option("IFREV", Some(revision)),
     }
     Ok(call)
 }
 
-fn delete(request: &Request, key: &[u8]) -> Result<Call, Response> {
+fn delete(key: &[u8], check: Check) -> Call {
     let mut call = Call::new(Shape::Delete(key.to_vec()), &[b"TXN"]);
-    match Condition::of(request)? {
-        Condition::Always => return Ok(Call::new(call.shape, &[b"DEL", key])),
-        Condition::Exists => call.push(&[b"IF", b"EXISTS", key]),
-        Condition::Missing => call.push(&[b"IF", b"MISSING", key]),
-        Condition::Revision(revision) => {
+    match check {
+        Check::None => return Call::new(call.shape, &[b"DEL", key]),
+        Check::Exists => call.push(&[b"IF", b"EXISTS", key]),
+        Check::Missing => call.push(&[b"IF", b"MISSING", key]),
+        Check::Revision(revision) => {
             call.push(&[b"IF", b"REV", key, revision.to_string().as_bytes()])
         }
     }
     call.push(&[b"THEN", b"2", b"DEL", key]);
-    Ok(call)
+    call
 }

@@ -1,15 +1,16 @@
 //! `KWATCH` messages as Server-Sent Events.
 
 use super::json::Json;
-use super::response::{COMMON_HEADERS, Framing};
+use super::response::{Framing, write_common_head};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 
 pub(super) fn begin(framing: Framing, revision: i64, out: &mut Vec<u8>) {
     let coding = if framing.is_http_10 { "" } else { "Transfer-Encoding: chunked\r\n" };
     let head = format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n{COMMON_HEADERS}{coding}\
+        "Content-Type: text/event-stream\r\n{coding}\
          X-Accel-Buffering: no\r\nConnection: close\r\n\r\n"
     );
+    write_common_head(200, out);
     out.extend_from_slice(head.as_bytes());
     if !framing.is_head {
         // An id without data moves a client's resume point and fires no event.
