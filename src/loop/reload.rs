@@ -45,7 +45,6 @@ impl Server {
         self.clients.set_budget(settings.max_client_buffers);
         self.clients.policy.own_address.clone_from(&settings.own().http);
         self.clients.policy.allowed_hosts.clone_from(&settings.allowed_hosts);
-        self.exporter =
-            Exporter::start(settings, self.exporter.as_ref().map_or(0, Exporter::dropped));
+        self.exporter = Exporter::configure(self.exporter.take(), settings);
     }
 }

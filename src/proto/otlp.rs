@@ -1,4 +1,6 @@
-//! The protobuf encoding of OpenTelemetry's `ExportTraceServiceRequest`.
+//! The protobuf encoding of OpenTelemetry's `ExportTraceServiceRequest` and its response.
+
+use super::varint;
 
 #[derive(Debug)]
 pub struct Span {
@@ -18,7 +20,7 @@ struct Message(Vec<u8>);
 impl Message {
     fn bytes(mut self, field: u8, bytes: impl AsRef<[u8]>) -> Message {
         self.0.push(field << 3 | 2);
-        super::varint::push(&mut self.0, bytes.as_ref().len());
+        varint::push(&mut self.0, bytes.as_ref().len());
         self.0.extend_from_slice(bytes.as_ref());
         self
     }
@@ -58,4 +60,30 @@ pub fn encode(resource: &[(&str, String)], spans: &[Span]) -> Vec<u8> {
         scope_spans = scope_spans.bytes(2, message.0);
     }
     new().bytes(1, new().bytes(1, resource.0).bytes(2, scope_spans.0).0).0
+}
+
+/// The count and the message of a response's `partial_success`, if it rejects any span.
+pub fn rejected_spans(response: &[u8]) -> Option<(u64, String)> {
+    let partial_success = field(response, 1)?;
+    let count = varint::take(&mut field(partial_success, 1)?).filter(|count| *count > 0)?;
+    let message = String::from_utf8_lossy(field(partial_success, 2).unwrap_or_default());
+    Some((count as u64, message.chars().take(200).collect()))
+}
+
+/// The encoded value of a message's field.
+fn field(mut message: &[u8], number: usize) -> Option<&[u8]> {
+    loop {
+        let tag = varint::take(&mut message)?;
+        let length = match tag & 7 {
+            0 => message.iter().position(|byte| *byte < 0x80)? + 1,
+            1 => 8,
+            2 => varint::take(&mut message)?,
+            5 => 4,
+            _ => return None,
+        };
+        let value = message.split_off(..length)?;
+        if tag >> 3 == number {
+            return Some(value);
+        }
+    }
 }

@@ -4,6 +4,7 @@ import itertools
 import socket
 import threading
 import time
+from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
@@ -11,6 +12,7 @@ import requests
 from harness import HOST, TIMEOUT_S, wait_for
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
     ExportTraceServiceRequest,
+    ExportTraceServiceResponse,
 )
 from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
@@ -24,15 +26,25 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         (group,) = ExportTraceServiceRequest.FromString(body).resource_spans
         self.server.resource = {a.key: a.value.string_value for a in group.resource.attributes}
-        self.server.spans += [span for scope in group.scope_spans for span in scope.spans]
-        self.send_response(200)
+        self.server.requests.append((time.monotonic(), body))
+        status, headers, reply = next(self.server.responses, (200, {}, b""))
+        if status is None:
+            return
+        if status == 200:
+            self.server.spans += [span for scope in group.scope_spans for span in scope.spans]
+        self.send_response(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
         self.end_headers()
+        self.wfile.write(reply)
 
 
 class Collector(HTTPServer):
     def __init__(self):
         super().__init__((HOST, 0), Handler)
-        self.spans, self.resource = [], {}
+        self.spans, self.resource, self.requests = [], {}, []
+        # The status (None disconnects), headers and body of the next responses.
+        self.responses = iter(())
 
     def trace(self, name):
         """Wait for a command's span, and return it with its stages."""
@@ -117,11 +129,77 @@ def test_dead_collector_costs_only_spans(new_node, cleanup, failure):
     node.stop()
 
 
-def test_reload_keeps_the_count_of_dropped_spans(new_node, cleanup):
-    listener = cleanup.enter_context(socket.socket())
-    listener.bind((HOST, 0))
-    node = new_node(tracing(listener, 1))
-    before = wait_for("dropped spans", lambda: dropped(node))
-    node.call("CONFIG", "RELOAD")
+@pytest.fixture
+def traced(new_node, collector):
+    """A node that traces only what `send` asks for."""
+    return new_node(tracing(collector.socket, 0))
+
+
+@pytest.mark.parametrize("status", [429, 502, 503, 504, None])
+def test_transient_failure_is_retried(traced, collector, status):
+    collector.responses = iter([(status, {}, b"")])
+    send(traced, "PUT", SAMPLED)
+    wait_for("a retry", lambda: collector.spans, timeout_s=5)
+    (failed_at, first), (retried_at, second) = collector.requests
+    assert first == second
+    assert retried_at - failed_at >= 0.25
+    assert "dropping spans" not in traced.log.read_text()
+
+
+@pytest.mark.parametrize("form", [str, lambda s: formatdate(time.time() + s + 1, usegmt=True)])
+def test_retry_after_is_honored_across_a_reload(traced, collector, form):
+    collector.responses = ((503, {"Retry-After": form(s)}, b"") for s in [2])
+    send(traced, "PUT", SAMPLED)
+    wait_for("an export", lambda: collector.requests)
+    traced.call("CONFIG", "RELOAD")
+    wait_for("a retry", lambda: collector.spans, timeout_s=8)
+    assert collector.requests[1][0] - collector.requests[0][0] >= 1.9
+
+
+def partial_success(rejected):
+    details = {"rejected_spans": rejected, "error_message": "too old"}
+    return 200, {}, ExportTraceServiceResponse(partial_success=details).SerializeToString()
+
+
+def test_permanent_failure_is_counted_and_not_retried(traced, collector):
+    # Each response with the number of spans that it loses. None stands for all of them.
+    cases = [((status, {}, b""), None) for status in (307, 400, 404, 408, 413, 500, 501)]
+    cases += [(partial_success(2), 2), (partial_success(0), 0), (partial_success(10**6), None)]
+    cases += [((200, {}, b"\x0a\xff"), 0), ((202, {}, b""), 0), ((400, {}, b""), None)]
+    collector.responses = (response for response, _ in cases)
+    expected = 0
+    for count, (_, lost) in enumerate(cases, 1):
+        send(traced, "PUT", SAMPLED)
+        wait_for("an export", lambda count=count: len(collector.requests) == count)
+        (group,) = ExportTraceServiceRequest.FromString(collector.requests[-1][1]).resource_spans
+        expected += len(group.scope_spans[0].spans) if lost is None else lost
+    wait_for(f"{expected} dropped spans", lambda: dropped(traced) == expected, timeout_s=5)
+    assert len({body for _, body in collector.requests}) == len(cases)
+
+
+@pytest.mark.slow
+def test_retries_back_off_and_end(traced, collector):
+    collector.responses = itertools.repeat((503, {}, b""))
+    send(traced, "PUT", SAMPLED)
+    wait_for("dropped spans", lambda: dropped(traced))
+    gaps = [second[0] - first[0] for first, second in itertools.pairwise(collector.requests)]
+    assert all(gap >= least for gap, least in zip(gaps, [0.25, 0.5, 1, 2, 4], strict=True))
+
+
+def test_new_endpoint_ends_retries_and_keeps_the_count(traced, collector):
+    collector.responses = itertools.repeat((503, {"Retry-After": "60"}, b""))
+    send(traced, "PUT", SAMPLED)
+    wait_for("an export", lambda: collector.requests)
+    traced.settings["tracing.endpoint"] += "/other"
+    traced.write_config()
+    traced.call("CONFIG", "RELOAD")
+    wait_for("dropped spans", lambda: dropped(traced), timeout_s=5)
+
+
+def test_reload_keeps_the_count_of_dropped_spans(traced, collector):
+    collector.responses = iter([(400, {}, b"")])
+    send(traced, "PUT", SAMPLED)
+    before = wait_for("dropped spans", lambda: dropped(traced))
+    traced.call("CONFIG", "RELOAD")
     time.sleep(1.3)  # The node samples the counter once per second.
-    assert dropped(node) >= before
+    assert dropped(traced) >= before
