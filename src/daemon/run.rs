@@ -4,6 +4,8 @@
 //! ends the process: it prints and exits, so that nothing is acknowledged after it.
 
 use std::net::ToSocketAddrs as _;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -101,7 +103,7 @@ fn serve(
     let server = Server::open(config, &storage_options(config), seed);
     // Ready means listening. Waiting for a quorum would block the first node of a cluster.
     if server.is_ok()
-        && let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready])
+        && let Err(error) = notify_ready()
     {
         warn!("cannot notify systemd: {error}");
     }
@@ -119,6 +121,17 @@ fn serve(
         info!("stopped");
     }
     Ok(ended)
+}
+
+/// Sends `READY=1` to the service manager, if there is one. See sd_notify(3).
+fn notify_ready() -> std::io::Result<()> {
+    let name = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
+    let address = match name.as_encoded_bytes() {
+        [] => return Ok(()),
+        [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
+        _ => SocketAddr::from_pathname(&name)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1\n", &address).map(drop)
 }
 
 /// A container's DNS record can appear after its process has started.

@@ -175,15 +175,27 @@ def test_first_start_names_the_missing_member(new_cluster):
     assert cause in run("raftkvd", "health", "-c", first.write_config(), code=1).stderr
 
 
-def test_systemd_is_notified_without_a_quorum(new_cluster):
+@pytest.mark.parametrize("is_abstract", [False, True])
+def test_systemd_is_notified_without_a_quorum(new_cluster, is_abstract):
     node = new_cluster(3).nodes[0]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.settimeout(TIMEOUT_S)
-        systemd.bind("notify")
-        node.env["NOTIFY_SOCKET"] = "/proc/self/cwd/notify"
+        name = f"raftkv-test-{node.port}"
+        systemd.bind(f"\0{name}" if is_abstract else name)
+        node.env["NOTIFY_SOCKET"] = f"@{name}" if is_abstract else f"/proc/self/cwd/{name}"
         node.start()
         assert b"READY=1" in systemd.recv(1024)
     assert node.call("PING") == "PONG"
+
+
+@pytest.mark.parametrize(("name", "warns"), [("", False), ("/proc/self/cwd/missing", True)])
+def test_node_starts_without_its_notify_socket(new_cluster, name, warns):
+    (node,) = new_cluster(1).nodes
+    node.env["NOTIFY_SOCKET"] = name
+    node.start()
+    wait_for("a reply", lambda: node.call("PING"))
+    node.stop()
+    assert ("cannot notify systemd" in node.log.read_text()) == warns
 
 
 def test_own_name_may_resolve_late(new_cluster, tmp_path):
