@@ -33,10 +33,21 @@ impl NodeArguments {
             .as_ref()
             .map(std::fs::read_to_string)
             .transpose()
+            .map_err(|error| format!("{file}{error}"))?
+            .unwrap_or_default();
+        // `-c /dev/null` and an empty pipe are deliberate.
+        if self.config.as_deref().is_some_and(Path::is_file) && is_blank(&text) {
+            let warning = format!(
+                "{file}the file is empty or has only comments; using flags, the environment and \
+                 the defaults"
+            );
+            match log::max_level() {
+                log::LevelFilter::Off => eprintln!("raftkvd: warning: {warning}"),
+                _ => log::warn!("{warning}"),
+            }
+        }
+        let mut settings = Settings::from_sources(&text, &self.overrides(), &sources)
             .map_err(|error| format!("{file}{error}"))?;
-        let mut settings =
-            Settings::from_sources(&text.unwrap_or_default(), &self.overrides(), &sources)
-                .map_err(|error| format!("{file}{error}"))?;
         expand_home(&mut settings.data_dir)?;
         settings.log.file.as_mut().map_or(Ok(()), expand_home)?;
         Ok(settings)
@@ -62,6 +73,10 @@ impl NodeArguments {
         )?;
         Ok(settings)
     }
+}
+
+fn is_blank(toml: &str) -> bool {
+    toml.trim_start_matches('\u{feff}').parse::<toml::Table>().is_ok_and(|table| table.is_empty())
 }
 
 /// Release 0.1.0 took `~` literally, so a path that exists under that name stays in use.

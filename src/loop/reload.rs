@@ -17,6 +17,8 @@ impl Server {
     }
 
     pub(super) fn reload(&mut self) {
+        // Renewed files change no setting, so they get their own log line.
+        self.watch_certificates();
         let Some(loader) = &self.loader else { return };
         let loaded =
             loader().and_then(|loaded| self.load_certificates(&loaded.tls).map(|()| loaded));

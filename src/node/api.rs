@@ -11,6 +11,7 @@ use super::telemetry::Telemetry;
 use super::{Node, Verdict};
 use crate::config::Settings;
 use crate::config::settings::Changes;
+use crate::kv::acl;
 use crate::kv::commands::versions::Build;
 use crate::kv::machine::StateMachine;
 use crate::proto::entry::Entry;
@@ -112,6 +113,20 @@ impl Node {
         loaded: Result<Settings, String>,
         effects: &mut Vec<Effect>,
     ) -> Result<Changes, String> {
+        let default_user = self.machine().store().users().get(acl::DEFAULT.as_bytes());
+        if let Ok(Settings { auth, .. }) = &loaded
+            && auth.password.is_some()
+            && default_user.is_some_and(|user| !user.uses_file)
+        {
+            // Taking the file over here keeps it out of the list of applied settings.
+            self.backend.config.auth.password = auth.password;
+            self.backend.config.auth.password_file.clone_from(&auth.password_file);
+            self.backend.notices.push(
+                "auth.password_file has no effect: CONFIG SET requirepass or ACL SETUSER has \
+                 replaced the default user's password; change it with one of these commands"
+                    .to_owned(),
+            );
+        }
         self.frontend.reload(&mut self.backend, loaded, effects)
     }
 

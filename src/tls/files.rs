@@ -167,16 +167,27 @@ pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> 
             *file = base.join(&file).display().to_string();
         }
     }
-    let hash = |file: &Option<String>| {
-        file.as_ref()
-            .map(|file| read_password(Path::new(file)).map(|password| PasswordHash::of(&password)))
-            .transpose()
-    };
-    auth.password =
-        hash(&auth.password_file).map_err(|problem| format!("auth.password_file: {problem}"))?;
-    auth.recovery_password = hash(&auth.recovery_password_file)
-        .map_err(|problem| format!("auth.recovery_password_file: {problem}"))?;
+    auth.password = load_password("auth.password_file", auth.password_file.as_deref())?;
+    auth.recovery_password =
+        load_password("auth.recovery_password_file", auth.recovery_password_file.as_deref())?;
     NodeTls::load(tls).map(drop).map_err(|problem| format!("tls: {problem}"))
+}
+
+fn load_password(key: &str, file: Option<&str>) -> Result<Option<PasswordHash>, String> {
+    let Some(file) = file else { return Ok(None) };
+    let password = read_password(Path::new(file)).map_err(|problem| format!("{key}: {problem}"))?;
+    if password.trim_ascii() != password || password.contains(&b'\n') {
+        let warning = format!(
+            "{key}: {file}: the password starts or ends with whitespace, or has several lines; \
+             clients must send it exactly so"
+        );
+        // At start-up there is no logger yet.
+        match log::max_level() {
+            log::LevelFilter::Off => eprintln!("raftkvd: warning: {warning}"),
+            _ => log::warn!("{warning}"),
+        }
+    }
+    Ok(Some(PasswordHash::of(&password)))
 }
 
 /// The name that the certificate of `host:port` must have.

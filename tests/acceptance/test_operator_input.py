@@ -198,6 +198,31 @@ def test_node_starts_without_its_notify_socket(new_cluster, name, warns):
     assert ("cannot notify systemd" in node.log.read_text()) == warns
 
 
+@pytest.mark.parametrize(
+    ("text", "warns"),
+    [("", True), (" \n\n", True), ("\ufeff", True), ("# id = 1\n", True), ("id = 1\n", False)],
+)
+def test_empty_configuration_file_gets_a_warning(tmp_path, text, warns):
+    (tmp_path / "node.toml").write_text(text)
+    stderr = run("raftkvd", "check", "-c", "node.toml").stderr
+    assert ("warning: node.toml: the file is empty" in stderr) == warns
+
+
+@pytest.mark.parametrize("key", ["auth.password_file", "auth.recovery_password_file"])
+@pytest.mark.parametrize(
+    ("text", "warns"),
+    [
+        *((text, True) for text in ["s3cret ", "s3cret \n", "s3cret\t\r\n", " s3cret", "s3cret\nb"]),
+        *((text, False) for text in ["s3cret", "s3cret\r\n\n", "\ufeffs3cret\n", "s3cret word\n"]),
+    ],
+)
+def test_stray_whitespace_in_a_password_gets_a_warning(tmp_path, key, text, warns):
+    (tmp_path / "secret").write_bytes(text.encode())
+    output = check("", "--set", f"{key}={tmp_path / 'secret'}")
+    assert (f"warning: {key}: " in output) == warns
+    assert "s3cret" not in output
+
+
 def test_own_name_may_resolve_late(new_cluster, tmp_path):
     (tmp_path / "hosts").touch()
     (tmp_path / "nss").write_text("hosts: files\n")

@@ -7,6 +7,7 @@ from datetime import datetime
 import pytest
 import requests
 from harness import MIB, TIMEOUT_S, ReplyError, wait_for
+from security import password_file
 
 
 def edit(node, settings):
@@ -50,6 +51,45 @@ def test_reload_changes_allowed_hosts(node):
         reload(node)
         response = requests.get(node.url + "/kv", headers={"Host": "kv.example"}, timeout=TIMEOUT_S)
         assert response.status_code == status
+
+
+@pytest.mark.parametrize(
+    ("name", "user"), [("password", "default"), ("recovery_password", "recovery")]
+)
+def test_reload_reports_a_changed_password(node, name, user):
+    key = f"auth.{name}_file"
+    for password, applied in [("first", [key]), ("first", []), ("second", [key])]:
+        edit(node, password_file(node, password, name))
+        assert reload(node) == [[key.encode() for key in applied], []]
+        node.credentials = [user, password]
+        assert node.call("SET", "k", "v") == "OK"
+    logged = f'applied=["{key}"]'
+    wait_for("two log lines", lambda: node.log.read_text().count(logged) == 2)
+    assert "no effect" not in node.log.read_text()
+
+
+@pytest.mark.parametrize(
+    "command", ["CONFIG SET requirepass shared", "ACL SETUSER default resetpass >shared"]
+)
+def test_reload_reports_a_password_file_without_effect(node, command):
+    node.call(*command.split())
+    node.credentials = ["shared"]
+    for password in ("first", "second"):
+        edit(node, password_file(node, password))
+        assert reload(node) == [[], []]
+        with pytest.raises(ReplyError, match="WRONGPASS"):
+            node.connect(password)
+    wait_logged(node.log, "auth.password_file has no effect")
+
+
+def test_reload_logs_warnings_about_files(node):
+    path = edit(node, password_file(node, "spaced "))
+    reload(node)
+    wait_logged(node.log, "starts or ends with whitespace")
+    node.credentials = ["spaced "]
+    path.write_text("")
+    reload(node)
+    wait_logged(node.log, "the file is empty")
 
 
 def test_sigusr1_reloads_and_changes_the_log_level(new_node):

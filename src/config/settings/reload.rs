@@ -48,6 +48,15 @@ impl Settings {
                 false => changes.restart_required.push(key.name),
             }
         }
+        let (old, new) = (&self.auth, &loaded.auth);
+        for (key, has_changed) in [
+            ("auth.password_file", old.password != new.password),
+            ("auth.recovery_password_file", old.recovery_password != new.recovery_password),
+        ] {
+            if has_changed && !changes.applied.contains(&key) {
+                changes.applied.push(key);
+            }
+        }
         self.auth = loaded.auth.clone();
         changes
     }
