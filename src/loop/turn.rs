@@ -16,7 +16,7 @@ use super::peer::Fault;
 use super::{EVENTS, Ended, FIRST_CLIENT, FIRST_PEER, LoopError, SIGNALS, STORAGE, Server};
 use crate::driver::peers::News;
 use crate::driver::turn::{self, Steps};
-use crate::node::{CLUSTER_MISMATCH, Effect, Facts, HostMetrics, Input};
+use crate::node::{CLUSTER_MISMATCH, Effect, Facts, HostMetrics, Input, loopback_warnings};
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::storage::SnapshotEvent;
 use crate::sys::{allocator, process};
@@ -46,6 +46,9 @@ impl Server {
         }
         if let Some(line) = self.node.telemetry().events.take_log_line() {
             log::info!("{line}");
+            for warning in loopback_warnings(self.node.raft().membership()) {
+                log::warn!("{warning}");
+            }
         }
         for notice in self.node.take_notices() {
             let level = if notice.starts_with(CLUSTER_MISMATCH) {

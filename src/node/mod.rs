@@ -39,6 +39,7 @@ use frontend::Frontend;
 pub use input::{ClientInfo, Facts, Input};
 use membership::Members;
 pub use membership::Verdict;
+pub(crate) use membership::loopback_warnings;
 pub(crate) use notices::CLUSTER_MISMATCH;
 use notices::Notices;
 pub use queues::Queue;

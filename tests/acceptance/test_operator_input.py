@@ -1,6 +1,7 @@
 """What operators type: flags, environment variables, units and client shorthands."""
 
 import os
+import re
 import socket
 import subprocess
 
@@ -342,3 +343,43 @@ def test_adding_swapped_addresses_states_the_cause(server, new_cluster):
     wait_for("a reply", lambda: new.call("PING"))
     assert "swapped" in cli(server, "RAFT", "ADD", 4, new.address, new.peer_address, code=1).stderr
     assert b"id=4" not in server.call("RAFT", "NODES")
+
+
+@pytest.mark.parametrize("command", ["ADD 4", "REPLACE 3 4", "MOVE 3"])
+@pytest.mark.parametrize(
+    ("host", "is_remote"),
+    [
+        *((host, True) for host in ["192.0.2.1", "[2001:db8::1]", "kv.test"]),
+        *((host, False) for host in ["127.0.0.2", "[::1]", "[::ffff:127.0.0.1]", "LocalHost"]),
+    ],
+)
+def test_dry_run_names_loopback_members_of_a_remote_one(server, command, host, is_remote):
+    plan = server.call("RAFT", *command.split(), f"{host}:1", f"{host}:2", "DRYRUN").decode()
+    assert (f"node 1 advertises the loopback address {server.peer_address}" in plan) == is_remote
+    assert ("loopback" in plan) == is_remote
+
+
+def test_dry_run_names_loopback_addresses_among_remote_members(new_cluster):
+    cluster = new_cluster(1)
+    (node,) = cluster.nodes
+    # The server takes 127.1 for a host name, and the resolver keeps it on this machine.
+    start(cluster, node, ID=1, MEMBERS=members(cluster)[0].replace(HOST, "127.1"))
+    node.wait_healthy()
+    for peer, client, named in [
+        ("localhost:1", "kv.test:2", b"localhost:1"),
+        ("kv.test:1", "localhost:2", b"localhost:2"),
+        ("kv.test:1", "kv.test:2", None),
+    ]:
+        plan = node.call("RAFT", "ADD", 2, peer, client, "DRYRUN")
+        assert re.findall(rb"loopback address (\S+),", plan) == ([named] if named else [])
+
+
+def test_adding_a_remote_node_to_a_loopback_one_gets_a_warning(node, new_cluster, cleanup):
+    (new,) = new_cluster(1).nodes
+    addresses = [f"127.1:{new.peer_port}", f"127.1:{new.port}"]
+    command = [BIN / "rkv-cli", "-c", node.address, "RAFT", "ADD", "2", *addresses]
+    process = cleanup.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+    cleanup.callback(process.kill)
+    warning = f"node 1 advertises the loopback address {HOST}:"
+    assert warning in process.stderr.readline()
+    wait_for("the warning in the log", lambda: warning in node.log.read_text())

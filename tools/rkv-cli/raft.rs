@@ -48,6 +48,7 @@ pub fn goal(args: &[Vec<u8>]) -> Option<Goal> {
 
 /// Catches mistakes that the server accepts. Returns why the command must not be sent.
 pub fn check(client: &mut Client, args: &[Vec<u8>]) -> Option<String> {
+    warn_of_loopback_addresses(client, args);
     if let Goal::IsGone(id) = goal(args)? {
         // Only a warning: a script may repeat a removal.
         if let Ok(Value::Bulk(nodes) | Value::Text(nodes)) = client.command(&["RAFT", "NODES"]) {
@@ -69,6 +70,25 @@ pub fn check(client: &mut Client, args: &[Vec<u8>]) -> Option<String> {
     serves_clients.then(|| {
         format!("{peer} is a client port; the addresses are swapped: the peer address is first")
     })
+}
+
+/// Prints the leader's warnings about addresses, which a reply of `OK` cannot carry.
+fn warn_of_loopback_addresses(client: &mut Client, args: &[Vec<u8>]) {
+    let is = |at: usize, name: &str| {
+        args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
+    };
+    let sets_addresses = is(0, "raft") && (is(1, "add") || is(1, "replace") || is(1, "move"));
+    if !sets_addresses || (2..args.len()).any(|at| is(at, "dryrun")) {
+        return;
+    }
+    let dry_run = [args, &[b"DRYRUN".to_vec()]].concat();
+    if let Ok(Value::Bulk(plan) | Value::Text(plan)) = client.command(&dry_run) {
+        for line in String::from_utf8_lossy(&plan).lines() {
+            if line.starts_with("warning: ") && line.contains("loopback address") {
+                eprintln!("rkv-cli: {line}");
+            }
+        }
+    }
 }
 
 /// Shows on stderr how far `goal` is, whenever that changes. Returns whether it was reached.

@@ -3,6 +3,7 @@
 //! It runs on the leader, which alone knows which members are reachable.
 
 use std::fmt::Write;
+use std::net::IpAddr;
 
 use super::Members;
 use super::admin::{list, refusal};
@@ -48,6 +49,9 @@ impl Members {
         line(&mut text, "transition", joint);
         for risk in self.list_risks(&before, &after, &heard(&after), plan.keeps_quorum()) {
             line(&mut text, "warning", &risk);
+        }
+        for warning in loopback_warnings(target) {
+            line(&mut text, "warning", &warning);
         }
         Answer::Text(text)
     }
@@ -123,6 +127,30 @@ impl Members {
         line(&mut text, "leader after", &format!("server {successor}, {entries} entries behind"));
         Answer::Text(text)
     }
+}
+
+/// One warning per member that advertises a loopback address, if another member is remote.
+pub(crate) fn loopback_warnings(membership: &Membership) -> Vec<String> {
+    let members = membership.members();
+    let warnings = members.iter().filter_map(|member| {
+        let address = [&member.peer, &member.client].into_iter().find(|own| is_loopback(own))?;
+        let remote =
+            members.iter().find(|other| other.id != member.id && !is_loopback(&other.peer))?;
+        Some(format!(
+            "node {id} advertises the loopback address {address}, which is unreachable from other \
+             machines, but node {} is at {}; change the address with RAFT MOVE {id}",
+            remote.id,
+            remote.peer,
+            id = member.id
+        ))
+    });
+    warnings.collect()
+}
+
+fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
 /// Who votes once everyone who is to be promoted was.

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use admin::Requested;
 use admission::Admission;
+pub(crate) use dry_run::loopback_warnings;
 pub use handshake::Verdict;
 use lineage::Descent;
 use versions::Versions;
