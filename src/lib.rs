@@ -6,6 +6,8 @@
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
+#[cfg(feature = "lua")]
+mod fiber;
 pub mod limits;
 mod sys;
 pub mod testing;

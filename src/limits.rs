@@ -22,14 +22,20 @@ pub const KEY_BYTES: usize = 64 * 1024;
 /// The number of databases that `SELECT` chooses from.
 pub(crate) const DATABASES: u8 = 16;
 
-/// The default time limit of a script. With a heartbeat interval, it is below an election timeout.
-pub(crate) const SCRIPT_TIME: Duration = Duration::from_millis(75);
-/// The default memory limit of a script.
-pub(crate) const SCRIPT_MEMORY_BYTES: usize = 64 * 1024 * 1024;
-/// Scripts in one batch. Their outcomes share one log entry.
-pub(crate) const BATCH_SCRIPTS: usize = 64;
-/// Other commands of more bytes than this are kept out of a trial run where possible.
-pub(crate) const TRIAL_BYTES: usize = 256 * 1024;
+/// The default time limit of a script: twelve times Redis's busy threshold, because a script here
+/// shares its thread with replication, and some library functions are slower.
+pub(crate) const SCRIPT_TIME: Duration = Duration::from_secs(60);
+/// The default limit on a script's Lua memory, and the least that it is lowered to on a small node.
+pub(crate) const SCRIPT_MEMORY_BYTES: usize = 256 * 1024 * 1024;
+pub(crate) const SCRIPT_MEMORY_BYTES_LOW: usize = 64 * 1024 * 1024;
+/// The same for its writes and its reply.
+pub(crate) const SCRIPT_EFFECTS_BYTES: usize = 256 * 1024 * 1024;
+pub(crate) const SCRIPT_EFFECTS_BYTES_LOW: usize = 16 * 1024 * 1024;
+/// Each of these defaults is at most the node's memory divided by this.
+pub(crate) const SCRIPT_MEMORY_SHARE: u64 = 8;
+
+/// Work that keeps other commands waiting for this long stops their timeouts.
+pub(crate) const LONG_WORK: Duration = Duration::from_millis(100);
 
 /// A value's length in bytes, and that of any one argument. A command with a longer one is refused.
 pub const VALUE_BYTES: usize = 8 * 1024 * 1024;

@@ -320,6 +320,8 @@ impl CommandSet {
     pub(crate) const SECOND: CommandSet = CommandSet(2);
     /// Users, numbered databases, scripts and collection types.
     pub(crate) const THIRD: CommandSet = CommandSet(3);
+    /// Script outcomes in parts, and a cache in which `EVAL` never evicts a loaded script.
+    pub(crate) const FOURTH: CommandSet = CommandSet(4);
 }
 
 impl Default for CommandSet {

@@ -20,6 +20,7 @@ pub struct Sources {
     values: BTreeMap<&'static str, (String, String)>,
     /// The machine's name, from which a node can tell its id.
     pub hostname: String,
+    pub(super) memory_bytes: Option<u64>,
 }
 
 fn all_keys() -> impl Iterator<Item = &'static str> {
@@ -36,6 +37,11 @@ fn unplaced<T>(value: T) -> Spanned<T> {
 }
 
 impl Sources {
+    /// Sets the memory that the process may use, on which some defaults depend.
+    pub fn set_memory_bytes(&mut self, bytes: u64) {
+        self.memory_bytes = Some(bytes);
+    }
+
     /// Sets a key from a flag. Later values replace earlier ones.
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         let key = all_keys()

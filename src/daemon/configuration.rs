@@ -10,6 +10,7 @@ impl NodeArguments {
     /// The settings, without reading the files that they name.
     pub fn parse(&self) -> Result<Settings, String> {
         let mut sources = Sources::default();
+        sources.set_memory_bytes(raftkv::event_loop::memory_limit_bytes());
         sources.hostname = std::env::var("RAFTKV_HOSTNAME")
             .unwrap_or_else(|_| rustix::system::uname().nodename().to_string_lossy().into_owned());
         for (name, value) in std::env::vars_os() {

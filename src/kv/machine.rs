@@ -4,21 +4,23 @@
 
 use bytes::Bytes;
 
-use super::commands;
 use super::commands::data::{scoped, session};
 use super::commands::dispatch::{Executor, Resume, prefetch_keys};
 use super::engine::work::Until;
 use super::state::capture::SnapshotProgress;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
+use super::state::staged::Staged;
 use super::state::store::Store;
+use super::{commands, script};
 use crate::proto::batch::BatchCommand;
-use crate::proto::entry::Entry;
+use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
+use crate::proto::part::Part;
 use crate::proto::reply::Reply;
 use crate::proto::snapshot::{ClusterRecord, Section, SnapshotEnd, SnapshotHeader, SnapshotRecord};
-use crate::testing::{Mutation, is_on};
-use crate::types::{ClusterId, CommandSet, Lineage, LogIndex, SnapshotId};
+use crate::testing::{Defect, Mutation, has_defect, is_on};
+use crate::types::{ClusterId, CommandSet, Lineage, LogIndex, SnapshotId, Term};
 
 /// What the log has made of nothing.
 #[derive(Default, Debug)]
@@ -32,6 +34,7 @@ pub struct StateMachine {
     identity: Lineage,
     /// The command that an earlier call to `execute_slice` left unfinished.
     pub(super) unfinished: Resume,
+    staged: Option<Staged>,
 }
 
 /// What a snapshot's header holds and the state machine does not know.
@@ -84,11 +87,30 @@ impl StateMachine {
     /// Begins with an entry: moves the clock, and removes some of the keys that are dead by it.
     pub fn begin(&mut self, entry: &Entry) {
         assert_eq!(entry.index, self.last.index.next(), "monotone: entries are applied in order");
-        self.digest.begin(entry, &self.store);
-        self.store.begin_entry(entry, entry.term > self.last.term);
+        let staged = self.staged.take();
+        match Part::of(entry).filter(|_| self.command_set() >= CommandSet::FOURTH) {
+            Some(part) => {
+                self.staged = Staged::add(staged, part, (self.last, self.digest()));
+                self.digest.begin(entry, &self.store);
+            }
+            None => {
+                self.digest.begin(entry, &self.store);
+                self.store.begin_entry(entry, entry.term > self.last.term);
+                let staged = staged.filter(|_| entry.kind == EntryKind::Batch);
+                self.store.scripts.outcomes = staged.and_then(Staged::finish).unwrap_or_default();
+            }
+        }
         self.last = SnapshotId { index: entry.index, term: entry.term };
+    }
 
-        self.store.sessions.expire(self.store.clock());
+    pub(super) fn last_term(&self) -> Term {
+        self.last.term
+    }
+
+    /// The entry that a snapshot taken now ends with, and the digest after it.
+    pub(crate) fn snapshot_point(&self) -> (SnapshotId, u64) {
+        let staged = self.staged.as_ref().filter(|_| !has_defect(Defect::SnapshotDropsParts));
+        staged.map_or_else(|| (self.last, self.digest()), |staged| staged.before)
     }
 
     /// Whether somebody is told of changes: if not, fewer are kept.
@@ -96,8 +118,8 @@ impl StateMachine {
         self.store.bound_history(is_heard);
     }
 
-    pub(crate) fn set_script_limits(&mut self, limits: super::script::Limits) {
-        self.store.scripts.limits = limits;
+    pub(crate) fn configure_scripts(&mut self, limits: script::Limits, timer: script::Timer) {
+        (self.store.scripts.limits, self.store.scripts.timer) = (limits, timer);
     }
 
     /// The members' gateways are these from now on.
@@ -160,7 +182,7 @@ impl StateMachine {
     /// One is being taken already.
     pub fn begin_snapshot(&mut self, context: SnapshotContext, out: &mut Vec<u8>) -> SnapshotId {
         let SnapshotContext { cluster, membership_index, membership } = context;
-        let mut id = self.last;
+        let (mut id, digest) = self.snapshot_point();
         if is_on(Mutation::SnapshotAheadOfApplied) {
             id.index = id.index.next();
         }
@@ -180,7 +202,7 @@ impl StateMachine {
             membership,
             clock: self.store.clock(),
             revision: self.store.revision(),
-            digest: self.digest(),
+            digest,
             used_bytes: self.store.used_bytes() as u64,
             command_set: self.command_set(),
             gateways: record.row().into_iter().chain(gateways).collect(),
@@ -213,6 +235,7 @@ impl StateMachine {
     /// Drops all records without a trace: what remains is no state any more, and another is about
     /// to take its place. Their memory is given back by [`free_slice`](StateMachine::free_slice).
     pub fn discard(&mut self) {
+        self.staged = None;
         self.store.discard();
     }
 
@@ -245,6 +268,7 @@ impl StateMachine {
             last: header.id,
             identity: header.cluster_record().identity,
             unfinished: None,
+            staged: None,
             digest: match is_on(Mutation::SnapshotWithoutDigest) {
                 true => Digest::default(),
                 false => Digest::of_snapshot(header.digest),

@@ -41,6 +41,8 @@ use crate::proto::hello;
 use crate::storage::{self, Storage, StorageError};
 pub use crate::sys::clock::Clock;
 pub use crate::sys::process::ignores_hangup;
+#[doc(hidden)]
+pub use crate::sys::process::memory_limit_bytes;
 use crate::types::{Instant, LogRoom, Room, ServerId, Term};
 
 const STORAGE: Token = Token(3);
@@ -263,7 +265,7 @@ impl Server {
         server.observe_wall();
         static START: std::sync::LazyLock<std::time::Instant> =
             std::sync::LazyLock::new(std::time::Instant::now);
-        server.node.set_script_clock(|| START.elapsed());
+        server.node.set_script_timer(crate::kv::script::Timer::Clock(|| START.elapsed()));
         server.log_start();
         server.apply_settings();
         server.secure().map_err(|problem| LoopError::Poll(io::Error::other(problem)))?;

@@ -14,6 +14,7 @@ use crate::config::settings::Changes;
 use crate::kv::acl;
 use crate::kv::commands::versions::Build;
 use crate::kv::machine::StateMachine;
+use crate::kv::script::Timer;
 use crate::proto::entry::Entry;
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::raft::Raft;
@@ -76,9 +77,18 @@ impl Node {
         self.frontend.enable_reload();
     }
 
-    /// Sets the monotonic clock that limits scripts.
-    pub(crate) fn set_script_clock(&mut self, clock: fn() -> Duration) {
-        self.script_clock = Some(clock);
+    pub(crate) fn set_script_timer(&mut self, timer: Timer) {
+        self.backend.replica.set_script_timer(timer);
+    }
+
+    /// Makes script outcomes of more than `bytes` go into the log in parts of that size.
+    pub(crate) fn set_part_bytes(&mut self, bytes: usize) {
+        self.backend.replica.set_part_bytes(bytes);
+    }
+
+    /// Whether a script on this node has started and not ended.
+    pub(crate) fn runs_script(&self) -> bool {
+        self.frontend.runs_script(&self.backend)
     }
 
     /// The client has closed its side, so nothing may be popped for it any more.
@@ -127,7 +137,9 @@ impl Node {
                     .to_owned(),
             );
         }
-        self.frontend.reload(&mut self.backend, loaded, effects)
+        let changes = self.frontend.reload(&mut self.backend, loaded, effects);
+        self.backend.replica.configure_scripts(&self.backend.config);
+        changes
     }
 
     /// Takes the result of the last log read, if it has completed, and returns where the next starts.

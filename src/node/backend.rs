@@ -107,10 +107,12 @@ impl Backend {
     /// Collects the metrics of all components. `blocked` is the frontend's count of blocked clients.
     pub fn metrics(&self, now: Instant, blocked: usize) -> Metrics<'_> {
         let (raft, store) = (self.replica.raft(), self.replica.store());
+        let totals = store.totals();
         let databases: Vec<_> = (0..limits::DATABASES)
-            .map(|database| match store.count_in(database) {
-                (0, _) => (0, 0),
-                (_, expiring) => {
+            .zip(totals.databases)
+            .map(|(database, (keys, expiring))| match keys == 0 || store.has_savepoint() {
+                true => (keys, expiring),
+                false => {
                     (store.within(Scope { database, ..Scope::default() }, || store.len()), expiring)
                 }
             })
@@ -132,13 +134,13 @@ impl Backend {
             store: StoreMetrics {
                 keys: databases.iter().map(|(keys, _)| keys).sum(),
                 databases,
-                expiring: store.expiring(),
-                expired: store.expired().saturating_sub(self.clients.stats.expired_baseline),
-                leases: store.leases().count(),
-                used_bytes: store.used_bytes() as u64,
-                sessions: store.sessions().len(),
-                session_bytes: store.sessions().bytes(),
-                revision: store.revision(),
+                expiring: totals.expiring,
+                expired: totals.expired.saturating_sub(self.clients.stats.expired_baseline),
+                leases: totals.leases,
+                used_bytes: totals.used_bytes as u64,
+                sessions: totals.sessions,
+                session_bytes: totals.session_bytes,
+                revision: totals.revision,
                 offset: self.replica.machine().last_applied(),
             },
             raft: RaftMetrics {

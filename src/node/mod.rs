@@ -22,14 +22,11 @@ mod replica;
 mod replies;
 mod requests;
 mod shutdown;
-mod slow_work;
 mod snapshots;
 mod status;
 mod subscriptions;
 mod telemetry;
 mod turn;
-
-use std::time::Duration;
 
 use backend::Backend;
 use bytes::Bytes;
@@ -70,12 +67,10 @@ pub struct Node {
     frontend: Frontend,
     backend: Backend,
     stopping: Stopping,
-    slow_work: slow_work::SlowWork,
     /// The term and leader that pending requests were sent to.
     followed: (Term, Option<ServerId>),
     /// Reused buffer for Raft's output.
     actions: Vec<Action>,
-    script_clock: Option<fn() -> Duration>,
 }
 
 impl Node {
@@ -135,6 +130,7 @@ impl Node {
         if let Some(reason) = recovered.recovering {
             members.lost_disk(&mut replica, now, reason);
         }
+        replica.configure_scripts(config);
         let backend = Backend {
             config: config.clone(),
             replica,
@@ -151,10 +147,8 @@ impl Node {
             frontend: Frontend::new(config, identity.boot, seed),
             backend,
             stopping: Stopping::default(),
-            slow_work: slow_work::SlowWork::new(),
             followed: (Term::ZERO, None),
             actions: Vec::new(),
-            script_clock: None,
         }
     }
 
@@ -201,14 +195,17 @@ impl Node {
             Input::PeerUp { peer, incarnation } => {
                 self.peer_up(peer, incarnation);
                 self.send_checkpoint(peer, effects);
+                self.frontend.announce_waiters_to(&self.backend, peer, effects);
             }
-            Input::PeerDown { peer } => self.backend.replica.raft_mut().peer_down(now, peer),
+            Input::PeerDown { peer } => {
+                self.backend.replica.raft_mut().peer_down(now, peer);
+                self.frontend.forget_waiters_of(peer);
+            }
             Input::Receive { packet } => self.receive(now, packet, effects),
             Input::ReceivePart { peer } => self.backend.replica.raft_mut().receive_part(now, peer),
             Input::ClientArrived { client, info } => self.backend.clients.arrive(now, client, info),
             Input::Requests { batch } => {
-                let has_time = !self.slow_work.has_waiting();
-                self.frontend.take_turn(&mut self.backend, now, &batch, has_time, effects)
+                self.frontend.take_turn(&mut self.backend, now, &batch, effects)
             }
             Input::Drained { client, bytes } => {
                 self.backend.clients.drained(client, bytes);
@@ -303,6 +300,12 @@ impl Node {
             }
             Message::Admin { term: Term::ZERO, words, .. } => match notes::parse(&words)[..] {
                 [b"lags", lags] => notes::receive_progress(backend, from, lags),
+                [b"busy", &[holds]] => self.frontend.leader_is_busy(backend, now, from, holds == 1),
+                [b"kill", number] => self.frontend.kill_requested(backend, from, number, effects),
+                [b"killed", number, &[has_killed]] => {
+                    self.frontend.kill_answered(backend, number, has_killed == 1, effects)
+                }
+                [b"waiters", changes] => self.frontend.waiters_announced(from, changes),
                 [b"census", &[flags], chunk] => {
                     census::receive(backend, from, flags, chunk, effects)
                 }

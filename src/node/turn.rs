@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use super::Node;
 use super::effect::Effect;
-use super::slow_work::Stage;
-use crate::kv::script;
 use crate::raft::Action;
 use crate::types::{Instant, Room, SnapshotReader};
 
@@ -15,8 +13,7 @@ impl Node {
         let backend = &self.backend;
         if backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica)
             || backend.replica.machine().has_graveyard()
-            || backend.replica.can_try_scripts()
-            || self.slow_work.has_skipped()
+            || backend.replica.can_advance_scripts(self.is_store_free())
             || backend
                 .replica
                 .raft()
@@ -59,29 +56,20 @@ impl Node {
     /// came in is sent.
     pub(super) fn end_turn(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.note_leadership(effects);
-        self.backend.replica.check_trial();
+        self.backend.replica.check_held();
         self.backend.snapshots.compact_log(&mut self.backend.replica, now);
         self.frontend.advance_long_read(&mut self.backend, now, effects);
         self.apply_committed(now, effects);
-        self.backend.replica.machine_mut().set_script_limits(script::Limits {
-            time: self.backend.config.script_time,
-            memory_bytes: self.backend.config.script_memory_bytes as usize,
-            clock: self.script_clock,
-        });
         self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);
-        self.slow_work.begin_stages();
-        if self.admits(Stage::Reads) {
-            self.frontend.release_reads(&mut self.backend, now, effects);
-        }
+        self.frontend.release_reads(&mut self.backend, now, effects);
         self.frontend.release_held(&mut self.backend, now, self.stopping.has_begun(), effects);
         self.feed_absent();
         super::census::finish(&mut self.backend, now, effects);
         self.frontend.serve_waiters(&mut self.backend, now, self.stopping.has_begun(), effects);
-        if self.admits(Stage::ParkedCommands) {
-            self.frontend.take_parked(&mut self.backend, now, effects);
-        }
+        self.frontend.take_parked(&mut self.backend, now, effects);
         self.frontend.advance_listings(&mut self.backend, effects);
+        self.frontend.observe_work(&mut self.backend, now, effects);
         self.frontend.seal_turn(&self.backend);
         let room = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
             Room::Exhausted.into()
@@ -114,30 +102,30 @@ impl Node {
             now,
             effects,
         );
-        if self.admits(Stage::Trial)
-            && self.backend.replica.can_try_scripts()
-            && !self.frontend.has_long_read()
-        {
+        let is_store_free = self.is_store_free();
+        if self.backend.replica.can_advance_scripts(is_store_free) {
             // A trial run can hide the store for several turns.
             self.publish_changes(now, effects);
-            self.backend.replica.try_scripts(now, self.backend.config.limits.turn_work);
+            self.backend.replica.advance_scripts(
+                now,
+                self.backend.config.limits.turn_work,
+                is_store_free,
+            );
         }
         self.flush_raft(now, effects);
         self.backend.snapshots.compact_covered(effects);
         // Where this node is its own majority, the round that was just begun is confirmed already.
-        if self.admits(Stage::Reads) {
-            self.frontend.release_reads(&mut self.backend, now, effects);
-        }
+        self.frontend.release_reads(&mut self.backend, now, effects);
         self.publish_changes(now, effects);
         self.backend.clients.prevent_resends(effects);
         self.backend.clients.end_turn();
         self.backend.observe_turn(now, effects);
-        self.slow_work.end_turn(self.backend.replica.store().work());
     }
 
+    /// Whether a trial run may hide the store.
     #[inline]
-    fn admits(&mut self, stage: Stage) -> bool {
-        self.slow_work.admits(stage, self.backend.replica.store().work())
+    fn is_store_free(&self) -> bool {
+        !self.frontend.has_long_read() && !self.backend.snapshots.is_loading()
     }
 
     /// Under a new leader, or in a new term, everything pending is sent and asked again.

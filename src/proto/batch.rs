@@ -176,6 +176,10 @@ impl BatchBuilder {
         self.count == 0
     }
 
+    pub(crate) fn commands(&self) -> impl Iterator<Item = BatchCommand<'_>> {
+        commands_of(&self.bytes)
+    }
+
     /// The payload's length so far.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
@@ -212,9 +216,11 @@ pub(crate) fn commands_of(payload: &[u8]) -> impl Iterator<Item = BatchCommand<'
         .map(|(code, count, encoded)| BatchCommand { code, args: Args::new(count, encoded) })
 }
 
-/// Whether two valid payloads have the same ID.
-pub(crate) fn is_same_batch(one: &[u8], other: &[u8]) -> bool {
-    one[..STANDING_AT] == other[..STANDING_AT]
+/// A batch's ID as it is encoded.
+pub(crate) type BatchKey = [u8; STANDING_AT];
+
+pub(crate) fn key_of(payload: &[u8]) -> BatchKey {
+    *payload.first_chunk().expect("the payload is a valid batch")
 }
 
 #[cfg(test)]

@@ -61,6 +61,26 @@ pub fn decode_reply(mut bytes: &[u8]) -> Option<Reply> {
     bytes.is_empty().then_some(reply)
 }
 
+/// Like [`encode_reply`], but returns the bytes of an encoded reply instead of copying them.
+pub(crate) fn encode_reply_head(reply: &Reply, out: &mut Vec<u8>) -> Bytes {
+    let Reply::Encoded(bytes) = reply else {
+        encode_reply(reply, out);
+        return Bytes::new();
+    };
+    push_head(ENCODED, bytes.len(), out);
+    bytes.clone()
+}
+
+/// Like [`decode_reply`], but shares the bytes of a large encoded reply.
+pub(crate) fn decode_shared_reply(bytes: Bytes) -> Option<Reply> {
+    match &bytes[..] {
+        [ENCODED, rest @ ..] if rest.len() > limits::SESSION_REPLY_BYTES => {
+            take_bytes(&mut &*rest).map(|encoded| Reply::Encoded(bytes.slice_ref(encoded)))
+        }
+        _ => decode_reply(&bytes),
+    }
+}
+
 /// The encoded size of `reply`, with every error message counted as the same length.
 ///
 /// Replicated limits use it, so that nodes whose builds word an error differently still agree.

@@ -23,6 +23,7 @@ pub mod integer;
 pub mod kept_reply;
 pub mod message;
 pub(crate) mod otlp;
+pub(crate) mod part;
 pub mod peer_message;
 pub mod record;
 pub mod reply;

@@ -96,16 +96,11 @@ impl Raft {
         Some(self.append_own(now, kind, payload))
     }
 
-    /// Appends a batch whose effects were computed for `time`. This server must accept proposals.
-    pub(crate) fn append_batch_at(&mut self, time: ClusterTime, payload: Bytes) {
+    /// Appends an entry whose effects were computed for `time`. This server must accept proposals.
+    pub(crate) fn append_at(&mut self, time: ClusterTime, kind: EntryKind, payload: Bytes) {
         assert!(self.is_leader() && time >= self.log.last_time());
-        self.append(Entry {
-            index: self.log.last_index().next(),
-            term: self.current_term,
-            time,
-            kind: EntryKind::Batch,
-            payload,
-        });
+        let (index, term) = (self.log.last_index().next(), self.current_term);
+        self.append(Entry { index, term, time, kind, payload });
     }
 
     /// Whether [`propose`](Raft::propose) would take an entry.

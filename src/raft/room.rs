@@ -88,6 +88,11 @@ impl Raft {
         }
     }
 
+    /// Whether an entry with this payload leaves the log's reserve untouched.
+    pub(crate) fn has_space_for(&self, payload_bytes: usize) -> bool {
+        (crate::limits::LOG_ENTRY_BYTES + payload_bytes) as u64 <= self.room.entry_bytes
+    }
+
     /// Whether this server's log has no room for what is committed.
     pub fn is_left_behind(&self) -> bool {
         let Role::Follower(following) = &self.role else { return false };

@@ -4,6 +4,7 @@
 //! A value that cannot be read is reported as zero, never as an error.
 
 use std::fs;
+use std::path::Path;
 
 /// The kernel's clock ticks in `/proc` are hundredths of a second on Linux (`USER_HZ`).
 const TICK_US: u64 = 10_000;
@@ -13,6 +14,30 @@ pub(crate) fn resident_bytes() -> u64 {
     let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
     pages.unwrap_or(0) * rustix::param::page_size() as u64
+}
+
+/// The memory that this process may use: the machine's, or less under a cgroup limit.
+pub fn memory_limit_bytes() -> u64 {
+    let machine = rustix::system::sysinfo();
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limit = cgroup_limit(&groups, |path| fs::read_to_string(path).ok());
+    #[allow(clippy::useless_conversion, reason = "c_ulong has 32 bits on some targets")]
+    u64::from(machine.totalram).saturating_mul(machine.mem_unit.into()).min(limit)
+}
+
+/// The lowest limit of the process's cgroup and its ancestors, in version 1 or 2 (cgroups(7)).
+fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
+    let memberships =
+        groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
+            ("", group) => Some(("/sys/fs/cgroup", group, "memory.max")),
+            ("memory", group) => Some(("/sys/fs/cgroup/memory", group, "memory.limit_in_bytes")),
+            _ => None,
+        });
+    let files = memberships.flat_map(|(root, group, file)| {
+        let ancestors = Path::new(group.trim_start_matches('/')).ancestors();
+        ancestors.map(move |group| Path::new(root).join(group).join(file))
+    });
+    files.filter_map(|file| read(&file)?.trim().parse().ok()).min().unwrap_or(u64::MAX)
 }
 
 /// User and system time that the process has used, in microseconds.
@@ -52,6 +77,19 @@ mod tests {
         let stat = "12 (a) b (c) R 1 2 3 4 5 6 7 8 9 10 111 222 13 14";
         assert_eq!(parse_processor_times(stat), Some((1_110_000, 2_220_000)));
         assert_eq!(parse_processor_times("12 (a"), None);
+    }
+
+    #[test]
+    fn cgroup_limit_is_the_lowest_of_the_ancestors() {
+        let read = |path: &Path| match path.to_str()?.strip_prefix("/sys/fs/cgroup/")? {
+            "a/b/memory.max" => Some("max\n".to_owned()),
+            "a/memory.max" => Some("512\n".to_owned()),
+            "memory/memory.limit_in_bytes" => Some("256\n".to_owned()),
+            _ => None,
+        };
+        assert_eq!(cgroup_limit("0::/a/b\n", read), 512);
+        assert_eq!(cgroup_limit("3:cpu:/a\n2:memory:/container\n", read), 256);
+        assert_eq!(cgroup_limit("0::/\n", read), u64::MAX);
     }
 
     #[test]

@@ -6,8 +6,10 @@
 //! empty. Called by everything; the simulator's runner and its tests turn the switches and read the
 //! marks. State is one thread's, as a simulated run is. Never decides anything by itself.
 
+pub(crate) mod defect;
 pub mod mark;
 pub mod mutation;
 
+pub(crate) use defect::{Defect, has_defect};
 pub use mark::{Mark, reached};
 pub use mutation::{Mutation, is_on};

@@ -11,7 +11,7 @@ use scan::{Found, paths, words};
 /// The floors, lowest first. A module may name itself and what is below; on the floors marked so,
 /// its neighbours too.
 const FLOORS: [(&[&str], bool); 7] = [
-    (&["types", "limits", "testing"], true),
+    (&["types", "limits", "testing", "fiber"], true),
     (&["proto", "config"], true),
     (&["raft", "kv", "sys", "tls"], false),
     (&["node", "storage"], false),
@@ -148,13 +148,12 @@ fn check_purity(source: &Source) -> Vec<String> {
 }
 
 fn check_unsafe(source: &Source) -> Vec<String> {
-    if source.path.starts_with("src/storage/io/") || source.path.starts_with("src/sys/") {
+    let interfaces = ["src/storage/io/", "src/sys/", "src/fiber/"];
+    if interfaces.iter().any(|folder| source.path.starts_with(folder)) {
         return Vec::new();
     }
     let found = words(&source.text).into_iter().filter(|(_, word)| word == "unsafe");
-    found
-        .map(|(line, _)| source.complaint(line, "unsafe outside src/storage/io and src/sys"))
-        .collect()
+    found.map(|(line, _)| source.complaint(line, "unsafe outside the system interfaces")).collect()
 }
 
 /// Every Rust file of `src/` and `tools/`.
@@ -299,7 +298,7 @@ fn check_purity_refuses_the_world_outside() {
 fn check_unsafe_names_the_line() {
     let text = "#![deny(unsafe_code)]\n// unsafe\nfn f() {\n    unsafe { g() }\n}\n";
     let found = check_unsafe(&Source::new("src/loop/mod.rs", text));
-    assert_eq!(found, ["src/loop/mod.rs:4: unsafe outside src/storage/io and src/sys"]);
+    assert_eq!(found, ["src/loop/mod.rs:4: unsafe outside the system interfaces"]);
     assert_eq!(check_unsafe(&Source::new("tools/rkv-cli/main.rs", text)).len(), 1);
     assert_none(&check_unsafe(&Source::new("src/storage/io/uring.rs", text)));
 }

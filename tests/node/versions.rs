@@ -100,7 +100,7 @@ fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
 
 #[test]
 fn a_leader_alone_puts_in_force_what_it_knows() {
-    for (build, in_force) in [(THIS, CommandSet(3)), (OLD, CommandSet::FIRST), (NEW, NEW.known)] {
+    for (build, in_force) in [(THIS, CommandSet(4)), (OLD, CommandSet::FIRST), (NEW, NEW.known)] {
         let mut node = node(1, build, 1, None);
         assert!(run(&mut node, 1).is_empty());
         assert!(node.raft().is_leader());

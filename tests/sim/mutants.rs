@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use raftkv::sim::mutants::{Caught, hunt, invariant};
+use raftkv::sim::mutants::{Caught, Mutant, invariant};
 use raftkv::sim::script::Script;
 use raftkv::sim::{run, run_seed, shrink, swarm};
 use raftkv::testing::{Mutation, mutation};
@@ -30,7 +30,7 @@ fn recorded() -> BTreeMap<String, u64> {
 #[ignore = "run by `.ci/extended mutants`"]
 fn every_mutation_is_caught_and_its_seed_is_good_without() {
     let recorded = recorded();
-    let left = Mutex::new(Mutation::ALL.iter());
+    let left = Mutex::new(Mutant::all());
     let table = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -39,10 +39,10 @@ fn every_mutation_is_caught_and_its_seed_is_good_without() {
                     let next = left.lock().expect("nobody panics with it").next();
                     let Some(mutation) = next else { return };
                     let first = recorded.get(mutation.name()).copied();
-                    let caught = hunt(*mutation, first.into_iter().chain(0..MORE_SEEDS));
+                    let caught = mutation.hunt(first.into_iter().chain(0..MORE_SEEDS));
                     let good = caught.as_ref().map(|caught| run_seed(caught.seed));
                     let mut table = table.lock().expect("nobody panics with it");
-                    table.insert(*mutation, (caught, good));
+                    table.insert(mutation, (caught, good));
                 }
             });
         }
@@ -63,7 +63,7 @@ fn every_mutation_is_caught_and_its_seed_is_good_without() {
     }
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
     assert!(table.len() >= 15, "too few mutations");
-    let names: Vec<&str> = Mutation::ALL.iter().map(|mutation| mutation.name()).collect();
+    let names: Vec<&str> = Mutant::all().map(|mutation| mutation.name()).collect();
     let unknown: Vec<&String> =
         recorded.keys().filter(|name| !names.contains(&name.as_str())).collect();
     assert!(unknown.is_empty(), "no such mutation: {unknown:?}");

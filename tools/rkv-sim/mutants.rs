@@ -31,20 +31,19 @@ mod with_mutations {
     use std::sync::Mutex;
     use std::time::{Duration, Instant};
 
-    use raftkv::sim::mutants::{Caught, hunt, invariant};
+    use raftkv::sim::mutants::{Caught, Mutant, invariant};
     use raftkv::sim::{Failure, run_seed};
-    use raftkv::testing::Mutation;
 
     use super::{ExitCode, Path, Range};
 
     /// Runs something with that rule broken.
     pub fn with(name: &str, run: impl FnOnce() -> ExitCode) -> ExitCode {
-        let Some(mutation) = Mutation::ALL.iter().find(|mutation| mutation.name() == name) else {
+        let Some(mutation) = Mutant::all().find(|mutation| mutation.name() == name) else {
             eprintln!("rkv-sim: unknown mutation '{name}'; available:");
-            Mutation::ALL.iter().for_each(|m| eprintln!("  {:28} {}", m.name(), m.what()));
+            Mutant::all().for_each(|m| eprintln!("  {:28} {}", m.name(), m.what()));
             return ExitCode::from(2);
         };
-        raftkv::testing::mutation::with(Some(*mutation), run)
+        mutation.with(run)
     }
 
     /// Every mutation (or those whose name holds `only`) over the seeds, then the seeds without.
@@ -54,16 +53,14 @@ mod with_mutations {
         only: Option<&str>,
         record: Option<&Path>,
     ) -> ExitCode {
-        let chosen: Vec<Mutation> = Mutation::ALL
-            .iter()
-            .copied()
+        let chosen: Vec<Mutant> = Mutant::all()
             .filter(|mutation| only.is_none_or(|part| mutation.name().contains(part)))
             .collect();
         println!("{:28} {:>8} {:>6} {:>8}  caught by", "mutation", "seed", "runs", "seconds");
         let caught = Mutex::new(BTreeMap::new());
         each(jobs, &chosen, |mutation| {
             let began = Instant::now();
-            let found = hunt(*mutation, seeds.clone());
+            let found = mutation.hunt(seeds.clone());
             print_row(*mutation, found.as_ref(), began.elapsed());
             caught.lock().expect("no panic while it is held").insert(*mutation, found);
         });
@@ -107,7 +104,7 @@ mod with_mutations {
         });
     }
 
-    fn print_row(mutation: Mutation, found: Option<&Caught>, took: Duration) {
+    fn print_row(mutation: Mutant, found: Option<&Caught>, took: Duration) {
         let (name, seconds) = (mutation.name(), took.as_secs_f64());
         match found {
             Some(Caught { seed, runs, failure }) => {
@@ -129,7 +126,7 @@ mod with_mutations {
     }
 
     /// What `tests/sim/mutants.rs` reads.
-    fn recorded(caught: &BTreeMap<Mutation, Option<Caught>>) -> String {
+    fn recorded(caught: &BTreeMap<Mutant, Option<Caught>>) -> String {
         let mut text = String::from(
             "# mutation, a seed that catches it, and by which invariant; written by\n\
              # rkv-sim --mutants --record\n",

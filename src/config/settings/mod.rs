@@ -10,7 +10,7 @@ mod table;
 mod tests;
 
 use super::file::Value;
-use super::{Config, Mistake, Overrides, check};
+use super::{ClientConfig, Config, Mistake, Overrides, check};
 use crate::limits;
 pub(crate) use parameter::Parameter;
 pub(super) use parameter::memory_bytes;
@@ -47,6 +47,9 @@ pub struct Settings {
     pub(crate) always_primary: bool,
     pub(crate) script_time: Duration,
     pub(crate) script_memory_bytes: u64,
+    pub(crate) script_effects_bytes: u64,
+    /// `client.request_timeout_ms` is configured, so it also applies while a node is only busy.
+    pub(crate) has_explicit_timeout: bool,
 }
 
 impl Settings {
@@ -95,6 +98,15 @@ impl Settings {
         [ca, cert, key, self.auth.password_file.as_deref()]
     }
 
+    /// Lowers the defaults that a node with `memory_bytes` could not afford.
+    pub(super) fn fit_defaults(&mut self, memory_bytes: u64) {
+        let share = memory_bytes / limits::SCRIPT_MEMORY_SHARE;
+        self.script_memory_bytes =
+            share.clamp(limits::SCRIPT_MEMORY_BYTES_LOW as u64, self.script_memory_bytes);
+        self.script_effects_bytes =
+            share.clamp(limits::SCRIPT_EFFECTS_BYTES_LOW as u64, self.script_effects_bytes);
+    }
+
     pub(crate) fn resend_after(&self) -> Duration {
         self.raft.election_timeout.1 * RESEND_ELECTION_TIMEOUTS
     }
@@ -103,6 +115,8 @@ impl Settings {
 impl From<Config> for Settings {
     fn from(config: Config) -> Settings {
         Settings {
+            has_explicit_timeout: config.client.request_timeout
+                != ClientConfig::default().request_timeout,
             config,
             slowlog_threshold_us: 10_000,
             slowlog_max_len: limits::SLOWLOG_DEFAULT,
@@ -114,6 +128,7 @@ impl From<Config> for Settings {
             logs_json: false,
             script_time: limits::SCRIPT_TIME,
             script_memory_bytes: limits::SCRIPT_MEMORY_BYTES as u64,
+            script_effects_bytes: limits::SCRIPT_EFFECTS_BYTES as u64,
             discovery_dns: None,
             discovery_size: 3,
             always_primary: false,

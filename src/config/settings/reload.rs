@@ -57,6 +57,7 @@ impl Settings {
                 changes.applied.push(key);
             }
         }
+        self.has_explicit_timeout = loaded.has_explicit_timeout;
         self.auth = loaded.auth.clone();
         changes
     }

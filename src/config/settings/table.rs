@@ -124,11 +124,12 @@ pub(super) static TABLE: &[Setting] = &[
             assign: |s, value| {
                 s.client.request_timeout =
                     Duration::from_millis(value.millis(1..=limits::REQUEST_TIMEOUT_MS_MAX)?);
+                s.has_explicit_timeout = true;
                 Ok(())
             },
         }),
         parameter: None,
-        help: "A command that is undecided for this long gets `CLUSTERDOWN` or `INDOUBT`.",
+        help: "A command that is undecided for this long gets `CLUSTERDOWN` or `INDOUBT`. Unless this is set, waiting for a long script or command does not count.",
     },
     Setting {
         key: Some(Key {
@@ -346,15 +347,22 @@ pub(super) static TABLE: &[Setting] = &[
         "scripts.time_limit_ms",
         script_time,
         |time: &Duration| time.as_millis().to_string(),
-        |value| Value::millis(value, 1..=60_000).map(Duration::from_millis),
-        "A script blocks its node, so keep this below half the lowest election timeout."
+        |value| Value::millis(value, 1..=limits::REQUEST_TIMEOUT_MS_MAX).map(Duration::from_millis),
+        "The run time of one script, or of all scripts in a transaction."
     ),
     key!(
         "scripts.max_memory",
         script_memory_bytes,
         u64::to_string,
         |value| Value::bytes(value, 1 << 20..=1 << 30),
-        "The Lua memory of one script, in bytes."
+        "The Lua memory of one script, in bytes. The default is lower on a node with less than 2 GiB."
+    ),
+    key!(
+        "scripts.max_effects",
+        script_effects_bytes,
+        u64::to_string,
+        |value| Value::bytes(value, 1 << 20..=1 << 30),
+        "The writes and replies of one script or transaction, in bytes. The default is lower on a node with less than 2 GiB."
     ),
     key!(
         "discovery.dns",

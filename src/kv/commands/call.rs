@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut, Range};
 
-use super::dispatch::{Executor, Progress, Resume, SliceResult};
+use super::dispatch::{Executor, Progress, Resume, SliceResult, Sliced};
 use super::output::Output;
 use super::{Flags, Handler, Keys, Spec};
 use crate::kv::engine::work::Until;
@@ -54,15 +54,7 @@ pub type Words<'a> = &'a [&'a [u8]];
 pub type Body = fn(&mut Call<'_, '_>, Words<'_>) -> Outcome;
 
 pub const fn write(name: &'static str, code: u16, arity: i32, body: Body) -> Spec {
-    let mut spec = Spec::wrapper(name, code, run)
-        .keys(Keys::one(&["RW", "access", "delete"]))
-        .complexity("O(log N) per element.");
-    spec.command.handler = Handler::Write {
-        check: |_| Ok(()),
-        apply: |context, args| run_named(Executor::for_log(context.store, Until::UNLIMITED), args),
-    };
-    (spec.command.arity, spec.body) = (arity, Some(body));
-    spec
+    Spec { body: Some(body), ..sliced_write(name, code, arity, run) }
 }
 
 pub const fn grow(name: &'static str, code: u16, arity: i32, body: Body) -> Spec {
@@ -70,7 +62,24 @@ pub const fn grow(name: &'static str, code: u16, arity: i32, body: Body) -> Spec
 }
 
 pub const fn read(name: &'static str, code: u16, arity: i32, body: Body) -> Spec {
-    let mut spec = write(name, code, arity, body).keys(Keys::one(&["RO", "access"]));
+    Spec { body: Some(body), ..sliced_read(name, code, arity, run) }
+}
+
+/// Like [`write`], for a handler that keeps its own progress.
+pub const fn sliced_write(name: &'static str, code: u16, arity: i32, sliced: Sliced) -> Spec {
+    let mut spec = Spec::wrapper(name, code, sliced)
+        .keys(Keys::one(&["RW", "access", "delete"]))
+        .complexity("O(log N) per element.");
+    spec.command.handler = Handler::Write {
+        check: |_| Ok(()),
+        apply: |context, args| run_named(Executor::for_log(context.store, Until::UNLIMITED), args),
+    };
+    spec.command.arity = arity;
+    spec
+}
+
+pub const fn sliced_read(name: &'static str, code: u16, arity: i32, sliced: Sliced) -> Spec {
+    let mut spec = sliced_write(name, code, arity, sliced).keys(Keys::one(&["RO", "access"]));
     spec.command.handler = Handler::Read {
         check: |_| Ok(()),
         run: |context, args| run_named(Executor::for_read(context, Until::UNLIMITED), args),
@@ -159,9 +168,10 @@ fn run(
 /// For callers of the public [`Handler`].
 fn run_named(executor: Executor<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
     let spec = super::spec_by_code(super::named(args)?.code)
-        .filter(|spec| spec.body.is_some())
+        .filter(|spec| spec.body.is_some() || spec.command.group == super::Group::Scripting)
         .ok_or(CommandError::Syntax)?;
-    super::dispatch::run_whole(run, spec, executor, args)
+    let sliced = if spec.body.is_some() { run } else { spec.sliced.ok_or(CommandError::Syntax)? };
+    super::dispatch::run_whole(sliced, spec, executor, args)
 }
 
 pub fn run_body(
@@ -177,7 +187,7 @@ pub fn run_body(
     if spec.command.is_write() {
         executor.store_mut()?.begin_command(spec.command.code);
     }
-    let job = match resume.take().and_then(|progress| progress.job) {
+    let mut job = match resume.take().and_then(|progress| progress.job) {
         Some(job) => Job { is_resumed: true, ..*job },
         None => Job {
             seed: executor.seed(),
@@ -185,6 +195,7 @@ pub fn run_body(
             ..Job::default()
         },
     };
+    job.out.extra_bytes = executor.extra_reply_bytes;
     let mut words = Vec::with_capacity(args.len());
     words.extend(args.iter().skip(1));
     let mut call = Call { executor, name: spec.command.name, job };

@@ -42,6 +42,7 @@ pub struct Progress {
     /// Where a walk over the keys continues.
     pub next_key: Vec<u8>,
     pub job: Option<Box<super::call::Job>>,
+    pub(in crate::kv) script: Option<Box<crate::kv::script::InProgress>>,
 }
 
 impl Progress {
@@ -73,6 +74,8 @@ pub struct Executor<'a> {
     until: Until,
     /// The calling user; `None` if the cluster has no users.
     pub user: Option<Arc<User>>,
+    /// Raises the limit on the size of a reply, for a script's reads.
+    pub extra_reply_bytes: usize,
 }
 
 impl<'a> Executor<'a> {
@@ -81,12 +84,12 @@ impl<'a> Executor<'a> {
         // Under command set 1 a transaction's result depends on the work counter, which local
         // commands would advance between slices.
         let until = if store.command_set() == CommandSet::FIRST { Until::UNLIMITED } else { until };
-        Executor { mode: Mode::Log(store), until, user: None }
+        Executor { mode: Mode::Log(store), until, user: None, extra_reply_bytes: 0 }
     }
 
     /// For reads that one node evaluates.
     pub fn for_read(context: &'a ReadContext<'a>, until: Until) -> Executor<'a> {
-        Executor { mode: Mode::Read(context), until, user: None }
+        Executor { mode: Mode::Read(context), until, user: None, extra_reply_bytes: 0 }
     }
 
     pub fn store(&self) -> &Store {
@@ -126,24 +129,6 @@ impl<'a> Executor<'a> {
         match &self.mode {
             Mode::Log(store) => store.revision().0 ^ store.clock().0 << 20,
             Mode::Read(context) => context.luck.draw(),
-        }
-    }
-
-    /// Runs a nested command to its end. Between slices, `may_continue` can give it up.
-    pub fn run_nested(
-        &mut self,
-        spec: &'static Spec,
-        args: Args<'_>,
-        may_continue: impl Fn() -> bool,
-    ) -> Option<Reply> {
-        let (outer, mut resume) = (self.until, None);
-        loop {
-            self.until = self.store().work().until(limits::TURN_WORK);
-            let reply = self.run(spec, args, &mut resume);
-            self.until = outer;
-            if reply.is_some() || !may_continue() {
-                return reply;
-            }
         }
     }
 
@@ -201,6 +186,7 @@ pub fn run_whole(
     args: Args<'_>,
 ) -> Result<Reply, CommandError> {
     executor.until = Until::UNLIMITED;
+    executor.store().scripts.begin_command();
     sliced(&mut executor, spec, args, &mut None).map(|reply| reply.expect("nothing interrupts it"))
 }
 

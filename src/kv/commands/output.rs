@@ -11,6 +11,8 @@ const POP_BYTES: usize = 16 * 1024 * 1024;
 pub struct Output {
     pub is_resp3: bool,
     pub count: usize,
+    /// Raises the limit of [`Output::check_size`].
+    pub extra_bytes: usize,
     bytes: Vec<u8>,
 }
 
@@ -52,7 +54,7 @@ impl Output {
     }
 
     pub fn check_size(&self) -> Result<(), &'static str> {
-        if self.bytes.len() <= limits::CLIENT_OUTPUT_BYTES {
+        if self.bytes.len() <= limits::CLIENT_OUTPUT_BYTES + self.extra_bytes {
             Ok(())
         } else {
             Err("ERR the reply exceeds 64 MiB; read it in ranges or with a scan")

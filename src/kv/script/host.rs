@@ -1,78 +1,172 @@
-//! What a running script may do with the store.
+//! Drives a running script: executes its calls, records its writes and enforces its limits.
 #![cfg_attr(not(feature = "lua"), allow(dead_code))]
 
-use super::commands::push_part;
+use std::time::Duration;
+
+use super::lua::{Event, Run, Ticket};
+use super::outcome::push_write;
+use super::{Stop, Timer, Usage, shebang};
 use crate::kv::acl::Denial;
-use crate::kv::commands::call::Words;
-use crate::kv::commands::dispatch::Executor;
-use crate::kv::commands::{self, Command, Flags, NEVER_LOGGED};
+use crate::kv::commands::dispatch::{Executor, Resume};
+use crate::kv::commands::{self, Command, Flags, NEVER_LOGGED, Spec};
 use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
 
-pub struct Script<'a> {
-    pub digest: String,
-    /// `None` if it is in the cache.
-    pub source: Option<&'a [u8]>,
-    /// `KEYS` and `ARGV`; `None` to only compile it.
-    pub arguments: Option<[Words<'a>; 2]>,
-}
+/// A script that has written may add this much more while disks are full, so that a consumer can
+/// still move a job from one queue to another.
+const FULL_DISK_GROWTH_BYTES: usize = 16 * 1024;
 
-pub struct Host<'e, 's> {
-    pub executor: &'e mut Executor<'s>,
-    /// The scope of the script's calls, which `SELECT` and `redis.setresp` change.
-    pub scope: Scope,
-    pub is_read_only: bool,
-    pub may_grow: bool,
-    pub writes: Vec<u8>,
+pub struct Script<'a> {
+    pub digest: &'a str,
+    pub body: &'a [u8],
+    /// The number of keys, and the keys and arguments; `None` to only compile it.
+    pub arguments: Option<(usize, Args<'a>)>,
+    pub is_resp3: bool,
+    pub seed: u64,
+    pub memory_bytes: usize,
     /// The limit on the writes and the reply together.
     pub room: usize,
 }
 
-impl<'e, 's> Host<'e, 's> {
-    pub fn new(executor: &'e mut Executor<'s>, is_read_only: bool, room: usize) -> Host<'e, 's> {
-        let scope = Scope { database: executor.store().scope().database, ..Scope::default() };
-        Host { executor, scope, is_read_only, may_grow: false, writes: Vec::new(), room }
+/// A `redis.call`.
+#[derive(Debug)]
+pub struct Request {
+    pub count: u32,
+    pub encoded: Vec<u8>,
+    pub is_resp3: bool,
+    /// Only checks the permissions.
+    pub is_dry_run: bool,
+}
+
+#[derive(Debug)]
+pub struct Host {
+    /// The script, between two slices.
+    parked: Option<Ticket>,
+    /// The scope of the script's calls, which `SELECT` and `redis.setresp` change.
+    scope: Scope,
+    flags: shebang::Flags,
+    /// The command that the script waits for.
+    call: Option<(&'static Spec, Request, Resume)>,
+    room: usize,
+    pub writes: Vec<u8>,
+}
+
+impl Host {
+    pub fn new(scope: Scope, flags: shebang::Flags, room: usize) -> Host {
+        let scope = Scope { database: scope.database, ..Scope::default() };
+        Host { parked: None, scope, flags, call: None, room, writes: Vec::new() }
     }
 
-    /// `redis.call`. `None` if `may_continue` gave the command up, which must void the script.
-    pub fn call(&mut self, args: Args<'_>, may_continue: impl Fn() -> bool) -> Option<Reply> {
-        let command = match self.admit(args) {
+    /// Runs `started`, or else the parked script, until it ends or the turn's budget is spent. The
+    /// result is meaningless if the script was stopped, and `Err` if it did not compile.
+    pub fn advance(
+        &mut self,
+        executor: &mut Executor<'_>,
+        started: Option<Run>,
+    ) -> Option<Result<Reply, String>> {
+        let Some(mut run) = started.or_else(|| self.parked.take()?.take()) else {
+            executor.store().scripts.stop(Stop::Killed);
+            return Some(Ok(Reply::Nil));
+        };
+        let timer = executor.store().scripts.timer;
+        let mut read_at = if let Timer::Clock(clock) = timer { clock() } else { Duration::ZERO };
+        let mut charge = |executor: &Executor<'_>, steps: u32| {
+            let time = match timer {
+                Timer::Steps(step) => step * steps,
+                Timer::Clock(clock) => {
+                    let now = clock();
+                    now - std::mem::replace(&mut read_at, now)
+                }
+            };
+            spend(executor, time);
+        };
+        // A command always runs to its end, because a half-edited collection is not valid.
+        while self.finish_call(executor, &run) {
+            if executor.store().scripts.is_stopped() {
+                run.stop();
+            }
+            match run.resume() {
+                Event::Step => charge(executor, 1),
+                Event::Pause if matches!(timer, Timer::Steps(_)) => continue,
+                Event::Pause => charge(executor, 0),
+                Event::Exceeded(limit) => executor.store().scripts.stop(limit),
+                Event::Call(request) => self.begin_call(executor, &run, request),
+                Event::Done(result) => {
+                    charge(executor, 0);
+                    if self.writes.len() + result.as_ref().map_or(0, Reply::held_bytes) > self.room
+                    {
+                        executor.store().scripts.stop(Stop::Effects);
+                    }
+                    return Some(result);
+                }
+            }
+            if executor.is_spent() {
+                break;
+            }
+        }
+        charge(executor, 0);
+        self.parked = Some(run.park());
+        None
+    }
+
+    fn begin_call(&mut self, executor: &Executor<'_>, run: &Run, request: Request) {
+        let args = Args::new(request.count, &request.encoded);
+        self.scope.is_resp3 = request.is_resp3;
+        if request.is_dry_run {
+            return run.answer(match commands::named(args) {
+                Ok(command) => Reply::count(usize::from(
+                    command.takes(args.len()) && self.permit(executor, command, args).is_ok(),
+                )),
+                Err(_) => Reply::Error("Invalid command passed to redis.acl_check_cmd()".into()),
+            });
+        }
+        let command = match self.admit(executor, args) {
             Ok(command) => command,
-            Err(refusal) => return Some(refusal),
+            Err(refusal) => return run.answer(refusal),
         };
         let Some(spec) = commands::spec_by_code(command.code) else {
-            return Some(self.local(command.name, args));
+            return run.answer(self.local(executor, command.name, args));
         };
         if command.is_write() {
-            // As in Redis, a script that has written is not stopped halfway for lack of memory.
-            self.may_grow = true;
-            push_part(
-                &mut self.writes,
-                &[
-                    &[self.scope.to_byte()],
-                    &command.code.to_le_bytes(),
-                    &(args.len() as u32).to_le_bytes(),
-                    args.encoded(),
-                ],
-            );
+            if self.writes.len() + request.encoded.len() > self.room {
+                return executor.store().scripts.stop(Stop::Effects);
+            }
+            push_write(&mut self.writes, self.scope, command.code, args);
         }
-        let outer = self.executor.store().enter(self.scope);
-        let reply = self.executor.run_nested(spec, args, may_continue);
-        self.executor.store().enter(outer);
-        reply
+        self.call = Some((spec, request, None));
     }
 
-    pub fn permit(&self, command: &Command, args: Args<'_>) -> Result<(), Denial> {
-        self.executor
-            .user
-            .as_ref()
-            .map_or(Ok(()), |user| user.check(self.executor.store(), self.scope, command, args))
+    /// Continues the command that the script waits for. Returns whether none is left.
+    fn finish_call(&mut self, executor: &mut Executor<'_>, run: &Run) -> bool {
+        let Some((spec, request, resume)) = &mut self.call else { return true };
+        // The reply to a write must be the same when it is replayed under other limits.
+        if !spec.command.is_write() {
+            executor.extra_reply_bytes = executor.store().scripts.limits.memory_bytes;
+        }
+        let outer = executor.store().enter(self.scope);
+        let reply = executor.run(spec, Args::new(request.count, &request.encoded), resume);
+        executor.store().enter(outer);
+        executor.extra_reply_bytes = 0;
+        let Some(reply) = reply else { return false };
+        run.answer(reply);
+        self.call = None;
+        true
     }
 
-    fn admit(&self, args: Args<'_>) -> Result<&'static Command, Reply> {
+    fn permit(
+        &self,
+        executor: &Executor<'_>,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Result<(), Denial> {
+        let user = executor.user.as_ref();
+        user.map_or(Ok(()), |user| user.check(executor.store(), self.scope, command, args))
+    }
+
+    fn admit(&self, executor: &Executor<'_>, args: Args<'_>) -> Result<&'static Command, Reply> {
         let error = |text: &'static str| Reply::Error(text.into());
         let command =
             commands::named(args).or(Err(error("ERR Unknown Redis command called from script")))?;
@@ -86,26 +180,38 @@ impl<'e, 's> Host<'e, 's> {
         if !is_data && !matches!(command.name, "ping" | "echo" | "time" | "select") {
             return Err(error("ERR This Redis command is not allowed from script"));
         }
-        if args.iter().any(|arg| arg.len() > limits::VALUE_BYTES) {
+        if args.encoded().len() > limits::VALUE_BYTES
+            && args.iter().any(|arg| arg.len() > limits::VALUE_BYTES)
+        {
             return Err(Reply::Error(
                 format!("ERR an argument exceeds {} MiB", limits::VALUE_BYTES >> 20).into(),
             ));
         }
         commands::resolve(args).map_err(|invalid| invalid.reply())?;
-        self.permit(command, args).map_err(|denial| denial.reply())?;
-        match &self.executor.store().scripts.refusal {
-            _ if self.is_read_only && command.is_write() => {
-                Err(error("ERR Write commands are not allowed from read-only scripts."))
-            }
-            Some(refusal) if !self.may_grow && command.grows(args) => Err(refusal.clone()),
-            _ => Ok(command),
+        self.permit(executor, command, args).map_err(|denial| denial.reply())?;
+        if self.flags.is_read_only && command.is_write() {
+            return Err(error("ERR Write commands are not allowed from read-only scripts."));
         }
+        let scripts = &executor.store().scripts;
+        let Some(refusal) = scripts.refusal().filter(|_| command.grows(args)) else {
+            return Ok(command);
+        };
+        // As in Redis, a script that has written is not stopped halfway for lack of memory.
+        let may_grow = self.flags.may_grow || !self.writes.is_empty();
+        let is_small = self.writes.len() + args.encoded().len() <= FULL_DISK_GROWTH_BYTES;
+        if may_grow && (is_small || !refusal.is_disk_full) {
+            return Ok(command);
+        }
+        if refusal.is_disk_full {
+            scripts.stop(Stop::DiskFull);
+        }
+        Err(refusal.reply.clone())
     }
 
-    fn local(&mut self, name: &str, args: Args<'_>) -> Reply {
+    fn local(&mut self, executor: &Executor<'_>, name: &str, args: Args<'_>) -> Reply {
         match (name, args.get(1)) {
             ("time", _) => {
-                let ms = self.executor.store().unix_time(self.executor.now());
+                let ms = executor.store().unix_time(executor.now());
                 Reply::Array(
                     [ms / 1000, ms % 1000 * 1000]
                         .map(|part| Reply::Bulk(part.to_string().into()))
@@ -118,5 +224,15 @@ impl<'e, 's> Host<'e, 's> {
             }
             (_, message) => message.map_or(Reply::Simple("PONG"), Reply::bulk),
         }
+    }
+}
+
+/// Counts time against the turn's work budget and the command's time limit.
+fn spend(executor: &Executor<'_>, time: Duration) {
+    let (store, scripts) = (executor.store(), &executor.store().scripts);
+    store.work().add(time.as_nanos() as usize / 2);
+    scripts.usage.update(|usage| Usage { time: usage.time + time, ..usage });
+    if scripts.usage.get().time > scripts.limits.time {
+        scripts.stop(Stop::Time);
     }
 }

@@ -1,26 +1,34 @@
 //! A leader's trial run of batches. It must see exactly what applying them will see.
+//!
+//! A trial starts at the applied state and first replays the entries that are not applied yet, so a
+//! script need not wait for them to commit. The store is hidden until all of it is rolled back.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::commands::{CODES, INTERNAL, push_part};
-use crate::kv::commands::data::scoped::Owned;
+use super::commands::{CODES, COMMANDS, INTERNAL};
+use super::{Outcomes, Recording, Refusal};
+use crate::kv::commands::Command;
+use crate::kv::commands::data::scoped::{self, Owned};
 use crate::kv::commands::data::{session, transaction, txn};
-use crate::kv::commands::{self, Command, Group};
 use crate::kv::engine::work::Until;
 use crate::kv::machine::StateMachine;
 use crate::kv::state::dedup::{Gateways, Verdict};
-use crate::kv::state::store::{Savepoint, Store};
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::args::Args;
-use crate::proto::batch::{Batch, BatchBuilder, BatchCommand};
+use crate::proto::batch::{
+    Batch, BatchBuilder, BatchCommand, Standing, changes_users, commands_of,
+};
 use crate::proto::entry::{Entry, EntryKind};
-use crate::proto::reply::Reply;
-use crate::types::{ClusterTime, LogIndex, Term};
+use crate::proto::part::Part;
+use crate::types::{ClusterTime, CommandSet, LogIndex, Term};
 
-/// The size of a batch with its outcomes. The rest of a frame is for the outcomes' overhead.
+/// The size of a batch with its outcomes. The rest of a frame is for their framing.
 const ENTRY_BYTES: usize = limits::FRAME_BYTES - 1024 * 1024;
-/// The framing of one outcome.
-pub(super) const OVERHEAD_BYTES: usize = 16;
+/// The limit on a batch's outcomes while disks are full.
+const FULL_DISK_BYTES: usize = limits::LOG_SCARCE_BYTES as usize / 3;
 
 /// Whether a command, or one nested in it, has a wanted code.
 fn contains(command: BatchCommand<'_>, is_wanted: fn(u16) -> bool) -> bool {
@@ -33,7 +41,7 @@ fn contains(command: BatchCommand<'_>, is_wanted: fn(u16) -> bool) -> bool {
     } else if sent.code == txn::CODE {
         txn::each_command(sent.args, &mut visit);
     }
-    found || is_wanted(sent.code) || is_wanted(commands::data::scoped::inner(command).code)
+    found || is_wanted(sent.code) || is_wanted(scoped::inner(command).code)
 }
 
 #[inline]
@@ -44,137 +52,258 @@ pub fn has_script(command: BatchCommand<'_>) -> bool {
 }
 
 pub fn has_scripts(payload: &[u8]) -> bool {
-    crate::proto::batch::commands_of(payload).any(has_script)
+    commands_of(payload).any(has_script)
 }
 
-fn uses_sessions(command: BatchCommand<'_>) -> bool {
-    contains(command, |code| {
-        commands::by_code(code).is_some_and(|command| command.group == Group::Connection)
-    })
+/// Whether a trial can replay an entry before it is applied. Users, for one, are checked while the
+/// store is hidden.
+pub fn is_replayable(entry: &Entry) -> bool {
+    match entry.kind {
+        EntryKind::Empty => Part::of(entry).is_none(),
+        EntryKind::Batch => !changes_users(entry),
+        EntryKind::Membership | EntryKind::CommandSet => false,
+    }
+}
+
+/// A batch to be tried as the next entry.
+#[derive(Debug)]
+pub struct Attempt {
+    pub payload: Bytes,
+    pub term: Term,
+    pub time: ClusterTime,
+    pub refusal: Option<Refusal>,
+    /// The commands that an earlier attempt found void, by position, with their errors.
+    pub voided: BTreeMap<usize, String>,
+    /// Outcomes of more bytes are logged before the batch, in parts.
+    pub inline_bytes: usize,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    /// The turn's budget is spent.
+    Paused,
+    /// The command at this position must have no effect. The trial must end, and the batch be tried
+    /// again with that command voided.
+    Void(usize, String),
+    /// The entry's payload, and the outcomes that it does not contain.
+    Resolved(Bytes, Outcomes),
+    /// No entry can hold the batch. The trial must end, and this be appended instead.
+    Refused(Bytes),
+}
+
+#[derive(Debug)]
+struct Running {
+    attempt: Attempt,
+    /// Whether deduplication has admitted the batch.
+    is_admitted: bool,
+    /// For each command that has run, the bytes of its outcomes.
+    outcome_bytes: Vec<usize>,
+    recorded_bytes: usize,
+    /// What is logged in place of void commands.
+    substitutes: BTreeMap<usize, Owned>,
 }
 
 #[derive(Debug)]
 pub struct Trial {
-    savepoint: Savepoint,
     gateways: Gateways,
-    time: ClusterTime,
-    has_sessions: bool,
-    batches: Vec<Bytes>,
-    /// How many batches have been replaced by their resolved form.
-    done: usize,
-    current: Option<BatchBuilder>,
+    /// The term of the last entry that has run.
+    term: Term,
+    running: Option<Running>,
     #[cfg(feature = "testing")]
     fingerprint: u32,
 }
 
 impl Trial {
-    /// The batches must become the next entries, in the current term and with this `time`.
-    pub fn begin(
-        machine: &mut StateMachine,
-        time: ClusterTime,
-        batches: Vec<Bytes>,
-        refusal: Option<Reply>,
-    ) -> Trial {
-        let store = &mut machine.store;
-        let mut savepoint = store.savepoint();
-        let has_sessions = batches
-            .iter()
-            .flat_map(|payload| crate::proto::batch::commands_of(payload))
-            .any(uses_sessions);
-        if has_sessions {
-            savepoint.cover_sessions(store);
-        }
-        (store.scripts.room, store.scripts.refusal) = (Some(0), refusal);
-        Trial {
-            savepoint,
+    /// The machine must be between two entries.
+    pub fn begin(machine: &mut StateMachine) -> Trial {
+        let trial = Trial {
             gateways: machine.gateways.clone(),
-            time,
-            has_sessions,
-            batches,
-            done: 0,
-            current: None,
+            term: machine.last_term(),
+            running: None,
             #[cfg(feature = "testing")]
-            fingerprint: store.fingerprint(),
-        }
-    }
-
-    /// Returns whether all batches are resolved.
-    pub fn advance(&mut self, machine: &mut StateMachine, until: Until) -> bool {
-        while let Some(payload) = self.batches.get(self.done).cloned() {
-            let batch = Batch::decode(&payload).expect("it was checked when it arrived");
-            if self.current.is_none() {
-                self.begin_entry(&mut machine.store, payload.len());
-                self.current = (self.gateways.admit(batch.id) == Verdict::Apply
-                    && !batch.is_empty())
-                .then(BatchBuilder::default);
-            }
-            if let Some(resolved) = &mut self.current {
-                for command in batch.commands().skip(resolved.len()) {
-                    if machine.store.work().is_over(until)
-                        || machine.execute_slice(command, until).is_none()
-                    {
-                        return false;
-                    }
-                    let mut outcomes = Vec::new();
-                    machine
-                        .store
-                        .scripts
-                        .outcomes
-                        .drain(..)
-                        .for_each(|outcome| push_part(&mut outcomes, &[&outcome]));
-                    if outcomes.is_empty() {
-                        resolved.push(command.code, &command.args);
-                    } else {
-                        let wrapped =
-                            Owned::wrapping(&INTERNAL[0].command, [&outcomes, b""], command);
-                        resolved.push(wrapped.command.code, &wrapped.args());
-                    }
-                }
-            }
-            self.batches[self.done] = match self.current.take() {
-                None => payload.clone(),
-                Some(resolved) if resolved.bytes() <= limits::FRAME_BYTES - 512 * 1024 => {
-                    resolved.finish(batch.id)
-                }
-                // Later batches have run on the effects of this one, so they are tried again.
-                Some(_) => {
-                    self.batches.truncate(self.done + 1);
-                    batch.emptied(crate::proto::batch::Standing::RefusedMemory)
-                }
-            };
-            self.done += 1;
-        }
-        true
-    }
-
-    fn begin_entry(&self, store: &mut Store, bytes: usize) {
-        let entry = Entry {
-            index: LogIndex::ZERO,
-            term: Term::ZERO,
-            time: self.time,
-            kind: EntryKind::Batch,
-            payload: Bytes::new(),
+            fingerprint: machine.store.fingerprint(),
         };
-        store.begin_entry(&entry, false);
-        if self.has_sessions {
-            store.sessions.expire(store.clock());
-        }
-        store.scripts.room = Some(ENTRY_BYTES.saturating_sub(bytes));
+        machine.store.open_savepoint();
+        trial
     }
 
-    /// Rolls back, and returns the entries' time and the batches that were resolved.
-    pub fn end(mut self, machine: &mut StateMachine) -> (ClusterTime, Vec<Bytes>) {
-        machine.unfinished = None;
-        let store = &mut machine.store;
-        store.roll_back(self.savepoint);
-        store.scripts = super::Environment { limits: store.scripts.limits, ..Default::default() };
+    /// Whether a batch has started and not ended.
+    pub fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    fn begin_entry(&mut self, store: &mut Store, entry: &Entry) {
+        store.begin_entry(entry, entry.term > self.term);
+        self.term = entry.term;
+    }
+
+    /// Runs the log's next entry. Returns `false` if the budget is too small; the trial must end then.
+    pub fn replay(&mut self, machine: &mut StateMachine, entry: &Entry, until: Until) -> bool {
+        self.begin_entry(&mut machine.store, entry);
+        let batch = Some(&entry.payload).filter(|_| entry.kind == EntryKind::Batch);
+        let batch = batch.and_then(|payload| Batch::decode(payload));
+        let is_within = |machine: &StateMachine| !machine.store.work().is_over(until);
+        batch.filter(|batch| self.gateways.admit(batch.id) == Verdict::Apply).is_none_or(|batch| {
+            batch.commands().all(|command| {
+                machine.execute_slice(command, until).is_some() && is_within(machine)
+            })
+        })
+    }
+
+    /// Starts a batch, which must become the entry after those that have run.
+    pub fn start(&mut self, machine: &mut StateMachine, attempt: Attempt) {
+        let Attempt { term, time, ref payload, .. } = attempt;
+        let (store, kind) = (&mut machine.store, EntryKind::Batch);
+        self.begin_entry(
+            store,
+            &Entry { index: LogIndex::ZERO, term, time, kind, payload: Bytes::new() },
+        );
+        let mut room = store.scripts.limits.effects_bytes;
+        if store.command_set() < CommandSet::FOURTH {
+            room = room.min(ENTRY_BYTES.saturating_sub(payload.len()));
+        }
+        if attempt.is_disk_full() {
+            room = room.min(FULL_DISK_BYTES);
+        }
+        let refusal = attempt.refusal.clone();
+        store.scripts.recording =
+            Some(Recording { outcomes: Outcomes::default(), room, refusal, forced_error: None });
+        let batch = Batch::decode(payload).expect("it was checked when it arrived");
+        self.running = Some(Running {
+            is_admitted: self.gateways.admit(batch.id) == Verdict::Apply,
+            attempt,
+            outcome_bytes: Vec::new(),
+            recorded_bytes: 0,
+            substitutes: BTreeMap::new(),
+        });
+    }
+
+    /// Continues the batch that was started.
+    pub fn advance(&mut self, machine: &mut StateMachine, until: Until) -> Step {
+        let running = self.running.as_mut().expect("a batch was started");
+        let step = running.advance(machine, until);
+        if !matches!(step, Step::Paused) {
+            self.abandon_batch(machine);
+        }
+        step
+    }
+
+    /// If a batch was running, the trial must end.
+    pub fn abandon_batch(&mut self, machine: &mut StateMachine) {
+        (self.running, machine.unfinished, machine.store.scripts.recording) = (None, None, None);
+        machine.store.scripts.outcomes = Bytes::new();
+    }
+
+    /// Rolls back until the budget is spent. Returns whether the trial is over.
+    pub fn end(&mut self, machine: &mut StateMachine, until: Until) -> bool {
+        self.abandon_batch(machine);
+        let is_over = machine.store.roll_back(until);
         #[cfg(feature = "testing")]
-        assert_eq!(
-            store.fingerprint(),
-            self.fingerprint,
+        assert!(
+            !is_over || machine.store.fingerprint() == self.fingerprint,
             "state-machine-safety: a trial run left a trace"
         );
-        self.batches.truncate(self.done);
-        (self.time, self.batches)
+        is_over
     }
+}
+
+impl Attempt {
+    fn is_disk_full(&self) -> bool {
+        self.refusal.as_ref().is_some_and(|refusal| refusal.is_disk_full)
+    }
+}
+
+fn recording(machine: &mut StateMachine) -> &mut Recording {
+    machine.store.scripts.recording.as_mut().expect("a batch is running")
+}
+
+impl Running {
+    fn advance(&mut self, machine: &mut StateMachine, until: Until) -> Step {
+        let payload = self.attempt.payload.clone();
+        if !self.is_admitted {
+            return Step::Resolved(payload, Outcomes::default());
+        }
+        let first = self.outcome_bytes.len();
+        for (position, command) in commands_of(&payload).enumerate().skip(first) {
+            if machine.unfinished.is_none() {
+                if position > first && machine.store.work().is_over(until) {
+                    return Step::Paused;
+                }
+                self.begin_command(machine, position, command);
+            }
+            let command = self.substitutes.get(&position).map_or(command, Owned::logged);
+            if machine.execute_slice(command, until).is_none() {
+                return Step::Paused;
+            }
+            if let Some(error) = machine.store.scripts.stop_error() {
+                return Step::Void(position, void_error(command, error));
+            }
+            let recorded = recording(machine).outcomes.len();
+            self.outcome_bytes
+                .push(recorded - std::mem::replace(&mut self.recorded_bytes, recorded));
+        }
+        let outcomes = std::mem::take(&mut recording(machine).outcomes);
+        self.resolve(outcomes, machine.command_set())
+    }
+
+    fn begin_command(
+        &mut self,
+        machine: &mut StateMachine,
+        position: usize,
+        command: BatchCommand<'_>,
+    ) {
+        machine.store.scripts.begin_command();
+        let error = self.attempt.voided.get(&position).cloned();
+        // The arguments of a void script are logged for the slow log, if there is space.
+        if error.is_some() && (is_transaction(command) || self.attempt.is_disk_full()) {
+            self.substitutes.insert(position, substitute(command));
+        }
+        recording(machine).forced_error = error;
+    }
+
+    fn resolve(&self, mut outcomes: Outcomes, command_set: CommandSet) -> Step {
+        let batch = Batch::decode(&self.attempt.payload).expect("it was checked when it arrived");
+        let is_inline = command_set < CommandSet::FOURTH
+            || self.attempt.is_disk_full()
+            || outcomes.len() <= self.attempt.inline_bytes && batch.len() == 1;
+        let mut builder = BatchBuilder::default();
+        for (position, command) in batch.commands().enumerate() {
+            let command = self.substitutes.get(&position).map_or(command, Owned::logged);
+            if is_inline && self.outcome_bytes[position] > 0 {
+                let mut own = Vec::new();
+                outcomes.drain_into(self.outcome_bytes[position], &mut own);
+                let wrapped = Owned::wrapping(&INTERNAL[0].command, [&own, b""], command);
+                builder.push(wrapped.command.code, &wrapped.args());
+            } else {
+                builder.push(command.code, &command.args);
+            }
+        }
+        match builder.bytes() <= ENTRY_BYTES + (limits::FRAME_BYTES - ENTRY_BYTES) / 2 {
+            true => Step::Resolved(builder.finish(batch.id), outcomes),
+            false if self.attempt.is_disk_full() => {
+                Step::Refused(batch.emptied(Standing::RefusedDisk))
+            }
+            false => Step::Refused(batch.emptied(Standing::RefusedMemory)),
+        }
+    }
+}
+
+fn is_transaction(command: BatchCommand<'_>) -> bool {
+    !CODES.contains(&session::sent(command).code)
+}
+
+fn void_error(command: BatchCommand<'_>, error: String) -> String {
+    if !is_transaction(command) {
+        return error;
+    }
+    let reason = error.strip_prefix("ERR ").unwrap_or(&error);
+    format!("EXECABORT Transaction discarded because of: {reason}")
+}
+
+/// An empty script, which takes the place of a void command and its number in a session.
+fn substitute(command: BatchCommand<'_>) -> Owned {
+    let script = Owned::new(&COMMANDS[0].command, ["EVAL", "", "0"]);
+    let Some(mark) = session::mark(command) else { return script };
+    let marked = session::InSession::new(mark, script.command, script.args());
+    Owned::new(marked.row(), marked.args().iter())
 }

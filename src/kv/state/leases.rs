@@ -41,8 +41,8 @@ pub struct Leases {
     bytes: usize,
     /// Changes with everything that happens to a lease.
     folded: u64,
-    /// How to revert the changes since the outermost savepoint.
-    undo: Option<Vec<Undo>>,
+    /// How to revert the changes since the savepoint, and `folded` at that time.
+    undo: Option<(Vec<Undo>, u64)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,13 +52,6 @@ enum Undo {
     Ended(LeaseId, u64, ClusterTime),
     Attached(Arc<[u8]>),
     Detached(Arc<[u8]>, LeaseId),
-}
-
-/// The leases' part of a savepoint.
-#[derive(Debug)]
-pub(in crate::kv) struct LeasesMark {
-    steps: Option<usize>,
-    folded: u64,
 }
 
 impl Leases {
@@ -104,15 +97,13 @@ impl Leases {
         self.folded
     }
 
-    pub(in crate::kv) fn mark(&mut self) -> LeasesMark {
-        let steps = self.undo.as_ref().map(Vec::len);
-        self.undo.get_or_insert_default();
-        LeasesMark { steps, folded: self.folded }
+    pub(in crate::kv) fn open_savepoint(&mut self) {
+        self.undo = Some((Vec::new(), self.folded));
     }
 
-    pub(in crate::kv) fn roll_back(&mut self, to: LeasesMark) {
-        let mut log = self.undo.take().expect("a savepoint is open");
-        for step in log.drain(to.steps.unwrap_or(0)..).rev() {
+    pub(in crate::kv) fn roll_back(&mut self) {
+        let (log, folded) = self.undo.take().expect("a savepoint is open");
+        for step in log.into_iter().rev() {
             match step {
                 Undo::Granted(id) => self.end(id),
                 Undo::Moved(id, deadline) => self.move_deadline(id, deadline),
@@ -121,11 +112,11 @@ impl Leases {
                 Undo::Detached(key, id) => self.attach(&key, id),
             }
         }
-        (self.folded, self.undo) = (to.folded, to.steps.map(|_| log));
+        self.folded = folded;
     }
 
     fn remember(&mut self, step: Undo) {
-        if let Some(log) = &mut self.undo {
+        if let Some((log, _)) = &mut self.undo {
             log.push(step);
         }
     }

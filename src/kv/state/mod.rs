@@ -12,4 +12,5 @@ pub mod leases;
 pub(crate) mod scope;
 pub(super) mod sections;
 pub mod sessions;
+pub(super) mod staged;
 pub mod store;

@@ -18,7 +18,9 @@ pub const GARBAGE: u8 = PAGES + 1;
 pub const USERS: u8 = PAGES + 2;
 pub const SESSION_OWNERS: u8 = PAGES + 3;
 pub const SCRIPTS: u8 = PAGES + 4;
-pub const SPACES: usize = SCRIPTS as usize + 1;
+/// The scripts that `EVAL` has cached. From command set 4.
+pub const EVALUATED_SCRIPTS: u8 = PAGES + 5;
+pub const SPACES: usize = EVALUATED_SCRIPTS as usize + 1;
 
 /// The state of a connection that affects how its command runs.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -58,6 +58,15 @@ pub struct Sessions {
     folded: u64,
     /// Decides how replies are counted towards the limits.
     command_set: CommandSet,
+    savepoint: Option<Savepoint>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Savepoint {
+    /// The sessions that have changed since, as they were.
+    changed: BTreeMap<SessionId, Option<Arc<Session>>>,
+    bytes: usize,
+    folded: u64,
 }
 
 impl Sessions {
@@ -85,6 +94,30 @@ impl Sessions {
         self.folded
     }
 
+    pub(in crate::kv) fn open_savepoint(&mut self) {
+        let (bytes, folded) = (self.bytes, self.folded);
+        self.savepoint = Some(Savepoint { changed: BTreeMap::new(), bytes, folded });
+    }
+
+    pub(in crate::kv) fn roll_back(&mut self) {
+        let Savepoint { changed, bytes, folded } = self.savepoint.take().expect("it is open");
+        // All go first, because a token may have moved to another session.
+        changed.keys().for_each(|id| _ = self.close(*id));
+        for (id, session) in changed.into_iter().filter_map(|(id, old)| Some((id, old?))) {
+            self.unused.extend(session.token.clone().map(|token| (token, id)));
+            self.by_use.insert((session.used, id));
+            self.table.insert(id, session);
+        }
+        (self.bytes, self.folded) = (bytes, folded);
+    }
+
+    /// Must precede every change of a session.
+    fn remember(&mut self, id: SessionId) {
+        if let Some(savepoint) = &mut self.savepoint {
+            savepoint.changed.entry(id).or_insert_with(|| self.table.get(&id).cloned());
+        }
+    }
+
     /// The session that a client has opened under this token and not used, as its answer was lost.
     pub(in crate::kv) fn opened(&self, token: &[u8], now: ClusterTime) -> Option<SessionId> {
         let id = *self.unused.get(token)?;
@@ -100,6 +133,7 @@ impl Sessions {
         if self.table.len() >= limits::SESSIONS {
             self.end_oldest();
         }
+        self.remember(id);
         let mut session = Session::new(now, RequestSeq::ZERO);
         session.token = token.map(Box::from);
         self.unused.extend(session.token.clone().map(|token| (token, id)));
@@ -111,6 +145,7 @@ impl Sessions {
 
     /// Ends a session; `false` if there was none.
     pub(in crate::kv) fn close(&mut self, id: SessionId) -> bool {
+        self.remember(id);
         let Some(session) = self.table.remove(&id) else {
             return false;
         };
@@ -127,6 +162,7 @@ impl Sessions {
     /// the next takes effect now, and is followed by [`keep`](Sessions::keep).
     pub(in crate::kv) fn admit(&mut self, mark: SessionMark, now: ClusterTime) -> Verdict {
         let SessionMark { session: id, number, awaited } = mark;
+        self.remember(id);
         let Some(session) = self.table.get_mut(&id).filter(|session| !session.is_over(now)) else {
             return Verdict::Over;
         };
@@ -159,6 +195,7 @@ impl Sessions {
 
     /// The next command of a session has taken effect, and answered this.
     pub(in crate::kv) fn keep(&mut self, id: SessionId, reply: &Reply) {
+        self.remember(id);
         // It may have been the one that ended its own session.
         let Some(session) = self.table.get_mut(&id) else { return };
         let session = Arc::make_mut(session);

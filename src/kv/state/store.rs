@@ -12,7 +12,6 @@ mod spaces;
 
 pub(in crate::kv) use pages::{Page, PageKey};
 pub(in crate::kv) use roots::HAS_PAGES;
-pub(in crate::kv) use savepoint::Savepoint;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -103,7 +102,7 @@ pub struct Store {
     is_root_new: bool,
     /// Parsed from the records of the `USERS` space.
     users: Arc<Users>,
-    undo: Option<Box<savepoint::UndoLog>>,
+    undo: Option<Box<savepoint::Savepoint>>,
     pub(crate) scripts: crate::kv::script::Environment,
 }
 
@@ -129,7 +128,7 @@ impl Store {
         self.clock = self.clock.max(time.min(NEVER.prev()));
     }
 
-    /// Moves to an entry's time, and expires keys and leases.
+    /// Moves to an entry's time, and expires keys, leases and sessions.
     pub(in crate::kv) fn begin_entry(&mut self, entry: &Entry, is_new_term: bool) {
         self.credit_leases(entry, is_new_term);
         self.advance_clock(entry.time);
@@ -137,6 +136,7 @@ impl Store {
             self.wall_offset_ms = ms;
         }
         self.expire_due(limits::EXPIRE_KEYS);
+        self.sessions.expire(self.clock);
     }
 
     /// The Unix time in milliseconds at which the cluster clock shows `time`.

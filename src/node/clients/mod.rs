@@ -5,6 +5,7 @@
 
 mod absent_keys;
 mod retries;
+mod script_window;
 pub mod stats;
 pub mod transaction;
 
@@ -13,6 +14,7 @@ use std::sync::Arc;
 
 use absent_keys::AbsentKeys;
 use bytes::Bytes;
+use script_window::ScriptWindow;
 use transaction::Block;
 
 use super::effect::Effect;
@@ -126,6 +128,7 @@ pub struct Client {
     /// The slot of its blocking command, whose replies go to `Clients::attempts`.
     pub blocking_slot: Option<u64>,
     pub is_half_closed: bool,
+    pub scripts: ScriptWindow,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -230,6 +233,7 @@ impl Clients {
             is_behind: false,
             is_http: false,
             is_half_closed: false,
+            scripts: ScriptWindow::default(),
             blocking_slot: None,
             database: 0,
             login: Login::Anonymous,
@@ -531,6 +535,9 @@ impl Clients {
         if let Some(client) = self.find(id) {
             client.writing = client.writing.checked_sub(1).expect("each batched command counted");
             client.last_write = applied.unwrap_or(client.last_write);
+            if client.writing == 0 {
+                client.scripts.clear();
+            }
             if client.parks_watch {
                 self.unpark(id);
             }

@@ -153,7 +153,7 @@ impl Frontend {
         if refused != Reply::OK {
             return backend.clients.answer(origin, refused, effects);
         }
-        let through = backend.replica.machine().last_applied();
+        let through = backend.replica.machine().snapshot_point().0.index;
         let what = For::Snapshot { through };
         self.hold_client(backend, Held { origin, until: Instant::NEVER, what });
     }

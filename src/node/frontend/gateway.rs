@@ -19,7 +19,7 @@ use crate::proto::batch::{Batch, BatchBuilder, BatchCommand, Standing};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::reply::Reply;
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::{BatchSeq, Boot, Instant, LogIndex};
+use crate::types::{BatchSeq, Boot, ClientId, Instant, LogIndex};
 
 /// A batch that has no number yet.
 #[derive(Debug)]
@@ -30,6 +30,8 @@ struct Gathered {
     since: Instant,
     /// The log's last entry when it was first asked whether to gather on.
     behind: Option<LogIndex>,
+    /// It has one command, which contains a script.
+    is_script: bool,
 }
 
 /// A batch that has its number and was not yet seen applied.
@@ -47,6 +49,7 @@ pub struct Pending {
     pub since: Instant,
     /// Whether its clients were told that nobody knows what became of it.
     pub is_given_up: bool,
+    pub is_script: bool,
 }
 
 /// All batches of this node's clients.
@@ -70,8 +73,6 @@ pub struct Gateway {
     in_vain: u32,
     /// How long the last batch took from its first command until it took effect.
     took: Duration,
-    /// The commands with scripts in `gathering`.
-    scripts: usize,
 }
 
 impl Gateway {
@@ -81,7 +82,6 @@ impl Gateway {
             boot,
             id: None,
             gathering: None,
-            scripts: 0,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             pending: VecDeque::new(),
@@ -151,31 +151,57 @@ impl Gateway {
         self.gathering.is_none() && self.waiting.is_empty() && is_decided
     }
 
-    /// Adds a write to the batch that gathers.
+    /// Adds a write to the open batch, and returns whether it contains a script. Such a command has
+    /// a batch to itself, so that no other shares its limits, its timestamp or its delay.
     pub fn push_write(
         &mut self,
         now: Instant,
         origin: Origin,
         command: &'static Command,
         args: Args<'_>,
-    ) {
-        let has_script = has_script(BatchCommand { code: command.code, args });
-        let is_crowded = |gathered: &Gathered| {
-            self.scripts >= limits::BATCH_SCRIPTS
-                || gathered.builder.bytes() + args.encoded().len() > limits::TRIAL_BYTES
-        };
+    ) -> bool {
+        let is_script = has_script(BatchCommand { code: command.code, args });
         if self.gathering.as_ref().is_some_and(|gathered| {
-            !gathered.builder.fits(&args)
-                || (has_script || self.scripts > 0)
-                    && self.waiting.len() < limits::GATEWAY_WINDOW_BATCHES / 2
-                    && is_crowded(gathered)
+            is_script || gathered.is_script || !gathered.builder.fits(&args)
         }) {
             self.end_batch();
         }
-        self.scripts += usize::from(has_script);
         let gathered = self.gathered(now);
         gathered.builder.push(command.code, &args);
         gathered.origins.push(origin);
+        gathered.is_script = is_script;
+        is_script
+    }
+
+    /// Removes the writes of some clients from the batches that have not been sent.
+    pub fn withdraw(
+        &mut self,
+        is_withdrawn: impl Fn(ClientId) -> bool,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.end_batch();
+        for gathered in &mut self.waiting {
+            if !gathered.origins.iter().any(|origin| is_withdrawn(origin.client)) {
+                continue;
+            }
+            self.waiting_bytes -= gathered.bytes();
+            let old = std::mem::take(&mut gathered.builder);
+            let commands = old.commands().zip(std::mem::take(&mut gathered.origins));
+            let mut removed = Vec::new();
+            for (position, (command, origin)) in commands.enumerate() {
+                if is_withdrawn(origin.client) {
+                    removed.push(position);
+                    clients.write_done(origin.client);
+                    clients.answer(origin, withdrawn(), effects);
+                } else {
+                    gathered.builder.push(command.code, &command.args);
+                    gathered.origins.push(origin);
+                }
+            }
+            gathered.reads.close_gaps(&removed);
+            self.waiting_bytes += gathered.bytes();
+        }
     }
 
     /// Gives a read its place behind the writes of the gathering batch so far. The batch has not been
@@ -199,6 +225,7 @@ impl Gateway {
             reads: HeldReads::default(),
             since: now,
             behind: None,
+            is_script: false,
         })
     }
 
@@ -206,13 +233,12 @@ impl Gateway {
     /// nothing was asked of it before. `None` where it is enough, or nothing.
     pub fn gathers_behind(&mut self, last: LogIndex) -> Option<LogIndex> {
         let gathered = self.gathering.as_mut()?;
-        let may_grow = gathered.bytes() < limits::GATHER_BYTES;
+        let may_grow = gathered.bytes() < limits::GATHER_BYTES && !gathered.is_script;
         may_grow.then(|| *gathered.behind.get_or_insert(last))
     }
 
     /// What has gathered is a batch: it waits for its number.
     pub fn end_batch(&mut self) {
-        self.scripts = 0;
         if let Some(gathered) = self.gathering.take() {
             self.waiting_bytes += gathered.bytes();
             self.waiting.push_back(gathered);
@@ -229,13 +255,21 @@ impl Gateway {
         if !has_room && !self.pending.is_empty() {
             return None;
         }
-        let Gathered { builder, origins, reads, since, .. } = self.waiting.pop_front()?;
+        let Gathered { builder, origins, reads, since, is_script, .. } =
+            self.waiting.pop_front()?;
         self.waiting_bytes -= next_bytes;
         let seq = self.next_seq;
         self.next_seq = seq.next();
         let payload = builder.finish(BatchId { gateway, epoch: self.boot, seq });
-        let pending =
-            Pending { seq, payload: payload.clone(), origins, reads, since, is_given_up: false };
+        let pending = Pending {
+            seq,
+            payload: payload.clone(),
+            origins,
+            reads,
+            since,
+            is_given_up: false,
+            is_script,
+        };
         self.pending_bytes += pending.bytes();
         self.pending.push_back(pending);
         self.sent = now;
@@ -445,6 +479,12 @@ impl Pending {
 /// The command was surely not done: this node left the cluster, or was let in anew.
 fn left() -> Reply {
     let text = "CLUSTERDOWN this node left or rejoined the cluster; the command was not executed";
+    Reply::Error(text.into())
+}
+
+fn withdrawn() -> Reply {
+    let text = "CLUSTERDOWN the connection was closed while a script was running; the command was \
+                not executed";
     Reply::Error(text.into())
 }
 

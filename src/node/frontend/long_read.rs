@@ -9,11 +9,13 @@ use super::Frontend;
 use crate::kv::acl::User;
 use crate::kv::commands::Spec;
 use crate::kv::commands::dispatch::{Executor, Resume};
+use crate::kv::script::Stop;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::replies::loading;
 use crate::proto::args::Args;
+use crate::testing::{Defect, has_defect};
 use crate::types::Instant;
 
 #[derive(Debug)]
@@ -52,7 +54,8 @@ impl Frontend {
 
     /// Whether a long read or a half-applied command keeps other commands away from the store.
     pub(super) fn is_store_busy(&self, backend: &Backend) -> bool {
-        self.has_long_read() || backend.replica.machine().is_mid_command()
+        let is_exposed = has_defect(Defect::TrialIsVisible) && backend.replica.is_in_trial();
+        self.has_long_read() || backend.replica.machine().is_mid_command() && !is_exposed
     }
 
     /// Runs the next slice of the long read, if there is one.
@@ -62,11 +65,14 @@ impl Frontend {
         now: Instant,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(mut read) =
-            self.long_read.take().filter(|read| backend.clients.awaits(read.origin))
-        else {
-            return;
-        };
+        let Some(mut read) = self.long_read.take() else { return };
+        if !backend.clients.awaits(read.origin) {
+            // A script frees its memory in slices.
+            match backend.replica.store().scripts.has_script() {
+                true => backend.replica.store().scripts.stop(Stop::Killed),
+                false => return,
+            }
+        }
         let context = backend.replica.read_context(now, &self.luck);
         let until = context.store.work().until(backend.config.limits.turn_work);
         let args = Args::new(read.count, &read.encoded_args);

@@ -2,6 +2,7 @@
 
 pub(super) mod access;
 mod blocked;
+mod busy;
 mod gateway;
 mod listings;
 mod local;
@@ -11,6 +12,8 @@ mod parking;
 mod pending_reads;
 mod pipeline;
 mod reads;
+mod rivals;
+mod script_kill;
 mod waiters;
 mod writes;
 
@@ -48,6 +51,8 @@ pub struct Frontend {
     parked_bytes: ParkedBytes,
     /// This turn's work budget for commands that are answered immediately.
     take_until: Until,
+    /// The same for those that are answered while the store is hidden.
+    busy_until: Until,
     luck: Luck,
     /// The ceiling for `CONFIG SET maxclients`: descriptors were reserved for this many.
     most_clients: usize,
@@ -58,6 +63,10 @@ pub struct Frontend {
     /// Whether this node has ever known its cluster's state up to its own admission.
     was_admitted: bool,
     waiters: waiters::Waiters,
+    busy: busy::Busy,
+    kills: script_kill::Kills,
+    /// The last command that was taken has filled its client's window of scripts.
+    has_filled_window: bool,
 }
 
 impl Frontend {
@@ -66,6 +75,9 @@ impl Frontend {
             gateway: Gateway::new(boot),
             own_batch: None,
             waiters: Default::default(),
+            busy: Default::default(),
+            kills: Default::default(),
+            has_filled_window: false,
             was_admitted: false,
             reloads: None,
             long_read: None,
@@ -74,6 +86,7 @@ impl Frontend {
             holding: Holding::default(),
             parked_bytes: ParkedBytes::default(),
             take_until: Until::default(),
+            busy_until: Until::default(),
             luck: Luck::new(seed),
             most_clients: config.limits.max_clients,
             is_asked_to_stop: false,
@@ -93,6 +106,7 @@ impl Frontend {
             && !self.has_long_read()
             && self.holding.len() == 0
             && self.waiters.is_empty()
+            && self.kills.deadline() == Instant::NEVER
     }
 
     pub fn is_asked_to_stop(&self) -> bool {
@@ -125,9 +139,13 @@ impl Frontend {
             return Instant::ZERO;
         }
         let timeout = decision_timeout(backend);
-        let writes = self.gateway.deadline(timeout).min(self.resend_deadline(backend));
-        let reads = self.reads.deadline(timeout, backend.config.resend_after());
-        writes.min(reads).min(self.holding.deadline()).min(self.waiters.deadline())
+        let grace = self.busy.grace_until(&backend.config, timeout);
+        let verdicts = self.gateway.deadline(timeout).min(self.reads.deadline(timeout)).max(grace);
+        let resends = self
+            .resend_deadline(backend)
+            .min(self.reads.resend_deadline(backend.config.resend_after()));
+        let others = self.holding.deadline().min(self.waiters.deadline());
+        verdicts.min(resends).min(others).min(self.busy.deadline()).min(self.kills.deadline())
     }
 
     /// Answers commands that stayed undecided for too long, or all of them if `is_exiting`.
@@ -139,8 +157,11 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) {
         let timeout = if is_exiting { Duration::ZERO } else { decision_timeout(backend) };
-        self.gateway.time_out(now, timeout, &mut backend.clients, effects);
-        self.reads.time_out(now, timeout, &mut backend.clients, effects);
+        if is_exiting || now >= self.busy.grace_until(&backend.config, timeout) {
+            self.gateway.time_out(now, timeout, &mut backend.clients, effects);
+            self.reads.time_out(now, timeout, &mut backend.clients, effects);
+        }
+        self.kills.time_out(backend, if is_exiting { Instant::NEVER } else { now }, effects);
         self.reads.ask_overdue_again(now, backend.config.resend_after());
         if now >= self.resend_deadline(backend) {
             self.gateway.resend_unanswered();
@@ -157,6 +178,7 @@ impl Frontend {
     pub fn leader_changed(&mut self, backend: &Backend) {
         self.resend_all(backend);
         self.reads.forget_remote();
+        self.busy.leader_changed();
     }
 
     /// A client's unread replies crossed the backpressure threshold, in either direction.
@@ -177,6 +199,7 @@ impl Frontend {
     pub fn client_gone(&mut self, backend: &mut Backend, client: ClientId) {
         self.reads.forget(client);
         self.waiters.remove(client);
+        self.busy.client_closed(client);
         self.drop_parked(backend, client);
         backend.subscriptions.leave(client);
         backend.clients.leave(client);
@@ -196,12 +219,15 @@ impl Frontend {
         let (groups, group_bytes, remote) = self.reads.held();
         // All parked commands may be released in one turn.
         let waiting_most = 2 * (limits::GATEWAY_WAITING_BYTES + TURN_AT_MOST);
+        // Each script is a batch. A turn takes commands from sockets and from parked ones.
+        let waiting_batches_most =
+            limits::GATEWAY_WINDOW_BATCHES + limits::TURN_BYTES / limits::ARG_COST_BYTES;
         let window_most = limits::GATEWAY_WINDOW_BYTES + TURN_AT_MOST;
         let (parked, clients) = (&self.parked_bytes, &backend.clients);
         [
             queue("GATEWAY_WINDOW_BATCHES", batches, limits::GATEWAY_WINDOW_BATCHES),
             queue("GATEWAY_WINDOW_BYTES", batch_bytes, window_most),
-            queue("GATEWAY_WINDOW_BATCHES (waiting)", waiting, limits::GATEWAY_WINDOW_BATCHES),
+            queue("GATEWAY_WINDOW_BATCHES (waiting)", waiting, waiting_batches_most),
             queue("GATEWAY_WAITING_BYTES", waiting_bytes + parked.behind_node(), waiting_most),
             queue("HELD_BYTES", parked.behind_clients(), limits::HELD_BYTES),
             queue("GATEWAY_READ_GROUPS", groups, limits::GATEWAY_READ_GROUPS),

@@ -61,6 +61,13 @@ impl HeldReads {
         Args::new(read.count, &self.arena[read.start..read.end])
     }
 
+    /// Adjusts the positions after the commands at the sorted `removed` positions left the batch.
+    pub fn close_gaps(&mut self, removed: &[usize]) {
+        for read in &mut self.reads {
+            read.position -= removed.partition_point(|position| *position < read.position);
+        }
+    }
+
     /// Bytes of arguments.
     pub fn bytes(&self) -> usize {
         self.arena.len()
@@ -171,6 +178,7 @@ impl Responder<'_> {
                 let spec = spec_by_code(command.code).expect("every read has a code");
                 let (until, mut resume) = (context.store.work().until(self.slice_work), None);
                 let before = context.store.lookups();
+                store.scripts.begin_command();
                 let mut executor = Executor::for_read(context, until);
                 executor.user = user.cloned();
                 let reply = store.within(origin.scope, || executor.run(spec, args, &mut resume));

@@ -22,6 +22,7 @@ use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::server::monitor;
 use crate::kv::commands::{Command, ConnectionCommand, Extension, Flags, Handler};
 use crate::kv::error::CommandError;
+use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::census;
 use crate::node::clients::{Login, Origin};
@@ -103,6 +104,25 @@ impl Resolved<'_> {
         self.connection_command().is_some() && !self.command().is_some_and(is_fast)
     }
 
+    /// Whether it can be answered while the store is hidden: health checks, and what a client needs to
+    /// connect, to find the leader and to kill a script.
+    fn ignores_store(&self, backend: &Backend) -> bool {
+        use ConnectionCommand as C;
+        match self.connection_command() {
+            Some(C::RaftHealth | C::Hello | C::ClientSetInfo | C::ClientSetName | C::ClientId) => {
+                true
+            }
+            Some(C::Role | C::RaftInfo | C::RaftNodes | C::RaftAdmin | C::Cluster(_)) => true,
+            Some(C::ClientReadMode | C::ConfigGet | C::Server(ServerCommand::Shutdown)) => true,
+            // These show the totals from before a trial, but would show half of an applied command.
+            Some(C::Info) => !backend.replica.is_mid_entry(),
+            _ => match self.command().and_then(commands::extension) {
+                Some(Extension::Report) => !backend.replica.is_mid_entry(),
+                extension => extension == Some(Extension::ScriptKill),
+            },
+        }
+    }
+
     /// Whether it may hold what comes behind it, or change what that is: an EXEC that is wrong ends a
     /// transaction too.
     fn holds(&self) -> bool {
@@ -121,17 +141,16 @@ impl Resolved<'_> {
 }
 
 impl Frontend {
-    /// Takes all commands of a turn. Without `has_time`, those that may be slow are only queued.
+    /// Takes all commands of a turn.
     pub fn take_turn(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         batch: &Requests,
-        has_time: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let budget = if has_time { backend.config.limits.turn_work } else { 0 };
-        self.take_until = backend.replica.store().work().until(budget);
+        self.take_until = backend.replica.store().work().until(backend.config.limits.turn_work);
+        self.busy_until = backend.replica.store().work().until(limits::TURN_WORK * 4);
         for (id, context) in batch.http_contexts() {
             let Some(client) = backend.clients.find(*id) else { continue };
             client.is_http = true;
@@ -147,6 +166,14 @@ impl Frontend {
     /// Whether what is answered at once has taken all the time that it may.
     pub(super) fn has_taken_long(&self, backend: &Backend) -> bool {
         backend.replica.store().work().is_over(self.take_until) || self.is_store_busy(backend)
+    }
+
+    fn must_wait(&self, backend: &Backend, request: &Resolved<'_>) -> bool {
+        match self.is_store_busy(backend) && request.ignores_store(backend) {
+            // A parked command would wait for the store. An unfinished read has used up one budget.
+            true => backend.replica.store().work().is_over(self.busy_until),
+            false => self.has_taken_long(backend),
+        }
     }
 
     /// Takes commands, each connection's in one piece.
@@ -220,7 +247,8 @@ impl Frontend {
         client.parks_write |=
             has_write && !resolved.iter().any(|request| matches!(request, Resolved::InSession(..)));
         let follows_read = client.reading > 0 && has_write;
-        let looks_back = resolved.first().is_some_and(Resolved::looks_back);
+        let looks_back =
+            resolved.first().is_some_and(Resolved::looks_back) || client.scripts.is_full();
         let looks_early = looks_back && (client.reading > 0 || client.writing > 0);
         let must_park = follows_read && !is_on(Mutation::WriteOvertakesRead) || looks_early;
         let is_held = client.is_held || self.holding.is_paused(now, has_write);
@@ -233,12 +261,20 @@ impl Frontend {
         }
         let in_batch = has_write || follows_write;
         for (position, request) in places.clone().zip(resolved) {
-            if request.may_take_long() && self.has_taken_long(backend) {
+            if request.may_take_long() && self.must_wait(backend, request) {
                 self.park(backend, id, (batch, position..places.end), false, false, effects);
                 // It waits for a turn alone; or for the reads before it, which let it go on.
                 return backend.clients.unpark(id);
             }
             self.take_request(backend, now, id, request, in_batch, effects);
+            if self.has_filled_window {
+                self.has_filled_window = false;
+                let rest = position + 1..places.end;
+                if !rest.is_empty() {
+                    self.park(backend, id, (batch, rest), true, false, effects);
+                }
+                return;
+            }
         }
     }
 

@@ -321,17 +321,19 @@ impl Reads {
         }
     }
 
-    /// When [`time_out`](Reads::time_out) or asking again is due.
-    pub fn deadline(&self, timeout: Duration, resend_after: Duration) -> Instant {
-        let Some(oldest) = self.groups.iter().map(|group| group.progressed).min() else {
-            return Instant::NEVER;
-        };
-        let times_out = oldest.after(timeout);
+    /// When [`time_out`](Reads::time_out) is due.
+    pub fn deadline(&self, timeout: Duration) -> Instant {
+        let oldest = self.groups.iter().map(|group| group.progressed).min();
+        oldest.map_or(Instant::NEVER, |oldest| oldest.after(timeout))
+    }
+
+    /// When a read index is requested again.
+    pub fn resend_deadline(&self, resend_after: Duration) -> Instant {
         let asks = self.groups.iter().filter_map(|group| match group.state {
             State::Asked { at, .. } => Some(at.after(resend_after)),
             _ => None,
         });
-        asks.min().unwrap_or(Instant::NEVER).min(times_out)
+        asks.min().unwrap_or(Instant::NEVER)
     }
 
     /// Answers reads that nobody confirmed since `timeout`.
@@ -456,6 +458,9 @@ impl Frontend {
                 let id = self.reads.ask(now);
                 backend.members.send(&backend.replica, leader, Message::ReadIndex { id }, effects);
             }
+            return;
+        }
+        if backend.replica.is_expiry_blocked(now) {
             return;
         }
         if self.reads.has_early() {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::Frontend;
 use super::pipeline::Call;
+use super::rivals::{ANNOUNCEMENT_BYTES, QueueId, Rivals};
 use crate::kv::commands::collections::blocking;
 use crate::kv::commands::data::scoped::Owned;
 use crate::kv::state::history::{ChangeKind, History, Position};
@@ -16,12 +17,16 @@ use crate::kv::state::store::Store;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
+use crate::node::notes;
 use crate::proto::admin::unpack_words;
 use crate::proto::reply::Reply;
-use crate::types::{ClientId, Instant, LogIndex};
+use crate::types::{ClientId, Instant, LogIndex, ServerId};
 
 /// The longest chain of blocked moves that a read waits for. Busy queues form endless chains.
 const CHAINED_MOVES: u8 = 3;
+
+/// The announcements in one note.
+const NOTE_BYTES: usize = 256 * ANNOUNCEMENT_BYTES;
 
 /// A database and a key.
 type Key = (u8, Vec<u8>);
@@ -32,12 +37,28 @@ struct Waiter {
     call: Owned,
     keys: Vec<Key>,
     ticket: u64,
+    /// Orders it among the waiters of other nodes.
+    arrival: LogIndex,
     until: Instant,
     /// The reply when `until` has passed.
     timeout_reply: Reply,
     is_attempting: bool,
     /// An attempt has found nothing, which makes a timeout linearizable.
     has_missed: bool,
+}
+
+impl Waiter {
+    /// `None` for a command that takes nothing away from others.
+    fn queue(&self, (database, key): &Key) -> Option<QueueId> {
+        let (command, args) = (self.call.command, self.call.args());
+        command.is_write().then(|| QueueId::new(*database, key, blocking::group(command, args)))
+    }
+
+    fn set_waiting(&self, rivals: &mut Rivals, is_waiting: bool) {
+        for queue in self.keys.iter().filter_map(|key| self.queue(key)) {
+            rivals.set_waiting(queue, self.arrival, self.ticket, is_waiting);
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -52,6 +73,11 @@ pub struct Waiters {
     woken: BTreeMap<ClientId, (LogIndex, u8)>,
     position: Position,
     tickets: u64,
+    rivals: Rivals,
+    /// The waiters that have joined their queues in this turn without an attempt.
+    joined: Vec<ClientId>,
+    /// The keys whose elements are left to other nodes, and until when.
+    deferred: BTreeMap<Key, Instant>,
 }
 
 impl Waiters {
@@ -60,7 +86,11 @@ impl Waiters {
     }
 
     pub fn deadline(&self) -> Instant {
-        self.idle.first().map_or(Instant::NEVER, |(until, _)| *until)
+        if self.rivals.has_changes() {
+            return Instant::ZERO;
+        }
+        let timeout = self.idle.first().map_or(Instant::NEVER, |(until, _)| *until);
+        self.deferred.values().fold(timeout, |earliest, until| earliest.min(*until))
     }
 
     /// As in Redis, a read after a push waits for the pops that the push woke on this node.
@@ -72,11 +102,13 @@ impl Waiters {
         self.woken.remove(&id);
         let waiter = self.by_client.remove(&id)?;
         self.idle.remove(&(waiter.until, id));
+        waiter.set_waiting(&mut self.rivals, false);
         for key in waiter.keys {
             let queue = self.queues.entry(key.clone()).or_default();
             queue.remove(&waiter.ticket);
             if queue.is_empty() {
                 self.queues.remove(&key);
+                self.deferred.remove(&key);
             } else {
                 self.touched.insert(key);
             }
@@ -113,26 +145,56 @@ impl Waiters {
         self.touched.extend(self.queues.keys().cloned());
     }
 
-    /// The first idle waiters that the key has elements for.
-    fn servable(&self, store: &Store, key: &Key) -> Vec<ClientId> {
-        let (mut served, mut claimed, mut exhausted) = (Vec::new(), 0, None);
+    /// The first idle waiters that the key has elements for, and whether one was left to another node.
+    fn servable(&self, store: &Store, key: &Key, own: ServerId) -> (Vec<ClientId>, bool) {
+        let (mut served, mut claimed, mut exhausted, mut is_deferred) =
+            (Vec::new(), 0, None, false);
         for waiter in self.queues.get(key).into_iter().flatten().map(|(_, id)| &self.by_client[id])
         {
             let (command, args) = (waiter.call.command, waiter.call.args());
             if waiter.is_attempting {
                 claimed += 1;
-            } else if exhausted != Some(args.encoded())
-                && store.within(waiter.origin.scope, || {
-                    blocking::available(store, &key.1, command, args)
-                }) > claimed
-            {
+                continue;
+            }
+            if exhausted == Some(args.encoded()) {
+                continue;
+            }
+            let available = store
+                .within(waiter.origin.scope, || blocking::available(store, &key.1, command, args));
+            let queue = waiter.queue(key).filter(|_| available > claimed);
+            let ahead =
+                queue.map_or(0, |queue| self.rivals.ahead_of(queue, waiter.arrival, own).count());
+            if available > claimed + ahead {
                 claimed += 1;
                 served.push(waiter.origin.client);
             } else {
+                is_deferred |= ahead > 0;
                 exhausted = Some(args.encoded());
             }
         }
-        served
+        (served, is_deferred)
+    }
+
+    /// Stops waiting for nodes that have not taken their elements in time.
+    fn end_deferrals(&mut self, now: Instant, own: ServerId) {
+        let Waiters { deferred, queues, by_client, rivals, touched, .. } = self;
+        deferred.retain(|key, until| {
+            if now >= *until {
+                for waiter in queues.get(key).into_iter().flatten().map(|(_, id)| &by_client[id]) {
+                    waiter
+                        .queue(key)
+                        .inspect(|queue| rivals.ignore_ahead_of(*queue, waiter.arrival, own));
+                }
+                touched.insert(key.clone());
+            }
+            now < *until
+        });
+    }
+}
+
+fn announce(backend: &Backend, peer: ServerId, announcements: &[u8], effects: &mut Vec<Effect>) {
+    for chunk in announcements.chunks(NOTE_BYTES) {
+        notes::send(backend, peer, &[b"waiters", chunk], effects);
     }
 }
 
@@ -148,6 +210,26 @@ impl Frontend {
             client.is_half_closed = true;
         }
         self.waiters.cancel(id, Reply::NilArray);
+        self.busy.client_closed(id);
+    }
+
+    pub fn waiters_announced(&mut self, from: ServerId, announcements: &[u8]) {
+        self.waiters.rivals.receive(from, announcements);
+        self.waiters.touched.extend(self.waiters.deferred.keys().cloned());
+    }
+
+    pub fn forget_waiters_of(&mut self, peer: ServerId) {
+        self.waiters.rivals.forget(peer);
+        self.waiters.touched.extend(self.waiters.deferred.keys().cloned());
+    }
+
+    pub fn announce_waiters_to(
+        &self,
+        backend: &Backend,
+        peer: ServerId,
+        effects: &mut Vec<Effect>,
+    ) {
+        announce(backend, peer, &self.waiters.rivals.all(), effects);
     }
 
     /// The state was replaced by a snapshot.
@@ -183,10 +265,12 @@ impl Frontend {
         let keys: Vec<Key> = keys.into_iter().map(|key| (origin.scope.database, key)).collect();
         // A plain pop must not overtake those that are waiting.
         let is_contended = |key: &Key| {
-            waiters
-                .queues
-                .get(key)
-                .is_some_and(|queue| queue.values().any(|id| waiters.by_client[id].has_missed))
+            let (queue, own) = (QueueId::new(key.0, &key.1, b""), backend.replica.id());
+            waiters.rivals.ahead_of(queue, LogIndex(u64::MAX), own).next().is_some()
+                || waiters
+                    .queues
+                    .get(key)
+                    .is_some_and(|queue| queue.values().any(|id| waiters.by_client[id].has_missed))
         };
         let queues_up = matches!(command.name, "blpop" | "brpop" | "bzpopmin" | "bzpopmax")
             && keys.iter().all(is_contended);
@@ -205,6 +289,7 @@ impl Frontend {
             call: Owned::new(command, args.iter()),
             keys,
             ticket: waiters.tickets,
+            arrival: backend.replica.last_applied(),
             until,
             timeout_reply: Reply::NilArray,
             is_attempting: !queues_up,
@@ -213,11 +298,13 @@ impl Frontend {
         waiters.by_client.insert(id, waiter);
         if queues_up {
             waiters.idle.insert((until, id));
+            waiters.joined.push(id);
         } else {
             self.take_store_command(backend, now, origin, call, in_batch, effects);
         }
     }
 
+    #[inline]
     pub fn serve_waiters(
         &mut self,
         backend: &mut Backend,
@@ -225,9 +312,30 @@ impl Frontend {
         is_stopping: bool,
         effects: &mut Vec<Effect>,
     ) {
-        if self.waiters.is_empty() {
-            return backend.clients.attempts.clear();
+        match self.waiters.is_empty() {
+            true => backend.clients.attempts.clear(),
+            false => self.advance_waiters(backend, now, is_stopping, effects),
         }
+        if self.waiters.rivals.has_changes() {
+            let changes = self.waiters.rivals.take_changes();
+            let raft = backend.replica.raft();
+            for member in
+                raft.membership().members().iter().filter(|member| raft.has_link(member.id))
+            {
+                announce(backend, member.id, &changes, effects);
+            }
+        }
+    }
+
+    fn advance_waiters(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        is_stopping: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let own = backend.replica.id();
+        self.waiters.end_deferrals(now, own);
         let mut cause = (backend.replica.last_applied().max(LogIndex(1)), 0);
         for (id, reply) in std::mem::take(&mut backend.clients.attempts) {
             // Only moves reply with a single element.
@@ -251,7 +359,17 @@ impl Frontend {
         if backend.has_visible_state() && !self.holding.is_paused(now, true) {
             self.waiters.follow(backend.replica.store().history());
             while let Some(key) = self.waiters.touched.pop_first() {
-                for id in self.waiters.servable(backend.replica.store(), &key) {
+                let (servable, is_deferred) =
+                    self.waiters.servable(backend.replica.store(), &key, own);
+                if is_deferred {
+                    self.waiters
+                        .deferred
+                        .entry(key)
+                        .or_insert(now.after(2 * backend.config.raft.heartbeat));
+                } else {
+                    self.waiters.deferred.remove(&key);
+                }
+                for id in servable {
                     if self.waiters.by_client[&id].call.command.is_write() {
                         self.waiters.woken.insert(id, cause);
                     }
@@ -259,6 +377,12 @@ impl Frontend {
                 }
             }
         }
+        // One that is served at once is not announced, so a queue with a backlog costs no messages.
+        let Waiters { joined, by_client, rivals, .. } = &mut self.waiters;
+        let waiting = joined.drain(..).filter_map(|id| by_client.get(&id));
+        waiting
+            .filter(|waiter| !waiter.is_attempting)
+            .for_each(|waiter| waiter.set_waiting(rivals, true));
     }
 
     fn attempt(
@@ -304,6 +428,7 @@ impl Frontend {
             _ => return self.release(backend, id, reply, effects),
         }
         (waiter.is_attempting, waiter.has_missed) = (false, true);
+        waiter.set_waiting(&mut self.waiters.rivals, true);
         self.waiters.idle.insert((waiter.until, id));
         self.waiters.touched.extend(waiter.keys.iter().cloned());
     }

@@ -91,7 +91,7 @@ impl Frontend {
     #[inline]
     pub(super) fn push_scoped(
         &mut self,
-        backend: &Backend,
+        backend: &mut Backend,
         now: Instant,
         origin: Origin,
         (command, args): Call<'_>,
@@ -101,16 +101,21 @@ impl Frontend {
         let needs_protocol = origin.scope.is_resp3
             && sent.group != Group::String
             && backend.replica.machine().command_set() >= CommandSet::THIRD;
-        if origin.scope.database == 0 && !has_users && !needs_protocol {
-            return self.gateway.push_write(now, origin, command, args);
+        let is_script = if origin.scope.database == 0 && !has_users && !needs_protocol {
+            self.gateway.push_write(now, origin, command, args)
+        } else {
+            let user = backend
+                .clients
+                .get(origin.client)
+                .filter(|_| has_users)
+                .map_or("", |client| client.user());
+            let wrapped = scoped::wrap(origin.scope, user, command, args);
+            self.gateway.push_write(now, origin, wrapped.command, wrapped.args())
+        };
+        if is_script && let Some(client) = backend.clients.find(origin.client) {
+            client.scripts.sent();
+            self.has_filled_window = client.scripts.is_full();
         }
-        let user = backend
-            .clients
-            .get(origin.client)
-            .filter(|_| has_users)
-            .map_or("", |client| client.user());
-        let wrapped = scoped::wrap(origin.scope, user, command, args);
-        self.gateway.push_write(now, origin, wrapped.command, wrapped.args());
     }
 
     /// Runs an admitted batch and answers this node's clients. Returns whether it finished.
@@ -169,7 +174,8 @@ impl Frontend {
         let arrived =
             backend.replica.raft().durable_index().max(backend.replica.raft().commit_index());
         let behind = self.gateway.gathers_behind(backend.replica.raft().log().last_index());
-        backend.replica.raft().is_leader() && behind.is_some_and(|last| arrived < last)
+        let is_leader = backend.replica.raft().is_leader();
+        behind.is_some_and(|last| is_leader && arrived < last || self.busy.holds_writes())
     }
 
     pub fn send_batches(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
@@ -184,6 +190,7 @@ impl Frontend {
             dispatch(backend, now, leader, payload, effects);
         }
         while backend.replica.leader_in_reach().is_some()
+            && !self.busy.holds_writes()
             && let Some(payload) = self.gateway.number_next(now)
         {
             backend.telemetry.tracer.enter("commit", now, self.gateway.newest_origins());
@@ -270,7 +277,12 @@ fn begin_own(
 
 /// All of it is answered.
 fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: Pending) {
-    let Pending { origins, reads, since, .. } = own;
+    let Pending { origins, reads, since, is_script, .. } = own;
+    if is_script
+        && let Some(client) = origins.first().and_then(|origin| backend.clients.find(origin.client))
+    {
+        client.scripts.answered(now);
+    }
     let (took, estimate) = (now.since(since), backend.replica.unix_time(now));
     note_slow_batch(backend, took, estimate, &batch, &origins);
     let slowlog = backend.telemetry.slowlog();

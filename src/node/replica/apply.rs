@@ -73,6 +73,7 @@ impl Replica {
     pub fn can_apply(&self, budget: &Budget) -> bool {
         self.has_entry_ready()
             && !self.is_outdated()
+            && !self.is_in_trial()
             && budget.bytes < limits::APPLY_BYTES
             && !self.store().work().is_over(budget.until)
     }

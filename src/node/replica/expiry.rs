@@ -36,7 +36,9 @@ impl Replica {
     /// When the next key's deadline comes, for the timekeeper.
     pub fn expiry_deadline(&self, now: Instant) -> Instant {
         match self.next_time_to_log() {
-            Some(deadline) if self.is_timekeeper() => now.after(self.raft.until(now, deadline)),
+            Some(deadline) if self.is_timekeeper() && !self.holds_batches() => {
+                now.after(self.raft.until(now, deadline))
+            }
             _ => Instant::NEVER,
         }
     }
@@ -45,8 +47,9 @@ impl Replica {
     /// it to every node.
     pub fn expire_keys(&mut self, now: Instant) {
         self.raft.logs_leader_seen = self.next_lease_tick().is_some();
-        // Held batches wait for the log to be applied, and will carry the time themselves.
-        let Some(deadline) = self.next_time_to_log().filter(|_| !self.holds_batches()) else {
+        // Held batches will carry the time themselves.
+        let is_free = |_: &_| !self.holds_batches() && !self.is_in_trial();
+        let Some(deadline) = self.next_time_to_log().filter(is_free) else {
             return;
         };
         let is_due = self.raft.cluster_time(now).is_some_and(|time| time >= deadline);
@@ -77,10 +80,21 @@ impl Replica {
     /// The next key's deadline, where it is long past and no entry that was applied has said so.
     pub fn overdue(&self, now: Instant) -> Option<ClusterTime> {
         let store = self.machine.store();
-        let deadline = store.next_deadline().filter(|deadline| store.clock() < *deadline)?;
+        let (deadline, clock) = match store.has_savepoint() {
+            true => (store.totals().next_deadline, store.totals().clock),
+            false => (store.next_deadline(), store.clock()),
+        };
+        let deadline = deadline.filter(|deadline| clock < *deadline)?;
         let overdue = ClusterTime(deadline.0.saturating_add(limits::EXPIRY_OVERDUE_MS));
         let is_overdue = self.raft.cluster_time(now).is_some_and(|time| time >= overdue);
         is_overdue.then_some(deadline)
+    }
+
+    /// Whether reads need an entry that expires keys, which must wait for a script.
+    #[inline]
+    pub fn is_expiry_blocked(&self, now: Instant) -> bool {
+        self.is_log_reserved()
+            && self.overdue(now).is_some_and(|deadline| self.raft.log().last_time() < deadline)
     }
 
     /// For reads that are about to be given an index: where a key's deadline is long past and no
@@ -88,9 +102,7 @@ impl Replica {
     /// applied is a state of before. They wait for an entry with the time of now: the last one,
     /// which is appended if need be. 0 where nothing is overdue.
     pub fn expire_overdue(&mut self, now: Instant) -> LogIndex {
-        let Some(deadline) =
-            self.overdue(now).filter(|_| self.raft.accepts_proposals() && !self.is_in_trial())
-        else {
+        let Some(deadline) = self.overdue(now).filter(|_| self.raft.accepts_proposals()) else {
             return LogIndex::ZERO;
         };
         reached(Mark::ReadAwaitsExpiry);

@@ -14,12 +14,14 @@ use wall_clock::SkewReports;
 pub use wall_clock::recovered_wall_offset;
 
 use super::queues::{Queue, queue};
+use crate::config::Settings;
 use crate::kv::commands;
 use crate::kv::commands::ReadContext;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::commands::versions::{Build, THIS};
 use crate::kv::machine::StateMachine;
 use crate::kv::rng::Luck;
+use crate::kv::script::{Limits, Timer};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::batch::{Batch, Standing};
@@ -64,7 +66,7 @@ pub struct Replica {
     monotone: Monotone,
     /// `build.newest()`, which every command is compared with.
     newest_needed: CommandSet,
-    held: scripts::HeldBatches,
+    scripts: scripts::Sequencer,
 }
 
 impl Replica {
@@ -79,7 +81,7 @@ impl Replica {
             checkpoints: Checkpoints::default(),
             skew: SkewReports::default(),
             build: THIS,
-            held: Default::default(),
+            scripts: Default::default(),
             newest_needed: THIS.newest(),
             beyond: None,
             room: Room::Ample.into(),
@@ -123,6 +125,19 @@ impl Replica {
     pub fn set_build(&mut self, build: Build) {
         self.build = build;
         self.newest_needed = build.newest();
+    }
+
+    pub fn configure_scripts(&mut self, config: &Settings) {
+        let limits = Limits {
+            time: config.script_time,
+            memory_bytes: config.script_memory_bytes as usize,
+            effects_bytes: config.script_effects_bytes as usize,
+        };
+        self.machine.configure_scripts(limits, self.store().scripts.timer);
+    }
+
+    pub fn set_script_timer(&mut self, timer: Timer) {
+        self.machine.configure_scripts(self.store().scripts.limits, timer);
     }
 
     pub fn malformed_batches(&self) -> u64 {
@@ -219,11 +234,8 @@ impl Replica {
         if !self.raft.accepts_proposals() {
             return;
         }
-        let payload = match self.raft.growth_refusal() {
-            Some(refused) => without_growth(payload, refused),
-            None => payload,
-        };
         if let Some(payload) = self.hold(payload) {
+            let payload = without_growth(&payload, self.raft.growth_refusal()).unwrap_or(payload);
             self.raft.propose(now, EntryKind::Batch, payload);
         }
     }
@@ -262,23 +274,21 @@ impl Replica {
     }
 }
 
-/// The batch as it may be appended while growth is refused.
-fn without_growth(payload: Bytes, refused: GrowthRefusal) -> Bytes {
-    let standing = match refused {
+/// The emptied batch that is appended instead, if it grows the store while growth is refused.
+#[inline]
+fn without_growth(payload: &[u8], refused: Option<GrowthRefusal>) -> Option<Bytes> {
+    let standing = match refused? {
         GrowthRefusal::Disk => Standing::RefusedDisk,
         GrowthRefusal::Memory => Standing::RefusedMemory,
     };
-    let Some(batch) = Batch::decode(&payload) else {
-        return payload;
-    };
+    let batch = Batch::decode(payload)?;
     let grows = batch
         .commands()
         .any(|command| commands::by_code(command.code).is_none_or(|row| row.grows(command.args)));
-    if !grows {
-        return payload;
-    }
-    reached(Mark::GrowthEmptied);
-    batch.emptied(standing)
+    grows.then(|| {
+        reached(Mark::GrowthEmptied);
+        batch.emptied(standing)
+    })
 }
 
 /// The gateways of a membership's members.

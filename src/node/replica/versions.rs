@@ -20,6 +20,11 @@ impl Replica {
         self.build.known
     }
 
+    /// Whether every member is known to understand what came with command set 4.
+    pub fn has_fourth_set(&self) -> bool {
+        self.machine.command_set() >= CommandSet::FOURTH
+    }
+
     /// An entry raises the version in force.
     pub fn apply_command_set(&mut self, notices: &mut Notices, entry: &Entry) {
         let Some(set) = versions::decode(&entry.payload) else {

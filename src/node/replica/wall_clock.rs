@@ -80,6 +80,7 @@ impl Replica {
         let is_different = offset_ms.abs_diff(self.raft.clock.offset_ms()) > TOLERANCE_MS;
         if !is_different
             || !self.raft.accepts_proposals()
+            || self.is_log_reserved()
             || self.machine.command_set() < CommandSet::SECOND
         {
             return;

@@ -18,7 +18,7 @@ impl Snapshots {
     /// is applied; an estimate.
     pub fn used_bytes(&self, replica: &Replica) -> u64 {
         match &self.loading {
-            None => replica.store().used_bytes() as u64,
+            None => replica.store().committed_bytes() as u64,
             Some(loading) => {
                 loading.used_bytes.saturating_add(replica.raft().log().total_bytes() as u64)
             }

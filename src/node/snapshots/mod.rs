@@ -321,7 +321,6 @@ impl Snapshots {
 
     /// Gives up the snapshot that is being taken.
     fn abandon_own(&mut self, replica: &mut Replica) {
-        replica.abort_trial();
         replica.machine_mut().abandon_snapshot();
         self.taking = None;
     }

@@ -105,7 +105,7 @@ impl Snapshots {
 /// Whether something was applied that the newest snapshot doesn't include.
 fn has_news(replica: &Replica) -> bool {
     let newest = replica.raft().snapshot().map_or(LogIndex::ZERO, |(newest, _)| newest.index);
-    let applied = replica.machine().last_applied();
+    let applied = replica.machine().snapshot_point().0.index;
     // No log of ours begins without a membership, and no snapshot can do without one.
     applied > newest && replica.raft().membership_at(applied).is_some()
 }

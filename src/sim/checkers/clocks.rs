@@ -39,7 +39,7 @@ impl Timekeepers {
     }
 }
 
-fn has_jumps(script: &Script) -> bool {
+pub(crate) fn has_jumps(script: &Script) -> bool {
     script.faults.iter().any(|fault| fault.kind == Kind::WallJump)
 }
 

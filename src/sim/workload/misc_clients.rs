@@ -16,12 +16,13 @@ use super::queues;
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
+use crate::sim::checkers::clocks::{expiry_slack, has_jumps};
 use crate::sim::script::Settings;
 use crate::sim::world::link::Gate;
 use crate::sim::world::network::{Host, StreamId};
 use crate::sim::world::process::Mail;
 use crate::sim::world::{Event, World};
-use crate::types::ServerId;
+use crate::types::{Instant, ServerId};
 
 /// What is drawn here is not what is drawn elsewhere from the same seed.
 const SALT: u64 = 0x5151_7065_5151_7065;
@@ -45,6 +46,8 @@ const TOO_LONG_A_VALUE: &str = "SET v0 (a value too long)";
 const OVERSIZED_TRANSACTION: &str = "TXN (oversized)";
 /// One pipeline in this many has it.
 const OVERSIZED_IN: u64 = 100;
+/// One pipeline of queue commands in this many has a long script.
+const LONG_SCRIPT_IN: u64 = 12;
 /// Reads both counters, which must always be equal.
 const AUDIT: &str = "MGET debit credit";
 
@@ -134,6 +137,7 @@ pub(crate) struct Visitor {
     awaited: usize,
     /// Pipelines so far: a time-out is for one of them.
     pipelines: u64,
+    sent_at: Instant,
     is_for_large: bool,
     /// Not in runs that start under command set 1, which splits oversized transactions.
     sends_oversized: bool,
@@ -150,6 +154,7 @@ impl Visitor {
             said: Vec::new(),
             awaited: 0,
             pipelines: 0,
+            sent_at: Instant::ZERO,
             sends_oversized: settings.upgrades == 0,
             is_for_large: random.random_range(0..LARGE_IN) == 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
@@ -170,14 +175,15 @@ impl Visitor {
             match self.sends_oversized && cfg!(feature = "lua") && self.random.random_bool(0.4) {
                 true => {
                     self.said.extend(self.random.random_bool(0.8).then(|| "DISCARD".to_owned()));
+                    if self.random.random_range(0..LONG_SCRIPT_IN) == 0 {
+                        self.say_one_of(queues::LONG_SCRIPTS);
+                    }
                     queues::COMMANDS
                 }
                 false => &COMMANDS[..],
             };
         for _ in 0..self.random.random_range(1..=PIPELINE) {
-            let command = commands[self.random.random_range(0..commands.len())];
-            let line: Vec<String> = command.split(' ').map(|word| self.word(word)).collect();
-            self.said.push(line.join(" "));
+            self.say_one_of(commands);
         }
         if self.is_for_large && self.random.random_range(0..TOO_LONG_IN) == 0 {
             let too_long = [TOO_LONG_A_VALUE, TOO_LONG_IN_ALL][self.random.random_range(0..2)];
@@ -191,6 +197,12 @@ impl Visitor {
         self.awaited = self.said.len();
         self.pipelines += 1;
         out.into()
+    }
+
+    fn say_one_of(&mut self, commands: &[&str]) {
+        let command = commands[self.random.random_range(0..commands.len())];
+        let line: Vec<String> = command.split(' ').map(|word| self.word(word)).collect();
+        self.said.push(line.join(" "));
     }
 
     fn word(&mut self, word: &str) -> String {
@@ -279,6 +291,7 @@ impl World {
         }
         let visitor = &mut self.visitors[number];
         let (bytes, pipeline) = (visitor.pipeline(is_new), visitor.pipelines);
+        visitor.sent_at = self.now;
         self.ledger.sent(&visitor.said);
         self.network.send(self.now, visitor.stream.expect("just connected"), 0, bytes);
         self.strike("visitor");
@@ -354,6 +367,10 @@ impl World {
             visitor.awaited -= 1;
             check_atomic(line, &value);
             self.ledger.answered(line, &value, self.checkers.committed_store());
+            if !has_jumps(&self.script) {
+                let (times, slack) = ([visitor.sent_at, self.now], expiry_slack(&self.script));
+                self.ledger.check_stamp(line, &value, times, slack);
+            }
             too_long_refused += u64::from(is_refused(line, &value));
         }
         *self.strikes.entry("too-long-refused").or_default() += too_long_refused;

@@ -4,14 +4,31 @@
 //! only through a pop whose reply showed it or is unknown.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::kv::commands::collections::preview;
 use crate::kv::state::store::Store;
 use crate::proto::reply_decoder::Value;
+use crate::types::Instant;
 
 /// Scripts keep `made` equal to the elements of two lists plus `done`.
 const AUDIT: &str = "EVAL_RO return((redis.call('GET','made')or(0))-redis.call('LLEN','new')\
     -redis.call('LLEN','active')-(redis.call('GET','done')or(0))) 0";
+
+/// Only scripts that must have no effect write this key.
+const POISON: &str = "EXISTS poison";
+
+/// Writes that reply with the time of their entry, plus a constant.
+const PLAIN_STAMP: &str = "TXN THEN 5 SET stamp 1 PX 1000000 THEN 2 PEXPIRETIME stamp";
+const SCRIPT_STAMP: &str =
+    "EVAL redis.call('SET','stamp',1,'PX',1000000);return{{redis.call('PEXPIRETIME','stamp')}} 0";
+
+/// Scripts that can outlast an election timeout. `N` is a number up to 400.
+pub const LONG_SCRIPTS: &[&str] = &[
+    "EVAL redis.call('INCR','made');for\ti=1,ARGV[1]*500\tdo\tend;redis.call('LPUSH','new','long') 0 N",
+    "EVAL redis.call('SET','poison',1);for\ti=1,ARGV[1]*500\tdo\tend;string.rep('x',2^40) 0 N",
+    "EVAL_RO for\ti=1,ARGV[1]*500\tdo\tend 0 N",
+];
 
 /// `J` stands for a new job.
 pub const COMMANDS: &[&str] = &[
@@ -35,6 +52,17 @@ pub const COMMANDS: &[&str] = &[
     "EVAL redis.call('SELECT',1);redis.call('HSET',KEYS[1],ARGV[1],redis.call('TIME')[2]) 1 K V",
     "EVAL redis.call('SELECT',1);redis.call('FLUSHDB') 0",
     "EVAL redis.pcall('SET',KEYS[1],1,'LEASE',ARGV[1]);redis.call('PEXPIRE',KEYS[2],9) 2 K K L",
+    // Several turns.
+    "EVAL redis.call('SET','poison',1);for\ti=1,ARGV[1]*20\tdo\tend;redis.call('DEL','poison') 0 N",
+    // Several entries.
+    "EVAL redis.call('INCR','made');for\ti=1,ARGV[1]/4\tdo\tredis.call('SET','poison',ARGV[2])end;\
+     redis.call('DEL','poison');return(redis.call('LPUSH','new',ARGV[2])) 0 N V",
+    "SCRIPT KILL",
+    POISON,
+    POISON,
+    PLAIN_STAMP,
+    PLAIN_STAMP,
+    SCRIPT_STAMP,
     "COPY jobs K REPLACE",
     "XADD K MAXLEN 9 * field V",
     "MOVE K 1",
@@ -47,6 +75,8 @@ pub struct Ledger {
     /// Pops that were sent and are not known to have found nothing.
     pops: usize,
     popped: BTreeSet<Vec<u8>>,
+    /// A lower bound on the stamps' clock minus the world's, in milliseconds.
+    clock_offset: Option<i64>,
 }
 
 impl Ledger {
@@ -54,11 +84,38 @@ impl Ledger {
         self.pops += lines.iter().filter(|line| line.contains("POP")).count();
     }
 
+    /// No write runs at a time before it was sent. Clocks may drift by `slack`.
+    pub fn check_stamp(
+        &mut self,
+        line: &str,
+        reply: &Value,
+        [sent, now]: [Instant; 2],
+        slack: Duration,
+    ) {
+        let mut value = reply;
+        while let Value::Array(parts) = value
+            && let Some(last) = parts.last()
+        {
+            value = last;
+        }
+        let (PLAIN_STAMP | SCRIPT_STAMP, Value::Integer(stamp)) = (line, value) else { return };
+        let offset_at = |time: Instant| stamp - time.since(Instant::ZERO).as_millis() as i64;
+        let early_ms = self.clock_offset.map_or(0, |least| least - offset_at(sent));
+        assert!(
+            early_ms <= slack.as_millis() as i64,
+            "linearizable: a write ran {early_ms} ms before it was sent"
+        );
+        self.clock_offset = self.clock_offset.max(Some(offset_at(now)));
+    }
+
     /// `committed` is the state after every entry that any node has applied.
     pub fn answered(&mut self, line: &str, reply: &Value, committed: &Store) {
         match reply {
             Value::Integer(balance) if line == AUDIT => {
                 assert_eq!(*balance, 0, "linearizable: a script was split")
+            }
+            Value::Integer(count) if line == POISON => {
+                assert_eq!(*count, 0, "linearizable: an uncommitted write is visible")
             }
             Value::Integer(_) if line.contains(" job:") => self.acknowledged += 1,
             _ if !line.contains("POP") => return,

@@ -10,7 +10,9 @@ use super::network::Host;
 use super::process::Process;
 use super::server::client_address;
 use super::{DIR, Event, World};
+use crate::config::Settings;
 use crate::config::{NodeConfig, SyncMode};
+use crate::kv::script::Timer;
 use crate::node::Node;
 use crate::sim::script::Kind;
 use crate::storage::{self, Storage, StorageError};
@@ -20,6 +22,11 @@ use crate::types::{Boot, Instant, ServerId};
 /// [`PATIENT_STARTS`] that have failed in a row: a disk may be full for a day.
 const FAILED_START_PAUSE: Duration = Duration::from_millis(300);
 const PATIENT_STARTS: u32 = 10;
+
+/// Scripts are slow and parts are small here, so that a cheap script takes many turns and entries.
+const SCRIPT_STEP: Duration = Duration::from_micros(500);
+const SCRIPT_TIME: Duration = Duration::from_secs(10);
+const PART_BYTES: usize = 2048;
 
 impl World {
     /// Starts a server from what its disk holds.
@@ -122,9 +129,16 @@ impl World {
         server.boot = recovered.identity.boot;
         server.failed_starts = 0;
         let now = server.clock.local(self.now);
-        let node =
-            Node::with_prefix(&config.into(), recovered, Some(storage.take_prefix()), seed, now)
+        let mut settings = Settings::from(config);
+        settings.script_time = SCRIPT_TIME;
+        // Half of the runs with scripts let commands wait for as long as those run.
+        settings.has_explicit_timeout &=
+            self.script.settings.visitors == 0 || self.script.seed % 2 == 1;
+        let mut node =
+            Node::with_prefix(&settings, recovered, Some(storage.take_prefix()), seed, now)
                 .of_build(server.build);
+        node.set_script_timer(Timer::Steps(SCRIPT_STEP));
+        node.set_part_bytes(PART_BYTES);
         self.checkers.is_of_build(id, server.build);
         server.disk.with(|state| self.checkers.started(id, &node, &state.media));
         let entries = node.status().last_log_index;

@@ -23,6 +23,9 @@ use crate::types::{Instant, LogIndex, ServerId};
 /// Turns in a row, less than a millisecond apart, in which a server does nothing.
 const IDLE_TURNS: u32 = 1000;
 
+/// What a turn takes in which a script uses up the budget.
+const SCRIPT_TURN: Duration = Duration::from_millis(4);
+
 impl World {
     /// One turn of one server, or what is left of one in which it stood still.
     pub(crate) fn turn(&mut self, id: ServerId) {
@@ -303,7 +306,9 @@ impl World {
         let next = if server.mail.is_empty() { process.deadline(local) } else { local };
         let spins = server.idle_turns >= IDLE_TURNS;
         assert!(!spins, "bounded: n{id} spins: {next:?} {:?}", process.node.status());
-        server.busy_until = now.after(Duration::from_micros(turn_us) + server.disk.take_blocked());
+        let script = if process.node.runs_script() { SCRIPT_TURN } else { Duration::ZERO };
+        server.busy_until =
+            now.after(Duration::from_micros(turn_us) + script + server.disk.take_blocked());
         let next = server.clock.world(next);
         self.plan_disk(id);
         self.wake(id, next);

@@ -27,6 +27,15 @@ pub fn awaited(command: &Command, args: Args<'_>) -> Option<(Vec<Vec<u8>>, u64)>
     Some((keys.iter().map(|key| key.to_vec()).collect(), timeout?))
 }
 
+/// The consumer group that the command reads for; empty if it has none.
+pub fn group<'a>(command: &Command, args: Args<'a>) -> &'a [u8] {
+    if command.name != "xreadgroup" {
+        return b"";
+    }
+    let mut words = args.iter().skip_while(|word| !word.eq_ignore_ascii_case(b"group"));
+    words.nth(1).unwrap_or_default()
+}
+
 /// How many clients that wait with this command `key` could serve now.
 pub fn available(store: &Store, key: &[u8], command: &Command, args: Args<'_>) -> usize {
     let kind = commands::spec_by_code(command.code)

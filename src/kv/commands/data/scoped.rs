@@ -53,6 +53,10 @@ impl Owned {
     pub fn args(&self) -> Args<'_> {
         Args::new(self.count, &self.bytes)
     }
+
+    pub fn logged(&self) -> BatchCommand<'_> {
+        BatchCommand { code: self.command.code, args: self.args() }
+    }
 }
 
 /// The inverse of [`Owned::wrapping`].

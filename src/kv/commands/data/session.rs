@@ -202,6 +202,12 @@ pub fn sent(command: BatchCommand<'_>) -> BatchCommand<'_> {
     unpack(command.args).map_or(command, |(_, inner)| inner)
 }
 
+/// The session and number of a logged command, if it has them.
+pub(in crate::kv) fn mark(command: BatchCommand<'_>) -> Option<SessionMark> {
+    let command = Some(scoped::inner(command)).filter(|command| is_in_session(command.code))?;
+    unpack(command.args).map(|(mark, _)| mark)
+}
+
 fn is_in_session(code: u16) -> bool {
     INTERNAL.iter().any(|spec| spec.command.code == code)
 }

@@ -4,7 +4,7 @@
 
 use super::connection::{ADMIN, LOADING_STALE, NOSCRIPT_LOADING_STALE};
 use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, commands_of, manual,
+    Command, ConnectionCommand, Extension, Flags, Group, Handler, ROW, Spec, commands_of, manual,
 };
 use crate::kv::error::CommandError;
 use crate::kv::script::commands as script;
@@ -347,17 +347,20 @@ const SCRIPT_SUBCOMMANDS: &[Spec] = &[
     script::LOAD,
     script::EXISTS,
     script::FLUSH,
-    Command {
-        name: "script|kill",
-        since: "2.6.0",
-        flags: Flags::NOSCRIPT.and(Flags::ALLOW_BUSY),
-        summary: "Always fails: no script is running",
-        handler: checked(|_| Err(CommandError::NotBusy), ServerCommand::Nothing),
-        ..SCRIPTING
-    }
-    .replies("")
-    .errors("`NOTBUSY No scripts in execution right now.`")
-    .differs("A script is stopped by `scripts.time_limit_ms` instead."),
+    Spec {
+        extension: Some(Extension::ScriptKill),
+        ..Command {
+            name: "script|kill",
+            since: "2.6.0",
+            flags: Flags::NOSCRIPT.and(Flags::ALLOW_BUSY),
+            summary: "Stop the script that runs on this node or on the leader",
+            handler: plain(ServerCommand::Nothing),
+            ..SCRIPTING
+        }
+        .replies(manual::OK)
+        .errors("`NOTBUSY No scripts in execution right now.`")
+        .differs("Also stops a script that has written, which then has no effect.")
+    },
 ];
 
 /// `CONFIG SET`

@@ -119,6 +119,7 @@ pub(crate) enum Extension {
     Reload,
     Acl,
     AclChange,
+    ScriptKill,
     /// The counterpart of a pub/sub command for shard channels.
     Sharded(ConnectionCommand),
 }

@@ -1,74 +1,51 @@
-//! The running script's limits. Once one is exceeded, every later check fails too.
+//! The script's side of its limits. It reports its progress to the host, which decides whether it
+//! pauses or stops. Once it is stopped, every later check fails too.
 
-use std::cell::{Cell, RefCell};
-use std::time::Duration;
+use mlua::Lua;
 
-use crate::kv::script::Limits;
+use super::run::{Event, Shared};
+use crate::kv::script::Stop;
 
-/// A longer gap between two checks is taken for the process having been descheduled.
-const LONGEST_GAP: Duration = Duration::from_millis(20);
-/// The estimated time between two checks.
-const TICK: Duration = Duration::from_micros(1);
+/// Calls of [`tick`] that take about as long as the instructions between two hooks.
+const TICKS_PER_STEP: u32 = 16;
 
-#[derive(Default)]
-struct Budget {
-    limits: Cell<Limits>,
-    checked: Cell<Duration>,
-    spent: Cell<Duration>,
-    exceeded: RefCell<Option<String>>,
+/// Reports that the script has advanced.
+pub fn step() -> mlua::Result<()> {
+    let shared = Shared::current();
+    shared.report(Event::Step);
+    shared.check()
 }
 
-thread_local!(static BUDGET: Budget = Budget::default());
-
-pub fn start(limits: Limits) {
-    BUDGET.with(|budget| {
-        budget.limits.set(limits);
-        budget.checked.set(limits.clock.map_or(Duration::ZERO, |clock| clock()));
-        budget.spent.take();
-        budget.exceeded.take();
-    });
-}
-
-/// The time spent, and the error if a limit was exceeded.
-pub fn finish() -> (Duration, Option<String>) {
-    BUDGET.with(|budget| (budget.spent.get(), budget.exceeded.take()))
-}
-
-pub fn exceed(limit: &str) -> mlua::Error {
-    BUDGET.with(|budget| {
-        let mut exceeded = budget.exceeded.borrow_mut();
-        mlua::Error::runtime(
-            exceeded.get_or_insert_with(|| {
-                format!("ERR the script exceeded {limit} and had no effect")
-            }),
-        )
-    })
-}
-
-pub fn out_of_memory() -> mlua::Error {
-    exceed(&format!(
-        "scripts.max_memory ({} bytes)",
-        BUDGET.with(|budget| budget.limits.get().memory_bytes)
-    ))
-}
-
+/// For each element of a loop in Rust.
 pub fn tick() -> mlua::Result<()> {
-    BUDGET.with(|budget| {
-        let Limits { time, clock, .. } = budget.limits.get();
-        let gap = clock.map(|clock| clock()).map_or(TICK, |now| now - budget.checked.replace(now));
-        budget.spent.update(|spent| spent + gap.min(LONGEST_GAP));
-        if budget.spent.get() > time || budget.exceeded.borrow().is_some() {
-            return Err(exceed(&format!("scripts.time_limit_ms ({})", time.as_millis())));
-        }
-        Ok(())
-    })
+    let shared = Shared::current();
+    shared.ticks.update(|ticks| ticks.wrapping_add(1));
+    if shared.ticks.get().is_multiple_of(TICKS_PER_STEP) { step() } else { shared.check() }
 }
 
 /// Also checks a buffer that is built outside Lua's heap.
 pub fn tick_with(bytes: usize) -> mlua::Result<()> {
-    if bytes > BUDGET.with(|budget| budget.limits.get().memory_bytes) {
-        Err(out_of_memory())
-    } else {
-        tick()
+    if bytes > Shared::current().memory_bytes.get() { Err(exceed(Stop::Memory)) } else { tick() }
+}
+
+pub fn exceed(limit: Stop) -> mlua::Error {
+    let shared = Shared::current();
+    shared.report(Event::Exceeded(limit));
+    shared.check().expect_err("the host stops a script at a limit")
+}
+
+/// Lua 5.1 does not collect when an allocation fails, so this collects before the limit is near.
+pub fn collect_if_needed(lua: &Lua) {
+    let shared = Shared::current();
+    if lua.used_memory() > shared.collect_at.get() {
+        let live = collect(lua);
+        shared.collect_at.set(live + shared.heap_limit.get().saturating_sub(live) / 4);
     }
+}
+
+/// Returns the size of the heap afterwards.
+pub fn collect(lua: &Lua) -> usize {
+    // A failure to shrink a buffer leaves the heap valid.
+    let _ = lua.gc_collect();
+    lua.used_memory()
 }

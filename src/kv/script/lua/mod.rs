@@ -1,73 +1,53 @@
 //! The Lua 5.1 interpreter. It keeps compiled scripts, and nothing that a script could observe.
-//!
-//! The collector runs only in `enforce_limits` and between scripts. That bounds the copying which
-//! can happen between two hooks, and keeps it out of the parser (CVE-2025-49844).
 
 mod binary;
 mod budget;
+mod calls;
 mod json;
 mod msgpack;
-mod patterns;
+mod run;
 mod values;
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
+use calls::{Words, call, is_permitted};
 use mlua::chunk::ChunkMode;
 use mlua::{
     Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState,
 };
+use run::Shared;
+pub use run::{Event, Run, Ticket};
 
-use super::commands::sha1;
-use super::host::{Host, Script};
-use crate::kv::commands::output::format_double;
+use super::Stop;
+use super::cache::SHA1;
+use super::host::Script;
 use crate::kv::rng::Luck;
-use crate::kv::state::scope::SCRIPTS;
-use crate::kv::state::store::Store;
-use crate::limits;
-use crate::proto::args::{Args, push_arg};
+use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 
-/// The parser cannot be interrupted.
 const SOURCE_BYTES: usize = 1024 * 1024;
-const HOOK_INSTRUCTIONS: u32 = 64;
-const COMPILED_BYTES: usize = 4 * 1024 * 1024;
+const HOOK_INSTRUCTIONS: u32 = 256;
+const COMPILED_BYTES: usize = 16 * 1024 * 1024;
+/// Garbage that may stay after a script.
 const GARBAGE_BYTES: usize = 1024 * 1024;
-const OUTPUT_LIMIT: &str = "the output limit (15 MiB of writes and replies per log entry)";
 
 struct Interpreter {
     lua: Lua,
     globals: Table,
     run: Function,
-    compiled: BTreeMap<String, Compiled>,
+    compiled: BTreeMap<String, Function>,
     compiled_bytes: usize,
     live_bytes: usize,
 }
 
-#[derive(Clone)]
-struct Compiled {
-    function: Function,
-    is_read_only: bool,
-    may_grow: bool,
-    has_shebang: bool,
-}
-
-thread_local! {
-    static INTERPRETER: RefCell<Interpreter> = RefCell::new(Interpreter::new().expect("the sandbox loads"));
-    /// The heap size at which the hook collects, and the script's limit.
-    static HEAP: Cell<(usize, usize)> = const { Cell::new((usize::MAX, usize::MAX)) };
-    static RANDOM: RefCell<Luck> = RefCell::new(Luck::new(0));
-}
-
-/// `Err` means that the script must have no effect.
-pub fn run(host: &mut Host<'_, '_>, script: &Script<'_>) -> Result<Reply, String> {
-    INTERPRETER.with_borrow_mut(|interpreter| {
-        let result = interpreter.execute(host, script);
-        if interpreter.lua.used_memory() > 2 * interpreter.live_bytes + GARBAGE_BYTES {
-            interpreter.live_bytes = collect(&interpreter.lua);
-        }
-        result
-    })
+/// A [`Script`] that owns its data.
+struct Job {
+    digest: String,
+    /// The source, if this interpreter has not compiled it.
+    function: Result<Function, Vec<u8>>,
+    /// The number of keys, the number of all arguments, and their encoding.
+    arguments: Option<(usize, u32, Vec<u8>)>,
+    is_resp3: bool,
 }
 
 fn fail<T>(message: impl std::fmt::Display) -> mlua::Result<T> {
@@ -79,28 +59,16 @@ fn check_count(arguments: &MultiValue) -> mlua::Result<()> {
     if arguments.len() > 4096 { fail("more than 4096 values to pack") } else { Ok(()) }
 }
 
-fn collect(lua: &Lua) -> usize {
-    // A failure to shrink a buffer leaves the heap valid.
-    let _ = lua.gc_collect();
-    lua.gc_stop();
-    lua.used_memory()
-}
-
-/// Decoders call this too, because each of their calls into Lua leaves garbage.
+/// For loops in Rust that allocate Lua values.
 fn enforce_limits(lua: &Lua) -> mlua::Result<()> {
-    budget::tick()?;
-    let (threshold, limit) = HEAP.get();
-    if lua.used_memory() > threshold {
-        let live = collect(lua);
-        HEAP.set((live + limit.saturating_sub(live) / 4, limit));
-    }
-    Ok(())
+    budget::tick().map(|()| budget::collect_if_needed(lua))
 }
 
 /// Sets the hook, and restarts its instruction count.
 fn start_hook(lua: &Lua) -> mlua::Result<()> {
     lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), |lua, _| {
-        enforce_limits(lua)?;
+        budget::step()?;
+        budget::collect_if_needed(lua);
         Ok(VmState::Continue)
     })
 }
@@ -108,7 +76,7 @@ fn start_hook(lua: &Lua) -> mlua::Result<()> {
 fn message(error: &mlua::Error) -> String {
     match error {
         mlua::Error::CallbackError { cause, .. } => message(cause),
-        mlua::Error::MemoryError(_) => message(&budget::out_of_memory()),
+        mlua::Error::MemoryError(_) => message(&budget::exceed(Stop::Memory)),
         mlua::Error::RuntimeError(text) | mlua::Error::SyntaxError { message: text, .. } => {
             text.clone()
         }
@@ -121,17 +89,30 @@ fn compile(lua: &Lua, source: &[u8], globals: Table) -> mlua::Result<Function> {
     if source.len() > SOURCE_BYTES || source.starts_with(b"\x1b") {
         return fail("a script must be at most 1 MiB of source text");
     }
-    lua.load(source)
-        .set_name("@user_script")
-        .set_mode(ChunkMode::Text)
-        .set_environment(globals)
-        .into_function()
+    // The collector must not run inside the parser (CVE-2025-49844).
+    lua.gc_stop();
+    let chunk = lua.load(source).set_name("@user_script").set_mode(ChunkMode::Text);
+    let function = chunk.set_environment(globals).into_function();
+    lua.gc_restart();
+    function
 }
 
 /// The functions that sandbox.lua builds on.
 fn natives(lua: &Lua) -> mlua::Result<Table> {
     let native = lua.create_table_from([
-        ("find", lua.create_function(patterns::find)?),
+        ("call", lua.create_function(|lua, words| call(lua, Words::Few(words)))?),
+        (
+            "call_with_table",
+            lua.create_function(|lua, (table, count)| call(lua, Words::Many(table, count)))?,
+        ),
+        ("is_permitted", lua.create_function(is_permitted)?),
+        (
+            "set_resp3",
+            lua.create_function(|_, is_resp3| {
+                Shared::current().is_resp3.set(is_resp3);
+                Ok(())
+            })?,
+        ),
         ("json_encode", lua.create_function(json::encode)?),
         ("json_decode", lua.create_function(json::decode)?),
         ("msgpack_encode", lua.create_function(msgpack::encode)?),
@@ -139,7 +120,12 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         (
             "sha1",
             lua.create_function(|_, text: LuaString| {
-                budget::tick().map(|()| sha1(&text.as_bytes()))
+                let mut hash = ring::digest::Context::new(SHA1);
+                for chunk in text.as_bytes().chunks(4096) {
+                    budget::tick()?;
+                    hash.update(chunk);
+                }
+                Ok(hex::encode(hash.finish()))
             })?,
         ),
         (
@@ -158,13 +144,14 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         (
             "random",
             lua.create_function(|_, ()| {
-                Ok((RANDOM.with_borrow(Luck::draw) >> 11) as f64 / (1_u64 << 53) as f64)
+                let bits = Shared::current().random.borrow().as_ref().map_or(0, Luck::draw);
+                Ok((bits >> 11) as f64 / (1_u64 << 53) as f64)
             })?,
         ),
         (
             "seed",
             lua.create_function(|_, seed: f64| {
-                RANDOM.set(Luck::new(seed.to_bits()));
+                Shared::current().random.replace(Some(Luck::new(seed.to_bits())));
                 Ok(())
             })?,
         ),
@@ -208,12 +195,10 @@ impl Interpreter {
     fn new() -> mlua::Result<Interpreter> {
         let lua =
             Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
-        lua.gc_stop();
         let (globals, run) =
             lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(natives(&lua)?)?;
-        start_hook(&lua)?;
         Ok(Interpreter {
-            live_bytes: collect(&lua),
+            live_bytes: budget::collect(&lua),
             lua,
             globals,
             run,
@@ -222,172 +207,87 @@ impl Interpreter {
         })
     }
 
-    fn prepare(&mut self, store: &Store, script: &Script<'_>) -> Result<Compiled, String> {
-        if let Some(compiled) = self.compiled.get(&script.digest) {
-            return Ok(compiled.clone());
+    fn job(&self, script: &Script<'_>) -> Job {
+        Job {
+            digest: script.digest.to_owned(),
+            function: self.compiled.get(script.digest).cloned().ok_or_else(|| script.body.to_vec()),
+            arguments: script
+                .arguments
+                .map(|(keys, args)| (keys, args.len() as u32, args.encoded().to_vec())),
+            is_resp3: script.is_resp3,
         }
-        let source =
-            script.source.or(store.internal(SCRIPTS, script.digest.as_bytes())).unwrap_or_default();
-        let (flags, body) = split_shebang(source)?;
-        let function = compile(&self.lua, body, self.globals.clone()).map_err(|error| {
+    }
+
+    /// Runs on a fiber.
+    fn execute(&mut self, job: Job) -> Result<Reply, String> {
+        let shared = Shared::current();
+        // An abandoned script leaves its garbage to the next one.
+        self.release_garbage();
+        let result = self.function(&job).map(|function| {
+            let (used, limit) = (self.lua.used_memory(), shared.memory_bytes.get());
+            shared.heap_limit.set(used + limit);
+            shared.collect_at.set(used + limit / 4);
+            let result =
+                self.lua.set_memory_limit(used + limit).and_then(|_| self.call(&job, function));
+            self.lua.set_memory_limit(0).expect("the allocator is mlua's");
+            result.unwrap_or_else(|e| values::error(format!("ERR {}", message(&e)).as_bytes()))
+        });
+        if !shared.is_abandoned.get() {
+            self.release_garbage();
+        }
+        result
+    }
+
+    fn release_garbage(&mut self) {
+        if self.lua.used_memory() > 3 * self.live_bytes + GARBAGE_BYTES {
+            // Each cycle halves Lua's string table and its concatenation buffer.
+            let mut before = usize::MAX;
+            self.live_bytes = budget::collect(&self.lua);
+            while self.live_bytes + GARBAGE_BYTES < before {
+                before = std::mem::replace(&mut self.live_bytes, budget::collect(&self.lua));
+            }
+        }
+    }
+
+    fn function(&mut self, job: &Job) -> Result<Function, String> {
+        let source = match &job.function {
+            Ok(function) => return Ok(function.clone()),
+            Err(source) => source,
+        };
+        let function = compile(&self.lua, source, self.globals.clone()).map_err(|error| {
             format!("ERR Error compiling script (new function): {}", message(&error))
         })?;
-        let compiled = Compiled {
-            function,
-            is_read_only: flags.contains(&"no-writes"),
-            may_grow: flags.contains(&"allow-oom"),
-            has_shebang: body.len() < source.len(),
-        };
         if self.compiled_bytes > COMPILED_BYTES {
             (self.compiled, self.compiled_bytes) = Default::default();
         }
-        self.compiled_bytes += source.len().max(4096);
-        self.compiled.insert(script.digest.clone(), compiled.clone());
-        Ok(compiled)
+        // At most 2,048 functions, because each takes one of mlua's slots.
+        self.compiled_bytes += source.len().max(COMPILED_BYTES / 2048);
+        self.compiled.insert(job.digest.clone(), function.clone());
+        Ok(function)
     }
 
-    fn execute(&mut self, host: &mut Host<'_, '_>, script: &Script<'_>) -> Result<Reply, String> {
-        let (store, used) = (host.executor.store(), self.lua.used_memory());
-        // The same work whether or not this process has compiled it before.
-        store.work().add(8 * script.source.map_or(0, <[u8]>::len) + 8 * limits::LOOKUP_WORK);
-        let (compiled, limits) = (self.prepare(store, script)?, store.scripts.limits);
-        host.is_read_only |= compiled.is_read_only;
-        host.may_grow |= compiled.may_grow;
-        // A script that declares its flags is refused before it starts.
-        if let Some(refusal) = &store.scripts.refusal
-            && compiled.has_shebang
-            && script.arguments.is_some()
-            && !(host.is_read_only || host.may_grow)
-        {
-            return Ok(refusal.clone());
-        }
-        RANDOM.set(Luck::new(host.executor.seed()));
-        HEAP.set((used + limits.memory_bytes / 4, used + limits.memory_bytes));
-        budget::start(limits);
-        let result = self
-            .lua
-            .set_memory_limit(used + limits.memory_bytes)
-            .and_then(|_| self.call(host, script, compiled.function));
-        self.lua.set_memory_limit(0).expect("the allocator is mlua's");
-        let reply = result
-            .unwrap_or_else(|error| values::error(format!("ERR {}", message(&error)).as_bytes()));
-        if host.writes.len() + reply.held_bytes() >= host.room {
-            budget::exceed(OUTPUT_LIMIT);
-        }
-        let (spent, exceeded) = budget::finish();
-        if limits.clock.is_some() || exceeded.is_some() {
-            host.executor.store().work().add(spent.as_nanos() as usize / 2);
-        }
-        exceeded.map_or(Ok(reply), Err)
-    }
-
-    fn call(
-        &self,
-        host: &mut Host<'_, '_>,
-        script: &Script<'_>,
-        function: Function,
-    ) -> mlua::Result<Reply> {
-        let Some(arguments) = script.arguments else {
-            return Ok(Reply::bulk(script.digest.as_bytes()));
+    fn call(&self, job: &Job, function: Function) -> mlua::Result<Reply> {
+        let Some((keys, count, encoded)) = &job.arguments else {
+            return Ok(Reply::bulk(job.digest.as_bytes()));
         };
-        let [keys, argv] = arguments.map(|words| {
-            let table = self.lua.create_table_with_capacity(words.len(), 0)?;
-            words
-                .iter()
-                .try_for_each(|word| {
-                    budget::tick().and_then(|()| table.raw_push(self.lua.create_string(word)?))
-                })
-                .map(|()| table)
+        let mut words = Args::new(*count, encoded).iter();
+        let [keys, argv] = [*keys, *count as usize - keys].map(|count| {
+            let table = self.lua.create_table_with_capacity(count, 0)?;
+            for (index, word) in (1..=count).zip(&mut words) {
+                budget::tick()?;
+                table.raw_seti(index, self.lua.create_string(word)?)?;
+            }
+            mlua::Result::Ok(table)
         });
-        let (result, has_resp3_booleans): (Value, bool) = self.lua.scope(|scope| {
-            let dispatch = scope.create_function_mut(|lua, call| dispatch(lua, host, call))?;
-            self.run.call((function, keys?, argv?, dispatch, script.digest.as_str()))
-        })?;
+        start_hook(&self.lua)?;
+        let result: Value = self.run.call((function, keys?, argv?, job.digest.as_str()))?;
+        let shared = Shared::current();
         values::Encoder {
-            is_resp3: host.executor.store().scope().is_resp3,
-            has_resp3_booleans,
-            room: host.room,
+            is_resp3: job.is_resp3,
+            has_resp3_booleans: shared.is_resp3.get(),
+            room: shared.room.get(),
             out: Vec::new(),
         }
         .finish(&result)
-    }
-}
-
-/// Runs a command under a protocol version. Without one, only checks its permissions.
-/// The `count` arguments are in `table`, if there is one.
-fn dispatch(
-    lua: &Lua,
-    host: &mut Host<'_, '_>,
-    (protocol, count, table, mut words): (Option<u8>, u32, Option<Table>, MultiValue),
-) -> mlua::Result<Value> {
-    let mut encoded = Vec::with_capacity(128);
-    if count == 0 {
-        return values::tagged(
-            lua,
-            "err",
-            "ERR Please specify at least one argument for this redis lib call",
-        );
-    }
-    for index in 1..=count {
-        let word = match &table {
-            Some(table) => table.raw_get(index)?,
-            None => words.pop_front().unwrap_or_default(),
-        };
-        match (&word, values::number(&word)) {
-            (Value::String(text), _) => push_arg(&mut encoded, &text.as_bytes()),
-            (_, Some(number)) => push_arg(&mut encoded, format_double(number).as_bytes()),
-            _ => {
-                return values::tagged(
-                    lua,
-                    "err",
-                    "ERR Lua redis lib command arguments must be strings or integers",
-                );
-            }
-        }
-        if encoded.len() > limits::COMMAND_BYTES {
-            return Err(budget::exceed(OUTPUT_LIMIT));
-        }
-    }
-    let args = Args::new(count, &encoded);
-    if protocol.is_none() {
-        let command = crate::kv::commands::named(args)
-            .or_else(|_| fail("Invalid command passed to redis.acl_check_cmd()"))?;
-        return Ok(Value::Boolean(command.takes(args.len()) && host.permit(command, args).is_ok()));
-    }
-    budget::tick()?;
-    host.scope.is_resp3 = protocol == Some(3);
-    match host.call(args, || budget::tick().is_ok()) {
-        Some(reply) if host.writes.len() < host.room => {
-            values::from_reply(lua, &reply, host.scope.is_resp3)
-        }
-        _ => Err(budget::exceed(OUTPUT_LIMIT)),
-    }
-}
-
-/// Splits `#!lua flags=a,b` from the code, which keeps its line numbers.
-fn split_shebang(source: &[u8]) -> Result<(Vec<&str>, &[u8]), String> {
-    if !source.starts_with(b"#!") {
-        return Ok((Vec::new(), source));
-    }
-    let (line, body) = source.split_at(
-        source.iter().position(|byte| *byte == b'\n').ok_or("ERR Invalid script shebang")?,
-    );
-    let (mut words, mut flags) =
-        (str::from_utf8(line).unwrap_or("#!").split_whitespace(), Vec::new());
-    if let Some(engine) = words.next().filter(|engine| *engine != "#!lua") {
-        return Err(format!("ERR Unexpected engine in script shebang: {engine}"));
-    }
-    for word in words {
-        flags.extend(
-            word.strip_prefix("flags=")
-                .ok_or_else(|| format!("ERR Unknown lua shebang option: {word}"))?
-                .split(','),
-        );
-    }
-    let known =
-        ["", "no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
-    match flags.iter().find(|flag| !known.contains(flag)) {
-        Some(flag) => Err(format!("ERR Unexpected flag in script shebang: {flag}")),
-        None => Ok((flags, body)),
     }
 }

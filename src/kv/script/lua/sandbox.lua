@@ -1,8 +1,7 @@
 -- Builds the read-only globals of scripts. Returns them, and the function that runs a script.
--- The instruction hook cannot interrupt C, so functions that could run long there are replaced.
 local native = ...
 local error, pcall, rawget, select, type = error, pcall, rawget, select, type
-local concat, sub, find, tick = table.concat, string.sub, native.find, native.tick
+local concat, sub, find, tick = table.concat, string.sub, string.find, native.tick
 
 local globals, read_only = {}, {}
 local READ_ONLY = "Attempt to modify a readonly table"
@@ -83,32 +82,17 @@ function globals.collectgarbage(option)
   return option == "count" and collectgarbage("count") or 0
 end
 
-local insert, sort = table.insert, table.sort
+local insert = table.insert
 
 function table.insert(list, ...)
   if read_only[list] then error(READ_ONLY, 2) end
-  if select("#", ...) == 2 and not (... + 0 >= 0 and ... + 0 < 2 ^ 31 and #list < 2 ^ 24) then
+  if select("#", ...) == 2 and not (... + 0 >= 0 and ... + 0 < 2 ^ 31 and #list < 2 ^ 30) then
     error("bad argument #2 to 'insert' (position out of bounds)", 2)
   end
   return insert(list, ...)
 end
 
--- A sparse table can have a huge length, over which these functions would loop in C.
-for _, name in ipairs({ "remove", "foreachi" }) do
-  local original = table[name]
-  table[name] = function(list, ...)
-    if #list >= 2 ^ 12 then tick(16 * #list) end
-    return original(list, ...)
-  end
-end
-
-function table.sort(list, less)
-  return sort(list, function(a, b)
-    if less then return less(a, b) end
-    return a < b
-  end)
-end
-
+-- The original cannot be stopped, and copies byte by byte.
 local rep = string.rep
 
 function string.rep(text, count)
@@ -119,61 +103,7 @@ function string.rep(text, count)
   return half .. half .. rep(text, count % 2)
 end
 
-for _, name in ipairs({ "upper", "lower", "reverse", "format" }) do
-  local original = string[name]
-  string[name] = function(...)
-    tick()
-    return original(...)
-  end
-end
-
-local function captures(text, first, last, ...)
-  if not first then return nil end
-  if select("#", ...) == 0 then return sub(text, first, last) end
-  return ...
-end
-
-function string.match(text, pattern, start) return captures(text, find(text, pattern, start)) end
-
-function string.gmatch(text, pattern)
-  local start, length = 1, #(text .. "")
-  if sub(pattern, 1, 1) == "^" then pattern = "%" .. pattern end
-  local function advance(first, last, ...)
-    start = first and math.max(first, last) + 1 or math.huge
-    return captures(text, first, last, ...)
-  end
-  return function()
-    if start <= length + 1 then return advance(find(text, pattern, start)) end
-  end
-end
-
-local function replacement(rule, whole, ...)
-  if type(rule) == "function" then return rule(...) or whole end
-  if type(rule) == "table" then return rule[...] or whole end
-  if not find(rule, "%", 1, true) then return rule end
-  local values = { [0] = whole, ... }
-  return (string.gsub(rule, "%%(.)", function(name)
-    return not tonumber(name) and name or values[name + 0] or error("invalid capture index")
-  end))
-end
-
-function string.gsub(text, pattern, rule, limit)
-  local parts, count, copied, start, length = {}, 0, 0, 1, #(text .. "")
-  limit = math.min(limit or math.huge, sub(pattern, 1, 1) == "^" and 1 or math.huge)
-  local function replace(first, last, ...)
-    if not first then return false end
-    parts[#parts + 1] = sub(text, copied + 1, first - 1)
-    parts[#parts + 1] = replacement(rule, sub(text, first, last), captures(text, first, last, ...))
-    copied, start = last, math.max(first, last) + 1
-    return true
-  end
-  while count < limit and start <= length + 1 and replace(find(text, pattern, start)) do
-    count = count + 1
-  end
-  return concat(parts) .. sub(text, copied + 1), count
-end
-
-string.find, string.gfind, string.dump = find, string.gmatch, nil
+string.dump = nil
 getmetatable("").__metatable = protect({})
 
 function math.random(low, high)
@@ -188,7 +118,7 @@ math.randomseed = native.seed
 
 -- Redis's libraries -----------------------------------------------------------------------------
 
-local dispatch, protocol, json_options
+local call, call_with_table = native.call, native.call_with_table
 
 local redis = {
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
@@ -201,21 +131,23 @@ local function check(holds, message)
 end
 
 -- Rust can hold only some thousand Lua values at once, so long commands are passed in a table.
-local function send(version, ...)
-  local count = select("#", ...)
-  if count > 256 then return dispatch(version, count, { ... }) end
-  return dispatch(version, count, nil, ...)
+function redis.pcall(...)
+  if select("#", ...) > 256 then return (call_with_table({ ... }, select("#", ...))) end
+  return (call(...))
 end
 
-function redis.pcall(...) return send(protocol, ...) end
-
 function redis.call(...)
-  local reply = send(protocol, ...)
-  if type(reply) == "table" and reply.err then error(reply) end
+  local reply, is_error
+  if select("#", ...) > 256 then
+    reply, is_error = call_with_table({ ... }, select("#", ...))
+  else
+    reply, is_error = call(...)
+  end
+  if is_error then error(reply) end
   return reply
 end
 
-function redis.acl_check_cmd(...) return send(nil, ...) end
+function redis.acl_check_cmd(...) return native.is_permitted({ ... }, select("#", ...)) end
 
 function redis.status_reply(text)
   return type(text) == "string" and { ok = text } or { err = "ERR wrong number or type of arguments" }
@@ -242,7 +174,7 @@ end
 
 function redis.setresp(version)
   check(version == 2 or version == 3, "RESP version must be 2 or 3.")
-  protocol = version
+  native.set_resp3(version == 3)
 end
 
 function redis.replicate_commands() return true end
@@ -251,25 +183,64 @@ function redis.set_repl(flags)
   check(flags == redis.REPL_ALL, "Invalid replication flags: every write is replicated")
 end
 
-local cjson = { null = native.null }
+-- cjson's settings: the name, and for each value its default and either its range or its names.
+local SWITCH = { [false] = "off", [true] = "on" }
+local JSON_SETTINGS = {
+  encode_sparse_array = { { false, SWITCH }, { 2, 0, 2 ^ 31 - 1 }, { 10, 0, 2 ^ 31 - 1 } },
+  encode_max_depth = { { 1000, 1, 2 ^ 31 - 1 } },
+  decode_max_depth = { { 1000, 1, 2 ^ 31 - 1 } },
+  encode_number_precision = { { 14, 1, 14 } },
+  encode_keep_buffer = { { true, SWITCH } },
+  encode_invalid_numbers = { { false, { [false] = "off", [true] = "on", null = "null" } } },
+  decode_invalid_numbers = { { true, SWITCH } },
+}
 
-function cjson.encode(value)
-  local options = json_options or {}
-  return native.json_encode(value, options.encode_max_depth, options.encode_invalid_numbers)
-end
-
-function cjson.decode(text)
-  return native.json_decode(text, json_options and json_options.decode_max_depth)
-end
-
-for name in string.gmatch("encode_max_depth decode_max_depth encode_invalid_numbers", "%S+") do
-  cjson[name] = function(value)
-    json_options = json_options or {}
-    json_options[name] = value
+local function json_setting(rule, given, position, name)
+  local problem = "invalid option '" .. tostring(given) .. "'"
+  if type(rule[2]) == "table" then
+    for value, text in pairs(rule[2]) do
+      if given == value or given == text then return value end
+    end
+  else
+    local number = tonumber(given)
+    if number and number >= rule[2] and number < rule[3] + 1 then return math.floor(number) end
+    problem = "expected integer between " .. rule[2] .. " and " .. rule[3]
   end
+  error("bad argument #" .. position .. " to '" .. name .. "' (" .. problem .. ")", 3)
 end
 
-function cjson.encode_keep_buffer() end
+-- Returns an instance, and a function that restores its default settings.
+local function new_cjson()
+  local cjson, changed = { null = native.null, _NAME = "cjson", _VERSION = "2.1.0" }, nil
+  function cjson.new() return (new_cjson()) end
+  for name, convert in pairs({ encode = native.json_encode, decode = native.json_decode }) do
+    cjson[name] = function(...)
+      if select("#", ...) ~= 1 then
+        error("bad argument #1 to '" .. name .. "' (expected 1 argument)", 2)
+      end
+      return convert((...), changed)
+    end
+  end
+  for name, rules in pairs(JSON_SETTINGS) do
+    cjson[name] = function(...)
+      if select("#", ...) > #rules then
+        error("bad argument #" .. #rules + 1 .. " to '" .. name .. "' (found too many arguments)", 2)
+      end
+      changed = changed or {}
+      local values = changed[name] or {}
+      for position, rule in ipairs(rules) do
+        local given = select(position, ...)
+        if given ~= nil then values[position] = json_setting(rule, given, position, name) end
+        if values[position] == nil then values[position] = rule[1] end
+      end
+      changed[name] = values
+      return unpack(values)
+    end
+  end
+  return cjson, function() changed = nil end
+end
+
+local cjson, reset_cjson = new_cjson()
 
 local cmsgpack = { pack = native.msgpack_encode }
 
@@ -312,8 +283,9 @@ local function note_line(problem)
   return problem
 end
 
-return environment, function(script, keys, argv, host, digest)
-  globals.KEYS, globals.ARGV, dispatch, protocol, json_options, line = keys, argv, host, 2, nil, nil
+return environment, function(script, keys, argv, digest)
+  globals.KEYS, globals.ARGV, line = keys, argv, nil
+  reset_cjson()
   local ok, result = xpcall(script, note_line)
   globals.KEYS, globals.ARGV = false, false
   if not ok then
@@ -322,5 +294,5 @@ return environment, function(script, keys, argv, host, digest)
     local text = type(rawget(result, "err")) == "string" and result.err or "ERR unknown error"
     result = { err = text .. " script: " .. digest .. ", on @user_script:" .. (line or 1) .. "." }
   end
-  return result, protocol == 3
+  return result
 end

@@ -2,10 +2,10 @@
 
 use mlua::{IntoLua, Lua, Table, Value};
 
-use super::{OUTPUT_LIMIT, budget, fail};
+use super::{budget, fail};
 use crate::kv::commands::output::Output;
+use crate::kv::script::Stop;
 use crate::proto::reply::{Protocol, Reply, push_count};
-use crate::proto::reply_decoder::{ReplyDecoder, Value as Wire};
 
 const DEPTH: usize = 100;
 
@@ -35,43 +35,71 @@ pub fn error(text: &[u8]) -> Reply {
 }
 
 pub fn from_reply(lua: &Lua, reply: &Reply, is_resp3: bool) -> mlua::Result<Value> {
-    let mut encoded = Vec::new();
     match reply {
-        Reply::Integer(number) => return Ok(Value::Number(*number as f64)),
-        Reply::Bulk(bytes) => return lua.create_string(bytes).map(Value::String),
-        _ => reply.encode(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut encoded),
-    }
-    match ReplyDecoder::new().decode(&mut &encoded[..]) {
-        Ok(Some(wire)) => from_wire(lua, wire, is_resp3),
-        _ => fail("the reply is too large for a script"),
+        Reply::Integer(number) => Ok(Value::Number(*number as f64)),
+        Reply::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
+        Reply::Simple(text) => tagged(lua, "ok", *text),
+        Reply::Encoded(bytes) => take(lua, &mut &bytes[..], is_resp3),
+        Reply::Items { count, encoded } => {
+            let mut rest = &encoded[..];
+            list(lua, *count, |_| take(lua, &mut rest, is_resp3))
+        }
+        Reply::Array(items) => list(lua, items.len(), |at| from_reply(lua, &items[at], is_resp3)),
+        _ => {
+            let mut encoded = Vec::new();
+            reply.encode(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut encoded);
+            take(lua, &mut &encoded[..], is_resp3)
+        }
     }
 }
 
-fn from_wire(lua: &Lua, wire: Wire, is_resp3: bool) -> mlua::Result<Value> {
-    let table = |pairs: &mut dyn Iterator<Item = (Wire, Wire)>| {
-        let table = lua.create_table()?;
-        for (key, value) in pairs {
-            super::enforce_limits(lua)?;
-            table.raw_set(from_wire(lua, key, is_resp3)?, from_wire(lua, value, is_resp3)?)?;
+fn list(
+    lua: &Lua,
+    count: usize,
+    mut item: impl FnMut(usize) -> mlua::Result<Value>,
+) -> mlua::Result<Value> {
+    let table = lua.create_table_with_capacity(count, 0)?;
+    for at in 0..count {
+        super::enforce_limits(lua)?;
+        table.raw_seti(at + 1, item(at)?)?;
+    }
+    Ok(Value::Table(table))
+}
+
+/// Converts the next RESP value of a reply that this server encoded, without an intermediate copy.
+fn take(lua: &Lua, rest: &mut &[u8], is_resp3: bool) -> mlua::Result<Value> {
+    let line =
+        rest.iter().position(|byte| *byte == b'\r').and_then(|end| rest.split_off(..end + 2));
+    let Some([marker, text @ .., _, _]) = line else { return fail("malformed reply") };
+    let number =
+        || str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(f64::NAN);
+    match marker {
+        b'_' | b'$' | b'*' if matches!(text, b"" | b"-1") => {
+            Ok(if is_resp3 { Value::Nil } else { Value::Boolean(false) })
         }
-        mlua::Result::Ok(Value::Table(table))
-    };
-    match wire {
-        Wire::Simple(text) => tagged(lua, "ok", text),
-        Wire::Error(text) => tagged(lua, "err", text),
-        Wire::Double(number) => tagged(lua, "double", number),
-        Wire::BigNumber(digits) => tagged(lua, "big_number", digits),
-        Wire::Integer(number) => Ok(Value::Number(number as f64)),
-        Wire::Boolean(value) => Ok(Value::Boolean(value)),
-        Wire::Nil => Ok(if is_resp3 { Value::Nil } else { Value::Boolean(false) }),
-        Wire::Bulk(bytes) | Wire::Text(bytes) => lua.create_string(bytes).map(Value::String),
-        Wire::Array(items) | Wire::Push(items) => table(&mut (1..).map(Wire::Integer).zip(items)),
-        Wire::Map(pairs) => tagged(lua, "map", table(&mut pairs.into_iter())?),
-        Wire::Set(items) => tagged(
-            lua,
-            "set",
-            table(&mut items.into_iter().map(|item| (item, Wire::Boolean(true))))?,
-        ),
+        b'+' => tagged(lua, "ok", lua.create_string(text)?),
+        b'-' => tagged(lua, "err", lua.create_string(text)?),
+        b'(' => tagged(lua, "big_number", lua.create_string(text)?),
+        b',' => tagged(lua, "double", number()),
+        b':' => Ok(Value::Number(number())),
+        b'#' => Ok(Value::Boolean(text == b"t")),
+        b'$' | b'=' => match (marker, rest.split_off(..number() as usize + 2)) {
+            (b'=', Some([_, _, _, b':', bytes @ .., _, _])) | (_, Some([bytes @ .., _, _])) => {
+                lua.create_string(bytes).map(Value::String)
+            }
+            _ => fail("malformed reply"),
+        },
+        b'%' | b'~' => {
+            let (table, is_map) = (lua.create_table()?, *marker == b'%');
+            for _ in 0..number() as usize {
+                super::enforce_limits(lua)?;
+                let key = take(lua, rest, is_resp3)?;
+                let value = if is_map { take(lua, rest, is_resp3)? } else { Value::Boolean(true) };
+                table.raw_set(key, value)?;
+            }
+            tagged(lua, if is_map { "map" } else { "set" }, table)
+        }
+        _ => list(lua, number() as usize, |_| take(lua, rest, is_resp3)),
     }
 }
 
@@ -95,10 +123,15 @@ impl Encoder {
     fn push(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
         budget::tick()?;
         if self.out.len() > self.room {
-            return Err(budget::exceed(OUTPUT_LIMIT));
+            return Err(budget::exceed(Stop::Effects));
         }
         let reply = match value {
-            Value::String(text) => Reply::bulk(&text.as_bytes()),
+            Value::String(text) => {
+                push_count(&mut self.out, b'$', text.as_bytes().len());
+                extend(&mut self.out, &text.as_bytes())?;
+                self.out.extend(b"\r\n");
+                return Ok(());
+            }
             Value::Boolean(value) if self.has_resp3_booleans && self.is_resp3 => {
                 line(b'#', if *value { b"t" } else { b"f" })
             }
@@ -158,6 +191,17 @@ impl Encoder {
         push_count(&mut self.out, b'*', count);
         (1..=count).try_for_each(|index| self.push(&table.raw_get(index)?, depth))
     }
+}
+
+/// Copies a string of any size without blocking the loop.
+pub fn extend(out: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
+    for (number, chunk) in bytes.chunks(64 * 1024).enumerate() {
+        if number > 0 {
+            budget::step()?;
+        }
+        out.extend_from_slice(chunk);
+    }
+    Ok(())
 }
 
 fn one_line(text: &[u8]) -> Vec<u8> {

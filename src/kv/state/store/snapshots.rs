@@ -40,7 +40,8 @@ impl Store {
 
     /// Gives up the snapshot that is being taken, if there is one.
     pub(in crate::kv) fn abandon_capture(&mut self) {
-        if let Some(capture) = self.capture.take() {
+        let set_aside = self.undo.as_mut().and_then(|savepoint| savepoint.capture.take());
+        if let Some(capture) = self.capture.take().or(set_aside) {
             self.graveyard.take_over(capture.abandon());
         }
     }
@@ -74,7 +75,8 @@ impl Store {
 
     /// How far the snapshot that is being taken has come.
     pub(in crate::kv) fn capture_progress(&self) -> Option<SnapshotProgress> {
-        self.capture.as_ref().map(|capture| capture.progress())
+        let set_aside = || self.undo.as_ref()?.capture.as_ref();
+        self.capture.as_ref().or_else(set_aside).map(|capture| capture.progress())
     }
 
     /// An empty store with the clock and revision of a snapshot.

@@ -153,6 +153,10 @@ impl Store {
         self.records.get(&scope::qualify(space, key)).map(|record| record.value)
     }
 
+    pub(in crate::kv) fn internal_revision(&self, space: u8, key: &[u8]) -> Option<Revision> {
+        self.records.get(&scope::qualify(space, key)).map(|record| record.revision)
+    }
+
     /// The records of a space from `start` on, under their plain keys.
     pub(in crate::kv) fn internals<'a>(
         &'a self,

@@ -51,7 +51,8 @@ impl Frontend {
                 }
                 client.writing += 1;
                 backend.clients.note_write(origin);
-                return self.gateway.push_write(now, origin, change.command, change.args());
+                self.gateway.push_write(now, origin, change.command, change.args());
+                return;
             }
         };
         backend.clients.answer(origin, refusal, effects);

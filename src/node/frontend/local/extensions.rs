@@ -24,6 +24,9 @@ impl Frontend {
         if let (Extension::Reload, Some(waiting)) = (extension, &mut self.reloads) {
             return waiting.push(origin);
         }
+        if extension == Extension::ScriptKill {
+            return self.take_script_kill(backend, now, origin, effects);
+        }
         if let (Extension::Sharded(_), Some(client)) =
             (extension, backend.clients.find(origin.client))
         {
@@ -55,6 +58,8 @@ impl Frontend {
                 args,
             ),
             Extension::Acl => super::acl::inspect(backend, now, id, args),
+            // No script runs beside a transaction.
+            Extension::ScriptKill => CommandError::NotBusy.reply(),
             Extension::Reload | Extension::AclChange => CommandError::NotInMulti.reply(),
         }
     }

@@ -1,0 +1,157 @@
+//! One run of a script on a fiber, and what that exchanges with its host.
+//!
+//! The script never borrows the store. It suspends with an [`Event`], and the host may resume it in
+//! a later turn.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use super::{Interpreter, fail};
+use crate::fiber::{self, Fiber};
+use crate::kv::rng::Luck;
+use crate::kv::script::Stop;
+use crate::kv::script::host::{Request, Script};
+use crate::proto::reply::Reply;
+
+/// Why a script has suspended.
+#[derive(Debug)]
+pub enum Event {
+    /// It has run some instructions. The number of steps depends on the script alone.
+    Step,
+    /// Lua's runtime offers a pause. When it does depends on earlier scripts too.
+    Pause,
+    /// It waits for [`Run::answer`].
+    Call(Request),
+    Exceeded(Stop),
+    /// `Err` means that it did not compile.
+    Done(Result<Reply, String>),
+}
+
+/// The state that the host and the script both use, never at the same time.
+#[derive(Default)]
+pub(super) struct Shared {
+    event: Cell<Option<Event>>,
+    answer: Cell<Option<Reply>>,
+    is_stopped: Cell<bool>,
+    /// Nobody waits for the result, so the run must end without further work.
+    pub is_abandoned: Cell<bool>,
+    pub ticks: Cell<u32>,
+    /// The limit on what this script allocates.
+    pub memory_bytes: Cell<usize>,
+    /// The heap sizes at which allocations fail, and at which garbage is collected.
+    pub heap_limit: Cell<usize>,
+    pub collect_at: Cell<usize>,
+    /// The limit on one command's arguments, and on the reply.
+    pub room: Cell<usize>,
+    /// Whether `redis.setresp(3)` is in force.
+    pub is_resp3: Cell<bool>,
+    pub random: RefCell<Option<Luck>>,
+}
+
+thread_local! {
+    /// Of the run that was resumed last.
+    static CURRENT: RefCell<Rc<Shared>> = RefCell::default();
+    /// A node needs one interpreter. The simulator runs many nodes on a thread.
+    static IDLE: RefCell<Vec<Interpreter>> = const { RefCell::new(Vec::new()) };
+    /// The last ticket's number, and the runs that wait for another turn.
+    static PARKED: RefCell<(u64, BTreeMap<u64, Run>)> = RefCell::default();
+}
+
+impl Shared {
+    pub fn current() -> Rc<Shared> {
+        CURRENT.with_borrow(Rc::clone)
+    }
+
+    pub fn report(&self, event: Event) {
+        self.event.set(Some(event));
+        fiber::suspend();
+    }
+
+    pub fn check(&self) -> mlua::Result<()> {
+        if self.is_stopped.get() { fail("the script was stopped") } else { Ok(()) }
+    }
+
+    pub fn call(&self, request: Request) -> mlua::Result<Reply> {
+        self.check()?;
+        self.report(Event::Call(request));
+        let answer = self.answer.take();
+        self.check().map(|()| answer.expect("the host answers or stops the script"))
+    }
+}
+
+pub struct Run {
+    fiber: Fiber<(Interpreter, Result<Reply, String>)>,
+    shared: Rc<Shared>,
+}
+
+impl Run {
+    pub fn new(script: &Script<'_>) -> Run {
+        let mut interpreter = IDLE
+            .with_borrow_mut(Vec::pop)
+            .unwrap_or_else(|| Interpreter::new().expect("the sandbox loads"));
+        let shared = Rc::new(Shared {
+            memory_bytes: script.memory_bytes.into(),
+            room: script.room.into(),
+            random: Some(Luck::new(script.seed)).into(),
+            ..Shared::default()
+        });
+        let job = interpreter.job(script);
+        let fiber = Fiber::new(move || {
+            let result = interpreter.execute(job);
+            (interpreter, result)
+        });
+        Run { fiber, shared }
+    }
+
+    pub fn resume(&mut self) -> Event {
+        CURRENT.set(Rc::clone(&self.shared));
+        match self.fiber.resume() {
+            None => self.shared.event.take().unwrap_or(Event::Pause),
+            Some((interpreter, result)) => {
+                IDLE.with_borrow_mut(|idle| idle.push(interpreter));
+                Event::Done(result)
+            }
+        }
+    }
+
+    pub fn answer(&self, answer: Reply) {
+        self.shared.answer.set(Some(answer));
+    }
+
+    /// Makes the script fail at its next check. It must still be resumed until it is done.
+    pub fn stop(&self) {
+        self.shared.is_stopped.set(true);
+    }
+
+    pub fn park(self) -> Ticket {
+        PARKED.with_borrow_mut(|(last, runs)| {
+            *last += 1;
+            runs.insert(*last, self);
+            Ticket(*last)
+        })
+    }
+}
+
+/// Stands for a parked [`Run`], which cannot leave its thread, in state that must stay `Send`.
+/// Dropping it ends the script.
+#[derive(Debug)]
+pub struct Ticket(u64);
+
+impl Ticket {
+    /// `None` on another thread.
+    pub fn take(&self) -> Option<Run> {
+        PARKED.try_with(|parked| parked.borrow_mut().1.remove(&self.0)).ok()?
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let Some(mut run) = self.take() else { return };
+        run.stop();
+        run.shared.is_abandoned.set(true);
+        while !run.fiber.is_done() {
+            run.resume();
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The logged result of one script, and its replay. A *field* is a varint length and that many bytes.
+//!
+//! ```text
+//! outcome = field(field(revision u64 | cache change u8 | reply) | write ...)
+//! write   = field(scope u8 | command code u16 | argument count u32 | arguments)
+//! ```
+//!
+//! The revision is the store's before the script. An empty outcome replays as an error.
+
+use std::collections::VecDeque;
+
+use bytes::{Buf, Bytes};
+
+use super::cache::Change;
+use crate::kv::commands;
+use crate::kv::commands::dispatch::{Executor, Resume};
+use crate::kv::state::scope::Scope;
+use crate::proto::admin::unpack_words;
+use crate::proto::args::Args;
+use crate::proto::kept_reply::{decode_shared_reply, encode_reply_head};
+use crate::proto::reply::Reply;
+use crate::proto::varint;
+use crate::types::Revision;
+
+/// Encoded outcomes. They stay in chunks, because one copy of a large one would block the loop.
+#[derive(Debug, Default, Clone)]
+pub struct Outcomes {
+    chunks: VecDeque<Bytes>,
+    bytes: usize,
+}
+
+impl Outcomes {
+    pub fn len(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    pub(super) fn push(
+        &mut self,
+        revision: Revision,
+        change: Change,
+        reply: &Reply,
+        writes: Vec<u8>,
+    ) {
+        let mut head = Vec::with_capacity(32);
+        head.extend(revision.0.to_le_bytes());
+        head.push(change as u8);
+        let reply = encode_reply_head(reply, &mut head);
+        let mut inner = Vec::with_capacity(4);
+        varint::push(&mut inner, head.len() + reply.len());
+        let mut start = Vec::with_capacity(8 + head.len());
+        varint::push(&mut start, inner.len() + head.len() + reply.len() + writes.len());
+        start.extend(inner.into_iter().chain(head));
+        for chunk in [start.into(), reply, writes.into()] {
+            self.bytes += chunk.len();
+            self.chunks.extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
+        }
+    }
+
+    /// Moves the first `count` bytes to `out`, or all if there are fewer.
+    pub fn drain_into(&mut self, count: usize, out: &mut Vec<u8>) {
+        let left = self.bytes.saturating_sub(count);
+        out.reserve(self.bytes - left);
+        while self.bytes > left {
+            let chunk = self.chunks.front_mut().expect("bytes counts the chunks");
+            let taken = chunk.len().min(self.bytes - left);
+            out.extend_from_slice(&chunk[..taken]);
+            chunk.advance(taken);
+            self.bytes -= taken;
+            if chunk.is_empty() {
+                self.chunks.pop_front();
+            }
+        }
+    }
+}
+
+pub(super) fn push_write(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Args<'_>) {
+    varint::push(writes, 7 + args.encoded().len());
+    writes.push(scope.to_byte());
+    writes.extend(code.to_le_bytes());
+    writes.extend((args.len() as u32).to_le_bytes());
+    writes.extend_from_slice(args.encoded());
+}
+
+/// Splits off the next field.
+fn field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = varint::take(bytes)?;
+    bytes.split_off(..length)
+}
+
+/// An outcome that is being applied.
+#[derive(Debug)]
+pub(super) struct Replay {
+    pub change: Change,
+    pub reply: Reply,
+    writes: Bytes,
+    /// The progress of the first of `writes`.
+    resume: Resume,
+}
+
+impl Replay {
+    /// Takes the next outcome. `None` if there is none, or if it was recorded on another state.
+    pub fn take(outcomes: &mut Bytes, revision: Revision) -> Option<Replay> {
+        let all = std::mem::take(outcomes);
+        let mut later = &all[..];
+        let mut writes = field(&mut later)?;
+        *outcomes = all.slice_ref(later);
+        let (recorded, [change, reply @ ..]) = field(&mut writes)?.split_first_chunk()? else {
+            return None;
+        };
+        let is_current = u64::from_le_bytes(*recorded) == revision.0;
+        debug_assert!(is_current, "state-machine-safety: a script was tried on another state");
+        Some(Replay {
+            change: match change {
+                1 => Change::Add,
+                2 => Change::Refresh,
+                _ => Change::None,
+            },
+            reply: decode_shared_reply(all.slice_ref(reply)).filter(|_| is_current)?,
+            writes: all.slice_ref(writes),
+            resume: None,
+        })
+    }
+
+    /// Applies writes until the budget is spent. Returns whether all are done; `None` if malformed.
+    pub fn advance(&mut self, executor: &mut Executor<'_>) -> Option<bool> {
+        while !self.writes.is_empty() {
+            let mut later = &self.writes[..];
+            let (&[scope, low, high], packed) = field(&mut later)?.split_first_chunk()?;
+            let spec = commands::spec_by_code(u16::from_le_bytes([low, high]))?;
+            let args = unpack_words(packed)?;
+            let outer = executor.store().enter(Scope::from_byte(scope));
+            let reply = executor.run(spec, args, &mut self.resume);
+            executor.store().enter(outer);
+            if reply.is_none() {
+                return Some(false);
+            }
+            // Some commands, such as PUBLISH, touch no key.
+            executor.store().work().add(crate::limits::PASSED_WORK + packed.len() / 8);
+            self.writes.advance(self.writes.len() - later.len());
+            if executor.is_spent() {
+                break;
+            }
+        }
+        Some(self.writes.is_empty())
+    }
+}

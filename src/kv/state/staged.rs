@@ -1,0 +1,39 @@
+//! The parts of a batch's outcomes that have been applied so far.
+//!
+//! Parts change nothing in the store. They take effect with the batch that directly follows the last
+//! one, and any other entry discards them. A snapshot that is taken meanwhile is one of the entry
+//! before the first part, so the log keeps them.
+
+use bytes::Bytes;
+
+use crate::proto::part::Part;
+use crate::types::SnapshotId;
+
+#[derive(Debug)]
+pub(in crate::kv) struct Staged {
+    /// The entry before the first part, and the digest after it.
+    pub before: (SnapshotId, u64),
+    total: u64,
+    bytes: Vec<u8>,
+}
+
+impl Staged {
+    /// `None` if the part neither starts nor continues a series.
+    pub fn add(
+        staged: Option<Staged>,
+        part: Part<'_>,
+        before: (SnapshotId, u64),
+    ) -> Option<Staged> {
+        let mut staged = match part.offset {
+            0 => Staged { before, total: part.total, bytes: Vec::new() },
+            offset => staged.filter(|staged| staged.bytes.len() as u64 == offset)?,
+        };
+        staged.bytes.extend_from_slice(part.bytes);
+        Some(staged)
+    }
+
+    /// The outcomes, if they are complete.
+    pub fn finish(self) -> Option<Bytes> {
+        (self.bytes.len() as u64 == self.total).then(|| self.bytes.into())
+    }
+}

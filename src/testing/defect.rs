@@ -1,0 +1,62 @@
+//! Further mutations. [`Mutation`](super::Mutation) is public and exhaustive, so it cannot grow.
+
+#[cfg(feature = "testing")]
+use std::cell::Cell;
+
+/// A rule that can be broken on purpose.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Defect {
+    EarlyTimestamp,
+    TrialIsVisible,
+    TrialSkipsUnapplied,
+    SnapshotDropsParts,
+}
+
+/// Each defect with its name in tables and its description.
+#[cfg(feature = "testing")]
+pub(crate) const ALL: &[(Defect, &str, &str)] = &[
+    (
+        Defect::EarlyTimestamp,
+        "early-timestamp",
+        "A write that waited for a script gets the time at which that script started.",
+    ),
+    (Defect::TrialIsVisible, "trial-is-visible", "Reads see the writes of a running script."),
+    (
+        Defect::TrialSkipsUnapplied,
+        "trial-skips-unapplied",
+        "A script runs without the effects of the entries that are not applied yet.",
+    ),
+    (
+        Defect::SnapshotDropsParts,
+        "snapshot-drops-parts",
+        "A snapshot replaces the first parts of a script's outcome without containing them.",
+    ),
+];
+
+#[cfg(feature = "testing")]
+thread_local! {
+    static ON: Cell<Option<Defect>> = const { Cell::new(None) };
+}
+
+/// A constant `false` in every shipped build.
+#[inline(always)]
+pub(crate) fn has_defect(_defect: Defect) -> bool {
+    #[cfg(feature = "testing")]
+    return ON.get() == Some(_defect);
+    #[cfg(not(feature = "testing"))]
+    false
+}
+
+/// Runs something on this thread with the rule broken.
+#[cfg(feature = "testing")]
+pub(crate) fn with<T>(defect: Defect, run: impl FnOnce() -> T) -> T {
+    /// Also restores the rule after a panic.
+    struct Restore(Option<Defect>);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            ON.set(self.0);
+        }
+    }
+    let _restore = Restore(ON.replace(Some(defect)));
+    run()
+}
