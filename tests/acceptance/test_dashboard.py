@@ -216,3 +216,32 @@ def test_login_and_logout(page, node):
     click(page, "Log out")
     expect(page.locator("#login")).to_be_visible()
     expect_keys(page)
+
+
+def test_login_survives_a_reload_until_logout(page, context, node):
+    node.pipeline(("SET", "secret", 1), ("CONFIG", "SET", "requirepass", "password"))
+    page.goto(node.url)
+    log_in(page, "password")
+    expect_keys(page, "secret")
+    page.reload()
+    expect_keys(page, "secret")
+    assert context.storage_state() == {"cookies": [], "origins": []}
+
+    with context.new_page() as other:
+        other.goto(node.url)
+        log_in(other, "password")
+        expect_keys(other, "secret")
+        click(other, "Log out")
+        for tab in (other, page):
+            expect(tab.locator("#login")).to_be_visible()
+            assert tab.evaluate("sessionStorage.length") == 0
+
+
+def test_rejected_password_is_forgotten(page, node):
+    node.call("CONFIG", "SET", "requirepass", "old")
+    page.goto(node.url)
+    log_in(page, "old")
+    expect_text(page, "#members", "leader")
+    node.connect("old").call("CONFIG", "SET", "requirepass", "new")
+    expect_text(page, "#login-error", "Wrong user or password")
+    assert page.evaluate("sessionStorage.length") == 0

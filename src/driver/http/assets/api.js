@@ -15,10 +15,11 @@
 
 const REQUEST_TIMEOUT_MS = 15_000;
 const REPORT_TIMEOUT_MS = 2000;
+const STORAGE_KEY = "raftkv.authorization";
 
 /** Fires `unauthorized` when the server asks for credentials. */
 export const session = new EventTarget();
-let authorization = "";
+let authorization = withStorage((storage) => storage.getItem(STORAGE_KEY)) ?? "";
 
 export class ApiError extends Error {
   /**
@@ -80,12 +81,33 @@ export function unescapeBytes(text) {
 }
 
 /**
- * Credentials stay in memory, so reloading the page logs out.
+ * The server has no login tokens, so the password itself must survive a reload. Session storage
+ * limits it to this tab and origin. Local storage would keep it indefinitely, and a cookie would
+ * also go to every other port of the host.
+ * @template T
+ * @param {(storage: Storage) => T} use
+ * @returns {T | null} Null if the browser blocks storage. A login then lasts until the next reload.
+ */
+function withStorage(use) {
+  try {
+    return use(sessionStorage);
+  } catch {
+    return null;
+  }
+}
+
+/**
  * @param {string} user
  * @param {string} password
  */
 export function setCredentials(user, password) {
   authorization = `Basic ${btoa(toBytes(`${user}:${password}`))}`;
+  withStorage((storage) => storage.setItem(STORAGE_KEY, authorization));
+}
+
+export function clearCredentials() {
+  authorization = "";
+  withStorage((storage) => storage.removeItem(STORAGE_KEY));
 }
 
 export const hasCredentials = () => authorization !== "";
@@ -96,6 +118,7 @@ export const hasCredentials = () => authorization !== "";
  */
 async function request(path, options, timeoutMs = REQUEST_TIMEOUT_MS) {
   const timeout = AbortSignal.timeout(timeoutMs);
+  const sent = authorization;
   const response = await fetch(path, {
     ...options,
     headers: { ...options.headers, ...(authorization && { authorization }) },
@@ -105,7 +128,10 @@ async function request(path, options, timeoutMs = REQUEST_TIMEOUT_MS) {
     cache: "no-store",
   });
   if (response.ok) return response;
-  if (response.status === 401) session.dispatchEvent(new Event("unauthorized"));
+  // A late rejection of earlier credentials must not end the current login.
+  if (response.status === 401 && sent === authorization) {
+    session.dispatchEvent(new Event("unauthorized"));
+  }
   const body = await response.json().catch(() => null);
   const message = body?.error?.message ?? `HTTP status ${response.status}`;
   throw new ApiError(

@@ -1,11 +1,13 @@
 // Starts the panels, and stops them while the login form is shown.
 
-import { hasCredentials, session, setCredentials } from "./api.js";
+import { clearCredentials, hasCredentials, session, setCredentials } from "./api.js";
 import { startCharts } from "./charts.js";
 import { startCluster } from "./cluster.js";
 import { byId, setText } from "./dom.js";
 import { startKeys } from "./keys.js";
 
+/** Duplicating a tab copies its credentials, so logging out applies to all tabs of this origin. */
+const logouts = new BroadcastChannel("logout");
 let panels = new AbortController();
 
 /** @param {"login" | "dashboard"} view */
@@ -24,8 +26,19 @@ function show(view) {
   startKeys(panels.signal);
 }
 
+function logOut() {
+  clearCredentials();
+  // Reloading drops everything that was read with the credentials.
+  location.reload();
+}
+
+logouts.addEventListener("message", () => {
+  if (hasCredentials()) logOut();
+});
+
 session.addEventListener("unauthorized", () => {
   setText("login-error", hasCredentials() ? "Wrong user or password." : "");
+  clearCredentials();
   show("login");
 });
 
@@ -34,13 +47,17 @@ byId("login").addEventListener("submit", (event) => {
   const password = byId("password", "input");
   setCredentials(byId("user", "input").value, password.value);
   password.value = "";
+  setText("login-error", "");
   show("dashboard");
 });
 
 byId("account").addEventListener("click", () => {
-  // Reloading drops the credentials and everything that was read with them.
-  if (hasCredentials()) location.reload();
-  else show("login");
+  if (!hasCredentials()) {
+    show("login");
+    return;
+  }
+  logouts.postMessage(null);
+  logOut();
 });
 
 show("dashboard");
