@@ -47,6 +47,13 @@ def expect_text(page, selector, text):
     expect(page.locator(selector)).to_contain_text(text)
 
 
+def hold_listings(page, after):
+    """Leave requests for the keys after `after` unanswered, and return the list of them."""
+    held = []
+    page.route(re.compile(f"/kv.*&after={after}$"), lambda route: held.append(route))
+    return held
+
+
 def log_in(page, password):
     page.fill("#password", password)
     page.press("#password", "Enter")
@@ -122,7 +129,7 @@ def test_markup_and_binary_data_round_trip(page, node):
         submit(page)
         assert node.pipeline(("GET", key), ("TTL", key)) == [value, -1]
     expect(page.locator("body script, dialog img")).to_have_count(0)
-    page.fill("#prefix", r"\xff")
+    page.fill("#search", r"\xff")
     expect_keys(page, r"\xff\x00\\")
 
 
@@ -151,7 +158,7 @@ def test_charts_paging_and_search_on_a_narrow_screen(page, node):
     click(page, "Next")
     expect_keys(page, "key:000050", "x" * 150)
     assert page.locator("html").evaluate("root => root.scrollWidth") <= 360
-    page.fill("#prefix", "key:000007")
+    page.fill("#search", "key:000007")
     expect_keys(page, "key:000007")
 
 
@@ -245,3 +252,36 @@ def test_rejected_password_is_forgotten(page, node):
     node.connect("old").call("CONFIG", "SET", "requirepass", "new")
     expect_text(page, "#login-error", "Wrong user or password")
     assert page.evaluate("sessionStorage.length") == 0
+
+
+def test_glob_search_agrees_with_keys(page, node):
+    names = ["a*b", "a[1]", "a" * 60, "axb", "user", "user:1", "user:1:cart", "user:22", "user:x"]
+    node.pipeline(*(("SET", name, 1) for name in names))
+    page.goto(node.url)
+    patterns = ["user:*", "*:cart", "user:?", "user:[^0-9]", "*[2-1]", r"a\*?", "a?b", r"*\[1\]"]
+    for pattern in [*patterns, "a*" * 20 + "b", "user:[x1"]:
+        page.fill("#search", pattern)
+        expect_keys(page, *sorted(key.decode() for key in node.call("KEYS", pattern)))
+    node.call("DEL", "user:x")
+    expect_keys(page, "user:1")
+
+
+def test_long_search_pages_stops_and_continues(page, node):
+    node.fill(6000, b"v")
+    page.goto(node.url)
+    page.fill("#search", "*00")
+    matches = [f"key:{number:06}" for number in range(0, 6000, 100)]
+    expect_keys(page, *matches[:50])
+    click(page, "Next")
+    expect_keys(page, *matches[50:])
+
+    hold_listings(page, "key:003999")
+    page.fill("#search", "*999")
+    click(page, "Stop searching")
+    expect_text(page, "#page", "Searched 4,000 keys; the result does not update")
+    click(page, "key:000999")
+    submit(page, "Delete")
+    expect_keys(page, "key:001999", "key:002999", "key:003999")
+    page.unroute_all()
+    click(page, "Next")
+    expect_keys(page, "key:004999", "key:005999")

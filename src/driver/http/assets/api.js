@@ -13,8 +13,11 @@
  * @property {(string | number | {base64: string})[][]} [elements]
  */
 
+/** @typedef {{revision: string, items: Item[], next: Bytes | null}} Page */
+
 const REQUEST_TIMEOUT_MS = 15_000;
 const REPORT_TIMEOUT_MS = 2000;
+const SCAN_KEYS = 1000;
 const STORAGE_KEY = "raftkv.authorization";
 
 /** Fires `unauthorized` when the server asks for credentials. */
@@ -39,6 +42,7 @@ export class ApiError extends Error {
 
 /** @param {string} text */
 export function toBytes(text) {
+  if (!/[^\0-\x7f]/.test(text)) return text;
   return Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
 }
 
@@ -155,6 +159,28 @@ export async function report(path, signal) {
   return parse(await request(path, { signal }, REPORT_TIMEOUT_MS));
 }
 
+/** @type {(delayMs: number) => Promise<void>} */
+export const sleep = (delayMs) => new Promise((resolve) => setTimeout(resolve, delayMs));
+
+/**
+ * Returns a function that runs one request at a time, and pauses after each for as long as it
+ * took. A scan therefore slows down when the node is busy.
+ * @param {AbortSignal} signal
+ * @returns {<T>(send: () => Promise<T>) => Promise<T>}
+ */
+export function pacer(signal) {
+  let pauseMs = 0;
+  return async (send) => {
+    if (pauseMs) await sleep(pauseMs);
+    signal.throwIfAborted();
+    const startMs = performance.now();
+    const result = await send();
+    signal.throwIfAborted();
+    pauseMs = Math.max(1, performance.now() - startMs);
+    return result;
+  };
+}
+
 /**
  * Repeats `step` while the tab is visible, until `signal` aborts.
  * @param {AbortSignal} signal
@@ -173,7 +199,7 @@ export async function poll(signal, pauseMs, step, onError) {
       delayMs = error.status === 403 ? 5000 : 1000;
       onError(error);
     }
-    await new Promise((resolve) => setTimeout(resolve, delayMs));
+    await sleep(delayMs);
   }
 }
 
@@ -205,11 +231,11 @@ export class Database {
   }
 
   /**
-   * @param {{prefix: Bytes, after?: Bytes, limit: number}} range
+   * @param {{prefix: Bytes, after?: Bytes, limit?: number}} range
    * @param {AbortSignal} signal
-   * @returns {Promise<{revision: string, items: Item[], next: Bytes | null}>}
+   * @returns {Promise<Page>}
    */
-  async list({ prefix, after, limit }, signal) {
+  async list({ prefix, after, limit = SCAN_KEYS }, signal) {
     let path = `kv${this.#query}&keys_only&limit=${limit}&prefix=${percentEncode(prefix)}`;
     if (after !== undefined) path += `&after=${percentEncode(after)}`;
     const page = await parse(await request(path, { signal }));
@@ -218,11 +244,12 @@ export class Database {
 
   /**
    * @param {Bytes} key
+   * @param {{keysOnly?: boolean, signal?: AbortSignal}} options
    * @returns {Promise<Item | null>}
    */
-  async get(key) {
-    const path = `kv${this.#query}&limit=1&prefix=${percentEncode(key)}`;
-    const [item] = (await parse(await request(path, {}))).items.map(decodeItem);
+  async get(key, { keysOnly = false, signal } = {}) {
+    const path = `kv${this.#query}&keys_only=${keysOnly}&limit=1&prefix=${percentEncode(key)}`;
+    const [item] = (await parse(await request(path, { signal }))).items.map(decodeItem);
     return item?.key === key ? item : null;
   }
 

@@ -60,6 +60,14 @@ export function formatBytes(bytes) {
   return `${Number((bytes / 1024 ** power).toFixed(1))} ${unit}`;
 }
 
+/**
+ * @param {number} count
+ * @param {string} noun
+ */
+export function formatCount(count, noun, plural = `${noun}s`) {
+  return `${count.toLocaleString()} ${count === 1 ? noun : plural}`;
+}
+
 /** @param {number} seconds A whole number. */
 export function formatDuration(seconds) {
   const minutes = Math.floor(seconds / 60);

@@ -1,7 +1,16 @@
 // The key browser and its editor. Every write is conditional on the revision that the editor shows.
 
-import { ApiError, Database, escapeBytes, poll, toBytes, toText, unescapeBytes } from "./api.js";
-import { byId, formatBytes, formatDuration, html, render, setText } from "./dom.js";
+import {
+  ApiError,
+  Database,
+  escapeBytes,
+  pacer,
+  poll,
+  toBytes,
+  toText,
+  unescapeBytes,
+} from "./api.js";
+import { byId, formatBytes, formatCount, formatDuration, html, render, setText } from "./dom.js";
 
 /** @typedef {import("./api.js").Bytes} Bytes */
 /** @typedef {import("./api.js").Item} Item */
@@ -9,6 +18,9 @@ import { byId, formatBytes, formatDuration, html, render, setText } from "./dom.
 const DATABASES = 16;
 const PAGE_KEYS = 50;
 const REFRESH_MS = 250;
+const EDITOR_REFRESH_MS = 500;
+/** A search that needs more requests than this is not repeated when keys change. */
+const LIVE_REQUESTS = 3;
 const LABEL_CHARS = 200;
 const CONFLICT = "Another client changed or deleted this key. Reload to see its current state.";
 /** @type {Record<string, string[]>} */
@@ -34,8 +46,11 @@ class Editor {
   #isDirty = false;
   /** Counts user actions, so that a late response cannot affect a newer one. */
   #generation = 0;
+  #onWrite;
 
-  constructor() {
+  /** @param {(key: Bytes) => void} onWrite */
+  constructor(onWrite) {
+    this.#onWrite = onWrite;
     this.#dialog.addEventListener("input", () => (this.#isDirty = true));
     this.#encoding.addEventListener("change", () => this.#convert());
     byId("editor-form").addEventListener("submit", (event) => {
@@ -72,15 +87,13 @@ class Editor {
     this.#dialog.close();
   }
 
-  /**
-   * Follows changes to the open key, but never replaces a draft.
-   * @param {Item[]} listed
-   */
-  async refresh(listed) {
+  /** Follows changes to the open key, but never replaces a draft. */
+  async refresh() {
     const [shown, generation] = [this.#item, this.#generation];
     if (!this.#dialog.open || this.#fields.disabled || !shown) return;
-    if (listed.find(({ key }) => key === shown.key)?.revision === shown.revision) return;
-    const item = await this.#database.get(shown.key);
+    const current = await this.#database.get(shown.key, { keysOnly: true });
+    if (current?.revision === shown.revision) return;
+    const item = current && !this.#isDirty ? await this.#database.get(shown.key) : current;
     if (generation !== this.#generation || item?.revision === shown.revision) return;
     if (item && !this.#isDirty) this.#show(item);
     else setText("editor-error", CONFLICT);
@@ -146,16 +159,20 @@ class Editor {
     if (value === null) return;
     const key = this.#item?.key ?? unescapeBytes(this.#key.value);
     const ttlMs = this.#ttl.value === "" ? null : Math.round(this.#ttl.valueAsNumber * 1000);
-    this.#finish(this.#database.put(key, value, this.#item?.revision, ttlMs));
+    this.#finish(key, this.#database.put(key, value, this.#item?.revision, ttlMs));
   }
 
   #delete() {
     const item = this.#item;
-    if (item && confirm(`Delete ${label(item.key)}?`)) this.#finish(this.#database.delete(item));
+    if (!item || !confirm(`Delete ${label(item.key)}?`)) return;
+    this.#finish(item.key, this.#database.delete(item));
   }
 
-  /** @param {Promise<void>} write */
-  async #finish(write) {
+  /**
+   * @param {Bytes} key
+   * @param {Promise<void>} write
+   */
+  async #finish(key, write) {
     const generation = ++this.#generation;
     this.#fields.disabled = true;
     const error = await write.catch(ApiError.from);
@@ -163,6 +180,7 @@ class Editor {
     this.#fields.disabled = false;
     if (!error) {
       this.close();
+      this.#onWrite(key);
       return;
     }
     setText("editor-error", this.#explain(error));
@@ -178,10 +196,73 @@ class Editor {
   }
 }
 
+/** A glob pattern as in `SCAN MATCH`. Text without wildcards is a prefix. */
+class Pattern {
+  /** @type {Bytes} What every match starts with. */
+  prefix = "";
+  /** @type {("*" | ((byte: Bytes) => boolean))[]} The elements after the prefix. */
+  #rest = [];
+
+  /** @param {string} text In the notation of `escapeBytes`, with `\*` for a literal `*`. */
+  constructor(text) {
+    const tokens = toBytes(text).match(/\\x[\da-fA-F]{2}|\\[\\*?[\]^-]|./gs) ?? [];
+    for (let token; (token = tokens.shift());) {
+      const byte = Pattern.#literal(token);
+      if (token === "*") this.#rest.push("*");
+      else if (token === "?") this.#rest.push(() => true);
+      else if (token === "[") this.#rest.push(Pattern.#takeClass(tokens));
+      else if (this.#rest.length) this.#rest.push((other) => other === byte);
+      else this.prefix += byte;
+    }
+    if (!this.#rest.length) this.#rest.push("*");
+  }
+
+  /** Whether every key with the prefix matches. */
+  get isPrefix() {
+    return this.#rest.every((element) => element === "*");
+  }
+
+  /**
+   * Backtracks only to the last `*`. A regular expression could take exponential time.
+   * @param {Bytes} key Starts with the prefix.
+   */
+  matches(key) {
+    let [at, position] = [0, this.prefix.length];
+    let [afterStar, starEnd] = [-1, 0];
+    while (position < key.length) {
+      const element = this.#rest[at];
+      if (element === "*") [afterStar, starEnd] = [++at, position];
+      else if (element?.(key[position])) [at, position] = [at + 1, position + 1];
+      else if (afterStar >= 0) [at, position] = [afterStar, ++starEnd];
+      else return false;
+    }
+    return this.#rest.slice(at).every((element) => element === "*");
+  }
+
+  /** @param {string} token */
+  static #literal(token) {
+    return token.length === 2 ? token[1] : token.length === 1 ? token : unescapeBytes(token);
+  }
+
+  /** @param {string[]} tokens Those after a `[`. An unclosed class ends with the pattern. */
+  static #takeClass(tokens) {
+    const isNegated = tokens[0] === "^";
+    if (isNegated) tokens.shift();
+    /** @type {Bytes[][]} */
+    const ranges = [];
+    for (let first; (first = tokens.shift()) && first !== "]";) {
+      const last = tokens[0] === "-" && tokens.length > 1 ? tokens.splice(0, 2)[1] : first;
+      ranges.push([first, last].map(Pattern.#literal).sort());
+    }
+    return (/** @type {Bytes} */ byte) =>
+      ranges.some(([low, high]) => low <= byte && byte <= high) !== isNegated;
+  }
+}
+
 class KeyList {
-  #prefix = byId("prefix", "input");
+  #search = byId("search", "input");
   #selector = byId("database", "select");
-  #editor = new Editor();
+  #editor = new Editor((key) => this.#refreshRow(key));
   #polling = new AbortController();
   /** @type {Item[]} */
   #items = [];
@@ -189,16 +270,21 @@ class KeyList {
   #cursors = [];
   /** @type {Bytes | null} */
   #next = null;
+  #scannedKeys = 0;
+  /** @type {"live" | "searching" | "searched"} Only a live page follows changes. */
+  #state = "live";
 
   constructor() {
     for (let index = 0; index < DATABASES; index++) {
       this.#selector.add(new Option(`db ${index}`, `${index}`));
     }
-    this.#prefix.addEventListener("input", () => this.follow([]));
+    this.#search.addEventListener("input", () => this.follow([]));
     this.#selector.addEventListener("change", () => {
       this.stop();
       this.follow([]);
     });
+    byId("search-stop").addEventListener("click", () => this.#endSearch());
+    byId("search-again").addEventListener("click", () => this.follow(this.#cursors));
     byId("previous").addEventListener("click", () => this.follow(this.#cursors.slice(0, -1)));
     byId("next").addEventListener("click", () => {
       if (this.#next !== null) this.follow([...this.#cursors, this.#next]);
@@ -216,8 +302,17 @@ class KeyList {
     return new Database(this.#selector.selectedIndex);
   }
 
+  /** @param {AbortSignal} signal */
+  start(signal) {
+    signal.addEventListener("abort", () => this.stop());
+    this.follow([]);
+    // The list reports errors; the editor keeps what it shows.
+    poll(signal, EDITOR_REFRESH_MS, this.#editor.refresh.bind(this.#editor), () => {});
+  }
+
   /**
-   * Shows a page, and lists it again whenever a key under the prefix changes.
+   * Shows a page and, if it was cheap to find, lists it again whenever a key under the pattern's
+   * prefix changes.
    * @param {Bytes[]} cursors
    */
   follow(cursors) {
@@ -226,18 +321,14 @@ class KeyList {
     this.#cursors = cursors;
     this.#next = null;
     const { signal } = this.#polling;
-    const prefix = unescapeBytes(this.#prefix.value);
-    const range = { prefix, after: cursors.at(-1), limit: PAGE_KEYS };
+    const pattern = new Pattern(this.#search.value);
+    const { prefix } = pattern;
     let mayWatch = true;
+    this.#state = "live";
     const refresh = async () => {
-      const { items, next, revision } = await this.#database.list(range, signal);
-      this.#items = items;
-      this.#next = next;
-      this.#draw();
-      setText("keys-error", "");
-      setText("page", items.length ? `Page ${cursors.length + 1}` : "No keys found.");
-      await this.#editor.refresh(items);
-      if (!mayWatch) return;
+      const revision = await this.#find(pattern, signal);
+      if (this.#state === "searching") this.#endSearch();
+      if (signal.aborted || !mayWatch) return;
       // Without a working watch, this loop falls back to polling.
       await this.#database.waitForChange(prefix, revision, signal).catch((error) => {
         mayWatch = error.status !== 403;
@@ -249,6 +340,69 @@ class KeyList {
     });
   }
 
+  /**
+   * Scans the keys under the pattern's prefix until the page is full.
+   * @param {Pattern} pattern
+   * @param {AbortSignal} signal
+   * @returns {Promise<string>} The store's revision when the scan started.
+   */
+  async #find(pattern, signal) {
+    const [database, paced] = [this.#database, pacer(signal)];
+    const limit = pattern.isPrefix ? PAGE_KEYS : undefined;
+    const range = { prefix: pattern.prefix, after: this.#cursors.at(-1), limit };
+    const matches = [];
+    let [revision, scannedKeys] = ["", 0];
+    for (let requests = 1; ; requests++) {
+      const page = await paced(() => database.list(range, signal));
+      revision ||= page.revision;
+      scannedKeys += page.items.length;
+      matches.push(...page.items.filter(({ key }) => pattern.matches(key)));
+      if (requests > LIVE_REQUESTS && !pattern.isPrefix) this.#state = "searching";
+      const isDone = page.next === null || matches.length >= PAGE_KEYS;
+      // Partial results would make a live page flicker.
+      if (isDone || this.#state === "searching") {
+        this.#items = matches.slice(0, PAGE_KEYS);
+        this.#next = matches.length > PAGE_KEYS ? matches[PAGE_KEYS - 1].key : page.next;
+        this.#scannedKeys = scannedKeys;
+        setText("keys-error", "");
+        setText("page", this.#status());
+        this.#draw();
+      }
+      if (isDone) return revision;
+      range.after = page.next ?? undefined;
+    }
+  }
+
+  #endSearch() {
+    this.#polling.abort();
+    this.#state = "searched";
+    setText("page", this.#status());
+    this.#draw();
+  }
+
+  #status() {
+    const scanned = formatCount(this.#scannedKeys, "key");
+    if (this.#state === "searching") return `Searching… ${scanned} so far.`;
+    const none = this.#cursors.length ? "No more keys found" : "No keys found";
+    const page = this.#items.length ? `Page ${this.#cursors.length + 1}` : none;
+    if (this.#state === "live") return page;
+    const rest = this.#next === null ? "" : " Next continues the search.";
+    return `${page}. Searched ${scanned}; the result does not update.${rest}`;
+  }
+
+  /**
+   * Shows the user's own write on a page that is not live.
+   * @param {Bytes} key
+   */
+  async #refreshRow(key) {
+    if (this.#state === "live") return;
+    const polling = this.#polling;
+    const item = await this.#database.get(key, { keysOnly: true }).catch(() => undefined);
+    if (item === undefined || polling !== this.#polling) return;
+    this.#items = this.#items.flatMap((listed) => (listed.key === key ? (item ?? []) : listed));
+    this.#draw();
+  }
+
   stop() {
     this.#polling.abort();
     this.#editor.close();
@@ -258,6 +412,7 @@ class KeyList {
   #clear() {
     this.#items = [];
     this.#next = null;
+    this.#state = "live";
     this.#draw();
     setText("page", "");
   }
@@ -265,7 +420,9 @@ class KeyList {
   #draw() {
     render(byId("keys"), this.#items.map(keyRow));
     byId("previous", "button").disabled = this.#cursors.length === 0;
-    byId("next", "button").disabled = this.#next === null;
+    byId("next", "button").disabled = this.#next === null || this.#state === "searching";
+    byId("search-stop").hidden = this.#state !== "searching";
+    byId("search-again").hidden = this.#state !== "searched";
   }
 }
 
@@ -278,7 +435,7 @@ function label(key) {
 /** @param {Item} item */
 function formatSize({ type, size }) {
   if (type === "string") return formatBytes(size);
-  return size === 1 ? "1 element" : `${size.toLocaleString()} elements`;
+  return formatCount(size, "element");
 }
 
 /** @param {Item} item */
@@ -322,6 +479,5 @@ const list = new KeyList();
 
 /** @param {AbortSignal} signal */
 export function startKeys(signal) {
-  signal.addEventListener("abort", () => list.stop());
-  list.follow([]);
+  list.start(signal);
 }
