@@ -285,3 +285,14 @@ def test_long_search_pages_stops_and_continues(page, node):
     page.unroute_all()
     click(page, "Next")
     expect_keys(page, "key:004999", "key:005999")
+
+
+def test_database_menu_has_key_counts(page, node):
+    node.fill(25_000, b"v")
+    pairs = [part for number in range(1500) for part in (number, "v")]
+    node.pipeline(("SELECT", 1), ("MSET", *pairs), ("SELECT", 15), ("SET", "k", "v"))
+    page.goto(node.url)
+    empty = [f"db {index} (empty)" for index in range(2, 15)]
+    expect(page.locator("#database option")).to_have_text(
+        ["db 0 (25,000 keys)", "db 1 (1,500 keys)", *empty, "db 15 (1 key)"]
+    )

@@ -6,6 +6,8 @@ import {
   escapeBytes,
   pacer,
   poll,
+  report,
+  sleep,
   toBytes,
   toText,
   unescapeBytes,
@@ -21,6 +23,9 @@ const REFRESH_MS = 250;
 const EDITOR_REFRESH_MS = 500;
 /** A search that needs more requests than this is not repeated when keys change. */
 const LIVE_REQUESTS = 3;
+const COUNT_PAUSE_MS = 3000;
+/** Counting a database ends after this many requests. */
+const COUNT_REQUESTS = 20;
 const LABEL_CHARS = 200;
 const CONFLICT = "Another client changed or deleted this key. Reload to see its current state.";
 /** @type {Record<string, string[]>} */
@@ -426,6 +431,57 @@ class KeyList {
   }
 }
 
+/**
+ * Keeps the key counts in the database menu current. The HTTP API reports only the total, so this
+ * lists the databases in turn until one is left, which has the remaining keys.
+ * @param {AbortSignal} signal
+ */
+function startCounts(signal) {
+  const options = [...byId("database", "select").options];
+  const clear = () => options.forEach((option, index) => (option.text = `db ${index}`));
+  let countedRevision = "";
+  let isDenied = false;
+  const refresh = async () => {
+    if (isDenied) return;
+    const stats = await report("stats", signal).catch(() => null);
+    if (stats?.revision === countedRevision) return;
+    const paced = pacer(signal);
+    /** @type {{index: number, keys: number, after?: Bytes}[]} */
+    const counts = options.map((_, index) => ({ index, keys: 0 }));
+    const unfinished = new Set(counts);
+    let rounds = 0;
+    for (; rounds < COUNT_REQUESTS && unfinished.size > (stats ? 1 : 0); rounds++) {
+      for (const count of unfinished) {
+        const range = { prefix: "", after: count.after };
+        const { items, next } = await paced(() => new Database(count.index).list(range, signal));
+        count.keys += items.length;
+        if (next === null) unfinished.delete(count);
+        else count.after = next;
+      }
+    }
+    if (stats && unfinished.size === 1) {
+      const [largest] = unfinished;
+      largest.keys += Math.max(0, stats.keys - counts.reduce((sum, { keys }) => sum + keys, 0));
+      unfinished.clear();
+    }
+    for (const count of counts) {
+      const keys = `${unfinished.has(count) ? "over " : ""}${formatCount(count.keys, "key")}`;
+      const text = `db ${count.index} (${count.keys ? keys : "empty"})`;
+      render(options[count.index], [new Text(text)]);
+    }
+    countedRevision = stats?.revision ?? "";
+    // An expensive count is repeated less often.
+    await sleep((rounds - 1) * COUNT_PAUSE_MS);
+  };
+  signal.addEventListener("abort", clear);
+  poll(signal, COUNT_PAUSE_MS, refresh, ({ status }) => {
+    // Retrying would fill the ACL log for a user who may list only some keys.
+    isDenied = status === 403;
+    countedRevision = "";
+    clear();
+  });
+}
+
 /** @param {Bytes} key */
 function label(key) {
   const text = escapeBytes(key) || "(empty key)";
@@ -480,4 +536,5 @@ const list = new KeyList();
 /** @param {AbortSignal} signal */
 export function startKeys(signal) {
   list.start(signal);
+  startCounts(signal);
 }
