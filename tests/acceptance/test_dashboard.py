@@ -189,14 +189,12 @@ def test_collections_can_be_viewed_and_deleted(page, node):
     node.call("RPUSH", "list", *range(101))
     node.call("SADD", "set", "member")
     node.call("ZADD", "zset", "1.5", "member")
-    node.call("XADD", "stream", "1-1", "field", "value")
     page.goto(node.url)
     cells = page.locator("#elements td")
     for key, expected in {
         "list": [str(number) for number in range(100)],
         "set": ["member"],
         "zset": ["member", "1.5"],
-        "stream": ["1-1", "field", "value"],
     }.items():
         click(page, key)
         expect(cells).to_have_text(expected)
@@ -296,3 +294,16 @@ def test_database_menu_has_key_counts(page, node):
     expect(page.locator("#database option")).to_have_text(
         ["db 0 (25,000 keys)", "db 1 (1,500 keys)", *empty, "db 15 (1 key)"]
     )
+
+
+def test_stream_entries_have_labels_and_times(page, node):
+    node.call("XADD", "events", "1-1", "event", "added", "<b>", b"\xff")
+    node.call("XADD", "events", "1721044800000-0", "event", "completed")
+    page.goto(node.url)
+    click(page, "events")
+    expect_text(page, "#editor-title", "2 entries")
+    first = page.locator("#elements tr", has_text="1-1")
+    expect(first.locator(".entry")).to_have_text("1-1")
+    expect(first.locator("dt")).to_have_text(["event", "<b>"])
+    expect(first.locator("dd")).to_have_text(["added", r"\xff"])
+    expect(page.locator("#elements tr", has_text="completed")).to_contain_text("Jul 1")

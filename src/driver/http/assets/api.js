@@ -10,7 +10,7 @@
  * @property {number} size Bytes of a string, or elements of a collection.
  * @property {number | null} expiresAtMs On the browser's clock.
  * @property {Bytes | null} value
- * @property {(string | number | {base64: string})[][]} [elements]
+ * @property {Bytes[][]} elements The first rows of a collection, if they were requested.
  */
 
 /** @typedef {{revision: string, items: Item[], next: Bytes | null}} Page */
@@ -213,11 +213,15 @@ function bytesField(object, name) {
   return `${name}_base64` in object ? atob(object[`${name}_base64`]) : null;
 }
 
+/** @type {(cell: string | {base64: string}) => Bytes} */
+const decodeCell = (cell) => (typeof cell === "object" ? atob(cell.base64) : toBytes(`${cell}`));
+
 /** @type {(item: any) => Item} */
 const decodeItem = (item) => ({
   ...item,
   key: bytesField(item, "key"),
   value: bytesField(item, "value"),
+  elements: (item.elements ?? []).map((/** @type {any[]} */ row) => row.map(decodeCell)),
   expiresAtMs: "ttl_ms" in item ? Date.now() + item.ttl_ms : null,
 });
 

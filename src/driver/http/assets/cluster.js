@@ -1,7 +1,7 @@
 // Members, health and events, as the serving node sees them.
 
 import { poll, report } from "./api.js";
-import { byId, html, render, setText } from "./dom.js";
+import { byId, formatTime, html, render, setText } from "./dom.js";
 
 /**
  * @typedef {object} Member
@@ -23,14 +23,6 @@ import { byId, html, render, setText } from "./dom.js";
  */
 
 const POLL_MS = 250;
-const TIME = new Intl.DateTimeFormat(undefined, {
-  month: "short",
-  day: "numeric",
-  hour: "2-digit",
-  minute: "2-digit",
-  second: "2-digit",
-  hourCycle: "h23",
-});
 
 /** @param {AbortSignal} signal */
 export function startCluster(signal) {
@@ -96,5 +88,5 @@ function memberRow({ id, role, client, http, reachable, lag }, isSelf) {
 
 /** @param {Cluster["events"][number]} event */
 function eventRow({ time_ms, message }) {
-  return html("li", {}, html("span", { class: "muted" }, TIME.format(time_ms)), message);
+  return html("li", {}, html("span", { class: "muted" }, formatTime(time_ms)), message);
 }

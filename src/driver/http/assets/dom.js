@@ -76,3 +76,15 @@ export function formatDuration(seconds) {
   if (hours) return `${hours}h ${minutes % 60}m`;
   return minutes ? `${minutes}m ${seconds % 60}s` : `${seconds}s`;
 }
+
+const TIME = new Intl.DateTimeFormat(undefined, {
+  month: "short",
+  day: "numeric",
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+  hourCycle: "h23",
+});
+
+/** @param {number} timeMs Since the Unix epoch. */
+export const formatTime = (timeMs) => TIME.format(timeMs);

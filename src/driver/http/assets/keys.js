@@ -12,7 +12,16 @@ import {
   toText,
   unescapeBytes,
 } from "./api.js";
-import { byId, formatBytes, formatCount, formatDuration, html, render, setText } from "./dom.js";
+import {
+  byId,
+  formatBytes,
+  formatCount,
+  formatDuration,
+  formatTime,
+  html,
+  render,
+  setText,
+} from "./dom.js";
 
 /** @typedef {import("./api.js").Bytes} Bytes */
 /** @typedef {import("./api.js").Item} Item */
@@ -26,6 +35,8 @@ const LIVE_REQUESTS = 3;
 const COUNT_PAUSE_MS = 3000;
 /** Counting a database ends after this many requests. */
 const COUNT_REQUESTS = 20;
+/** Stream IDs in this range are taken to be timestamps. Applications may also choose their own. */
+const ID_TIMES_MS = { min: Date.UTC(2001, 0), max: Date.UTC(2200, 0) };
 const LABEL_CHARS = 200;
 const CONFLICT = "Another client changed or deleted this key. Reload to see its current state.";
 /** @type {Record<string, string[]>} */
@@ -34,7 +45,7 @@ const COLUMNS = {
   list: ["Value"],
   set: ["Member"],
   zset: ["Member", "Score"],
-  stream: ["ID", "Field", "Value"],
+  stream: ["Entry", "Fields"],
 };
 
 class Editor {
@@ -491,7 +502,7 @@ function label(key) {
 /** @param {Item} item */
 function formatSize({ type, size }) {
   if (type === "string") return formatBytes(size);
-  return formatCount(size, "element");
+  return type === "stream" ? formatCount(size, "entry", "entries") : formatCount(size, "element");
 }
 
 /** @param {Item} item */
@@ -513,19 +524,35 @@ function keyRow(item) {
   );
 }
 
+/** @param {Bytes[]} entry The ID, then each field and its value. */
+function entryRow([id, ...pairs]) {
+  const timeMs = parseInt(id, 10);
+  const isTime = ID_TIMES_MS.min <= timeMs && timeMs < ID_TIMES_MS.max;
+  const time = isTime ? [html("div", { class: "muted" }, formatTime(timeMs))] : [];
+  const fields = pairs.map((bytes, index) => html(index % 2 ? "dd" : "dt", {}, escapeBytes(bytes)));
+  return html(
+    "tr",
+    {},
+    html("td", { class: "entry" }, html("div", {}, id), ...time),
+    html("td", {}, html("dl", {}, ...fields)),
+  );
+}
+
+/** @param {Bytes[]} cells */
+function elementRow(cells) {
+  return html("tr", {}, ...cells.map((bytes) => html("td", {}, escapeBytes(bytes))));
+}
+
 /** @param {Item} item */
-function elementTable({ type, size, elements = [] }) {
-  const headings = (COLUMNS[type] ?? []).map((name) => html("th", {}, name));
-  const rows = elements.map((row) => {
-    const cells = row.map((cell) =>
-      typeof cell === "object" ? atob(cell.base64) : toBytes(`${cell}`),
-    );
-    return html("tr", {}, ...cells.map((bytes) => html("td", {}, escapeBytes(bytes))));
-  });
+function elementTable(item) {
+  const isStream = item.type === "stream";
+  const headings = (COLUMNS[item.type] ?? []).map((name) => html("th", {}, name));
+  const rows = item.elements.map(isStream ? entryRow : elementRow);
+  const caption = `${isStream ? "Oldest" : "First"} ${rows.length} of ${formatSize(item)}`;
   return html(
     "table",
-    {},
-    html("caption", {}, rows.length < size ? `First ${rows.length} of ${size} elements` : ""),
+    { class: item.type },
+    html("caption", {}, rows.length < item.size ? caption : ""),
     html("thead", {}, html("tr", {}, ...headings)),
     html("tbody", {}, ...rows),
   );
