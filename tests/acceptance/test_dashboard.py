@@ -54,6 +54,12 @@ def hold_listings(page, after):
     return held
 
 
+def memory_row(page, name):
+    """The key count and the size."""
+    row = page.locator("#memory tr", has=page.get_by_text(name, exact=True))
+    return row.locator("td").all_inner_texts()[1:3]
+
+
 def log_in(page, password):
     page.fill("#password", password)
     page.press("#password", "Enter")
@@ -307,3 +313,49 @@ def test_stream_entries_have_labels_and_times(page, node):
     expect(first.locator("dt")).to_have_text(["event", "<b>"])
     expect(first.locator("dd")).to_have_text(["added", r"\xff"])
     expect(page.locator("#elements tr", has_text="completed")).to_contain_text("Jul 1")
+
+
+def test_memory_by_prefix_agrees_with_memory_usage(page, node):
+    values = [f"element-{number:04}" for number in range(2000)]
+    groups = {
+        "celery-task-meta-*": [
+            ("SET", f"celery-task-meta-{task:08x}-0a", "v" * 90, "EX", 600) for task in range(40)
+        ],
+        "bull:mail:*": [("HSET", f"bull:mail:{job}", "data", "v" * 300) for job in range(600)],
+        "bull:sms:*": [("HSET", f"bull:sms:{job}", "data", "v" * 20) for job in range(600)],
+        "list": [("RPUSH", "list", *values)],
+        "set": [("SADD", "set", *values)],
+        "zset": [("ZADD", "zset", *(part for value in values for part in (1, value)))],
+        "stream": [("XADD", "stream", "*", "field", value) for value in values[:300]],
+    }
+    for commands in groups.values():
+        node.pipeline(*commands)
+    page.goto(node.url)
+    click(page, "Measure")
+    expect_text(page, "#memory-status", re.compile(r"Complete: .* 1,244 keys.* \d\d of 1,204 coll"))
+    click(page, "bull:*")
+    for name, commands in groups.items():
+        keys = {command[1] for command in commands}
+        usage = sum(node.pipeline(*(("MEMORY", "USAGE", key) for key in keys)))
+        count, size = memory_row(page, name)
+        is_exact = commands[0][0] == "SET"
+        assert (count, size.startswith("≈")) == (str(len(keys)), not is_exact)
+        kib = float(size.strip("≈ KiB"))
+        assert kib == pytest.approx(usage / 1024, rel=0.01 if is_exact else 0.1), name
+    click(page, "Browse zset")
+    expect_keys(page, "zset")
+
+
+def test_memory_scan_can_be_stopped(page, node):
+    node.fill(2500, b"v")
+    page.goto(node.url)
+    hold_listings(page, "key:001999")
+    page.fill("#memory-prefix", "key:*")
+    click(page, "Measure")
+    expect_text(page, "#memory-status", re.compile("Measuring.* 2,000 keys"))
+    with page.expect_event("requestfailed", lambda request: "after=" in request.url):
+        click(page, "Stop measuring")
+    expect_text(page, "#memory-status", "Incomplete, without the keys after key:001999")
+    assert memory_row(page, "Other keys")[0] == "1,990"
+    page.select_option("#database", "1")
+    expect(page.locator("#memory tr")).to_have_count(0)

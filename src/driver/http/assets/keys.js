@@ -494,7 +494,7 @@ function startCounts(signal) {
 }
 
 /** @param {Bytes} key */
-function label(key) {
+export function label(key) {
   const text = escapeBytes(key) || "(empty key)";
   return text.length > LABEL_CHARS ? `${text.slice(0, LABEL_CHARS)}…` : text;
 }
@@ -559,6 +559,14 @@ function elementTable(item) {
 }
 
 const list = new KeyList();
+
+/** @param {Bytes} prefix */
+export function showKeys(prefix) {
+  const search = byId("search", "input");
+  search.value = escapeBytes(prefix).replace(/[*?[]/g, "\\$&");
+  search.focus();
+  list.follow([]);
+}
 
 /** @param {AbortSignal} signal */
 export function startKeys(signal) {

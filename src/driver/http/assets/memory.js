@@ -1,0 +1,344 @@
+// Memory by key prefix. A paced scan lists every key, and the browser adds up the sizes.
+//
+// A listing has the exact size of a string, but only the element count of a collection. The size
+// of an element is therefore sampled, and every figure that depends on a sample is marked.
+
+import { ApiError, Database, escapeBytes, pacer, unescapeBytes } from "./api.js";
+import { byId, formatBytes, formatCount, html, render, setText } from "./dom.js";
+import { label, showKeys } from "./keys.js";
+
+/** @typedef {import("./api.js").Bytes} Bytes */
+/** @typedef {import("./api.js").Item} Item */
+
+/**
+ * @typedef {object} Group The keys with one prefix, or a single key.
+ * @property {Bytes} name
+ * @property {boolean} isKey
+ * @property {number} keys
+ * @property {number} sampledKeys How many of the keys are collections.
+ * @property {number} bytes
+ * @property {Group[]} children Only the largest, so they need not add up to the group.
+ */
+
+/** The overheads that `MEMORY USAGE` counts per key, per TTL and per stream. */
+const RECORD_BYTES = 42;
+const DEADLINE_BYTES = 48;
+const STREAM_BYTES = 43;
+/** @type {Record<string, (row: Bytes[]) => number>} Approximates what `MEMORY USAGE` counts. */
+const ELEMENT_BYTES = {
+  hash: ([field, value]) => 6 + field.length + value.length,
+  list: ([value]) => 2 + value.length,
+  set: ([member]) => 6 + member.length,
+  zset: ([member]) => 25 + 2 * member.length,
+  stream: ([, ...pairs]) => pairs.reduce((sum, bytes) => sum + 1 + bytes.length, 21),
+};
+
+const SEPARATORS = ":/.-_|";
+const MAX_DEPTH = 12;
+const SHOWN_CHILDREN = 10;
+/** A group with less than this share of the bytes drops its children, which bounds the tree. */
+const DETAIL_SHARE = 1e-5;
+const DRAW_MS = 250;
+
+/** A collection with this many elements is always sampled. */
+const LARGE_ELEMENTS = 1000;
+/** Of similarly named collections, the first few are sampled and then one per interval. */
+const FIRST_SAMPLES = 4;
+const SAMPLE_INTERVAL = 500;
+const RECENT_SAMPLES = 16;
+const MAX_FAMILIES = 200;
+
+/** Estimates collections from samples of their family: those whose names differ only in IDs. */
+class Sampler {
+  /** @type {Map<string, {seen: number, recent: number[]}>} */
+  #families = new Map();
+  #read;
+  samples = 0;
+
+  /** @param {(key: Bytes) => Promise<Item | null>} read */
+  constructor(read) {
+    this.#read = read;
+  }
+
+  /**
+   * @param {Item} item A collection.
+   * @returns {Promise<number>} The average size of its elements.
+   */
+  async elementBytes({ key, type, size }) {
+    if (size === 0) return 0;
+    const family = this.#family(key, type);
+    const isDue = family.recent.length < FIRST_SAMPLES || ++family.seen % SAMPLE_INTERVAL === 0;
+    const sample = isDue || size >= LARGE_ELEMENTS ? await this.#read(key) : null;
+    if (sample?.type !== type || !sample.elements.length) return mean(family.recent);
+    const bytes = mean(sample.elements.map(ELEMENT_BYTES[type]));
+    this.samples++;
+    if (isDue) family.recent = [...family.recent, bytes].slice(-RECENT_SAMPLES);
+    return bytes;
+  }
+
+  /**
+   * @param {Bytes} key
+   * @param {string} type
+   */
+  #family(key, type) {
+    let name = `${type} ${key.replace(/[\da-zA-Z]+/g, (run) => (isId(run) ? "*" : run))}`;
+    if (!this.#families.has(name) && this.#families.size >= MAX_FAMILIES) name = type;
+    const family = this.#families.get(name) ?? { seen: 0, recent: [] };
+    this.#families.set(name, family);
+    return family;
+  }
+}
+
+/** @param {string} word */
+const isId = (word) => /\d|^[a-f]{4,}$/i.test(word);
+
+/** @param {number[]} values */
+const mean = (values) => values.reduce((sum, value) => sum + value, 0) / (values.length || 1);
+
+/** Totals per prefix. Keys must arrive in order: a prefix is complete once they leave it. */
+class PrefixTree {
+  /** @type {Group[]} The root, and the groups that contain the latest key. */
+  #path;
+
+  /** @param {Bytes} prefix */
+  constructor(prefix) {
+    this.root = newGroup(prefix, false);
+    this.#path = [this.root];
+  }
+
+  /**
+   * @param {Bytes} key
+   * @param {number} bytes
+   * @param {boolean} isSampled
+   */
+  add(key, bytes, isSampled) {
+    while (this.#last.isKey || !key.startsWith(this.#last.name)) this.#close();
+    for (let at = this.#last.name.length; at < key.length && this.#path.length < MAX_DEPTH; at++) {
+      if (SEPARATORS.includes(key[at])) this.#open(newGroup(key.slice(0, at + 1), false));
+    }
+    this.#open(newGroup(key, true));
+    for (const group of this.#path) {
+      group.keys++;
+      group.sampledKeys += Number(isSampled);
+      group.bytes += bytes;
+    }
+  }
+
+  get #last() {
+    return this.#path[this.#path.length - 1];
+  }
+
+  /** @param {Group} group */
+  #open(group) {
+    const parent = this.#last;
+    if (parent.children.length >= 4 * SHOWN_CHILDREN) parent.children = largestChildren(parent);
+    parent.children.push(group);
+    this.#path.push(group);
+  }
+
+  #close() {
+    const group = this.#last;
+    this.#path.pop();
+    Object.assign(group, longestPrefix(group));
+    if (group.bytes < DETAIL_SHARE * this.root.bytes) group.children = [];
+  }
+}
+
+/** @type {(name: Bytes, isKey: boolean) => Group} */
+const newGroup = (name, isKey) => ({
+  name,
+  isKey,
+  keys: 0,
+  sampledKeys: 0,
+  bytes: 0,
+  children: [],
+});
+
+/** @param {Group} group */
+function largestChildren({ children }) {
+  return [...children].sort((a, b) => b.bytes - a.bytes).slice(0, SHOWN_CHILDREN);
+}
+
+/**
+ * Skips the levels that do not divide the group.
+ * @param {Group} group
+ */
+function longestPrefix(group) {
+  while (group.children[0]?.keys === group.keys) group = group.children[0];
+  return group;
+}
+
+class MemoryView {
+  #prefix = byId("memory-prefix", "input");
+  #selector = byId("database", "select");
+  /** @type {AbortController | null} Null unless a scan is running. */
+  #scanning = null;
+  #tree = new PrefixTree("");
+  /** @type {Set<Bytes>} */
+  #expanded = new Set();
+  /** @type {(Group | null)[]} The group of each row. */
+  #rows = [];
+
+  constructor() {
+    byId("memory-form").addEventListener("submit", (event) => {
+      event.preventDefault();
+      this.#measure();
+    });
+    byId("memory-stop").addEventListener("click", () => this.#scanning?.abort());
+    this.#selector.addEventListener("change", () => this.reset());
+    byId("memory").addEventListener("click", ({ target }) => {
+      const button = /** @type {Element} */ (target).closest("button");
+      const group = this.#rows[button?.closest("tr")?.sectionRowIndex ?? -1];
+      if (!group) return;
+      if (!button?.hasAttribute("aria-expanded")) showKeys(group.name);
+      else if (!this.#expanded.delete(group.name)) this.#expanded.add(group.name);
+      this.#draw();
+    });
+  }
+
+  reset() {
+    this.#scanning?.abort();
+    this.#scanning = null;
+    this.#tree = new PrefixTree("");
+    this.#expanded.clear();
+    const index = this.#selector.selectedIndex;
+    setText("memory-title", `Memory by prefix in db ${index}`);
+    setText("memory-status", "Lists every key in small batches, so the node keeps serving.");
+    setText("memory-error", "");
+    this.#draw();
+  }
+
+  async #measure() {
+    this.reset();
+    const scanning = (this.#scanning = new AbortController());
+    const { signal } = scanning;
+    const database = new Database(this.#selector.selectedIndex);
+    const paced = pacer(signal);
+    const sampler = new Sampler((key) => paced(() => database.get(key, { signal })));
+    // People write a prefix as `user:*`, and the table does too.
+    const prefix = unescapeBytes(this.#prefix.value.replace(/\*$/, ""));
+    const tree = (this.#tree = new PrefixTree(prefix));
+    /** @param {string} outcome */
+    const show = (outcome) => {
+      if (this.#tree !== tree) return;
+      setText("memory-status", `${outcome} ${summary(tree.root, sampler.samples)}`);
+      this.#draw();
+    };
+    show("Measuring…");
+    const timer = setInterval(show, DRAW_MS, "Measuring…");
+    let outcome = "Complete:";
+    /** @type {Bytes | undefined} */
+    let lastKey;
+    try {
+      /** @type {Bytes | null | undefined} */
+      let after;
+      while (after !== null) {
+        const range = { prefix, after };
+        /** @type {import("./api.js").Page} */
+        const page = await paced(() => database.list(range, signal));
+        for (const item of page.items) {
+          const isSampled = item.type !== "string";
+          const unitBytes = isSampled ? await sampler.elementBytes(item) : 1;
+          tree.add(item.key, keyBytes(item) + Math.round(item.size * unitBytes), isSampled);
+          lastKey = item.key;
+        }
+        after = page.next;
+      }
+    } catch (error) {
+      if (!signal.aborted) setText("memory-error", ApiError.from(error).message);
+      const missing = lastKey === undefined ? "" : `, without the keys after ${label(lastKey)}`;
+      outcome = `Incomplete${missing}:`;
+    }
+    clearInterval(timer);
+    if (this.#scanning === scanning) this.#scanning = null;
+    show(outcome);
+  }
+
+  #draw() {
+    const { root } = this.#tree;
+    /** @type {Node[]} */
+    const rows = [];
+    this.#rows = [];
+    /** @type {(parent: Group, depth: number) => void} */
+    const addChildren = (parent, depth) => {
+      const rest = { ...parent };
+      for (const group of largestChildren(parent).map(longestPrefix)) {
+        const isExpanded = !group.isKey && this.#expanded.has(group.name);
+        this.#rows.push(group);
+        rows.push(groupRow(group, root, depth, groupName(group, isExpanded), true));
+        if (isExpanded) addChildren(group, depth + 1);
+        rest.keys -= group.keys;
+        rest.sampledKeys -= group.sampledKeys;
+        rest.bytes -= group.bytes;
+      }
+      if (rest.keys === 0) return;
+      this.#rows.push(null);
+      rows.push(groupRow(rest, root, depth, html("span", { class: "muted" }, "Other keys"), false));
+    };
+    addChildren(root, 0);
+    render(byId("memory"), rows);
+    byId("memory-table").hidden = rows.length === 0;
+    byId("memory-stop").hidden = this.#scanning === null;
+  }
+}
+
+/** @param {Item} item */
+function keyBytes({ key, type, expiresAtMs }) {
+  const deadlineBytes = expiresAtMs === null ? 0 : DEADLINE_BYTES + key.length;
+  return RECORD_BYTES + key.length + deadlineBytes + (type === "stream" ? STREAM_BYTES : 0);
+}
+
+/** @param {Group} group */
+const formatUsage = ({ bytes, sampledKeys }) => `${sampledKeys ? "≈ " : ""}${formatBytes(bytes)}`;
+
+/**
+ * @param {Group} root
+ * @param {number} samples
+ */
+function summary(root, samples) {
+  const total = `${formatUsage(root)} in ${formatCount(root.keys, "key")}.`;
+  if (!root.sampledKeys) return total;
+  const sampled = `${samples.toLocaleString()} of ${formatCount(root.sampledKeys, "collection")}`;
+  return `${total} Sizes with ≈ are estimated from the first elements of ${sampled}.`;
+}
+
+/**
+ * @param {Group} group
+ * @param {boolean} isExpanded
+ */
+function groupName({ name, isKey, children }, isExpanded) {
+  const text = isKey ? label(name) : `${label(name)}*`;
+  if (!children.length) return html("span", {}, text);
+  return html("button", { "aria-expanded": `${isExpanded}` }, text);
+}
+
+/**
+ * @param {Group} group
+ * @param {Group} root
+ * @param {number} depth
+ * @param {Node} name
+ * @param {boolean} hasLink
+ */
+function groupRow(group, root, depth, name, hasLink) {
+  const share = group.bytes / root.bytes;
+  const indents = Array.from({ length: depth }, () => html("i", {}));
+  const link = html("button", { "aria-label": `Browse ${escapeBytes(group.name)}` }, "Browse");
+  return html(
+    "tr",
+    {},
+    html("td", {}, html("div", { class: "prefix" }, ...indents, name)),
+    html("td", { class: "number" }, group.keys.toLocaleString()),
+    html("td", { class: "number" }, formatUsage(group)),
+    html("td", { class: "number optional" }, `${(100 * share).toFixed(1)}%`),
+    html("td", { class: "optional" }, html("progress", { value: share, "aria-hidden": "true" })),
+    html("td", { class: "number optional" }, hasLink ? link : ""),
+  );
+}
+
+const view = new MemoryView();
+
+/** @param {AbortSignal} signal */
+export function startMemory(signal) {
+  signal.addEventListener("abort", () => view.reset());
+  view.reset();
+}
