@@ -12,7 +12,7 @@ use raftkv::types::ServerId;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const VERSIONS: [&str; 3] = ["v1", "v2", "v3"];
+const VERSIONS: [&str; 4] = ["v1", "v2", "v3", "v3-0.2.0"];
 
 fn fixture(version: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(version).join(name)
