@@ -17,6 +17,9 @@ macro_rules! fields {
     ($type:ident: $($name:ident)* $(; $rest:tt)?) => { let _ = |$type { $($name: _,)* $($rest)? }: $type| {}; };
 }
 
+// Declared after the macros, which it uses.
+mod added_in_0_2_0;
+
 const _: () = {
     use raftkv::limits::{
         ACCEPT_RETRY, ACCEPTS, ADDRESS_BYTES, ADMIN_ANSWERS, ADMIN_BYTES, ADMIN_REQUESTS,
