@@ -1,7 +1,7 @@
 """Black-box tests. Run them with `pytest tests/acceptance [-m "not slow"]`.
 
 RAFTKV_BIN is the directory of the binaries under test (default: target/release).
-RAFTKV_OLD_BIN is the directory of the previous release's binaries, for the upgrade tests.
+RAFTKV_OLD_BIN is the directory of an earlier release's binaries, for the upgrade tests.
 """
 
 import itertools

@@ -1,5 +1,6 @@
-"""A rolling upgrade from the previous release, under load."""
+"""A rolling upgrade from the release in RAFTKV_OLD_BIN, under load."""
 
+import hashlib
 import random
 import threading
 from collections import Counter
@@ -8,6 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from harness import BIN, KIB, SMALL_LOG, Node, ReplyError, wait_for
 from keyspace import HOUR_MS, TYPES, add, dump, run, select
+
+INCR = "return redis.call('INCR', KEYS[1])"
+# Replicas agree on the last value only if they apply the same recorded effects.
+COUNT = """
+    redis.call('INCR', KEYS[1])
+    redis.call('SET', 'last:' .. KEYS[2], math.random() .. redis.call('TIME')[2])
+    return redis.call('INCR', KEYS[2])"""
 
 
 class Load:
@@ -18,6 +26,12 @@ class Load:
         self.session = cluster.nodes[0].call("SESSION", "OPEN")
         self.lease = cluster.nodes[0].call("LEASE", "GRANT", HOUR_MS)
         writers = (self.counter, self.multi, self.txn, self.leased, self.ttl, self.in_session)
+        self.has_scripts = cluster.nodes[0].info()["raft_command_set"] >= 3
+        if self.has_scripts:
+            # Loaded only once, by the old release. NOSCRIPT fails the test.
+            self.digest = cluster.nodes[0].call("SCRIPT", "LOAD", COUNT)
+            self.script_session = cluster.nodes[0].call("SESSION", "OPEN")
+            writers += (self.eval, self.evalsha, self.script_multi, self.script_in_session)
         self.acknowledged = {writer.__name__: [] for writer in writers}
         self.attempts = Counter()
         self.stopping = threading.Event()
@@ -68,6 +82,28 @@ class Load:
             assert reply[1][0] == number
             assert isinstance(reply[1][1], ReplyError)
 
+    def eval(self, connection, key):
+        connection.call("EVAL", COUNT + " -- never loaded", 2, key, "total:eval")
+
+    def evalsha(self, connection, key):
+        connection.call("EVALSHA", self.digest, 2, key, "total:evalsha")
+
+    def script_multi(self, connection, key):
+        connection.call("MULTI")
+        connection.call("EVALSHA", self.digest, 2, key, "total:script_multi")
+        connection.call("INCR", "multi-plain")
+        connection.call("EVAL", INCR, 1, "multi-eval")
+        first, *others = connection.call("EXEC")
+        assert others == [first, first]
+
+    def script_in_session(self, connection, _key):
+        """Repeat the previous script, then send the next."""
+        done = len(self.acknowledged["script_in_session"])
+        script = ("EVALSHA", self.digest, 2, "session-calls", "total:script_in_session")
+        for number in range(max(done, 1), done + 2):
+            mark = (self.script_session, number, max(done, 1))
+            assert connection.call("SESSION", "DO", *mark, *script) == number
+
     def advance(self):
         """Wait for 100 more writes of each kind. Peers compare digests about once a second."""
         goals = {name: len(keys) + 100 for name, keys in self.acknowledged.items()}
@@ -89,14 +125,20 @@ class Load:
             future.result()
 
     def check(self, node):
-        for name in ("counter", "multi", "txn", "leased", "ttl"):
+        scripts = ("eval", "evalsha", "script_multi") if self.has_scripts else ()
+        for name in ("counter", "multi", "txn", "leased", "ttl", *scripts):
             keys = [key.decode() for key in node.call("KEYS", f"{name}:*")]
             assert not set(self.acknowledged[name]) - set(keys), "lost writes"
             assert set(node.call("MGET", *keys)) == {b"1"}, "doubled writes"
-            if name in ("multi", "txn"):
+            if name in ("multi", "txn", *scripts):
                 assert int(node.call("GET", f"total:{name}")) == len(keys)
         done = len(self.acknowledged["in_session"])
         assert int(node.call("GET", "total:session")) in (done, done + 1)
+        if self.has_scripts:
+            done = len(self.acknowledged["script_in_session"])
+            assert int(node.call("GET", "total:script_in_session")) in (done, done + 1)
+            totals = node.call("MGET", "total:script_multi", "multi-plain", "multi-eval")
+            assert len(set(totals)) == 1, "a partial transaction"
         assert node.call("LEASE", "TTL", self.lease, "KEYS")[2] == sorted(
             node.call("KEYS", "leased:*")
         )
@@ -142,6 +184,7 @@ def check_oversized_transaction(cluster, gateway):
 def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
     cluster = new_cluster(3, SMALL_LOG, old_bin).start()
     first, second, third = cluster.nodes
+    old_command_set = first.info()["raft_command_set"]
     load = Load(cluster)
     cleanup.callback(load.stop)
     load.advance()
@@ -154,8 +197,11 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
             load.advance()
             transfer_snapshot(leader, follower)
             load.advance()
+        assert {node.info()["raft_command_set"] for node in cluster.nodes} == {old_command_set}
 
     upgrade(cluster, third)
+    new_command_set = third.info()["raft_command_set_known"]
+    assert {node.info()["raft_command_set"] for node in cluster.nodes} == {new_command_set}
     check_oversized_transaction(cluster, third)
     load.advance()
 
@@ -178,10 +224,41 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
     for node in cluster.nodes:
         load.check(node)
         info = node.info()
-        assert info["raft_command_set"] == info["raft_command_set_known"]
+        assert info["raft_command_set"] == new_command_set
         assert info["raft_diverging_peers"] == 0
     states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
     assert states[0] == states[1] == states[2]
+    assert new_command_set > old_command_set, "the upgrade activated no new command set"
+
+
+@pytest.mark.slow
+def test_script_cache_is_equal_on_old_and_new_nodes(new_cluster, old_bin):
+    """Eviction is replicated, so its rules may change only with the command set."""
+    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    first, second, third = cluster.nodes
+    if first.info()["raft_command_set"] < 3:
+        pytest.skip("the old release has no scripts")
+    digests = []
+
+    def overflow_cache(gateway):
+        digests.append(gateway.call("SCRIPT", "LOAD", f"return 'loaded {len(digests)}'"))
+        sources = [f"return {len(digests) + number}" for number in range(2100)]
+        digests.extend(hashlib.sha1(source.encode()).hexdigest() for source in sources)
+        for start in range(0, len(sources), 100):
+            run(gateway, *(["EVAL", source, 0] for source in sources[start : start + 100]))
+        cached = [node.call("SCRIPT", "EXISTS", *digests) for node in cluster.nodes]
+        assert cached[0] == cached[1] == cached[2]
+
+    upgrade(cluster, first)
+    for leader, gateway in ((third, first), (first, third)):
+        leader.lead()
+        overflow_cache(gateway)
+    loaded = third.call("SCRIPT", "LOAD", INCR)
+    upgrade(cluster, second)
+    upgrade(cluster, third)
+    assert [node.call("EVALSHA", loaded, 1, "n") for node in cluster.nodes] == [1, 2, 3]
+    overflow_cache(second)
+    assert [node.info()["raft_diverging_peers"] for node in cluster.nodes] == [0, 0, 0]
 
 
 @pytest.fixture
