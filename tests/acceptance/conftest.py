@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from harness import BIN, SLOW_SCRIPTS, Cluster
+from harness import BIN, LONG_REQUESTS, SLOW_SCRIPTS, Cluster
 
 
 @pytest.fixture
@@ -62,6 +62,25 @@ def new_node(new_cluster, bootstrapped_data):
 @pytest.fixture
 def node(new_node):
     return new_node()
+
+
+@pytest.fixture
+def node_on_disk(tmp_path, cleanup, new_cluster):
+    """A factory of a running node whose data directory is on a tmpfs of the given size."""
+
+    def create(size, settings=LONG_REQUESTS):
+        disk = tmp_path / "disk"
+        disk.mkdir()
+        mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", disk]
+        if not shutil.which("mount") or subprocess.call(mount) != 0:
+            pytest.skip("needs the privilege to mount a tmpfs")
+        # io_uring keeps files open for a moment after the process has exited.
+        cleanup.callback(subprocess.check_call, ["umount", "--lazy", disk])
+        cluster = new_cluster(1, settings)
+        cluster.nodes[0].data = disk / "data"
+        return cluster.start().nodes[0]
+
+    return create
 
 
 @pytest.fixture

@@ -6,26 +6,7 @@ import subprocess
 import time
 
 import pytest
-from harness import KIB, LONG_REQUESTS, MIB, TIMEOUT_S, ReplyError, wait_for
-
-
-@pytest.fixture
-def node_on_disk(tmp_path, cleanup, new_cluster):
-    """A factory of a running node whose data directory is on a tmpfs of the given size."""
-
-    def create(size):
-        disk = tmp_path / "disk"
-        disk.mkdir()
-        mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", disk]
-        if not shutil.which("mount") or subprocess.call(mount) != 0:
-            pytest.skip("needs the privilege to mount a tmpfs")
-        # io_uring keeps files open for a moment after the process has exited.
-        cleanup.callback(subprocess.check_call, ["umount", "--lazy", disk])
-        cluster = new_cluster(1, LONG_REQUESTS)
-        cluster.nodes[0].data = disk / "data"
-        return cluster.start().nodes[0]
-
-    return create
+from harness import KIB, MIB, TIMEOUT_S, ReplyError, wait_for
 
 
 @pytest.mark.slow
