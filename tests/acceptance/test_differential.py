@@ -304,6 +304,52 @@ def test_lua_libraries(servers):
         servers.compare([rng.command("lua") for _ in range(600)], 2 + seed % 2)
 
 
+JSON_TEXTS = [
+    *"1744949106.4788737 NaN -nan 1e400 -1e-400 Infinity -inf infi +1 + - 01 -01 0x1F 0x 0x1.8p1"
+    " 1. .5 -.5 1e 1e+ 1E2x -0 nul truee [] {} [1,] [,] [1 {1:2} {]".split(),
+    *r'''"\u00e9\ud83d\ude00" "\ud83d" "\ude00" "\ud83dx" "\u12" "\u0000" "\x" "\/\b" "a "\
+    {"a"} {"a":} {"a":1,} {"a":1,"a":null} [[[1]],[true]]'''.split(),
+    *('"a\tb\n"', "", " ", "1 2", b'"\xff"', b"1\0", b"[1]\0x", b'"ab\0"'),
+    *("[" * depth + "]" * depth for depth in (1000, 1001)),
+]
+JSON_SETTINGS = [
+    "",
+    *(f"encode_number_precision({digits})" for digits in (1, 5, 0, 15)),
+    *(f"encode_invalid_numbers({value})" for value in ("true", "'null'", "'off'", "'x'")),
+    *(f"encode_sparse_array({args})" for args in ("true", "false, 0", "true, 1, 2", "1, 2, 3, 4")),
+    *(f"{name}_max_depth(2)" for name in ("encode", "decode")),
+    "decode_invalid_numbers(false)",
+    "encode_keep_buffer(false)",
+]
+JSON_VALUES = """
+    0, -0.0 * 1, 123456789012345, 1e14, 0.1, 1 / 3, -2.5e-5, 1e300, 99999.5, 1 / 0, -1 / 0,
+    {[1] = 1, [20] = 2}, {[3] = 1}, {[1.5] = 1}, {{{1}}}, {[true] = 1}, cjson.null, "\\0/\\127"
+"""
+JSON_SCRIPT = """
+    local json, out = cjson.new(), {}
+    local function try(action, value)
+      local ok, result = pcall(action, value)
+      out[#out + 1] = tostring(result):gsub("^user_script:%%d+: ", "")
+    end
+    try(function() return cjson.encode({%s}) end)
+    for _, value in ipairs({%s}) do try(json.encode, value) end
+    for _, text in ipairs(ARGV) do
+      try(function()
+        local value = json.decode(text)
+        if type(value) ~= "number" then return json.encode(value) end
+        return value ~= value and "nan" or string.format("%%.17g", value)
+      end)
+    end
+    return out"""
+
+
+def test_cjson_with_each_setting(servers):
+    floats = [repr(random.Random(seed).uniform(1.6e9, 1.8e9)) for seed in range(300)]
+    for setting in JSON_SETTINGS:
+        script = JSON_SCRIPT % (setting and f"json.{setting}", JSON_VALUES)
+        servers.compare([(["EVAL", script, 0, *JSON_TEXTS, *floats], False)], 2)
+
+
 @pytest.mark.parametrize("servers", ["REDIS8_SERVER"], indirect=True)
 def test_conditional_commands(servers):
     for seed in SEEDS:

@@ -386,6 +386,20 @@ def test_endless_script_causes_no_election_and_fails_no_health_check(nodes, comm
         assert all(node.call("INCR", "n") for node in nodes)
 
 
+@on_each_role
+def test_node_full_of_waiting_writes_still_answers_health_checks_and_script_kill(nodes, role):
+    sets = [["SET", "key", b"x" * MIB]] * 40
+    running = start_script(nodes[LEADER], nodes[LEADER], ENDLESS)
+    with ThreadPoolExecutor() as pool:
+        writes = pool.submit(nodes[role].pipeline, *sets)
+        try:
+            time.sleep(0.5)
+            check_health(nodes)
+        finally:
+            kill_script(nodes[FOLLOWER - role], running)
+        assert not errors(writes.result())
+
+
 @slow
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
 def test_cluster_stays_healthy_until_the_default_time_limit(nodes, command):

@@ -1,6 +1,5 @@
 """A Lua script runs exactly once, within its user's permissions and within its budgets."""
 
-import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -151,6 +150,8 @@ def test_script_can_read_and_delete_at_max_memory(new_node):
 
 
 SPIN = "function() while true do end end"
+SHORT = {"scripts.time_limit_ms": 500}
+SMALL = {"scripts.max_memory": 64 * MIB, "scripts.max_effects": 16 * MIB}
 TIME, MEMORY, OUTPUT = "scripts.time_limit_ms", "scripts.max_memory", "output limit"
 LARGE = f"local s = string.rep(string.rep('x', {KIB}), {KIB}) "
 RUNAWAYS = {
@@ -161,10 +162,16 @@ RUNAWAYS = {
     "calls": (TIME, "while true do redis.pcall('INCR', 'n') end"),
     "find": (TIME, "return string.find(('a'):rep(60), ('a*'):rep(30) .. 'b')"),
     "gsub": (TIME, "return ('a'):rep(60):gsub(('a-'):rep(30) .. 'b', '')"),
+    "sort": (TIME, "local t = {} for i = 1, 1e5 do t[i] = -i end while 1 do table.sort(t) end"),
+    "insert": (TIME, "local t = {} while true do table.insert(t, 1, 0) end"),
+    "plain-find": (TIME, "return ('a'):rep(1e7):find(('a'):rep(5e6) .. 'b', 1, true)"),
+    "compare": (TIME, "local a = ('a'):rep(3e7) while a <= a do end"),
+    "tables": (MEMORY, "local t = {} for i = 1, 1e9 do t[i] = {} end"),
+    "strings": (MEMORY, "local t = {} for i = 1, 1e9 do t['k' .. i] = i end"),
     "doubling": (MEMORY, "local s = 'x' while true do s = s .. s end"),
     "rep": (MEMORY, f"pcall(string.rep, 'x', {1024 * MIB}) return 1"),
-    "reply": (OUTPUT, LARGE + "local t = {} for i = 1, 100 do t[i] = s end return t"),
-    "writes": (OUTPUT, LARGE + "for i = 1, 100 do redis.call('SET', 'n', s) end"),
+    "reply": (OUTPUT, LARGE + "local t = {} for i = 1, 300 do t[i] = s end return t"),
+    "writes": (OUTPUT, LARGE + "for i = 1, 300 do redis.call('SET', 'n', s) end"),
 }
 WRITES = """
     redis.call('INCR', 'n') redis.call('DEL', 'hash') redis.call('LPOP', 'list', 50)
@@ -176,7 +183,7 @@ WRITES = """
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNAWAYS)
 def test_runaway_script_causes_no_election(new_cluster, name):
-    cluster = new_cluster(3).start()
+    cluster = new_cluster(3, SHORT if RUNAWAYS[name][0] == TIME else {}).start()
     nodes = cluster.leader_first()
     with no_election(nodes):
         for node in nodes:
@@ -189,28 +196,26 @@ def test_runaway_script_causes_no_election(new_cluster, name):
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
 @pytest.mark.parametrize("in_multi", [False, True])
 def test_many_endless_loops_cause_no_election(new_cluster, command, in_multi):
-    nodes = new_cluster(3, LONG_REQUESTS).start().leader_first()
+    nodes = new_cluster(3, SHORT).start().leader_first()
     loops = [[command, "while true do end", 0]] * 15
     with no_election(nodes):
         if in_multi:
-            replies = run(nodes[0], ["MULTI"], *loops, ["EXEC"])[-1]
+            reply = nodes[0].pipeline(["MULTI"], *loops, ["EXEC"])[-1]
+            replies = reply if command == "EVAL_RO" else [reply]
         else:
             replies = nodes[0].pipeline(*loops)
         assert all(TIME in str(reply) for reply in replies)
 
 
 @pytest.mark.parametrize("mode", ["linearizable", "stale"])
-def test_endless_read_and_write_scripts_never_share_a_turn(new_node, mode):
-    """Two in one turn would delay heartbeats by twice the limit, which can cost an election."""
-    limit_ms = 300
-    node = new_node(LONG_REQUESTS | {"scripts.time_limit_ms": limit_ms})
-    reader, writer = node.connect(), node.connect()
+def test_endless_read_and_write_scripts_take_turns(new_cluster, mode):
+    nodes = new_cluster(3, {"scripts.time_limit_ms": 300}).start().leader_first()
+    reader, writer = nodes[0].connect(), nodes[0].connect()
     reader.call("CLIENT", "READMODE", mode)
-    for connection, command in ((reader, "EVAL_RO"), (writer, "EVAL")):
-        connection.sendall(encode(*[[command, "while true do end", 0]] * 3))
-    assert all(TIME in str(connection.read()) for connection in (reader, writer) * 3)
-    turns = re.findall(r"longest event loop turn so far: (\d+) ms", node.log.read_text())
-    assert limit_ms <= max(map(int, turns)) < 2 * limit_ms
+    with no_election(nodes):
+        for connection, command in ((reader, "EVAL_RO"), (writer, "EVAL")):
+            connection.sendall(encode(*[[command, "while true do end", 0]] * 3))
+        assert all(TIME in str(connection.read()) for connection in (reader, writer) * 3)
 
 
 QUICK = ("xpcall", "find", "rep", "reply")
@@ -221,7 +226,7 @@ QUICK = ("xpcall", "find", "rep", "reply")
 )
 def test_runaway_script_names_its_limit_and_has_no_effect(new_node, name):
     limit, script = RUNAWAYS[name]
-    node = new_node({} if limit == TIME else SLOW_SCRIPTS | LONG_REQUESTS)
+    node = new_node(SHORT if limit == TIME else SMALL)
     for kind in TYPES:
         fill(node, kind, kind)
     before = dump(node)
@@ -240,9 +245,19 @@ def test_runaway_script_names_its_limit_and_has_no_effect(new_node, name):
     assert dump(node) == before
 
 
-def test_runaway_script_does_not_undo_the_rest_of_its_transaction(node):
-    runaway = ["EVAL", "redis.call('FLUSHALL') while true do end", 0]
+def test_runaway_script_aborts_its_whole_transaction(new_node):
+    node, runaway = new_node(SHORT), ["EVAL", "redis.call('FLUSHALL') while true do end", 0]
     push = add("list", "list")
-    first, error, last = run(node, ["MULTI"], push, runaway, push, ["EXEC"])[-1]
-    assert (first, last) == (1, 2)
-    assert TIME in str(error)
+    replies = node.pipeline(push, ["MULTI"], push, runaway, push, ["EXEC"], push)
+    assert (replies[0], replies[-2].code, replies[-1]) == (1, "EXECABORT", 2)
+    assert TIME in str(replies[-2])
+
+
+def test_script_reads_and_returns_more_than_a_client_may(node):
+    node.call("EVAL", LARGE + "for i = 1, 70 do redis.call('RPUSH', 'list', s .. i) end", 0)
+    assert len(node.call("EVAL", CALL, 0, "LRANGE", "list", 0, -1)) == 70
+
+
+def test_deeply_recursive_pattern_is_an_error(node):
+    with pytest.raises(ReplyError, match="too complex"):
+        node.call("EVAL", "return ('a'):rep(1e6):find(('a?'):rep(1e6))", 0)

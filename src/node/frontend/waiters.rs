@@ -272,8 +272,7 @@ impl Frontend {
                     .get(key)
                     .is_some_and(|queue| queue.values().any(|id| waiters.by_client[id].has_missed))
         };
-        let queues_up = matches!(command.name, "blpop" | "brpop" | "bzpopmin" | "bzpopmax")
-            && keys.iter().all(is_contended);
+        let queues_up = keys.iter().all(is_contended) && blocking::only_misses(command, args);
         waiters.tickets += 1;
         for key in &keys {
             waiters.queues.entry(key.clone()).or_default().insert(waiters.tickets, id);

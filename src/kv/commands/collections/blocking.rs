@@ -2,6 +2,7 @@
 
 use super::stream::reading::Request;
 use super::{members, peek, syntax};
+use crate::kv::commands::call::is;
 use crate::kv::commands::{self, Command};
 use crate::kv::state::collection::{Collection, Kind};
 use crate::kv::state::store::Store;
@@ -25,6 +26,29 @@ pub fn awaited(command: &Command, args: Args<'_>) -> Option<(Vec<Vec<u8>>, u64)>
         _ => (others, syntax::timeout_ms(last).ok()),
     };
     Some((keys.iter().map(|key| key.to_vec()).collect(), timeout?))
+}
+
+/// Whether an attempt on empty keys would do nothing but miss, so that the client can join their
+/// queues without one. [`awaited`] must have accepted the command.
+pub fn only_misses(command: &Command, args: Args<'_>) -> bool {
+    let words: Vec<_> = args.iter().skip(1).collect();
+    let is_one_of = |word: &[u8], names: [&str; 2]| names.iter().any(|name| is(word, name));
+    let ends = if command.name == "bzmpop" { ["min", "max"] } else { ["left", "right"] };
+    match command.name {
+        "blpop" | "brpop" | "bzpopmin" | "bzpopmax" | "brpoplpush" => true,
+        "blmove" => words[2..4].iter().all(|word| is_one_of(word, ends)),
+        "blmpop" | "bzmpop" => {
+            let keys = parse_integer(words[1]).filter(|keys| *keys > 0);
+            match keys.and_then(|keys| words.get(2 + keys as usize..)) {
+                Some([end]) => is_one_of(end, ends),
+                Some([end, option, count]) => {
+                    is_one_of(end, ends) && is(option, "count") && parse_integer(count) > Some(0)
+                }
+                _ => false,
+            }
+        }
+        _ => false,
+    }
 }
 
 /// The consumer group that the command reads for; empty if it has none.
