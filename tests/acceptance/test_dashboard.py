@@ -308,11 +308,30 @@ def test_stream_entries_have_labels_and_times(page, node):
     page.goto(node.url)
     click(page, "events")
     expect_text(page, "#editor-title", "2 entries")
-    first = page.locator("#elements tr", has_text="1-1")
+    first = page.locator("#entries tr", has_text="1-1")
     expect(first.locator(".entry")).to_have_text("1-1")
     expect(first.locator("dt")).to_have_text(["event", "<b>"])
     expect(first.locator("dd")).to_have_text(["added", r"\xff"])
-    expect(page.locator("#elements tr", has_text="completed")).to_contain_text("Jul 1")
+    expect(page.locator("#entries tr", has_text="completed")).to_contain_text("Jul 1")
+
+
+def test_stream_shows_newest_entries_and_groups(page, node):
+    node.pipeline(*(("XADD", "orders", f"{number}-0", "n", number) for number in range(1, 151)))
+    node.call("XGROUP", "CREATE", "orders", "billing", 0)
+    node.call("XREADGROUP", "GROUP", "billing", "worker", "COUNT", 3, "STREAMS", "orders", ">")
+    page.goto(node.url)
+    click(page, "orders")
+    values = page.locator("#entries dd")
+    expect(values).to_have_text([str(number) for number in range(150, 125, -1)])
+    expect(page.locator("#groups td")).to_have_text(["billing", "1", "3", "147", "3-0"])
+    click(page, "Older")
+    node.pipeline(("XADD", "orders", "151-0", "n", 151), ("XACK", "orders", "billing", "1-0"))
+    expect_text(page, "#editor-title", "151 entries")
+    expect(values).to_have_text([str(number) for number in range(125, 100, -1)])
+    click(page, "billing")
+    expect(page.locator("#consumers td")).to_have_text(["worker", "2", re.compile(r"\ds")])
+    click(page, "Newest")
+    expect(values.first).to_have_text("151")
 
 
 def test_memory_by_prefix_agrees_with_memory_usage(page, node):

@@ -10,6 +10,7 @@ use serde::ser::{Serialize, SerializeMap as _, Serializer};
 
 use super::response::Response;
 use crate::proto::reply::Reply;
+use crate::proto::reply_decoder::Value;
 
 pub(super) enum Json<'a> {
     /// A field that is left out.
@@ -29,6 +30,17 @@ impl<'a> From<&'a Reply> for Json<'a> {
             Reply::Bulk(bytes) => Json::Bytes(bytes),
             Reply::Word(text) => Json::Bytes(text.as_bytes()),
             Reply::Array(items) => Json::List(items.iter().map(Json::from).collect()),
+            _ => Json::Null,
+        }
+    }
+}
+
+impl<'a> From<&'a Value> for Json<'a> {
+    fn from(value: &'a Value) -> Json<'a> {
+        match value {
+            Value::Integer(number) => Json::Number(*number),
+            Value::Bulk(bytes) => Json::Bytes(bytes),
+            Value::Array(items) => Json::List(items.iter().map(Json::from).collect()),
             _ => Json::Null,
         }
     }

@@ -4,7 +4,8 @@ use super::batch::{self, Kind};
 use super::conditions::MISSING;
 use super::json::Json;
 use super::response::{Response, TEXT};
-use crate::proto::reply::Reply;
+use crate::proto::reply::{Protocol, Reply};
+use crate::proto::reply_decoder::ReplyDecoder;
 
 /// The response that a route promises. Variants carry the keys that the reply does not repeat.
 #[derive(Debug)]
@@ -20,6 +21,8 @@ pub(super) enum Shape {
     List,
     Batch(Vec<(Kind, Vec<u8>)>),
     Watch,
+    /// The RESP2 reply, as nested arrays.
+    Nested,
     Document(&'static str),
     Health {
         needs_space: bool,
@@ -38,7 +41,17 @@ impl Shape {
                 Response::error(503, "unavailable", reason)
             }
             (Shape::Health { .. }, ..) => Response::json(&serde_json::json!({"status": "ok"})),
+            (Shape::Nested, Reply::Error(error), _) if error == "ERR no such key" => not_found(),
+            (Shape::Nested, Reply::Error(error), _) if error.starts_with("NOGROUP") => {
+                Response::error(404, "not_found", "the consumer group does not exist")
+            }
             (_, Reply::Error(error), _) => Response::from_error(error),
+            (Shape::Nested, ..) => {
+                let mut encoded = Vec::new();
+                reply.encode(Protocol::Resp2, &mut encoded);
+                let value = ReplyDecoder::new().decode(&mut &encoded[..]).ok().flatten();
+                Response::json(&value.as_ref().map_or(Json::Null, Json::from))
+            }
             (Shape::Ok, Reply::Integer(0), _)
             | (Shape::Put(_), Reply::Nil, _)
             | (Shape::Delete(_), _, [Reply::Integer(0), _]) => Response::precondition_failed(),

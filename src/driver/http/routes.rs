@@ -31,6 +31,7 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("/ui/charts.js", "text/javascript", include_str!("assets/charts.js")),
     ("/ui/keys.js", "text/javascript", include_str!("assets/keys.js")),
     ("/ui/memory.js", "text/javascript", include_str!("assets/memory.js")),
+    ("/ui/stream.js", "text/javascript", include_str!("assets/stream.js")),
     ("/openapi.json", JSON, include_str!("assets/openapi.json")),
     ("/livez", JSON, "{\"status\":\"ok\"}\n"),
 ];
@@ -315,6 +316,23 @@ fn data_route<'a>(
             };
             call.option("PX", query.number("ttl_ms", TTLS_MS)?);
             Ok(call)
+        }
+        b"/stream/entries" => {
+            allow(request, READ)?;
+            let end = query.take("before").map_or(b"+".to_vec(), |id| [b"(", &*id].concat());
+            let mut call =
+                Call::new(Shape::Nested, &[b"XREVRANGE", &query.require("key")?, &end, b"-"]);
+            call.option("COUNT", Some(query.number("limit", 1..=1000)?.unwrap_or(100)));
+            Ok(call)
+        }
+        b"/stream/groups" => {
+            allow(request, READ)?;
+            Ok(Call::new(Shape::Nested, &[b"XINFO", b"GROUPS", &query.require("key")?]))
+        }
+        b"/stream/consumers" => {
+            allow(request, READ)?;
+            let (key, group) = (query.require("key")?, query.require("group")?);
+            Ok(Call::new(Shape::Nested, &[b"XINFO", b"CONSUMERS", &key, &group]))
         }
         b"/watch" => {
             allow(request, READ)?;

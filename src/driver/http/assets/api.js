@@ -216,6 +216,12 @@ function bytesField(object, name) {
 /** @type {(cell: string | {base64: string}) => Bytes} */
 const decodeCell = (cell) => (typeof cell === "object" ? atob(cell.base64) : toBytes(`${cell}`));
 
+/** @type {(reply: any) => any} */
+function decodeReply(reply) {
+  if (Array.isArray(reply)) return reply.map(decodeReply);
+  return reply === null || typeof reply === "number" ? reply : decodeCell(reply);
+}
+
 /** @type {(item: any) => Item} */
 const decodeItem = (item) => ({
   ...item,
@@ -268,6 +274,41 @@ export class Database {
       method: "PUT",
       headers: revision ? { "If-Match": `"${revision}"` } : { "If-None-Match": "*" },
       body: JSON.stringify({ value_base64: btoa(value), ttl_ms: ttlMs || undefined }),
+    });
+  }
+
+  /**
+   * @param {Bytes} key
+   * @param {string | undefined} before An entry ID.
+   * @param {number} limit
+   * @param {AbortSignal} signal
+   * @returns {Promise<[id: Bytes, pairs: Bytes[]][]>} Newest first.
+   */
+  async entries(key, before, limit, signal) {
+    let path = `stream/entries${this.#query}&key=${percentEncode(key)}&limit=${limit}`;
+    if (before !== undefined) path += `&before=${before}`;
+    return decodeReply(await parse(await request(path, { signal })));
+  }
+
+  /**
+   * The fields of `XINFO GROUPS`, or of `XINFO CONSUMERS` for one group.
+   * @param {Bytes} key
+   * @param {Bytes | null} group
+   * @param {AbortSignal} signal
+   */
+  async streamInfo(key, group, signal) {
+    const query = `${this.#query}&key=${percentEncode(key)}`;
+    const path =
+      group === null
+        ? `stream/groups${query}`
+        : `stream/consumers${query}&group=${percentEncode(group)}`;
+    /** @type {any[][]} */
+    const records = decodeReply(await parse(await request(path, { signal })));
+    return records.map((flat) => {
+      /** @type {Record<string, any>} */
+      const record = {};
+      for (let at = 0; at < flat.length; at += 2) record[flat[at]] = flat[at + 1];
+      return record;
     });
   }
 

@@ -12,16 +12,8 @@ import {
   toText,
   unescapeBytes,
 } from "./api.js";
-import {
-  byId,
-  formatBytes,
-  formatCount,
-  formatDuration,
-  formatTime,
-  html,
-  render,
-  setText,
-} from "./dom.js";
+import { byId, formatBytes, formatCount, formatDuration, html, render, setText } from "./dom.js";
+import { StreamView } from "./stream.js";
 
 /** @typedef {import("./api.js").Bytes} Bytes */
 /** @typedef {import("./api.js").Item} Item */
@@ -35,8 +27,6 @@ const LIVE_REQUESTS = 3;
 const COUNT_PAUSE_MS = 3000;
 /** Counting a database ends after this many requests. */
 const COUNT_REQUESTS = 20;
-/** Stream IDs in this range are taken to be timestamps. Applications may also choose their own. */
-const ID_TIMES_MS = { min: Date.UTC(2001, 0), max: Date.UTC(2200, 0) };
 const LABEL_CHARS = 200;
 const CONFLICT = "Another client changed or deleted this key. Reload to see its current state.";
 /** @type {Record<string, string[]>} */
@@ -45,7 +35,6 @@ const COLUMNS = {
   list: ["Value"],
   set: ["Member"],
   zset: ["Member", "Score"],
-  stream: ["Entry", "Fields"],
 };
 
 class Editor {
@@ -55,6 +44,7 @@ class Editor {
   #value = byId("value", "textarea");
   #encoding = byId("encoding", "select");
   #ttl = byId("ttl", "input");
+  #stream = new StreamView();
   #database = new Database(0);
   /** @type {Item | null} Null for a key that does not exist. */
   #item = null;
@@ -68,6 +58,10 @@ class Editor {
   constructor(onWrite) {
     this.#onWrite = onWrite;
     this.#dialog.addEventListener("input", () => (this.#isDirty = true));
+    this.#dialog.addEventListener("close", () => {
+      // The event is queued, so another key may be open by now.
+      if (!this.#dialog.open) this.#stream.hide();
+    });
     this.#encoding.addEventListener("change", () => this.#convert());
     byId("editor-form").addEventListener("submit", (event) => {
       event.preventDefault();
@@ -110,7 +104,8 @@ class Editor {
     const current = await this.#database.get(shown.key, { keysOnly: true });
     if (current?.revision === shown.revision) return;
     const item = current && !this.#isDirty ? await this.#database.get(shown.key) : current;
-    if (generation !== this.#generation || item?.revision === shown.revision) return;
+    if (generation !== this.#generation || !this.#dialog.open) return;
+    if (item?.revision === shown.revision) return;
     if (item && !this.#isDirty) this.#show(item);
     else setText("editor-error", CONFLICT);
   }
@@ -133,7 +128,10 @@ class Editor {
     // Enter submits through a hidden button unless it is also disabled.
     byId("save", "button").disabled = isCollection;
     byId("reload").hidden = byId("delete").hidden = !item;
-    render(byId("elements"), isCollection ? [elementTable(item)] : []);
+    const isStream = item?.type === "stream";
+    render(byId("elements"), isCollection && !isStream ? [elementTable(item)] : []);
+    if (isStream) this.#stream.show(this.#database, item.key);
+    else this.#stream.hide();
   }
 
   /**
@@ -171,6 +169,8 @@ class Editor {
   }
 
   #save() {
+    // Saving would replace a collection with a string.
+    if (this.#item?.value === null) return;
     const value = this.#readValue();
     if (value === null) return;
     const key = this.#item?.key ?? unescapeBytes(this.#key.value);
@@ -524,20 +524,6 @@ function keyRow(item) {
   );
 }
 
-/** @param {Bytes[]} entry The ID, then each field and its value. */
-function entryRow([id, ...pairs]) {
-  const timeMs = parseInt(id, 10);
-  const isTime = ID_TIMES_MS.min <= timeMs && timeMs < ID_TIMES_MS.max;
-  const time = isTime ? [html("div", { class: "muted" }, formatTime(timeMs))] : [];
-  const fields = pairs.map((bytes, index) => html(index % 2 ? "dd" : "dt", {}, escapeBytes(bytes)));
-  return html(
-    "tr",
-    {},
-    html("td", { class: "entry" }, html("div", {}, id), ...time),
-    html("td", {}, html("dl", {}, ...fields)),
-  );
-}
-
 /** @param {Bytes[]} cells */
 function elementRow(cells) {
   return html("tr", {}, ...cells.map((bytes) => html("td", {}, escapeBytes(bytes))));
@@ -545,10 +531,9 @@ function elementRow(cells) {
 
 /** @param {Item} item */
 function elementTable(item) {
-  const isStream = item.type === "stream";
   const headings = (COLUMNS[item.type] ?? []).map((name) => html("th", {}, name));
-  const rows = item.elements.map(isStream ? entryRow : elementRow);
-  const caption = `${isStream ? "Oldest" : "First"} ${rows.length} of ${formatSize(item)}`;
+  const rows = item.elements.map(elementRow);
+  const caption = `First ${rows.length} of ${formatSize(item)}`;
   return html(
     "table",
     { class: item.type },
