@@ -169,6 +169,13 @@ impl Client {
         self.output.pending_bytes() == 0 && !self.stream.wants_write()
     }
 
+    /// Whether it has no command outstanding, and at most the start of one.
+    pub(super) fn is_idle(&self) -> bool {
+        self.conversation.awaited() == 0
+            && self.conversation.held_bytes() < UNTRUSTED_READ_BYTES
+            && !self.has_backlog()
+    }
+
     /// Whether `read_query` has anything to do.
     pub(super) fn wants_read(&self) -> bool {
         match self.phase {
@@ -279,12 +286,17 @@ impl Client {
         scratch: &mut [u8],
         inbox: &mut Inbox<'_>,
         shared: &mut Shared,
+        is_rationed: bool,
     ) {
         let is_trusted = self.untrusted_since.is_none();
         if !is_trusted && self.phase == Phase::Open && self.buffered_bytes() > UNTRUSTED_BYTES {
             self.abort(TOO_MUCH_UNTRUSTED, now, shared);
         }
-        let mut budget = if is_trusted { limits::READ_BUDGET_BYTES } else { UNTRUSTED_READ_BYTES };
+        let mut budget = if is_trusted && !is_rationed {
+            limits::READ_BUDGET_BYTES
+        } else {
+            UNTRUSTED_READ_BYTES
+        };
         while budget > 0 && self.wants_read() {
             if let Some(cost) = self.work_off_backlog(now, inbox, shared) {
                 budget = budget.saturating_sub(cost);

@@ -248,12 +248,13 @@ impl Clients {
     }
 
     /// Reads each connection that has bytes once, until the turn's commands are enough. Who was not
-    /// read is the first in the next turn.
+    /// read is the first in the next turn. With `is_rationed`, reads only a little of idle connections.
     pub(super) fn read_queries(
         &mut self,
         now: Instant,
         scratch: &mut [u8],
         requests: &mut Requests,
+        is_rationed: bool,
         is_authenticated: impl Fn(ClientId) -> bool,
     ) {
         let mut handshakes = 0;
@@ -270,6 +271,10 @@ impl Clients {
             let Some(client) = lookup(&mut self.slots, id) else {
                 continue;
             };
+            if is_rationed && !client.is_idle() {
+                self.ready.push_back(id);
+                continue;
+            }
             if client.is_handshaking() {
                 handshakes += 1;
                 if handshakes > HANDSHAKES_PER_TURN {
@@ -285,7 +290,7 @@ impl Clients {
                 host: &self.host,
                 policy: &self.policy,
             };
-            client.read_query(now, scratch, &mut inbox, &mut self.shared);
+            client.read_query(now, scratch, &mut inbox, &mut self.shared, is_rationed);
             self.settle(id);
             self.enforce_budget(now);
         }

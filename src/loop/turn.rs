@@ -496,10 +496,16 @@ impl Steps for Server {
     /// the sockets, and TCP does the rest.
     fn read_clients(&mut self) {
         self.clients.policy.requires_auth = self.node.requires_auth();
-        if self.reads_clients() {
-            self.clients.read_queries(self.now, &mut self.scratch, &mut self.requests, |id| {
-                self.node.is_authenticated(id)
-            });
+        // A node that has filled up behind a script must still see health checks and SCRIPT KILL.
+        let is_rationed = !self.reads_clients();
+        if !is_rationed || self.node.is_behind_script() {
+            self.clients.read_queries(
+                self.now,
+                &mut self.scratch,
+                &mut self.requests,
+                is_rationed,
+                |id| self.node.is_authenticated(id),
+            );
         }
     }
 

@@ -86,6 +86,11 @@ impl Node {
         self.backend.replica.set_part_bytes(bytes);
     }
 
+    /// Whether commands wait for a long script, on this node or on the leader.
+    pub(crate) fn is_behind_script(&self) -> bool {
+        self.frontend.holds_writes() && !self.stopping.has_begun()
+    }
+
     /// Whether a script on this node has started and not ended.
     pub(crate) fn runs_script(&self) -> bool {
         self.frontend.runs_script(&self.backend)

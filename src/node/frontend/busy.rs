@@ -72,6 +72,10 @@ fn has_lasted(since: &mut Option<Instant>, continues: bool, now: Instant) -> boo
 }
 
 impl Frontend {
+    pub fn holds_writes(&self) -> bool {
+        self.busy.holds_writes
+    }
+
     pub fn leader_is_busy(&mut self, backend: &Backend, now: Instant, from: ServerId, holds: bool) {
         if backend.replica.raft().leader() == Some(from) {
             let until = now.after(backend.config.raft.election_timeout.1);
