@@ -30,7 +30,7 @@ mod lua {
             "$0 if (ttisstring(obj)) RAFTKV_PAUSE_IF_LONG(tsvalue(obj)->len);",
         ),
         ("lgc.c", "lua_assert(iswhite(o) && !isdead(g, o));", "$0 RAFTKV_PAUSE();"),
-        ("lgc.c", "while ((curr = *p) != NULL && count-- > 0) {", "$0 RAFTKV_PAUSE();"),
+        ("lgc.c", "while ((curr = *p) != NULL && count-- > 0) {", "$0 RAFTKV_PAUSE_FREEING();"),
         ("ltable.c", "Node *mp = mainposition(t, key);", "$0 RAFTKV_PAUSE();"),
         ("ltable.c", "int k = arrayindex(key);", "$0 RAFTKV_PAUSE();"),
         ("ltable.c", "Node *n = gnode(t, i);\n      gnext(n) = NULL;", "$0 RAFTKV_PAUSE_AT(i);"),

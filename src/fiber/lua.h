@@ -1,5 +1,6 @@
 /* Pause points for Lua's C code. build.rs includes this in every file and inserts the macros. */
 
+#include <stdlib.h>
 #include <string.h>
 
 /* Suspends the running fiber. Nothing else uses the Lua state until it resumes. */
@@ -10,6 +11,15 @@ void raftkv_pause(void);
 /* For loop bodies that take up to about a microsecond. */
 static __thread unsigned raftkv_steps;
 #define RAFTKV_PAUSE() (++raftkv_steps % 1024 == 0 ? raftkv_pause() : (void)0)
+
+/* glibc merges all small freed blocks at the next large allocation, which takes half a second after
+   a whole heap was freed. Making such an allocation now and then spreads that work. */
+static inline void raftkv_merge_freed(void) {
+  void *volatile large = malloc(4096);
+  free(large);
+}
+#define RAFTKV_PAUSE_FREEING() \
+  (++raftkv_steps % 1024 == 0 ? (raftkv_merge_freed(), raftkv_pause()) : (void)0)
 
 /* For tight loops with a counter. */
 #define RAFTKV_PAUSE_AT(i) ((i) % RAFTKV_LONG == RAFTKV_LONG - 1 ? raftkv_pause() : (void)0)
