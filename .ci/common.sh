@@ -52,3 +52,10 @@ install_python_tools() {
   hash -r
   pip install -q -r tests/acceptance/requirements.txt -r .ci/requirements.txt
 }
+
+install_node_packages() {
+  command -v npm >/dev/null || return 0
+  mkdir -p target/ci-node
+  npm install --silent --no-fund --no-audit --fetch-retries 0 --prefix target/ci-node "$@" ||
+    echo "could not install the Node packages $*; their tests will be skipped"
+}
