@@ -18,6 +18,7 @@ import loads
 import measures
 import servers
 from ratios import RATE, Row
+from relay import ROUND_TRIP_MS, RaftkvDistant
 from servers import Etcd, Raftkv, Server, Valkey, ValkeyReplicated
 
 S = TypeVar("S", bound=Server)
@@ -139,6 +140,36 @@ def script(run: Run) -> Iterator[Row]:
         yield run.compare(name, cases, Valkey.name, 0.5)
 
 
+def distant(run: Run) -> Iterator[Row]:
+    """Compare scripts with plain SETs where a round trip between nodes dominates the latency."""
+    server, seconds = run.start(RaftkvDistant, 0), run.options.seconds
+    sha = servers.ask(server.endpoints[0], "SCRIPT", "LOAD", loads.RATE_LIMIT)
+    limit, plain = f"EVALSHA {sha} 1 limit:__rand_int__ {10**12}", f"SET bench:__rand_int__ {loads.VALUE}"
+    beside = partial(loads.median_beside, server, seconds=seconds)
+    many = partial(loads.median_of_many, server, clients=200, seconds=seconds)
+    busy = partial(beside, plain, [plain] * 8)
+    # Name, the load, the same load with every script replaced by a SET, target.
+    for name, measured, baseline, target in [
+        ("Script, 1 client", partial(beside, limit, []), partial(beside, plain, []), 0),
+        ("Script beside 8 callers of SET", partial(beside, limit, [plain] * 8), busy, 1.25),
+        ("Script beside 8 callers of scripts", partial(beside, limit, [limit] * 8), busy, 1.25),
+        ("SET beside 8 callers of scripts", partial(beside, plain, [limit] * 8), busy, 1.25),
+        ("Rate-limit script, 200 clients", partial(many, limit), partial(many, plain), 1.3),
+    ]:
+        if run.options.only in name:
+            cases: Cases = {"measured": (server, measured), "only SETs": (server, baseline)}
+            row = run.compare(name, cases, "only SETs", target, "ms")
+            row.note = f"p50; {ROUND_TRIP_MS} ms round trip; no prefilled keys"
+            yield row
+    if run.options.only in (name := "Leader CPU per redis.call"):
+        cases = {"measured": (server, partial(loads.cpu_per_call, server, seconds))}
+        for valkey in run.start_available([Valkey], 0):
+            cases[valkey.name] = valkey, partial(loads.cpu_per_call, valkey, seconds)
+        row = run.compare(name, cases, Valkey.name, 2.0, "µs")
+        row.note = f"{loads.CALLS_PER_SCRIPT} calls per script, SET and GET in turn; 16 clients"
+        yield row
+
+
 def collections(run: Run) -> Iterator[Row]:
     commands = {
         "HSET": f"hash __rand_int__ {loads.VALUE}",
@@ -230,13 +261,15 @@ def large(run: Run) -> Iterator[Row]:
             yield run.compare(f"{keys:,} keys, {name}", cases)
 
 
-ALL = {group.__name__: group for group in (headline, followers, http, tls, script, collections, memory, large)}
+ALL = {group.__name__: group for group in (headline, followers, http, tls, script, distant, collections, memory, large)}
 
 
 def missing(group: str) -> str | None:
     """Return the reason why a group cannot run here, if any."""
     if group == "http" and not shutil.which("wrk"):
         return "no wrk (Debian: wrk)"
-    if group in ("script", "collections", "memory") and not shutil.which("valkey-benchmark"):
+    if group == "distant" and not shutil.which("cc"):
+        return "no cc to compile the relay (Debian: build-essential)"
+    if group in ("script", "distant", "collections", "memory") and not shutil.which("valkey-benchmark"):
         return "no valkey-benchmark 9.1 or later (conda-forge: valkey-server)"
     return None

@@ -1,20 +1,36 @@
 """Load generators for bench/run. A run with any error reply raises Failed and yields no figure."""
 
 import csv
+import os
+import random
 import re
+import socket
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from statistics import median
 
 import measures
 from servers import Failed, RaftkvHttp, RaftkvTls, Server, ask
 
 VALUE = "x" * 100
 TIMEOUT_SECONDS = 600
+SMALL_KEYSPACE = 10_000
+MAX_PAUSE_SECONDS = 0.005
 # The limit is never reached, so every call writes.
 RATE_LIMIT = """
 local count = redis.call('INCR', KEYS[1])
 if count == 1 then redis.call('EXPIRE', KEYS[1], 3600) end
 return count <= tonumber(ARGV[1]) and 1 or 0
+"""
+CALLS_PER_SCRIPT = 100
+MANY_CALLS = f"""
+for _ = 1, {CALLS_PER_SCRIPT // 2} do
+  redis.call('SET', KEYS[1], ARGV[1])
+  redis.call('GET', KEYS[1])
+end
 """
 
 
@@ -71,11 +87,16 @@ def http(server: RaftkvHttp, method: str, keys: int, seconds: int) -> float:
     return float(text.partition("Requests/sec:")[2].split()[0]) / 1000
 
 
-def benchmark(endpoint: str, flags: str) -> float:
+def benchmark_figure(endpoint: str, flags: str, column: str) -> float:
     """Run valkey-benchmark, which exits with status 1 at the first error reply."""
     host, port = endpoint.split(":")
     text = output(["valkey-benchmark", "-h", host, "-p", port, "--csv", *flags.split()])
-    return float(next(csv.DictReader(text.splitlines()))["rps"]) / 1000
+    return float(next(csv.DictReader(text.splitlines()))[column])
+
+
+def benchmark(endpoint: str, flags: str) -> float:
+    """Return thousands of requests per second."""
+    return benchmark_figure(endpoint, flags, "rps") / 1000
 
 
 def command(server: Server, text: str, keys: int, seconds: int) -> float:
@@ -104,3 +125,56 @@ def rate_limit(server: Server, seconds: int) -> float:
     if (count := integer(server, "INCRBY", "limit", "0")) < 0.95 * rate * 1000 * seconds:
         raise Failed(f"the script counted only {count} calls at a reported {rate:.1f} k/s")
     return rate
+
+
+def call_with_pauses(endpoint: str, text: str, seconds: int) -> list[float]:
+    """Repeat a command that has a one-line reply; return the latencies in ms.
+
+    Without random pauses, all clients fall into step and share each round trip. That would hide
+    the cost of arriving while another write is in flight.
+    """
+    host, port = endpoint.split(":")
+    latencies, end = [], time.monotonic() + seconds
+    with socket.create_connection((host, int(port)), timeout=30) as connection, connection.makefile("rb") as replies:
+        while time.monotonic() < end:
+            time.sleep(random.uniform(0, MAX_PAUSE_SECONDS))
+            request = text.replace("__rand_int__", f"{random.randrange(SMALL_KEYSPACE):012}").encode() + b"\r\n"
+            sent = time.monotonic()
+            connection.sendall(request)
+            reply = replies.readline()
+            latencies.append(1000 * (time.monotonic() - sent))
+            if not reply.startswith((b"+", b":")):
+                raise Failed(f"{text.split()[0]}: {reply!r}")
+    return latencies
+
+
+def median_beside(server: Server, measured: str, others: list[str], seconds: int) -> float:
+    """The median latency in ms of one client on the leader, beside one more client per other command."""
+    call = partial(call_with_pauses, server.leader(), seconds=seconds)
+    with ThreadPoolExecutor(1 + len(others)) as pool:
+        latencies, *_ = pool.map(call, [measured, *others])
+    return median(latencies)
+
+
+def median_of_many(server: Server, text: str, clients: int, seconds: int) -> float:
+    """The median latency in ms of clients on the leader that never pause."""
+    flags = f"-c {clients} -r {SMALL_KEYSPACE} --duration {seconds} {text}"
+    return benchmark_figure(server.leader(), flags, "p50_latency_ms")
+
+
+def cpu_per_call(server: Server, seconds: int) -> float:
+    """Microseconds of user and system time that the leader's process spends per `redis.call`."""
+    leader, scripts = server.leader(), 4000 * seconds
+    stat = Path(f"/proc/{server.processes[server.endpoints.index(leader)].pid}/stat")
+
+    def cpu_seconds() -> float:
+        user, system = stat.read_text().rpartition(")")[2].split()[11:13]
+        return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
+    sha = ask(leader, "SCRIPT", "LOAD", MANY_CALLS)
+    before = cpu_seconds()
+    benchmark(leader, f"-c 16 -r {SMALL_KEYSPACE} -n {scripts} EVALSHA {sha} 1 calls:__rand_int__ {VALUE}")
+    used = cpu_seconds() - before
+    if server.leader() != leader:
+        raise Failed("the leader changed during the run")
+    return used * 1e6 / (scripts * CALLS_PER_SCRIPT)
