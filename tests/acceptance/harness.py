@@ -204,7 +204,12 @@ class Node:
 
     def connect_anonymously(self) -> Connection:
         connection = TlsConnection(self.tls) if self.tls else Connection()
-        self._cleanup.enter_context(connection).connect((HOST, self.port))
+        try:
+            self._cleanup.enter_context(connection).connect((HOST, self.port))
+        except OSError:
+            # Clients that retry a stopped node would otherwise run out of descriptors.
+            connection.close()
+            raise
         return connection
 
     def connect(self, *credentials: Argument) -> Connection:
