@@ -19,6 +19,8 @@ mod lua {
         // Lua hashes at most 32 bytes of a string, so similar job payloads all collide.
         ("lstring.c", "size_t step = (l>>5)+1;", "size_t step = 1; RAFTKV_HOOK_IF_LONG(L, l);"),
         ("lstring.c", "for (l1=l; l1>=step; l1-=step)", "$0 RAFTKV_PAUSE_AT(l1),"),
+        // A small heap would be collected after every few scripts.
+        ("lgc.c", "(g->estimate/100) * g->gcpause", "$0 + 256 * 1024"),
         // Loops of the runtime that take long on a large heap. They cannot be abandoned.
         ("lstring.c", "GCObject *p = tb->hash[i];", "$0 RAFTKV_PAUSE();"),
         ("lstring.c", "memcpy(", "raftkv_copy("),
@@ -30,7 +32,7 @@ mod lua {
             "$0 if (ttisstring(obj)) RAFTKV_PAUSE_IF_LONG(tsvalue(obj)->len);",
         ),
         ("lgc.c", "lua_assert(iswhite(o) && !isdead(g, o));", "$0 RAFTKV_PAUSE();"),
-        ("lgc.c", "while ((curr = *p) != NULL && count-- > 0) {", "$0 RAFTKV_PAUSE_FREEING();"),
+        ("lgc.c", "while ((curr = *p) != NULL && count-- > 0) {", "$0 RAFTKV_PAUSE_FREEING(g);"),
         ("ltable.c", "Node *mp = mainposition(t, key);", "$0 RAFTKV_PAUSE();"),
         ("ltable.c", "int k = arrayindex(key);", "$0 RAFTKV_PAUSE();"),
         ("ltable.c", "Node *n = gnode(t, i);\n      gnext(n) = NULL;", "$0 RAFTKV_PAUSE_AT(i);"),

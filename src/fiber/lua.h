@@ -18,8 +18,10 @@ static inline void raftkv_merge_freed(void) {
   void *volatile large = malloc(4096);
   free(large);
 }
-#define RAFTKV_PAUSE_FREEING() \
-  (++raftkv_steps % 1024 == 0 ? (raftkv_merge_freed(), raftkv_pause()) : (void)0)
+#define RAFTKV_PAUSE_FREEING(g) \
+  ((g)->totalbytes > 4 * 1024 * 1024 && ++raftkv_steps % 1024 == 0 \
+       ? (raftkv_merge_freed(), raftkv_pause()) \
+       : (void)0)
 
 /* For tight loops with a counter. */
 #define RAFTKV_PAUSE_AT(i) ((i) % RAFTKV_LONG == RAFTKV_LONG - 1 ? raftkv_pause() : (void)0)

@@ -16,15 +16,19 @@ pub enum Words {
     Many(Table, u32),
 }
 
-/// Returns the reply, and whether it is an error.
-pub fn call(lua: &Lua, words: Words) -> Result<(Value, bool)> {
+/// Returns the reply, and whether it is an error. For `OK` it returns two nils, because Lua builds
+/// that table faster.
+pub fn call(lua: &Lua, words: Words) -> Result<(Value, Option<bool>)> {
     let shared = Shared::current();
     let reply = match encode(&shared, words)? {
         Ok(request) => shared.call(request)?,
         Err(error) => Reply::Error(error.into()),
     };
+    if reply == Reply::OK {
+        return Ok((Value::Nil, None));
+    }
     let value = values::from_reply(lua, &reply, shared.is_resp3.get())?;
-    Ok((value, matches!(reply, Reply::Error(_))))
+    Ok((value, Some(matches!(reply, Reply::Error(_)))))
 }
 
 /// `redis.acl_check_cmd`.

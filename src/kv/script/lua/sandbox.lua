@@ -131,21 +131,21 @@ local function check(holds, message)
 end
 
 -- Rust can hold only some thousand Lua values at once, so long commands are passed in a table.
-function redis.pcall(...)
-  if select("#", ...) > 256 then return (call_with_table({ ... }, select("#", ...))) end
-  return (call(...))
+local function caller(raises)
+  return function(...)
+    local reply, is_error
+    if select("#", ...) > 256 then
+      reply, is_error = call_with_table({ ... }, select("#", ...))
+    else
+      reply, is_error = call(...)
+    end
+    if is_error == nil then return { ok = "OK" } end
+    if is_error and raises then error(reply) end
+    return reply
+  end
 end
 
-function redis.call(...)
-  local reply, is_error
-  if select("#", ...) > 256 then
-    reply, is_error = call_with_table({ ... }, select("#", ...))
-  else
-    reply, is_error = call(...)
-  end
-  if is_error then error(reply) end
-  return reply
-end
+redis.call, redis.pcall = caller(true), caller(false)
 
 function redis.acl_check_cmd(...) return native.is_permitted({ ... }, select("#", ...)) end
 
