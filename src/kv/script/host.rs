@@ -92,7 +92,10 @@ impl Host {
                 Event::Step => charge(executor, 1),
                 Event::Pause if matches!(timer, Timer::Steps(_)) => continue,
                 Event::Pause => charge(executor, 0),
-                Event::Exceeded(limit) => executor.store().scripts.stop(limit),
+                Event::Exceeded(limit) => {
+                    executor.store().scripts.stop(limit);
+                    run.stop();
+                }
                 Event::Call(request) => self.begin_call(executor, &run, request),
                 Event::Done(result) => {
                     charge(executor, 0);

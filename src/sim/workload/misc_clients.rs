@@ -22,7 +22,7 @@ use crate::sim::world::link::Gate;
 use crate::sim::world::network::{Host, StreamId};
 use crate::sim::world::process::Mail;
 use crate::sim::world::{Event, World};
-use crate::types::{Instant, ServerId};
+use crate::types::{Instant, ServerId, Term};
 
 /// What is drawn here is not what is drawn elsewhere from the same seed.
 const SALT: u64 = 0x5151_7065_5151_7065;
@@ -138,6 +138,8 @@ pub(crate) struct Visitor {
     /// Pipelines so far: a time-out is for one of them.
     pipelines: u64,
     sent_at: Instant,
+    /// The leader's term and clock at that time.
+    leader_clock: Option<(Term, u64)>,
     is_for_large: bool,
     /// Not in runs that start under command set 1, which splits oversized transactions.
     sends_oversized: bool,
@@ -155,6 +157,7 @@ impl Visitor {
             awaited: 0,
             pipelines: 0,
             sent_at: Instant::ZERO,
+            leader_clock: None,
             sends_oversized: settings.upgrades == 0,
             is_for_large: random.random_range(0..LARGE_IN) == 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
@@ -170,6 +173,10 @@ impl Visitor {
             self.said.push("HELLO 3".to_owned());
             let subscribes = self.random.random_bool(0.3);
             self.said.extend(subscribes.then(|| SUBSCRIBE.to_owned()));
+        }
+        // First, so that only another client's script can delay it.
+        if self.sends_oversized && self.random.random_bool(0.5) {
+            self.said.push(queues::PLAIN_STAMP.to_owned());
         }
         let commands =
             match self.sends_oversized && cfg!(feature = "lua") && self.random.random_bool(0.4) {
@@ -289,6 +296,7 @@ impl World {
         if is_new && !self.connect_visitor(number) {
             return self.visitor_pauses(number);
         }
+        self.visitors[number].leader_clock = self.leader_clock();
         let visitor = &mut self.visitors[number];
         let (bytes, pipeline) = (visitor.pipeline(is_new), visitor.pipelines);
         visitor.sent_at = self.now;
@@ -297,6 +305,13 @@ impl World {
         self.strike("visitor");
         let patience = Duration::from_millis(self.script.settings.client_timeout_ms);
         self.plan(patience, Event::VisitEnds { visitor: number, pipeline });
+    }
+
+    /// The leader's term and the cluster clock on it, while that clock needs no correction.
+    fn leader_clock(&self) -> Option<(Term, u64)> {
+        let id = self.leader().filter(|_| self.checkers.committed_store().wall_offset_ms == 0)?;
+        let raft = self.node(id)?.raft();
+        Some((raft.current_term(), raft.cluster_time(self.servers[&id].clock.local(self.now))?.0))
     }
 
     fn connect_visitor(&mut self, number: usize) -> bool {
@@ -348,6 +363,7 @@ impl World {
         self.fold(self.now.0 ^ !(number as u64));
         self.fold(u64::from(crc32fast::hash(bytes)));
         let mut rest = bytes;
+        let term = self.leader_clock().map(|(term, _)| term);
         let visitor = &mut self.visitors[number];
         if visitor.stream != Some(stream) {
             return;
@@ -369,7 +385,8 @@ impl World {
             self.ledger.answered(line, &value, self.checkers.committed_store());
             if !has_jumps(&self.script) {
                 let (times, slack) = ([visitor.sent_at, self.now], expiry_slack(&self.script));
-                self.ledger.check_stamp(line, &value, times, slack);
+                let leader = visitor.leader_clock.filter(|(then, _)| Some(*then) == term);
+                self.ledger.check_stamp(line, &value, times, leader.map(|(_, ms)| ms), slack);
             }
             too_long_refused += u64::from(is_refused(line, &value));
         }

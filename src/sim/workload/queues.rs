@@ -18,8 +18,9 @@ const AUDIT: &str = "EVAL_RO return((redis.call('GET','made')or(0))-redis.call('
 /// Only scripts that must have no effect write this key.
 const POISON: &str = "EXISTS poison";
 
-/// Writes that reply with the time of their entry, plus a constant.
-const PLAIN_STAMP: &str = "TXN THEN 5 SET stamp 1 PX 1000000 THEN 2 PEXPIRETIME stamp";
+const STAMP_TTL_MS: i64 = 1_000_000;
+/// Writes that reply with the time of their entry plus [`STAMP_TTL_MS`].
+pub const PLAIN_STAMP: &str = "TXN THEN 5 SET stamp 1 PX 1000000 THEN 2 PEXPIRETIME stamp";
 const SCRIPT_STAMP: &str =
     "EVAL redis.call('SET','stamp',1,'PX',1000000);return{{redis.call('PEXPIRETIME','stamp')}} 0";
 
@@ -60,8 +61,6 @@ pub const COMMANDS: &[&str] = &[
     "SCRIPT KILL",
     POISON,
     POISON,
-    PLAIN_STAMP,
-    PLAIN_STAMP,
     SCRIPT_STAMP,
     "COPY jobs K REPLACE",
     "XADD K MAXLEN 9 * field V",
@@ -84,12 +83,14 @@ impl Ledger {
         self.pops += lines.iter().filter(|line| line.contains("POP")).count();
     }
 
-    /// No write runs at a time before it was sent. Clocks may drift by `slack`.
+    /// No write runs at a time before it was sent. Clocks may drift by `slack`. `leader_ms` is the
+    /// leader's clock when the write was sent, if that node has led ever since.
     pub fn check_stamp(
         &mut self,
         line: &str,
         reply: &Value,
         [sent, now]: [Instant; 2],
+        leader_ms: Option<u64>,
         slack: Duration,
     ) {
         let mut value = reply;
@@ -99,6 +100,8 @@ impl Ledger {
             value = last;
         }
         let (PLAIN_STAMP | SCRIPT_STAMP, Value::Integer(stamp)) = (line, value) else { return };
+        let early_ms = leader_ms.map_or(0, |ms| ms as i64 + STAMP_TTL_MS - stamp);
+        assert!(early_ms <= 0, "linearizable: a write ran {early_ms} ms before its leader got it");
         let offset_at = |time: Instant| stamp - time.since(Instant::ZERO).as_millis() as i64;
         let early_ms = self.clock_offset.map_or(0, |least| least - offset_at(sent));
         assert!(

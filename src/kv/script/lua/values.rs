@@ -7,7 +7,7 @@ use crate::kv::commands::output::Output;
 use crate::kv::script::Stop;
 use crate::proto::reply::{Protocol, Reply, push_count};
 
-const DEPTH: usize = 100;
+const DEPTH: usize = 1000;
 
 pub fn number(value: &Value) -> Option<f64> {
     value.as_number().or(value.as_integer().map(|integer| integer as f64))
