@@ -168,6 +168,7 @@ RUNAWAYS = {
     "compare": (TIME, "local a = ('a'):rep(3e7) while a <= a do end"),
     "tables": (MEMORY, "local t = {} for i = 1, 1e9 do t[i] = {} end"),
     "strings": (MEMORY, "local t = {} for i = 1, 1e9 do t['k' .. i] = i end"),
+    "replies": (MEMORY, "local t = {} for i = 1, 1e9 do t[i] = redis.call('TIME') end"),
     "doubling": (MEMORY, "local s = 'x' while true do s = s .. s end"),
     "rep": (MEMORY, f"pcall(string.rep, 'x', {1024 * MIB}) return 1"),
     "reply": (OUTPUT, LARGE + "local t = {} for i = 1, 300 do t[i] = s end return t"),

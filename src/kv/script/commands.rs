@@ -6,7 +6,7 @@ use super::cache::{self, Change};
 use super::host::{Host, Script};
 use super::lua::Run;
 use super::outcome::Replay;
-use super::{Stop, Usage, shebang};
+use super::{Stop, Timer, Usage, shebang};
 use crate::kv::commands::call::{self, Call, Outcome, Words, ensure};
 use crate::kv::commands::collections::syntax::counted_keys;
 use crate::kv::commands::data::scoped;
@@ -263,6 +263,7 @@ fn start(
         arguments: invocation.arguments,
         is_resp3: store.scope().is_resp3,
         seed: executor.seed(),
+        counts_steps: matches!(scripts.timer, Timer::Steps(_)),
         memory_bytes: scripts.limits.memory_bytes,
         room,
     });

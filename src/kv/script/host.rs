@@ -26,6 +26,8 @@ pub struct Script<'a> {
     pub arguments: Option<(usize, Args<'a>)>,
     pub is_resp3: bool,
     pub seed: u64,
+    /// Its steps measure its time, so they must not depend on earlier scripts.
+    pub counts_steps: bool,
     pub memory_bytes: usize,
     /// The limit on the writes and the reply together.
     pub room: usize,

@@ -35,12 +35,26 @@ pub fn exceed(limit: Stop) -> mlua::Error {
 }
 
 /// Lua 5.1 does not collect when an allocation fails, so this collects before the limit is near.
-pub fn collect_if_needed(lua: &Lua) {
+pub fn collect_if_needed(lua: &Lua) -> mlua::Result<()> {
     let shared = Shared::current();
     if lua.used_memory() > shared.collect_at.get() {
         let live = collect(lua);
-        shared.collect_at.set(live + shared.heap_limit.get().saturating_sub(live) / 4);
+        let free = shared.heap_limit.get().checked_sub(live).ok_or_else(|| exceed(Stop::Memory))?;
+        shared.collect_at.set(live + free / 4);
     }
+    Ok(())
+}
+
+/// Runs a conversion that checks the heap itself, through [`collect_if_needed`]. While allocations
+/// can fail, mlua wraps each operation in a protected call, which costs more than the operation.
+pub fn without_allocation_limit<T>(
+    lua: &Lua,
+    convert: impl FnOnce() -> mlua::Result<T>,
+) -> mlua::Result<T> {
+    let limit = lua.set_memory_limit(0)?;
+    let result = convert();
+    lua.set_memory_limit(limit)?;
+    result.and_then(|value| collect_if_needed(lua).map(|()| value))
 }
 
 /// Returns the size of the heap afterwards.

@@ -27,7 +27,9 @@ pub fn call(lua: &Lua, words: Words) -> Result<(Value, Option<bool>)> {
     if reply == Reply::OK {
         return Ok((Value::Nil, None));
     }
-    let value = values::from_reply(lua, &reply, shared.is_resp3.get())?;
+    let value = budget::without_allocation_limit(lua, || {
+        values::from_reply(lua, &reply, shared.is_resp3.get())
+    })?;
     Ok((value, Some(matches!(reply, Reply::Error(_)))))
 }
 

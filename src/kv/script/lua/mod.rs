@@ -38,6 +38,7 @@ struct Interpreter {
     compiled: BTreeMap<String, Function>,
     compiled_bytes: usize,
     live_bytes: usize,
+    has_hook: bool,
 }
 
 /// A [`Script`] that owns its data.
@@ -48,6 +49,7 @@ struct Job {
     /// The number of keys, the number of all arguments, and their encoding.
     arguments: Option<(usize, u32, Vec<u8>)>,
     is_resp3: bool,
+    counts_steps: bool,
 }
 
 fn fail<T>(message: impl std::fmt::Display) -> mlua::Result<T> {
@@ -61,14 +63,14 @@ fn check_count(arguments: &MultiValue) -> mlua::Result<()> {
 
 /// For loops in Rust that allocate Lua values.
 fn enforce_limits(lua: &Lua) -> mlua::Result<()> {
-    budget::tick().map(|()| budget::collect_if_needed(lua))
+    budget::tick().and_then(|()| budget::collect_if_needed(lua))
 }
 
 /// Sets the hook, and restarts its instruction count.
 fn start_hook(lua: &Lua) -> mlua::Result<()> {
     lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), |lua, _| {
         budget::step()?;
-        budget::collect_if_needed(lua);
+        budget::collect_if_needed(lua)?;
         Ok(VmState::Continue)
     })
 }
@@ -204,6 +206,7 @@ impl Interpreter {
             run,
             compiled: BTreeMap::new(),
             compiled_bytes: 0,
+            has_hook: false,
         })
     }
 
@@ -215,6 +218,7 @@ impl Interpreter {
                 .arguments
                 .map(|(keys, args)| (keys, args.len() as u32, args.encoded().to_vec())),
             is_resp3: script.is_resp3,
+            counts_steps: script.counts_steps,
         }
     }
 
@@ -227,8 +231,7 @@ impl Interpreter {
             let (used, limit) = (self.lua.used_memory(), shared.memory_bytes.get());
             shared.heap_limit.set(used + limit);
             shared.collect_at.set(used + limit / 4);
-            let result =
-                self.lua.set_memory_limit(used + limit).and_then(|_| self.call(&job, function));
+            let result = self.call(&job, function);
             self.lua.set_memory_limit(0).expect("the allocator is mlua's");
             result.unwrap_or_else(|e| values::error(format!("ERR {}", message(&e)).as_bytes()))
         });
@@ -266,7 +269,7 @@ impl Interpreter {
         Ok(function)
     }
 
-    fn call(&self, job: &Job, function: Function) -> mlua::Result<Reply> {
+    fn call(&mut self, job: &Job, function: Function) -> mlua::Result<Reply> {
         let Some((keys, count, encoded)) = &job.arguments else {
             return Ok(Reply::bulk(job.digest.as_bytes()));
         };
@@ -274,14 +277,18 @@ impl Interpreter {
         let [keys, argv] = [*keys, *count as usize - keys].map(|count| {
             let table = self.lua.create_table_with_capacity(count, 0)?;
             for (index, word) in (1..=count).zip(&mut words) {
-                budget::tick()?;
+                enforce_limits(&self.lua)?;
                 table.raw_seti(index, self.lua.create_string(word)?)?;
             }
             mlua::Result::Ok(table)
         });
-        start_hook(&self.lua)?;
-        let result: Value = self.run.call((function, keys?, argv?, job.digest.as_str()))?;
+        if !std::mem::replace(&mut self.has_hook, true) || job.counts_steps {
+            start_hook(&self.lua)?;
+        }
         let shared = Shared::current();
+        self.lua.set_memory_limit(shared.heap_limit.get())?;
+        let result: Value = self.run.call((function, keys?, argv?, job.digest.as_str()))?;
+        self.lua.set_memory_limit(0)?;
         values::Encoder {
             is_resp3: job.is_resp3,
             has_resp3_booleans: shared.is_resp3.get(),
