@@ -375,7 +375,7 @@ impl Raft {
         }
     }
 
-    fn vote(&self, now: Instant, term: Term, pre_vote: bool, granted: bool) -> Message {
+    pub(super) fn vote(&self, now: Instant, term: Term, pre_vote: bool, granted: bool) -> Message {
         let cluster_time = self.clock.estimate(now);
         let wall = self.clock.wall(now).filter(|_| cluster_time.is_none());
         Message::Vote(Vote { term, pre_vote, granted, cluster_time, wall })

@@ -513,6 +513,11 @@ impl Raft {
             && self.durability.is_persisted(front.until)
         {
             let Withheld { to, message, .. } = self.withheld.pop_front().expect("just seen");
+            // The winner continues the cluster clock from its votes, so their times must be current.
+            let message = match message {
+                Message::Vote(vote) => self.vote(now, vote.term, vote.pre_vote, vote.granted),
+                other => other,
+            };
             actions.push(Action::Send { to, message });
         }
         match self.role {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftkv::limits;
 use raftkv::node::Input;
 use raftkv::proto::batch::{Batch, Standing};
-use raftkv::proto::message::{Message, ReadId};
+use raftkv::proto::message::{Message, ReadId, RequestVote};
 use raftkv::types::Room;
 use raftkv::types::{Boot, Term};
 
@@ -397,4 +397,28 @@ fn log_of_a_leader_that_commits_nothing_is_bounded() {
     assert!(leader.node.raft().is_leader());
     let held = leader.node.raft().log().bytes() >> 20;
     assert!(held <= 256, "after a minute {held} MiB of uncommitted log are in memory");
+}
+
+/// A candidate that has just started continues the cluster clock from the time in this vote.
+#[test]
+fn vote_that_waited_for_the_disk_carries_the_time_at_which_it_is_sent() {
+    let mut world = World::leading();
+    let log = world.node.raft().log();
+    let request = RequestVote {
+        term: Term(3),
+        pre_vote: false,
+        transfer: true,
+        bootstrap: false,
+        last_log_index: log.last_index(),
+        last_log_term: log.last_term(),
+    };
+    world.disk_works = false;
+    world.receive(2, Message::RequestVote(request));
+    world.wait(Duration::from_millis(100));
+    world.durable();
+    let times = world.take_sent().into_iter().filter_map(|(_, message)| match message {
+        Message::Vote(vote) if vote.granted => vote.cluster_time,
+        _ => None,
+    });
+    assert_eq!(times.collect::<Vec<_>>(), [world.node.raft().cluster_time(world.now).unwrap()]);
 }

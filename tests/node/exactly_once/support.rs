@@ -478,7 +478,7 @@ impl World {
         self.append_from(2, 2, self.log.len() as u64);
     }
 
-    fn take_sent(&mut self) -> Vec<(u64, Message)> {
+    pub fn take_sent(&mut self) -> Vec<(u64, Message)> {
         std::mem::take(&mut self.sent)
     }
 
