@@ -304,11 +304,14 @@ def test_lua_libraries(servers):
         servers.compare([rng.command("lua") for _ in range(600)], 2 + seed % 2)
 
 
+JSON_WORDS = r"""
+    1744949106.4788737 NaN -nan 1e400 -1e-400 Infinity -inf infi +1 + - 01 -01 0x1F 0x 0x1.8p1
+    1. .5 -.5 1e 1e+ 1E2x -0 nul truee [] {} [1,] [,] [1 {1:2} {]
+    "\u00e9\ud83d\ude00" "\ud83d" "\ude00" "\ud83dx" "\u12" "\u0000" "\x" "\/\b" "a "\
+    {"a"} {"a":} {"a":1,} {"a":1,"a":null} [[[1]],[true]]
+"""
 JSON_TEXTS = [
-    *"1744949106.4788737 NaN -nan 1e400 -1e-400 Infinity -inf infi +1 + - 01 -01 0x1F 0x 0x1.8p1"
-    " 1. .5 -.5 1e 1e+ 1E2x -0 nul truee [] {} [1,] [,] [1 {1:2} {]".split(),
-    *r'''"\u00e9\ud83d\ude00" "\ud83d" "\ude00" "\ud83dx" "\u12" "\u0000" "\x" "\/\b" "a "\
-    {"a"} {"a":} {"a":1,} {"a":1,"a":null} [[[1]],[true]]'''.split(),
+    *JSON_WORDS.split(),
     *('"a\tb\n"', "", " ", "1 2", b'"\xff"', b"1\0", b"[1]\0x", b'"ab\0"'),
     *("[" * depth + "]" * depth for depth in (1000, 1001)),
 ]

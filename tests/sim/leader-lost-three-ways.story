@@ -35,4 +35,4 @@ t=1887.395ms n3 is leader, term 4
 t=2100.000ms n1 starts (boot 2, term 3, 27 entries)
 t=2100.000ms -- at 2100 start
 t=2500.000ms -- everything heals
-trace 158097714f402525
+trace 8806fc6332b2342f

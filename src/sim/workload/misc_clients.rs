@@ -16,13 +16,13 @@ use super::queues;
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
-use crate::sim::checkers::clocks::{expiry_slack, has_jumps};
+use crate::sim::checkers::clocks::has_jumps;
 use crate::sim::script::Settings;
 use crate::sim::world::link::Gate;
 use crate::sim::world::network::{Host, StreamId};
 use crate::sim::world::process::Mail;
 use crate::sim::world::{Event, World};
-use crate::types::{Instant, ServerId, Term};
+use crate::types::{ServerId, Term};
 
 /// What is drawn here is not what is drawn elsewhere from the same seed.
 const SALT: u64 = 0x5151_7065_5151_7065;
@@ -137,8 +137,7 @@ pub(crate) struct Visitor {
     awaited: usize,
     /// Pipelines so far: a time-out is for one of them.
     pipelines: u64,
-    sent_at: Instant,
-    /// The leader's term and clock at that time.
+    /// The leader's term and clock when its pipeline was sent.
     leader_clock: Option<(Term, u64)>,
     is_for_large: bool,
     /// Not in runs that start under command set 1, which splits oversized transactions.
@@ -156,7 +155,6 @@ impl Visitor {
             said: Vec::new(),
             awaited: 0,
             pipelines: 0,
-            sent_at: Instant::ZERO,
             leader_clock: None,
             sends_oversized: settings.upgrades == 0,
             is_for_large: random.random_range(0..LARGE_IN) == 0,
@@ -299,7 +297,6 @@ impl World {
         self.visitors[number].leader_clock = self.leader_clock();
         let visitor = &mut self.visitors[number];
         let (bytes, pipeline) = (visitor.pipeline(is_new), visitor.pipelines);
-        visitor.sent_at = self.now;
         self.ledger.sent(&visitor.said);
         self.network.send(self.now, visitor.stream.expect("just connected"), 0, bytes);
         self.strike("visitor");
@@ -309,7 +306,9 @@ impl World {
 
     /// The leader's term and the cluster clock on it, while that clock needs no correction.
     fn leader_clock(&self) -> Option<(Term, u64)> {
-        let id = self.leader().filter(|_| self.checkers.committed_store().wall_offset_ms == 0)?;
+        let id = self.leader().filter(|_| {
+            !has_jumps(&self.script) && self.checkers.committed_store().wall_offset_ms == 0
+        })?;
         let raft = self.node(id)?.raft();
         Some((raft.current_term(), raft.cluster_time(self.servers[&id].clock.local(self.now))?.0))
     }
@@ -383,10 +382,10 @@ impl World {
             visitor.awaited -= 1;
             check_atomic(line, &value);
             self.ledger.answered(line, &value, self.checkers.committed_store());
-            if !has_jumps(&self.script) {
-                let (times, slack) = ([visitor.sent_at, self.now], expiry_slack(&self.script));
-                let leader = visitor.leader_clock.filter(|(then, _)| Some(*then) == term);
-                self.ledger.check_stamp(line, &value, times, leader.map(|(_, ms)| ms), slack);
+            // The next leader's clock may lag by the delay of a message.
+            if let Some((_, sent_ms)) = visitor.leader_clock.filter(|(then, _)| Some(*then) == term)
+            {
+                queues::check_stamp(line, &value, sent_ms);
             }
             too_long_refused += u64::from(is_refused(line, &value));
         }

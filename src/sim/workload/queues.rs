@@ -4,12 +4,10 @@
 //! only through a pop whose reply showed it or is unknown.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use crate::kv::commands::collections::preview;
 use crate::kv::state::store::Store;
 use crate::proto::reply_decoder::Value;
-use crate::types::Instant;
 
 /// Scripts keep `made` equal to the elements of two lists plus `done`.
 const AUDIT: &str = "EVAL_RO return((redis.call('GET','made')or(0))-redis.call('LLEN','new')\
@@ -68,47 +66,31 @@ pub const COMMANDS: &[&str] = &[
     "SWAPDB 1 2",
 ];
 
+/// No write runs at a time before it was sent. `sent_ms` is the cluster clock at that moment.
+pub fn check_stamp(line: &str, reply: &Value, sent_ms: u64) {
+    let mut value = reply;
+    while let Value::Array(parts) = value
+        && let Some(last) = parts.last()
+    {
+        value = last;
+    }
+    if let (PLAIN_STAMP | SCRIPT_STAMP, Value::Integer(stamp)) = (line, value) {
+        let early_ms = sent_ms as i64 + STAMP_TTL_MS - stamp;
+        assert!(early_ms <= 0, "linearizable: a write ran {early_ms} ms before it was sent");
+    }
+}
+
 #[derive(Default)]
 pub struct Ledger {
     acknowledged: usize,
     /// Pops that were sent and are not known to have found nothing.
     pops: usize,
     popped: BTreeSet<Vec<u8>>,
-    /// A lower bound on the stamps' clock minus the world's, in milliseconds.
-    clock_offset: Option<i64>,
 }
 
 impl Ledger {
     pub fn sent(&mut self, lines: &[String]) {
         self.pops += lines.iter().filter(|line| line.contains("POP")).count();
-    }
-
-    /// No write runs at a time before it was sent. Clocks may drift by `slack`. `leader_ms` is the
-    /// leader's clock when the write was sent, if that node has led ever since.
-    pub fn check_stamp(
-        &mut self,
-        line: &str,
-        reply: &Value,
-        [sent, now]: [Instant; 2],
-        leader_ms: Option<u64>,
-        slack: Duration,
-    ) {
-        let mut value = reply;
-        while let Value::Array(parts) = value
-            && let Some(last) = parts.last()
-        {
-            value = last;
-        }
-        let (PLAIN_STAMP | SCRIPT_STAMP, Value::Integer(stamp)) = (line, value) else { return };
-        let early_ms = leader_ms.map_or(0, |ms| ms as i64 + STAMP_TTL_MS - stamp);
-        assert!(early_ms <= 0, "linearizable: a write ran {early_ms} ms before its leader got it");
-        let offset_at = |time: Instant| stamp - time.since(Instant::ZERO).as_millis() as i64;
-        let early_ms = self.clock_offset.map_or(0, |least| least - offset_at(sent));
-        assert!(
-            early_ms <= slack.as_millis() as i64,
-            "linearizable: a write ran {early_ms} ms before it was sent"
-        );
-        self.clock_offset = self.clock_offset.max(Some(offset_at(now)));
     }
 
     /// `committed` is the state after every entry that any node has applied.
