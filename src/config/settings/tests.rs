@@ -15,7 +15,8 @@ fn shown_values_parse_back_to_the_same_settings() {
     for parameter in parameters() {
         parameter.assign(&mut parsed, parameter.value(&defaults).as_bytes()).unwrap();
     }
-    assert_eq!(parsed, defaults);
+    assert!(!defaults.has_explicit_timeout);
+    assert_eq!(parsed, Settings { has_explicit_timeout: true, ..defaults });
 }
 
 #[test]
