@@ -33,7 +33,8 @@ fn wait_until_swept(storage: &mut Storage, directory: &Path) {
     let is_nameless = |link: &Path| {
         link.starts_with(directory) && link.to_string_lossy().ends_with(".snap (deleted)")
     };
-    let mut was_seen = false;
+    // On a fast disk the whole removal can end while the last log write is awaited.
+    let mut was_seen = !directory.join(name(100)).exists();
     loop {
         let held = fs::read_dir("/proc/self/fd").unwrap();
         let mut links = held.filter_map(|held| fs::read_link(held.ok()?.path()).ok());
