@@ -273,6 +273,9 @@ def route_statuses(node, auth):
                 for p in operation.get("parameters", [])
             ]
             query = {p["name"]: "1" for p in parameters if p.get("required")}
+            if path.startswith("/stream/"):
+                # The other routes store a string at their key.
+                query["key"] = "stream"
             body = operation.get("requestBody")
             example = body and body["content"]["application/json"]["example"]
             yield (

@@ -35,7 +35,9 @@ fn wait_until_swept(storage: &mut Storage, directory: &Path) {
     };
     // On a fast disk the whole removal can end while the last log write is awaited.
     let mut was_seen = !directory.join(name(100)).exists();
+    let start = std::time::Instant::now();
     loop {
+        assert!(start.elapsed().as_secs() < 10, "the file was not released: seen {was_seen}");
         let held = fs::read_dir("/proc/self/fd").unwrap();
         let mut links = held.filter_map(|held| fs::read_link(held.ok()?.path()).ok());
         match links.any(|link| is_nameless(&link)) {
@@ -43,7 +45,8 @@ fn wait_until_swept(storage: &mut Storage, directory: &Path) {
             false if was_seen => return,
             false => {}
         }
-        wait_readable(storage);
+        // No completion announces that the file is closed.
+        std::thread::sleep(std::time::Duration::from_millis(1));
         storage.complete().unwrap();
         while storage.next_snapshot_event().is_some() {}
     }
