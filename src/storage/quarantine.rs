@@ -8,18 +8,19 @@
 //!
 //! 1. Record the quarantine, its destination and its reason in the meta file. The remaining files
 //!    are ignored from then on, because they could look valid without the corrupt part.
-//! 2. Move the files, in any order.
+//! 2. Move the files, in any order. Those on another mount are copied, then removed.
 //! 3. Copy the meta file to the destination.
 //! 4. Write a meta file with a new incarnation, no boot, and the recovering flag.
 //!
 //! A crash before step 1 leaves the directory unchanged. Between steps 1 and 4, the next startup
 //! resumes the quarantine. After step 4, the directory is initialised like any new one.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::Options;
-use super::error::StorageError;
-use super::io::disk::Disk;
+use super::error::{DiskError, StorageError};
+use super::io::disk::{Disk, FileKind, Open};
 use super::meta::{Aside, Meta, Standing, sync_names};
 use super::snapshot::catalog;
 use super::wal::scan::{Records, Step};
@@ -34,6 +35,8 @@ use crate::types::{Boot, Divergence, Incarnation, LogIndex, ServerId};
 
 /// What is moved.
 const MOVED: [&str; 2] = ["log", "snap"];
+
+const COPY_BYTES: usize = 1024 * 1024;
 
 /// The directory that keeps what was set aside under a number.
 pub fn path(data: &Path, number: u32) -> PathBuf {
@@ -234,17 +237,34 @@ pub fn finish(disk: &mut dyn Disk, options: &Options, meta: &mut Meta) -> Result
     Ok(())
 }
 
-/// Moves all that is in a directory, durably.
-fn move_files(disk: &mut dyn Disk, from: &Path, to: &Path) -> Result<(), StorageError> {
+/// Moves all that is in a directory, durably. The directory itself may be a mount point.
+pub(super) fn move_files(disk: &mut dyn Disk, from: &Path, to: &Path) -> Result<(), StorageError> {
     if disk.kind(from)?.is_some() {
         disk.create_directory(to)?;
-        for (name, _) in disk.list(from)? {
+        for (name, kind) in disk.list(from)? {
             let (old, new) = (from.join(&name), to.join(&name));
             if disk.kind(&new)?.is_some() {
-                let what = format!("already quarantined, but {} exists", old.display());
-                return Err(StorageError::corrupt(&new, 0, what));
+                // A crash can leave both a complete copy and its original.
+                if kind != FileKind::Regular || !are_equal(disk, &old, &new)? {
+                    let what = format!("already quarantined, but {} exists", old.display());
+                    return Err(StorageError::corrupt(&new, 0, what));
+                }
+                sync_names(disk, to)?;
+                disk.remove(&old)?;
+                continue;
             }
-            disk.rename(&old, &new)?;
+            match disk.rename(&old, &new) {
+                Err(error) if error.source.kind() != ErrorKind::CrossesDevices => Err(error)?,
+                // Storage makes only regular files here. This leaves `lost+found` on its mount.
+                Err(_) if kind == FileKind::Regular => {
+                    let partial = to.join("copying");
+                    copy(disk, &old, &partial)?;
+                    disk.rename(&partial, &new)?;
+                    sync_names(disk, to)?;
+                    disk.remove(&old)?;
+                }
+                _ => {}
+            }
         }
     }
     // The new names first: never is there a moment at which a file may have none. Also where nothing
@@ -255,6 +275,42 @@ fn move_files(disk: &mut dyn Disk, from: &Path, to: &Path) -> Result<(), Storage
         }
     }
     Ok(())
+}
+
+/// Passes a file to `visit` in chunks, each with its offset.
+fn read_chunks(
+    disk: &mut dyn Disk,
+    path: &Path,
+    mut visit: impl FnMut(&mut dyn Disk, u64, &[u8]) -> Result<(), DiskError>,
+) -> Result<u64, DiskError> {
+    let (file, mut chunk, mut offset) = (disk.open(path, Open::ReadOnly)?, vec![0; COPY_BYTES], 0);
+    while let length @ 1.. = disk.read_at(file, offset, &mut chunk)? {
+        visit(disk, offset, &chunk[..length])?;
+        offset += length as u64;
+    }
+    disk.close(file);
+    Ok(offset)
+}
+
+fn copy(disk: &mut dyn Disk, from: &Path, to: &Path) -> Result<(), DiskError> {
+    let file = disk.open(to, Open::New)?;
+    read_chunks(disk, from, |disk, offset, chunk| disk.write_at(file, offset, chunk))?;
+    disk.sync(file)?;
+    disk.close(file);
+    Ok(())
+}
+
+fn are_equal(disk: &mut dyn Disk, first: &Path, second: &Path) -> Result<bool, DiskError> {
+    let (file, mut other, mut is_equal) =
+        (disk.open(second, Open::ReadOnly)?, vec![0; COPY_BYTES], true);
+    let length = read_chunks(disk, first, |disk, offset, chunk| {
+        let length = disk.read_at(file, offset, &mut other[..chunk.len()])?;
+        is_equal &= other[..length] == *chunk;
+        Ok(())
+    })?;
+    is_equal &= disk.length(file)? == length;
+    disk.close(file);
+    Ok(is_equal)
 }
 
 /// Why the server is recovering: nothing once it was admitted on this directory, as its own log or

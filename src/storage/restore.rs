@@ -81,7 +81,7 @@ impl Founding {
         let meta = Meta::new(&mut disk, options, lineage, Standing::Unfinished)?;
         meta.replace(&mut disk, &options.dir)?;
         for name in ["log", "snap"] {
-            disk.rename(&options.dir.join(name), &aside.join(name))?;
+            super::quarantine::move_files(&mut disk, &options.dir.join(name), &aside.join(name))?;
         }
         sync_names(&mut disk, &aside)?;
         sync_names(&mut disk, &options.dir)?;
@@ -174,6 +174,11 @@ fn expect_empty(directory: &Path) -> Result<(), StorageError> {
     let failed = |source| DiskError::new("list", directory, source);
     for entry in std::fs::read_dir(directory).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
+        let path = directory.join(&name);
+        // These two may be mount points.
+        if matches!(&*name, "log" | "snap") && path.is_dir() && expect_empty(&path).is_ok() {
+            continue;
+        }
         if !counts_for_nothing(&name) {
             return Err(StorageError::NotEmpty { directory: directory.to_path_buf(), name });
         }
