@@ -20,7 +20,7 @@ pub use snapshots::*;
 pub const KEY_BYTES: usize = 64 * 1024;
 
 /// The number of databases that `SELECT` chooses from.
-pub(crate) const DATABASES: u8 = 16;
+pub const DATABASES: u8 = 16;
 
 /// The default time limit of a script: twelve times Redis's busy threshold, because a script here
 /// shares its thread with replication, and some library functions are slower.
@@ -33,6 +33,24 @@ pub(crate) const SCRIPT_EFFECTS_BYTES: usize = 256 * 1024 * 1024;
 pub(crate) const SCRIPT_EFFECTS_BYTES_LOW: usize = 16 * 1024 * 1024;
 /// Each of these defaults is at most the node's memory divided by this.
 pub(crate) const SCRIPT_MEMORY_SHARE: u64 = 8;
+
+/// Without `limits.max_memory`, the store may use this percentage of the RAM beyond
+/// [`MEMORY_OVERHEAD_BYTES`]. The rest is for fragmentation, snapshots and scripts.
+pub(crate) const DEFAULT_MEMORY_PERCENT: u64 = 60;
+/// What a busy node needs whatever it stores: the log's tail, the change history and buffers.
+pub(crate) const MEMORY_OVERHEAD_BYTES: u64 = 128 << 20;
+/// A store that hovers around its limit is logged at most this often.
+pub(crate) const MEMORY_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A log write that takes this long fails the health check.
+pub(crate) const STALL: Duration = Duration::from_secs(1);
+/// A node that has been unable to serve for this long disconnects its waiting clients.
+pub(crate) const UNAVAILABLE_GRACE: Duration = Duration::from_millis(2500);
+/// It does so again at this interval. Refusing new subscriptions instead would leave libraries that
+/// resubscribe on their own connected and unsubscribed.
+pub(crate) const UNAVAILABLE_DISCONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// After `client.drain_ms`, how long a node waits for a safe moment to close each connection.
+pub(crate) const DRAIN_CLOSING: Duration = Duration::from_secs(1);
 
 /// Work that keeps other commands waiting for this long stops their timeouts.
 pub(crate) const LONG_WORK: Duration = Duration::from_millis(100);

@@ -60,6 +60,12 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// The identity of the node's cluster. `None` on a text connection, and if it has none yet.
+    #[doc(hidden)]
+    pub fn lineage(&self) -> Option<u64> {
+        Some(self.lineage.0).filter(|lineage| *lineage != 0)
+    }
+
     /// Connects to `host:port`, and greets and is greeted where frames are spoken, all within
     /// `timeout` from when the name was looked up.
     pub fn open(endpoint: &str, wire: Wire, timeout: Duration) -> Result<Connection, LinkError> {

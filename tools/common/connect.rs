@@ -48,7 +48,7 @@ pub struct ConnectArguments {
 
     /// The database number
     #[arg(long, value_name = "NUMBER")]
-    db: Option<u8>,
+    pub db: Option<u8>,
 
     /// Use TLS, with the system's CAs unless --cacert is given
     #[arg(long)]

@@ -35,6 +35,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use raftkv::client::{Client, ClientError, Doubt, LinkError, Options, Wire};
+use raftkv::limits;
 use raftkv::proto::args::Args;
 use raftkv::proto::inline::{UnbalancedQuotes, split_line};
 
@@ -116,8 +117,12 @@ struct Arguments {
     #[arg(help_heading = "Instead of a command")]
     interval: Duration,
 
+    /// The database number, as in redis-cli; with --watch, --stat or --latency, the same as --count
+    #[arg(short = 'n', value_name = "NUMBER", conflicts_with = "count")]
+    number: Option<u64>,
+
     /// Exit after this many changes (--watch), lines (--stat) or commands (--latency)
-    #[arg(short = 'n', long, value_name = "NUMBER")]
+    #[arg(long, value_name = "NUMBER")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(help_heading = "Instead of a command")]
     count: Option<u64>,
@@ -169,6 +174,30 @@ struct Arguments {
 
     #[command(flatten)]
     connect: connect::ConnectArguments,
+}
+
+impl Arguments {
+    fn takes_count(&self) -> bool {
+        self.watch.is_some() || self.stat || self.latency
+    }
+
+    /// Turns `-n` into `--count` or `--db`.
+    fn resolve_number(&mut self) -> Result<(), String> {
+        match self.number {
+            None => {}
+            Some(0) if self.takes_count() => return Err("-n: expected a count of 1 or more".into()),
+            Some(count) if self.takes_count() => self.count = Some(count),
+            Some(number) => {
+                let database = u8::try_from(number).ok().filter(|it| *it < limits::DATABASES);
+                let last = limits::DATABASES - 1;
+                let database = database.ok_or(format!("-n: expected a database, 0 to {last}"))?;
+                if self.connect.db.replace(database).is_some_and(|other| other != database) {
+                    return Err("-n and --db name different databases".into());
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
@@ -354,6 +383,9 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
 fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
     arguments.generate.run(Arguments::command());
+    if let Err(problem) = arguments.resolve_number() {
+        Arguments::command().error(clap::error::ErrorKind::ValueValidation, problem).exit();
+    }
     let mut options = Options::new(arguments.connect.install(Arguments::command()));
     options.wire = if arguments.text { Wire::Text } else { Wire::Frames };
     options.reply_timeout = Duration::from_secs(arguments.timeout);
@@ -366,10 +398,8 @@ fn main() -> ExitCode {
         eprintln!("rkv-cli: --watch, --stat, --bigkeys and --pipe take no command; see --help");
         return ExitCode::from(Outcome::BadUsage as u8);
     }
-    if arguments.count.is_some()
-        && !(arguments.watch.is_some() || arguments.stat || arguments.latency)
-    {
-        eprintln!("rkv-cli: warning: -n is a count and is ignored here; --db selects a database");
+    if arguments.count.is_some() && !arguments.takes_count() {
+        eprintln!("rkv-cli: warning: --count is ignored without --watch, --stat or --latency");
     }
     if !migrate::is_one(&command) {
         shorthand::warn_about_flags(&Arguments::command(), &command);

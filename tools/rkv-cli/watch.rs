@@ -121,10 +121,14 @@ impl Watching {
             Ok(connection) => connection,
             Err(error) => return Ok(End::Lost(error.to_string())),
         };
-        let lineage = match connection.call(&["INFO", "raft"], options.reply_timeout) {
-            Ok(info) => lineage_in(&info),
+        let lineage = match lineage_at(endpoint, options) {
+            Ok(lineage) => lineage,
             Err(error) => return Ok(End::Lost(error.to_string())),
         };
+        // A wiped node has no identity until its new cluster has formed.
+        if self.lineage.is_some() && lineage.is_none() {
+            return Ok(End::Lost("the node has not joined a cluster yet".to_owned()));
+        }
         if self.lineage.zip(lineage).is_some_and(|(own, theirs)| own != theirs) {
             return Ok(End::Refused(format!(
                 "COMPACTED {endpoint} belongs to another cluster or was restored: read the keys \
@@ -147,6 +151,7 @@ impl Watching {
             Ok(_) => return Ok(End::Refused("not a raftkv server".to_owned())),
             Err(error) => return Ok(End::Lost(error.to_string())),
         }
+        let mut has_event = false;
         while self.left > 0 {
             let change = match connection.receive(Instant::now() + PATIENCE) {
                 Ok(Value::Error(text)) => return Ok(End::Lost(text)),
@@ -168,6 +173,10 @@ impl Watching {
                      and watch from their revision",
                     change.revision
                 )));
+            }
+            if self.lineage.is_none() && !std::mem::replace(&mut has_event, true) {
+                // The watch may have begun before the cluster formed.
+                self.lineage = lineage_at(endpoint, options).unwrap_or(None);
             }
             self.show(&change)?;
             self.position = Some(change.revision);
@@ -198,12 +207,9 @@ fn is_passing(text: &str) -> bool {
     ErrorReply { text: text.to_owned() }.is_passing()
 }
 
-/// The lineage in an INFO reply, if the cluster has one.
-fn lineage_in(info: &Value) -> Option<u64> {
-    let Value::Bulk(text) = info else { return None };
-    let digits =
-        str::from_utf8(text).ok()?.lines().find_map(|line| line.strip_prefix("raft_lineage:"))?;
-    u64::from_str_radix(digits, 16).ok().filter(|lineage| *lineage != 0)
+/// The identity of a node's cluster, from the handshake: unlike INFO, that needs no permission.
+fn lineage_at(endpoint: &str, options: &Options) -> Result<Option<u64>, LinkError> {
+    Ok(connector().open(endpoint, Wire::Frames, options.connect_timeout)?.lineage())
 }
 
 /// A node without a majority has nothing to tell, and doesn't know it: it is asked where it was quiet.
