@@ -40,7 +40,9 @@ pub(super) fn settings(
     let mut values = file::values(text, &known)?;
     let timing_span = values.get(HEARTBEAT).or(values.get(ELECTION)).map(file::Value::span);
     let mut settings = Settings::from(topology("", &File::default(), &Overrides::default())?);
-    settings.fit_defaults(sources.memory_bytes.unwrap_or(u64::MAX));
+    if let Some(memory_bytes) = sources.memory_bytes {
+        settings.fit_defaults(memory_bytes);
+    }
     for key in settings::keys() {
         if let Some(value) = values.remove(key.name) {
             let span = value.span();

@@ -11,6 +11,8 @@ use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 use crate::types::CommandSet;
 
+pub(crate) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+
 /// Why a command is refused. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CommandError {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::commands::data::{scoped, session};
 use super::commands::dispatch::{Executor, Resume, prefetch_keys};
 use super::engine::work::Until;
+use super::error::OUT_OF_MEMORY;
 use super::state::capture::SnapshotProgress;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
@@ -171,6 +172,10 @@ impl StateMachine {
         if !spec.command.is_write() {
             return Some(Reply::Error("ERR a batch carries only writes".into()));
         }
+        // A transaction or a script is one command here, so it is admitted or refused whole.
+        if self.store.is_full() && self.unfinished.is_none() && spec.command.grows(command.args) {
+            return Some(Reply::Error(OUT_OF_MEMORY.into()));
+        }
         Executor::for_log(&mut self.store, until).run(spec, command.args, &mut self.unfinished)
     }
 
@@ -194,6 +199,7 @@ impl StateMachine {
             identity: self.identity,
             wall_offset_ms: self.store.wall_offset_ms,
             has_users: !self.store.users().is_empty(),
+            memory_limit: self.store.memory_limit,
         };
         let header = SnapshotHeader {
             cluster,

@@ -487,6 +487,20 @@ impl Client {
         }
     }
 
+    /// Closes a connection with nothing outstanding. Its last reply and the FIN travel in one
+    /// segment, so a pool sees the end before it reuses the connection.
+    pub(super) fn close_if_answered(&mut self, now: Instant) {
+        if self.phase == Phase::Open
+            && self.is_idle()
+            && self.conversation.held_bytes() == 0
+            && !self.readable
+            && self.stream.socket.peek(&mut [0]).is_err()
+        {
+            sockets::cork(&self.stream.socket);
+            self.close(now);
+        }
+    }
+
     /// Ends the connection at once.
     pub(super) fn cut_off(&mut self) {
         self.phase = Phase::Gone;

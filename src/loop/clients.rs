@@ -340,6 +340,15 @@ impl Clients {
         ids.into_iter().for_each(|id| self.close(id, now));
     }
 
+    /// Closes the selected connections that this turn has given their last outstanding reply.
+    pub(super) fn close_answered(&mut self, now: Instant, is_selected: impl Fn(ClientId) -> bool) {
+        for id in self.dirty.iter().filter(|id| is_selected(**id)) {
+            if let Some(client) = lookup(&mut self.slots, *id) {
+                client.close_if_answered(now);
+            }
+        }
+    }
+
     /// Whether somebody has gone on talking since the last call though our side was closed.
     pub(super) fn take_discarded(&mut self) -> bool {
         std::mem::take(&mut self.shared.has_discarded)

@@ -7,6 +7,7 @@
 mod backlog;
 mod client;
 mod clients;
+mod drain;
 mod listener;
 mod names;
 mod otlp;
@@ -151,6 +152,8 @@ pub struct Server {
     dropped_log_lines: fn() -> u64,
     /// The state of the node for which the peers were taken over.
     peers_stamp: PeersStamp,
+    /// Set between a signal and the stop, if `client.drain_ms` asks for that.
+    drain: Option<drain::Drain>,
     /// A signal asked for the end, and by this instant it comes in any case.
     stop: Option<Instant>,
     /// It owes nobody an answer any more, and waits for the clients' ends: until then, if they say
@@ -251,6 +254,7 @@ impl Server {
             has_freed: true,
             dropped_log_lines: || 0,
             peers_stamp: PeersStamp::default(),
+            drain: None,
             stop: None,
             goodbye: None,
             is_signalled: false,

@@ -30,6 +30,7 @@ impl Server {
         let began = self.now;
         self.node.telemetry().tracer.turn_start = began;
         self.hear_signals()?;
+        self.advance_drain();
         self.accept();
         turn::hear(self)?;
         turn::decide(self);
@@ -40,6 +41,7 @@ impl Server {
         let decided = if traces.is_empty() { self.now } else { self.clock.now() };
         let has_appended = self.carry_out()?;
         self.has_appended |= has_appended;
+        self.close_drained();
         turn::send_out(self, !has_appended && self.node.raft().is_leader())?;
         if let Some(exporter) = &self.exporter {
             exporter.export(traces, decided, &self.clock);
@@ -49,6 +51,9 @@ impl Server {
             for warning in loopback_warnings(self.node.raft().membership()) {
                 log::warn!("{warning}");
             }
+        }
+        for (level, line) in self.node.telemetry().events.take_outage_lines() {
+            log::log!(level, "{line}");
         }
         for notice in self.node.take_notices() {
             let level = if notice.starts_with(CLUSTER_MISMATCH) {
@@ -142,6 +147,7 @@ impl Server {
             self.listeners.deadline(),
             self.observe_at,
             self.stop.unwrap_or(Instant::NEVER),
+            self.drain_deadline(),
             self.goodbye.unwrap_or(Instant::NEVER),
         ];
         let next = deadlines.into_iter().min().expect("the list is not empty");
@@ -177,18 +183,22 @@ impl Server {
             return Err(LoopError::Interrupted);
         }
         self.is_signalled |= !requests.is_empty();
-        if self.stop.is_some() || hangups.is_empty() && requests.is_empty() {
+        if self.stop.is_some() || self.drain.is_some() || hangups.is_empty() && requests.is_empty()
+        {
             return Ok(());
         }
         log::info!(
             "shutdown requested by {}",
             signal_hook::low_level::signal_name(stops[0]).unwrap_or("a signal")
         );
-        self.begin_to_stop();
+        if requests.is_empty() || !self.begin_to_drain() {
+            self.begin_to_stop();
+        }
         Ok(())
     }
 
-    fn begin_to_stop(&mut self) {
+    pub(super) fn begin_to_stop(&mut self) {
+        self.drain = None;
         self.stop = Some(self.now.after(limits::STOP_TIMEOUT));
         self.listeners.client.close();
         if let Some(http) = &mut self.listeners.http {

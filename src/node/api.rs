@@ -13,6 +13,7 @@ use crate::config::Settings;
 use crate::config::settings::Changes;
 use crate::kv::acl;
 use crate::kv::commands::versions::Build;
+use crate::kv::commands::{NEVER_LOGGED, introspection};
 use crate::kv::machine::StateMachine;
 use crate::kv::script::Timer;
 use crate::proto::entry::Entry;
@@ -99,6 +100,29 @@ impl Node {
     /// The client has closed its side, so nothing may be popped for it any more.
     pub(crate) fn client_half_closed(&mut self, id: ClientId) {
         self.frontend.stop_waiting(&mut self.backend, id);
+    }
+
+    /// Fails the health check from now on, so that load balancers send new clients elsewhere.
+    pub(crate) fn begin_draining(&mut self) {
+        self.backend.health.is_draining = true;
+    }
+
+    /// Ends the waits of a node that is about to stop, so that those clients can move too.
+    pub(crate) fn end_waits(&mut self, effects: &mut Vec<Effect>) {
+        self.frontend.end_waits(&mut self.backend, effects);
+    }
+
+    /// Whether the client could send its next command on another connection. A library does not look
+    /// for a closed connection during its set-up or a transaction. `is_urgent` ignores the set-up.
+    pub(crate) fn can_reconnect(&self, id: ClientId, is_urgent: bool) -> bool {
+        self.backend.clients.get(id).is_some_and(|client| {
+            let last = introspection::find(client.last_command.as_bytes());
+            let is_set_up = client.last_command == "exec"
+                || last.is_some_and(|command| command.code != NEVER_LOGGED);
+            let is_in_transaction =
+                client.block.queued().is_some() || !client.block.watched.is_empty();
+            !is_in_transaction && (is_set_up || is_urgent) && !client.is_http
+        })
     }
 
     /// Sets the source of `ACL GENPASS`.
@@ -295,7 +319,8 @@ impl Node {
             now,
             peer,
             refused,
-        )
+        );
+        backend.health.check_soon();
     }
 
     /// Why this node takes part in nothing, if it doesn't.

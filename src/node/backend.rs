@@ -14,7 +14,6 @@ use crate::config::Settings;
 use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::node::effect::Effect;
-use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::raft::RoleName;
 use crate::types::Instant;
@@ -32,38 +31,26 @@ pub struct Backend {
     pub notices: Notices,
     pub auth: super::auth::Auth,
     pub census: super::census::Census,
+    pub contacts: super::contacts::Contacts,
+    pub health: super::health::Health,
+    pub memory: super::memory::MemoryLimit,
 }
 
 impl Backend {
-    /// Whether the store has all the memory that it may take. An empty one counts as a byte, so that
-    /// a quota of 1 refuses all growth, as Redis's does.
-    pub fn is_over_quota(&self) -> bool {
-        let quota = self.config.limits.max_memory;
-        quota > 0 && self.snapshots.used_bytes(&self.replica).max(1) >= quota
-    }
-
-    /// Why commands of this node's clients that grow the store are refused, if they are: the leader
-    /// says so, or this node's own quota does, which CONFIG SET may have made the smaller one.
-    pub fn growth_refusal(&self) -> Option<GrowthRefusal> {
-        let own = || self.is_over_quota().then_some(GrowthRefusal::Memory);
-        self.replica.raft().growth_refusal().or_else(own)
-    }
-
     /// Why this node is not one that is told what the cluster does, if it isn't.
     pub fn outsider(&self) -> Option<Reply> {
         let refused = |text: String| Some(Reply::Error(text.into()));
         if let Some(reason) = self.members.recovering_reason() {
             return refused(format!("CLUSTERDOWN this node is inactive: {reason}"));
         }
-        if self.status().role == Role::Removed {
+        if self.role() == Role::Removed {
             return refused("CLUSTERDOWN this node was removed from the cluster".to_owned());
         }
         self.snapshots.loading_percent().map(loading)
     }
 
-    /// See [`Node::status`](crate::node::Node::status).
-    pub fn status(&self) -> Status {
-        let role = match self.replica.raft().role() {
+    pub fn role(&self) -> Role {
+        match self.replica.raft().role() {
             _ if self.replica.raft().is_recovering() => Role::Recovering,
             RoleName::Follower if self.members.is_brought_up(&self.replica) => Role::Learner,
             RoleName::Follower | RoleName::PreCandidate if self.replica.was_removed() => {
@@ -74,11 +61,15 @@ impl Backend {
             RoleName::PreCandidate => Role::PreCandidate,
             RoleName::Candidate => Role::Candidate,
             RoleName::Leader => Role::Leader,
-        };
+        }
+    }
+
+    /// See [`Node::status`](crate::node::Node::status).
+    pub fn status(&self) -> Status {
         Status {
             server: self.replica.id(),
             incarnation: self.members.identity().incarnation,
-            role,
+            role: self.role(),
             current_term: self.replica.raft().current_term(),
             leader: self.replica.raft().leader(),
             commit_index: self.replica.raft().commit_index(),
@@ -138,6 +129,7 @@ impl Backend {
                 expired: totals.expired.saturating_sub(self.clients.stats.expired_baseline),
                 leases: totals.leases,
                 used_bytes: totals.used_bytes as u64,
+                limit_bytes: self.memory_limit(),
                 sessions: totals.sessions,
                 session_bytes: totals.session_bytes,
                 revision: totals.revision,
@@ -158,6 +150,8 @@ impl Backend {
                 malformed_messages: self.replica.malformed_batches()
                     + self.members.malformed_requests(),
                 diverging_peers: self.replica.diverging_peers(),
+                has_quorum: self.has_quorum(now),
+                is_available: self.impairment(now).is_none() && !self.snapshots.is_loading(),
                 is_disk_stalled: raft.is_disk_stalled(now),
                 recovering_reason: self.members.recovering_reason(),
             },
@@ -177,6 +171,7 @@ impl Backend {
             MemberMetrics {
                 member,
                 is_connected: is_self || raft.has_link(id),
+                is_reachable: self.is_reachable(id),
                 is_recovering: is_self && raft.is_recovering() || is_stray,
                 match_index: if is_self {
                     Some(raft.durable_index())

@@ -11,10 +11,13 @@ mod auth;
 mod backend;
 mod census;
 mod clients;
+mod contacts;
 mod effect;
 mod frontend;
+mod health;
 mod input;
 mod membership;
+mod memory;
 mod notes;
 mod notices;
 mod queues;
@@ -41,6 +44,7 @@ pub(crate) use notices::CLUSTER_MISMATCH;
 use notices::Notices;
 pub use queues::Queue;
 use replica::{Replica, recovered_wall_offset};
+pub(crate) use replies::DRAINING;
 pub(crate) use requests::HttpContext;
 pub use requests::{Request, Requests};
 use shutdown::Stopping;
@@ -137,11 +141,14 @@ impl Node {
             members,
             snapshots,
             subscriptions: Subscriptions::default(),
-            clients: Clients::default(),
+            clients: Clients::new(config),
             telemetry: Telemetry::new(now, config, seed),
             notices: Notices::default(),
             census: census::Census::new(seed),
             auth,
+            contacts: Default::default(),
+            health: Default::default(),
+            memory: Default::default(),
         };
         Node {
             frontend: Frontend::new(config, identity.boot, seed),
@@ -194,15 +201,21 @@ impl Node {
             }
             Input::PeerUp { peer, incarnation } => {
                 self.peer_up(peer, incarnation);
+                self.backend.contacts.peer_up(now, peer);
                 self.send_checkpoint(peer, effects);
                 self.frontend.announce_waiters_to(&self.backend, peer, effects);
             }
             Input::PeerDown { peer } => {
                 self.backend.replica.raft_mut().peer_down(now, peer);
                 self.frontend.forget_waiters_of(peer);
+                self.backend.contacts.peer_down(peer);
+                self.backend.health.check_soon();
             }
             Input::Receive { packet } => self.receive(now, packet, effects),
-            Input::ReceivePart { peer } => self.backend.replica.raft_mut().receive_part(now, peer),
+            Input::ReceivePart { peer } => {
+                self.backend.contacts.heard(now, peer);
+                self.backend.replica.raft_mut().receive_part(now, peer);
+            }
             Input::ClientArrived { client, info } => self.backend.clients.arrive(now, client, info),
             Input::Requests { batch } => {
                 self.frontend.take_turn(&mut self.backend, now, &batch, effects)
@@ -287,7 +300,7 @@ impl Node {
             return;
         }
         let from = envelope.from;
-
+        backend.contacts.heard(now, from);
         backend.members.note_admission(&mut backend.replica, &mut backend.notices, from, &message);
         match message {
             Message::Forward { batch } => backend.replica.receive_forward(now, from, batch),
@@ -299,6 +312,7 @@ impl Node {
                 self.frontend.read_index_received(id, index)
             }
             Message::Admin { term: Term::ZERO, words, .. } => match notes::parse(&words)[..] {
+                [b"alive", note] => backend.receive_alive(from, note),
                 [b"lags", lags] => notes::receive_progress(backend, from, lags),
                 [b"busy", &[holds]] => self.frontend.leader_is_busy(backend, now, from, holds == 1),
                 [b"kill", number] => self.frontend.kill_requested(backend, from, number, effects),

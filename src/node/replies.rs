@@ -1,19 +1,28 @@
 //! Replies and reply fragments that several components share.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::kv::error::OUT_OF_MEMORY;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 
 /// No answer at all.
 pub const SILENCE: Reply = Reply::Encoded(Bytes::new());
 
+/// The health check's error while a node drains.
+pub const DRAINING: &str = "CLUSTERDOWN this node is draining before it stops";
+
 /// The command was surely not done.
 pub fn not_done(timeout: Duration) -> Reply {
-    let why = within(timeout, "no leader could be reached");
-    Reply::Error(format!("CLUSTERDOWN {why}; the command was not executed").into())
+    not_executed(within(timeout, "no leader could be reached"))
+}
+
+/// The command was not run, for this reason.
+pub fn not_executed(cause: impl Display) -> Reply {
+    Reply::Error(format!("CLUSTERDOWN {cause}; the command was not executed").into())
 }
 
 /// What didn't happen in the time that was left for it. A node that stops leaves none.
@@ -44,7 +53,7 @@ pub fn refusal(refused: GrowthRefusal) -> Reply {
              store are accepted until space is freed"
                 .into()
         }
-        GrowthRefusal::Memory => "OOM command not allowed when used memory > 'maxmemory'.".into(),
+        GrowthRefusal::Memory => OUT_OF_MEMORY.into(),
     })
 }
 

@@ -9,6 +9,9 @@ use crate::types::Instant;
 /// How long what is undecided is waited for.
 const PATIENCE: Duration = Duration::from_millis(1500);
 
+/// The part of it in which long reads continue. Their replies can be large, and must still be sent.
+const LONG_READS: Duration = Duration::from_millis(500);
+
 /// How far a node is on its way out.
 #[derive(Default, Debug)]
 pub(super) struct Stopping {
@@ -32,6 +35,11 @@ impl Stopping {
     /// Whether everybody is to be answered now, decided or not.
     pub fn is_over(&self, now: Instant) -> bool {
         self.deadline.is_some_and(|deadline| now >= deadline)
+    }
+
+    #[inline]
+    pub fn ends_long_reads(&self, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| now.after(PATIENCE - LONG_READS) >= deadline)
     }
 
     /// Everybody was.

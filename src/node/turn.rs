@@ -66,6 +66,9 @@ impl Node {
         self.frontend.release_held(&mut self.backend, now, self.stopping.has_begun(), effects);
         self.feed_absent();
         super::census::finish(&mut self.backend, now, effects);
+        if self.backend.health.is_due(now) && self.backend.check_health(now, effects) {
+            self.frontend.disconnect_listeners(&mut self.backend, effects);
+        }
         self.frontend.serve_waiters(&mut self.backend, now, self.stopping.has_begun(), effects);
         self.frontend.take_parked(&mut self.backend, now, effects);
         self.frontend.advance_listings(&mut self.backend, effects);
@@ -76,7 +79,7 @@ impl Node {
         } else {
             self.backend.replica.room()
         };
-        let is_over_quota = self.backend.is_over_quota();
+        let is_over_quota = self.backend.enforce_memory_limit(now);
         self.backend.replica.raft_mut().set_room(now, room, is_over_quota);
         // Before a handover, which refuses proposals.
         self.backend.members.raise_command_set(&mut self.backend.replica, now);
@@ -116,6 +119,9 @@ impl Node {
         self.backend.snapshots.compact_covered(effects);
         // Where this node is its own majority, the round that was just begun is confirmed already.
         self.frontend.release_reads(&mut self.backend, now, effects);
+        if self.stopping.ends_long_reads(now) {
+            self.frontend.refuse_long_reads(&mut self.backend, effects);
+        }
         self.publish_changes(now, effects);
         self.backend.clients.prevent_resends(effects);
         self.backend.clients.end_turn();

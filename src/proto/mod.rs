@@ -21,6 +21,7 @@ pub mod http;
 pub mod inline;
 pub mod integer;
 pub mod kept_reply;
+pub(crate) mod memory_note;
 pub mod message;
 pub(crate) mod otlp;
 pub(crate) mod part;

@@ -323,6 +323,8 @@ pub(crate) struct ClusterRecord {
     pub wall_offset_ms: i64,
     /// The state has ACL users, so nothing may be served before it is loaded.
     pub has_users: bool,
+    /// The logged memory limit in bytes, from command set 4; 0 means none.
+    pub memory_limit: u64,
 }
 
 impl ClusterRecord {
@@ -331,7 +333,7 @@ impl ClusterRecord {
         let id = GatewayId {
             server: ServerId::ZERO,
             incarnation: Incarnation(self.identity.0),
-            admitted: LogIndex::ZERO,
+            admitted: LogIndex(self.memory_limit),
         };
         (self != ClusterRecord::default()).then_some((
             id,
@@ -350,6 +352,7 @@ impl SnapshotHeader {
             identity: Lineage(id.incarnation.0),
             wall_offset_ms: offset.0.cast_signed(),
             has_users: flags.0 == 1,
+            memory_limit: id.admitted.0,
         };
         if record.row() == Some(row) { record } else { ClusterRecord::default() }
     }

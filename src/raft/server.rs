@@ -285,6 +285,14 @@ impl Raft {
         self.commit_index
     }
 
+    /// The leader's commit index as last announced. A follower's log may end before it.
+    pub(crate) fn leader_commit(&self) -> LogIndex {
+        match &self.role {
+            Role::Follower(following) => following.leader_commit,
+            _ => self.commit_index,
+        }
+    }
+
     /// The log.
     pub fn log(&self) -> &Log {
         &self.log

@@ -73,6 +73,11 @@ impl Raft {
         self.durability.stall(now) > usual.max(self.config.election_timeout.1)
     }
 
+    /// How long the log write in flight has taken so far.
+    pub(crate) fn disk_stall(&self, now: Instant) -> std::time::Duration {
+        self.durability.stall(now)
+    }
+
     /// A leader whose disk has stalled hands over to a voter that has on disk what it has not itself: that
     /// one's disk does better. (Where all disks are slow each would hand over to the next.)
     pub(super) fn hand_over_stalled(&mut self, now: Instant) {

@@ -30,6 +30,11 @@ pub(crate) fn watch_closely(stream: &TcpStream) {
     let _ = sockopt::set_tcp_keepintvl(stream, CLOSED_KEEPALIVE);
 }
 
+/// Holds back the last partial segment until the socket is shut down.
+pub(crate) fn cork(stream: &TcpStream) {
+    let _ = sockopt::set_tcp_cork(stream, true);
+}
+
 /// No waiting for more to send; silence of the other host ends the connection in seconds.
 pub(crate) fn tune_peer(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);

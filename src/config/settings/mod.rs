@@ -50,6 +50,12 @@ pub struct Settings {
     pub(crate) script_effects_bytes: u64,
     /// `client.request_timeout_ms` is configured, so it also applies while a node is only busy.
     pub(crate) has_explicit_timeout: bool,
+    /// `limits.max_memory` is configured, and not derived from the node's RAM.
+    pub(crate) has_explicit_max_memory: bool,
+    /// How long a node keeps serving after a signal to stop.
+    pub(crate) drain: Duration,
+    /// Redis clients get `LOADING` in place of `CLUSTERDOWN`.
+    pub(crate) reports_loading: bool,
 }
 
 impl Settings {
@@ -100,11 +106,19 @@ impl Settings {
 
     /// Lowers the defaults that a node with `memory_bytes` could not afford.
     pub(super) fn fit_defaults(&mut self, memory_bytes: u64) {
+        let spare = memory_bytes.saturating_sub(limits::MEMORY_OVERHEAD_BYTES);
+        self.limits.max_memory =
+            (spare / 100 * limits::DEFAULT_MEMORY_PERCENT).max(memory_bytes / 4);
         let share = memory_bytes / limits::SCRIPT_MEMORY_SHARE;
         self.script_memory_bytes =
             share.clamp(limits::SCRIPT_MEMORY_BYTES_LOW as u64, self.script_memory_bytes);
         self.script_effects_bytes =
             share.clamp(limits::SCRIPT_EFFECTS_BYTES_LOW as u64, self.script_effects_bytes);
+    }
+
+    /// The memory limit if it was derived from this node's RAM, or else 0.
+    pub(crate) fn default_max_memory(&self) -> u64 {
+        if self.has_explicit_max_memory { 0 } else { self.limits.max_memory }
     }
 
     pub(crate) fn resend_after(&self) -> Duration {
@@ -117,6 +131,9 @@ impl From<Config> for Settings {
         Settings {
             has_explicit_timeout: config.client.request_timeout
                 != ClientConfig::default().request_timeout,
+            has_explicit_max_memory: config.limits.max_memory > 0,
+            drain: Duration::ZERO,
+            reports_loading: false,
             config,
             slowlog_threshold_us: 10_000,
             slowlog_max_len: limits::SLOWLOG_DEFAULT,

@@ -58,6 +58,7 @@ impl Settings {
             }
         }
         self.has_explicit_timeout = loaded.has_explicit_timeout;
+        self.has_explicit_max_memory = loaded.has_explicit_max_memory;
         self.auth = loaded.auth.clone();
         changes
     }

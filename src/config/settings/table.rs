@@ -21,6 +21,7 @@ const LEVEL: &[(&str, LevelFilter)] = &[
     ("trace", LevelFilter::Trace),
 ];
 
+const UNAVAILABLE: &[(&str, bool)] = &[("clusterdown", false), ("loading", true)];
 const FORMAT: &[(&str, bool)] = &[("text", false), ("json", true)];
 
 const TLS: &[(&str, TlsMode)] = &[
@@ -213,6 +214,20 @@ pub(super) static TABLE: &[Setting] = &[
         Value::parse,
         "Followers also report `master` in `INFO`, `ROLE` and `HELLO`."
     ),
+    key!(
+        "client.unavailable_error",
+        reports_loading,
+        |value: &bool| name_of(UNAVAILABLE, *value),
+        |value| Value::choice(value, UNAVAILABLE),
+        "The error for a command that was not executed because the node cannot serve. Celery and RQ workers exit on `clusterdown` and [wait](GUARANTEES.md#unavailable-nodes) on `loading`."
+    ),
+    key!(
+        "client.drain_ms",
+        drain,
+        |time: &Duration| time.as_millis().to_string(),
+        |value| Value::millis(value, 0..=600_000).map(Duration::from_millis),
+        "After SIGTERM or SIGINT, how long the node fails its health checks and [keeps serving](OPERATIONS.md#stop-a-node)."
+    ),
     Setting {
         key: Some(Key {
             name: "storage.sync",
@@ -258,6 +273,7 @@ pub(super) static TABLE: &[Setting] = &[
             show: |s| s.limits.max_memory.to_string(),
             assign: |s, value| {
                 s.limits.max_memory = value.bytes(0..=u64::MAX)?;
+                s.has_explicit_max_memory = true;
                 Ok(())
             },
         }),
@@ -267,11 +283,13 @@ pub(super) static TABLE: &[Setting] = &[
             assign: Some(|s, value| {
                 s.limits.max_memory =
                     memory_bytes(value).ok_or("argument must be a memory value")?;
+                s.has_explicit_max_memory = true;
                 Ok(())
             }),
         }),
-        help: "The store size in bytes above which commands that add data get `OOM`. 0 means no \
-               limit.",
+        help: "The store size in bytes at which commands that add data get `OOM`. An explicit 0 \
+               means no limit. If it is not set, it is [derived](OPERATIONS.md#memory) from the \
+               RAM or cgroup limit of the smallest voter.",
     },
     Setting {
         key: Some(Key {

@@ -16,6 +16,8 @@ pub(crate) struct Policy {
     /// `http.allowed_hosts`: names, with or without a port, under which a proxy serves this node.
     pub allowed_hosts: Vec<String>,
     pub requires_auth: bool,
+    /// The node is about to stop, so every response closes its connection.
+    pub is_closing: bool,
 }
 
 pub(super) fn context(request: &Request) -> Result<HttpContext, Response> {

@@ -131,6 +131,9 @@ impl Session {
         self.is_admitted = false;
         self.lost_races = 0;
         self.framing = Framing::of(&request);
+        if inbox.policy.is_closing {
+            self.framing = self.framing.closing();
+        }
         self.execute(request, None, inbox, out);
     }
 

@@ -4,6 +4,7 @@ use super::batch::{self, Kind};
 use super::conditions::MISSING;
 use super::json::Json;
 use super::response::{Response, TEXT};
+use crate::node::DRAINING;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::ReplyDecoder;
 
@@ -26,6 +27,7 @@ pub(super) enum Shape {
     Document(&'static str),
     Health {
         needs_space: bool,
+        drain_status: u16,
     },
 }
 
@@ -33,8 +35,11 @@ impl Shape {
     pub fn render(&self, reply: &Reply) -> Response {
         let not_found = || Response::error(404, "not_found", "the key does not exist");
         match (self, reply, parts(reply)) {
+            (Shape::Health { drain_status, .. }, Reply::Error(reason), _) if reason == DRAINING => {
+                Response::error(*drain_status, "unavailable", reason)
+            }
             // A full node stays ready: clients must reach it to read and to delete.
-            (Shape::Health { needs_space }, Reply::Error(reason), _)
+            (Shape::Health { needs_space, .. }, Reply::Error(reason), _)
                 if *needs_space
                     || !(reason.starts_with("OOM") || reason.starts_with("MISCONF")) =>
             {

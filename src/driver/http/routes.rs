@@ -213,7 +213,13 @@ pub(super) fn route(
     }
     if matches!(path, b"/health" | b"/readyz") {
         allow(request, READ)?;
-        let shape = Shape::Health { needs_space: path == b"/health" };
+        // HAProxy takes 404 to mean "no new connections", and any other failure to mean "down".
+        let drain_status = match request.header("raftkv-drain-status") {
+            None | Some(b"503") => 503,
+            Some(b"404") => 404,
+            Some(_) => return Err(Response::invalid("Raftkv-Drain-Status must be 404 or 503")),
+        };
+        let shape = Shape::Health { needs_space: path == b"/health", drain_status };
         return Ok((Call::new(shape, &[b"RAFT", b"HEALTH"]), HttpContext::default()));
     }
     if is_loopback {

@@ -13,6 +13,7 @@ use crate::kv::commands::Command;
 use crate::kv::commands::data::scoped::{self, Owned};
 use crate::kv::commands::data::{session, transaction, txn};
 use crate::kv::engine::work::Until;
+use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::machine::StateMachine;
 use crate::kv::state::dedup::{Gateways, Verdict};
 use crate::kv::state::store::Store;
@@ -23,6 +24,7 @@ use crate::proto::batch::{
 };
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::part::Part;
+use crate::proto::reply::Reply;
 use crate::types::{ClusterTime, CommandSet, LogIndex, Term};
 
 /// The size of a batch with its outcomes. The rest of a frame is for their framing.
@@ -165,7 +167,8 @@ impl Trial {
         if attempt.is_disk_full() {
             room = room.min(FULL_DISK_BYTES);
         }
-        let refusal = attempt.refusal.clone();
+        let is_full = || Refusal { is_disk_full: false, reply: Reply::Error(OUT_OF_MEMORY.into()) };
+        let refusal = attempt.refusal.clone().or_else(|| store.is_full().then(is_full));
         store.scripts.recording =
             Some(Recording { outcomes: Outcomes::default(), room, refusal, forced_error: None });
         let batch = Batch::decode(payload).expect("it was checked when it arrived");

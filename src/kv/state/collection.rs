@@ -20,7 +20,7 @@ const PADDING_BYTES: usize = 64;
 /// A child's count ends its entry.
 const COUNT_BYTES: usize = 6;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Hash,
     List,

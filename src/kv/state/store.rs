@@ -33,6 +33,7 @@ use crate::kv::engine::work::Work;
 use crate::limits;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::Entry;
+use crate::proto::memory_note;
 use crate::types::{ClusterTime, CommandSet, Revision};
 
 /// What a store of one key takes for its places, which are given back when it is cleared, in bytes.
@@ -92,6 +93,8 @@ pub struct Store {
     command_set: CommandSet,
     /// The cluster clock minus the wall clocks of a majority.
     pub(crate) wall_offset_ms: i64,
+    /// The limit on [`Store::used_bytes`] that was logged last; 0 means none.
+    pub(crate) memory_limit: u64,
     /// Lookups that missed and that hit. Statistics, not replicated state.
     lookups: [Cell<u64>; 2],
     expired: u64,
@@ -134,6 +137,9 @@ impl Store {
         self.advance_clock(entry.time);
         if let Some(ClockNote::WallOffset(ms)) = ClockNote::of(entry) {
             self.wall_offset_ms = ms;
+        }
+        if let Some(limit) = memory_note::of(entry) {
+            self.memory_limit = limit;
         }
         self.expire_due(limits::EXPIRE_KEYS);
         self.sessions.expire(self.clock);
@@ -225,6 +231,12 @@ impl Store {
     pub fn used_bytes(&self) -> usize {
         let beside = self.sessions.bytes() + self.leases.bytes();
         self.estimate(RECORD_BYTES, DEADLINE_BYTES) + beside
+    }
+
+    /// Whether commands that add data are refused. An empty store counts as one byte.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        self.memory_limit > 0 && self.used_bytes().max(1) as u64 >= self.memory_limit
     }
 
     /// What the digest folds in for it, forever.

@@ -9,6 +9,7 @@ mod script_window;
 pub mod stats;
 pub mod transaction;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -21,6 +22,7 @@ use super::effect::Effect;
 use super::input::ClientInfo;
 use super::replies::SILENCE;
 use super::requests::Requests;
+use crate::config::Settings;
 use crate::kv::commands::Command;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::state::history::History;
@@ -181,9 +183,19 @@ pub struct Clients {
     pub stats: stats::CommandStats,
     /// The results of attempts by blocking commands.
     pub attempts: Vec<(ClientId, Reply)>,
+    /// See [`Clients::as_loading`].
+    reports_loading: bool,
 }
 
 impl Clients {
+    pub fn new(config: &Settings) -> Clients {
+        Clients { reports_loading: config.reports_loading, ..Clients::default() }
+    }
+
+    pub fn configure(&mut self, config: &Settings) {
+        self.reports_loading = config.reports_loading;
+    }
+
     /// How many there are.
     pub fn len(&self) -> usize {
         self.count
@@ -370,10 +382,10 @@ impl Clients {
     /// Answers a command; whatever may leave now does. Nothing happens if the client is gone. One
     /// that is owed more than may wait for a client is closed: a packet of short reads can ask for
     /// more memory than there is, and the driver sees replies only when all of them are made.
-    pub fn answer(&mut self, origin: Origin, reply: Reply, effects: &mut Vec<Effect>) {
+    pub fn answer(&mut self, origin: Origin, mut reply: Reply, effects: &mut Vec<Effect>) {
         let turn = self.turn;
-        if let Reply::Error(error) = &reply {
-            self.count_error(origin, error);
+        if let Reply::Error(error) = &mut reply {
+            self.finish_error(origin, error);
         }
         let Some(client) = self.find(origin.client).filter(|client| !client.is_cut_off) else {
             return;
@@ -410,8 +422,9 @@ impl Clients {
         }
     }
 
+    /// Counts an error, and gives it the configured prefix.
     #[cold]
-    fn count_error(&mut self, origin: Origin, error: &str) {
+    fn finish_error(&mut self, origin: Origin, error: &mut Cow<'static, str>) {
         if self.get(origin.client).is_some_and(|client| client.blocking_slot == Some(origin.slot)) {
             return;
         }
@@ -420,6 +433,9 @@ impl Clients {
         });
         let command = if let Some(Slot::Command { command, .. }) = slot { *command } else { None };
         self.stats.count_error(command, error);
+        if let Some(loading) = self.as_loading(origin.client, command, error) {
+            *error = loading.into();
+        }
     }
 
     /// The protocol in which a client can be told more of what it didn't ask for; `None` while it

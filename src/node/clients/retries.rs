@@ -5,6 +5,7 @@
 //! command outstanding. Writes in a session are safe to resend and do not count.
 
 use super::{Clients, Origin, Slot};
+use crate::kv::commands::{Command, Group};
 use crate::node::effect::Effect;
 use crate::proto::reply::Reply;
 use crate::types::ClientId;
@@ -16,6 +17,19 @@ pub(super) fn retried_message(reply: &Reply) -> Option<&str> {
 }
 
 impl Clients {
+    /// `client.unavailable_error`: libraries wait out LOADING as they do a restart of Redis. Like
+    /// CLUSTERDOWN, it says that the command has not run. Operators' commands keep their errors.
+    pub(super) fn as_loading(
+        &self,
+        id: ClientId,
+        command: Option<&Command>,
+        error: &str,
+    ) -> Option<String> {
+        let message = error.strip_prefix("CLUSTERDOWN ").filter(|_| self.reports_loading)?;
+        let is_exempt = self.get(id)?.is_http || command?.group == Group::Raft;
+        (!is_exempt).then(|| format!("LOADING {message}"))
+    }
+
     /// Records that the command of `origin` is a write that a resend would repeat.
     pub fn note_write(&mut self, origin: Origin) {
         let Some(client) = self.find(origin.client) else { return };

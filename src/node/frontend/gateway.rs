@@ -394,13 +394,12 @@ impl Gateway {
         }
     }
 
-    /// Answers what could not be decided since `timeout`: a batch without a number was surely not
-    /// done and is dropped; one with a number may have been, and is emptied under its own number,
-    /// so that what was given up is not sent again and nothing behind it is a gap.
-    pub fn time_out(
+    /// Drops the batches that have waited for a number for `timeout`. They have certainly not run.
+    pub fn refuse_unsent(
         &mut self,
         now: Instant,
         timeout: Duration,
+        reply: &Reply,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
@@ -413,12 +412,24 @@ impl Gateway {
             reached(Mark::UnnumberedTimedOut);
             let gathered = self.waiting.pop_front().expect("just seen");
             self.waiting_bytes -= gathered.bytes();
-            let reply = not_done(timeout);
             for origin in gathered.origins.iter().copied().chain(gathered.reads.origins()) {
                 clients.write_done(origin.client);
                 clients.answer(origin, reply.clone(), effects);
             }
         }
+    }
+
+    /// Answers what could not be decided since `timeout`: a batch without a number was surely not
+    /// done and is dropped; one with a number may have been, and is emptied under its own number,
+    /// so that what was given up is not sent again and nothing behind it is a gap.
+    pub fn time_out(
+        &mut self,
+        now: Instant,
+        timeout: Duration,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.refuse_unsent(now, timeout, &not_done(timeout), clients, effects);
         for pending in &mut self.pending {
             if pending.is_given_up || now < pending.since.after(timeout) {
                 continue;

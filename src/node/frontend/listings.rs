@@ -52,6 +52,11 @@ impl Listings {
         None
     }
 
+    /// Drops all of them, and returns whose they were.
+    pub fn abandon(&mut self) -> impl Iterator<Item = Origin> {
+        self.running.drain(..).map(|listing| listing.origin)
+    }
+
     /// Goes on with one of them, by one slice.
     fn advance(&mut self, store: &Store, clients: &mut Clients, effects: &mut Vec<Effect>) {
         let Some(mut listing) = self.running.pop_front() else {
@@ -94,8 +99,8 @@ impl Frontend {
         let listings = &mut self.listings;
         if let Some(percent) = backend.snapshots.loading_percent() {
             // What the state machine holds meanwhile is no state.
-            for listing in listings.running.drain(..) {
-                backend.clients.answer(listing.origin, loading(percent), effects);
+            for origin in listings.abandon() {
+                backend.clients.answer(origin, loading(percent), effects);
             }
         }
         listings.advance(backend.replica.store(), &mut backend.clients, effects);

@@ -4,6 +4,7 @@
 //! overlapping reads could starve writes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Frontend;
 use crate::kv::acl::User;
@@ -13,7 +14,7 @@ use crate::kv::script::Stop;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
-use crate::node::replies::loading;
+use crate::node::replies::{loading, not_done};
 use crate::proto::args::Args;
 use crate::testing::{Defect, has_defect};
 use crate::types::Instant;
@@ -84,6 +85,14 @@ impl Frontend {
         {
             Some(reply) => backend.clients.answer(read.origin, reply, effects),
             None => self.long_read = Some(read),
+        }
+    }
+
+    /// Refuses every read that takes several turns, because the node is stopping.
+    pub fn refuse_long_reads(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+        let read = self.long_read.take().map(|read| read.origin);
+        for origin in self.listings.abandon().chain(read) {
+            backend.clients.answer(origin, not_done(Duration::ZERO), effects);
         }
     }
 

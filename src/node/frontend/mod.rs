@@ -30,6 +30,7 @@ use writes::OwnBatch;
 use super::backend::Backend;
 use super::effect::Effect;
 use super::queues::{Queue, TURN_AT_MOST, queue};
+use super::replies::not_executed;
 use crate::config::Settings;
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Luck;
@@ -158,6 +159,12 @@ impl Frontend {
     ) {
         let timeout = if is_exiting { Duration::ZERO } else { decision_timeout(backend) };
         if is_exiting || now >= self.busy.grace_until(&backend.config, timeout) {
+            let cause = backend.health.holds_writes().filter(|_| !is_exiting);
+            // Without a majority the usual text is as exact.
+            if let Some(cause) = cause.filter(|cause| cause.is_local()) {
+                let reply = not_executed(cause);
+                self.gateway.refuse_unsent(now, timeout, &reply, &mut backend.clients, effects);
+            }
             self.gateway.time_out(now, timeout, &mut backend.clients, effects);
             self.reads.time_out(now, timeout, &mut backend.clients, effects);
         }
@@ -193,6 +200,17 @@ impl Frontend {
         self.blame_for_parked(backend, now, client, is_behind);
         if !is_behind {
             self.reads.resume(now, client);
+        }
+    }
+
+    /// Disconnects the clients that wait for news, because this node cannot deliver any.
+    pub fn disconnect_listeners(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+        self.disconnect_waiters(backend, |_| true, effects);
+        let subscriptions = &backend.subscriptions;
+        let listens = |id: &ClientId| subscriptions.has(*id) || subscriptions.trackers().has(*id);
+        let ids = backend.clients.iter_with_ids().map(|(id, _)| id);
+        for id in ids.filter(listens).collect::<Vec<_>>() {
+            backend.clients.close(id, effects);
         }
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::listings::Listings;
 use super::long_read::LongRead;
+use super::waiters;
 use crate::kv::acl;
 use crate::kv::commands::data::scan;
 use crate::kv::commands::dispatch::{Executor, prefetch_keys};
@@ -169,6 +170,10 @@ impl Responder<'_> {
             if let Err(denial) = acl::check(user, store, origin.scope, command, args) {
                 return self.clients.answer(origin, denial.reply(), self.effects);
             }
+        }
+        if command.is_write() {
+            let reply = store.within(origin.scope, || waiters::probe(store, command, args));
+            return self.clients.answer(origin, reply, self.effects);
         }
         self.subscriptions.trackers_mut().note_read(origin, command, args);
         let is_long = scan::is_listing(command) && context.store.stored() > limits::KEYS_SLICE;

@@ -3,15 +3,21 @@
 //! A client waits on its own node. Whenever a key can serve it, its command is attempted like any
 //! other, and an empty result puts it back in its place in the queue. A timeout takes effect only
 //! between attempts, so a popped element always reaches the reply.
+//!
+//! If none of its keys exists on this node, the attempt is a linearizable read, called a probe. An
+//! idle worker therefore writes nothing to the log, and an outage leaves none of its pops in doubt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
 use super::Frontend;
 use super::pipeline::Call;
 use super::rivals::{ANNOUNCEMENT_BYTES, QueueId, Rivals};
+use crate::kv::commands::Command;
 use crate::kv::commands::collections::blocking;
 use crate::kv::commands::data::scoped::Owned;
+use crate::kv::state::collection::Kind;
 use crate::kv::state::history::{ChangeKind, History, Position};
 use crate::kv::state::store::Store;
 use crate::node::backend::Backend;
@@ -19,6 +25,7 @@ use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::notes;
 use crate::proto::admin::unpack_words;
+use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, LogIndex, ServerId};
 
@@ -30,6 +37,13 @@ const NOTE_BYTES: usize = 256 * ANNOUNCEMENT_BYTES;
 
 /// A database and a key.
 type Key = (u8, Vec<u8>);
+
+/// The waiters of one key that compete for the same elements: their type, and their queue unless
+/// they only read.
+type Class = (Kind, Option<QueueId>);
+
+/// The result of a probe that has found a key. No blocking command has this reply.
+const KEY_EXISTS: Reply = Reply::OK;
 
 #[derive(Debug)]
 struct Waiter {
@@ -54,6 +68,19 @@ impl Waiter {
         command.is_write().then(|| QueueId::new(*database, key, blocking::group(command, args)))
     }
 
+    /// A client stays blocked while its pop is in flight.
+    fn is_blocked(&self) -> bool {
+        self.has_missed || !self.is_attempting
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.until == Instant::ZERO
+    }
+
+    fn place(&self, key: &Key) -> (Class, u64) {
+        ((blocking::kind(self.call.command), self.queue(key)), self.ticket)
+    }
+
     fn set_waiting(&self, rivals: &mut Rivals, is_waiting: bool) {
         for queue in self.keys.iter().filter_map(|key| self.queue(key)) {
             rivals.set_waiting(queue, self.arrival, self.ticket, is_waiting);
@@ -64,7 +91,8 @@ impl Waiter {
 #[derive(Debug, Default)]
 pub struct Waiters {
     by_client: BTreeMap<ClientId, Waiter>,
-    queues: BTreeMap<Key, BTreeMap<u64, ClientId>>,
+    /// By key, then by class and ticket.
+    queues: BTreeMap<Key, BTreeMap<(Class, u64), ClientId>>,
     /// The waiters that are between attempts.
     idle: BTreeSet<(Instant, ClientId)>,
     /// The keys whose queues must be looked at.
@@ -103,14 +131,14 @@ impl Waiters {
         let waiter = self.by_client.remove(&id)?;
         self.idle.remove(&(waiter.until, id));
         waiter.set_waiting(&mut self.rivals, false);
-        for key in waiter.keys {
+        for key in &waiter.keys {
             let queue = self.queues.entry(key.clone()).or_default();
-            queue.remove(&waiter.ticket);
+            queue.remove(&waiter.place(key));
             if queue.is_empty() {
-                self.queues.remove(&key);
-                self.deferred.remove(&key);
+                self.queues.remove(key);
+                self.deferred.remove(key);
             } else {
-                self.touched.insert(key);
+                self.touched.insert(key.clone());
             }
         }
         Some(waiter.origin)
@@ -147,32 +175,50 @@ impl Waiters {
 
     /// The first idle waiters that the key has elements for, and whether one was left to another node.
     fn servable(&self, store: &Store, key: &Key, own: ServerId) -> (Vec<ClientId>, bool) {
-        let (mut served, mut claimed, mut exhausted, mut is_deferred) =
-            (Vec::new(), 0, None, false);
-        for waiter in self.queues.get(key).into_iter().flatten().map(|(_, id)| &self.by_client[id])
-        {
-            let (command, args) = (waiter.call.command, waiter.call.args());
-            if waiter.is_attempting {
-                claimed += 1;
-                continue;
-            }
-            if exhausted == Some(args.encoded()) {
-                continue;
-            }
-            let available = store
-                .within(waiter.origin.scope, || blocking::available(store, &key.1, command, args));
-            let queue = waiter.queue(key).filter(|_| available > claimed);
-            let ahead =
-                queue.map_or(0, |queue| self.rivals.ahead_of(queue, waiter.arrival, own).count());
-            if available > claimed + ahead {
-                claimed += 1;
-                served.push(waiter.origin.client);
-            } else {
+        let (mut served, mut is_deferred) = (Vec::new(), false);
+        let Some(queue) = self.queues.get(key) else { return (served, false) };
+        let mut next = queue.first_key_value();
+        while let Some((&(class @ (_, rivalry), _), _)) = next {
+            let (mut claimed, mut exhausted) = (0, None);
+            for (_, id) in queue.range((class, 0)..=(class, u64::MAX)) {
+                let waiter = &self.by_client[id];
+                let (command, args) = (waiter.call.command, waiter.call.args());
+                if exhausted == Some(args.encoded()) {
+                    continue;
+                }
+                let available = store.within(waiter.origin.scope, || {
+                    blocking::available(store, &key.1, command, args)
+                });
+                let contested = rivalry.filter(|_| available > claimed && !waiter.is_attempting);
+                let ahead = contested
+                    .map_or(0, |queue| self.rivals.ahead_of(queue, waiter.arrival, own).count());
+                if available > claimed + ahead {
+                    claimed += 1;
+                    served.extend(Some(*id).filter(|_| !waiter.is_attempting));
+                    continue;
+                }
                 is_deferred |= ahead > 0;
+                // Readers each have their own position. All others get no more than this one.
+                if rivalry.is_some() {
+                    break;
+                }
                 exhausted = Some(args.encoded());
             }
+            next = queue.range((Excluded((class, u64::MAX)), Unbounded)).next();
         }
         (served, is_deferred)
+    }
+
+    /// Whether a new waiter would overtake one that has found `key` empty.
+    fn is_contended(&self, key: &Key, kind: Kind, own: ServerId) -> bool {
+        let queue = QueueId::new(key.0, &key.1, b"");
+        let class = (kind, Some(queue));
+        self.rivals.ahead_of(queue, LogIndex(u64::MAX), own).next().is_some()
+            || self.queues.get(key).is_some_and(|waiters| {
+                let mut waiters = waiters.range((class, 0)..=(class, u64::MAX));
+                let mut ends = waiters.next().into_iter().chain(waiters.next_back());
+                ends.any(|(_, id)| self.by_client[id].is_blocked())
+            })
     }
 
     /// Stops waiting for nodes that have not taken their elements in time.
@@ -192,6 +238,12 @@ impl Waiters {
     }
 }
 
+/// Whether an attempt by this blocking write would find any of its keys.
+pub(super) fn probe(store: &Store, command: &Command, args: Args<'_>) -> Reply {
+    let (keys, _) = blocking::awaited(command, args).unwrap_or_default();
+    if keys.iter().any(|key| store.contains(key)) { KEY_EXISTS } else { Reply::NilArray }
+}
+
 fn announce(backend: &Backend, peer: ServerId, announcements: &[u8], effects: &mut Vec<Effect>) {
     for chunk in announcements.chunks(NOTE_BYTES) {
         notes::send(backend, peer, &[b"waiters", chunk], effects);
@@ -200,9 +252,8 @@ fn announce(backend: &Backend, peer: ServerId, announcements: &[u8], effects: &m
 
 impl Frontend {
     pub(super) fn blocked_count(&self) -> usize {
-        // A client stays blocked while its pop is in flight.
-        let is_blocked = |waiter: &&Waiter| waiter.has_missed || !waiter.is_attempting;
-        self.holding.len() + self.waiters.by_client.values().filter(is_blocked).count()
+        let waiters = self.waiters.by_client.values();
+        self.holding.len() + waiters.filter(|waiter| waiter.is_blocked()).count()
     }
 
     pub fn stop_waiting(&mut self, backend: &mut Backend, id: ClientId) {
@@ -264,20 +315,10 @@ impl Frontend {
         }
         let keys: Vec<Key> = keys.into_iter().map(|key| (origin.scope.database, key)).collect();
         // A plain pop must not overtake those that are waiting.
-        let is_contended = |key: &Key| {
-            let (queue, own) = (QueueId::new(key.0, &key.1, b""), backend.replica.id());
-            waiters.rivals.ahead_of(queue, LogIndex(u64::MAX), own).next().is_some()
-                || waiters
-                    .queues
-                    .get(key)
-                    .is_some_and(|queue| queue.values().any(|id| waiters.by_client[id].has_missed))
-        };
+        let (kind, own) = (blocking::kind(command), backend.replica.id());
+        let is_contended = |key: &Key| waiters.is_contended(key, kind, own);
         let queues_up = keys.iter().all(is_contended) && blocking::only_misses(command, args);
         waiters.tickets += 1;
-        for key in &keys {
-            waiters.queues.entry(key.clone()).or_default().insert(waiters.tickets, id);
-            waiters.touched.insert(key.clone());
-        }
         let until = if timeout_ms == 0 {
             Instant::NEVER
         } else {
@@ -294,13 +335,70 @@ impl Frontend {
             is_attempting: !queues_up,
             has_missed: false,
         };
+        for key in &waiter.keys {
+            waiters.queues.entry(key.clone()).or_default().insert(waiter.place(key), id);
+            waiters.touched.insert(key.clone());
+        }
         waiters.by_client.insert(id, waiter);
         if queues_up {
             waiters.idle.insert((until, id));
             waiters.joined.push(id);
-        } else {
+        } else if !self.begin_probe(backend, now, origin, call) {
             self.take_store_command(backend, now, origin, call, in_batch, effects);
         }
+    }
+
+    /// Returns `false` if the attempt must go through the log.
+    fn begin_probe(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        (command, args): Call<'_>,
+    ) -> bool {
+        let store = backend.replica.store();
+        // A read that is not part of a batch could overtake the client's earlier commands.
+        let client = backend.clients.find(origin.client).filter(|client| client.writing == 0);
+        let Some(client) = client.filter(|_| {
+            blocking::only_misses(command, args)
+                && store.within(origin.scope, || probe(store, command, args)) != KEY_EXISTS
+        }) else {
+            return false;
+        };
+        client.reading += 1;
+        self.reads.push(now, origin, command, args);
+        true
+    }
+
+    /// Closes the connections of the waiters whose deadlines are selected, unless an attempt or an
+    /// earlier reply is outstanding.
+    pub(super) fn disconnect_waiters(
+        &mut self,
+        backend: &mut Backend,
+        is_selected: impl Fn(Instant) -> bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let idle = self.waiters.idle.iter().filter(|(until, _)| is_selected(*until));
+        for id in idle.map(|(_, id)| *id).collect::<Vec<_>>() {
+            let slot = self.waiters.by_client[&id].origin.number();
+            if backend.clients.get(id).is_none_or(|client| client.oldest() == slot) {
+                self.waiters.remove(id);
+                backend.clients.cut_off(id, effects);
+            }
+        }
+    }
+
+    /// Waits with a timeout end early. The others have no reply for that, and are disconnected.
+    pub fn end_waits(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+        let timed = self
+            .waiters
+            .by_client
+            .iter()
+            .filter(|(_, it)| it.until != Instant::NEVER && !it.is_cancelled());
+        for id in timed.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.waiters.cancel(id, Reply::NilArray);
+        }
+        self.disconnect_waiters(backend, |until| until == Instant::NEVER, effects);
     }
 
     #[inline]
@@ -343,16 +441,19 @@ impl Frontend {
             {
                 cause = cause.min((index, moves + 1));
             }
-            self.attempt_ended(backend, id, reply, effects);
+            self.attempt_ended(backend, now, id, reply, effects);
+        }
+        if is_stopping {
+            self.end_waits(backend, effects);
         }
         while let Some(&(until, id)) = self.waiters.idle.first()
-            && (until <= now || is_stopping)
+            && until <= now
         {
             match &self.waiters.by_client[&id] {
-                waiter if waiter.has_missed || is_stopping => {
+                waiter if waiter.has_missed => {
                     self.release(backend, id, waiter.timeout_reply.clone(), effects)
                 }
-                _ => self.attempt(backend, now, id, effects),
+                _ => self.attempt(backend, now, id, true, effects),
             }
         }
         if backend.has_visible_state() && !self.holding.is_paused(now, true) {
@@ -372,7 +473,7 @@ impl Frontend {
                     if self.waiters.by_client[&id].call.command.is_write() {
                         self.waiters.woken.insert(id, cause);
                     }
-                    self.attempt(backend, now, id, effects);
+                    self.attempt(backend, now, id, false, effects);
                 }
             }
         }
@@ -389,28 +490,25 @@ impl Frontend {
         backend: &mut Backend,
         now: Instant,
         id: ClientId,
+        may_probe: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let waiter = self.waiters.by_client.get_mut(&id).expect("it is idle");
+        let waiter = self.waiters.by_client.get_mut(&id).expect("it is waiting");
         waiter.is_attempting = true;
         self.waiters.idle.remove(&(waiter.until, id));
         let (origin, call) = (waiter.origin, waiter.call.clone());
-        match backend.clients.awaits(origin) {
-            true => self.take_store_command(
-                backend,
-                now,
-                origin,
-                (call.command, call.args()),
-                false,
-                effects,
-            ),
-            false => _ = self.waiters.remove(id),
+        let call = (call.command, call.args());
+        if !backend.clients.awaits(origin) {
+            self.waiters.remove(id);
+        } else if !(may_probe && self.begin_probe(backend, now, origin, call)) {
+            self.take_store_command(backend, now, origin, call, false, effects);
         }
     }
 
     fn attempt_ended(
         &mut self,
         backend: &mut Backend,
+        now: Instant,
         id: ClientId,
         reply: Reply,
         effects: &mut Vec<Effect>,
@@ -418,6 +516,8 @@ impl Frontend {
         let Some(waiter) = self.waiters.by_client.get_mut(&id) else { return };
         match &reply {
             Reply::Nil | Reply::NilArray => {}
+            _ if reply == KEY_EXISTS && waiter.is_cancelled() => {}
+            _ if reply == KEY_EXISTS => return self.attempt(backend, now, id, false, effects),
             Reply::Text(repeated) => {
                 waiter.call = Owned::new(
                     waiter.call.command,

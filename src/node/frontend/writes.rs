@@ -19,8 +19,9 @@ use crate::kv::state::dedup::Verdict;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
+use crate::node::health::Impairment;
 use crate::node::replica::{BatchObserver, Executed, Replica};
-use crate::node::replies::refusal;
+use crate::node::replies::{not_executed, refusal};
 use crate::node::telemetry::latencies::{Latencies, Took};
 use crate::proto::batch::{ACL_CODE, Batch, Standing};
 use crate::proto::message::{GatewayId, GrowthRefusal, Message};
@@ -179,6 +180,11 @@ impl Frontend {
     }
 
     pub fn send_batches(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+        if let Some(cause @ Impairment::ForeignPeers) = backend.health.holds_writes() {
+            // Waiting does not help: an operator must resolve this.
+            let (reply, clients) = (not_executed(cause), &mut backend.clients);
+            self.gateway.refuse_unsent(now, Duration::ZERO, &reply, clients, effects);
+        }
         let Some(leader) = backend.replica.leader_in_reach() else {
             return;
         };
@@ -191,6 +197,7 @@ impl Frontend {
         }
         while backend.replica.leader_in_reach().is_some()
             && !self.busy.holds_writes()
+            && backend.health.holds_writes().is_none()
             && let Some(payload) = self.gateway.number_next(now)
         {
             backend.telemetry.tracer.enter("commit", now, self.gateway.newest_origins());

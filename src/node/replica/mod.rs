@@ -26,6 +26,7 @@ use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::batch::{Batch, Standing};
 use crate::proto::entry::EntryKind;
+use crate::proto::memory_note;
 use crate::proto::message::{GatewayId, GrowthRefusal};
 use crate::raft::Raft;
 use crate::raft::membership::{Member, Membership};
@@ -67,6 +68,8 @@ pub struct Replica {
     /// `build.newest()`, which every command is compared with.
     newest_needed: CommandSet,
     scripts: scripts::Sequencer,
+    /// The memory limit that this node last appended as leader, with the term.
+    logged_memory_limit: Option<(Term, u64)>,
 }
 
 impl Replica {
@@ -82,6 +85,7 @@ impl Replica {
             skew: SkewReports::default(),
             build: THIS,
             scripts: Default::default(),
+            logged_memory_limit: None,
             newest_needed: THIS.newest(),
             beyond: None,
             room: Room::Ample.into(),
@@ -237,6 +241,21 @@ impl Replica {
         if let Some(payload) = self.hold(payload) {
             let payload = without_growth(&payload, self.raft.growth_refusal()).unwrap_or(payload);
             self.raft.propose(now, EntryKind::Batch, payload);
+        }
+    }
+
+    /// A leader appends the memory limit if it differs from the one in its log.
+    #[inline]
+    pub fn log_memory_limit(&mut self, now: Instant, limit: u64) {
+        let term = self.raft.current_term();
+        let own = self.logged_memory_limit.filter(|(logged_in, _)| *logged_in == term);
+        if own.map_or(self.store().memory_limit, |(_, limit)| limit) != limit
+            && self.machine.command_set() >= CommandSet::FOURTH
+            && self.raft.accepts_proposals()
+            && !self.is_log_reserved()
+            && self.raft.propose(now, EntryKind::Empty, memory_note::encode(limit)).is_some()
+        {
+            self.logged_memory_limit = Some((term, limit));
         }
     }
 

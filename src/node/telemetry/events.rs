@@ -1,11 +1,12 @@
-//! The recent elections, membership changes and snapshots that this node has seen.
+//! The recent elections, membership changes, snapshots and outages that this node has seen.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
 
 use serde::Serialize;
 
 use crate::raft::Raft;
-use crate::types::{LogIndex, Term};
+use crate::types::{LogIndex, ServerId, Term};
 
 const KEPT: usize = 64;
 
@@ -25,6 +26,11 @@ pub struct Events {
     membership: LogIndex,
     snapshot: Option<LogIndex>,
     log_line: Option<String>,
+    /// Whether each peer is reachable, from the first time that it was.
+    peers: BTreeMap<ServerId, bool>,
+    /// The same for this node's availability.
+    is_available: Option<bool>,
+    outage_lines: Vec<(log::Level, String)>,
 }
 
 impl Events {
@@ -61,6 +67,44 @@ impl Events {
             self.snapshots += 1;
             record("snapshot", format!("snapshot saved at index {} ({bytes} bytes)", id.index));
         }
+    }
+
+    pub fn observe_peers(&mut self, time_ms: u64, peers: impl Iterator<Item = (ServerId, bool)>) {
+        let before = std::mem::take(&mut self.peers);
+        for (id, is_reachable) in peers {
+            if before.get(&id).is_some_and(|was| *was != is_reachable) {
+                let state = if is_reachable { "reachable again" } else { "unreachable" };
+                self.record_outage(time_ms, "peer", is_reachable, format!("node {id} is {state}"));
+            }
+            if is_reachable || before.contains_key(&id) {
+                self.peers.insert(id, is_reachable);
+            }
+        }
+    }
+
+    /// `cause` is why this node cannot serve, if it cannot.
+    pub fn observe_availability(&mut self, time_ms: u64, cause: Option<&dyn Display>) {
+        let message = match (self.is_available, cause) {
+            (Some(true), Some(cause)) => format!("unavailable: {cause}"),
+            (Some(false), None) => "this node is available again".to_owned(),
+            (None, None) => return self.is_available = Some(true),
+            _ => return,
+        };
+        self.is_available = Some(cause.is_none());
+        self.record_outage(time_ms, "availability", cause.is_none(), message);
+    }
+
+    fn record_outage(&mut self, time_ms: u64, kind: &'static str, is_over: bool, message: String) {
+        if self.outage_lines.len() < KEPT {
+            let level = if is_over { log::Level::Info } else { log::Level::Warn };
+            self.outage_lines.push((level, message.clone()));
+        }
+        self.recent.truncate(KEPT - 1);
+        self.recent.push_front(Event { time_ms, kind, message });
+    }
+
+    pub fn take_outage_lines(&mut self) -> Vec<(log::Level, String)> {
+        std::mem::take(&mut self.outage_lines)
     }
 
     /// This turn's membership change. The loop logs the other events in its own words.

@@ -51,6 +51,12 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
         ("term", "The current Raft term.", status.current_term.0),
         ("is_leader", "Whether this node leads.", metrics.is_leader().into()),
         ("has_leader", "Whether this node knows a leader.", status.leader.is_some().into()),
+        (
+            "has_quorum",
+            "Whether this node hears a leader, or leads a majority.",
+            raft.has_quorum.into(),
+        ),
+        ("available", "Whether this node can serve commands.", raft.is_available.into()),
         ("elections_total", "Terms in which this node saw a leader.", process.events.elections),
         ("commit_index", "The last committed log index.", status.commit_index.0),
         ("applied_index", "The last applied log index.", status.last_applied.0),
@@ -71,11 +77,7 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
         ("leases", "Leases.", store.leases as u64),
         ("sessions", "Client sessions.", store.sessions as u64),
         ("memory_used_bytes", "The size of the data.", store.used_bytes),
-        (
-            "memory_limit_bytes",
-            "limits.max_memory; 0 means none.",
-            metrics.config.limits.max_memory,
-        ),
+        ("memory_limit_bytes", "The memory limit in force; 0 means none.", store.limit_bytes),
         ("memory_resident_bytes", "The resident set size.", facts.resident_bytes),
         ("disk_free_bytes", "Free space for the data directory.", process.host.disk_free_bytes),
         ("disk_stalled", "Whether a log write is overdue.", raft.is_disk_stalled.into()),
@@ -132,6 +134,9 @@ fn breakdowns(metrics: &Metrics<'_>) -> Vec<Family> {
         labelled("role", "This node's current role.", "role", [(metrics.status.role.name(), 1)]),
         by_peer("peer_connected", "Whether the peer is connected.", &|peer| {
             Some(peer.is_connected.into())
+        }),
+        by_peer("peer_reachable", "Whether messages pass to and from the peer.", &|peer| {
+            Some(peer.is_reachable.into())
         }),
         by_peer("peer_lag_entries", "Committed entries that the peer lacks.", &|peer| peer.lag),
         by_peer("peer_messages_sent_total", "Messages sent to the peer.", &|peer| {

@@ -92,8 +92,8 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
                 ("used_memory_rss", facts.resident_bytes.to_string()),
                 ("used_memory_rss_human", human(facts.resident_bytes)),
                 ("used_memory_dataset", used.to_string()),
-                ("maxmemory", metrics.config.limits.max_memory.to_string()),
-                ("maxmemory_human", human(metrics.config.limits.max_memory)),
+                ("maxmemory", metrics.store.limit_bytes.to_string()),
+                ("maxmemory_human", human(metrics.store.limit_bytes)),
                 ("maxmemory_policy", "noeviction".to_owned()),
             ])
         }
@@ -184,14 +184,14 @@ fn replication_section(metrics: &Metrics<'_>) -> String {
     let mut text = lines(&[("role", if leads { "master" } else { "slave" }.to_owned())]);
     if leads {
         let mut followers: Vec<_> = metrics.followers().collect();
-        let connected = followers.iter().filter(|(peer, _)| peer.is_connected).count();
+        let connected = followers.iter().filter(|(peer, _)| peer.is_reachable).count();
         text += &lines(&[("connected_slaves", connected.to_string())]);
         // Who is connected comes first: a script may look at as many as were counted.
-        followers.sort_by_key(|(peer, _)| !peer.is_connected);
+        followers.sort_by_key(|(peer, _)| !peer.is_reachable);
         for (place, (peer, match_index)) in followers.into_iter().enumerate() {
             let member = peer.member;
             let (host, port) = split_address(&member.client);
-            let state = if peer.is_connected { "online" } else { "offline" };
+            let state = if peer.is_reachable { "online" } else { "offline" };
             let lag = peer.last_contact.map_or(0, |ago| ago.as_secs());
             let fields =
                 format!("ip={host},port={port},state={state},offset={match_index},lag={lag}");
@@ -307,7 +307,7 @@ pub fn nodes(metrics: &Metrics<'_>) -> Reply {
                  vote={vote} promote={} met={} caught_up={percent} contact_ms={contact}",
             member.peer,
             member.client,
-            if peer.is_connected { "up" } else { "down" },
+            if peer.is_reachable { "up" } else { "down" },
             if member.promote { "yes" } else { "no" },
             if member.is_met() { "yes" } else { "no" },
         )

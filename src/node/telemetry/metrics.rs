@@ -74,6 +74,8 @@ pub struct StoreMetrics {
     pub keys: usize,
     pub expiring: usize,
     pub used_bytes: u64,
+    /// The memory limit in force; 0 means none.
+    pub limit_bytes: u64,
     pub sessions: usize,
     pub session_bytes: usize,
     pub revision: Revision,
@@ -102,6 +104,8 @@ pub struct RaftMetrics<'a> {
     pub malformed_messages: u64,
     pub diverging_peers: usize,
     pub is_disk_stalled: bool,
+    pub has_quorum: bool,
+    pub is_available: bool,
     pub recovering_reason: Option<&'a str>,
     pub log_bytes: usize,
 }
@@ -110,6 +114,8 @@ pub struct RaftMetrics<'a> {
 pub struct MemberMetrics<'a> {
     pub member: &'a Member,
     pub is_connected: bool,
+    /// Whether messages pass in both directions.
+    pub is_reachable: bool,
     /// Whether it runs on a data directory that has not been admitted.
     pub is_recovering: bool,
     /// Known for this node, and on the leader for every member.

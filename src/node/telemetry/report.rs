@@ -53,7 +53,7 @@ fn cluster(metrics: &Metrics<'_>) -> Value {
             "peer": member.peer,
             "client": member.client,
             "http": Some(&member.http).filter(|http| !http.is_empty()),
-            "reachable": peer.is_connected,
+            "reachable": peer.is_reachable,
             "lag": peer.lag,
         })
     });

@@ -60,11 +60,14 @@ pub fn group<'a>(command: &Command, args: Args<'a>) -> &'a [u8] {
     words.nth(1).unwrap_or_default()
 }
 
+/// The type that the command waits for.
+pub fn kind(command: &Command) -> Kind {
+    commands::spec_by_code(command.code).and_then(|spec| spec.kind).expect("it belongs to a type")
+}
+
 /// How many clients that wait with this command `key` could serve now.
 pub fn available(store: &Store, key: &[u8], command: &Command, args: Args<'_>) -> usize {
-    let kind = commands::spec_by_code(command.code)
-        .and_then(|spec| spec.kind)
-        .expect("it belongs to a type");
+    let kind = kind(command);
     let tree = peek(store, key).filter(|tree| tree.kind == kind).unwrap_or(Collection::new(kind));
     if kind != Kind::Stream {
         return members::count(&tree);

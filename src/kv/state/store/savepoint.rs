@@ -43,6 +43,7 @@ pub(super) struct Savepoint {
     content_bytes: usize,
     counts: Counts,
     wall_offset_ms: i64,
+    memory_limit: u64,
 }
 
 impl Store {
@@ -58,6 +59,7 @@ impl Store {
             content_bytes: self.content_bytes,
             counts: self.counts.clone(),
             wall_offset_ms: self.wall_offset_ms,
+            memory_limit: self.memory_limit,
         }));
     }
 
@@ -105,10 +107,12 @@ impl Store {
         }
         self.leases.roll_back();
         self.sessions.roll_back();
-        let Savepoint { capture, totals, content_bytes, counts, wall_offset_ms, .. } = *savepoint;
+        let Savepoint {
+            capture, totals, content_bytes, counts, wall_offset_ms, memory_limit, ..
+        } = *savepoint;
         (self.clock, self.revision, self.expired) = (totals.clock, totals.revision, totals.expired);
         (self.capture, self.content_bytes, self.counts) = (capture, content_bytes, counts);
-        self.wall_offset_ms = wall_offset_ms;
+        (self.wall_offset_ms, self.memory_limit) = (wall_offset_ms, memory_limit);
         true
     }
 

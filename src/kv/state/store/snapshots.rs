@@ -86,6 +86,7 @@ impl Store {
         store.advance_clock(header.clock);
         store.raise(header.command_set);
         store.wall_offset_ms = header.cluster_record().wall_offset_ms;
+        store.memory_limit = header.cluster_record().memory_limit;
         store
     }
 

@@ -98,7 +98,7 @@ fn is_master(backend: &Backend, member: &Member) -> bool {
 }
 
 fn is_up(backend: &Backend, member: &Member) -> bool {
-    member.id == backend.replica.id() || backend.replica.raft().has_link(member.id)
+    backend.is_reachable(member.id)
 }
 
 fn cluster_info(backend: &Backend) -> Reply {

@@ -59,6 +59,8 @@ impl Frontend {
     ) -> Result<Changes, String> {
         let result = loaded.map(|loaded| backend.config.reload(&loaded, self.most_clients));
         backend.telemetry.configure(&backend.config);
+        backend.clients.configure(&backend.config);
+        backend.health.check_soon();
         let field = |name, keys: &[&'static str]| {
             (Reply::Word(name), Reply::Array(keys.iter().copied().map(Reply::Word).collect()))
         };

@@ -13,7 +13,8 @@ use crate::node::clients::{Login, Origin};
 use crate::node::effect::Effect;
 use crate::node::frontend::blocked::replicas_now;
 use crate::node::frontend::{Frontend, access};
-use crate::node::replies::{SILENCE, left_behind, refusal};
+use crate::node::health::Impairment;
+use crate::node::replies::{DRAINING, SILENCE, left_behind, refusal};
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, escape_echo};
 use crate::types::{ClientId, Instant};
@@ -121,24 +122,16 @@ impl Frontend {
         if let Some(why) = backend.outsider() {
             return why;
         }
-        if backend.members.is_among_foreign_peers(&backend.config, &backend.replica, now) {
-            return refused(
-                "CLUSTERDOWN this node's configured peers belong to another cluster".to_owned(),
-            );
+        if backend.health.is_draining {
+            return refused(DRAINING.to_owned());
         }
-        let Some(leader) = backend.replica.raft().leader() else {
-            let cause =
-                backend.replica.raft().bootstrap_problem().map(|problem| format!(": {problem}"));
-            return refused(format!(
-                "CLUSTERDOWN this node knows no leader{}",
-                cause.unwrap_or_default()
-            ));
-        };
-        if !backend.replica.raft().is_in_touch(now) {
-            return refused(format!(
-                "CLUSTERDOWN no contact with a majority within an election timeout; the last \
-                 leader was server {leader}"
-            ));
+        match (backend.impairment(now), backend.replica.raft().bootstrap_problem()) {
+            (Some(cause @ Impairment::NoLeader), Some(problem)) => {
+                return refused(format!("CLUSTERDOWN {cause}: {problem}"));
+            }
+            (Some(Impairment::DiskFull), _) => return left_behind(),
+            (Some(cause), _) => return refused(format!("CLUSTERDOWN {cause}")),
+            (None, _) => {}
         }
         if backend.replica.raft().is_leader() && !backend.replica.raft().is_ready() {
             let text = "CLUSTERDOWN this leader has not committed an entry of its term yet";
@@ -146,9 +139,6 @@ impl Frontend {
         }
         if self.gateway.id().is_none() {
             return refused("CLUSTERDOWN this node has not applied its admission yet".to_owned());
-        }
-        if backend.replica.raft().is_left_behind() {
-            return left_behind();
         }
         if let Some(why) = backend.growth_refusal() {
             return refusal(why);
@@ -190,7 +180,7 @@ fn debug_command(backend: &mut Backend, id: ClientId, args: Args<'_>) -> Reply {
 
 fn memory_doctor(backend: &Backend) -> Reply {
     let used = backend.snapshots.used_bytes(&backend.replica);
-    let quota = backend.config.limits.max_memory;
+    let quota = backend.memory_limit();
     let text = match quota {
         0 => format!("The store uses {used} bytes; there is no quota (max_memory).\n"),
         _ => format!("The store uses {used} of {quota} bytes (max_memory).\n"),

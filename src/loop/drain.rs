@@ -1,0 +1,60 @@
+//! Moves clients to other nodes before this one stops.
+//!
+//! For `client.drain_ms` the node only fails its health checks, so that load balancers stop choosing
+//! it. Then it closes each connection together with a reply. That is the one moment at which a client
+//! that waits for its replies cannot have a command in flight.
+
+use super::Server;
+use crate::limits;
+use crate::types::Instant;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Drain {
+    Serving { until: Instant },
+    Closing { until: Instant },
+}
+
+impl Server {
+    /// Returns `false` if the node should stop at once.
+    pub(super) fn begin_to_drain(&mut self) -> bool {
+        let time = self.node.settings().drain;
+        if time.is_zero() || self.node.raft().membership().members().len() < 2 {
+            return false;
+        }
+        log::info!("draining: health checks fail from now on drain_ms={}", time.as_millis());
+        self.node.begin_draining();
+        self.drain = Some(Drain::Serving { until: self.now.after(time) });
+        true
+    }
+
+    pub(super) fn drain_deadline(&self) -> Instant {
+        match self.drain {
+            Some(Drain::Closing { .. }) if self.clients.is_empty() => Instant::ZERO,
+            Some(Drain::Serving { until } | Drain::Closing { until }) => until,
+            None => Instant::NEVER,
+        }
+    }
+
+    #[inline]
+    pub(super) fn advance_drain(&mut self) {
+        match self.drain {
+            Some(_) if self.now < self.drain_deadline() => {}
+            Some(Drain::Serving { .. }) => {
+                self.drain = Some(Drain::Closing { until: self.now.after(limits::DRAIN_CLOSING) });
+                self.clients.policy.is_closing = true;
+                self.node.end_waits(&mut self.effects);
+            }
+            Some(Drain::Closing { .. }) => self.begin_to_stop(),
+            None => {}
+        }
+    }
+
+    /// Runs between the turn's replies and their flush.
+    #[inline]
+    pub(super) fn close_drained(&mut self) {
+        if let Some(Drain::Closing { until }) = self.drain {
+            let is_urgent = self.now.after(limits::DRAIN_CLOSING / 2) >= until;
+            self.clients.close_answered(self.now, |id| self.node.can_reconnect(id, is_urgent));
+        }
+    }
+}

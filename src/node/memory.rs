@@ -1,0 +1,68 @@
+//! The memory limit in force.
+//!
+//! Every node stores all data, so the limit is the lowest of this node's own and the defaults of the
+//! other voters. A limit that is set explicitly on a follower affects only that node's clients.
+
+use super::backend::Backend;
+use crate::proto::message::GrowthRefusal;
+use crate::types::Instant;
+
+#[derive(Debug, Default)]
+pub struct MemoryLimit {
+    /// The lowest default of the other voters.
+    of_peers: Option<u64>,
+    was_exceeded: bool,
+    next_warning: Instant,
+}
+
+impl Backend {
+    /// In bytes; 0 means none.
+    #[inline]
+    pub fn memory_limit(&self) -> u64 {
+        match (self.config.limits.max_memory, self.memory.of_peers) {
+            (0, of_peers) => of_peers.unwrap_or(0),
+            (own, of_peers) => own.min(of_peers.unwrap_or(own)),
+        }
+    }
+
+    pub fn update_memory_limit(&mut self) {
+        self.memory.of_peers = self.contacts.lowest_max_memory(self.replica.raft());
+    }
+
+    /// An empty store counts as one byte, so that a limit of 1 refuses all growth, as in Redis.
+    #[inline]
+    pub fn is_over_quota(&self) -> bool {
+        let limit = self.memory_limit();
+        limit > 0 && self.snapshots.used_bytes(&self.replica).max(1) >= limit
+    }
+
+    /// Why this node's clients may not grow the store: by the leader's word, or by its own limit.
+    pub fn growth_refusal(&self) -> Option<GrowthRefusal> {
+        let own = || self.is_over_quota().then_some(GrowthRefusal::Memory);
+        self.replica.raft().growth_refusal().or_else(own)
+    }
+
+    /// Runs before batches are sent. Returns whether the store has reached the limit.
+    #[inline]
+    pub fn enforce_memory_limit(&mut self, now: Instant) -> bool {
+        let (limit, is_exceeded) = (self.memory_limit(), self.is_over_quota());
+        self.replica.log_memory_limit(now, limit);
+        if std::mem::replace(&mut self.memory.was_exceeded, is_exceeded) != is_exceeded
+            && is_exceeded
+            && !self.snapshots.is_loading()
+            && now >= self.memory.next_warning
+        {
+            self.memory.next_warning = now.after(crate::limits::MEMORY_WARNING_INTERVAL);
+            let source = match limit == self.config.limits.max_memory {
+                true if self.config.has_explicit_max_memory => "limits.max_memory",
+                true => "this node's RAM or cgroup limit",
+                false => "another voter's RAM or cgroup limit",
+            };
+            self.notices.push(format!(
+                "memory limit reached: commands that add data get OOM; delete keys, add memory or \
+                 set limits.max_memory limit_bytes={limit} source=\"{source}\""
+            ));
+        }
+        is_exceeded
+    }
+}
