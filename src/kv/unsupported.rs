@@ -1,4 +1,25 @@
-//! Explains why a Redis command is unknown here.
+//! The Redis commands that raftkv does not have, and why.
+
+/// The commands and subcommands of Redis 7.4 that are not in the table.
+const NAMES: &str = "\
+    asking bgrewriteaof bitfield bitfield_ro bitop bitpos dump failover fcall fcall_ro geoadd \
+    geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro \
+    geosearch geosearchstore hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat \
+    hpexpiretime hpttl httl lolwut migrate module pfadd pfcount pfdebug pfmerge pfselftest psync \
+    replconf replicaof restore restore-asking slaveof sync waitaof acl|load \
+    command|getkeysandflags latency|graph script|debug memory|malloc-stats memory|purge \
+    sentinel|failover function|delete function|dump function|load function|restore module|help \
+    module|list module|load module|loadex module|unload cluster|addslots cluster|addslotsrange \
+    cluster|bumpepoch cluster|count-failure-reports cluster|countkeysinslot cluster|delslots \
+    cluster|delslotsrange cluster|failover cluster|flushslots cluster|forget \
+    cluster|getkeysinslot cluster|links cluster|meet cluster|myshardid cluster|replicas \
+    cluster|replicate cluster|reset cluster|saveconfig cluster|set-config-epoch cluster|setslot \
+    cluster|slaves";
+
+/// Their lowercase names. ACL rules may name them, so that rules can be copied from Redis.
+pub(super) fn names() -> impl Iterator<Item = &'static str> {
+    NAMES.split(' ')
+}
 
 /// What to append to the error for an unknown command; empty if there is nothing to explain.
 pub(super) fn hint(name: &str) -> &'static str {

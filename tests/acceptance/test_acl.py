@@ -29,7 +29,7 @@ OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"}
 OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
 REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics"}
 # Commands in @read or @write that reveal and change no key.
-KEYLESS = {"dbsize", "lease|grant", "lease|list", "session|open", "session|close"}
+KEYLESS = {"dbsize", "kunwatch", "lease|grant", "lease|list", "session|open", "session|close"}
 # Arguments that cannot be derived from COMMAND. Lease 1 holds the key `other`.
 ARGUMENTS = {
     "session|do": "1 1 1 SET other 1",
@@ -152,8 +152,8 @@ def test_every_command_needs_a_login(follower):
 
 def test_every_command_needs_its_permission(follower):
     user(follower, "-@all ~* &*")
-    exempt = OPEN_COMMANDS | {"session|open", "session|close"}
-    commands = [spec.example() for spec in command_table(follower) if spec.name not in exempt]
+    table = command_table(follower)
+    commands = [spec.example() for spec in table if spec.name not in OPEN_COMMANDS]
     assert not_refused(lambda: follower.connect(*APP), commands, "NOPERM") == {}
 
 
@@ -183,7 +183,8 @@ def test_every_write_needs_write_access(follower):
         [*spec.example(), *(["STORE", "k"] if spec.name == "sort" else [])]
         for spec in command_table(follower)
         if "write" in spec.flags
-        and spec.name not in KEYLESS
+        # As in Redis, reading for a group needs only read access.
+        and spec.name not in KEYLESS | {"xreadgroup"}
         and "@scripting" not in spec.categories
     ]
     assert not_refused(lambda: follower.connect(*APP), commands, "NOPERM") == {}

@@ -31,7 +31,7 @@ COMMAND_RULES = [
 ]
 EVERYTHING = "~* &*"
 # The example user of docs/SECURITY.md.
-EXAMPLE = "~app:* %R~config:* &app:* +@all -@dangerous"
+EXAMPLE = "~app:* %R~config:* &app:* +@all -@dangerous +role"
 USER = ("user", "password")
 # Each way to run a command, with the permissions that the wrapper itself needs.
 CONTEXTS = {"top level": "", "MULTI": "+multi +exec", "SESSION DO": "", "script": "+eval"}
@@ -171,10 +171,6 @@ def reference(tmp_path_factory):
 
 # Commands that both servers have
 
-CATEGORY_EXCEPTIONS = {
-    # Sentinel clients send ROLE to confirm that they have reached the leader.
-    "role": ["@admin", "@fast"],
-}
 # Commands that reach keys without naming them. Redis lets them ignore the user's key patterns.
 # Each has the reason, key rules that allow it, and key rules that do not.
 KEY_EXCEPTIONS = {
@@ -243,7 +239,6 @@ def compare_dry_runs(node, reference, users, forms):
 def test_categories_match_redis(node, reference):
     ours, theirs = command_table(node), command_table(reference)
     expected = {name: theirs[name].categories for name in ours.keys() & theirs.keys()}
-    expected |= CATEGORY_EXCEPTIONS
     assert {name: ours[name].categories for name in expected} == expected
     names = CATEGORIES.encode().split()
     assert node.call("ACL", "CAT") == reference.call("ACL", "CAT") == names
@@ -253,7 +248,7 @@ def test_categories_match_redis(node, reference):
 
 
 def test_command_rules_match_redis(node, reference):
-    forms = [line for line in shared_forms(node, reference)[0] if line not in CATEGORY_EXCEPTIONS]
+    forms = shared_forms(node, reference)[0]
     by_name = [
         "+client +config|get +get +select|1 +object|help",
         "+@all -client -config|help -get +client|id",

@@ -368,7 +368,7 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
     } else if arguments.pipe {
         pipe::run(client, look)
     } else if migrate::is_one(command) {
-        Ok(migrate::run(&options, command))
+        Ok(migrate::run(&options, command, arguments.connect.db))
     } else if !command.is_empty() {
         session.run(command)
     } else if is_prompt {
@@ -405,6 +405,9 @@ fn main() -> ExitCode {
         shorthand::warn_about_flags(&Arguments::command(), &command);
     }
     if let Some(wanted) = save::parse(&command) {
+        if arguments.connect.db.is_some_and(|database| database > 0) {
+            eprintln!("rkv-cli: warning: a backup contains all databases");
+        }
         return run_save(wanted, &options);
     }
     match run(arguments, &command, options) {

@@ -1,5 +1,6 @@
 //! Redis ACLs: the replicated users, and what each of them may do.
 
+mod legacy;
 mod permissions;
 mod user;
 

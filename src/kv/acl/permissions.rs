@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use super::User;
+use super::{User, legacy};
 use crate::kv::commands::data::{lease, session, transaction, txn};
-use crate::kv::commands::server::tracking;
+use crate::kv::commands::server::{pubsub, tracking};
 use crate::kv::commands::{self, Access, Command, Flags, Target, introspection};
 use crate::kv::glob;
 use crate::kv::state::scope::Scope;
@@ -14,6 +14,7 @@ use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
 use crate::proto::reply::{Reply, escape_echo};
+use crate::types::CommandSet;
 
 /// What was denied, and its name.
 #[derive(Debug, Clone, PartialEq)]
@@ -90,13 +91,18 @@ impl User {
         if command.code == txn::CODE {
             txn::each_command(args, &mut nested);
         }
+        let is_legacy = store.command_set() < CommandSet::FOURTH;
         if let Some(governing) = governing_command(scope, command) {
-            require(self.may_run(governing, args.get(1)), "command", governing.name.as_bytes())?;
+            self.require_command(governing, args, is_legacy)?;
+        }
+        if !is_legacy {
+            self.check_implied_commands(scope, command, args)?;
         }
         self.check_channels(command, args)?;
         if !self.has_all_keys() {
             visit_targets(store, command, args, &mut |target, access| {
                 let (Target::Key(name) | Target::Prefix(name) | Target::Range(name, _)) = target;
+                let access = if is_legacy { legacy::access(command, args, access) } else { access };
                 if result.is_ok() {
                     result = require(self.may_access(target, access), "key", name);
                 }
@@ -105,16 +111,94 @@ impl User {
         result
     }
 
+    /// The part of the check that only the receiving node makes, because it depends on which commands
+    /// this build has: a session can evict others, so it is only for users who can write.
+    pub fn check_session_use(&self, command: &Command) -> Result<(), Denial> {
+        let is_allowed = !matches!(command.name, "session|open" | "session|close")
+            || commands::all()
+                .flat_map(|command| command.subcommands.iter().chain([command]))
+                .any(|command| command.is_write() && self.may_run(command, None));
+        require(is_allowed, "command", command.name.as_bytes())
+    }
+
+    fn require_command(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+        is_legacy: bool,
+    ) -> Result<(), Denial> {
+        if command.name == "help" {
+            let name = commands::full_name(command, args);
+            let is_in =
+                |category: &str| introspection::help_categories(name).any(|it| it == category);
+            return require(self.may_run_named(name, None, is_in), "command", name.as_bytes());
+        }
+        let is_in = |category: &str| {
+            legacy::is_in_category(command.name, category)
+                .filter(|_| is_legacy)
+                .unwrap_or_else(|| introspection::categories(command).any(|own| own == category))
+        };
+        let is_allowed = self.may_run_named(command.name, args.get(1), is_in);
+        require(is_allowed, "command", command.name.as_bytes())
+    }
+
+    /// A request that can do the work of a Redis command needs that command's permission too.
+    fn check_implied_commands(
+        &self,
+        scope: Scope,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Result<(), Denial> {
+        let require_one_of = |names: &[&str], first_arg: Option<&[u8]>| {
+            let is_allowed = names.iter().any(|name| self.may_run_by_name(name, first_arg));
+            require(is_allowed, "command", names[0].as_bytes())
+        };
+        if scope.is_http && scope.database > 0 {
+            require_one_of(&["select"], Some(scope.database.to_string().as_bytes()))?;
+        }
+        match command.name {
+            "txn" => txn::conditions(args).try_for_each(|(key, tests_value)| {
+                match (tests_value, scope.is_http) {
+                    (true, false) => require_one_of(&["get"], Some(key)),
+                    (true, true) => require_one_of(&["get", "cas"], Some(key)),
+                    (false, false) => require_one_of(&["get", "exists"], Some(key)),
+                    // A conditional DELETE reveals no more than DEL's reply.
+                    (false, true) => Ok(()),
+                }
+            }),
+            "kdel" => match (args.get(1).unwrap_or_default(), args.get(2).unwrap_or_default()) {
+                ([first, ..], end @ [_, ..]) if *first == u8::MAX || *end <= [first + 1][..] => {
+                    Ok(())
+                }
+                // The range is not within one prefix.
+                _ => require_one_of(&["flushdb"], None),
+            },
+            _ => Ok(()),
+        }
+    }
+
     pub fn may_run(&self, command: &Command, first_arg: Option<&[u8]>) -> bool {
+        let is_in = |category: &str| introspection::categories(command).any(|own| own == category);
+        self.may_run_named(command.name, first_arg, is_in)
+    }
+
+    pub fn may_run_by_name(&self, name: &str, first_arg: Option<&[u8]>) -> bool {
+        introspection::find(name.as_bytes()).is_some_and(|command| self.may_run(command, first_arg))
+    }
+
+    fn may_run_named(
+        &self,
+        command: &str,
+        first_arg: Option<&[u8]>,
+        is_in_category: impl Fn(&str) -> bool,
+    ) -> bool {
         let matches = |rule: &&String| match &rule[1..] {
-            category if category.starts_with('@') => {
-                introspection::categories(command).any(|own| own == category)
-            }
+            category if category.starts_with('@') => is_in_category(category),
             name => {
-                name == command.name
-                    || Some(name) == command.name.split('|').next()
+                name == command
+                    || Some(name) == command.split('|').next()
                     || name.split_once('|').zip(first_arg).is_some_and(|((name, arg), given)| {
-                        name == command.name && given.eq_ignore_ascii_case(arg.as_bytes())
+                        name == command && given.eq_ignore_ascii_case(arg.as_bytes())
                     })
             }
         };
@@ -126,8 +210,11 @@ impl User {
 
     /// A prefix or a range must lie within one pattern of the form `literal*`.
     pub fn may_access(&self, target: Target<'_>, access: Access) -> bool {
-        let mut sufficient = self.keys.iter().filter(|pattern| {
-            (pattern.reads || access == Access::Write) && (pattern.writes || access == Access::Read)
+        let mut sufficient = self.keys.iter().filter(|pattern| match access {
+            Access::Metadata => true,
+            Access::Read => pattern.reads,
+            Access::Write => pattern.writes,
+            Access::ReadWrite => pattern.reads && pattern.writes,
         });
         sufficient.any(|pattern| {
             let literal = || {
@@ -153,12 +240,18 @@ impl User {
         })
     }
 
-    /// As in Redis, a subscription to a pattern needs exactly that pattern.
-    pub fn may_use_channel(&self, name: &[u8], is_pattern: bool) -> bool {
-        self.channels.iter().map(String::as_bytes).any(|own| {
+    /// As in Redis, a subscription to a pattern needs exactly that pattern. A Sentinel client may
+    /// also hear what a Sentinel would announce.
+    pub fn may_use_channel(&self, command: &str, name: &[u8]) -> bool {
+        let is_pattern = command == "psubscribe";
+        let is_granted = self.channels.iter().map(String::as_bytes).any(|own| {
             own == b"*"
                 || if is_pattern { own == name } else { glob::matches_counted(own, name, &mut 0) }
-        })
+        });
+        is_granted
+            || command == "subscribe"
+                && pubsub::is_sentinel_channel(name)
+                && self.may_run_by_name("sentinel|get-master-addr-by-name", None)
     }
 
     fn check_channels(&self, command: &Command, args: Args<'_>) -> Result<(), Denial> {
@@ -167,17 +260,18 @@ impl User {
             "subscribe" | "ssubscribe" | "psubscribe" => usize::MAX,
             _ => 0,
         };
-        args.iter().skip(1).take(count).try_for_each(|name| {
-            require(self.may_use_channel(name, command.name == "psubscribe"), "channel", name)
-        })
+        args.iter()
+            .skip(1)
+            .take(count)
+            .try_for_each(|name| require(self.may_use_channel(command.name, name), "channel", name))
     }
 }
 
 /// The command whose permission is needed; `None` if every user has it.
 fn governing_command(scope: Scope, command: &Command) -> Option<&Command> {
     match command.name {
-        // Sessions only make other commands safe to retry.
-        "session|open" | "session|close" => None,
+        // Sessions only make other commands safe to retry; see `check_session_use`.
+        "session|open" | "session|close" | "raft|health" => None,
         "txn" | "ping" if scope.is_http => None,
         "kinfo" | "getrev" | "pttl" if scope.is_http => commands::lookup(b"get"),
 
@@ -219,6 +313,17 @@ fn visit_targets(
                 Target::Key(args.get(1).unwrap_or_default()),
                 if reads { Access::ReadWrite } else { Access::Write },
             );
+        }
+        // The commands inside it are checked on their own.
+        "txn" => {
+            txn::conditions(args).for_each(|(key, _)| visit(Target::Key(key), Access::Read));
+            if store.command_set() < CommandSet::FOURTH {
+                txn::each_command(args, &mut |inner, args| {
+                    commands::visit_targets(inner, args, &mut |target, access| {
+                        visit(target, legacy::access(inner, args, access))
+                    })
+                });
+            }
         }
         "client|tracking" => {
             if let Ok(Some(tracking)) = tracking::parse(args)

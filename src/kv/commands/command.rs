@@ -157,6 +157,8 @@ impl Flags {
     pub const CATEGORY_KEYSPACE: Flags = Flags(1 << 18);
     /// In the category `@connection`; every command of [`Group::Connection`] is.
     pub const CATEGORY_CONNECTION: Flags = Flags(1 << 19);
+    /// In the category `@write` without being a write here.
+    pub(crate) const CATEGORY_WRITE: Flags = Flags(1 << 20);
 
     /// These flags and those.
     #[must_use]

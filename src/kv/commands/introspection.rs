@@ -181,29 +181,50 @@ pub(crate) fn categories(row: &Command) -> impl Iterator<Item = &'static str> {
     let has = |flag| row.flags.contains(flag);
     let admin = has(Flags::ADMIN);
     let kind = super::spec_by_code(row.code).and_then(|spec| spec.kind);
+    // These go through the log, but Redis does not count them as writes.
+    let is_stateless = matches!(row.group, Group::Scripting | Group::PubSub);
+    // Watches deliver messages like subscriptions do, but those contain keys and values.
+    let is_watch = matches!(row.name, "kwatch" | "kunwatch");
+    let (sorts, is_session) = (
+        matches!(row.name, "sort" | "sort_ro"),
+        matches!(row.name, "session|open" | "session|close"),
+    );
     [
         ("@keyspace", is_generic(row) && kind.is_none() || has(Flags::CATEGORY_KEYSPACE)),
-        ("@read", has(Flags::READONLY) && row.group != Group::Scripting || row.name == "kwatch"),
-        ("@write", has(Flags::WRITE) && row.group != Group::Scripting),
-        ("@set", kind == Some(Kind::Set)),
-        ("@sortedset", kind == Some(Kind::SortedSet)),
+        ("@read", has(Flags::READONLY) && row.group != Group::Scripting || is_watch),
+        ("@write", has(Flags::WRITE) && !is_stateless || has(Flags::CATEGORY_WRITE)),
+        ("@set", kind == Some(Kind::Set) || sorts),
+        ("@sortedset", kind == Some(Kind::SortedSet) || sorts),
         ("@list", kind == Some(Kind::List)),
         ("@hash", kind == Some(Kind::Hash)),
         ("@string", row.group == Group::String),
         ("@bitmap", row.group == Group::Bitmap),
         ("@stream", kind == Some(Kind::Stream)),
-        ("@pubsub", row.group == Group::PubSub),
+        ("@pubsub", runs(row) && row.group == Group::PubSub && !is_watch),
         ("@admin", admin || has(Flags::CATEGORY_ADMIN)),
         ("@fast", has(Flags::FAST)),
         ("@slow", !has(Flags::FAST)),
-        ("@blocking", has(Flags::BLOCKING)),
-        ("@dangerous", admin || has(Flags::CATEGORY_DANGEROUS)),
-        ("@connection", is_connection(row)),
+        ("@blocking", has(Flags::BLOCKING) || row.name == "wait"),
+        // A client must be able to find the leader.
+        ("@dangerous", admin && row.group != Group::Sentinel || has(Flags::CATEGORY_DANGEROUS)),
+        ("@connection", is_connection(row) && !is_session),
         ("@transaction", row.group == Group::Transactions),
         ("@scripting", runs(row) && row.group == Group::Scripting),
     ]
     .into_iter()
     .filter_map(|(name, belongs)| belongs.then_some(name))
+}
+
+/// The ACL categories of `container|help`.
+pub(crate) fn help_categories(name: &str) -> impl Iterator<Item = &'static str> {
+    let own = match name.split('|').next() {
+        Some("client" | "command" | "session") => Some("@connection"),
+        Some("object" | "lease") => Some("@keyspace"),
+        Some("xgroup" | "xinfo") => Some("@stream"),
+        Some("script" | "function") => Some("@scripting"),
+        _ => None,
+    };
+    own.into_iter().chain(["@slow"])
 }
 
 /// A container alone can't be run, and has no category of its group.

@@ -21,5 +21,6 @@ pub use server::local::ConnectionCommand;
 pub(crate) use server::local::Extension;
 use spec::commands_of;
 pub(crate) use spec::{Access, Spec, Target, Visitor};
+pub(in crate::kv) use table::full_name;
 pub use table::{CODE_LIMIT, all, by_code, lookup, named, resolve};
 pub(crate) use table::{extension, spec_by_code, visit_targets};

@@ -44,6 +44,8 @@ pub enum Target<'a> {
 /// How a command uses a [`Target`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
+    /// Learns at most whether the key exists, its type and its size.
+    Metadata,
     Read,
     Write,
     ReadWrite,
@@ -53,7 +55,8 @@ impl Access {
     /// From the flags of a Redis key specification.
     pub fn from_key_flags(flags: &[&str]) -> Access {
         match (flags.contains(&"RO"), flags.contains(&"access")) {
-            (true, _) => Access::Read,
+            (true, true) => Access::Read,
+            (true, false) => Access::Metadata,
             (false, true) => Access::ReadWrite,
             (false, false) => Access::Write,
         }

@@ -204,7 +204,7 @@ pub fn named(args: Args<'_>) -> Result<&'static Command, CommandError> {
 
 /// All containers share one `HELP` command, but an error names it `container|help`.
 #[cold]
-fn full_name(command: &'static Command, args: Args<'_>) -> &'static str {
+pub(in crate::kv) fn full_name(command: &Command, args: Args<'_>) -> &'static str {
     static NAMES: LazyLock<BTreeMap<&str, String>> =
         LazyLock::new(|| all().map(|row| (row.name, format!("{}|help", row.name))).collect());
     let container = args.get(0).and_then(lookup).filter(|_| command.name == "help");

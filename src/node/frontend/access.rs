@@ -149,7 +149,9 @@ pub(super) fn authorize(
         return Err(unauthenticated(backend, client));
     }
     let store = backend.replica.store();
-    acl::check(store.users().get(client.user().as_bytes()), store, client.scope(), command, args)
+    let user = store.users().get(client.user().as_bytes());
+    acl::check(user, store, client.scope(), command, args)
+        .and_then(|()| user.map_or(Ok(()), |user| user.check_session_use(command)))
         .map_err(|denial| {
             let reply = denial.reply();
             log_denial(backend, now, id, None, denial);

@@ -21,7 +21,7 @@ use super::replies::split_address;
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::User;
 use crate::kv::commands::server::watches::parse as parse_watch;
-use crate::kv::commands::{Access, ConnectionCommand, Target, introspection};
+use crate::kv::commands::{Access, ConnectionCommand, Target};
 use crate::kv::state::history::{History, Position};
 use crate::limits;
 use crate::proto::args::Args;
@@ -70,9 +70,7 @@ impl Subscriptions {
 
     /// Whether `user` could still start everything that this client listens to.
     pub fn are_permitted(&self, client: ClientId, user: &User) -> bool {
-        let may_run = |name: &str| {
-            introspection::find(name.as_bytes()).is_some_and(|command| user.may_run(command, None))
-        };
+        let may_run = |name: &str| user.may_run_by_name(name, None);
         let may_read = |prefix| user.may_access(Target::Prefix(prefix), Access::Read);
         (!self.monitors.has(client) || may_run("monitor") && may_read(b""))
             && self.watches.prefixes(client).all(|prefix| may_run("kwatch") && may_read(prefix))
@@ -85,9 +83,7 @@ impl Subscriptions {
                 .subscribers
                 .all_of(client)
                 .chain(self.shard_subscribers.all_of(client).map(|(_, name)| ("ssubscribe", name)))
-                .all(|(command, name)| {
-                    may_run(command) && user.may_use_channel(name, command == "psubscribe")
-                })
+                .all(|(command, name)| may_run(command) && user.may_use_channel(command, name))
     }
 
     /// Whether so many changes are undelivered that the history could drop some within this turn.

@@ -39,10 +39,20 @@ pub fn is_one(command: &[Vec<u8>]) -> bool {
     })
 }
 
-pub fn run(options: &Options, command: &[Vec<u8>]) -> Outcome {
+/// `selected` is the database of `-n` or `--db`.
+pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outcome {
     let arguments = Arguments::parse_from(
         command.iter().map(|word| String::from_utf8_lossy(word).into_owned()),
     );
+    if let Some(database) =
+        selected.filter(|it| *it > 0 && !arguments.url.ends_with(&format!("/{it}")))
+    {
+        eprintln!(
+            "rkv-cli: import and export keep each key in its database; to copy only database \
+             {database}, end the Redis URL with /{database}"
+        );
+        return Outcome::BadUsage;
+    }
     match migrate(options, &arguments, command[0].eq_ignore_ascii_case(b"import")) {
         Ok(0) => Outcome::Done,
         Ok(_) => Outcome::Failed,

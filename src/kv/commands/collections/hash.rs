@@ -38,17 +38,19 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .with(Flags::FAST)
         .keys(BLIND)
         .doc("key field [field ...]", "Delete fields", "The number deleted."),
-    read("hlen", 126, 2, |call, args| length(call, args, Hash)).of(Hash).with(Flags::FAST).doc(
-        "key",
-        "Count the fields",
-        "The count.",
-    ),
+    read("hlen", 126, 2, |call, args| length(call, args, Hash))
+        .of(Hash)
+        .keys(super::COUNTED)
+        .with(Flags::FAST)
+        .doc("key", "Count the fields", "The count."),
     read("hexists", 127, 3, |call, args| measure(call, args, |_| 1))
         .of(Hash)
+        .keys(super::COUNTED)
         .with(Flags::FAST)
         .doc("key field", "Test whether a field exists", "1 or 0."),
     read("hstrlen", 128, 3, |call, args| measure(call, args, <[u8]>::len))
         .of(Hash)
+        .keys(super::COUNTED)
         .with(Flags::FAST)
         .doc("key field", "Get the length of a field's value", "The length, or 0."),
     read("hgetall", 129, 2, all).of(Hash).doc(

@@ -94,11 +94,11 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "Blocking variant of RPOPLPUSH",
         "The element, or nil.",
     ),
-    read("llen", 160, 2, |call, args| length(call, args, List)).of(List).with(Flags::FAST).doc(
-        "key",
-        "Count the elements",
-        "The length.",
-    ),
+    read("llen", 160, 2, |call, args| length(call, args, List))
+        .of(List)
+        .keys(super::COUNTED)
+        .with(Flags::FAST)
+        .doc("key", "Count the elements", "The length."),
     read("lindex", 161, 3, get).of(List).doc("key index", "Get an element", "The element, or nil."),
     grow("lset", 162, 4, set).of(List).doc("key index element", "Replace an element", "`OK`"),
     read("lrange", 163, 4, range).of(List).doc(

@@ -12,11 +12,15 @@ pub(in crate::kv) mod sorted_set;
 pub(in crate::kv) mod stream;
 pub(in crate::kv) mod syntax;
 
+use crate::kv::commands::Keys;
 use crate::kv::commands::call::{Call, Outcome, Words};
 use crate::kv::commands::output::format_double;
 use crate::kv::state::collection::{Collection, Kind};
 use crate::kv::state::store::Store;
 use crate::proto::reply::Reply;
+
+/// The key of a command that reveals no element.
+const COUNTED: Keys = Keys::one(&["RO"]);
 
 const PREVIEW_ROWS: usize = 100;
 const PREVIEW_BYTES: usize = 64 * 1024;

@@ -18,13 +18,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .with(Flags::FAST)
         .keys(BLIND)
         .doc("key member [member ...]", "Remove members", "The number removed."),
-    read("scard", 138, 2, |call, args| length(call, args, Set)).of(Set).with(Flags::FAST).doc(
-        "key",
-        "Count the members",
-        "The count.",
-    ),
+    read("scard", 138, 2, |call, args| length(call, args, Set))
+        .of(Set)
+        .keys(super::COUNTED)
+        .with(Flags::FAST)
+        .doc("key", "Count the members", "The count."),
     read("sismember", 139, 3, |call, args| members::get(call, args, Set))
         .of(Set)
+        .keys(super::COUNTED)
         .with(Flags::FAST)
         .doc("key member", "Test for a member", "1 or 0."),
     read("smismember", 140, -3, |call, args| members::get_many(call, args, Set))

@@ -6,16 +6,15 @@ use super::{length, members};
 use crate::kv::commands::call::{
     Call, Open, Outcome, SYNTAX, Words, ensure, grow, is, read, write,
 };
-use crate::kv::commands::{Access, Flags, Keys, Spec, Target, Visitor};
+use crate::kv::commands::{Flags, Keys, Spec};
 use crate::kv::error::CommandError;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::SortedSet;
 use crate::kv::state::store::Store;
-use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    grow("zadd", 168, -4, add).of(SortedSet).with(Flags::FAST).targets(add_target).doc(
+    grow("zadd", 168, -4, add).of(SortedSet).with(Flags::FAST).doc(
         "key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
         "Add members or change their scores",
         "The number added, or the score with INCR.",
@@ -32,6 +31,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .doc("key member [member ...]", "Remove members", "The number removed."),
     read("zcard", 171, 2, |call, args| length(call, args, SortedSet))
         .of(SortedSet)
+        .keys(super::COUNTED)
         .with(Flags::FAST)
         .doc("key", "Count the members", "The count."),
     read("zscore", 172, 3, |call, args| members::get(call, args, SortedSet))
@@ -164,15 +164,6 @@ pub(super) fn take(store: &mut Store, set: &mut Collection, rank: usize) -> Vec<
     set.remove_at(store, rank, 1);
     set.remove(store, &members::key(split(&key).0));
     key
-}
-
-fn add_target<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
-    let reads =
-        args.iter().skip(2).take_while(|word| float(word).is_none()).any(|word| is(word, "incr"));
-    visit(
-        Target::Key(args.get(1).unwrap_or_default()),
-        if reads { Access::ReadWrite } else { Access::Write },
-    );
 }
 
 fn add(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {

@@ -26,7 +26,7 @@ const HANDLER: Handler = Handler::Write {
 };
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::data("swapdb", CODE, 3, HANDLER)
-    .with(Flags::CATEGORY_KEYSPACE.and(Flags::CATEGORY_DANGEROUS))
+    .with(Flags::FAST.and(Flags::CATEGORY_KEYSPACE).and(Flags::CATEGORY_DANGEROUS))
     .group(Group::Server)
     .complexity("O(N) where N is the size of both databases.")
     .doc("index1 index2", "Swap the contents of two databases", manual::OK)

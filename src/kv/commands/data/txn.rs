@@ -60,7 +60,15 @@ enum Compare<'a> {
     Missing(&'a [u8]),
 }
 
-impl Compare<'_> {
+impl<'a> Compare<'a> {
+    fn key(self) -> &'a [u8] {
+        let (Compare::Value(key, _)
+        | Compare::Revision(key, _)
+        | Compare::Exists(key)
+        | Compare::Missing(key)) = self;
+        key
+    }
+
     fn holds(self, store: &Store) -> bool {
         match self {
             Compare::Value(key, value) => {
@@ -116,6 +124,14 @@ fn branches(args: Args<'_>) -> impl Iterator<Item = (bool, Args<'_>)> {
     })
 }
 
+/// The key of each comparison, and whether its value is tested.
+pub(in crate::kv) fn conditions(args: Args<'_>) -> impl Iterator<Item = (&[u8], bool)> {
+    clauses(args).filter_map(|clause| match clause {
+        Clause::If(compare) => Some((compare.key(), matches!(compare, Compare::Value(..)))),
+        Clause::Branch(..) => None,
+    })
+}
+
 /// The rows of the commands that it carries.
 pub(in crate::kv) fn carried(args: Args<'_>) -> impl Iterator<Item = &'static Command> {
     branches(args).filter_map(|(_, command)| commands::named(command).ok())
@@ -131,12 +147,7 @@ pub(in crate::kv) fn grows(args: Args<'_>) -> bool {
 fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
     for clause in clauses(args) {
         match clause {
-            Clause::If(
-                Compare::Value(key, _)
-                | Compare::Revision(key, _)
-                | Compare::Exists(key)
-                | Compare::Missing(key),
-            ) => visit(Target::Key(key), Access::Read),
+            Clause::If(compare) => visit(Target::Key(compare.key()), Access::Read),
             Clause::Branch(_, args) => {
                 if let Some(command) =
                     commands::named(args).ok().filter(|command| command.code != CODE)

@@ -8,6 +8,7 @@ use crate::kv::commands::{
 };
 use crate::kv::error::CommandError;
 use crate::kv::state::store::Store;
+use crate::kv::unsupported;
 use crate::proto::args::Args;
 use crate::proto::batch::ACL_CODE;
 use crate::proto::reply::Reply;
@@ -138,16 +139,18 @@ pub fn prepare(
 
 /// Names are checked before the log, because applying must not depend on a build's command table.
 fn check_rule(rule: &str) -> Result<(), &'static str> {
+    // Whether it has subcommands; `None` if there is no such command.
+    let is_container = |name: &str| match introspection::find(name.as_bytes()) {
+        Some(command) => Some(!command.subcommands.is_empty()),
+        None => unsupported::names().any(|known| known == name).then_some(name == "module"),
+    };
     let is_known = |name: &str| match (name.strip_prefix('@'), name.split_once('|')) {
         (Some(category), _) => category == "all" || CATEGORIES.contains(&category),
-        (_, Some((parent, _)))
-            if rule.starts_with('+')
-                && introspection::find(parent.as_bytes())
-                    .is_some_and(|parent| parent.subcommands.is_empty()) =>
-        {
-            true
+        (_, Some((parent, first_arg))) if is_container(parent) == Some(false) => {
+            rule.starts_with('+') && !first_arg.is_empty() && !first_arg.contains('|')
         }
-        _ => introspection::find(name.as_bytes()).is_some(),
+        (_, Some((parent, "help"))) => is_container(parent).is_some(),
+        _ => is_container(name).is_some(),
     };
     match rule.to_ascii_lowercase().strip_prefix(['+', '-']) {
         Some(name) if !is_known(name) => Err("Unknown command or category name in ACL"),

@@ -296,6 +296,7 @@ const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
 const FUNCTION_SUBCOMMANDS: &[Spec] = &[
     Command {
         name: "function|flush",
+        flags: SCRIPTING.flags.and(Flags::CATEGORY_WRITE),
         arity: -2,
         since: "7.0.0",
         summary: "Delete all functions; has no effect",

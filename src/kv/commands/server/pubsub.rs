@@ -16,6 +16,7 @@ use crate::kv::{commands, glob};
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
+use crate::types::CommandSet;
 
 const ALWAYS: Flags = Flags::PUBSUB.and(Flags::NOSCRIPT).and(Flags::LOADING).and(Flags::STALE);
 
@@ -30,6 +31,19 @@ const fn plain(command: ConnectionCommand) -> Handler {
 pub const PUBLISH: u16 = 80;
 
 const SPUBLISH: u16 = 109;
+
+/// The channels on which Sentinel clients expect to hear only from a Sentinel.
+const SENTINEL_CHANNELS: &str = "\
+    +switch-master +sdown -sdown +odown -odown +slave +sentinel -dup-sentinel +reboot \
+    +reset-master +new-epoch +try-failover +elected-leader +failover-end \
+    +failover-end-for-timeout +promoted-slave +selected-slave +convert-to-slave \
+    +fix-slave-config +role-change -role-change +slave-reconf-sent +slave-reconf-inprog \
+    +slave-reconf-done +replica-reconf-done +tilt -tilt +monitor -monitor __sentinel__:hello";
+
+pub(in crate::kv) fn is_sentinel_channel(name: &[u8]) -> bool {
+    matches!(name, [b'+' | b'-' | b'_', ..])
+        && SENTINEL_CHANNELS.split(' ').any(|reserved| reserved.as_bytes() == name)
+}
 
 const fn sharded(name: &'static str, arity: i32, like: ConnectionCommand) -> Spec {
     Spec::local(name, arity, Extension::Sharded(like)).group(Group::PubSub).with(Flags::PUBSUB)
@@ -107,7 +121,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ..SUBSCRIBING
     }
     .replies("The number of subscribers on this node that receive the message.")
-    .errors("`ERR channel exceeds maximum allowed size (65536 bytes)`")
+    .errors(
+        "`ERR channel exceeds maximum allowed size (65536 bytes)`, `ERR this channel is reserved \
+         for Sentinel events`",
+    )
     .differs(
         "Messages go through the log, so subscribers on every node receive all of them in the same \
          order.",
@@ -199,6 +216,11 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
 /// Nothing but the message's place in the order of changes. The node that the publisher is connected
 /// to answers how many of its own clients get it; nobody knows of the others'.
 fn publish(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+    if context.store.command_set() >= CommandSet::FOURTH
+        && is_sentinel_channel(args.get(1).unwrap_or_default())
+    {
+        return Ok(Reply::Error("ERR this channel is reserved for Sentinel events".into()));
+    }
     let mut words = args.iter().skip(1);
     let (Some(channel), Some(message)) = (words.next(), words.next()) else {
         return Err(CommandError::WrongArity("publish"));

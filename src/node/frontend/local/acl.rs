@@ -1,6 +1,7 @@
 //! The `ACL` commands on the node that receives them.
 
 use crate::kv::acl::{CATEGORIES, User};
+use crate::kv::commands::data::session;
 use crate::kv::commands::server::acl;
 use crate::kv::commands::{self, introspection};
 use crate::kv::error::CommandError;
@@ -176,11 +177,15 @@ fn dry_run(store: &Store, args: Args<'_>) -> Reply {
     let Some(user) = args.get(2).and_then(|name| store.users().get(name)) else {
         return missing("User", 2);
     };
-    let Ok(command) = commands::named(args.behind(3)) else { return missing("Command", 3) };
-    if !command.takes(args.len() - 3) {
+    let call = session::parse_do(args.behind(3)).map_or(args.behind(3), |(_, inner)| inner);
+    let Ok(command) = commands::named(call) else {
+        return missing("Command", args.len() - call.len());
+    };
+    if !command.takes(call.len()) {
         return CommandError::WrongArity(command.name).reply();
     }
-    let Err(denial) = user.check(store, Scope::default(), command, args.behind(3)) else {
+    let verdict = user.check(store, Scope::default(), command, call);
+    let Err(denial) = verdict.and_then(|()| user.check_session_use(command)) else {
         return Reply::OK;
     };
     let verb = if denial.reason == "command" { "run" } else { "access" };

@@ -14,6 +14,8 @@ use crate::kv::commands::{Command, ROW, commands_of};
 use crate::kv::commands::{Flags, Keys, Spec};
 use crate::kv::state::collection::Kind::Stream;
 
+const CLAIMS: Keys = Keys::one(&["RW", "delete"]);
+
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     grow("xadd", 212, -5, entries::add).of(Stream).with(Flags::FAST).doc(
         "key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value \
@@ -35,11 +37,11 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "Delete entries",
         "The number deleted.",
     ),
-    read("xlen", 215, 2, |call, args| length(call, args, Stream)).of(Stream).with(Flags::FAST).doc(
-        "key",
-        "Count the entries",
-        "The count.",
-    ),
+    read("xlen", 215, 2, |call, args| length(call, args, Stream))
+        .of(Stream)
+        .keys(super::COUNTED)
+        .with(Flags::FAST)
+        .doc("key", "Count the entries", "The count."),
     read("xrange", 216, -4, entries::range).of(Stream).doc(
         "key start end [COUNT count]",
         "Get a range of entries",
@@ -86,17 +88,21 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "Get the unacknowledged entries",
         "A summary, or an array.",
     ),
-    write("xclaim", 223, -6, pending::claim).of(Stream).with(Flags::FAST).doc(
+    write("xclaim", 223, -6, pending::claim).of(Stream).keys(CLAIMS).with(Flags::FAST).doc(
         "key group consumer min-idle id [id ...] [IDLE ms] [TIME unix-ms] [RETRYCOUNT \
              count] [FORCE] [JUSTID] [LASTID id]",
         "Take over pending entries",
         "The entries.",
     ),
-    write("xautoclaim", 224, -6, pending::auto_claim).of(Stream).with(Flags::FAST).doc(
-        "key group consumer min-idle start [COUNT count] [JUSTID]",
-        "Find and take over idle entries",
-        "The next ID, the entries and the deleted IDs.",
-    ),
+    write("xautoclaim", 224, -6, pending::auto_claim)
+        .of(Stream)
+        .keys(CLAIMS)
+        .with(Flags::FAST)
+        .doc(
+            "key group consumer min-idle start [COUNT count] [JUSTID]",
+            "Find and take over idle entries",
+            "The next ID, the entries and the deleted IDs.",
+        ),
     Command {
         name: "xgroup",
         arity: -2,

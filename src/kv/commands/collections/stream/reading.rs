@@ -168,15 +168,11 @@ impl<'a> Request<'a> {
 
 pub fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
     let words: Vec<_> = args.iter().collect();
-    let (name, access) = if is(words[0], "xread") {
-        ("xread", Access::Read)
-    } else {
-        ("xreadgroup", Access::ReadWrite)
-    };
+    let name = if is(words[0], "xread") { "xread" } else { "xreadgroup" };
     let count = Request::parse(name, &words[1..]).map_or(0, |request| request.keys.len());
     words[words.len() - 2 * count..][..count]
         .iter()
-        .for_each(|key| visit(Target::Key(key), access));
+        .for_each(|key| visit(Target::Key(key), Access::Read));
 }
 
 pub fn run(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
