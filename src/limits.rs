@@ -39,6 +39,8 @@ pub(crate) const SCRIPT_MEMORY_SHARE: u64 = 8;
 pub(crate) const DEFAULT_MEMORY_PERCENT: u64 = 60;
 /// What a busy node needs whatever it stores: the log's tail, the change history and buffers.
 pub(crate) const MEMORY_OVERHEAD_BYTES: u64 = 128 << 20;
+/// One command, transaction or script may exceed the memory limit by an eighth, and at least by this.
+pub(crate) const MEMORY_OVERSHOOT_BYTES: u64 = 32 << 20;
 /// A store that hovers around its limit is logged at most this often.
 pub(crate) const MEMORY_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -15,7 +15,9 @@ use super::connection::{Connection, Wire, after};
 use super::endpoints::leader_of;
 use super::error::{ClientError, Doubt, ErrorReply, LinkError};
 use super::request::Request;
-use super::session::{Session, gap, has_number, is_forgotten, is_of_node, is_over};
+use super::session::{
+    Session, gap, has_number, is_forgotten, is_of_node, is_over, may_be_of_script,
+};
 use crate::kv::commands;
 use crate::kv::commands::Flags;
 use crate::kv::commands::data::scoped::Owned;
@@ -332,6 +334,9 @@ impl Client {
             // It says nothing of earlier copies.
             if doubt.is_some() || reply.is_passing() {
                 return Step::Elsewhere(ClientError::Reply(reply));
+            }
+            if may_be_of_script(&reply) {
+                self.pass(mark, true);
             }
             return Step::Done(Err(ClientError::Reply(reply)));
         }

@@ -9,7 +9,7 @@ use super::connection::after;
 use super::endpoints::leader_of;
 use super::error::{ClientError, Doubt, LinkError};
 use super::failover::{Client, check_size, encoded_bytes, result_of};
-use super::session::{Session, gap, is_forgotten, is_of_node, is_over};
+use super::session::{Session, gap, is_forgotten, is_of_node, is_over, may_be_of_script};
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
@@ -216,7 +216,12 @@ impl Client {
                 }
                 Err(ClientError::NotSent)
             }
-            Err(ClientError::Reply(reply)) if is_of_node(&reply) => Err(ClientError::Reply(reply)),
+            Err(ClientError::Reply(reply)) if is_of_node(&reply) => {
+                if may_be_of_script(&reply) {
+                    self.pass(mark, true);
+                }
+                Err(ClientError::Reply(reply))
+            }
             answer => {
                 self.pass(mark, false);
                 answer

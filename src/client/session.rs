@@ -64,6 +64,11 @@ pub(super) fn is_of_node(reply: &ErrorReply) -> bool {
     codes.contains(&reply.code())
 }
 
+/// Whether a script can fail with this error of a node too. Its session has then counted it.
+pub(super) fn may_be_of_script(reply: &ErrorReply) -> bool {
+    matches!(reply.code(), "OOM" | "MISCONF")
+}
+
 /// Whether an `-INDOUBT` says that the session is over.
 pub(super) fn is_over(text: &str) -> bool {
     text == SESSION_OVER

@@ -173,7 +173,12 @@ impl StateMachine {
             return Some(Reply::Error("ERR a batch carries only writes".into()));
         }
         // A transaction or a script is one command here, so it is admitted or refused whole.
-        if self.store.is_full() && self.unfinished.is_none() && spec.command.grows(command.args) {
+        if self.store.is_full()
+            && self.unfinished.is_none()
+            && spec.command.grows(command.args)
+            && session::mark(command)
+                .is_none_or(|mark| self.store.sessions.is_new(mark, self.store.clock()))
+        {
             return Some(Reply::Error(OUT_OF_MEMORY.into()));
         }
         Executor::for_log(&mut self.store, until).run(spec, command.args, &mut self.unfinished)

@@ -128,7 +128,8 @@ impl Node {
         until: Until,
         effects: &mut Vec<Effect>,
     ) {
-        let batch = Batch::decode(&applying.entry.payload).expect("it decoded when it was started");
+        let batch =
+            Batch::decode_again(&applying.entry.payload).expect("it decoded when it was started");
         match self.frontend.apply_batch(
             &mut self.backend,
             now,

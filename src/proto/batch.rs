@@ -63,6 +63,12 @@ pub struct BatchCommand<'a> {
 impl<'a> Batch<'a> {
     /// The batch of a payload, or `None` where it isn't one.
     pub fn decode(payload: &'a [u8]) -> Option<Batch<'a>> {
+        Batch::decode_again(payload).filter(Batch::is_well_formed)
+    }
+
+    /// In constant time, for a payload that [`Batch::decode`] has accepted.
+    #[inline]
+    pub(crate) fn decode_again(payload: &'a [u8]) -> Option<Batch<'a>> {
         let header = payload.get(..HEADER_BYTES)?;
         let number = |at: usize| LittleEndian::read_u64(&header[at..at + 8]);
         let gateway = GatewayId {
@@ -80,8 +86,7 @@ impl<'a> Batch<'a> {
         };
         let count = LittleEndian::read_u32(&header[COUNT_AT..]);
         let commands = &payload[HEADER_BYTES..];
-        let batch = Batch { id, standing, count, commands };
-        batch.is_well_formed().then_some(batch)
+        Some(Batch { id, standing, count, commands })
     }
 
     /// How many commands it carries.

@@ -6,14 +6,14 @@
 //! original range. So a handler must write nothing before its loop, and must not fail after a write.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Deref, DerefMut, Range};
 
 use super::dispatch::{Executor, Progress, Resume, SliceResult, Sliced};
 use super::output::Output;
 use super::{Flags, Handler, Keys, Spec};
 use crate::kv::engine::work::Until;
-use crate::kv::error::CommandError;
+use crate::kv::error::{CommandError, OUT_OF_MEMORY};
 use crate::kv::rng::Luck;
 use crate::kv::state::collection::{Collection, Kind, Pair};
 use crate::kv::state::store::Store;
@@ -24,6 +24,13 @@ use crate::proto::reply::Reply;
 
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 pub const SYNTAX: Stop = Stop::Error(Cow::Borrowed("ERR syntax error"));
+
+/// The work of walking one argument, once per slice.
+const ARG_WORK: u64 = 16;
+/// A resumed loop runs this many times as long as it took to reach it, which keeps the total linear.
+const SLICE_RATIO: u64 = 3;
+/// The memory of an entry in one of a job's maps, without its key.
+const MAP_ENTRY_BYTES: usize = 96;
 
 pub enum Stop {
     Error(Cow<'static, str>),
@@ -145,6 +152,12 @@ pub struct Job {
     pub parts: Vec<Reply>,
     pub sorted: BTreeSet<Vec<u8>>,
     pub swaps: BTreeMap<usize, usize>,
+    /// `SORT`: the ranks of the elements with each weight.
+    pub by_weight: BTreeMap<Box<[u8]>, VecDeque<usize>>,
+    /// A merge of sets: the next member of each, with the set's number and the member's rank.
+    pub cursors: BTreeSet<(Vec<u8>, usize, usize)>,
+    /// See [`Call::reserve`].
+    reserved_bytes: u64,
     pub is_resumed: bool,
     seed: u64,
     edited: Option<(Option<Vec<u8>>, Collection)>,
@@ -154,6 +167,9 @@ pub struct Call<'e, 's> {
     pub executor: &'e mut Executor<'s>,
     pub name: &'static str,
     pub job: Job,
+    /// When this slice began, and the work of walking the arguments, which the store does not count.
+    started: Until,
+    parsing_work: u64,
 }
 
 fn run(
@@ -198,7 +214,8 @@ pub fn run_body(
     job.out.extra_bytes = executor.extra_reply_bytes;
     let mut words = Vec::with_capacity(args.len());
     words.extend(args.iter().skip(1));
-    let mut call = Call { executor, name: spec.command.name, job };
+    let (started, parsing_work) = (executor.store().work().until(0), args.len() as u64 * ARG_WORK);
+    let mut call = Call { executor, name: spec.command.name, job, started, parsing_work };
     Ok(match body(&mut call, &words) {
         Ok(reply) => Some(reply),
         Err(Stop::Error(text)) => Some(Reply::Error(text)),
@@ -231,6 +248,13 @@ impl Call<'_, '_> {
     pub fn random_below(&mut self, bound: usize) -> usize {
         self.job.seed = Luck::new(self.job.seed).draw();
         (self.job.seed % bound as u64) as usize
+    }
+
+    /// Accounts for a new entry in one of the job's maps. Call it only before the first write.
+    pub fn reserve(&mut self, key_bytes: usize) -> Outcome<()> {
+        self.job.reserved_bytes += (key_bytes + MAP_ENTRY_BYTES) as u64;
+        let allowance = self.store().allowance().max(limits::MEMORY_OVERSHOOT_BYTES);
+        ensure(self.job.reserved_bytes <= allowance, OUT_OF_MEMORY)
     }
 
     pub fn wrong_arity(&self) -> Stop {
@@ -294,9 +318,10 @@ impl Call<'_, '_> {
         mut step: impl FnMut(&mut Self, &mut Open<'_>, usize) -> Outcome<()>,
     ) -> Outcome<usize> {
         self.begin_loop(range);
-        // Opening many keys can use up a slice by itself.
-        let least =
-            self.store().work().until(if self.job.is_resumed { limits::TURN_WORK / 8 } else { 0 });
+        let work = self.store().work();
+        let repeated = work.since(self.started) + self.parsing_work;
+        let least = (SLICE_RATIO * repeated).max(limits::TURN_WORK / 8);
+        let least = work.until(if self.job.is_resumed { least } else { 0 });
         while let Some(number) = self.job.left.next() {
             self.store().work().add(limits::PASSED_WORK);
             step(self, open, number)?;

@@ -51,6 +51,12 @@ impl Progress {
         resume.take().map(|progress| *progress).unwrap_or_default()
     }
 
+    /// The size of the replies that an interrupted transaction holds.
+    pub fn reply_bytes(&self) -> usize {
+        let own = if self.holds.is_some() && !self.replies.is_empty() { self.total } else { 0 };
+        own + self.inner.as_ref().map_or(0, |inner| inner.reply_bytes())
+    }
+
     /// The arguments left, of a pass that starts at `start`.
     pub fn rest_of<'a>(&mut self, start: Args<'a>) -> Args<'a> {
         self.rest.take().map_or(start, |rest| start.suffix(rest))

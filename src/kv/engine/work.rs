@@ -30,6 +30,11 @@ impl Work {
         Until(self.done.get().saturating_add(most))
     }
 
+    /// The work since `start`, which is an earlier `until(0)`.
+    pub(in crate::kv) fn since(&self, start: Until) -> u64 {
+        self.done.get() - start.0
+    }
+
     /// Whether that end was reached.
     pub fn is_over(&self, until: Until) -> bool {
         self.done.get() >= until.0

@@ -6,6 +6,7 @@
 
 mod cache;
 pub(in crate::kv) mod commands;
+mod growth;
 mod host;
 #[cfg(feature = "lua")]
 mod lua;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub(in crate::kv) use commands::InProgress;
+pub use growth::Growth;
 pub use outcome::Outcomes;
 pub use trial::{Attempt, Step, Trial, has_script, has_scripts, is_replayable};
 

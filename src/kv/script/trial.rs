@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::commands::{CODES, COMMANDS, INTERNAL};
 use super::{Outcomes, Recording, Refusal};
 use crate::kv::commands::Command;
-use crate::kv::commands::data::scoped::{self, Owned};
+use crate::kv::commands::data::scoped::Owned;
 use crate::kv::commands::data::{session, transaction, txn};
 use crate::kv::engine::work::Until;
 use crate::kv::error::OUT_OF_MEMORY;
@@ -32,25 +32,28 @@ const ENTRY_BYTES: usize = limits::FRAME_BYTES - 1024 * 1024;
 /// The limit on a batch's outcomes while disks are full.
 const FULL_DISK_BYTES: usize = limits::LOG_SCARCE_BYTES as usize / 3;
 
-/// Whether a command, or one nested in it, has a wanted code.
-fn contains(command: BatchCommand<'_>, is_wanted: fn(u16) -> bool) -> bool {
-    let (sent, mut found) = (session::sent(command), false);
-    let mut visit = |command: &Command, args: Args<'_>| {
-        found |= contains(BatchCommand { code: command.code, args }, is_wanted)
+/// Visits what a client has sent in a logged command: the command itself, and those inside it.
+pub(super) fn visit_nested(command: BatchCommand<'_>, visit: &mut dyn FnMut(BatchCommand<'_>)) {
+    let sent = session::sent(command);
+    visit(sent);
+    let mut nested = |command: &Command, args: Args<'_>| {
+        visit_nested(BatchCommand { code: command.code, args }, visit)
     };
     if transaction::is_composite(sent.code) {
-        transaction::each_command(sent.args, &mut visit);
+        transaction::each_command(sent.args, &mut nested);
     } else if sent.code == txn::CODE {
-        txn::each_command(sent.args, &mut visit);
+        txn::each_command(sent.args, &mut nested);
     }
-    found || is_wanted(sent.code) || is_wanted(scoped::inner(command).code)
 }
 
 #[inline]
 pub fn has_script(command: BatchCommand<'_>) -> bool {
     // The plain string and key commands have the lowest codes.
-    command.code >= transaction::INTERNAL[0].command.code
-        && contains(command, |code| CODES.contains(&code))
+    let mut found = false;
+    if command.code >= transaction::INTERNAL[0].command.code {
+        visit_nested(command, &mut |command| found |= CODES.contains(&command.code));
+    }
+    found
 }
 
 pub fn has_scripts(payload: &[u8]) -> bool {
@@ -101,6 +104,8 @@ struct Running {
     /// For each command that has run, the bytes of its outcomes.
     outcome_bytes: Vec<usize>,
     recorded_bytes: usize,
+    /// The size of the store and of retained replies at which the running command is refused.
+    ceiling: u64,
     /// What is logged in place of void commands.
     substitutes: BTreeMap<usize, Owned>,
 }
@@ -177,6 +182,7 @@ impl Trial {
             attempt,
             outcome_bytes: Vec::new(),
             recorded_bytes: 0,
+            ceiling: u64::MAX,
             substitutes: BTreeMap::new(),
         });
     }
@@ -235,7 +241,14 @@ impl Running {
                 self.begin_command(machine, position, command);
             }
             let command = self.substitutes.get(&position).map_or(command, Owned::logged);
-            if machine.execute_slice(command, until).is_none() {
+            let reply = machine.execute_slice(command, until);
+            // The replies of pops are never dropped, so they can exceed the limit on replies.
+            let replies = machine.unfinished.as_ref().map_or(0, |progress| progress.reply_bytes());
+            let excess = replies.saturating_sub(limits::TRANSACTION_REPLY_BYTES);
+            if (machine.store.used_bytes() + excess) as u64 > self.ceiling {
+                return Step::Void(position, OUT_OF_MEMORY.to_owned());
+            }
+            if reply.is_none() {
                 return Step::Paused;
             }
             if let Some(error) = machine.store.scripts.stop_error() {
@@ -256,9 +269,13 @@ impl Running {
         command: BatchCommand<'_>,
     ) {
         machine.store.scripts.begin_command();
+        self.ceiling = machine.store.allowance().saturating_add(machine.store.used_bytes() as u64);
         let error = self.attempt.voided.get(&position).cloned();
         // The arguments of a void script are logged for the slow log, if there is space.
-        if error.is_some() && (is_transaction(command) || self.attempt.is_disk_full()) {
+        if error.as_deref() == Some(OUT_OF_MEMORY) {
+            // Like every other refusal for memory, it uses no number of a session.
+            self.substitutes.insert(position, empty_script());
+        } else if error.is_some() && (is_transaction(command) || self.attempt.is_disk_full()) {
             self.substitutes.insert(position, substitute(command));
         }
         recording(machine).forced_error = error;
@@ -303,9 +320,13 @@ fn void_error(command: BatchCommand<'_>, error: String) -> String {
     format!("EXECABORT Transaction discarded because of: {reason}")
 }
 
+fn empty_script() -> Owned {
+    Owned::new(&COMMANDS[0].command, ["EVAL", "", "0"])
+}
+
 /// An empty script, which takes the place of a void command and its number in a session.
 fn substitute(command: BatchCommand<'_>) -> Owned {
-    let script = Owned::new(&COMMANDS[0].command, ["EVAL", "", "0"]);
+    let script = empty_script();
     let Some(mark) = session::mark(command) else { return script };
     let marked = session::InSession::new(mark, script.command, script.args());
     Owned::new(marked.row(), marked.args().iter())

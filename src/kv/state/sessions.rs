@@ -158,6 +158,12 @@ impl Sessions {
         true
     }
 
+    /// Whether the session exists and has not run a command with this number.
+    pub(in crate::kv) fn is_new(&self, mark: SessionMark, now: ClusterTime) -> bool {
+        let session = self.table.get(&mark.session).filter(|session| !session.is_over(now));
+        session.is_some_and(|session| mark.number > session.last)
+    }
+
     /// Decides about a command, and lets go of the replies that nobody awaits any more. One that is
     /// the next takes effect now, and is followed by [`keep`](Sessions::keep).
     pub(in crate::kv) fn admit(&mut self, mark: SessionMark, now: ClusterTime) -> Verdict {

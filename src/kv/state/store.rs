@@ -239,6 +239,19 @@ impl Store {
         self.memory_limit > 0 && self.used_bytes().max(1) as u64 >= self.memory_limit
     }
 
+    /// The memory that a command which starts now may add, for data and for its own work. There is
+    /// always room for one value, so that a consumer can drain a store that is far over the limit.
+    pub(crate) fn allowance(&self) -> u64 {
+        let limit = self.memory_limit;
+        let ceiling = limit.saturating_add((limit / 8).max(limits::MEMORY_OVERSHOOT_BYTES));
+        let least = 2 * limits::VALUE_BYTES as u64;
+        if limit == 0 {
+            u64::MAX
+        } else {
+            ceiling.saturating_sub(self.used_bytes() as u64).max(least)
+        }
+    }
+
     /// What the digest folds in for it, forever.
     pub(in crate::kv) fn digest_bytes(&self) -> usize {
         self.estimate(DIGEST_RECORD_BYTES, DIGEST_DEADLINE_BYTES)

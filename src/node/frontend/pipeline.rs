@@ -354,6 +354,7 @@ impl Frontend {
         }
         client.last_command = command.name;
         let (read_mode, is_http) = (client.read_mode, client.is_http);
+        let is_in_session = client.mark.is_some();
         let is_rejected = client.login == Login::Rejected;
         let Some(origin) = backend.clients.open_command(id, Some(command)) else {
             return;
@@ -413,7 +414,10 @@ impl Frontend {
         if own.is_none() && backend.replica.is_out_of_reach(read_mode, command.is_write()) {
             return backend.clients.answer(origin, left_behind(), effects);
         }
-        if let Some(refused) = growth_refusal.filter(|_| own.is_none() && command.grows(args)) {
+        if let Some(refused) = growth_refusal.filter(|_| own.is_none() && command.grows(args))
+            // It may be a retry of a write that has run. The log refuses it if it is not.
+            && !(is_in_session && refused == GrowthRefusal::Memory && backend.replica.store().is_full())
+        {
             reached(Mark::GrowthRefused);
             return backend.clients.answer(origin, refusal(refused), effects);
         }

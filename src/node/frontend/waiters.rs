@@ -15,7 +15,7 @@ use super::Frontend;
 use super::pipeline::Call;
 use super::rivals::{ANNOUNCEMENT_BYTES, QueueId, Rivals};
 use crate::kv::commands::Command;
-use crate::kv::commands::collections::blocking;
+use crate::kv::commands::collections::blocking::{self, Wanted};
 use crate::kv::commands::data::scoped::Owned;
 use crate::kv::state::collection::Kind;
 use crate::kv::state::history::{ChangeKind, History, Position};
@@ -49,6 +49,7 @@ const KEY_EXISTS: Reply = Reply::OK;
 struct Waiter {
     origin: Origin,
     call: Owned,
+    wanted: Wanted,
     keys: Vec<Key>,
     ticket: u64,
     /// Orders it among the waiters of other nodes.
@@ -64,8 +65,8 @@ struct Waiter {
 impl Waiter {
     /// `None` for a command that takes nothing away from others.
     fn queue(&self, (database, key): &Key) -> Option<QueueId> {
-        let (command, args) = (self.call.command, self.call.args());
-        command.is_write().then(|| QueueId::new(*database, key, blocking::group(command, args)))
+        let group = self.wanted.group.as_deref().unwrap_or_default();
+        self.call.command.is_write().then(|| QueueId::new(*database, key, group))
     }
 
     /// A client stays blocked while its pop is in flight.
@@ -78,7 +79,7 @@ impl Waiter {
     }
 
     fn place(&self, key: &Key) -> (Class, u64) {
-        ((blocking::kind(self.call.command), self.queue(key)), self.ticket)
+        ((self.wanted.kind, self.queue(key)), self.ticket)
     }
 
     fn set_waiting(&self, rivals: &mut Rivals, is_waiting: bool) {
@@ -179,16 +180,11 @@ impl Waiters {
         let Some(queue) = self.queues.get(key) else { return (served, false) };
         let mut next = queue.first_key_value();
         while let Some((&(class @ (_, rivalry), _), _)) = next {
-            let (mut claimed, mut exhausted) = (0, None);
+            let mut claimed = 0;
             for (_, id) in queue.range((class, 0)..=(class, u64::MAX)) {
                 let waiter = &self.by_client[id];
-                let (command, args) = (waiter.call.command, waiter.call.args());
-                if exhausted == Some(args.encoded()) {
-                    continue;
-                }
-                let available = store.within(waiter.origin.scope, || {
-                    blocking::available(store, &key.1, command, args)
-                });
+                let available =
+                    store.within(waiter.origin.scope, || waiter.wanted.available(store, &key.1));
                 let contested = rivalry.filter(|_| available > claimed && !waiter.is_attempting);
                 let ahead = contested
                     .map_or(0, |queue| self.rivals.ahead_of(queue, waiter.arrival, own).count());
@@ -202,7 +198,6 @@ impl Waiters {
                 if rivalry.is_some() {
                     break;
                 }
-                exhausted = Some(args.encoded());
             }
             next = queue.range((Excluded((class, u64::MAX)), Unbounded)).next();
         }
@@ -315,8 +310,8 @@ impl Frontend {
         }
         let keys: Vec<Key> = keys.into_iter().map(|key| (origin.scope.database, key)).collect();
         // A plain pop must not overtake those that are waiting.
-        let (kind, own) = (blocking::kind(command), backend.replica.id());
-        let is_contended = |key: &Key| waiters.is_contended(key, kind, own);
+        let (wanted, own) = (Wanted::of(command, args), backend.replica.id());
+        let is_contended = |key: &Key| waiters.is_contended(key, wanted.kind, own);
         let queues_up = keys.iter().all(is_contended) && blocking::only_misses(command, args);
         waiters.tickets += 1;
         let until = if timeout_ms == 0 {
@@ -327,6 +322,7 @@ impl Frontend {
         let waiter = Waiter {
             origin,
             call: Owned::new(command, args.iter()),
+            wanted,
             keys,
             ticket: waiters.tickets,
             arrival: backend.replica.last_applied(),
@@ -522,7 +518,8 @@ impl Frontend {
                 waiter.call = Owned::new(
                     waiter.call.command,
                     unpack_words(repeated).expect("XREAD packed it").iter(),
-                )
+                );
+                waiter.wanted = Wanted::of(waiter.call.command, waiter.call.args());
             }
             _ => return self.release(backend, id, reply, effects),
         }

@@ -239,23 +239,35 @@ impl Replica {
             return;
         }
         if let Some(payload) = self.hold(payload) {
-            let payload = without_growth(&payload, self.raft.growth_refusal()).unwrap_or(payload);
+            let payload = without_growth(&payload, self.batch_refusal()).unwrap_or(payload);
             self.raft.propose(now, EntryKind::Batch, payload);
         }
+    }
+
+    /// Why a leader refuses whole batches. A logged memory limit refuses single commands instead.
+    #[inline]
+    fn batch_refusal(&self) -> Option<GrowthRefusal> {
+        let refusal = self.raft.growth_refusal();
+        refusal.filter(|refusal| *refusal == GrowthRefusal::Disk || !self.store().is_full())
+    }
+
+    /// The memory limit at the end of a leader's log, as far as it knows.
+    #[inline]
+    fn logged_memory_limit(&self) -> u64 {
+        let own = self.logged_memory_limit.filter(|(term, _)| *term == self.raft.current_term());
+        own.map_or(self.store().memory_limit, |(_, limit)| limit)
     }
 
     /// A leader appends the memory limit if it differs from the one in its log.
     #[inline]
     pub fn log_memory_limit(&mut self, now: Instant, limit: u64) {
-        let term = self.raft.current_term();
-        let own = self.logged_memory_limit.filter(|(logged_in, _)| *logged_in == term);
-        if own.map_or(self.store().memory_limit, |(_, limit)| limit) != limit
+        if self.logged_memory_limit() != limit
             && self.machine.command_set() >= CommandSet::FOURTH
             && self.raft.accepts_proposals()
             && !self.is_log_reserved()
             && self.raft.propose(now, EntryKind::Empty, memory_note::encode(limit)).is_some()
         {
-            self.logged_memory_limit = Some((term, limit));
+            self.logged_memory_limit = Some((self.raft.current_term(), limit));
         }
     }
 

@@ -3,6 +3,8 @@
 //! Such a batch, and every later one, is held until it has run in a [`Trial`] on the state at the end
 //! of the log. It is then appended with its outcomes, and with the time at which it started to run.
 //! Log matching guarantees that every replica applies it to the state that it was tried on.
+//!
+//! A batch that might not fit the memory limit takes the same path; see [`Growth`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -11,7 +13,9 @@ use bytes::Bytes;
 
 use super::Replica;
 use crate::kv::engine::work::Until;
-use crate::kv::script::{Attempt, Outcomes, Refusal, Step, Trial, has_scripts, is_replayable};
+use crate::kv::script::{
+    Attempt, Growth, Outcomes, Refusal, Step, Trial, has_scripts, is_replayable,
+};
 use crate::limits;
 use crate::node::replies::refusal;
 use crate::proto::batch::{Batch, BatchKey, Standing, key_of};
@@ -31,7 +35,7 @@ const PART_BYTES: usize = 1024 * 1024;
 #[derive(Debug)]
 struct Held {
     payload: Bytes,
-    has_scripts: bool,
+    needs_trial: bool,
     /// See [`Attempt::voided`].
     voided: BTreeMap<usize, String>,
 }
@@ -72,6 +76,8 @@ pub(super) struct Sequencer {
     /// Nor before this one is synced. A later entry would wait for that anyway, and the scripts that
     /// arrive meanwhile share one replay.
     awaits_synced: LogIndex,
+    /// The last entry that may have grown the store by much more than its own size.
+    last_large_growth: LogIndex,
     /// When a script last ran, or a part was appended.
     progressed: Instant,
     /// Overrides [`PART_BYTES`].
@@ -98,18 +104,35 @@ impl Replica {
     /// Returns the batch if it can be appended at once.
     pub(super) fn hold(&mut self, payload: Bytes) -> Option<Bytes> {
         self.check_held();
-        let (scripts, has_scripts) = (&mut self.scripts, has_scripts(&payload));
+        let needs_trial = has_scripts(&payload) || self.may_not_fit(&payload);
+        let scripts = &mut self.scripts;
         if scripts.held.is_empty() {
-            if !has_scripts {
+            if !needs_trial {
                 return Some(payload);
             }
             scripts.term = self.raft.current_term();
             scripts.awaits_synced = self.raft.log().last_index();
         }
         if scripts.keys.insert(key_of(&payload)) {
-            scripts.held.push_back(Held { payload, has_scripts, voided: BTreeMap::new() });
+            scripts.held.push_back(Held { payload, needs_trial, voided: BTreeMap::new() });
         }
         None
+    }
+
+    fn may_not_fit(&mut self, payload: &[u8]) -> bool {
+        let limit = self.logged_memory_limit();
+        let growth = if limit == 0 { Growth::Small } else { Growth::of_batch(payload) };
+        if growth == Growth::Small {
+            return false;
+        }
+        // The store's size is only known if the log holds no other batch that can multiply it.
+        let (applied, term) = (self.last_applied(), self.raft.current_term());
+        let is_size_known = !self.holds_batches()
+            && applied >= self.scripts.last_large_growth
+            && self.raft.log().term_at(applied) == Some(term);
+        self.scripts.last_large_growth = self.raft.log().last_index().next();
+        let size = (self.store().committed_bytes() + payload.len()) as u64;
+        !(growth == Growth::OneCopy && is_size_known && size * (Growth::COPY_FACTOR + 1) < limit)
     }
 
     pub fn holds_batches(&self) -> bool {
@@ -148,7 +171,7 @@ impl Replica {
             || self.raft.accepts_proposals()
                 && match &self.scripts.spill {
                     Some(spill) => self.may_append_part(spill),
-                    None => !first.has_scripts || is_store_free && self.may_begin_trial(),
+                    None => !first.needs_trial || is_store_free && self.may_begin_trial(),
                 }
     }
 
@@ -239,12 +262,12 @@ impl Replica {
                 parts += 1;
                 continue;
             }
+            let refusal = self.batch_refusal();
             let Some(first) = self.scripts.held.front_mut() else { break };
-            if let Some(emptied) = super::without_growth(&first.payload, self.raft.growth_refusal())
-            {
-                (first.payload, first.has_scripts) = (emptied, false);
+            if let Some(emptied) = super::without_growth(&first.payload, refusal) {
+                (first.payload, first.needs_trial) = (emptied, false);
             }
-            if first.has_scripts {
+            if first.needs_trial {
                 return true;
             }
             let payload = self.scripts.pop();
@@ -267,6 +290,7 @@ impl Replica {
             self.scripts.pop();
             self.raft.append_at(spill.time, EntryKind::Batch, spill.payload);
             self.scripts.awaits_applied = self.raft.log().last_index();
+            self.scripts.last_large_growth = self.scripts.awaits_applied;
         } else {
             self.scripts.spill = Some(Spill { after: self.raft.log().last_index(), ..spill });
         }
@@ -368,6 +392,7 @@ impl Replica {
         };
         self.raft.append_at(time, EntryKind::Batch, payload);
         open.through = self.raft.log().last_index();
+        self.scripts.last_large_growth = open.through;
         if is_long {
             // The next script is probably long too.
             self.scripts.awaits_applied = open.through;

@@ -1,5 +1,8 @@
 //! What a blocking command waits for.
 
+use std::collections::BTreeMap;
+
+use super::stream::layout::{self, Group, Id};
 use super::stream::reading::Request;
 use super::{members, peek, syntax};
 use crate::kv::commands::call::is;
@@ -51,32 +54,40 @@ pub fn only_misses(command: &Command, args: Args<'_>) -> bool {
     }
 }
 
-/// The consumer group that the command reads for; empty if it has none.
-pub fn group<'a>(command: &Command, args: Args<'a>) -> &'a [u8] {
-    if command.name != "xreadgroup" {
-        return b"";
-    }
-    let mut words = args.iter().skip_while(|word| !word.eq_ignore_ascii_case(b"group"));
-    words.nth(1).unwrap_or_default()
+/// What a waiting command needs, parsed once.
+#[derive(Debug)]
+pub struct Wanted {
+    pub kind: Kind,
+    /// The consumer group of `XREADGROUP`.
+    pub group: Option<Vec<u8>>,
+    /// For `XREAD`, the ID after which each stream is read.
+    positions: BTreeMap<Vec<u8>, Id>,
 }
 
-/// The type that the command waits for.
-pub fn kind(command: &Command) -> Kind {
-    commands::spec_by_code(command.code).and_then(|spec| spec.kind).expect("it belongs to a type")
-}
-
-/// How many clients that wait with this command `key` could serve now.
-pub fn available(store: &Store, key: &[u8], command: &Command, args: Args<'_>) -> usize {
-    let kind = kind(command);
-    let tree = peek(store, key).filter(|tree| tree.kind == kind).unwrap_or(Collection::new(kind));
-    if kind != Kind::Stream {
-        return members::count(&tree);
+impl Wanted {
+    pub fn of(command: &Command, args: Args<'_>) -> Wanted {
+        let spec = commands::spec_by_code(command.code);
+        let kind = spec.and_then(|spec| spec.kind).expect("it belongs to a type");
+        if kind != Kind::Stream {
+            return Wanted { kind, group: None, positions: BTreeMap::new() };
+        }
+        let words: Vec<_> = args.iter().skip(1).collect();
+        let request = Request::parse(command.name, &words).unwrap_or_default();
+        Wanted { kind, group: request.group().map(Vec::from), positions: request.positions() }
     }
-    let words: Vec<_> = args.iter().skip(1).collect();
-    let request = Request::parse(command.name, &words).unwrap_or_default();
-    (0..request.keys.len())
-        .filter(|at| request.keys[*at] == key)
-        .map(|at| request.available(store, at, &tree))
-        .max()
-        .unwrap_or(0)
+
+    /// How many clients with this need `key` could serve now. A missing group wakes all of them, with
+    /// an error.
+    pub fn available(&self, store: &Store, key: &[u8]) -> usize {
+        let tree = peek(store, key).filter(|tree| tree.kind == self.kind);
+        let tree = tree.unwrap_or(Collection::new(self.kind));
+        let unread = |after| layout::entries_after(store, &tree, after).len();
+        match (&self.group, self.positions.get(key)) {
+            _ if self.kind != Kind::Stream => members::count(&tree),
+            (Some(group), _) => {
+                Group::find(store, &tree, group).map_or(usize::MAX, |group| unread(group.last))
+            }
+            (None, after) => after.map_or(0, |after| unread(*after).saturating_mul(usize::MAX)),
+        }
+    }
 }

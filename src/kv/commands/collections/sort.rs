@@ -1,7 +1,12 @@
 //! `SORT`.
 
+use std::borrow::Cow;
+use std::collections::btree_map::Entry;
+
 use super::{elements, members, peek, sorted_set, syntax};
-use crate::kv::commands::call::{Call, Outcome, SYNTAX, Words, ensure, grow, integer, is, read};
+use crate::kv::commands::call::{
+    Call, Job, Outcome, SYNTAX, Words, ensure, grow, integer, is, read,
+};
 use crate::kv::commands::{Access, Flags, Spec, Target, Visitor};
 use crate::kv::error::CommandError;
 use crate::kv::state::collection::Kind;
@@ -76,43 +81,60 @@ fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
 }
 
 /// `#`, `prefix*suffix` or `prefix*suffix->field`.
-fn look_up(store: &Store, pattern: &[u8], element: &[u8]) -> Option<Vec<u8>> {
+fn look_up<'a>(store: &'a Store, pattern: &[u8], element: &'a [u8]) -> Option<Cow<'a, [u8]>> {
     if pattern == b"#" {
-        return Some(element.to_vec());
+        return Some(element.into());
     }
     let (prefix, rest) = pattern.split_at(pattern.iter().position(|byte| *byte == b'*')?);
     let arrow = rest.windows(3).position(|window| window.starts_with(b"->"));
     let key = [prefix, element, &rest[1..arrow.unwrap_or(rest.len())]].concat();
     match (arrow, peek(store, &key)) {
-        (None, None) => store.get(&key).map(|item| item.value.to_vec()),
+        (None, None) => store.get(&key).map(|item| item.value.into()),
         (Some(at), Some(hash)) if hash.kind == Kind::Hash => {
-            hash.get(store, &members::key(&rest[at + 2..])).map(Vec::from)
+            let value = hash.get(store, &members::key(&rest[at + 2..]))?;
+            store.work().add(value.len());
+            Some(value.to_vec().into())
         }
         _ => None,
     }
 }
 
-/// Bytes that sort as the element must, followed by its rank.
-fn sort_key(store: &Store, options: &Options<'_>, element: &[u8], rank: usize) -> Outcome<Vec<u8>> {
-    let text = |bytes: &[u8]| {
-        [&bytes.split(|byte| *byte == 0).collect::<Vec<_>>().join(&[0, 1][..])[..], &[0, 0]]
-            .concat()
-    };
+/// Bytes that sort as the element must. Equal ones keep the order of their elements.
+fn sort_key(store: &Store, options: &Options<'_>, element: &[u8]) -> Outcome<Box<[u8]>> {
     let weight = look_up(store, options.by.unwrap_or(b"#"), element).unwrap_or_default();
-    let order = match options.by {
-        Some(pattern) if !pattern.contains(&b'*') => Vec::new(),
-        _ if options.is_alpha => text(&weight),
+    Ok(match options.by {
+        Some(pattern) if !pattern.contains(&b'*') => Box::default(),
+        _ if options.is_alpha => weight.into(),
         _ => {
             let score = if weight.is_empty() { Some(0.0) } else { syntax::float(&weight) };
-            sorted_set::ordered_key(
-                sorted_set::ordinal(
-                    score.ok_or("ERR One or more scores can't be converted into double")?,
-                ),
-                &text(element),
-            )
+            let score = score.ok_or("ERR One or more scores can't be converted into double")?;
+            sorted_set::ordered_key(sorted_set::ordinal(score), element).into()
         }
-    };
-    Ok([&order[..], &(rank as u64).to_be_bytes()].concat())
+    })
+}
+
+/// Many elements can share one large weight, so each weight is stored once.
+fn insert(call: &mut Call<'_, '_>, weight: Box<[u8]>, rank: usize) -> Outcome<()> {
+    let bytes = weight.len();
+    match call.job.by_weight.entry(weight) {
+        Entry::Occupied(ranks) => ranks.into_mut().push_back(rank),
+        Entry::Vacant(place) => {
+            place.insert([rank].into());
+            call.reserve(bytes)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the next element in sorted order, and returns its rank.
+fn take_next(job: &mut Job, is_descending: bool) -> Option<usize> {
+    let all = &mut job.by_weight;
+    let mut ranks = if is_descending { all.last_entry() } else { all.first_entry() }?;
+    let rank = if is_descending { ranks.get_mut().pop_back() } else { ranks.get_mut().pop_front() };
+    if ranks.get().is_empty() {
+        ranks.remove();
+    }
+    rank
 }
 
 fn sort(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
@@ -138,37 +160,34 @@ fn sort(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
         (elements(call.store(), &source), options.limit.unwrap_or([0, -1]));
     let wanted = offset.max(0) as usize..(offset.max(0) as usize).saturating_add(count as usize);
     let mut target = call.create(options.destination.unwrap_or_default(), Kind::List);
-    // One step per element sorts it, and a second one outputs it.
-    call.steps(&mut target, ranks.start..ranks.end + ranks.len(), |call, target, step| {
+    if options.gets.is_empty() {
+        options.gets.push(b"#");
+    }
+    // One step per element sorts it. Then one step per element and pattern outputs a value.
+    let (gets, last) = (options.gets.len(), ranks.end + ranks.len() * options.gets.len());
+    call.steps(&mut target, ranks.start..last, |call, target, step| {
         if step < ranks.end {
-            let key = sort_key(call.store(), &options, &element(call.store(), step), step)?;
-            call.job.sorted.insert(key);
+            let weight = sort_key(call.store(), &options, &element(call.store(), step))?;
+            return insert(call, weight, step);
+        }
+        let (position, get) = ((step - ranks.end) / gets, (step - ranks.end) % gets);
+        if get == 0 {
+            call.job.total = take_next(&mut call.job, options.is_descending).expect("one per rank");
+        }
+        if !wanted.contains(&position) {
+            call.job.left.start += gets - 1;
             return Ok(());
         }
-        let key = if options.is_descending {
-            call.job.sorted.pop_last()
-        } else {
-            call.job.sorted.pop_first()
-        };
-        let Some(rank) = key
-            .and_then(|key| key.last_chunk().copied())
-            .filter(|_| wanted.contains(&(step - ranks.end)))
-        else {
-            return Ok(());
-        };
-        let element = element(call.store(), u64::from_be_bytes(rank) as usize);
-        for pattern in
-            options.gets.iter().copied().chain(options.gets.is_empty().then_some(&b"#"[..]))
-        {
-            match (look_up(call.store(), pattern, &element), target.count()) {
-                (value, end) if options.destination.is_some() => {
-                    target.insert_at(call.store_mut(), end, (b"", &value.unwrap_or_default()))
-                }
-                (value, _) => call.job.out.push(&value.as_deref().map_or(Reply::Nil, Reply::bulk)),
+        let element = element(call.store(), call.job.total);
+        let value = look_up(call.store(), options.gets[get], &element).map(Cow::into_owned);
+        match options.destination {
+            Some(_) => {
+                let end = target.count();
+                target.insert_at(call.store_mut(), end, (b"", &value.unwrap_or_default()))
             }
-            call.job.out.check_size()?;
+            None => call.job.out.push(&value.map_or(Reply::Nil, |value| Reply::Bulk(value.into()))),
         }
-        Ok(())
+        Ok(call.job.out.check_size()?)
     })?;
     if options.destination.is_none() {
         return Ok(call.job.out.array());

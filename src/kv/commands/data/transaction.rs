@@ -23,7 +23,7 @@ use crate::proto::batch::BatchCommand;
 use crate::proto::kept_reply::stable_size;
 use crate::proto::reply::Reply;
 use crate::testing::{Mutation, is_on};
-use crate::types::Revision;
+use crate::types::{CommandSet, Revision};
 
 const ALWAYS: Flags = Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE);
 
@@ -326,6 +326,7 @@ pub(super) fn run_body<'a>(
     next: impl Fn(&mut Args<'a>) -> Option<Statement<'a>>,
 ) -> SliceResult {
     let is_legacy = executor.is_legacy();
+    let counts_memory = executor.store().command_set() >= CommandSet::FOURTH;
     let legacy_limit = executor.store().work().until(limits::TRANSACTION_WORK);
     loop {
         let current = rest;
@@ -342,10 +343,17 @@ pub(super) fn run_body<'a>(
             Statement::Run(spec, args) => match executor.run(spec, args, &mut progress.inner) {
                 None => return progress.pause(current, resume),
                 Some(Reply::Bulk(_) | Reply::Array(_)) if is_full => REPLY_DROPPED,
+                // Popped elements exist nowhere else, and their size is bounded by the store's.
+                Some(Reply::Items { .. } | Reply::Map(_))
+                    if is_full && counts_memory && !is_pop(spec, args) =>
+                {
+                    REPLY_DROPPED
+                }
                 Some(reply) => reply,
             },
         };
-        progress.total += stable_size(&reply);
+        let least = if counts_memory { ITEM_BYTES * items(&reply) } else { 0 };
+        progress.total += stable_size(&reply).max(least);
         progress.replies.push(reply);
         if !is_legacy {
             // Some commands, such as PUBLISH, touch no key.
@@ -354,6 +362,22 @@ pub(super) fn run_body<'a>(
         if executor.is_spent() && !rest.is_empty() {
             return progress.pause(rest, resume);
         }
+    }
+}
+
+/// What an item of a reply counts at least. It takes several times that in memory.
+const ITEM_BYTES: usize = 32;
+
+fn is_pop(spec: &Spec, args: Args<'_>) -> bool {
+    let inner = super::scoped::inner(BatchCommand { code: spec.command.code, args });
+    commands::by_code(inner.code).is_some_and(|command| command.name.contains("pop"))
+}
+
+fn items(reply: &Reply) -> usize {
+    match reply {
+        Reply::Array(replies) | Reply::Set(replies) => replies.iter().map(|it| 1 + items(it)).sum(),
+        Reply::Map(pairs) => pairs.iter().map(|(_, value)| 2 + items(value)).sum(),
+        _ => 0,
     }
 }
 

@@ -52,7 +52,10 @@ impl Frontend {
                 }
                 client.writing += 1;
                 backend.clients.note_write(origin);
+                // Alone in its batch, because no trial may contain it.
+                self.gateway.end_batch();
                 self.gateway.push_write(now, origin, change.command, change.args());
+                self.gateway.end_batch();
                 return;
             }
         };

@@ -1,5 +1,7 @@
 //! `XREAD` and `XREADGROUP`.
 
+use std::collections::BTreeMap;
+
 use super::layout::{
     self, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
     show_entry,
@@ -7,8 +9,7 @@ use super::layout::{
 use crate::kv::commands::call::{Call, Open, Outcome, SYNTAX, Words, ensure, integer, is, operand};
 use crate::kv::commands::{Access, Target, Visitor};
 use crate::kv::state::collection::Kind::Stream;
-use crate::kv::state::collection::{Collection, Pair};
-use crate::kv::state::store::Store;
+use crate::kv::state::collection::Pair;
 use crate::limits;
 use crate::proto::admin::pack_words;
 use crate::proto::args::{Args, push_arg};
@@ -88,15 +89,18 @@ impl<'a> Request<'a> {
         Ok((stream, group, after))
     }
 
-    /// How many waiting readers the stream could serve. A missing group wakes all, with an error.
-    pub fn available(&self, store: &Store, at: usize, stream: &Collection) -> usize {
-        let unread = |after| layout::entries_after(store, stream, after).len();
-        match self.reader {
-            Some((name, _)) => {
-                Group::find(store, stream, name).map_or(usize::MAX, |group| unread(group.last))
-            }
-            None => unread(parse_id(self.ids[at], 0).unwrap_or(Id::MAX)).saturating_mul(usize::MAX),
+    /// For each key, the lowest ID after which it is read.
+    pub fn positions(&self) -> BTreeMap<Vec<u8>, Id> {
+        let mut positions = BTreeMap::new();
+        for (key, id) in self.keys.iter().zip(self.ids) {
+            let lowest = positions.entry(key.to_vec()).or_insert(Id::MAX);
+            *lowest = parse_id(id, 0).unwrap_or(Id::MAX).min(*lowest);
         }
+        positions
+    }
+
+    pub fn group(&self) -> Option<&'a [u8]> {
+        self.reader.map(|(group, _)| group)
     }
 
     /// Outputs some more entries of one stream, and returns whether that stream is done.
