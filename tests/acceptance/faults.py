@@ -1,0 +1,101 @@
+"""Faults for running nodes: peer links that fail in one direction, and a disk that hangs."""
+
+import shutil
+import socket
+import subprocess
+import threading
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from harness import HOST, KIB, wait_for
+
+# Where the first bytes of a peer connection name the node that dialled. See docs/FORMATS.md.
+SENDER = slice(20, 28)
+# strace can delay a sync only if it is a system call of its own.
+THREAD_SYNC = {"storage.sync": "thread"}
+
+
+def spawn(function, *arguments):
+    threading.Thread(target=function, args=arguments, daemon=True).start()
+
+
+class Network:
+    """Relays the peer links of a cluster. Create it before the nodes start.
+
+    A cut link holds bytes and closes back until it heals, as TCP does when packets are dropped.
+    """
+
+    def __init__(self, cluster):
+        self._cuts = set()
+        self._changed = threading.Condition()
+        for node in cluster.nodes:
+            target = cluster.reserve_port()
+            node.settings["listen.peer"] = f"{HOST}:{target}"
+            listener = cluster.enter_context(socket.create_server((HOST, node.peer_port)))
+            cluster.callback(listener.shutdown, socket.SHUT_RDWR)
+            spawn(self._accept, listener, node.id, target)
+
+    @contextmanager
+    def cut(self, links):
+        """Deliver nothing on these (sender, receiver) pairs of nodes."""
+        self._cuts = {(sender.id, receiver.id) for sender, receiver in links}
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._cuts = set()
+                self._changed.notify_all()
+
+    def _accept(self, listener, receiver, target):
+        with suppress(OSError):
+            while True:
+                spawn(self._relay, listener.accept()[0], receiver, target)
+
+    def _relay(self, near, receiver, target):
+        with near, suppress(OSError), socket.create_connection((HOST, target)) as far:
+            hello = near.recv(SENDER.stop, socket.MSG_WAITALL)
+            sender = int.from_bytes(hello[SENDER], "little")
+            back = threading.Thread(
+                target=self._copy, args=(far, near, (receiver, sender)), daemon=True
+            )
+            back.start()
+            self._copy(near, far, (sender, receiver), hello)
+            back.join()
+
+    def _copy(self, source, sink, link, data=b""):
+        with suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := data or source.recv(64 * KIB):
+                self._wait_until_open(link)
+                sink.sendall(data)
+                data = b""
+        self._wait_until_open(link)
+        with suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)
+
+    def _wait_until_open(self, link):
+        with self._changed:
+            self._changed.wait_for(lambda: link not in self._cuts)
+
+
+@contextmanager
+def stalled_disk(node):
+    """No sync of the node returns. It must have been started with THREAD_SYNC."""
+    if not shutil.which("strace"):
+        pytest.skip("needs strace")
+    calls = "fdatasync,fsync"
+    options = ["-fq", "-o/dev/null", f"-etrace={calls}", f"-einject={calls}:delay_enter=600s"]
+
+    def attached():
+        if strace.poll() is not None:
+            pytest.skip("needs the privilege to trace a process")
+        threads = Path(f"/proc/{node.process.pid}/task").glob("*/status")
+        return all("TracerPid:\t0\n" not in status.read_text() for status in threads)
+
+    with subprocess.Popen(["strace", *options, "-p", str(node.process.pid)]) as strace:
+        try:
+            wait_for("strace to attach", attached)
+            yield
+        finally:
+            strace.kill()
