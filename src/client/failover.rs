@@ -272,6 +272,11 @@ impl Client {
             }
             (Err(ClientError::Reply(reply)), Some(mark)) => {
                 let is_block = matches!(request, Request::Transaction(_));
+                if matches!(request, Request::Command(args) if may_be_of_script(args, &reply))
+                    && doubt.is_none()
+                {
+                    self.pass(mark, true);
+                }
                 self.judge_refusal(reply, mark, is_block, doubt)
             }
             (Err(ClientError::Reply(reply)), None) if reply.is_passing() => {
@@ -334,9 +339,6 @@ impl Client {
             // It says nothing of earlier copies.
             if doubt.is_some() || reply.is_passing() {
                 return Step::Elsewhere(ClientError::Reply(reply));
-            }
-            if may_be_of_script(&reply) {
-                self.pass(mark, true);
             }
             return Step::Done(Err(ClientError::Reply(reply)));
         }

@@ -217,7 +217,7 @@ impl Client {
                 Err(ClientError::NotSent)
             }
             Err(ClientError::Reply(reply)) if is_of_node(&reply) => {
-                if may_be_of_script(&reply) {
+                if may_be_of_script(args, &reply) {
                     self.pass(mark, true);
                 }
                 Err(ClientError::Reply(reply))

@@ -6,8 +6,8 @@
 
 use super::command::resolve;
 use super::error::ErrorReply;
-use crate::kv::commands::Flags;
 use crate::kv::commands::data::session::{REPLY_FORGOTTEN, SESSION_GAP, SESSION_OVER};
+use crate::kv::commands::{Flags, Group};
 use crate::proto::frame::SessionMark;
 use crate::types::{RequestSeq, SessionId};
 
@@ -64,9 +64,10 @@ pub(super) fn is_of_node(reply: &ErrorReply) -> bool {
     codes.contains(&reply.code())
 }
 
-/// Whether a script can fail with this error of a node too. Its session has then counted it.
-pub(super) fn may_be_of_script(reply: &ErrorReply) -> bool {
+/// Whether the error may be the result of a script instead, which its session has counted.
+pub(super) fn may_be_of_script(args: &[impl AsRef<[u8]>], reply: &ErrorReply) -> bool {
     matches!(reply.code(), "OOM" | "MISCONF")
+        && resolve(args).is_some_and(|command| command.group == Group::Scripting)
 }
 
 /// Whether an `-INDOUBT` says that the session is over.

@@ -87,6 +87,12 @@ impl Node {
         self.backend.replica.set_part_bytes(bytes);
     }
 
+    /// Like `CONFIG SET maxmemory`.
+    pub(crate) fn set_max_memory(&mut self, bytes: u64) {
+        self.backend.config.limits.max_memory = bytes;
+        self.backend.config.has_explicit_max_memory = true;
+    }
+
     /// Whether commands wait for a long script, on this node or on the leader.
     pub(crate) fn is_behind_script(&self) -> bool {
         self.frontend.holds_writes() && !self.stopping.has_begun()
@@ -286,6 +292,7 @@ impl Node {
     /// Decides about a peer's hello.
     pub fn judge_hello(&mut self, now: Instant, hello: &Hello) -> Result<Verdict, HelloRefused> {
         let backend = &mut self.backend;
+        backend.health.check_soon();
         backend.members.judge_hello(
             &backend.config,
             &mut backend.replica,

@@ -115,7 +115,7 @@ impl Contacts {
                 contact.heard = now;
             }
             contact.is_silent = expects_traffic && now.since(contact.heard) >= silence(config);
-            if now >= contact.next_note {
+            if now >= contact.next_note && !raft.is_recovering() {
                 contact.next_note = now.after(silence(config) / 5);
                 let (hears_receiver, default_max_memory) =
                     (!contact.is_silent, config.default_max_memory());

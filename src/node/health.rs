@@ -69,7 +69,8 @@ pub struct Health {
     impaired: Option<(Impairment, Instant)>,
     /// Why no new batch is sent, if none is.
     holds_writes: Option<Impairment>,
-    /// A commit index that the leader announced, and when. It is renewed once this node reaches it.
+    /// A commit index that the leader announced, and by when this node should reach it. It is renewed
+    /// once it has.
     lag_marker: (LogIndex, Instant),
     next_disconnect: Instant,
     pub is_draining: bool,
@@ -105,8 +106,7 @@ impl Backend {
             return Some(Impairment::ForeignPeers);
         }
         let Some(leader) = raft.leader() else { return Some(Impairment::NoLeader) };
-        let (marker, marked) = self.health.lag_marker;
-        let allowed_lag = self.stall_limit().max(self.config.client.request_timeout / 2);
+        let (marker, due) = self.health.lag_marker;
         if !self.has_quorum(now) {
             Some(Impairment::NoQuorum(leader))
         } else if self.contacts.is_deaf(leader) {
@@ -115,7 +115,7 @@ impl Backend {
             Some(Impairment::DiskFull)
         } else if raft.disk_stall(now) > self.stall_limit() {
             Some(Impairment::DiskStalled)
-        } else if raft.commit_index() < marker && now.since(marked) > allowed_lag {
+        } else if raft.commit_index() < marker && now >= due {
             Some(Impairment::Lagging)
         } else {
             None
@@ -148,7 +148,14 @@ impl Backend {
         self.update_memory_limit();
         let raft = self.replica.raft();
         if raft.commit_index() >= self.health.lag_marker.0 {
-            self.health.lag_marker = (raft.leader_commit(), now);
+            // A node that was cut off is not ready until it has caught up.
+            let allowed = match self.health.impaired {
+                Some((Impairment::Lagging, _)) | None => {
+                    self.stall_limit().max(self.config.client.request_timeout / 2)
+                }
+                Some(_) => Duration::ZERO,
+            };
+            self.health.lag_marker = (raft.leader_commit(), now.after(allowed));
         }
         let impairment = self.impairment(now);
         let timeout = self.config.raft.election_timeout.1;

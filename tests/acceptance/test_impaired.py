@@ -558,7 +558,9 @@ def backup(node, tmp_path):
 
 def check_writes_are_refused(nodes):
     for node in nodes:
-        wait_for(f"{node} to fail its health checks", lambda node=node: health(node) == UNHEALTHY)
+        # The checks also fail for a moment at startup, before the node has met its peers.
+        wait_for("foreign peers", lambda node=node: "another cluster" in get(node, "/readyz").text)
+        assert health(node) == UNHEALTHY
     writes = [
         ["SETNX", "lock", 1],
         ["DEL", "owner"],

@@ -139,6 +139,16 @@ fn number_of_a_refused_write_is_used_again_and_that_of_a_lost_one_is_not() {
 }
 
 #[test]
+fn number_of_a_script_that_ran_out_of_memory_is_not_used_again() {
+    let lines: &[_] = Box::leak(Box::new([":5", "-OOM command not allowed", ":1"]));
+    let server = Server::start_with_sessions(in_turn(lines));
+    let mut client = client_of(&[&server]);
+    assert!(matches!(client.command(&["EVAL", "grow", "0"]), Err(ClientError::Reply(_))));
+    assert_eq!(number(client.command(&["DEL", "a"])), 1);
+    assert_eq!(server.asked()[1..], ["5/1/1 EVAL grow 0", "5/2/2 DEL a"]);
+}
+
+#[test]
 fn pipeline_sends_again_what_has_no_reply_in_order() {
     // 1. The first node answers the first three, and is gone.
     let count = Arc::new(AtomicUsize::new(0));

@@ -208,8 +208,13 @@ fn idle_watchers_are_told_how_far_they_are() {
 }
 
 /// A node that was cut off or removed said that it was up to date, for as long as it ran.
+fn watch_count(cluster: &mut Cluster, node: ServerId) -> u64 {
+    let Value::Bulk(stats) = cluster.call(node, "RAFT REPORT STATS") else { panic!("no report") };
+    serde_json::from_slice::<serde_json::Value>(&stats).unwrap()["watchers"].as_u64().unwrap()
+}
+
 #[test]
-fn watchers_of_a_node_that_hears_nobody_are_told_nothing() {
+fn watchers_of_a_node_that_hears_nobody_are_disconnected() {
     let (mut cluster, leader) = founded(11, calm());
     let follower = *cluster.ids().iter().find(|id| **id != leader).expect("three run");
     let (connection, _) = watch(&mut cluster, follower, "KWATCH other");
@@ -220,12 +225,16 @@ fn watchers_of_a_node_that_hears_nobody_are_told_nothing() {
     others.iter().for_each(|other| cluster.cut(follower, *other));
     cluster.run_for(Duration::from_secs(5));
     cluster.replies(connection);
-    // 2. Then it is silent, until it hears of the others again.
+    // 2. Its watches have ended. One that starts after the outage works.
+    assert_eq!(watch_count(&mut cluster, follower), 0);
     cluster.run_for(Duration::from_secs(30));
     assert_eq!(cluster.replies(connection), []);
     cluster.heal();
     cluster.run_for(Duration::from_secs(12));
+    let (connection, _) = watch(&mut cluster, follower, "KWATCH other");
+    cluster.run_for(Duration::from_secs(12));
     assert!(!cluster.replies(connection).is_empty());
+    assert_eq!(watch_count(&mut cluster, follower), 1);
     // 3. Removed, it hears nobody any more.
     assert_eq!(
         cluster.call(leader, &format!("RAFT REMOVE {follower}")),
@@ -233,6 +242,7 @@ fn watchers_of_a_node_that_hears_nobody_are_told_nothing() {
     );
     cluster.run_for(Duration::from_secs(6));
     cluster.replies(connection);
+    assert_eq!(watch_count(&mut cluster, follower), 0);
     cluster.run_for(Duration::from_secs(30));
     assert_eq!(cluster.replies(connection), []);
 }
@@ -384,7 +394,8 @@ fn a_node_that_installs_a_snapshot_ends_its_watches_and_others_go_on() {
     for number in 0..200 {
         cluster.call(leader, &format!("SET a{number} {value}"));
     }
-    cluster.run_for(Duration::from_secs(3));
+    // Not so long that it disconnects its watchers.
+    cluster.run_for(Duration::from_secs(1));
     cluster.heal();
     cluster.converge(Duration::from_secs(20));
     let floor = |c: &Cluster| c.node(cut).unwrap().machine().store().history().floor().0;

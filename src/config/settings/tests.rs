@@ -15,8 +15,25 @@ fn shown_values_parse_back_to_the_same_settings() {
     for parameter in parameters() {
         parameter.assign(&mut parsed, parameter.value(&defaults).as_bytes()).unwrap();
     }
-    assert!(!defaults.has_explicit_timeout);
-    assert_eq!(parsed, Settings { has_explicit_timeout: true, ..defaults });
+    assert!(!defaults.has_explicit_timeout && !defaults.has_explicit_max_memory);
+    let explicit =
+        Settings { has_explicit_timeout: true, has_explicit_max_memory: true, ..defaults };
+    assert_eq!(parsed, explicit);
+}
+
+#[test]
+fn default_memory_limit_follows_the_ram_unless_one_is_set() {
+    let limits_mib = |text: &str, ram_mib: u64| {
+        let mut sources = crate::config::Sources::default();
+        sources.memory_bytes = Some(ram_mib << 20);
+        let settings = Settings::from_sources(text, &Overrides::default(), &sources).unwrap();
+        [settings.limits.max_memory >> 20, settings.default_max_memory() >> 20]
+    };
+    assert_eq!(limits_mib("", 128), [32, 32]);
+    assert_eq!(limits_mib("", 512), [230, 230]);
+    assert_eq!(limits_mib("", 16_384), [9753, 9753]);
+    assert_eq!(limits_mib("limits.max_memory = 0", 512), [0, 0]);
+    assert_eq!(limits_mib("limits.max_memory = '1gb'", 512), [1024, 0]);
 }
 
 #[test]

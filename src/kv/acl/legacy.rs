@@ -25,3 +25,48 @@ pub(super) fn access(command: &Command, args: Args<'_>, access: Access) -> Acces
         _ => access,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::kv::acl::User;
+    use crate::kv::commands::data::scoped::Owned;
+    use crate::kv::commands::{self, lookup};
+    use crate::kv::state::scope::Scope;
+    use crate::kv::state::store::Store;
+    use crate::types::CommandSet;
+
+    #[test]
+    fn changed_permissions_start_with_command_set_4() {
+        // The rules, the command, and whether it is allowed from command set 4 on and not before.
+        let cases = [
+            ("+@all -@write &*", "publish news hello", true),
+            ("+@all -@write &*", "spublish news hello", true),
+            ("+@all -@set ~*", "sort k", false),
+            ("+@all -@sortedset ~*", "sort_ro k", false),
+            ("+@fast ~*", "swapdb 0 1", true),
+            ("+@slow ~*", "swapdb 0 1", false),
+            ("+@all %W~*", "exists k", true),
+            ("+@all %W~*", "llen k", true),
+            ("+@all %W~*", "zadd k incr 1 m", true),
+            ("+@all %W~*", "xclaim k g c 0 1", true),
+            ("+@all %W~*", "xautoclaim k g c 0 0", true),
+            ("+@all %R~*", "xreadgroup group g c streams k >", true),
+            ("+@all %W~*", "txn then 3 set k v", true),
+            ("+@all %W~*", "txn then 5 zadd k incr 1 m", true),
+            ("+txn ~*", "txn if value k v", false),
+            ("+txn ~*", "txn if missing k", false),
+            ("+kdel ~*", "kdel a z", false),
+        ];
+        for (rules, line, is_now_allowed) in cases {
+            let user = User::decode(format!("0 on {rules}").as_bytes());
+            let call = Owned::new(lookup(b"ping").unwrap(), line.split(' '));
+            let command = commands::resolve(call.args()).unwrap();
+            let verdicts = [CommandSet::THIRD, CommandSet::FOURTH].map(|set| {
+                let mut store = Store::new();
+                store.raise(set);
+                user.check(&store, Scope::default(), command, call.args()).is_ok()
+            });
+            assert_eq!(verdicts, [!is_now_allowed, is_now_allowed], "{rules}: {line}");
+        }
+    }
+}

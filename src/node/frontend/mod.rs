@@ -206,6 +206,7 @@ impl Frontend {
     /// Disconnects the clients that wait for news, because this node cannot deliver any.
     pub fn disconnect_listeners(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
         self.disconnect_waiters(backend, |_| true, effects);
+        backend.subscriptions.invalidate_caches(&mut backend.clients, effects);
         let subscriptions = &backend.subscriptions;
         let listens = |id: &ClientId| subscriptions.has(*id) || subscriptions.trackers().has(*id);
         let ids = backend.clients.iter_with_ids().map(|(id, _)| id);

@@ -166,7 +166,7 @@ impl Members {
             let text = format!("this is cluster '{name}', not '{}'", hello.cluster);
             return refused(Refusal::Cluster, text);
         }
-        self.check_lineage(replica, notices, hello)?;
+        self.check_lineage(config, replica, notices, now, hello)?;
         // Who asks to be let in does not know whom it has reached.
         if hello.receiver != own.server && hello.receiver != ServerId::ZERO {
             let text = format!("this is server {}, not {}", own.server, hello.receiver);

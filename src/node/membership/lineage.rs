@@ -23,7 +23,7 @@ pub struct Descent {
     pub lineage: Lineage,
     /// Servers with data of another one, that were told of in the log.
     strangers: BTreeSet<ServerId>,
-    /// When a node that this one dialled last turned out to belong to another cluster.
+    /// When a configured peer or a dialled node last turned out to belong to another cluster.
     mismatch_seen: Option<Instant>,
 }
 
@@ -38,8 +38,10 @@ impl Members {
     /// Whether the sender's data, and ours, can be of one cluster.
     pub(super) fn check_lineage(
         &mut self,
+        config: &Settings,
         replica: &Replica,
         notices: &mut Notices,
+        now: Instant,
         hello: &Hello,
     ) -> Result<(), HelloRefused> {
         if self.may_share_history(replica, hello) {
@@ -47,6 +49,12 @@ impl Members {
         }
         let text = lineage_text(hello, self.identity.server, self.descent.lineage);
         if !hello.is_blank {
+            // A lone node would otherwise accept writes until its own next probe.
+            if replica.raft().membership().members().len() == 1
+                && config.cluster.nodes.iter().any(|node| node.id == hello.sender)
+            {
+                self.descent.mismatch_seen = Some(now);
+            }
             self.tell_stranger(
                 notices,
                 hello.sender,
@@ -66,6 +74,10 @@ impl Members {
             (false, true) => true,
             (true, true) => !is_restored,
             // An empty node must not be fed by two clusters at once.
+            (true, false) if hello.receiver == ServerId::ZERO && own.is_restored() => {
+                // A lone node that only probes must not take it from the cluster that it is joining.
+                !self.known_peers.keys().any(|id| *id != hello.sender && raft.has_link(*id))
+            }
             (true, false) => {
                 is_restored || is_undecided || !self.known_peers.keys().any(|id| raft.has_link(*id))
             }
@@ -123,11 +135,15 @@ impl Members {
         replica: &Replica,
         now: Instant,
     ) -> bool {
+        if self.descent.mismatch_seen.is_none_or(|at| now.since(at) >= limits::STRAY_LAPSE) {
+            return false;
+        }
         let is_ours = |id: ServerId| id == replica.id() || replica.raft().has_link(id);
-        let nodes = &config.cluster.nodes;
+        let (nodes, membership) = (&config.cluster.nodes, replica.raft().membership());
         let has_majority = 2 * nodes.iter().filter(|node| is_ours(node.id)).count() > nodes.len();
-        !has_majority
-            && self.descent.mismatch_seen.is_some_and(|at| now.since(at) < limits::STRAY_LAPSE)
+        // The file may list members that have since been replaced.
+        let has_peers = membership.voters().nth(1).is_some() && membership.is_quorum(is_ours);
+        !has_majority && !has_peers
     }
 
     /// The addresses to dial without knowing who answers. A joining node asks there for admission. A

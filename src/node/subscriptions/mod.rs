@@ -213,11 +213,16 @@ impl Subscriptions {
             watches.mark(now, is_up_to_date.then_some(revision), clients, effects);
             if std::mem::replace(&mut self.was_up_to_date, is_up_to_date) && !is_up_to_date {
                 // Whatever clients keep may have changed, and this node would not hear of it.
-                self.trackers.invalidate_all(&self.subscribers, clients, effects);
+                self.invalidate_caches(clients, effects);
             }
         }
         self.position = history.end();
         self.fed = revision;
+    }
+
+    /// Tells every tracking client to drop its cache.
+    pub fn invalidate_caches(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        self.trackers.invalidate_all(&self.subscribers, clients, effects);
     }
 
     /// The state machine is another one, made from a snapshot.
@@ -227,7 +232,7 @@ impl Subscriptions {
         self.watches.begin_anew(self.fed);
         self.subscribers.begin_anew(clients, effects);
         self.shard_subscribers.begin_anew(clients, effects);
-        self.trackers.invalidate_all(&self.subscribers, clients, effects);
+        self.invalidate_caches(clients, effects);
 
         self.position = store.history().end();
         self.fed = store.revision();

@@ -239,7 +239,7 @@ impl Recorder {
         let outcome = match value {
             Value::Error(text) if text.starts_with("INDOUBT") => Outcome::Unknown,
             Value::Error(text)
-                if ["CLUSTERDOWN", "MISCONF", "LOADING", "EXECABORT"]
+                if ["CLUSTERDOWN", "MISCONF", "OOM", "LOADING", "EXECABORT"]
                     .iter()
                     .any(|word| text.starts_with(word)) =>
             {

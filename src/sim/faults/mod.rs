@@ -571,6 +571,9 @@ impl World {
             self.give_up(stream, end);
         }
         for id in self.ids() {
+            if let Some(node) = self.node_mut(id) {
+                node.set_max_memory(0);
+            }
             let server = self.servers.get_mut(&id).expect("a server of this world");
             server.paused_until = Instant::ZERO;
             server.kill_behind = None;

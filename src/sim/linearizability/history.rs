@@ -238,12 +238,12 @@ impl History {
         self.end(id, Ending::Unknown);
     }
 
-    /// Sorts a reply into the three above: CLUSTERDOWN, MISCONF, LOADING, EXECABORT and an EXEC's nil
+    /// Sorts a reply into the three above: CLUSTERDOWN, MISCONF, OOM, LOADING, EXECABORT and an EXEC's nil
     /// promise that nothing was done, INDOUBT promises nothing, and everything else is an answer.
     pub fn reply(&mut self, id: OperationId, at_us: u64, reply: &Value) {
         if let Value::Error(text) = reply {
             match text.split(' ').next() {
-                Some("CLUSTERDOWN" | "MISCONF" | "LOADING" | "EXECABORT") => {
+                Some("CLUSTERDOWN" | "MISCONF" | "OOM" | "LOADING" | "EXECABORT") => {
                     return self.not_done(id, at_us);
                 }
                 Some("INDOUBT") => return self.unknown(id, at_us),

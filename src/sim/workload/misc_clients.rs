@@ -35,6 +35,9 @@ const PAUSE_US: u64 = 20_000;
 /// Runs of more than this many milliseconds are long.
 const USUAL_MS: u64 = 5000;
 
+/// One run with visitors in this many has memory limits.
+const MEMORY_LIMIT_IN: u64 = 3;
+
 /// Commands of one pipeline at most.
 const PIPELINE: usize = 12;
 
@@ -295,6 +298,7 @@ impl World {
             return self.visitor_pauses(number);
         }
         self.visitors[number].leader_clock = self.leader_clock();
+        self.vary_memory_limit(number);
         let visitor = &mut self.visitors[number];
         let (bytes, pipeline) = (visitor.pipeline(is_new), visitor.pipelines);
         self.ledger.sent(&visitor.said);
@@ -302,6 +306,21 @@ impl World {
         self.strike("visitor");
         let patience = Duration::from_millis(self.script.settings.client_timeout_ms);
         self.plan(patience, Event::VisitEnds { visitor: number, pipeline });
+    }
+
+    /// In some runs, gives a node a limit that the store is about to reach, a distant one or none.
+    fn vary_memory_limit(&mut self, number: usize) {
+        let (ids, used) = (self.ids(), self.checkers.committed_store().used_bytes() as u64);
+        let random = &mut self.visitors[number].random;
+        if !self.script.seed.is_multiple_of(MEMORY_LIMIT_IN) || !random.random_bool(0.2) {
+            return;
+        }
+        let id = ids[random.random_range(0..ids.len())];
+        let limits = [used + random.random_range(0..500), 4 * used, 1 << 30, 0];
+        let limit = limits[random.random_range(0..limits.len())];
+        if let Some(node) = self.node_mut(id) {
+            node.set_max_memory(limit);
+        }
     }
 
     /// The leader's term and the cluster clock on it, while that clock needs no correction.

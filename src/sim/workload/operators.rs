@@ -27,11 +27,12 @@ const MOVES: u64 = 1000;
 const PAUSE: Duration = Duration::from_millis(60);
 
 /// Replies that ask for patience. Whatever else is an error, an operator accepts as the last word.
-const PASSING: [&str; 8] = [
+const PASSING: [&str; 9] = [
     "CLUSTERDOWN",
     "INDOUBT",
     "LOADING",
     "MISCONF",
+    "OOM",
     "ERR another membership change",
     "ERR leadership is being",
     "ERR too many membership change requests",

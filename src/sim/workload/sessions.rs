@@ -53,7 +53,7 @@ pub(crate) struct Answered {
 }
 
 /// How errors begin that say nothing of what became of a command before.
-const OF_NODE: [&str; 4] = ["CLUSTERDOWN", "MISCONF", "LOADING", "INDOUBT"];
+const OF_NODE: [&str; 5] = ["CLUSTERDOWN", "MISCONF", "OOM", "LOADING", "INDOUBT"];
 
 /// What a reply means for a numbered command.
 pub(crate) enum Meaning {

@@ -290,6 +290,10 @@ impl World {
         self.servers[&id].process.as_ref().map(|process| &process.node)
     }
 
+    pub(super) fn node_mut(&mut self, id: ServerId) -> Option<&mut Node> {
+        self.servers.get_mut(&id)?.process.as_mut().map(|process| &mut process.node)
+    }
+
     /// Servers that run.
     pub fn alive(&self) -> Vec<ServerId> {
         self.servers.iter().filter(|(_, s)| s.process.is_some()).map(|(id, _)| *id).collect()
