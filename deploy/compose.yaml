@@ -7,6 +7,8 @@ x-node: &node
   environment:
     RAFTKV_CONFIG: /etc/raftkv/node.toml
   restart: unless-stopped
+  # client.drain_ms in compose.toml, up to 3 s to stop, and a margin.
+  stop_grace_period: 30s
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

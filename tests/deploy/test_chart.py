@@ -88,6 +88,21 @@ def test_documented_password_is_a_valid_bearer_token(api_server, monkeypatch):
 
 
 @pytest.mark.parametrize(
+    ("values", "drain_ms", "grace_s"),
+    [
+        ("replicas=3", "5000", 30),
+        ("settings.client.drain_ms=600000", "600000", 625),
+        ("settings.client.drain_ms=null", None, 25),
+    ],
+)
+def test_grace_period_outlasts_the_drain(values, drain_ms, grace_s):
+    (spec,) = pod_specs(values)
+    env = {item["name"]: item.get("value") for item in spec["containers"][0]["env"]}
+    assert env.get("RAFTKV_CLIENT_DRAIN_MS") == drain_ms
+    assert spec["terminationGracePeriodSeconds"] == grace_s
+
+
+@pytest.mark.parametrize(
     ("values", "cause"),
     [
         ("replicas=1", "below initialMembers"),

@@ -13,6 +13,11 @@ clusterDomain: cluster.local
 settings:
   client:
     always_primary: true
+    # Celery and RQ workers wait out LOADING, but exit on CLUSTERDOWN.
+    unavailable_error: loading
+    # A terminating pod keeps serving while Kubernetes removes it from the Service.
+    # The pod's grace period is 25 s longer.
+    drain_ms: 5000
   # These accept IPv4 and IPv6. On a kernel without IPv6, use ":7101" and so on. Keep the ports.
   listen:
     client: "[::]:7101"
@@ -28,6 +33,8 @@ tls:
 persistence:
   size: 8Gi
   storageClass: ""
+# Set limits.memory here, or settings.limits.max_memory. By default the data may take 60% of the
+# container's limit beyond 128 MiB. Without a limit that is 60% of the whole machine's RAM.
 resources:
   requests: {cpu: 250m, memory: 512Mi}
 

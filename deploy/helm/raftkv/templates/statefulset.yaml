@@ -24,6 +24,9 @@ spec:
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
+      {{- /* After the drain, a node needs up to 3 s to stop. The rest is a margin. */}}
+      {{- $drainMs := dig "client" "drain_ms" 0 .Values.settings }}
+      terminationGracePeriodSeconds: {{ add (div $drainMs 1000) 25 }}
       {{- $selector := dict "matchLabels" (include "raftkv.labels" . | fromYaml) }}
       {{- $term := dict "topologyKey" .Values.topologyKey "labelSelector" $selector | toJson }}
       affinity:
