@@ -32,6 +32,12 @@ class Celery:
         self.app.worker_main(["worker", "--concurrency=2"])
 
 
+class DefaultCelery(Celery):
+    def __init__(self, url):
+        self.app = celery.Celery(broker=url, backend=url)
+        self.task = self.app.task(name="square")(square)
+
+
 class Rq:
     def __init__(self, url):
         self.queue = rq.Queue(connection=redis.from_url(url))
@@ -44,6 +50,11 @@ class Rq:
 
     def work(self):
         rq.SimpleWorker([self.queue]).work(logging_level="WARNING")
+
+
+class DefaultRq(Rq):
+    def work(self):
+        rq.Worker([self.queue]).work()
 
 
 class Bullmq:
@@ -69,7 +80,13 @@ class Bullmq:
         self.run(serve())
 
 
-QUEUES = {"celery": Celery, "rq": Rq, "bullmq": Bullmq}
+QUEUES = {
+    "celery": Celery,
+    "default-celery": DefaultCelery,
+    "rq": Rq,
+    "default-rq": DefaultRq,
+    "bullmq": Bullmq,
+}
 
 if __name__ == "__main__":
     QUEUES[sys.argv[1]](sys.argv[2]).work()
