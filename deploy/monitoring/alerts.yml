@@ -11,12 +11,20 @@ groups:
           runbook_url: docs/MONITORING.md#raftkvnodedown
 
       - alert: RaftkvClusterDown
-        expr: max without (instance) (up{job="raftkv"}) == 0
+        expr: max without (instance, pod) (up{job="raftkv"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: Prometheus cannot scrape any node.
           runbook_url: docs/MONITORING.md#raftkvclusterdown
+
+      - alert: RaftkvQuorumLost
+        expr: max without (instance, pod) (raftkv_has_quorum) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: No node is in contact with a majority.
+          runbook_url: docs/MONITORING.md#raftkvquorumlost
 
       - alert: RaftkvNoLeader
         expr: raftkv_has_leader == 0
@@ -26,8 +34,16 @@ groups:
           summary: The node knows no leader.
           runbook_url: docs/MONITORING.md#raftkvnoleader
 
+      - alert: RaftkvNodeUnavailable
+        expr: raftkv_available == 0 and raftkv_has_leader == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The node knows a leader but cannot serve commands.
+          runbook_url: docs/MONITORING.md#raftkvnodeunavailable
+
       - alert: RaftkvPeerUnreachable
-        expr: raftkv_peer_connected == 0 and ignoring (peer) raftkv_is_leader == 1
+        expr: raftkv_peer_reachable == 0 and ignoring (peer) raftkv_is_leader == 1
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -110,8 +126,16 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The data exceeds 90% of limits.max_memory.
+          summary: The data exceeds 90% of the memory limit.
           runbook_url: docs/MONITORING.md#raftkvmemorynearlimit
+
+      - alert: RaftkvMemoryLimitReached
+        expr: raftkv_memory_used_bytes >= (raftkv_memory_limit_bytes > 0)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The data has reached the memory limit.
+          runbook_url: docs/MONITORING.md#raftkvmemorylimitreached
 
       - alert: RaftkvClientsNearLimit
         expr: raftkv_clients / raftkv_clients_limit > 0.9

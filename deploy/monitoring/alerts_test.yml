@@ -18,8 +18,8 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'up{job="raftkv",cluster="bad",instance="a"}', values: '0x30'}
-      - {series: 'up{job="raftkv",cluster="good",instance="b"}', values: '0x30'}
-      - {series: 'up{job="raftkv",cluster="good",instance="c"}', values: '1x30'}
+      - {series: 'up{job="raftkv",cluster="good",instance="b",pod="b"}', values: '0x30'}
+      - {series: 'up{job="raftkv",cluster="good",instance="c",pod="c"}', values: '1x30'}
     alert_rule_test:
       - alertname: RaftkvClusterDown
         eval_time: 20m
@@ -28,6 +28,21 @@ tests:
             exp_annotations:
               summary: Prometheus cannot scrape any node.
               runbook_url: docs/MONITORING.md#raftkvclusterdown
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_has_quorum{cluster="bad",instance="a"}', values: '0x30'}
+      - {series: 'raftkv_has_quorum{cluster="good",instance="b",pod="b"}', values: '0x30'}
+      - {series: 'raftkv_has_quorum{cluster="good",instance="c",pod="c"}', values: '1x30'}
+      - {series: 'raftkv_has_quorum{cluster="electing",instance="d"}', values: '1x19 0 1x10'}
+    alert_rule_test:
+      - alertname: RaftkvQuorumLost
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {cluster: "bad", severity: critical}
+            exp_annotations:
+              summary: No node is in contact with a majority.
+              runbook_url: docs/MONITORING.md#raftkvquorumlost
 
   - interval: 1m
     input_series:
@@ -44,9 +59,26 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'raftkv_peer_connected{peer="2",instance="bad"}', values: '0x30'}
+      - {series: 'raftkv_available{instance="bad"}', values: '0x30'}
+      - {series: 'raftkv_has_leader{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_available{instance="good"}', values: '1x19 0 1x10'}
+      - {series: 'raftkv_has_leader{instance="good"}', values: '1x30'}
+      - {series: 'raftkv_available{instance="leaderless"}', values: '0x30'}
+      - {series: 'raftkv_has_leader{instance="leaderless"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvNodeUnavailable
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The node knows a leader but cannot serve commands.
+              runbook_url: docs/MONITORING.md#raftkvnodeunavailable
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_peer_reachable{peer="2",instance="bad"}', values: '0x30'}
       - {series: 'raftkv_is_leader{instance="bad"}', values: '1x30'}
-      - {series: 'raftkv_peer_connected{peer="2",instance="good"}', values: '0x30'}
+      - {series: 'raftkv_peer_reachable{peer="2",instance="good"}', values: '0x30'}
       - {series: 'raftkv_is_leader{instance="good"}', values: '0x30'}
     alert_rule_test:
       - alertname: RaftkvPeerUnreachable
@@ -194,8 +226,25 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "bad", severity: warning}
             exp_annotations:
-              summary: The data exceeds 90% of limits.max_memory.
+              summary: The data exceeds 90% of the memory limit.
               runbook_url: docs/MONITORING.md#raftkvmemorynearlimit
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_memory_used_bytes{instance="bad"}', values: '100x30'}
+      - {series: 'raftkv_memory_limit_bytes{instance="bad"}', values: '100x30'}
+      - {series: 'raftkv_memory_used_bytes{instance="good"}', values: '99x30'}
+      - {series: 'raftkv_memory_limit_bytes{instance="good"}', values: '100x30'}
+      - {series: 'raftkv_memory_used_bytes{instance="unlimited"}', values: '100x30'}
+      - {series: 'raftkv_memory_limit_bytes{instance="unlimited"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvMemoryLimitReached
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: critical}
+            exp_annotations:
+              summary: The data has reached the memory limit.
+              runbook_url: docs/MONITORING.md#raftkvmemorylimitreached
 
   - interval: 1m
     input_series:
