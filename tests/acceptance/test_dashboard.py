@@ -4,6 +4,7 @@ import re
 import shutil
 
 import pytest
+from harness import paused
 from playwright.sync_api import expect, sync_playwright
 
 CHROMIUM = shutil.which("chromium")
@@ -85,6 +86,22 @@ def test_failover_and_unreachable_node(page, new_cluster):
     follower.wait_healthy()
     expect(page.locator("#offline")).to_be_hidden()
     expect_keys(page, "survivor")
+
+
+def test_paused_members_and_lost_quorum(page, new_cluster):
+    leader, first, second = new_cluster(3).start().leader_first()
+    page.goto(leader.url)
+    cells = page.locator("#members tr", has_text=f"node {first.id}").locator("td")
+    expect(cells.last).to_have_text("0")
+    with paused([first]):
+        expect(cells).to_contain_text(["unreachable", "\N{EN DASH}"])
+        expect_text(page, "#health", "2 of 3 reachable")
+        expect(page.locator("#events .bad")).to_contain_text([f"node {first.id} is unreachable"])
+        with paused([second]):
+            expect_text(page, "#health", "No leader")
+            expect(page.locator("#events .bad")).to_contain_text(["unavailable: "])
+    expect_text(page, "#health", "3 of 3 reachable")
+    expect(page.locator("#events .good")).to_contain_text(["this node is available again"])
 
 
 def test_editing_is_compare_and_swap_and_keeps_ttl(page, node):

@@ -19,7 +19,7 @@ import { byId, formatTime, html, render, setText } from "./dom.js";
  * @property {string} name
  * @property {string | null} leader
  * @property {Member[]} members
- * @property {{time_ms: number, message: string}[]} events Newest first.
+ * @property {{time_ms: number, kind: string, message: string}[]} events Newest first.
  */
 
 const POLL_MS = 250;
@@ -37,8 +37,10 @@ function showCluster({ id, name, leader, members, events }) {
   setText("cluster-error", "");
 
   const reachable = members.filter((member) => member.reachable);
+  const availability = events.find((event) => event.kind === "availability");
   if (!members.some((member) => member.id === id)) showHealth("Not a member", "warn");
   else if (!reachable.some((member) => member.id === leader)) showHealth("No leader", "bad");
+  else if (availability && eventTone(availability) === "bad") showHealth("Unavailable", "bad");
   else
     showHealth(
       `${reachable.length} of ${members.length} reachable`,
@@ -82,11 +84,26 @@ function memberRow({ id, role, client, http, reachable, lag }, isSelf) {
     html("td", {}, http && !isSelf ? html("a", { href: `//${http}/` }, name) : name),
     html("td", {}, html("span", { class: `badge ${tone}` }, reachable ? role : "unreachable")),
     html("td", { class: "optional muted" }, client),
-    html("td", { class: "number" }, lag?.toLocaleString() ?? "–"),
+    // In an idle cluster the lag of an unreachable member stays 0, which would look healthy.
+    html("td", { class: "number" }, (reachable ? lag?.toLocaleString() : null) ?? "–"),
   );
 }
 
 /** @param {Cluster["events"][number]} event */
-function eventRow({ time_ms, message }) {
-  return html("li", {}, html("span", { class: "muted" }, formatTime(time_ms)), message);
+function eventRow(event) {
+  return html(
+    "li",
+    {},
+    html("span", { class: "muted" }, formatTime(event.time_ms)),
+    html("span", { class: eventTone(event) }, event.message),
+  );
+}
+
+/**
+ * Marks the start and the end of an outage. The message for an end finishes with "again".
+ * @param {Cluster["events"][number]} event
+ */
+function eventTone({ kind, message }) {
+  if (kind !== "peer" && kind !== "availability") return "";
+  return message.endsWith(" again") ? "good" : "bad";
 }
