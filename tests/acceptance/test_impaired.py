@@ -89,7 +89,8 @@ def isolated(node, peers, network):
 
 @contextmanager
 def removed(node, peers, _):
-    peers[0].call("RAFT", "REMOVE", node.id)
+    # A new leader refuses the change until both peers have replied to it.
+    wait_for("the change to be accepted", lambda: peers[0].call("RAFT", "REMOVE", node.id))
     wait_for("the removal", lambda: node.id not in peers[0].voters())
     yield
 
@@ -556,10 +557,17 @@ def backup(node, tmp_path):
     return tmp_path / "backup.snap"
 
 
+def wait_until_foreign(node):
+    # A starting node also fails the check, until it has elected itself.
+    wait_for(
+        f"{node} to find that its peers are foreign",
+        lambda: "another cluster" in str(node.pipeline(["RAFT", "HEALTH"])[0]),
+    )
+
+
 def check_writes_are_refused(nodes):
     for node in nodes:
-        # The checks also fail for a moment at startup, before the node has met its peers.
-        wait_for("foreign peers", lambda node=node: "another cluster" in get(node, "/readyz").text)
+        wait_until_foreign(node)
         assert health(node) == UNHEALTHY
     writes = [
         ["SETNX", "lock", 1],
@@ -597,7 +605,7 @@ def test_foreign_node_does_not_stop_a_majority(new_cluster, backup, arrival):
     if arrival == "after the restore":
         second.wait_healthy()
     foreign.start()
-    wait_for("the foreign node to meet its peers", lambda: health(foreign) == UNHEALTHY)
+    wait_until_foreign(foreign)
     wait_for("a healthy majority", lambda: all(n.call("RAFT", "HEALTH") for n in majority), 10)
     check_writes_are_refused([foreign])
     assert [node.call("SETNX", "lock", node.id) for node in majority] == [1, 0]
