@@ -270,6 +270,7 @@ impl Server {
         static START: std::sync::LazyLock<std::time::Instant> =
             std::sync::LazyLock::new(std::time::Instant::now);
         server.node.set_script_timer(crate::kv::script::Timer::Clock(|| START.elapsed()));
+        server.node.set_machine(crate::sys::process::shared_memory_id().unwrap_or(0));
         server.log_start();
         server.apply_settings();
         server.secure().map_err(|problem| LoopError::Poll(io::Error::other(problem)))?;

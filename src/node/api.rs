@@ -87,10 +87,16 @@ impl Node {
         self.backend.replica.set_part_bytes(bytes);
     }
 
+    /// Identifies the machine whose RAM this node shares with others; 0 if it has its own.
+    pub(crate) fn set_machine(&mut self, machine: u64) {
+        self.backend.contacts.machine = machine;
+    }
+
     /// Like `CONFIG SET maxmemory`.
     pub(crate) fn set_max_memory(&mut self, bytes: u64) {
         self.backend.config.limits.max_memory = bytes;
         self.backend.config.has_explicit_max_memory = true;
+        self.backend.update_memory_limit();
     }
 
     /// Whether commands wait for a long script, on this node or on the leader.

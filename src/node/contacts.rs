@@ -14,21 +14,29 @@ use crate::types::{Instant, ServerId};
 /// The contents of an `alive` note.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Alive {
-    pub hears_receiver: bool,
-    /// The sender's memory limit if that was derived from its RAM, or else 0.
-    pub default_max_memory: u64,
+    hears_receiver: bool,
+    memory: Memory,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Memory {
+    /// A node's memory limit if that was derived from its RAM, or else 0.
+    default_limit: u64,
+    /// Equal on the nodes that share one machine's RAM; 0 for a node with a cgroup limit.
+    machine: u64,
 }
 
 impl Alive {
     pub fn encode(self) -> Vec<u8> {
-        [&[u8::from(self.hears_receiver)][..], &self.default_max_memory.to_le_bytes()].concat()
+        let numbers = [self.memory.default_limit, self.memory.machine].map(u64::to_le_bytes);
+        [&[u8::from(self.hears_receiver)], numbers.as_flattened()].concat()
     }
 
     /// Ignores trailing bytes, so that later releases can add fields.
     pub fn decode(bytes: &[u8]) -> Option<Alive> {
         let (hears, rest) = bytes.split_first()?;
-        let default_max_memory = u64::from_le_bytes(*rest.first_chunk()?);
-        Some(Alive { hears_receiver: *hears == 1, default_max_memory })
+        let [default_limit, machine] = rest.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
+        Some(Alive { hears_receiver: *hears == 1, memory: Memory { default_limit, machine } })
     }
 }
 
@@ -38,6 +46,8 @@ struct Contact {
     is_silent: bool,
     /// The peer's last note on this connection. Older releases send none.
     note: Option<Alive>,
+    /// Whether the last note to the peer said that it is heard.
+    is_told_heard: bool,
     next_note: Instant,
 }
 
@@ -45,7 +55,9 @@ struct Contact {
 pub struct Contacts {
     connected: BTreeMap<ServerId, Contact>,
     /// Kept while a member is down, because it must still fit the data when it returns.
-    default_max_memory: BTreeMap<ServerId, u64>,
+    memories: BTreeMap<ServerId, Memory>,
+    /// See [`Memory::machine`].
+    pub machine: u64,
 }
 
 /// A peer that has sent nothing for this long is unreachable.
@@ -55,7 +67,13 @@ fn silence(config: &Settings) -> Duration {
 
 impl Contacts {
     pub fn peer_up(&mut self, now: Instant, peer: ServerId) {
-        let contact = Contact { heard: now, is_silent: false, note: None, next_note: now };
+        let contact = Contact {
+            heard: now,
+            is_silent: false,
+            note: None,
+            is_told_heard: true,
+            next_note: now,
+        };
         self.connected.insert(peer, contact);
     }
 
@@ -63,20 +81,19 @@ impl Contacts {
         self.connected.remove(&peer);
     }
 
+    /// Returns whether the peer must be told that it is heard again.
     #[inline]
-    pub fn heard(&mut self, now: Instant, peer: ServerId) {
-        if let Some(contact) = self.connected.get_mut(&peer) {
-            contact.heard = now;
-            if std::mem::take(&mut contact.is_silent) {
-                contact.next_note = now;
-            }
-        }
+    pub fn heard(&mut self, now: Instant, peer: ServerId) -> bool {
+        self.connected.get_mut(&peer).is_some_and(|contact| {
+            (contact.heard, contact.is_silent) = (now, false);
+            !contact.is_told_heard
+        })
     }
 
     pub fn receive(&mut self, peer: ServerId, note: Alive) {
         if let Some(contact) = self.connected.get_mut(&peer) {
             contact.note = Some(note);
-            self.default_max_memory.insert(peer, note.default_max_memory);
+            self.memories.insert(peer, note.memory);
         }
     }
 
@@ -90,10 +107,22 @@ impl Contacts {
         note.is_some_and(|note| !note.hears_receiver)
     }
 
-    /// The lowest default memory limit of the other voters.
-    pub fn lowest_max_memory(&self, raft: &Raft) -> Option<u64> {
-        let limits = raft.membership().voters().filter_map(|id| self.default_max_memory.get(&id));
-        limits.copied().filter(|limit| *limit > 0).min()
+    fn own_memory(&self, config: &Settings) -> Memory {
+        Memory { default_limit: config.default_max_memory(), machine: self.machine }
+    }
+
+    /// The lowest default memory limit of any voter. Members on one machine split theirs.
+    pub fn lowest_default_limit(&self, config: &Settings, raft: &Raft) -> Option<u64> {
+        let memory = |id: ServerId| match id == raft.id() {
+            true => Some(self.own_memory(config)),
+            false => self.memories.get(&id).copied(),
+        };
+        let share = |Memory { default_limit, machine }| {
+            let members = raft.membership().members().iter().filter_map(|member| memory(member.id));
+            let sharing = members.filter(|other| machine != 0 && other.machine == machine).count();
+            default_limit / sharing.max(1) as u64
+        };
+        raft.membership().voters().filter_map(memory).map(share).filter(|limit| *limit > 0).min()
     }
 
     /// Marks the silent peers, and returns the notes that are due.
@@ -104,8 +133,9 @@ impl Contacts {
         now: Instant,
     ) -> Vec<(ServerId, Alive)> {
         let is_member = |id: ServerId| raft.membership().member(id).is_some();
-        let Contacts { connected, default_max_memory } = self;
-        default_max_memory.retain(|id, _| is_member(*id) || connected.contains_key(id));
+        let memory = self.own_memory(config);
+        let Contacts { connected, memories, .. } = self;
+        memories.retain(|id, _| is_member(*id) || connected.contains_key(id));
         let mut due = Vec::new();
         for (id, contact) in connected.iter_mut().filter(|(id, _)| is_member(**id)) {
             // A follower of an older release sends nothing to the other followers.
@@ -115,11 +145,15 @@ impl Contacts {
                 contact.heard = now;
             }
             contact.is_silent = expects_traffic && now.since(contact.heard) >= silence(config);
-            if now >= contact.next_note && !raft.is_recovering() {
+            // Followers answer every heartbeat, and must soon stop sending writes that do not arrive.
+            let is_overdue =
+                raft.is_leader() && now.since(contact.heard) >= config.raft.election_timeout.1;
+            let hears_receiver = !contact.is_silent && !is_overdue;
+            let is_news =
+                std::mem::replace(&mut contact.is_told_heard, hears_receiver) != hears_receiver;
+            if (is_news || now >= contact.next_note) && !raft.is_recovering() {
                 contact.next_note = now.after(silence(config) / 5);
-                let (hears_receiver, default_max_memory) =
-                    (!contact.is_silent, config.default_max_memory());
-                due.push((*id, Alive { hears_receiver, default_max_memory }));
+                due.push((*id, Alive { hears_receiver, memory }));
             }
         }
         due

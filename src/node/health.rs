@@ -175,9 +175,20 @@ impl Backend {
         must_disconnect
     }
 
+    #[inline]
+    pub fn heard_from(&mut self, now: Instant, peer: ServerId) {
+        if self.contacts.heard(now, peer) {
+            self.health.check_soon();
+        }
+    }
+
     pub fn receive_alive(&mut self, from: ServerId, note: &[u8]) {
         if let Some(note) = Alive::decode(note) {
+            let was_deaf = self.contacts.is_deaf(from);
             self.contacts.receive(from, note);
+            if self.contacts.is_deaf(from) != was_deaf {
+                self.health.check_soon();
+            }
         }
     }
 

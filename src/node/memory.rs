@@ -1,7 +1,7 @@
 //! The memory limit in force.
 //!
-//! Every node stores all data, so the limit is the lowest of this node's own and the defaults of the
-//! other voters. A limit that is set explicitly on a follower affects only that node's clients.
+//! Every node stores all data, so the limit is the lowest of this node's own and the defaults of all
+//! voters. A limit that is set explicitly on a follower affects only that node's clients.
 
 use super::backend::Backend;
 use crate::proto::message::GrowthRefusal;
@@ -9,8 +9,7 @@ use crate::types::Instant;
 
 #[derive(Debug, Default)]
 pub struct MemoryLimit {
-    /// The lowest default of the other voters.
-    of_peers: Option<u64>,
+    lowest_default: Option<u64>,
     was_exceeded: bool,
     next_warning: Instant,
 }
@@ -19,14 +18,15 @@ impl Backend {
     /// In bytes; 0 means none.
     #[inline]
     pub fn memory_limit(&self) -> u64 {
-        match (self.config.limits.max_memory, self.memory.of_peers) {
-            (0, of_peers) => of_peers.unwrap_or(0),
-            (own, of_peers) => own.min(of_peers.unwrap_or(own)),
+        match (self.config.limits.max_memory, self.memory.lowest_default) {
+            (0, lowest) => lowest.unwrap_or(0),
+            (own, lowest) => own.min(lowest.unwrap_or(own)),
         }
     }
 
     pub fn update_memory_limit(&mut self) {
-        self.memory.of_peers = self.contacts.lowest_max_memory(self.replica.raft());
+        self.memory.lowest_default =
+            self.contacts.lowest_default_limit(&self.config, self.replica.raft());
     }
 
     /// An empty store counts as one byte, so that a limit of 1 refuses all growth, as in Redis.
@@ -53,11 +53,10 @@ impl Backend {
             && now >= self.memory.next_warning
         {
             self.memory.next_warning = now.after(crate::limits::MEMORY_WARNING_INTERVAL);
-            let source = match limit == self.config.limits.max_memory {
-                true if self.config.has_explicit_max_memory => "limits.max_memory",
-                true => "this node's RAM or cgroup limit",
-                false => "another voter's RAM or cgroup limit",
-            };
+            let is_explicit =
+                self.config.has_explicit_max_memory && limit == self.config.limits.max_memory;
+            let source =
+                if is_explicit { "limits.max_memory" } else { "the smallest voter's memory" };
             self.notices.push(format!(
                 "memory limit reached: commands that add data get OOM; delete keys, add memory or \
                  set limits.max_memory limit_bytes={limit} source=\"{source}\""

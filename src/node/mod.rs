@@ -213,7 +213,7 @@ impl Node {
             }
             Input::Receive { packet } => self.receive(now, packet, effects),
             Input::ReceivePart { peer } => {
-                self.backend.contacts.heard(now, peer);
+                self.backend.heard_from(now, peer);
                 self.backend.replica.raft_mut().receive_part(now, peer);
             }
             Input::ClientArrived { client, info } => self.backend.clients.arrive(now, client, info),
@@ -300,7 +300,7 @@ impl Node {
             return;
         }
         let from = envelope.from;
-        backend.contacts.heard(now, from);
+        backend.heard_from(now, from);
         backend.members.note_admission(&mut backend.replica, &mut backend.notices, from, &message);
         match message {
             Message::Forward { batch } => backend.replica.receive_forward(now, from, batch),

@@ -18,11 +18,25 @@ pub(crate) fn resident_bytes() -> u64 {
 
 /// The memory that this process may use: the machine's, or less under a cgroup limit.
 pub fn memory_limit_bytes() -> u64 {
+    ram_bytes().min(own_cgroup_limit())
+}
+
+/// A number that is the same for all processes on this machine, also in containers. `None` if a
+/// cgroup gives this process memory of its own.
+pub(crate) fn shared_memory_id() -> Option<u64> {
+    let boot = fs::read("/proc/sys/kernel/random/boot_id").ok()?;
+    (own_cgroup_limit() >= ram_bytes()).then(|| xxhash_rust::xxh3::xxh3_64(&boot))
+}
+
+fn ram_bytes() -> u64 {
     let machine = rustix::system::sysinfo();
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limit = cgroup_limit(&groups, |path| fs::read_to_string(path).ok());
     #[allow(clippy::useless_conversion, reason = "c_ulong has 32 bits on some targets")]
-    u64::from(machine.totalram).saturating_mul(machine.mem_unit.into()).min(limit)
+    u64::from(machine.totalram).saturating_mul(machine.mem_unit.into())
+}
+
+fn own_cgroup_limit() -> u64 {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_limit(&groups, |path| fs::read_to_string(path).ok())
 }
 
 /// The lowest limit of the process's cgroup and its ancestors, in version 1 or 2 (cgroups(7)).

@@ -288,7 +288,7 @@ def test_shorthands(server):
 
 
 def test_ignored_and_misplaced_flags_warn(server):
-    assert "warning: -n" in cli(server, "-n", 3, "SET", "k", 1).stderr
+    assert "warning: --count" in cli(server, "--count", 3, "SET", "k", 1).stderr
     assert "warning: -c" in cli(server, "DEL", "k", "-c", server.address).stderr
     assert cli(server, "SET", "k", -1).stderr == ""
 

@@ -141,9 +141,14 @@ impl Members {
         let is_ours = |id: ServerId| id == replica.id() || replica.raft().has_link(id);
         let (nodes, membership) = (&config.cluster.nodes, replica.raft().membership());
         let has_majority = 2 * nodes.iter().filter(|node| is_ours(node.id)).count() > nodes.len();
-        // The file may list members that have since been replaced.
-        let has_peers = membership.voters().nth(1).is_some() && membership.is_quorum(is_ours);
-        !has_majority && !has_peers
+        // The file may list members that have since been removed. Only a restore makes a cluster of
+        // one without their consent.
+        let is_consented = match membership.voters().count() {
+            0 => false,
+            1 => !self.descent.lineage.is_restored(),
+            _ => true,
+        };
+        !(has_majority || is_consented && membership.is_quorum(is_ours))
     }
 
     /// The addresses to dial without knowing who answers. A joining node asks there for admission. A

@@ -40,6 +40,8 @@ impl Frontend {
         }
         backend.telemetry.configure(&changed);
         backend.config = changed;
+        backend.update_memory_limit();
+        backend.health.check_soon();
         Ok(Reply::OK)
     }
 
