@@ -86,3 +86,6 @@ pub const SNAPSHOT_SLICE_KEYS: usize = 2048;
 /// Memory of old records that wait for the next slices of a snapshot in the making. At the bound a
 /// node applies nothing more until slices have written some of them.
 pub const SNAPSHOT_BACKLOG_BYTES: usize = 64 * 1024 * 1024;
+
+/// The same bound as a fraction of the store's size, if that is less.
+pub(crate) const SNAPSHOT_BACKLOG_SHARE: usize = 4;

@@ -209,13 +209,12 @@ impl Snapshots {
     /// not while the old values that a snapshot in the making still needs fill their memory.
     pub fn may_apply(&self, replica: &Replica) -> bool {
         let progress = replica.machine().snapshot_progress();
-        let backlog_bytes = progress.map_or(0, |progress| progress.backlog_bytes);
-        let is_pressed = backlog_bytes >= limits::SNAPSHOT_BACKLOG_BYTES;
-        let outruns_snapshot = self.is_disk_tight
-            && self.taking.as_ref().zip(progress).is_some_and(|(taking, progress)| {
-                taking.pace.is_in_a_hurry(progress, self.logged_bytes)
+        let outruns_snapshot =
+            self.taking.as_ref().zip(progress).is_some_and(|(taking, progress)| {
+                taking.pace.is_backlog_full(progress)
+                    || self.is_disk_tight && taking.pace.is_in_a_hurry(progress, self.logged_bytes)
             });
-        !self.is_loading() && !is_pressed && !outruns_snapshot && !replica.machine().is_crowded()
+        !self.is_loading() && !outruns_snapshot && !replica.machine().is_crowded()
     }
 
     /// The end of a turn: the next slice of what is being taken or loaded.
@@ -284,7 +283,7 @@ impl Snapshots {
             written: 0,
             end: None,
             is_finishing: false,
-            pace: Pace::new(now, log_bytes),
+            pace: Pace::new(now, log_bytes).for_store(replica.store().used_bytes()),
         });
     }
 

@@ -14,6 +14,8 @@ use crate::types::Instant;
 pub struct Pace {
     /// Bytes of log that may come while it is taken.
     log_budget_bytes: u64,
+    /// The memory that old records may take while they wait to be written.
+    backlog_bytes: usize,
     /// When the next slice may be made.
     next_at: Instant,
     /// The log that had come at the last slice.
@@ -24,7 +26,18 @@ impl Pace {
     /// Of a snapshot that begins now, where `threshold_bytes` of log make the next one due.
     pub fn new(now: Instant, threshold_bytes: u64) -> Pace {
         let log_budget_bytes = (threshold_bytes / limits::SNAPSHOT_PACE_SHARE).max(1);
-        Pace { log_budget_bytes, next_at: now, logged_bytes: 0 }
+        let backlog_bytes = limits::SNAPSHOT_BACKLOG_BYTES;
+        Pace { log_budget_bytes, backlog_bytes, next_at: now, logged_bytes: 0 }
+    }
+
+    /// A small store gets a smaller backlog, so that memory stays in proportion to the data.
+    pub fn for_store(self, used_bytes: usize) -> Pace {
+        let share = used_bytes / limits::SNAPSHOT_BACKLOG_SHARE;
+        Pace { backlog_bytes: share.clamp(limits::VALUE_BYTES, self.backlog_bytes), ..self }
+    }
+
+    pub fn is_backlog_full(&self, progress: SnapshotProgress) -> bool {
+        progress.backlog_bytes >= self.backlog_bytes
     }
 
     /// A slice of so many bytes was made, when `logged_bytes` of log had been applied since the
@@ -56,7 +69,7 @@ impl Pace {
         let SnapshotProgress { records, total_records, backlog_bytes, .. } = progress;
         let used = u128::from(logged_bytes) * u128::from(total_records);
         let written = u128::from(records) * u128::from(self.log_budget_bytes);
-        used > written || backlog_bytes >= limits::SNAPSHOT_BACKLOG_BYTES / 2
+        used > written || backlog_bytes >= self.backlog_bytes / 2
     }
 }
 
