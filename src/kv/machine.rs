@@ -204,7 +204,10 @@ impl StateMachine {
             identity: self.identity,
             wall_offset_ms: self.store.wall_offset_ms,
             has_users: !self.store.users().is_empty(),
-            memory_limit: self.store.memory_limit,
+            memory_limit: match has_defect(Defect::SnapshotDropsMemoryLimit) {
+                true => 0,
+                false => self.store.memory_limit,
+            },
         };
         let header = SnapshotHeader {
             cluster,

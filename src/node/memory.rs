@@ -46,7 +46,7 @@ impl Backend {
     #[inline]
     pub fn enforce_memory_limit(&mut self, now: Instant) -> bool {
         let (limit, is_exceeded) = (self.memory_limit(), self.is_over_quota());
-        self.replica.log_memory_limit(now, limit);
+        self.replica.set_memory_limit(now, limit);
         if std::mem::replace(&mut self.memory.was_exceeded, is_exceeded) != is_exceeded
             && is_exceeded
             && !self.snapshots.is_loading()

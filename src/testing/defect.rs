@@ -10,6 +10,7 @@ pub(crate) enum Defect {
     TrialIsVisible,
     TrialSkipsUnapplied,
     SnapshotDropsParts,
+    SnapshotDropsMemoryLimit,
 }
 
 /// Each defect with its name in tables and its description.
@@ -30,6 +31,11 @@ pub(crate) const ALL: &[(Defect, &str, &str)] = &[
         Defect::SnapshotDropsParts,
         "snapshot-drops-parts",
         "A snapshot replaces the first parts of a script's outcome without containing them.",
+    ),
+    (
+        Defect::SnapshotDropsMemoryLimit,
+        "snapshot-drops-memory-limit",
+        "A node that loads a snapshot accepts writes that the others refuse for lack of memory.",
     ),
 ];
 

@@ -380,10 +380,6 @@ fn a_node_that_installs_a_snapshot_ends_its_watches_and_others_go_on() {
     let (whole, _) = watch(&mut cluster, other, "KWATCH a");
     cluster.call(leader, "SET a 0");
     cluster.converge(Duration::from_secs(1));
-    let (behind, _) = watch(&mut cluster, cut, "KWATCH a");
-    let subscriber = cluster.connect(cut);
-    cluster.send(subscriber, &["SUBSCRIBE news"]);
-    cluster.run_for(Duration::from_millis(20));
     // 1. A node is away while so much is written that it will be sent a snapshot.
     for id in cluster.ids() {
         if id != cut {
@@ -394,8 +390,12 @@ fn a_node_that_installs_a_snapshot_ends_its_watches_and_others_go_on() {
     for number in 0..200 {
         cluster.call(leader, &format!("SET a{number} {value}"));
     }
-    // Not so long that it disconnects its watchers.
-    cluster.run_for(Duration::from_secs(1));
+    cluster.run_for(Duration::from_secs(3));
+    // Clients that had come earlier would have been disconnected by now.
+    let (behind, _) = watch(&mut cluster, cut, "KWATCH a");
+    let subscriber = cluster.connect(cut);
+    cluster.send(subscriber, &["SUBSCRIBE news"]);
+    cluster.run_for(Duration::from_millis(20));
     cluster.heal();
     cluster.converge(Duration::from_secs(20));
     let floor = |c: &Cluster| c.node(cut).unwrap().machine().store().history().floor().0;

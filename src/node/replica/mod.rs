@@ -68,6 +68,7 @@ pub struct Replica {
     /// `build.newest()`, which every command is compared with.
     newest_needed: CommandSet,
     scripts: scripts::Sequencer,
+    memory_limit: u64,
     /// The memory limit that this node last appended as leader, with the term.
     logged_memory_limit: Option<(Term, u64)>,
 }
@@ -85,6 +86,7 @@ impl Replica {
             skew: SkewReports::default(),
             build: THIS,
             scripts: Default::default(),
+            memory_limit: 0,
             logged_memory_limit: None,
             newest_needed: THIS.newest(),
             beyond: None,
@@ -238,6 +240,7 @@ impl Replica {
         if !self.raft.accepts_proposals() {
             return;
         }
+        self.log_memory_limit(now);
         if let Some(payload) = self.hold(payload) {
             let payload = without_growth(&payload, self.batch_refusal()).unwrap_or(payload);
             self.raft.propose(now, EntryKind::Batch, payload);
@@ -258,9 +261,19 @@ impl Replica {
         own.map_or(self.store().memory_limit, |(_, limit)| limit)
     }
 
-    /// A leader appends the memory limit if it differs from the one in its log.
+    /// Sets the limit that this node logs as leader. The first one waits for the first batch, so that
+    /// a new cluster's log is at rest once it is ready.
     #[inline]
-    pub fn log_memory_limit(&mut self, now: Instant, limit: u64) {
+    pub fn set_memory_limit(&mut self, now: Instant, limit: u64) {
+        self.memory_limit = limit;
+        if self.logged_memory_limit() > 0 {
+            self.log_memory_limit(now);
+        }
+    }
+
+    #[inline]
+    fn log_memory_limit(&mut self, now: Instant) {
+        let limit = self.memory_limit;
         if self.logged_memory_limit() != limit
             && self.machine.command_set() >= CommandSet::FOURTH
             && self.raft.accepts_proposals()
