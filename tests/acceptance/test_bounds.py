@@ -1,10 +1,12 @@
 """No command needs unbounded memory or superlinear time, and the memory limit is deterministic."""
 
 import os
+import random
 import re
 import shlex
 import subprocess
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -591,6 +593,57 @@ def test_transaction_is_admitted_or_refused_whole(new_cluster, form):
     copies = [follower.call("EXISTS", *keys) for keys in groups]
     assert copies in ([6] * admitted + [0] * (10 - admitted) for admitted in (2, 3))
     check_replicas_agree(cluster)
+
+
+def test_retry_in_a_session_gets_its_reply_from_a_full_store(new_node):
+    node = new_node({"limits.max_memory": MIB})
+    session = node.call("SESSION", "OPEN")
+
+    def do(number, *command):
+        (reply,) = node.pipeline(["SESSION", "DO", session, number, number, *command])
+        return reply.code if isinstance(reply, ReplyError) else reply
+
+    assert [do(1, "SETRANGE", "k", 2 * MIB - 1, "x") for _ in range(2)] == [2 * MIB] * 2
+    # A refusal uses no number, whether it comes before the command runs or from its trial.
+    assert do(2, "SET", "other", 1) == "OOM"
+    assert do(2, "DEL", "k") == 1
+    padding = (x for n in range(8) for x in ("THEN", 4, "SETRANGE", n, 8 * MIB - 1, "x"))
+    assert do(3, "TXN", *padding) == "OOM"
+    assert do(3, "INCR", "n") == 1
+    assert node.call("KEYS", "*") == [b"n"]
+
+
+def test_set_algebra_of_many_keys(node):
+    rng = random.Random(1)
+    scores = [
+        {b"%d" % member: rng.randrange(100) for member in rng.sample(range(3000), size)}
+        for size in [2000, *(rng.randrange(1, 40) for _ in range(60))]
+    ]
+    for key, members in enumerate(scores):
+        node.call("SADD", f"s{key}", *members)
+        node.call("ZADD", f"z{key}", *(x for pair in members.items() for x in reversed(pair)))
+    keys = [*range(len(scores)), 5, 5, 7]
+    sets, zsets = ([f"{kind}{key}" for key in [*keys, "missing"]] for kind in "sz")
+    totals = Counter()
+    for key in keys:
+        totals.update(scores[key])
+    only_first = scores[0].keys() - {member for key in keys[1:] for member in scores[key]}
+
+    def ranked(members):
+        order = sorted(members.items(), key=lambda pair: (pair[1], pair[0]))
+        return [x for member, score in order for x in (member, b"%d" % score)]
+
+    for name, members, ranks in [
+        ("UNION", totals.keys(), totals),
+        ("DIFF", only_first, {member: scores[0][member] for member in only_first}),
+    ]:
+        assert sorted(node.call(f"S{name}", *sets)) == sorted(members)
+        assert node.call(f"S{name}STORE", "t", *sets) == len(members)
+        assert sorted(node.call("SMEMBERS", "t")) == sorted(members)
+        assert node.call(f"Z{name}", len(zsets), *zsets, "WITHSCORES") == ranked(ranks)
+        assert node.call(f"Z{name}STORE", "t", len(zsets), *zsets) == len(members)
+        assert node.call("ZRANGE", "t", 0, -1, "WITHSCORES") == ranked(ranks)
+    assert node.call("SDIFF", *sets, "s0") == []
 
 
 def test_replay_keeps_refusals_when_the_limit_is_raised(new_node):

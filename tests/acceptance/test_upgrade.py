@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from harness import BIN, KIB, SMALL_LOG, Node, ReplyError, wait_for
 from keyspace import HOUR_MS, TYPES, add, dump, run, select
+from test_differential import Generator
 
 INCR = "return redis.call('INCR', KEYS[1])"
 # Replicas agree on the last value only if they apply the same recorded effects.
@@ -178,6 +179,28 @@ def check_oversized_transaction(cluster, gateway):
     reads = [["GET", "large"]] * 200
     gateway.pipeline(["MULTI"], ["INCR", "first"], *reads, ["INCR", "last"], ["EXEC"])
     assert len({tuple(node.call("MGET", "first", "last")) for node in cluster.nodes}) == 1
+
+
+@pytest.mark.slow
+def test_both_builds_apply_collections_and_permissions_alike(new_cluster, old_bin):
+    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    new, old, _ = cluster.nodes
+    if old.info()["raft_command_set"] < 3:
+        pytest.skip("this release has no collections or users")
+    upgrade(cluster, new)
+    generator = Generator("k", 300)
+    commands = [command for topic in ("set", "zset", "list") for command in generator.fill(topic)]
+    for topic in ["set", "zset", "sort", "stream"] * 500:
+        commands.append(generator.command(topic)[0])
+    many = [f"k{kind}{number}" for kind in "sz" for number in (1, 2, 1)]
+    commands += [["SUNIONSTORE", "u", *many[:3] * 2], ["ZUNIONSTORE", "zu", len(many), *many]]
+    commands += [["TXN", "THEN", 3, "SET", "k", 1], ["PUBLISH", "+switch-master", "forged"]]
+    for number, rules in enumerate(["+@all ~* &*", "+@all %W~*", "+@all -@set ~*", "+@write ~*"]):
+        old.call("ACL", "SETUSER", number, "on", ">password", *rules.split())
+        with old.connect(number, "password") as connection:
+            connection.pipeline(*commands)
+        # A revision counts every page that a collection has allocated.
+        assert old.call("KRANGE", "", "", "VALUES") == new.call("KRANGE", "", "", "VALUES")
 
 
 @pytest.mark.slow
