@@ -10,6 +10,7 @@ mod loading;
 mod long_turns;
 mod monitor;
 mod operators;
+mod recording;
 mod redis_replies;
 mod scripts;
 mod tracking;
