@@ -6,7 +6,7 @@ use super::machine::StateMachine;
 use crate::proto::snapshot::{SnapshotError, SnapshotFault, SnapshotHeader};
 use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 
-/// A state machine in the making. Nothing of it can be seen before all of the file was.
+/// Builds a state machine, which is not accessible until the whole file has been read.
 #[derive(Debug)]
 pub struct Loader {
     decoder: SnapshotDecoder,
@@ -20,16 +20,16 @@ impl Default for Loader {
 }
 
 impl Loader {
-    /// A loader at the first byte of a file.
+    /// Creates a loader that expects the first byte of a file.
     pub fn new() -> Loader {
         Loader::default()
     }
 
-    /// Takes the file's next bytes. The time it takes grows with their number alone: some
-    /// microseconds a KiB.
+    /// Consumes the file's next bytes. The time is linear in their number: a few microseconds per
+    /// KiB.
     ///
     /// # Errors
-    /// The bytes are not those of a snapshot. After an error the loader is of no more use.
+    /// The bytes are not a valid snapshot. The loader is unusable after an error.
     pub fn feed(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
         loop {
             match self.decoder.decode(&mut bytes)? {
@@ -58,26 +58,25 @@ impl Loader {
         }
     }
 
-    /// How many bytes of the file were taken.
+    /// The number of bytes consumed.
     pub fn bytes(&self) -> u64 {
         self.decoder.bytes()
     }
 
-    /// Gives up: what was made so far, for its memory to be given back in slices.
+    /// Abandons the load and returns the partial state, so that it can be freed lazily.
     pub fn give_up(self) -> Option<StateMachine> {
         self.state.map(|(_, machine)| machine)
     }
 
-    /// To be called where the file ends: the header, and the state machine as it was when the
-    /// snapshot was begun.
+    /// Ends the file. Returns the header, and the state machine as of the start of the snapshot.
     ///
     /// # Errors
-    /// The file is not whole.
+    /// The file is incomplete.
     pub fn finish(self) -> Result<(SnapshotHeader, StateMachine), SnapshotError> {
         self.decoder.finish()?;
         let state = self.state.expect("the decoder saw a whole file, its header included");
         let (header, mut machine) = state;
-        machine.restored();
+        machine.finish_restore();
         Ok((header, machine))
     }
 }

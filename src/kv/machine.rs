@@ -23,7 +23,7 @@ use crate::proto::snapshot::{ClusterRecord, Section, SnapshotEnd, SnapshotHeader
 use crate::testing::{Defect, Mutation, has_defect, is_on};
 use crate::types::{ClusterId, CommandSet, Lineage, LogIndex, SnapshotId, Term};
 
-/// What the log has made of nothing.
+/// The state that results from applying the log.
 #[derive(Default, Debug)]
 pub struct StateMachine {
     pub(super) store: Store,
@@ -38,19 +38,19 @@ pub struct StateMachine {
     staged: Option<Staged>,
 }
 
-/// What a snapshot's header holds and the state machine does not know.
+/// The fields of a snapshot header that the state machine does not know.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotContext {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The index of the newest membership entry that was applied; 0 where there was none.
+    /// The index of the last applied membership entry, or 0 if there is none.
     pub membership_index: LogIndex,
-    /// That membership, as its entry has it.
+    /// That membership, encoded as in its entry.
     pub membership: Bytes,
 }
 
 impl StateMachine {
-    /// The store, to read.
+    /// Read access to the store.
     pub fn store(&self) -> &Store {
         &self.store
     }
@@ -60,13 +60,13 @@ impl StateMachine {
         self.last.index
     }
 
-    /// The running digest of everything applied: nodes that have applied the same entries have the
-    /// same. To be asked for between two entries.
+    /// The running digest. Nodes that have applied the same entries have the same digest. It is
+    /// only valid between entries.
     pub fn digest(&self) -> u64 {
         self.digest.value(&self.store)
     }
 
-    /// The version of the command set that is in force.
+    /// The active command set version.
     pub fn command_set(&self) -> CommandSet {
         self.store.command_set()
     }
@@ -76,7 +76,7 @@ impl StateMachine {
         self.identity
     }
 
-    /// An entry says that this version of the command set is in force from here on. It never falls.
+    /// Activates a command set, as a log entry directs. The version never decreases.
     pub fn raise(&mut self, set: CommandSet) {
         if self.command_set() == CommandSet::FIRST && set > CommandSet::FIRST {
             // The digest covers the random incarnations of the first membership.
@@ -85,7 +85,7 @@ impl StateMachine {
         self.store.raise(set.max(self.command_set()));
     }
 
-    /// Begins with an entry: moves the clock, and removes some of the keys that are dead by it.
+    /// Starts applying an entry: advances the clock and removes some expired keys.
     pub fn begin(&mut self, entry: &Entry) {
         assert_eq!(entry.index, self.last.index.next(), "monotone: entries are applied in order");
         let staged = self.staged.take();
@@ -114,16 +114,16 @@ impl StateMachine {
         staged.map_or_else(|| (self.last, self.digest()), |staged| staged.before)
     }
 
-    /// Whether somebody is told of changes: if not, fewer are kept.
-    pub fn bound_history(&mut self, is_heard: bool) {
-        self.store.bound_history(is_heard);
+    /// Sets the history's size limit, which is lower if no client subscribes to changes.
+    pub fn bound_history(&mut self, has_subscribers: bool) {
+        self.store.bound_history(has_subscribers);
     }
 
     pub(crate) fn configure_scripts(&mut self, limits: script::Limits, timer: script::Timer) {
         (self.store.scripts.limits, self.store.scripts.timer) = (limits, timer);
     }
 
-    /// The members' gateways are these from now on.
+    /// Replaces the set of member gateways.
     pub fn set_members(&mut self, members: impl Iterator<Item = GatewayId>) {
         self.gateways.set_members(members);
     }
@@ -133,8 +133,8 @@ impl StateMachine {
         self.gateways.admit(id)
     }
 
-    /// Brings near what these commands are about to look up, as far as that is no more than
-    /// [`crate::limits::WARMED_KEYS`]. Changes nothing.
+    /// Prefetches up to [`crate::limits::WARMED_KEYS`] keys that these commands will look up.
+    /// Changes no state.
     pub fn warm(&self, commands: &[BatchCommand<'_>]) {
         let in_database_0 = commands.iter().filter(|command| scoped::database(**command) == 0);
         prefetch_keys(
@@ -146,9 +146,9 @@ impl StateMachine {
         );
     }
 
-    /// Carries out one command of a batch that takes effect.
+    /// Executes one command of an admitted batch.
     pub fn execute(&mut self, command: BatchCommand<'_>) -> Reply {
-        self.execute_slice(command, Until::UNLIMITED).expect("nothing interrupts it")
+        self.execute_slice(command, Until::UNLIMITED).expect("the work budget is unlimited")
     }
 
     /// Whether a command has run only in part. The store must not be shown to any client then.
@@ -165,8 +165,9 @@ impl StateMachine {
         until: Until,
     ) -> Option<Reply> {
         let Some(spec) = commands::spec_by_code(command.code) else {
-            // No gateway sends what is not in force, and a node that doesn't know what is has ended
-            // (`node/replica/versions.rs`). If one appears anyway, every node skips it.
+            // Gateways send only commands of the active set, and a node that lacks that set exits
+            // (`node/replica/versions.rs`). If an unknown command appears anyway, every node skips
+            // it.
             return Some(Reply::Error("ERR this version does not know the command".into()));
         };
         if !spec.command.is_write() {
@@ -184,12 +185,12 @@ impl StateMachine {
         Executor::for_log(&mut self.store, until).run(spec, command.args, &mut self.unfinished)
     }
 
-    /// Begins a snapshot of the state as it is, between two entries; appends the file's first
-    /// bytes to `out`. Entries can be applied meanwhile: they are not part of it. Returns which
-    /// snapshot it is: that of the last entry applied.
+    /// Starts a snapshot of the current state and appends the file's first bytes to `out`. Must be
+    /// called between entries. Entries applied later are not included. Returns the snapshot's ID,
+    /// which is that of the last applied entry.
     ///
     /// # Panics
-    /// One is being taken already.
+    /// If a snapshot is already in progress.
     pub fn begin_snapshot(&mut self, context: SnapshotContext, out: &mut Vec<u8>) -> SnapshotId {
         let SnapshotContext { cluster, membership_index, membership } = context;
         let (mut id, digest) = self.snapshot_point();
@@ -225,56 +226,55 @@ impl StateMachine {
         id
     }
 
-    /// Appends the next bytes of the snapshot file to `out`, behind those of the calls before: some
-    /// `max_bytes` (a record of the largest size more at most), or fewer where
-    /// [`crate::limits::SNAPSHOT_SLICE_KEYS`] ends it first; perhaps none. Returns the file's counts once
-    /// it is whole: then the snapshot is no longer being taken.
+    /// Appends the next slice of the snapshot file to `out`. A slice exceeds `max_bytes` by at most
+    /// one record. It may be shorter, even empty, if [`crate::limits::SNAPSHOT_SLICE_KEYS`] is
+    /// reached first. Returns the file's totals once the snapshot is complete.
     ///
     /// # Panics
-    /// None is being taken.
+    /// If no snapshot is in progress.
     pub fn snapshot_slice(&mut self, max_bytes: usize, out: &mut Vec<u8>) -> Option<SnapshotEnd> {
         self.store.capture_slice(max_bytes, out)
     }
 
-    /// Gives up the snapshot that is being taken, if there is one.
+    /// Abandons the snapshot in progress, if any.
     pub fn abandon_snapshot(&mut self) {
         self.store.abandon_capture();
     }
 
-    /// How far the snapshot that is being taken has come.
+    /// The progress of the current snapshot, if any.
     pub fn snapshot_progress(&self) -> Option<SnapshotProgress> {
         self.store.capture_progress()
     }
 
-    /// Drops all records without a trace: what remains is no state any more, and another is about
-    /// to take its place. Their memory is given back by [`free_slice`](StateMachine::free_slice).
+    /// Drops all records without logging a change. The remaining state is invalid and must be
+    /// replaced. [`free_slice`](StateMachine::free_slice) frees the memory.
     pub fn discard(&mut self) {
         self.staged = None;
         self.store.discard();
     }
 
-    /// Takes a state machine that nobody has seen, to give its memory back.
-    pub fn bury(&mut self, other: StateMachine) {
-        self.store.bury(other.store);
+    /// Queues the memory of a state machine that was never used for lazy freeing.
+    pub fn free_lazily(&mut self, other: StateMachine) {
+        self.store.free_lazily(other.store);
     }
 
-    /// Whether records have left the store, all at once, whose memory is not yet given back.
-    pub fn has_graveyard(&self) -> bool {
-        !self.store.graveyard().is_empty()
+    /// Whether the lazy-free queue holds any memory.
+    pub fn has_pending_frees(&self) -> bool {
+        !self.store.lazy_free().is_empty()
     }
 
-    /// Whether so many have that nothing more is to be applied before some are gone.
-    pub fn is_crowded(&self) -> bool {
-        self.store.graveyard().is_crowded()
+    /// Whether the lazy-free queue is so long that applying must pause until it shrinks.
+    pub fn is_lazy_free_full(&self) -> bool {
+        self.store.lazy_free().is_full()
     }
 
-    /// Gives back the memory of some of them: at most [`crate::limits::DISCARD_KEYS`] and, but for one
-    /// value, [`crate::limits::DISCARD_BYTES`].
+    /// Frees at most [`crate::limits::DISCARD_KEYS`] queued records, and at most
+    /// [`crate::limits::DISCARD_BYTES`] plus one value.
     pub fn free_slice(&mut self) {
         self.store.free_slice();
     }
 
-    /// What a snapshot's header says: a state machine that lacks nothing but its records.
+    /// Creates a state machine from a snapshot header. Its records are restored afterwards.
     pub(super) fn of_snapshot(header: &SnapshotHeader) -> StateMachine {
         StateMachine {
             store: Store::of_snapshot(header),
@@ -290,7 +290,7 @@ impl StateMachine {
         }
     }
 
-    /// Takes over a snapshot's section; `None` where it is none.
+    /// Restores a snapshot section. Returns `None` if it is malformed.
     pub(super) fn restore_section(&mut self, section: Section, bytes: &[u8]) -> Option<()> {
         match section {
             Section::Sessions => self.store.sessions.restore(bytes),
@@ -298,13 +298,13 @@ impl StateMachine {
         }
     }
 
-    /// Puts a snapshot's record in. `false` if its key was there already.
+    /// Restores a snapshot record. Returns `false` if its key already exists.
     pub(super) fn restore(&mut self, record: SnapshotRecord<'_>) -> bool {
         self.store.restore(record)
     }
 
-    /// That was the last one.
-    pub(super) fn restored(&mut self) {
-        self.store.restored();
+    /// Must be called after the last record is restored.
+    pub(super) fn finish_restore(&mut self) {
+        self.store.finish_restore();
     }
 }

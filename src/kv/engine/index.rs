@@ -166,7 +166,7 @@ impl Index {
     }
 
     /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
-    pub(in crate::kv) fn into_pieces(self) -> impl Iterator<Item = usize> + Send + 'static {
+    pub(in crate::kv) fn into_chunks(self) -> impl Iterator<Item = usize> + Send + 'static {
         self.segments.into_iter().map(|segment| size_of_val(&*segment))
     }
 }
@@ -249,7 +249,7 @@ mod tests {
         hash(&handle.0.to_le_bytes())
     }
 
-    fn known(index: &Index, numbers: std::ops::Range<u32>) -> usize {
+    fn find_indexed(index: &Index, numbers: std::ops::Range<u32>) -> usize {
         let find = |number| index.find(hash_of(Handle(number)), |handle| handle.0 == number);
         numbers.filter(|number| find(*number).is_some()).count()
     }

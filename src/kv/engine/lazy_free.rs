@@ -9,91 +9,91 @@ use std::fmt;
 use super::records::Records;
 use crate::limits;
 
-/// Gives back one record, or what else goes with a key, and says how many bytes that were beside
-/// the place of it.
-type Heap = Box<dyn Iterator<Item = usize> + Send>;
+/// Each step frees one record, or other data of one key, and yields its size without overhead.
+type Job = Box<dyn Iterator<Item = usize> + Send>;
 
-/// What one snapshot that is given up and one FLUSHALL leave behind: so many heaps.
-const CROWD: usize = 6;
+/// The number of jobs that one abandoned snapshot and one FLUSHALL create.
+const MAX_JOBS: usize = 6;
 
-/// Records whose memory is not yet given back.
+/// Removed data whose memory has not been freed yet.
 #[derive(Default)]
-pub(in crate::kv) struct Graveyard {
-    heaps: Vec<Heap>,
-    /// Large values that left one by one, and what they take.
+pub(in crate::kv) struct LazyFreeQueue {
+    jobs: Vec<Job>,
+    /// Large values that were removed individually, and their total size.
     values: Vec<Vec<u8>>,
     value_bytes: usize,
 }
 
-impl Clone for Graveyard {
-    /// A copy of a store has nothing to give back.
-    fn clone(&self) -> Graveyard {
-        Graveyard::default()
+impl Clone for LazyFreeQueue {
+    /// A clone of a store has nothing to free.
+    fn clone(&self) -> LazyFreeQueue {
+        LazyFreeQueue::default()
     }
 }
 
-impl fmt::Debug for Graveyard {
+impl fmt::Debug for LazyFreeQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Graveyard").field("heaps", &self.heaps.len()).finish()
+        f.debug_struct("LazyFreeQueue").field("jobs", &self.jobs.len()).finish()
     }
 }
 
-impl Graveyard {
-    /// Takes a collection, each element of which gives back so many `bytes`.
-    pub fn bury<T>(&mut self, dead: T, bytes: impl Fn(T::Item) -> usize + Send + 'static)
+impl LazyFreeQueue {
+    /// Queues a collection. `bytes` gives the size of each element.
+    pub fn push<T>(&mut self, items: T, bytes: impl Fn(T::Item) -> usize + Send + 'static)
     where
         T: IntoIterator<IntoIter: ExactSizeIterator + Send + 'static>,
     {
-        let dead = dead.into_iter();
-        if dead.len() > 0 {
-            self.heaps.push(Box::new(dead.map(bytes)));
+        let items = items.into_iter();
+        if items.len() > 0 {
+            self.jobs.push(Box::new(items.map(bytes)));
         }
     }
 
-    /// Takes records; they go in pieces of some KiB, each with many of them, and large values one by
-    /// one. A piece counts as a key.
-    pub fn bury_records(&mut self, records: Records) {
+    /// Queues records. They are freed in chunks of a few KiB that hold many records, and large
+    /// values individually. A chunk counts as one key.
+    pub fn push_records(&mut self, records: Records) {
         if records.len() > 0 {
-            self.heaps.push(Box::new(records.into_pieces()));
+            self.jobs.push(Box::new(records.into_chunks()));
         }
     }
 
-    /// Takes what gives back its memory piece by piece, and says how many bytes each was.
-    pub fn bury_pieces(&mut self, pieces: impl Iterator<Item = usize> + Send + 'static) {
-        let mut pieces = pieces.peekable();
-        if pieces.peek().is_some() {
-            self.heaps.push(Box::new(pieces));
+    /// Queues an iterator that frees one chunk per step and yields its size.
+    pub fn push_chunks(&mut self, chunks: impl Iterator<Item = usize> + Send + 'static) {
+        let mut chunks = chunks.peekable();
+        if chunks.peek().is_some() {
+            self.jobs.push(Box::new(chunks));
         }
     }
 
-    /// Takes a value, if it is a large one: the memory of others is given back at once.
-    pub fn bury_value(&mut self, value: Vec<u8>) {
+    /// Queues a large value. A small one is freed immediately.
+    pub fn push_value(&mut self, value: Vec<u8>) {
         if value.len() >= limits::BURIED_VALUE_BYTES {
             self.value_bytes += value.len();
             self.values.push(value);
         }
     }
 
-    /// Takes all that another one holds.
-    pub fn take_over(&mut self, mut other: Graveyard) {
-        self.heaps.append(&mut other.heaps);
+    /// Moves the contents of another queue into this one.
+    pub fn append(&mut self, mut other: LazyFreeQueue) {
+        self.jobs.append(&mut other.jobs);
         self.values.append(&mut other.values);
         self.value_bytes += other.value_bytes;
     }
 
     /// Whether nothing is left.
     pub fn is_empty(&self) -> bool {
-        self.heaps.is_empty() && self.values.is_empty()
+        self.jobs.is_empty() && self.values.is_empty()
     }
 
-    /// Whether more is here than a snapshot and a FLUSHALL leave behind. Nothing is applied then:
-    /// else who fills and empties a store faster than its memory is given back would have all of it.
-    pub fn is_crowded(&self) -> bool {
-        self.heaps.len() > CROWD || self.value_bytes > limits::BURIED_BYTES
+    /// Whether the queue holds more than one snapshot and one FLUSHALL create. Applying then
+    /// pauses; otherwise a client that fills and flushes the store fast enough could exhaust
+    /// memory.
+    pub fn is_full(&self) -> bool {
+        self.jobs.len() > MAX_JOBS || self.value_bytes > limits::BURIED_BYTES
     }
 
-    /// Gives back the next slice: at most [`limits::DISCARD_KEYS`] keys and, but for the last one,
-    /// [`limits::DISCARD_BYTES`] of values.
+    /// Frees at most [`limits::DISCARD_KEYS`] keys, and at most [`limits::DISCARD_BYTES`] plus one
+    /// value.
     pub fn free_slice(&mut self) {
         let (mut keys, mut bytes) = (limits::DISCARD_KEYS, limits::DISCARD_BYTES);
         while keys > 0
@@ -103,15 +103,15 @@ impl Graveyard {
             self.value_bytes -= value.len();
             (keys, bytes) = (keys - 1, bytes.saturating_sub(value.len()));
         }
-        while let Some(heap) = self.heaps.last_mut() {
+        while let Some(job) = self.jobs.last_mut() {
             while keys > 0 && bytes > 0 {
-                let Some(freed) = heap.next() else { break };
+                let Some(freed) = job.next() else { break };
                 (keys, bytes) = (keys - 1, bytes.saturating_sub(freed));
             }
             if keys == 0 || bytes == 0 {
                 return;
             }
-            self.heaps.pop();
+            self.jobs.pop();
         }
     }
 }
@@ -122,10 +122,10 @@ mod tests {
     use crate::kv::state::store::Store;
     use crate::types::ClusterTime;
 
-    fn slices(graveyard: &mut Graveyard) -> usize {
+    fn slices(queue: &mut LazyFreeQueue) -> usize {
         let mut slices = 0;
-        while !graveyard.is_empty() {
-            graveyard.free_slice();
+        while !queue.is_empty() {
+            queue.free_slice();
             slices += 1;
         }
         slices
@@ -133,34 +133,34 @@ mod tests {
 
     #[test]
     fn free_slice_is_bounded_in_keys_and_in_bytes() {
-        let mut graveyard = Graveyard::default();
-        graveyard.bury(Vec::<u8>::new(), |_| 1);
-        assert!(graveyard.is_empty(), "there is nothing to give back");
-        graveyard.bury(vec![0_u8; 3 * limits::DISCARD_KEYS + 1], |_| 1);
-        assert_eq!(slices(&mut graveyard), 4);
+        let mut queue = LazyFreeQueue::default();
+        queue.push(Vec::<u8>::new(), |_| 1);
+        assert!(queue.is_empty(), "an empty collection is not queued");
+        queue.push(vec![0_u8; 3 * limits::DISCARD_KEYS + 1], |_| 1);
+        assert_eq!(slices(&mut queue), 4);
         let value_bytes = 10 * limits::DISCARD_BYTES / limits::DISCARD_KEYS;
-        graveyard.bury(vec![0_u8; limits::DISCARD_KEYS], move |_| value_bytes);
-        assert_eq!(slices(&mut graveyard), 10);
+        queue.push(vec![0_u8; limits::DISCARD_KEYS], move |_| value_bytes);
+        assert_eq!(slices(&mut queue), 10);
     }
 
     #[test]
-    fn large_values_are_given_back_in_slices_and_small_ones_at_once() {
-        let mut graveyard = Graveyard::default();
-        graveyard.bury_value(vec![0; limits::BURIED_VALUE_BYTES - 1]);
-        assert!(graveyard.is_empty());
+    fn large_values_are_freed_in_slices_and_small_ones_at_once() {
+        let mut queue = LazyFreeQueue::default();
+        queue.push_value(vec![0; limits::BURIED_VALUE_BYTES - 1]);
+        assert!(queue.is_empty());
         let count = limits::BURIED_BYTES / limits::VALUE_BYTES;
-        (0..count).for_each(|_| graveyard.bury_value(vec![0; limits::VALUE_BYTES]));
-        assert!(!graveyard.is_crowded());
-        graveyard.bury_value(vec![0; limits::BURIED_VALUE_BYTES]);
-        assert!(graveyard.is_crowded());
-        // The last one of a slice may go beyond it.
+        (0..count).for_each(|_| queue.push_value(vec![0; limits::VALUE_BYTES]));
+        assert!(!queue.is_full());
+        queue.push_value(vec![0; limits::BURIED_VALUE_BYTES]);
+        assert!(queue.is_full());
+        // The last value of a slice may exceed the byte limit.
         let each = limits::DISCARD_BYTES / limits::VALUE_BYTES;
-        assert_eq!((slices(&mut graveyard), graveyard.is_crowded()), (count / each, false));
+        assert_eq!((slices(&mut queue), queue.is_full()), (count / each, false));
     }
 
     #[test]
-    fn a_store_buries_large_values_however_they_leave_it() {
-        let ways: [fn(&mut Store); 3] = [
+    fn store_queues_large_values_on_delete_overwrite_and_expiry() {
+        let removals: [fn(&mut Store); 3] = [
             |store| assert!(store.delete(b"a")),
             |store| assert!(store.set(b"a", b"small", None).0 > 0),
             |store| {
@@ -169,25 +169,25 @@ mod tests {
             },
         ];
         let mut store = Store::new();
-        for leaves in ways {
+        for remove in removals {
             store.set(b"a", &vec![0; limits::BURIED_VALUE_BYTES], Some(ClusterTime(9)));
-            assert!(store.graveyard().is_empty());
-            leaves(&mut store);
-            assert!(!store.graveyard().is_empty());
+            assert!(store.lazy_free().is_empty());
+            remove(&mut store);
+            assert!(!store.lazy_free().is_empty());
             store.free_slice();
         }
     }
 
     #[test]
-    fn free_slice_comes_to_every_heap() {
-        let mut graveyard = Graveyard::default();
+    fn free_slice_drains_every_job() {
+        let mut queue = LazyFreeQueue::default();
         let count = limits::DISCARD_KEYS;
-        (0..CROWD).for_each(|_| graveyard.bury(vec![0_u8; count], |_| 1));
-        assert!(!graveyard.is_crowded());
-        let mut other = Graveyard::default();
-        other.bury(vec![0_u8; count], |_| 1);
-        graveyard.take_over(other);
-        assert!(graveyard.is_crowded());
-        assert_eq!(slices(&mut graveyard), CROWD + 2);
+        (0..MAX_JOBS).for_each(|_| queue.push(vec![0_u8; count], |_| 1));
+        assert!(!queue.is_full());
+        let mut other = LazyFreeQueue::default();
+        other.push(vec![0_u8; count], |_| 1);
+        queue.append(other);
+        assert!(queue.is_full());
+        assert_eq!(slices(&mut queue), MAX_JOBS + 2);
     }
 }

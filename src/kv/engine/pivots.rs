@@ -98,7 +98,7 @@ impl Pivots {
     }
 
     /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
-    pub(in crate::kv) fn into_pieces(self) -> impl Iterator<Item = usize> + Send + 'static {
+    pub(in crate::kv) fn into_chunks(self) -> impl Iterator<Item = usize> + Send + 'static {
         let mut places = self.places.into_iter();
         std::iter::from_fn(move || {
             let count = places.by_ref().take(PIECE).count();
@@ -179,7 +179,7 @@ mod tests {
         keys.iter().for_each(|(key, place)| pivots.insert(key.as_bytes(), *place));
         let count = pivots.places.len();
         assert!((900..1100).contains(&count), "{count}");
-        assert_eq!(pivots.clone().into_pieces().count(), count.div_ceil(PIECE));
+        assert_eq!(pivots.clone().into_chunks().count(), count.div_ceil(PIECE));
         let mut seen = 0;
         for (key, place) in &keys {
             let (key, moved) = (key.as_bytes(), Handle(place.0 + 40_000));

@@ -45,7 +45,7 @@ impl Records {
 
     /// Where the record of `key` is, until that or any other one changes.
     pub(in crate::kv) fn find(&self, key: &[u8]) -> Option<Handle> {
-        self.known(key).or_else(|| self.tree.get(key, &self.slab))
+        self.find_indexed(key).or_else(|| self.tree.get(key, &self.slab))
     }
 
     /// Like `find`, for a caller that will read the whole record.
@@ -59,7 +59,7 @@ impl Records {
 
     /// Like `find`, where the record is about to change: the index learns what it didn't know.
     pub(in crate::kv) fn seek(&mut self, key: &[u8]) -> Option<Handle> {
-        self.known(key).or_else(|| {
+        self.find_indexed(key).or_else(|| {
             let handle = self.tree.get(key, &self.slab)?;
             self.learn(handle);
             Some(handle)
@@ -118,7 +118,7 @@ impl Records {
 
     /// Where the record of `key` is, as far as the index knows. What it doesn't know may be there.
     #[inline]
-    pub(in crate::kv) fn known(&self, key: &[u8]) -> Option<Handle> {
+    pub(in crate::kv) fn find_indexed(&self, key: &[u8]) -> Option<Handle> {
         self.index.find(index::hash(key), |handle| self.slab.key(handle) == key)
     }
 
@@ -136,7 +136,7 @@ impl Records {
             }
             Err(there) => {
                 self.slab.free(handle);
-                if self.known(record.key).is_none() {
+                if self.find_indexed(record.key).is_none() {
                     self.learn(there);
                 }
             }
@@ -145,7 +145,7 @@ impl Records {
     }
 
     /// Puts one of many records in that come one after the other, and that nobody looks for before
-    /// the last one was followed by [`learn_all`](Records::learn_all): the index learns many at once,
+    /// the last one was followed by [`index_restored`](Records::index_restored): the index learns many at once,
     /// so that the processor waits for many of its lines at once. `false`, and nothing done, if its
     /// key is there.
     pub(in crate::kv) fn restore(&mut self, record: RecordRef<'_>) -> bool {
@@ -155,7 +155,7 @@ impl Records {
             self.pivots.insert(record.key, handle);
             self.unlearned.push(handle);
             if self.unlearned.len() == limits::WARMED_KEYS {
-                self.learn_all();
+                self.index_restored();
             }
         } else {
             self.slab.free(handle);
@@ -164,7 +164,7 @@ impl Records {
     }
 
     /// The index learns what was restored.
-    pub(in crate::kv) fn learn_all(&mut self) {
+    pub(in crate::kv) fn index_restored(&mut self) {
         for handle in &self.unlearned {
             self.index.prefetch(index::hash(self.slab.key(*handle)));
         }
@@ -258,7 +258,7 @@ impl Records {
     }
 
     /// The key that a cursor stood for, if it went not long ago.
-    pub(in crate::kv) fn gone_key_at(&self, cursor: u64) -> Option<&[u8]> {
+    pub(in crate::kv) fn removed_key_at(&self, cursor: u64) -> Option<&[u8]> {
         self.pivots.gone(cursor)
     }
 
@@ -271,12 +271,12 @@ impl Records {
     }
 
     /// The records behind `start`, or all where there is none, in order.
-    pub(in crate::kv) fn iter_behind<'a>(
+    pub(in crate::kv) fn iter_after<'a>(
         &'a self,
         start: Option<&[u8]>,
     ) -> impl Iterator<Item = RecordRef<'a>> + use<'a> {
         let handles = match start {
-            Some(start) => self.tree.iter_behind(start, &self.slab),
+            Some(start) => self.tree.iter_after(start, &self.slab),
             None => self.tree.iter(),
         };
         Walk::new(handles, &self.slab)
@@ -291,10 +291,10 @@ impl Records {
     }
 
     /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
-    pub(in crate::kv) fn into_pieces(self) -> impl Iterator<Item = usize> + Send + 'static {
+    pub(in crate::kv) fn into_chunks(self) -> impl Iterator<Item = usize> + Send + 'static {
         let Records { slab, tree, index, pivots, .. } = self;
-        let handles = tree.into_pieces().chain(pivots.into_pieces());
-        slab.into_pieces().chain(handles).chain(index.into_pieces())
+        let handles = tree.into_chunks().chain(pivots.into_chunks());
+        slab.into_chunks().chain(handles).chain(index.into_chunks())
     }
 
     /// A change has perhaps given a record another place.

@@ -79,7 +79,7 @@ impl Plot {
     fn set(&mut self, key: &[u8], length: usize) {
         let value = vec![b'v'; length];
         let record = Record { value, revision: self.revision, deadline: NEVER };
-        let known = self.records.known(key);
+        let known = self.records.find_indexed(key);
         match self.records.insert(record.with_key(key)) {
             Err(place) => {
                 assert!(known.is_none_or(|known| known == place));
@@ -94,7 +94,7 @@ impl Plot {
     fn check(&self) {
         assert_eq!(self.records.len(), self.model.len());
         let expected = || self.model.iter().map(|(key, record)| record.with_key(key));
-        assert!(self.records.iter_behind(None).eq(expected()));
+        assert!(self.records.iter_after(None).eq(expected()));
         assert!(self.records.iter_down_from(None).eq(expected().rev()));
         let keys: Vec<&[u8]> = self.model.keys().map(Vec::as_slice).collect();
         keys.chunks(limits::WARMED_KEYS).for_each(|keys| self.records.warm_to_remove(keys));

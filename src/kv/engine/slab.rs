@@ -268,7 +268,7 @@ impl Slab {
     }
 
     /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
-    pub(in crate::kv) fn into_pieces(self) -> impl Iterator<Item = usize> + Send + 'static {
+    pub(in crate::kv) fn into_chunks(self) -> impl Iterator<Item = usize> + Send + 'static {
         let pages = self.pages.into_iter().filter_map(|page| page.bytes).map(|page| page.len());
         let alone = self.alone.into_iter().flatten().map(|alone| alone.record.value.len());
         pages.chain(alone)

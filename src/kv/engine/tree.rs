@@ -173,7 +173,7 @@ impl Tree {
     }
 
     /// The records behind `start`, in order.
-    pub(in crate::kv) fn iter_behind(&self, start: &[u8], slab: &Slab) -> Iter<'_> {
+    pub(in crate::kv) fn iter_after(&self, start: &[u8], slab: &Slab) -> Iter<'_> {
         self.iter_at(start, slab, |found| found + 1)
     }
 
@@ -227,7 +227,7 @@ impl Tree {
     }
 
     /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
-    pub(in crate::kv) fn into_pieces(self) -> IntoPieces {
+    pub(in crate::kv) fn into_chunks(self) -> IntoPieces {
         IntoPieces { branches: vec![vec![self.root].into_iter()] }
     }
 }

@@ -141,7 +141,7 @@ fn remove_joins_nodes_until_a_leaf_is_left() {
 #[test]
 fn into_pieces_comes_to_every_leaf() {
     let keys = (0..3000_u32).map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes().to_vec());
-    let bytes: usize = Plot::filled(keys).tree.into_pieces().sum();
+    let bytes: usize = Plot::filled(keys).tree.into_chunks().sum();
     assert_eq!(bytes, 3000 * size_of::<Handle>());
 }
 
@@ -188,7 +188,7 @@ proptest! {
             prop_assert_eq!(tree.get(key, slab), model.get(key).copied());
             let mut expected = model.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
             let expected = expected.next().map(|(_, handle)| *handle);
-            prop_assert_eq!(tree.iter_behind(key, slab).next(), expected);
+            prop_assert_eq!(tree.iter_after(key, slab).next(), expected);
         }
         plot.check();
     }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::leases::Lease;
 use super::sections::Captured;
 use super::sessions::Session;
-use crate::kv::engine::lazy_free::Graveyard;
+use crate::kv::engine::lazy_free::LazyFreeQueue;
 use crate::kv::engine::record::{Record, RecordRef, known_deadline, untagged};
 use crate::kv::engine::records::Records;
 use crate::limits;
@@ -19,65 +19,63 @@ use crate::proto::snapshot_encoder::SnapshotEncoder;
 use crate::testing::{Mutation, is_on};
 use crate::types::{ClusterTime, Revision, SnapshotId};
 
-/// What one record that waits in the queue costs beside its key and value; an estimate of the same
-/// kind as the store's.
+/// The estimated overhead of a queued record beyond its key and value.
 const EARLY_BYTES: usize = 88;
 
-/// What one old form costs beside its key, and how many times smaller than the value it has to be.
-/// Old forms wait for the cursor, so that all of them must be little beside the store; whereas a
-/// copy is gone after the next slices, but many copies of large values would not be little.
-const OLD_FORM_BYTES: usize = 80;
-const OLD_FORM_SHARE: usize = 16;
+/// The overhead of an [`OldVersion`] beyond its key, and how many times larger a value must be to
+/// get one. Old versions last until the cursor arrives, so their total must be small relative to
+/// the store. A copy lasts only a few slices, but many copies of large values would be costly.
+const OLD_VERSION_BYTES: usize = 80;
+const OLD_VERSION_RATIO: usize = 16;
 
-/// How far a snapshot has come.
+/// The progress of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotProgress {
-    /// Which one.
+    /// The snapshot's ID.
     pub id: SnapshotId,
-    /// Records that are in the file.
+    /// Records written so far.
     pub records: u64,
-    /// Records that will be there at the end.
+    /// Records in the complete file.
     pub total_records: u64,
     /// Bytes of the file so far.
     pub bytes: u64,
-    /// Memory that old records take until the next slices write them, which do so first. It grows
-    /// by what is overwritten, deleted or expires while no slice is taken, and can't be more than
-    /// what the records that are not yet written took. Where it has passed
-    /// [`limits::SNAPSHOT_BACKLOG_BYTES`], nothing more is to be applied before the next slice.
+    /// The memory held by old records, which the next slices write first. It grows when records are
+    /// overwritten, deleted or expired between slices, and never exceeds the size of the unwritten
+    /// records. Above [`limits::SNAPSHOT_BACKLOG_BYTES`], applying must pause until the next slice.
     pub backlog_bytes: usize,
 }
 
-/// The snapshot of a store that goes on changing.
+/// A snapshot in progress, of a store that continues to change.
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Capture {
     id: SnapshotId,
-    /// The store's revision when it began. A record with a higher one has changed since.
+    /// The store's revision at the start. A record with a higher one has changed since.
     revision: Revision,
     total_records: u64,
     encoder: SnapshotEncoder,
-    /// What the state had beside records when it began, until all of it is in the file.
+    /// The session and lease tables at the start, until they are fully written.
     sections: Option<Sections>,
     /// The last key that the cursor has passed.
     cursor: Option<Box<[u8]>>,
-    /// The records that a `clear` took from the store. From then on they are what the cursor walks,
-    /// and nothing that happens to the store concerns this snapshot.
+    /// The records that a `clear` removed from the store. The cursor then walks these instead, and
+    /// later changes to the store do not affect the snapshot.
     orphans: Option<Records>,
-    /// Records that left the store before the cursor came.
+    /// Records that were replaced or removed before the cursor reached them.
     early: VecDeque<(Box<[u8]>, Record)>,
     early_bytes: usize,
-    /// What records were that changed in their place before the cursor came: it finds these here.
-    old_forms: BTreeMap<Box<[u8]>, OldForm>,
+    /// The old versions of records that changed in place before the cursor reached them.
+    old_versions: BTreeMap<Box<[u8]>, OldVersion>,
 }
 
-/// What a record was whose old value is still the beginning of its new one.
+/// The old version of a record whose old value is a prefix of its current value.
 #[derive(Clone, Copy, Debug)]
-struct OldForm {
+struct OldVersion {
     value_bytes: usize,
     revision: Revision,
     deadline: ClusterTime,
 }
 
-/// What a state had beside records when a snapshot began: made bytes of when its turn has come.
+/// The session and lease tables at the start of a snapshot, encoded on demand.
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Sections {
     sessions: Captured<Session>,
@@ -89,7 +87,7 @@ impl Sections {
         Sections { sessions, leases }
     }
 
-    /// The next one as the file has it.
+    /// Encodes the next section.
     fn next(&mut self) -> Option<(Section, Vec<u8>)> {
         let sessions = self.sessions.next().map(|bytes| (Section::Sessions, bytes));
         let sessions = sessions.filter(|_| !is_on(Mutation::SnapshotForgetsSessions));
@@ -97,7 +95,7 @@ impl Sections {
     }
 }
 
-/// What is left of a slice.
+/// The remaining budget of a slice.
 struct Budget {
     bytes: usize,
     keys: usize,
@@ -108,6 +106,7 @@ impl Budget {
         self.bytes == 0 || self.keys == 0
     }
 
+    /// Accounts for one record or section.
     fn spend(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_sub(bytes);
         self.keys -= 1;
@@ -115,8 +114,8 @@ impl Budget {
 }
 
 impl Capture {
-    /// Begins with the header, whose bytes it appends to `out`. `records` is how many the store
-    /// has, `sections` what there is beside them.
+    /// Starts a snapshot and appends its header to `out`. `records` is the number of records in the
+    /// store, and `sections` is the rest of the state.
     pub(in crate::kv) fn new(
         header: &SnapshotHeader,
         sections: Sections,
@@ -133,7 +132,7 @@ impl Capture {
             orphans: None,
             early: VecDeque::new(),
             early_bytes: 0,
-            old_forms: BTreeMap::new(),
+            old_versions: BTreeMap::new(),
         }
     }
 
@@ -147,21 +146,21 @@ impl Capture {
         }
     }
 
-    /// Whether the snapshot needs this record of `key`, or what it was, once that is no longer the record.
+    /// Whether the snapshot needs this record, or its old version, if it is replaced or removed.
     pub(in crate::kv) fn wants(&self, key: &[u8], revision: Revision) -> bool {
-        let has_old_form = !self.old_forms.is_empty() && self.old_forms.contains_key(key);
-        self.orphans.is_none() && (has_old_form || self.is_missing(key, revision))
+        let has_old_version = !self.old_versions.is_empty() && self.old_versions.contains_key(key);
+        self.orphans.is_none() && (has_old_version || self.is_missing(key, revision))
     }
 
-    /// `old` is no longer the record of `key`. What the snapshot doesn't need is returned.
-    pub(in crate::kv) fn record_left(&mut self, key: &[u8], mut old: Record) -> Option<Record> {
+    /// Reports that `old` was replaced or removed. Returns it if the snapshot does not need it.
+    pub(in crate::kv) fn on_remove(&mut self, key: &[u8], mut old: Record) -> Option<Record> {
         if self.orphans.is_some() {
             return Some(old);
         }
-        if let Some(form) = self.take_old_form(key) {
-            old.value.truncate(form.value_bytes);
+        if let Some(version) = self.take_old_version(key) {
+            old.value.truncate(version.value_bytes);
             old.value.shrink_to_fit();
-            (old.revision, old.deadline) = (form.revision, form.deadline);
+            (old.revision, old.deadline) = (version.revision, version.deadline);
         } else if !self.is_missing(key, old.revision) {
             return Some(old);
         }
@@ -169,25 +168,26 @@ impl Capture {
         None
     }
 
-    /// `record` is about to get another deadline, or more bytes at its value's end.
-    pub(in crate::kv) fn record_changes(&mut self, record: RecordRef<'_>) {
+    /// Reports that `record` is about to get a new deadline or be appended to.
+    pub(in crate::kv) fn before_change(&mut self, record: RecordRef<'_>) {
         let key = record.key;
-        // A record that has an old form already has changed before: it is not missing by itself.
+        // A record that already has an old version has a newer revision, so it is not missing.
         if self.orphans.is_some() || !self.is_missing(key, record.revision) {
             return;
         }
         let value_bytes = record.value.len();
-        if value_bytes < OLD_FORM_SHARE * (OLD_FORM_BYTES + key.len()) {
+        if value_bytes < OLD_VERSION_RATIO * (OLD_VERSION_BYTES + key.len()) {
             self.push_early(key, record.to_record());
             return;
         }
-        let form = OldForm { value_bytes, revision: record.revision, deadline: record.deadline };
-        self.old_forms.insert(key.into(), form);
+        let version =
+            OldVersion { value_bytes, revision: record.revision, deadline: record.deadline };
+        self.old_versions.insert(key.into(), version);
     }
 
-    /// `records` left the store all at once. If it is not the first time, they came later, and are
-    /// given back.
-    pub(in crate::kv) fn all_left(&mut self, records: Records) -> Records {
+    /// Takes the records of a cleared store. After the first clear, any records are newer than the
+    /// snapshot, so they are returned.
+    pub(in crate::kv) fn on_clear(&mut self, records: Records) -> Records {
         if self.orphans.is_some() {
             return records;
         }
@@ -195,17 +195,17 @@ impl Capture {
         Records::default()
     }
 
-    /// Gives up: what is left, for its memory to be given back.
-    pub(in crate::kv) fn abandon(self) -> Graveyard {
-        let mut graveyard = Graveyard::default();
-        graveyard.bury_records(self.orphans.unwrap_or_default());
-        graveyard.bury(self.early, |(_, record)| record.value.len());
-        graveyard.bury(self.old_forms, |(key, _)| key.len());
-        graveyard
+    /// Abandons the snapshot and returns its remaining memory for lazy freeing.
+    pub(in crate::kv) fn abandon(self) -> LazyFreeQueue {
+        let mut queue = LazyFreeQueue::default();
+        queue.push_records(self.orphans.unwrap_or_default());
+        queue.push(self.early, |(_, record)| record.value.len());
+        queue.push(self.old_versions, |(key, _)| key.len());
+        queue
     }
 
-    /// Appends the next slice of the file to `out`: whole blocks of it, some `max_bytes` of records
-    /// and at most [`limits::SNAPSHOT_SLICE_KEYS`] of them. `true` once nothing is left.
+    /// Appends the next slice to `out` in whole blocks: about `max_bytes`, and at most
+    /// [`limits::SNAPSHOT_SLICE_KEYS`] records. Returns `true` once nothing is left.
     pub(in crate::kv) fn slice(
         &mut self,
         records: &Records,
@@ -240,7 +240,7 @@ impl Capture {
             }
             None => self.walk_store(records, &mut budget, out),
         };
-        // Where the store is empty, the walk is at its end with the queue still full.
+        // If the store is empty, the walk can end while records are still queued.
         is_at_end && self.early.is_empty()
     }
 
@@ -248,7 +248,7 @@ impl Capture {
     pub(in crate::kv) fn finish(self, out: &mut Vec<u8>) -> SnapshotEnd {
         assert!(self.sections.is_none(), "no record comes before the sections");
         assert!(self.early.is_empty(), "the last slice wrote all of the queue");
-        assert!(self.old_forms.is_empty(), "the cursor has met every record that changed");
+        assert!(self.old_versions.is_empty(), "the cursor visited every record that changed");
         let records = self.encoder.records();
         assert_eq!(records, self.total_records, "each record was written once");
         self.encoder.finish(out)
@@ -258,19 +258,19 @@ impl Capture {
         let cursor = self.cursor.take();
         let mut passed = None;
         let mut is_at_end = true;
-        for record in records.iter_behind(cursor.as_deref()) {
+        for record in records.iter_after(cursor.as_deref()) {
             if budget.is_spent() {
                 is_at_end = false;
                 break;
             }
-            budget.spend(self.pass(record, out));
+            budget.spend(self.visit(record, out));
             passed = Some(record.key);
         }
         self.cursor = passed.map(Box::from).or(cursor);
         is_at_end
     }
 
-    /// Takes the records out one by one: so the memory of a cleared store is freed in slices too.
+    /// Removes records as it writes them, so that a cleared store is also freed in slices.
     fn walk_orphans(
         &mut self,
         orphans: &mut Records,
@@ -283,25 +283,25 @@ impl Capture {
             };
             let is_passed = self.is_passed(&key);
             let record = record.with_key(&key);
-            budget.spend(if is_passed { 0 } else { self.pass(record, out) });
+            budget.spend(if is_passed { 0 } else { self.visit(record, out) });
         }
         false
     }
 
-    /// The cursor comes to a record: writes what it was when the snapshot began, if it was there.
-    /// Returns how many bytes that is.
-    fn pass(&mut self, record: RecordRef<'_>, out: &mut Vec<u8>) -> usize {
+    /// Writes the record under the cursor as it was when the snapshot started, if it existed then.
+    /// Returns the number of bytes written.
+    fn visit(&mut self, record: RecordRef<'_>, out: &mut Vec<u8>) -> usize {
         if untagged(record.revision) <= self.revision || is_on(Mutation::SnapshotKeepsNewValues) {
             return self.write(record.as_snapshot_record(), out);
         }
-        let Some(form) = self.take_old_form(record.key) else {
+        let Some(version) = self.take_old_version(record.key) else {
             return 0;
         };
         let old = SnapshotRecord {
             key: record.key,
-            value: &record.value[..form.value_bytes],
-            revision: form.revision,
-            deadline: known_deadline(form.deadline),
+            value: &record.value[..version.value_bytes],
+            revision: version.revision,
+            deadline: known_deadline(version.deadline),
             is_early: false,
         };
         self.write(old, out)
@@ -317,15 +317,15 @@ impl Capture {
         self.early.push_back((key.into(), record));
     }
 
-    fn take_old_form(&mut self, key: &[u8]) -> Option<OldForm> {
-        // Mostly there is none: then this costs no look-up.
-        if self.old_forms.is_empty() {
+    fn take_old_version(&mut self, key: &[u8]) -> Option<OldVersion> {
+        // The map is usually empty, which saves the lookup.
+        if self.old_versions.is_empty() {
             return None;
         }
-        self.old_forms.remove(key)
+        self.old_versions.remove(key)
     }
 
-    /// Whether the record is part of the snapshot as it is, and not yet written.
+    /// Whether this version of the record belongs to the snapshot and has not been written yet.
     fn is_missing(&self, key: &[u8], revision: Revision) -> bool {
         let is_part = untagged(revision) <= self.revision && !self.is_passed(key);
         is_part && !is_on(Mutation::SnapshotKeepsNewValues)

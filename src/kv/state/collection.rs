@@ -10,16 +10,33 @@ use std::ops::Range;
 
 use byteorder::{ByteOrder as _, LittleEndian};
 
-use super::store::{HAS_PAGES, Page, PageKey, Store};
+use super::store::{Page, PageKey, RootHeader, Store};
 use crate::limits;
 use crate::proto::varint;
 
+/// A node larger than this is split, if it has enough entries.
 const NODE_BYTES: usize = 768;
 /// Pages are padded to a multiple of this, so that most writes stay in their slot.
 const PADDING_BYTES: usize = 64;
-/// A child's count ends its entry.
+/// The size of the page number that starts a child reference. A child reference is the value of an
+/// inner node's entry: the child's page number, then the number of elements under it, both
+/// little-endian. The count ends the entry, so it can be patched in place.
+const NUMBER_BYTES: usize = 8;
 const COUNT_BYTES: usize = 6;
+const CHILD_BYTES: usize = NUMBER_BYTES + COUNT_BYTES;
+/// A varint below this value is a single byte.
+const SHORT_VARINT_END: u8 = 0x80;
+/// Capacity reserved for an entry's two lengths.
+const LENGTHS_CAPACITY: usize = 8;
+/// Capacity reserved for a root's header and count.
+const ROOT_PREFIX_CAPACITY: usize = 20;
+/// The fewest entries that a leaf, and an inner node, must have to be split.
+const MIN_SPLIT_LEAF_ENTRIES: usize = 2;
+const MIN_SPLIT_INNER_ENTRIES: usize = 4;
+/// Garbage records removed for each page that a split writes.
+const SWEEP_PER_PAGE: usize = 2;
 
+/// A collection's type. The discriminant is stored in the root's tag, so the order is fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Hash,
@@ -30,19 +47,23 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Reads the kind from an encoded root.
     pub fn of_root(root: &[u8]) -> Kind {
         [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream]
-            [usize::from(root[0] & !HAS_PAGES)]
+            [usize::from(root[RootHeader::TAG] & !RootHeader::HAS_PAGES)]
     }
 
+    /// The name that `TYPE` reports.
     pub fn name(self) -> &'static str {
         ["hash", "list", "set", "zset", "stream"][self as usize]
     }
 }
 
+/// An entry's key and value.
 pub type Pair<'a> = (&'a [u8], &'a [u8]);
 
-/// The rest of a node.
+/// An iterator over the remaining entries of a node. An entry is the key's length and the value's
+/// length as varints, then the key and the value.
 #[derive(Clone, Copy)]
 struct Entries<'a>(&'a [u8]);
 
@@ -52,7 +73,7 @@ impl<'a> Iterator for Entries<'a> {
     #[inline(always)]
     fn next(&mut self) -> Option<Pair<'a>> {
         let (key, value, rest) = match self.0 {
-            [key @ ..0x80, value @ ..0x80, rest @ ..] => {
+            [key @ ..SHORT_VARINT_END, value @ ..SHORT_VARINT_END, rest @ ..] => {
                 (usize::from(*key), usize::from(*value), rest)
             }
             mut rest => (varint::take(&mut rest)?, varint::take(&mut rest)?, rest),
@@ -64,6 +85,7 @@ impl<'a> Iterator for Entries<'a> {
     }
 }
 
+/// Appends an entry in the format that [`Entries`] reads.
 fn push_entry(node: &mut Vec<u8>, (key, value): Pair<'_>) {
     varint::push(node, key.len());
     varint::push(node, value.len());
@@ -71,15 +93,18 @@ fn push_entry(node: &mut Vec<u8>, (key, value): Pair<'_>) {
     node.extend_from_slice(value);
 }
 
+/// Decodes a child reference into its page number and element count.
 fn child(value: &[u8]) -> (u64, usize) {
-    (LittleEndian::read_u64(value), LittleEndian::read_u48(&value[8..]) as usize)
+    (LittleEndian::read_u64(value), LittleEndian::read_u48(&value[NUMBER_BYTES..]) as usize)
 }
 
+/// Appends an inner node's entry: the child's lower bound and a reference to it.
 fn push_child(node: &mut Vec<u8>, bound: &[u8], number: u64, count: usize) {
-    push_entry(node, (bound, &(u128::from(number) | (count as u128) << 64).to_le_bytes()[..14]));
+    let reference = u128::from(number) | (count as u128) << (8 * NUMBER_BYTES);
+    push_entry(node, (bound, &reference.to_le_bytes()[..CHILD_BYTES]));
 }
 
-/// Most comparisons end within a few bytes, where a loop beats `memcmp`.
+/// Compares two keys. Most comparisons end within a few bytes, where a loop beats `memcmp`.
 #[inline]
 fn is_less(left: &[u8], right: &[u8]) -> bool {
     left.iter()
@@ -88,6 +113,7 @@ fn is_less(left: &[u8], right: &[u8]) -> bool {
         .map_or(left.len() < right.len(), |(left, right)| left < right)
 }
 
+/// A position in the tree, by key or by rank.
 #[derive(Clone, Copy)]
 enum At<'a> {
     Key(&'a [u8]),
@@ -95,8 +121,8 @@ enum At<'a> {
 }
 
 impl At<'_> {
-    /// The node's entries from the one that leads here, and the number of elements before it. A
-    /// rank becomes relative to that entry.
+    /// Finds the entry that holds this position. Returns the node's entries from that one on, and
+    /// the number of elements before it. A rank becomes relative to that entry.
     fn find<'n>(&mut self, node: &'n [u8], height: u8) -> (Entries<'n>, usize) {
         let (mut found, mut rest, mut before) = (Entries(node), Entries(node), 0);
         let mut current = rest.next();
@@ -131,6 +157,7 @@ struct Edit<'a> {
 }
 
 impl Edit<'_> {
+    /// The element count of a subtree after this edit, given its count before.
     fn adjust(&self, count: usize) -> usize {
         count + usize::from(self.insert.is_some()) - self.removed
     }
@@ -145,12 +172,13 @@ enum Change {
     Entries(Range<usize>, Vec<u8>),
 }
 
-/// A page's last byte is the length of its padding.
+/// The node in a page, without the padding. The page's last byte is the padding's length.
 fn node_in(store: &Store, page: Page) -> &[u8] {
     let bytes = store.page_bytes(page);
     &bytes[..bytes.len() - usize::from(bytes[bytes.len() - 1])]
 }
 
+/// Pads a node and stores it as a page.
 fn write_page(store: &mut Store, key: PageKey, mut node: Vec<u8>) {
     let padding = PADDING_BYTES - node.len() % PADDING_BYTES;
     node.resize(node.len() + padding, padding as u8);
@@ -179,14 +207,20 @@ pub struct Collection {
 }
 
 impl Collection {
+    /// Creates an empty collection.
     pub fn new(kind: Kind) -> Collection {
         Collection { kind, is_changed: false, id: 0, height: 0, count: 0, root: Vec::new() }
     }
 
+    /// Opens a collection from its stored root. [`RootHeader`] describes the layout.
     pub fn decode(root: &[u8]) -> Collection {
-        let (id, height, mut rest) = match root[0] & HAS_PAGES {
-            0 => (0, 0, &root[1..]),
-            _ => (LittleEndian::read_u64(&root[1..]), root[9], &root[10..]),
+        let (id, height, mut rest) = match root[RootHeader::TAG] & RootHeader::HAS_PAGES {
+            0 => (0, 0, &root[RootHeader::UNPAGED_BYTES..]),
+            _ => (
+                LittleEndian::read_u64(&root[RootHeader::ID]),
+                root[RootHeader::HEIGHT],
+                &root[RootHeader::PAGED_BYTES..],
+            ),
         };
         let count = varint::take(&mut rest).expect("a root has a count");
         Collection {
@@ -198,11 +232,12 @@ impl Collection {
         }
     }
 
+    /// Encodes the root, to be stored as the value of the collection's key.
     pub fn encode(&self) -> Vec<u8> {
-        let mut root = Vec::with_capacity(20 + self.root.len());
+        let mut root = Vec::with_capacity(ROOT_PREFIX_CAPACITY + self.root.len());
         root.push(self.kind as u8);
         if self.id != 0 {
-            root[0] |= HAS_PAGES;
+            root[RootHeader::TAG] |= RootHeader::HAS_PAGES;
             root.extend(self.id.to_le_bytes());
             root.push(self.height);
         }
@@ -216,6 +251,7 @@ impl Collection {
         self.count
     }
 
+    /// The node with this page number.
     fn page<'a>(&self, store: &'a Store, number: u64) -> &'a [u8] {
         node_in(store, store.find_page(PageKey::new(self.id, number)))
     }
@@ -239,10 +275,12 @@ impl Collection {
         (rank + before, found.next().filter(|(found, _)| *found == key).map(|(_, value)| value))
     }
 
+    /// The value of `key`.
     pub fn get<'a>(&'a self, store: &'a Store, key: &[u8]) -> Option<&'a [u8]> {
         self.seek(store, key).1
     }
 
+    /// The entry at `rank`, which must be below the count.
     pub fn at<'a>(&'a self, store: &'a Store, rank: usize) -> Pair<'a> {
         let mut at = At::Rank(rank);
         let (leaf, _) = self.leaf(store, &mut at);
@@ -251,6 +289,7 @@ impl Collection {
         (key, value)
     }
 
+    /// The entries in a range of ranks, in either direction. Decodes one leaf at a time.
     pub fn iter<'a>(
         &'a self,
         store: &'a Store,
@@ -271,16 +310,17 @@ impl Collection {
         })
     }
 
-    /// Returns whether the key is new.
+    /// Inserts or replaces an entry. Returns whether the key is new.
     pub fn put(&mut self, store: &mut Store, key: &[u8], value: &[u8]) -> bool {
         self.edit(store, At::Key(key), 1, Some((key, value))) == 0
     }
 
+    /// Removes an entry. Returns whether it existed.
     pub fn remove(&mut self, store: &mut Store, key: &[u8]) -> bool {
         self.edit(store, At::Key(key), 1, None) == 1
     }
 
-    /// For lists, and for appending a key that is greater than all others.
+    /// Inserts an entry at `rank`. For lists, and for appending a key greater than all others.
     pub fn insert_at(&mut self, store: &mut Store, rank: usize, entry: Pair<'_>) {
         self.edit(store, At::Rank(rank), 0, Some(entry));
     }
@@ -290,6 +330,8 @@ impl Collection {
         self.edit(store, At::Rank(rank), count, None)
     }
 
+    /// Applies an [`Edit`], then adds a level while the root is oversized and removes one while it
+    /// has at most one child. Returns the number of entries removed.
     fn edit(
         &mut self,
         store: &mut Store,
@@ -325,6 +367,7 @@ impl Collection {
         edit.removed
     }
 
+    /// The node in `page`, or the root for `None`.
     fn node<'a>(&'a self, store: &'a Store, page: Option<Page>) -> &'a [u8] {
         page.map_or(&self.root, |page| node_in(store, page))
     }
@@ -351,7 +394,7 @@ impl Collection {
             }
             edit.removed = rest.by_ref().take(edit.remove).count();
             if let Some(entry) = edit.insert {
-                new.reserve(8 + entry.0.len() + entry.1.len());
+                new.reserve(LENGTHS_CAPACITY + entry.0.len() + entry.1.len());
                 push_entry(&mut new, entry);
             }
             let old = start..node.len() - rest.0.len();
@@ -397,7 +440,7 @@ impl Collection {
     ) {
         if !is_oversized(&node, height) {
             // Freeing outpaces allocation, however fast collections are replaced.
-            store.sweep_pages(2);
+            store.sweep_pages(SWEEP_PER_PAGE);
             let number = number.unwrap_or_else(|| store.take_revision().0);
             push_child(
                 parent,
@@ -420,18 +463,20 @@ impl Collection {
     }
 }
 
+/// Whether a node exceeds [`NODE_BYTES`] and has enough entries to be split.
 fn is_oversized(node: &[u8], height: u8) -> bool {
-    node.len() > NODE_BYTES && Entries(node).nth(if height == 0 { 1 } else { 3 }).is_some()
+    let min_entries = if height == 0 { MIN_SPLIT_LEAF_ENTRIES } else { MIN_SPLIT_INNER_ENTRIES };
+    node.len() > NODE_BYTES && Entries(node).nth(min_entries - 1).is_some()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::rng::Luck;
+    use crate::kv::rng::Rng;
 
     #[test]
     fn matches_an_ordered_map_and_frees_its_pages() {
-        let (store, rng) = (&mut Store::new(), Luck::new(1));
+        let (store, rng) = (&mut Store::new(), Rng::new(1));
         store.raise(crate::types::CommandSet::THIRD);
         let (mut tree, mut model) =
             (Collection::new(Kind::Hash), std::collections::BTreeMap::new());

@@ -9,27 +9,27 @@ use crate::proto::message::{BatchId, GatewayId};
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{BatchSeq, Boot};
 
-/// What becomes of a batch.
+/// The decision on a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It is the next one: it takes effect.
+    /// The batch is next in sequence and takes effect.
     Apply,
-    /// It has taken effect before, or its epoch is over.
+    /// The batch was already applied, or belongs to an earlier epoch.
     Duplicate,
-    /// One before it is missing: its gateway has to send again.
+    /// An earlier batch is missing, so the gateway must resend.
     Gap,
-    /// Its gateway isn't a member.
+    /// The batch's gateway is not a member.
     Stranger,
 }
 
-/// The newest batch of every member's gateway, learners included, and of no one else.
+/// The last applied batch of each member's gateway, including learners.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Gateways {
     newest: BTreeMap<GatewayId, (Boot, BatchSeq)>,
 }
 
 impl Gateways {
-    /// The members are these from now on; whoever left is forgotten.
+    /// Replaces the set of members, dropping the state of those that left.
     pub fn set_members(&mut self, members: impl Iterator<Item = GatewayId>) {
         let known = std::mem::take(&mut self.newest);
         for member in members {
@@ -38,7 +38,7 @@ impl Gateways {
         }
     }
 
-    /// Decides about a batch, and remembers it if it takes effect.
+    /// Decides whether a batch takes effect, and records it if so.
     pub fn admit(&mut self, id: BatchId) -> Verdict {
         let Some((epoch, last_seq)) = self.newest.get_mut(&id.gateway) else {
             return Verdict::Stranger;
@@ -62,12 +62,12 @@ impl Gateways {
         Verdict::Apply
     }
 
-    /// The table, as a snapshot has it; ordered by gateway.
+    /// The table in snapshot form, ordered by gateway.
     pub fn rows(&self) -> Vec<(GatewayId, Boot, BatchSeq)> {
         self.newest.iter().map(|(gateway, (boot, seq))| (*gateway, *boot, *seq)).collect()
     }
 
-    /// The table of a snapshot.
+    /// Restores the table from a snapshot.
     pub fn of_rows(rows: &[(GatewayId, Boot, BatchSeq)]) -> Gateways {
         Gateways {
             newest: rows.iter().map(|(gateway, boot, seq)| (*gateway, (*boot, *seq))).collect(),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn admit_takes_each_number_once_and_in_order() {
+    fn admit_accepts_each_number_once_and_in_order() {
         let mut gateways = Gateways::default();
         gateways.set_members([GATEWAY].into_iter());
         assert_eq!(admit(&mut gateways, 1, 1), Verdict::Apply);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn set_members_forgets_who_left_and_a_new_admission_starts_anew() {
+    fn readmitted_gateway_starts_a_new_sequence() {
         let mut gateways = Gateways::default();
         gateways.set_members([GATEWAY].into_iter());
         assert_eq!(admit(&mut gateways, 1, 1), Verdict::Apply);

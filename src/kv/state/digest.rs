@@ -11,17 +11,17 @@ use crate::proto::entry::Entry;
 #[derive(Clone, Copy, Default, Debug)]
 pub(in crate::kv) struct Digest {
     folded: u64,
-    /// Whether what the store is after the last entry is not yet folded in.
+    /// Whether the store's state after the last entry has yet to be folded in.
     is_open: bool,
 }
 
 impl Digest {
-    /// That of a snapshot.
+    /// Resumes from a snapshot's digest.
     pub(in crate::kv) fn of_snapshot(digest: u64) -> Digest {
         Digest { folded: digest, is_open: false }
     }
 
-    /// An entry begins; `store` is as the one before left it.
+    /// Folds in a new entry. `store` must be as the previous entry left it.
     pub(in crate::kv) fn begin(&mut self, entry: &Entry, store: &Store) {
         let mut folded = self.value(store);
         let sum = u64::from(crc32fast::hash(&entry.payload)) << 8 | entry.kind as u64;
@@ -31,22 +31,22 @@ impl Digest {
         *self = Digest { folded, is_open: true };
     }
 
-    /// The digest, between two entries; `store` is as the last one left it.
+    /// The digest between two entries. `store` must be as the last entry left it.
     pub(in crate::kv) fn value(self, store: &Store) -> u64 {
         if !self.is_open {
             return self.folded;
         }
         let results = [store.revision().0, store.digest_bytes() as u64, store.stored() as u64];
-        // Nothing is folded for what is not there: so had the versions that didn't know of it.
-        let beside = [store.sessions().digest(), store.leases().digest()]
+        // Skip tables that were never used, to match versions that did not have them.
+        let tables = [store.sessions().digest(), store.leases().digest()]
             .into_iter()
             .filter(|digest| *digest != 0);
-        results.into_iter().chain(beside).fold(self.folded, fold)
+        results.into_iter().chain(tables).fold(self.folded, fold)
     }
 }
 
-/// Two digests, or two numbers, that differ give digests that differ: each step is a bijection of
-/// both.
+/// Mixes `number` into `digest`. It is a bijection in each argument, so changing either one changes
+/// the result.
 fn fold(digest: u64, number: u64) -> u64 {
     // The multiplier is 2^64 divided by the golden ratio, made odd.
     let mixed = (digest.rotate_left(5) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);

@@ -14,32 +14,31 @@ use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::Entry;
 use crate::types::{ClusterTime, CommandSet, LeaseId};
 
-/// What a lease, and a key that is attached to one, are estimated to take beside the key's bytes,
-/// which stand here once.
+/// The estimated overhead of a lease, and of an attached key beyond one copy of its bytes.
 const LEASE_BYTES: usize = 160;
 const ATTACHED_BYTES: usize = 96;
 
 /// One lease.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Lease {
-    /// How long it lasts from when it was granted or kept alive.
+    /// The lifetime from the grant or the last keepalive.
     pub ttl_ms: u64,
-    /// When it ends, by the cluster clock.
+    /// When the lease expires, by the cluster clock.
     pub deadline: ClusterTime,
-    /// The keys that end with it, in order.
+    /// The attached keys, in order.
     pub keys: BTreeSet<Arc<[u8]>>,
 }
 
 /// All leases.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Leases {
-    /// A snapshot that is being taken shares them as they were: who changes then makes a copy.
+    /// Shared copy-on-write with a snapshot in progress.
     table: BTreeMap<LeaseId, Arc<Lease>>,
-    /// The one that ends first comes first.
+    /// Soonest deadline first.
     by_deadline: BTreeSet<(ClusterTime, LeaseId)>,
     by_key: BTreeMap<Arc<[u8]>, LeaseId>,
     bytes: usize,
-    /// Changes with everything that happens to a lease.
+    /// A running digest of all lease changes.
     folded: u64,
     /// How to revert the changes since the savepoint, and `folded` at that time.
     undo: Option<(Vec<Undo>, u64)>,
@@ -55,31 +54,31 @@ enum Undo {
 }
 
 impl Leases {
-    /// How many there are, some of them perhaps over.
+    /// The number of leases, including expired ones that await removal.
     pub fn count(&self) -> usize {
         self.table.len()
     }
 
-    /// How many keys are attached, the dead ones included.
+    /// The number of attached keys, including expired ones.
     pub fn keys(&self) -> usize {
         self.by_key.len()
     }
 
-    /// An estimate of the memory that all this takes.
+    /// The estimated memory use in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// A lease that has not ended.
+    /// Looks up a lease that has not expired.
     pub fn get(&self, id: LeaseId, now: ClusterTime) -> Option<&Lease> {
         self.table.get(&id).map(Arc::as_ref).filter(|lease| lease.deadline > now)
     }
 
-    /// The leases that have not ended, in the order of their numbers.
+    /// The IDs of unexpired leases, in ascending order.
     pub fn ids(&self, now: ClusterTime) -> impl Iterator<Item = LeaseId> {
-        let living =
+        let live =
             move |(id, lease): (&LeaseId, &Arc<Lease>)| (lease.deadline > now).then_some(*id);
-        self.table.iter().filter_map(living)
+        self.table.iter().filter_map(live)
     }
 
     /// The lease that a key is attached to.
@@ -87,12 +86,12 @@ impl Leases {
         self.by_key.get(key).copied()
     }
 
-    /// Whether there is a lease of this number, though it may have ended.
+    /// Whether the lease is in the table, even if it has expired.
     pub(in crate::kv) fn contains(&self, id: LeaseId) -> bool {
         self.table.contains_key(&id)
     }
 
-    /// A number that differs where something else happened to a lease; 0 where there never was one.
+    /// A digest of all lease changes, or 0 if there has never been a lease.
     pub(in crate::kv) fn digest(&self) -> u64 {
         self.folded
     }
@@ -121,41 +120,41 @@ impl Leases {
         }
     }
 
-    /// When the next one ends, or ended whose keys are not all removed.
+    /// The soonest deadline, including those of expired leases that await removal.
     pub(in crate::kv) fn next_deadline(&self) -> Option<ClusterTime> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Whether the key's lease has ended.
+    /// Whether the key's lease has expired.
     #[inline]
     pub(in crate::kv) fn is_dead(&self, key: &[u8], now: ClusterTime) -> bool {
-        // As a rule none has, and nothing is looked up.
-        let has_ended = self.next_deadline().is_some_and(|deadline| deadline <= now);
-        has_ended && self.of_key(key).is_some_and(|id| self.table[&id].deadline <= now)
+        // Usually no lease has expired, which saves the lookup.
+        let any_expired = self.next_deadline().is_some_and(|deadline| deadline <= now);
+        any_expired && self.of_key(key).is_some_and(|id| self.table[&id].deadline <= now)
     }
 
-    /// The keys of leases that have ended: the first [`limits::COUNTED_DEAD_KEYS`] of the first so
-    /// many.
+    /// The keys of expired leases. [`limits::COUNTED_DEAD_KEYS`] limits both the leases visited and
+    /// the keys returned.
     pub(in crate::kv) fn dead_keys(&self, now: ClusterTime) -> impl Iterator<Item = &Arc<[u8]>> {
         let first = self.by_deadline.iter().take(limits::COUNTED_DEAD_KEYS);
-        let ended = first.take_while(move |(deadline, _)| *deadline <= now);
-        ended.flat_map(|(_, id)| &self.table[id].keys).take(limits::COUNTED_DEAD_KEYS)
+        let expired = first.take_while(move |(deadline, _)| *deadline <= now);
+        expired.flat_map(|(_, id)| &self.table[id].keys).take(limits::COUNTED_DEAD_KEYS)
     }
 
-    /// Begins a lease under a number that none has.
+    /// Creates a lease. `id` must be unused.
     fn grant(&mut self, id: LeaseId, ttl_ms: u64, deadline: ClusterTime) {
         let lease = Lease { ttl_ms, deadline, keys: BTreeSet::new() };
         let before = self.table.insert(id, Arc::new(lease));
-        assert!(before.is_none(), "its caller has looked whether there is one");
+        assert!(before.is_none(), "the caller checked that the ID is unused");
         self.by_deadline.insert((deadline, id));
         self.bytes += LEASE_BYTES;
         self.folded = fold(self.folded, id.0 ^ deadline.0);
         self.remember(Undo::Granted(id));
     }
 
-    /// The lease ends at `deadline` instead.
+    /// Changes a lease's deadline.
     fn move_deadline(&mut self, id: LeaseId, deadline: ClusterTime) {
-        let lease = self.table.get_mut(&id).expect("its caller has looked whether there is one");
+        let lease = self.table.get_mut(&id).expect("the caller checked that the lease exists");
         let lease = Arc::make_mut(lease);
         self.by_deadline.remove(&(lease.deadline, id));
         let before = std::mem::replace(&mut lease.deadline, deadline);
@@ -164,10 +163,10 @@ impl Leases {
         self.folded = fold(self.folded, id.0 ^ deadline.0);
     }
 
-    /// Forgets a lease that no key is attached to.
+    /// Removes a lease that has no keys.
     fn end(&mut self, id: LeaseId) {
-        let lease = self.table.remove(&id).expect("its caller has looked whether there is one");
-        assert!(lease.keys.is_empty(), "its keys went before");
+        let lease = self.table.remove(&id).expect("the caller checked that the lease exists");
+        assert!(lease.keys.is_empty(), "a lease's keys must be detached first");
         self.by_deadline.remove(&(lease.deadline, id));
         self.bytes -= LEASE_BYTES;
         self.folded = fold(self.folded, id.0);
@@ -179,13 +178,13 @@ impl Leases {
         let key: Arc<[u8]> = key.into();
         self.bytes += ATTACHED_BYTES + key.len();
         self.folded = fold(self.folded, id.0 ^ u64::from(crc32fast::hash(&key)) << 32);
-        let lease = self.table.get_mut(&id).expect("its caller has looked whether there is one");
+        let lease = self.table.get_mut(&id).expect("the caller checked that the lease exists");
         Arc::make_mut(lease).keys.insert(key.clone());
         self.remember(Undo::Attached(key.clone()));
         self.by_key.insert(key, id);
     }
 
-    /// The key got another value, or is gone.
+    /// Detaches a key that was overwritten or removed.
     pub(in crate::kv) fn detach(&mut self, key: &[u8]) {
         if self.by_key.is_empty() {
             return;
@@ -198,7 +197,7 @@ impl Leases {
         self.folded = fold(self.folded, id.0 ^ u64::from(crc32fast::hash(key)) << 32);
     }
 
-    /// Every key is gone. Returns what they leave behind, to be given back one by one.
+    /// Detaches every key. Returns an iterator that frees them one by one and yields their sizes.
     pub(in crate::kv) fn detach_all(&mut self) -> impl Iterator<Item = usize> + Send + use<> {
         let by_key = std::mem::take(&mut self.by_key);
         let mut with_keys = BTreeSet::new();
@@ -211,7 +210,7 @@ impl Leases {
         let mut emptied = Vec::new();
         for id in with_keys {
             let lease = self.table.get_mut(&id).expect("a key's lease is in the table");
-            // Not made a copy of, if it is shared, only to be emptied.
+            // Replace the lease: `Arc::make_mut` would copy a shared one only to empty it.
             let (ttl_ms, deadline) = (lease.ttl_ms, lease.deadline);
             let keyless = Arc::new(Lease { ttl_ms, deadline, keys: BTreeSet::new() });
             emptied.push(std::mem::replace(lease, keyless));
@@ -220,14 +219,14 @@ impl Leases {
         by_key.into_keys().chain(attached).map(|key| key.len())
     }
 
-    /// The leases as they are now, to be made sections of, whatever happens to them meanwhile.
-    /// Copies none of the keys.
+    /// A copy-on-write view of the leases for a snapshot. Copies no keys.
     pub(in crate::kv) fn captured(&self) -> Captured<Lease> {
         let leases = self.table.iter().map(|(id, lease)| (id.0, Arc::clone(lease)));
         Captured::new(self.folded, leases)
     }
 
-    /// Takes over one such piece; `None`, and something of it perhaps taken, where it is none.
+    /// Restores one snapshot section. Returns `None` if it is malformed, possibly after restoring
+    /// part of it.
     pub(in crate::kv) fn restore(&mut self, mut section: &[u8]) -> Option<()> {
         let rest = &mut section;
         let folded = take_number(rest)?;
@@ -235,8 +234,8 @@ impl Leases {
             let id = LeaseId(take_number(rest)?);
             let (ttl_ms, deadline) = (take_number(rest)?, ClusterTime(take_number(rest)?));
             let numbers = 1..=i64::MAX as u64;
-            let is_possible = numbers.contains(&id.0) && numbers.contains(&ttl_ms);
-            if !is_possible || self.contains(id) || self.table.len() >= limits::LEASES {
+            let is_valid = numbers.contains(&id.0) && numbers.contains(&ttl_ms);
+            if !is_valid || self.contains(id) || self.table.len() >= limits::LEASES {
                 return None;
             }
             self.grant(id, ttl_ms, deadline);
@@ -274,10 +273,10 @@ impl Store {
         &self.leases
     }
 
-    /// Begins a lease that ends at `deadline`; under the number of a mutation where none is given.
+    /// Grants a lease that expires at `deadline`. Without an `id`, a new revision serves as its ID.
     ///
     /// # Errors
-    /// There is one of that number, or there are [`limits::LEASES`] of them.
+    /// The ID is in use, or there are already [`limits::LEASES`] leases.
     pub(in crate::kv) fn grant_lease(
         &mut self,
         id: Option<LeaseId>,
@@ -287,12 +286,12 @@ impl Store {
         if id.is_some_and(|id| self.leases.get(id, self.clock()).is_some()) {
             return Err(CommandError::LeaseExists);
         }
-        let is_there = id.is_some_and(|id| self.leases.contains(id));
-        if self.leases.table.len() >= limits::LEASES && !is_there {
+        let is_present = id.is_some_and(|id| self.leases.contains(id));
+        if self.leases.table.len() >= limits::LEASES && !is_present {
             return Err(CommandError::TooManyLeases);
         }
         if let Some(id) = id {
-            self.finish_ended(id);
+            self.remove_expired_lease(id);
         }
         let id = id.unwrap_or_else(|| {
             loop {
@@ -306,9 +305,9 @@ impl Store {
         Ok(id)
     }
 
-    /// Removes what is left of a lease that has ended, if there is one of this number: nobody can
-    /// tell it from one that is gone.
-    fn finish_ended(&mut self, id: LeaseId) {
+    /// Removes an expired lease and its keys, if it is still stored. Clients cannot distinguish it
+    /// from a lease that was already removed.
+    fn remove_expired_lease(&mut self, id: LeaseId) {
         if !self.leases.contains(id) {
             return;
         }
@@ -319,7 +318,7 @@ impl Store {
         self.leases.end(id);
     }
 
-    /// The lease lasts its whole time from now on again; returns that.
+    /// Restarts the lease's TTL and returns it in milliseconds.
     ///
     /// # Errors
     /// There is no such lease.
@@ -346,10 +345,10 @@ impl Store {
     pub(in crate::kv) fn credit_leases(&mut self, entry: &Entry, is_new_term: bool) {
         let Some(tick_ms) = self.lease_tick_ms() else { return };
         let last_entry = self.clock();
-        let (since, least_ms) = match (self.command_set(), is_new_term, ClockNote::of(entry)) {
+        let (since, min_outage_ms) = match (self.command_set(), is_new_term, ClockNote::of(entry)) {
             (CommandSet::FIRST, false, _) => return,
             (CommandSet::FIRST, true, _) => (last_entry, limits::LEASE_OUTAGE_MS),
-            // A leader that was heard but logged no tick was not committing either.
+            // A leader that was reachable but logged no tick was not committing either.
             (_, true, Some(ClockNote::LeaderLastSeen(seen))) => {
                 (seen.clamp(last_entry, last_entry.plus_ms(tick_ms)), 1)
             }
@@ -358,16 +357,16 @@ impl Store {
             (_, false, _) => (last_entry.plus_ms(tick_ms), limits::LEASE_OUTAGE_MS),
         };
         let outage_ms = entry.time.0.saturating_sub(since.0);
-        if outage_ms < least_ms {
+        if outage_ms < min_outage_ms {
             return;
         }
-        let living = self.leases.table.iter().filter(|(_, lease)| lease.deadline > since);
+        let live = self.leases.table.iter().filter(|(_, lease)| lease.deadline > since);
         let moved: Vec<_> =
-            living.map(|(id, lease)| (*id, lease.deadline.plus_ms(outage_ms))).collect();
+            live.map(|(id, lease)| (*id, lease.deadline.plus_ms(outage_ms))).collect();
         moved.into_iter().for_each(|(id, deadline)| self.leases.move_deadline(id, deadline));
     }
 
-    /// Ends a lease and deletes its living keys, each a mutation; returns how many.
+    /// Revokes a lease and deletes its live keys, using one revision each. Returns their number.
     ///
     /// # Errors
     /// There is no such lease.
@@ -375,7 +374,7 @@ impl Store {
         let lease = self.leases.get(id, self.clock()).ok_or(CommandError::NoLease)?;
         let keys: Vec<Arc<[u8]>> = lease.keys.iter().cloned().collect();
         let deleted = keys.iter().filter(|key| self.delete_stored(key)).count();
-        // One that was dead by its own deadline is removed in its turn, without this lease.
+        // A key past its own deadline is left for normal expiry, so it is only detached.
         keys.iter().for_each(|key| self.leases.detach(key));
         self.leases.end(id);
         Ok(deleted)
@@ -384,19 +383,19 @@ impl Store {
     /// Whether one more key can be attached to the lease.
     ///
     /// # Errors
-    /// There is no such lease, or it has too many keys, or all together have.
+    /// The lease does not exist, or the per-lease or total limit on keys is reached.
     pub(in crate::kv) fn may_attach(&self, key: &[u8], id: LeaseId) -> Result<(), CommandError> {
         let lease = self.leases.get(id, self.clock()).ok_or(CommandError::NoLease)?;
-        let is_there = lease.keys.contains(&*self.locate(key));
+        let is_present = lease.keys.contains(&*self.locate(key));
         let bytes = self.leases.bytes + ATTACHED_BYTES + key.len();
         let is_full = lease.keys.len() >= limits::LEASE_KEYS || bytes > limits::LEASES_BYTES;
-        if is_full && !is_there { Err(CommandError::TooManyLeasedKeys) } else { Ok(()) }
+        if is_full && !is_present { Err(CommandError::TooManyLeasedKeys) } else { Ok(()) }
     }
 
-    /// The lease that a key is attached to, if another key can take its place.
+    /// The lease of `from`, after checking that `to` can replace it there.
     ///
     /// # Errors
-    /// The other one is longer, and all keys together are at their bound.
+    /// `to` is longer and would exceed the total size limit of leases.
     pub(in crate::kv) fn may_take_over(
         &self,
         from: &[u8],
@@ -411,15 +410,16 @@ impl Store {
         }
     }
 
-    /// Attaches a key to the lease, if it lives; [`may_attach`](Store::may_attach) was asked before.
+    /// Attaches a key if it is live. The caller must check [`may_attach`](Store::may_attach) first.
     pub(in crate::kv) fn attach(&mut self, key: &[u8], id: LeaseId) {
         if self.contains(key) {
             self.leases.attach(&self.locate(key), id);
         }
     }
 
-    /// A key of a lease that has ended; `Some(None)` where that had none left and is forgotten now.
-    pub(in crate::kv) fn next_leased_dead(&mut self) -> Option<Option<Arc<[u8]>>> {
+    /// The next key of an expired lease. Returns `Some(None)` after removing an expired lease that
+    /// has no keys left.
+    pub(in crate::kv) fn next_expired_leased_key(&mut self) -> Option<Option<Arc<[u8]>>> {
         let first = self.leases.by_deadline.first().copied();
         let (_, id) = first.filter(|(deadline, _)| *deadline <= self.clock())?;
         let key = self.leases.table[&id].keys.first().cloned();

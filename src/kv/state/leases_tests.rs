@@ -7,7 +7,7 @@ use crate::types::{LogIndex, Term};
 
 const ID: LeaseId = LeaseId(7);
 
-/// A store with a lease of 100 ms that two keys are attached to, and a third that is not.
+/// A store with two keys attached to a 100 ms lease, and a third key without a lease.
 fn leased() -> Store {
     let mut store = Store::new();
     store.advance_clock(ClusterTime(1000));
@@ -26,25 +26,25 @@ fn keys(store: &Store) -> Vec<&[u8]> {
 }
 
 fn changes(store: &Store) -> Vec<(ChangeKind, Vec<u8>)> {
-    let mut position = store.history().behind_revision(crate::types::Revision::ZERO).unwrap();
+    let mut position = store.history().after_revision(crate::types::Revision::ZERO).unwrap();
     let owned = |change: Change<'_>| (change.kind, change.key.to_vec());
     std::iter::from_fn(|| store.history().next(&mut position).map(owned)).collect()
 }
 
 #[test]
-fn keys_die_at_one_moment_and_are_removed_some_at_a_time() {
+fn leased_keys_expire_together_and_are_removed_incrementally() {
     let mut store = leased();
     assert_eq!(store.next_deadline(), Some(ClusterTime(1100)));
     store.advance_clock(ClusterTime(1099));
     assert_eq!((keys(&store).len(), store.expire_due(9)), (3, 0));
     store.advance_clock(ClusterTime(1100));
-    // 1. None of them is there any more, though all are stored.
+    // 1. The leased keys are invisible, although still stored.
     assert_eq!(keys(&store), [b"c"]);
     assert_eq!((store.len(), store.stored(), store.get(b"a")), (1, 3, None));
     assert_eq!(store.leases().get(ID, store.clock()), None);
     assert_eq!(store.keep_lease_alive(ID), Err(CommandError::NoLease));
     assert_eq!(store.may_attach(b"d", ID), Err(CommandError::NoLease));
-    // 2. Removed they change nothing that shows, but for being told.
+    // 2. Removing them is visible only in the change history.
     assert_eq!(store.expire_due(1), 1);
     assert_eq!((store.len(), store.stored()), (1, 2));
     assert_eq!(store.next_deadline(), Some(ClusterTime(1100)));
@@ -56,7 +56,7 @@ fn keys_die_at_one_moment_and_are_removed_some_at_a_time() {
 }
 
 #[test]
-fn write_of_a_dead_key_is_told_as_its_end_and_a_beginning() {
+fn writing_an_expired_key_logs_an_expiry_then_a_set() {
     let mut store = leased();
     store.advance_clock(ClusterTime(1100));
     let before = store.revision();
@@ -64,12 +64,12 @@ fn write_of_a_dead_key_is_told_as_its_end_and_a_beginning() {
     assert_eq!(store.revision().0, before.0 + 2);
     assert_eq!(store.expire_due(9), 2);
     assert_eq!(keys(&store), [b"a", b"c"]);
-    let told: Vec<ChangeKind> = changes(&store)[3..].iter().map(|(kind, _)| *kind).collect();
-    assert_eq!(told, [ChangeKind::Expired, ChangeKind::Set, ChangeKind::Expired]);
+    let kinds: Vec<ChangeKind> = changes(&store)[3..].iter().map(|(kind, _)| *kind).collect();
+    assert_eq!(kinds, [ChangeKind::Expired, ChangeKind::Set, ChangeKind::Expired]);
 }
 
 #[test]
-fn key_leaves_its_lease_with_another_value_and_stays_with_another_deadline() {
+fn new_value_detaches_a_key_but_new_deadline_does_not() {
     let mut store = leased();
     store.set(b"a", b"2", None);
     store.append(b"b", b"2");
@@ -87,14 +87,14 @@ fn key_leaves_its_lease_with_another_value_and_stays_with_another_deadline() {
 }
 
 #[test]
-fn key_dies_by_its_own_deadline_if_that_comes_first() {
+fn key_expires_by_its_own_deadline_if_that_comes_first() {
     let mut store = leased();
     store.set_deadline(b"a", Some(ClusterTime(1050)));
     store.advance_clock(ClusterTime(1050));
     assert_eq!((store.len(), keys(&store).len()), (2, 2));
     assert_eq!(store.expire_due(9), 1);
     assert_eq!(store.leases().keys(), 1);
-    // With both past it is counted once.
+    // A key past both deadlines is counted once.
     let mut store = leased();
     store.set_deadline(b"a", Some(ClusterTime(1050)));
     store.advance_clock(ClusterTime(1100));
@@ -102,7 +102,7 @@ fn key_dies_by_its_own_deadline_if_that_comes_first() {
 }
 
 #[test]
-fn keep_alive_moves_the_end_and_revoke_brings_it() {
+fn keep_alive_extends_a_lease_and_revoke_deletes_its_keys() {
     let mut store = leased();
     store.advance_clock(ClusterTime(1090));
     assert_eq!(store.keep_lease_alive(ID), Ok(100));
@@ -117,7 +117,7 @@ fn keep_alive_moves_the_end_and_revoke_brings_it() {
 }
 
 #[test]
-fn make_up_leases_gives_an_outage_back_to_those_that_lived() {
+fn credit_leases_extends_live_leases_by_the_outage() {
     let mut store = leased();
     let pass = |store: &mut Store, time: u64| {
         let time = ClusterTime(time);
@@ -132,10 +132,10 @@ fn make_up_leases_gives_an_outage_back_to_those_that_lived() {
         store.advance_clock(time);
         keys(store).len()
     };
-    // Five seconds without a leader; then the lease has the hundredth of one that it had before.
+    // After five seconds without a leader, the lease still has the 100 ms that it had before.
     assert_eq!(pass(&mut store, 6000), 3);
     assert_eq!(store.next_deadline(), Some(ClusterTime(6100)));
-    // So short a time is nobody's outage; and what has ended has ended.
+    // A short gap is not an outage, and an expired lease stays expired.
     assert_eq!(pass(&mut store, 6100), 1);
     assert_eq!(pass(&mut store, 60_000), 1);
 }
@@ -152,7 +152,7 @@ fn clear_leaves_the_lease_without_keys() {
 }
 
 #[test]
-fn clear_leaves_leased_keys_to_be_given_back_in_slices() {
+fn clear_frees_leased_keys_in_slices() {
     let mut store = Store::new();
     assert_eq!(store.grant_lease(Some(ID), 100, ClusterTime(100)), Ok(ID));
     for number in 0..3 * limits::DISCARD_KEYS {
@@ -162,11 +162,11 @@ fn clear_leaves_leased_keys_to_be_given_back_in_slices() {
     }
     store.clear();
     let mut slices = 0;
-    while !store.graveyard().is_empty() {
+    while !store.lazy_free().is_empty() {
         store.free_slice();
         slices += 1;
     }
-    // A key stands in two places, and its record went before.
+    // Each key is held in two tables, and the records take one more slice.
     assert_eq!(slices, 7);
 }
 
@@ -183,14 +183,14 @@ fn grant_and_attach_are_refused_at_their_bounds() {
         store.attach(key.as_bytes(), ID);
     }
     assert_eq!(store.may_attach(b"more", ID), Err(CommandError::TooManyLeasedKeys));
-    assert_eq!(store.may_attach(b"17", ID), Ok(()), "it is there already");
+    assert_eq!(store.may_attach(b"17", ID), Ok(()), "the key is already attached");
     let before = store.revision();
     for _ in 1..limits::LEASES {
         store.grant_lease(None, 100, at).unwrap();
     }
     assert!(store.revision() > before);
     assert_eq!(store.grant_lease(None, 100, at), Err(CommandError::TooManyLeases));
-    // All together: keys that are long.
+    // Long keys reach the total size limit.
     let mut store = Store::new();
     let mut key = vec![b'k'; limits::KEY_BYTES];
     let mut attached = 0;
@@ -210,22 +210,22 @@ fn grant_and_attach_are_refused_at_their_bounds() {
 }
 
 #[test]
-fn restore_takes_what_sections_gave_and_refuses_every_cut() {
+fn sections_round_trip_and_truncated_rows_are_rejected() {
     let mut store = leased();
     store.grant_lease(None, 50, ClusterTime(1050)).unwrap();
     let section: Vec<u8> = store.leases().captured().flatten().collect();
     let mut restored = Leases::default();
-    restored.restore(&section).expect("made just now");
+    restored.restore(&section).expect("the section is valid");
     assert_eq!(&restored, store.leases());
-    let whole = |cut: usize| Leases::default().restore(&section[..cut]).is_some();
-    let wholes: Vec<usize> = (0..=section.len()).filter(|cut| whole(*cut)).collect();
-    assert_eq!(wholes.len(), 3, "none, one, two: {wholes:?}");
-    assert!(restored.restore(&section).is_none(), "a lease twice");
+    let is_valid = |cut: usize| Leases::default().restore(&section[..cut]).is_some();
+    let valid_lengths: Vec<usize> = (0..=section.len()).filter(|cut| is_valid(*cut)).collect();
+    assert_eq!(valid_lengths.len(), 3, "zero, one or two leases: {valid_lengths:?}");
+    assert!(restored.restore(&section).is_none(), "duplicate lease");
     assert_eq!(Leases::default().captured().count(), 0);
 }
 
 #[test]
-fn captured_leases_stay_as_they_were_whatever_happens() {
+fn captured_leases_ignore_later_changes() {
     for all_at_once in [false, true] {
         let mut store = leased();
         let before = store.leases().clone();
@@ -238,7 +238,7 @@ fn captured_leases_stay_as_they_were_whatever_happens() {
         }
         store.grant_lease(None, 50, ClusterTime(1050)).unwrap();
         let mut restored = Leases::default();
-        captured.for_each(|section| restored.restore(&section).expect("made just now"));
+        captured.for_each(|section| restored.restore(&section).expect("the section is valid"));
         assert_eq!(restored, before);
         assert_ne!(&restored, store.leases());
     }

@@ -9,9 +9,9 @@ use byteorder::{ByteOrder, LittleEndian};
 
 use crate::limits;
 
-/// A row of such a table.
+/// A row of the session or lease table.
 pub(in crate::kv) trait Row {
-    /// Appends the row, under its number, as numbers of eight bytes and the bytes that they count.
+    /// Appends the row and its ID as 8-byte numbers and length-prefixed byte strings.
     fn encode(&self, id: u64, out: &mut Vec<u8>);
 }
 
@@ -19,8 +19,8 @@ pub(in crate::kv) trait Row {
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Captured<T> {
     folded: u64,
-    is_begun: bool,
-    left: VecDeque<(u64, Arc<T>)>,
+    has_started: bool,
+    remaining: VecDeque<(u64, Arc<T>)>,
 }
 
 impl<T> Captured<T> {
@@ -28,23 +28,23 @@ impl<T> Captured<T> {
         folded: u64,
         rows: impl Iterator<Item = (u64, Arc<T>)>,
     ) -> Captured<T> {
-        Captured { folded, is_begun: false, left: rows.collect() }
+        Captured { folded, has_started: false, remaining: rows.collect() }
     }
 }
 
 impl<T: Row> Iterator for Captured<T> {
     type Item = Vec<u8>;
 
-    /// The next section, of some [`limits::SNAPSHOT_BLOCK_BYTES`]. Where there is no row but was one, a
-    /// section says so.
+    /// Encodes the next section, of about [`limits::SNAPSHOT_BLOCK_BYTES`]. An empty table that
+    /// once had rows still yields one section, for its counter.
     fn next(&mut self) -> Option<Vec<u8>> {
-        let is_told = std::mem::replace(&mut self.is_begun, true) || self.folded == 0;
-        if self.left.is_empty() && is_told {
+        let is_counter_written = std::mem::replace(&mut self.has_started, true) || self.folded == 0;
+        if self.remaining.is_empty() && is_counter_written {
             return None;
         }
         let mut out = self.folded.to_le_bytes().to_vec();
         while out.len() < limits::SNAPSHOT_BLOCK_BYTES
-            && let Some((id, row)) = self.left.pop_front()
+            && let Some((id, row)) = self.remaining.pop_front()
         {
             row.encode(id, &mut out);
         }
@@ -52,15 +52,14 @@ impl<T: Row> Iterator for Captured<T> {
     }
 }
 
-/// The table's running number behind something that happened to it: nodes whose tables differ have
-/// different ones.
+/// Mixes an event into a table's running digest, so that diverged tables have different digests.
 pub(in crate::kv) fn fold(folded: u64, number: u64) -> u64 {
-    // Never 0 again: the multiplier is odd, and so is what is multiplied.
+    // The result is never 0, because both factors are odd.
     let mixed = folded.rotate_left(7) ^ number;
     (mixed | 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Takes a number off a section; `None` where there is none.
+/// Reads a number from the front of a section. Returns `None` if it is too short.
 pub(in crate::kv) fn take_number(rest: &mut &[u8]) -> Option<u64> {
     rest.split_off(..8).map(LittleEndian::read_u64)
 }

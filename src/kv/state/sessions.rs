@@ -14,44 +14,44 @@ use crate::proto::reply::Reply;
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{ClusterTime, CommandSet, RequestSeq, SessionId};
 
-/// What becomes of a session's command.
+/// The decision on a session's command.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Verdict {
-    /// It is the next one: it takes effect.
+    /// The command is next in sequence and takes effect.
     Next,
-    /// It has taken effect before, and this is what it answered.
+    /// The command was already executed, with this cached reply.
     Kept(Reply),
-    /// It has taken effect before, and what it answered is not kept any more.
+    /// The command was already executed, but its reply is no longer cached.
     Forgotten,
-    /// One before it is missing: it takes no effect. The number that would be the next one.
+    /// An earlier command is missing, so this one has no effect. Holds the expected number.
     Gap(RequestSeq),
-    /// There is no such session, or not any more: nobody knows what became of it before.
+    /// The session does not exist or has expired, so the outcome of earlier attempts is unknown.
     Over,
 }
 
-/// One client's commands.
+/// The state of one client session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::kv) struct Session {
     /// When it was last used, or up to [`limits::SESSION_TOUCH_MS`] earlier.
     used: ClusterTime,
     /// The last command that took effect.
     last: RequestSeq,
-    /// What the last ones answered, `last` at the end.
+    /// The cached replies to the most recent commands, ending with `last`.
     replies: VecDeque<Box<[u8]>>,
-    /// Bytes of these, with what each costs.
+    /// The size of `replies`, including the overhead of each.
     bytes: usize,
-    /// What its client calls it, where it was named, until its first command takes effect.
+    /// The token that the client opened it with, if any. Cleared by the first command.
     token: Option<Box<[u8]>>,
 }
 
 /// All sessions.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Sessions {
-    /// A snapshot that is being taken shares them as they were: who changes then makes a copy.
+    /// Shared copy-on-write with a snapshot in progress.
     table: BTreeMap<SessionId, Arc<Session>>,
-    /// Who was silent for longest comes first.
+    /// Least recently used first.
     by_use: BTreeSet<(ClusterTime, SessionId)>,
-    /// Those in which nothing was done, by what their clients call them.
+    /// Sessions that have executed no command, by token.
     unused: BTreeMap<Box<[u8]>, SessionId>,
     bytes: usize,
     /// Changes with every command that took effect.
@@ -63,14 +63,14 @@ pub struct Sessions {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Savepoint {
-    /// The sessions that have changed since, as they were.
+    /// The previous state of each session that has changed since the savepoint.
     changed: BTreeMap<SessionId, Option<Arc<Session>>>,
     bytes: usize,
     folded: u64,
 }
 
 impl Sessions {
-    /// How many there are, some of them perhaps over.
+    /// The number of sessions, including expired ones that await removal.
     pub fn len(&self) -> usize {
         self.table.len()
     }
@@ -79,17 +79,17 @@ impl Sessions {
         self.table.contains_key(&id)
     }
 
-    /// Whether there is none.
+    /// Whether there are no sessions.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
 
-    /// Bytes of the replies that are kept.
+    /// The size of all cached replies in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// A number that differs where another command took effect; 0 where there never was a session.
+    /// A digest of the commands that took effect, or 0 if there has never been a session.
     pub(in crate::kv) fn digest(&self) -> u64 {
         self.folded
     }
@@ -100,8 +100,9 @@ impl Sessions {
     }
 
     pub(in crate::kv) fn roll_back(&mut self) {
-        let Savepoint { changed, bytes, folded } = self.savepoint.take().expect("it is open");
-        // All go first, because a token may have moved to another session.
+        let Savepoint { changed, bytes, folded } =
+            self.savepoint.take().expect("a savepoint is open");
+        // Close all of them first, because a token may have moved to another session.
         changed.keys().for_each(|id| _ = self.close(*id));
         for (id, session) in changed.into_iter().filter_map(|(id, old)| Some((id, old?))) {
             self.unused.extend(session.token.clone().map(|token| (token, id)));
@@ -118,32 +119,32 @@ impl Sessions {
         }
     }
 
-    /// The session that a client has opened under this token and not used, as its answer was lost.
+    /// The unused session with this token. A client reopens it if the first reply was lost.
     pub(in crate::kv) fn opened(&self, token: &[u8], now: ClusterTime) -> Option<SessionId> {
         let id = *self.unused.get(token)?;
-        self.table.get(&id).filter(|session| !session.is_over(now)).map(|_| id)
+        self.table.get(&id).filter(|session| !session.is_expired(now)).map(|_| id)
     }
 
-    /// Begins a session under a number that none ever had.
+    /// Opens a session. `id` must never have been used.
     pub(in crate::kv) fn open(&mut self, id: SessionId, token: Option<&[u8]>, now: ClusterTime) {
         if let Some(old) = token.and_then(|token| self.unused.get(token).copied()) {
-            // It is over, or its client has one more reason to leave it.
+            // The old session has expired, or its client is abandoning it.
             self.close(old);
         }
         if self.table.len() >= limits::SESSIONS {
-            self.end_oldest();
+            self.evict_oldest();
         }
         self.remember(id);
         let mut session = Session::new(now, RequestSeq::ZERO);
         session.token = token.map(Box::from);
         self.unused.extend(session.token.clone().map(|token| (token, id)));
         let before = self.table.insert(id, Arc::new(session));
-        assert!(before.is_none(), "a session's number is that of a mutation, which no other has");
+        assert!(before.is_none(), "a session ID is a revision, so it is unique");
         self.by_use.insert((now, id));
         self.folded = fold(self.folded, id.0);
     }
 
-    /// Ends a session; `false` if there was none.
+    /// Closes a session. Returns `false` if it did not exist.
     pub(in crate::kv) fn close(&mut self, id: SessionId) -> bool {
         self.remember(id);
         let Some(session) = self.table.remove(&id) else {
@@ -160,16 +161,17 @@ impl Sessions {
 
     /// Whether the session exists and has not run a command with this number.
     pub(in crate::kv) fn is_new(&self, mark: SessionMark, now: ClusterTime) -> bool {
-        let session = self.table.get(&mark.session).filter(|session| !session.is_over(now));
+        let session = self.table.get(&mark.session).filter(|session| !session.is_expired(now));
         session.is_some_and(|session| mark.number > session.last)
     }
 
-    /// Decides about a command, and lets go of the replies that nobody awaits any more. One that is
-    /// the next takes effect now, and is followed by [`keep`](Sessions::keep).
+    /// Decides whether a command takes effect, and drops replies that the client no longer awaits.
+    /// After [`Verdict::Next`], the caller executes it and calls [`keep`](Sessions::keep).
     pub(in crate::kv) fn admit(&mut self, mark: SessionMark, now: ClusterTime) -> Verdict {
         let SessionMark { session: id, number, awaited } = mark;
         self.remember(id);
-        let Some(session) = self.table.get_mut(&id).filter(|session| !session.is_over(now)) else {
+        let Some(session) = self.table.get_mut(&id).filter(|session| !session.is_expired(now))
+        else {
             return Verdict::Over;
         };
         let session = Arc::make_mut(session);
@@ -193,16 +195,17 @@ impl Sessions {
             return Verdict::Next;
         }
         reached(Mark::SessionRepeat);
-        let place = number.0.checked_sub(session.first_kept().0);
-        let kept = place.and_then(|place| session.replies.get(usize::try_from(place).ok()?));
-        // One that doesn't decode came with a snapshot of who knows whom.
+        let position = number.0.checked_sub(session.first_kept().0);
+        let kept =
+            position.and_then(|position| session.replies.get(usize::try_from(position).ok()?));
+        // A reply that fails to decode came from a snapshot of unknown origin.
         kept.and_then(|bytes| decode_reply(bytes)).map_or(Verdict::Forgotten, Verdict::Kept)
     }
 
-    /// The next command of a session has taken effect, and answered this.
+    /// Records that the session's next command took effect, and caches its reply.
     pub(in crate::kv) fn keep(&mut self, id: SessionId, reply: &Reply) {
         self.remember(id);
-        // It may have been the one that ended its own session.
+        // The command may have closed its own session.
         let Some(session) = self.table.get_mut(&id) else { return };
         let session = Arc::make_mut(session);
         session.last = session.last.next();
@@ -215,12 +218,12 @@ impl Sessions {
         session.push(bytes.into(), self.command_set);
         self.bytes += session.bytes;
         self.bytes -= before;
-        // Not what it answered: the next version may say the same in other words, and would be taken
-        // for a node whose state differs.
+        // The digest excludes the reply: a later version may word it differently, and would then
+        // appear to have diverged.
         let last = session.last;
         self.folded = fold(self.folded, id.0 ^ last.0 << 32);
         while self.bytes > limits::SESSIONS_BYTES {
-            self.end_oldest();
+            self.evict_oldest();
         }
     }
 
@@ -235,15 +238,15 @@ impl Sessions {
             self.bytes += session.bytes;
         }
         while self.bytes > limits::SESSIONS_BYTES {
-            self.end_oldest();
+            self.evict_oldest();
         }
     }
 
-    /// Removes sessions whose time is over, some at a time.
+    /// Removes a bounded number of expired sessions.
     pub(in crate::kv) fn expire(&mut self, now: ClusterTime) {
         for _ in 0..limits::EXPIRE_SESSIONS {
             match self.by_use.first() {
-                Some((used, id)) if is_over(*used, now) => {
+                Some((used, id)) if is_expired(*used, now) => {
                     let id = *id;
                     reached(Mark::SessionExpired);
                     self.close(id);
@@ -253,20 +256,20 @@ impl Sessions {
         }
     }
 
-    fn end_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         if let Some((_, id)) = self.by_use.first().copied() {
             self.close(id);
         }
     }
 
-    /// The sessions as they are now, to be made sections of, whatever happens to them meanwhile.
-    /// Copies none of the replies.
+    /// A copy-on-write view of the sessions for a snapshot. Copies no replies.
     pub(in crate::kv) fn captured(&self) -> Captured<Session> {
         let sessions = self.table.iter().map(|(id, session)| (id.0, Arc::clone(session)));
         Captured::new(self.folded, sessions)
     }
 
-    /// Takes over one such piece; `None`, and something of it perhaps taken, where it is none.
+    /// Restores one snapshot section. Returns `None` if it is malformed, possibly after restoring
+    /// part of it.
     pub(in crate::kv) fn restore(&mut self, mut section: &[u8]) -> Option<()> {
         let rest = &mut section;
         self.folded = take_number(rest)?;
@@ -276,17 +279,17 @@ impl Sessions {
             let mut session = Session::new(used, last);
             for _ in 0..take_number(rest)? {
                 let length = usize::try_from(take_number(rest)?).ok()?;
-                let piece = rest.split_off(..length)?;
+                let bytes = rest.split_off(..length)?;
                 match last == RequestSeq::ZERO && session.token.is_none() {
-                    true => session.token = Some(piece.into()),
-                    false => session.push(piece.into(), self.command_set),
+                    true => session.token = Some(bytes.into()),
+                    false => session.push(bytes.into(), self.command_set),
                 }
             }
-            let is_possible = session.replies.len() as u64 <= last.0
+            let is_valid = session.replies.len() as u64 <= last.0
                 && last.0 < u64::MAX
                 && self.table.len() < limits::SESSIONS
                 && !self.table.contains_key(&id);
-            if !is_possible {
+            if !is_valid {
                 return None;
             }
             self.bytes += session.bytes;
@@ -303,11 +306,11 @@ impl Session {
         Session { used, last, replies: VecDeque::new(), bytes: 0, token: None }
     }
 
-    fn is_over(&self, now: ClusterTime) -> bool {
-        is_over(self.used, now)
+    fn is_expired(&self, now: ClusterTime) -> bool {
+        is_expired(self.used, now)
     }
 
-    /// The number of the first command whose reply is kept; the next one's where none is.
+    /// The number of the first command with a cached reply, or of the next command if none has one.
     fn first_kept(&self) -> RequestSeq {
         RequestSeq(self.last.0 + 1 - self.replies.len() as u64)
     }
@@ -315,19 +318,19 @@ impl Session {
     fn push(&mut self, reply: Box<[u8]>, set: CommandSet) {
         self.bytes += cost(&reply, set);
         self.replies.push_back(reply);
-        // All before one that isn't kept go too, so that they remain those of the last commands.
+        // Evict from the front, so that the cache always covers the most recent commands.
         while self.bytes > limits::SESSION_REPLY_BYTES
             || self.replies.len() > limits::SESSION_REPLIES
         {
-            let gone = self.replies.pop_front().expect("what is over a bound is not nothing");
-            self.bytes -= cost(&gone, set);
+            let evicted = self.replies.pop_front().expect("a cache over its limit is not empty");
+            self.bytes -= cost(&evicted, set);
         }
     }
 }
 
 impl Row for Session {
     fn encode(&self, id: u64, out: &mut Vec<u8>) {
-        // A token stands where the reply to command 0 would: only an unused session has one.
+        // A token is stored in place of the reply to command 0. Only an unused session has one.
         let kept = self.token.iter().chain(&self.replies);
         for number in [id, self.used.0, self.last.0, kept.clone().count() as u64] {
             out.extend_from_slice(&number.to_le_bytes());
@@ -339,7 +342,7 @@ impl Row for Session {
     }
 }
 
-fn is_over(used: ClusterTime, now: ClusterTime) -> bool {
+fn is_expired(used: ClusterTime, now: ClusterTime) -> bool {
     now.0 >= used.0.saturating_add(limits::SESSION_IDLE_MS)
 }
 

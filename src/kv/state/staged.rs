@@ -1,7 +1,7 @@
 //! The parts of a batch's outcomes that have been applied so far.
 //!
-//! Parts change nothing in the store. They take effect with the batch that directly follows the last
-//! one, and any other entry discards them. A snapshot that is taken meanwhile is one of the entry
+//! Parts change nothing in the store. They take effect with the batch that directly follows the
+//! last one, and any other entry discards them. A snapshot taken in between ends at the entry
 //! before the first part, so the log keeps them.
 
 use bytes::Bytes;

@@ -11,7 +11,7 @@ mod snapshots;
 mod spaces;
 
 pub(in crate::kv) use pages::{Page, PageKey};
-pub(in crate::kv) use roots::HAS_PAGES;
+pub(in crate::kv) use roots::RootHeader;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use super::leases::Leases;
 use super::scope::{self, Scope};
 use super::sessions::Sessions;
 use crate::kv::acl::Users;
-use crate::kv::engine::lazy_free::Graveyard;
+use crate::kv::engine::lazy_free::LazyFreeQueue;
 use crate::kv::engine::record::{COLLECTION, untagged};
 use crate::kv::engine::record::{NEVER, RecordRef, known_deadline};
 use crate::kv::engine::records::Records;
@@ -36,56 +36,54 @@ use crate::proto::entry::Entry;
 use crate::proto::memory_note;
 use crate::types::{ClusterTime, CommandSet, Revision};
 
-/// What a store of one key takes for its places, which are given back when it is cleared, in bytes.
+/// The memory that clearing even a one-key store frees, in bytes of [`Work`].
 const CLEARED_BYTES: usize = 64 * 1024;
 
-/// What a dead key counts that DBSIZE passes, in bytes of [`Work`].
-const PASSED_BYTES: usize = 8;
+/// The cost of each expired key that DBSIZE skips, in bytes of [`Work`].
+const SKIPPED_KEY_BYTES: usize = 8;
 
-/// What one record costs beside the bytes of its key and value: a header, its length rounded up,
-/// its places in the tree and the index, and a share of the pivots. An estimate that is the same on
-/// every node.
+/// The overhead of a record beyond its key and value: header, padding, tree and index slots, and a
+/// share of the pivots. The estimate is the same on every node.
 const RECORD_BYTES: usize = 42;
 
-/// What one deadline costs beside the bytes of its copy of the key.
+/// The overhead of a deadline beyond its copy of the key.
 const DEADLINE_BYTES: usize = 48;
 
-/// What the digest counts instead of these two; nodes of different versions compare it, so that it
-/// stays as it was when records cost more.
+/// The overheads that the digest uses instead. Nodes of different versions compare the digest, so
+/// these must not follow changes to the estimates above.
 const DIGEST_RECORD_BYTES: usize = 104;
 const DIGEST_DEADLINE_BYTES: usize = 48;
 
-/// One living key's value and what the store knows about it.
+/// A live key's value and metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Item<'a> {
     /// The value.
     pub value: &'a [u8],
-    /// The number of the last mutation of this key.
+    /// The revision of the key's last mutation.
     pub revision: Revision,
-    /// When the key dies, by the cluster clock.
+    /// When the key expires, by the cluster clock.
     pub deadline: Option<ClusterTime>,
 }
 
-/// The keys and values of a database. See the file's head.
+/// The keys and values of all databases, with their sessions, leases and change history.
 #[derive(Clone, Default, Debug)]
 pub struct Store {
     records: Records,
-    /// The records that have a deadline, soonest first; ties by key, so that every node removes
-    /// the same keys.
+    /// The keys that have a deadline, soonest first. Ties are ordered by key, so that every node
+    /// removes the same keys.
     deadlines: BTreeSet<(ClusterTime, Box<[u8]>)>,
     clock: ClusterTime,
     revision: Revision,
-    /// Of all keys and values, and of the copies of keys that have a deadline.
+    /// The size of all keys and values, plus the key copies in `deadlines`.
     content_bytes: usize,
-    /// The snapshot that is being taken: it is told of every record that changes or leaves.
+    /// The snapshot in progress. It must be notified of every record that is changed or removed.
     capture: Option<Box<Capture>>,
-    /// What has left and still takes memory.
-    graveyard: Graveyard,
-    /// The last changes: it is told of every mutation.
+    /// Removed data whose memory has not been freed yet.
+    lazy_free: LazyFreeQueue,
+    /// Recent changes. Every mutation is reported to it.
     history: History,
-    /// What clients have done that may ask again.
+    /// Client sessions, which deduplicate retried commands.
     pub(in crate::kv) sessions: Sessions,
-    /// Which keys die together.
     pub(in crate::kv) leases: Leases,
     work: Work,
     pub(in crate::kv) reply_arena: ReplyArena,
@@ -101,7 +99,7 @@ pub struct Store {
     /// The scope of the running command. Keys are looked up in its database.
     scope: Cell<Scope>,
     counts: spaces::Counts,
-    /// Whether the root that was written last created its key, until its event is logged.
+    /// Whether the last root written created its key. Cleared when its event is logged.
     is_root_new: bool,
     /// Parsed from the records of the `USERS` space.
     users: Arc<Users>,
@@ -110,23 +108,23 @@ pub struct Store {
 }
 
 impl Store {
-    /// An empty store at revision 0, its clock at 0.
+    /// Creates an empty store with revision 0 and clock 0.
     pub fn new() -> Store {
         Store::default()
     }
 
-    /// How much was looked through and copied.
+    /// The counter of bytes scanned and copied.
     pub fn work(&self) -> &Work {
         &self.work
     }
 
-    /// The time of the last entry applied: what decides who is dead.
+    /// The time of the last applied entry, which decides whether a key has expired.
     pub fn clock(&self) -> ClusterTime {
         self.clock
     }
 
-    /// Moves the clock to `time`. It never goes back: a dead key would come to life again. Nor
-    /// does it reach `NEVER`, whatever the log says: keys without a deadline would die.
+    /// Advances the clock to `time`. The clock never goes back, which would revive expired keys. It
+    /// also never reaches `NEVER`, which would expire keys that have no deadline.
     pub fn advance_clock(&mut self, time: ClusterTime) {
         self.clock = self.clock.max(time.min(NEVER.prev()));
     }
@@ -164,50 +162,50 @@ impl Store {
         self.command_set
     }
 
-    /// Puts `set` in force.
+    /// Activates the command set `set`.
     pub(in crate::kv) fn raise(&mut self, set: CommandSet) {
         if set != self.command_set {
             let is_migrating = !self.has_spaces() && set >= CommandSet::THIRD;
             let displaced = if is_migrating { self.take_marked_keys() } else { Vec::new() };
             self.command_set = set;
-            self.put_back(displaced);
+            self.reinsert_displaced(displaced);
             self.sessions.raise(set);
         }
     }
 
-    /// The number of the last mutation, 0 before the first.
+    /// The revision of the last mutation, or 0 before the first.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// How many living keys there are. Of the dead ones that were not yet removed it tells the
-    /// first [`limits::COUNTED_DEAD_KEYS`]; those beyond count as if they lived.
+    /// The number of live keys. Only the first [`limits::COUNTED_DEAD_KEYS`] expired keys that
+    /// await removal are subtracted; any others count as live.
     pub fn len(&self) -> usize {
         let database = self.scope().database;
-        let past = self.deadlines.iter().take(self.past(limits::COUNTED_DEAD_KEYS));
+        let past = self.deadlines.iter().take(self.count_past_deadline(limits::COUNTED_DEAD_KEYS));
         let dead = past.filter(|(_, key)| self.split(key).0 == database).count();
-        self.work.add(dead * PASSED_BYTES);
+        self.work.add(dead * SKIPPED_KEY_BYTES);
         let leased = self.leases.dead_keys(self.clock).filter(|key| {
             self.work.touch(0);
-            // Those that are past their own deadline too are counted already.
+            // Keys that are also past their own deadline were counted above.
             self.split(key).0 == database
                 && self.records.get(key).is_some_and(|record| record.deadline > self.clock)
         });
         self.count_in(database).0 - dead - leased.count()
     }
 
-    /// How many keys are dead and not yet removed, as far as that is at most `most` of those that
-    /// are past their own deadline and [`limits::COUNTED_DEAD_KEYS`] of ended leases.
-    pub fn dead(&self, most: usize) -> usize {
-        self.past(most) + self.leases.dead_keys(self.clock).count()
+    /// The number of expired keys that await removal. Counts at most `limit` keys past their own
+    /// deadline, and at most [`limits::COUNTED_DEAD_KEYS`] keys of expired leases.
+    pub fn dead(&self, limit: usize) -> usize {
+        self.count_past_deadline(limit) + self.leases.dead_keys(self.clock).count()
     }
 
-    fn past(&self, most: usize) -> usize {
-        let first = self.deadlines.iter().take(most);
+    fn count_past_deadline(&self, limit: usize) -> usize {
+        let first = self.deadlines.iter().take(limit);
         first.take_while(|(deadline, _)| *deadline <= self.clock).count()
     }
 
-    /// How many stored keys have a deadline, the dead ones included.
+    /// The number of stored keys that have a deadline, including expired ones.
     pub fn expiring(&self) -> usize {
         self.deadlines.len()
     }
@@ -222,15 +220,15 @@ impl Store {
         self.expired
     }
 
-    /// Whether no key lives.
+    /// Whether there is no live key.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// An estimate of the memory that the records take, in bytes; the same on every node.
     pub fn used_bytes(&self) -> usize {
-        let beside = self.sessions.bytes() + self.leases.bytes();
-        self.estimate(RECORD_BYTES, DEADLINE_BYTES) + beside
+        let tables = self.sessions.bytes() + self.leases.bytes();
+        self.estimate(RECORD_BYTES, DEADLINE_BYTES) + tables
     }
 
     /// Whether commands that add data are refused. An empty store counts as one byte.
@@ -244,26 +242,26 @@ impl Store {
     pub(crate) fn allowance(&self) -> u64 {
         let limit = self.memory_limit;
         let ceiling = limit.saturating_add((limit / 8).max(limits::MEMORY_OVERSHOOT_BYTES));
-        let least = 2 * limits::VALUE_BYTES as u64;
+        let minimum = 2 * limits::VALUE_BYTES as u64;
         if limit == 0 {
             u64::MAX
         } else {
-            ceiling.saturating_sub(self.used_bytes() as u64).max(least)
+            ceiling.saturating_sub(self.used_bytes() as u64).max(minimum)
         }
     }
 
-    /// What the digest folds in for it, forever.
+    /// The size estimate that the digest includes. Its formula must never change.
     pub(in crate::kv) fn digest_bytes(&self) -> usize {
         self.estimate(DIGEST_RECORD_BYTES, DIGEST_DEADLINE_BYTES)
     }
 
     fn estimate(&self, record_bytes: usize, deadline_bytes: usize) -> usize {
-        let places = self.records.len() * record_bytes + self.deadlines.len() * deadline_bytes;
-        self.content_bytes + places
+        let overhead = self.records.len() * record_bytes + self.deadlines.len() * deadline_bytes;
+        self.content_bytes + overhead
     }
 
-    /// The soonest deadline of a record that is still stored, the dead ones included: the time at
-    /// which [`expire_due`](Store::expire_due) next has something to do.
+    /// The soonest deadline still stored, even if it has passed. This is when
+    /// [`expire_due`](Store::expire_due) next has work to do.
     pub fn next_deadline(&self) -> Option<ClusterTime> {
         let of_key = self.deadlines.first().map(|(deadline, _)| *deadline);
         [of_key, self.leases.next_deadline(), self.has_garbage().then_some(self.clock)]
@@ -272,26 +270,26 @@ impl Store {
             .min()
     }
 
-    /// The last changes, in the order of their revisions.
+    /// Recent changes in revision order.
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// Whether somebody is told of changes: if not, fewer are kept.
-    pub(in crate::kv) fn bound_history(&mut self, is_heard: bool) {
+    /// Sets the history's size limit, which is lower if no client subscribes to changes.
+    pub(in crate::kv) fn bound_history(&mut self, has_subscribers: bool) {
         let share = self.used_bytes() / limits::HISTORY_UNHEARD_SHARE;
-        let unheard = share.clamp(limits::HISTORY_UNHEARD_BYTES, limits::HISTORY_BYTES);
-        self.history.bound(if is_heard { limits::HISTORY_BYTES } else { unheard });
+        let idle_limit = share.clamp(limits::HISTORY_UNHEARD_BYTES, limits::HISTORY_BYTES);
+        self.history.bound(if has_subscribers { limits::HISTORY_BYTES } else { idle_limit });
     }
 
-    /// What changes from here on is done by the command of this code.
+    /// Attributes the following changes to the command with this code.
     pub(in crate::kv) fn begin_command(&mut self, code: u16) {
         self.history.begin(code);
     }
 
-    /// Removes dead keys, soonest deadline first, then leases that have ended with their keys, at
-    /// most `limit` of them all; returns how many. Each key is a
-    /// mutation, so that who watches can tell which ones it has seen.
+    /// Removes expired keys, soonest deadline first, then expired leases and their keys. Removes at
+    /// most `limit` in total and returns the count. Each key gets its own revision, so that a
+    /// watcher can tell which removals it has seen.
     pub fn expire_due(&mut self, limit: usize) -> usize {
         self.sweep_pages(limit);
         let mut removed = 0;
@@ -303,13 +301,13 @@ impl Store {
                 break;
             }
             self.work.touch(0);
-            let (deadline, key) = self.deadlines.first().cloned().expect("first() saw it just now");
+            let (deadline, key) = self.deadlines.first().cloned().expect("checked above");
             self.move_deadline(&key, deadline, NEVER);
             self.remove_expired(&key);
             removed += 1;
         }
         while removed < limit
-            && let Some(key) = self.next_leased_dead()
+            && let Some(key) = self.next_expired_leased_key()
         {
             removed += 1;
             self.work.touch(0);
@@ -320,50 +318,50 @@ impl Store {
         removed
     }
 
-    /// Removes a key whose lease has ended.
+    /// Removes a key whose lease has expired.
     pub(in crate::kv) fn expire_leased(&mut self, key: &[u8]) {
         match self.records.get(key).map(|record| record.deadline) {
             Some(deadline) => {
                 self.move_deadline(key, deadline, NEVER);
                 self.remove_expired(key);
             }
-            // Nothing but a snapshot from elsewhere attaches a key that isn't there.
+            // Only a snapshot produced elsewhere can attach a key that does not exist.
             None => self.leases.detach(key),
         }
     }
 
-    /// Takes the record of a dead key out, which is in no list of deadlines any more. One mutation.
+    /// Removes an expired key that is no longer in `deadlines`. Uses one revision.
     fn remove_expired(&mut self, key: &[u8]) {
-        self.take_out(key).expect("each deadline has its record");
+        self.remove_record(key).expect("each deadline has its record");
         self.expired += 1;
         self.revision = self.revision.next();
         self.log_change(ChangeKind::Expired, key, b"", None);
     }
 
-    /// Brings near what commands on these keys will need; see [`limits::WARMED_KEYS`].
+    /// Prefetches what commands on these keys will read; see [`limits::WARMED_KEYS`].
     pub(in crate::kv) fn warm(&self, keys: &[&[u8]]) {
         self.records.warm(keys);
     }
 
-    /// The same for keys that are about to be deleted.
+    /// Like `warm`, for keys that are about to be deleted.
     pub(in crate::kv) fn warm_to_delete(&self, keys: &[&[u8]]) {
         self.records.warm_to_remove(keys);
     }
 
-    /// How many keys were brought near.
+    /// The number of keys prefetched so far.
     #[cfg(test)]
     pub(in crate::kv) fn warmed(&self) -> usize {
         self.records.warmed.get()
     }
 
-    /// The living key's item.
+    /// Looks up a live key.
     pub fn get(&self, key: &[u8]) -> Option<Item<'_>> {
         let item = self.peek(key)?;
         self.work.add(item.value.len());
         Some(item)
     }
 
-    /// The same for who looks at no byte of the value.
+    /// Like `get`, but does not count the value's bytes as work.
     #[inline]
     fn peek(&self, key: &[u8]) -> Option<Item<'_>> {
         self.work.touch(0);
@@ -372,23 +370,23 @@ impl Store {
         record.map(item)
     }
 
-    /// The number of the last mutation of a living key, 0 for one that does not exist.
+    /// The revision of a live key's last mutation, or 0 if the key does not exist.
     pub fn revision_of(&self, key: &[u8]) -> Revision {
         self.peek(key).map_or(Revision::ZERO, |item| item.revision)
     }
 
-    /// The length of a living key's value in bytes, 0 for one that does not exist.
+    /// The length of a live key's value in bytes, or 0 if the key does not exist.
     pub fn length_of(&self, key: &[u8]) -> usize {
         self.peek(key).map_or(0, |item| item.value.len())
     }
 
-    /// Whether the key lives.
+    /// Whether the key exists and has not expired.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.peek(key).is_some()
     }
 
-    /// The living keys from `start` on, in order. Passes any number of dead ones at once: a command
-    /// takes [`walk_from`](Store::walk_from), and counts them.
+    /// The live keys from `start` on, in order. One step may skip any number of expired keys, so
+    /// commands use [`walk_from`](Store::walk_from) and count them.
     pub fn iter_from<'a>(
         &'a self,
         start: &[u8],
@@ -396,7 +394,7 @@ impl Store {
         self.walk_from(start).filter_map(|(key, item)| Some((key, item?)))
     }
 
-    /// The keys that are stored from `start` on, in order; a dead one has no item.
+    /// The stored keys from `start` on, in order. An expired key has no item.
     pub fn walk_from<'a>(
         &'a self,
         start: &[u8],
@@ -404,11 +402,11 @@ impl Store {
         let database = self.scope().database;
         self.records
             .iter_from(&self.locate(start))
-            .map_while(move |record| self.seen(database, record))
+            .map_while(move |record| self.walk_step(database, record))
     }
 
-    /// The keys that are stored below `end` (all, where it is empty), from the last one down; a
-    /// dead one has no item.
+    /// The stored keys below `end` (all keys if `end` is empty), in descending order. An expired
+    /// key has no item.
     pub fn walk_down_from<'a>(
         &'a self,
         end: &[u8],
@@ -416,10 +414,11 @@ impl Store {
         let database = self.scope().database;
         self.records
             .iter_down_from(self.upper_bound(end).as_deref())
-            .map_while(move |record| self.seen(database, record))
+            .map_while(move |record| self.walk_step(database, record))
     }
 
-    fn seen<'a>(
+    /// One step of a walk, or `None` if the record is outside `database`.
+    fn walk_step<'a>(
         &self,
         database: u8,
         record: RecordRef<'a>,
@@ -429,36 +428,36 @@ impl Store {
         (space == database).then(|| (key, self.is_alive(record).then(|| item(record))))
     }
 
-    /// The first key of the page that a cursor of SCAN stands for: that of the first page for 0,
-    /// and for one whose key has gone, unless this node still remembers that one. Nodes may differ in
-    /// what they remember: where it `is_logged` that doesn't count.
+    /// The key at which a SCAN cursor resumes. The scan starts over for cursor 0, and for a cursor
+    /// whose key was removed unless this node still remembers that key. Nodes may remember
+    /// different keys, so a command that `is_logged` ignores them.
     pub fn scan_start(&self, cursor: u64, is_logged: bool) -> &[u8] {
-        let gone = || if is_logged { None } else { self.records.gone_key_at(cursor) };
+        let removed_key = || if is_logged { None } else { self.records.removed_key_at(cursor) };
         self.records
             .key_at(cursor)
-            .or_else(gone)
+            .or_else(removed_key)
             .and_then(|key| self.name_of(key))
             .unwrap_or_default()
     }
 
-    /// The cursor of a page that begins with this key, if a page may.
+    /// The cursor for a SCAN page that starts at this key, if a page may start there.
     pub fn scan_cursor(&self, key: &[u8]) -> Option<u64> {
         self.records.cursor_of(&self.locate(key))
     }
 
-    /// What a living key takes of [`used_bytes`](Store::used_bytes).
+    /// A live key's share of [`used_bytes`](Store::used_bytes).
     pub fn bytes_of(&self, key: &[u8]) -> Option<usize> {
         let item = self.get(key)?;
         let deadline = item.deadline.map_or(0, |_| DEADLINE_BYTES + key.len());
         Some(RECORD_BYTES + key.len() + item.value.len() + deadline)
     }
 
-    /// Gives the key a value and a deadline (or none), whatever it had before. One mutation, also
-    /// if the deadline is already past and the key is gone at once; and one before it if the key
-    /// was dead and not yet removed.
+    /// Replaces the key's value and deadline. Uses one revision, even if the deadline has passed
+    /// and the key disappears at once. If the old key had expired but was still stored, its expiry
+    /// uses another revision first.
     pub fn set(&mut self, key: &[u8], value: &[u8], deadline: Option<ClusterTime>) -> Revision {
         self.work.touch(value.len());
-        let given = self.reported(deadline);
+        let reported_deadline = self.reported(deadline);
         let deadline = deadline.unwrap_or(NEVER);
         if deadline <= self.clock {
             if !self.delete(key) {
@@ -468,7 +467,7 @@ impl Store {
         }
         let is_new = self.put(&self.locate(key), value, deadline, 0);
         let detail = Detail { database: self.scope().database, is_special: false, is_new };
-        self.log_detailed(ChangeKind::Set, detail, key, value, given);
+        self.log_detailed(ChangeKind::Set, detail, key, value, reported_deadline);
         self.revision
     }
 
@@ -479,25 +478,25 @@ impl Store {
         self.remember(key);
         let next = self.revision.next();
         let record = RecordRef { key, value, revision: Revision(next.0 | flag), deadline };
-        match self.records.known(key).map_or_else(|| self.records.insert(record), Err) {
+        match self.records.find_indexed(key).map_or_else(|| self.records.insert(record), Err) {
             Ok(()) => {
                 self.revision = next;
                 self.count_new(record);
                 true
             }
-            Err(place) => self.replace(place, record),
+            Err(handle) => self.replace(handle, record),
         }
     }
 
-    /// Gives the record at this place another value and deadline; its revision is the next one, or
-    /// the one after if the record had expired. Returns whether it had.
+    /// Replaces the value and deadline of the record at `handle`. The record gets the next
+    /// revision, or the one after that if it had expired. Returns whether it had expired.
     #[inline]
-    fn replace(&mut self, place: Handle, record: RecordRef<'_>) -> bool {
+    fn replace(&mut self, handle: Handle, record: RecordRef<'_>) -> bool {
         let RecordRef { key, value, deadline, .. } = record;
         if self.counts.collections > 0 || record.is_collection() {
-            self.replace_root(place, Some(record));
+            self.replace_root(handle, Some(record));
         }
-        let before = self.records.at(place);
+        let before = self.records.at(handle);
         let (value_before, deadline_before) = (before.value.len(), before.deadline);
         let is_captured = self.is_captured(before);
         let has_expired = !self.is_alive(before);
@@ -506,14 +505,14 @@ impl Store {
             self.log_change(ChangeKind::Expired, key, b"", None);
         }
         self.revision = self.revision.next();
-        // As a rule the new value takes the old one's memory, or is no smaller than what is freed.
+        // Usually the new value reuses the old one's memory, or is at least as large as it.
         let is_freed = value_before >= limits::BURIED_VALUE_BYTES && value.len() < value_before / 2;
         if is_captured || is_freed {
-            let record = self.records.take_value(place);
-            self.let_go(key, record);
+            let record = self.records.take_value(handle);
+            self.retire(key, record);
         }
         self.records.overwrite(
-            place,
+            handle,
             RecordRef {
                 revision: Revision(self.revision.0 | record.revision.0 & COLLECTION),
                 ..record
@@ -528,47 +527,47 @@ impl Store {
         has_expired
     }
 
-    /// Appends to the living key's value and keeps its deadline, or makes the key. Returns the
-    /// value's new length. One mutation.
+    /// Appends to a live key's value, keeping its deadline, or creates the key. Returns the new
+    /// length. Uses one revision.
     pub fn append(&mut self, key: &[u8], tail: &[u8]) -> usize {
         let (name, key) = (key, &*self.locate(key));
         self.remember(key);
-        let Some(place) = self.living(key) else {
+        let Some(handle) = self.seek_live(key) else {
             self.set(name, tail, None);
             return tail.len();
         };
         self.work.touch(tail.len());
-        let record = self.records.at(place);
+        let record = self.records.at(handle);
         let length = record.value.len() + tail.len();
         if let Some(capture) = &mut self.capture {
-            capture.record_changes(record);
+            capture.before_change(record);
         }
         self.revision = self.revision.next();
-        self.records.append(place, tail, self.revision);
+        self.records.append(handle, tail, self.revision);
         self.leases.detach(key);
         self.content_bytes += tail.len();
         self.log_change(ChangeKind::Appended, key, tail, None);
         length
     }
 
-    /// Puts `patch` into the key's value, behind zeros where that is shorter, and keeps its deadline;
-    /// or makes the key. Returns the value's new length. One mutation, and to everybody the same as
-    /// to set the whole value, but for the time that it takes where that is large.
+    /// Writes `patch` at `offset`, padding a shorter value with zeros and keeping the deadline, or
+    /// creates the key. Returns the new length. Uses one revision. The effect is the same as
+    /// setting the whole value, but it is faster for large values.
     pub fn patch(&mut self, key: &[u8], offset: usize, patch: &[u8]) -> usize {
         let (name, key) = (key, &*self.locate(key));
         self.remember(key);
-        let place = self.living(key);
-        let length_before = place.map_or(0, |place| self.records.at(place).value.len());
+        let handle = self.seek_live(key);
+        let length_before = handle.map_or(0, |handle| self.records.at(handle).value.len());
         let length = length_before.max(offset + patch.len());
         let next = self.revision.next();
-        if let Some(place) = place.filter(|place| !self.is_captured(self.records.at(*place)))
-            && self.records.patch(place, offset, patch, next)
+        if let Some(handle) = handle.filter(|handle| !self.is_captured(self.records.at(*handle)))
+            && self.records.patch(handle, offset, patch, next)
         {
             self.work.touch(length);
             self.revision = next;
             self.leases.detach(key);
             self.content_bytes += length - length_before;
-            let RecordRef { value, deadline, .. } = self.records.at(place);
+            let RecordRef { value, deadline, .. } = self.records.at(handle);
             let detail = Detail { database: self.scope().database, ..Detail::default() };
             if self.undo.is_none() {
                 self.history.push_detailed(
@@ -581,7 +580,7 @@ impl Store {
             }
             return length;
         }
-        let before = place.map(|place| self.records.at(place));
+        let before = handle.map(|handle| self.records.at(handle));
         let mut value = before.map_or(Vec::new(), |record| record.value.to_vec());
         value.resize(length, 0);
         value[offset..offset + patch.len()].copy_from_slice(patch);
@@ -590,36 +589,36 @@ impl Store {
         length
     }
 
-    /// Gives a living key another deadline, or none. One mutation; a deadline that is already past
-    /// deletes the key. `false`, and nothing done, if there is no such key.
+    /// Sets or clears a live key's deadline, using one revision. A deadline in the past deletes the
+    /// key. Returns `false` and changes nothing if the key does not exist.
     pub fn set_deadline(&mut self, key: &[u8], deadline: Option<ClusterTime>) -> bool {
         let (name, key) = (key, &*self.locate(key));
         self.remember(key);
-        let Some(place) = self.living(key) else {
+        let Some(handle) = self.seek_live(key) else {
             return false;
         };
-        let given = self.reported(deadline);
+        let reported_deadline = self.reported(deadline);
         let deadline = deadline.unwrap_or(NEVER);
         if deadline <= self.clock {
             return self.delete(name);
         }
         self.revision = self.revision.next();
-        let record = self.records.at(place);
+        let record = self.records.at(handle);
         if let Some(capture) = &mut self.capture {
-            capture.record_changes(record);
+            capture.before_change(record);
         }
         let before = record.deadline;
         self.records.set_deadline(
-            place,
+            handle,
             Revision(self.revision.0 | record.revision.0 & COLLECTION),
             deadline,
         );
         self.move_deadline(key, before, deadline);
-        self.log_change(ChangeKind::Deadline, key, b"", given);
+        self.log_change(ChangeKind::Deadline, key, b"", reported_deadline);
         true
     }
 
-    /// Deletes a living key: one mutation. `false`, and nothing done, if there is none.
+    /// Deletes a live key, using one revision. Returns `false` if the key does not exist.
     pub fn delete(&mut self, key: &[u8]) -> bool {
         self.delete_stored(&self.locate(key))
     }
@@ -635,7 +634,7 @@ impl Store {
         true
     }
 
-    /// A mutation that changes no key; its number names what is no key.
+    /// Consumes a revision without changing a key, for use as a unique ID.
     pub(in crate::kv) fn take_revision(&mut self) -> Revision {
         self.revision = self.revision.next();
         self.revision
@@ -646,7 +645,7 @@ impl Store {
         &self.sessions
     }
 
-    /// Lets a message take its place among the changes. No mutation.
+    /// Adds a published message to the change history. Uses no revision.
     pub(in crate::kv) fn publish(&mut self, channel: &[u8], message: &[u8], is_sharded: bool) {
         self.log_detailed(
             ChangeKind::Message,
@@ -657,7 +656,7 @@ impl Store {
         );
     }
 
-    /// Deletes every key: one mutation, or none where nothing was stored.
+    /// Deletes every key. Uses one revision, or none if the store was empty.
     pub fn clear(&mut self) {
         self.clear_with(Detail::default());
     }
@@ -681,11 +680,11 @@ impl Store {
         self.counts = spaces::Counts::default();
         let mut records = std::mem::take(&mut self.records);
         if let Some(capture) = &mut self.capture {
-            records = capture.all_left(records);
+            records = capture.on_clear(records);
         }
         let deadlines = std::mem::take(&mut self.deadlines);
-        self.bury_all(records, deadlines);
-        self.graveyard.bury_pieces(self.leases.detach_all());
+        self.free_records_lazily(records, deadlines);
+        self.lazy_free.push_chunks(self.leases.detach_all());
         self.content_bytes = 0;
         for (key, value) in kept {
             self.work.touch(value.len());
@@ -693,7 +692,7 @@ impl Store {
         }
     }
 
-    /// How many records are stored, those of dead keys included: the same on every node.
+    /// The number of stored records, including expired ones. It is the same on every node.
     pub fn stored(&self) -> usize {
         self.records.len()
     }
@@ -703,37 +702,37 @@ impl Store {
         record.deadline > self.clock && !self.leases.is_dead(record.key, self.clock)
     }
 
-    /// Where the record of a living key is, which is about to change.
-    fn living(&mut self, key: &[u8]) -> Option<Handle> {
-        self.records.seek(key).filter(|place| self.is_alive(self.records.at(*place)))
+    /// Finds the record of a live key that is about to change.
+    fn seek_live(&mut self, key: &[u8]) -> Option<Handle> {
+        self.records.seek(key).filter(|handle| self.is_alive(self.records.at(*handle)))
     }
 
-    /// Takes a record out, living or dead, without a revision.
+    /// Removes a record, live or expired, without using a revision.
     fn remove(&mut self, key: &[u8]) {
-        if let Some(deadline) = self.take_out(key) {
+        if let Some(deadline) = self.remove_record(key) {
             self.move_deadline(key, deadline, NEVER);
         }
     }
 
-    /// The same, but for its place in the list of deadlines. Returns that deadline.
-    fn take_out(&mut self, key: &[u8]) -> Option<ClusterTime> {
+    /// Like `remove`, but leaves the key in `deadlines`. Returns its deadline.
+    fn remove_record(&mut self, key: &[u8]) -> Option<ClusterTime> {
         self.remember(key);
-        let place = self.records.unlink(key)?;
+        let handle = self.records.unlink(key)?;
         self.count_key(key, -1, 0);
         if self.counts.collections > 0 {
-            self.replace_root(place, None);
+            self.replace_root(handle, None);
         }
-        let record = self.records.at(place);
+        let record = self.records.at(handle);
         let (length, deadline, is_captured) =
             (record.value.len(), record.deadline, self.is_captured(record));
         self.content_bytes -= key.len() + length;
         self.leases.detach(key);
-        // Nobody keeps it: there may be thousands of them in one command.
+        // Avoid copying a record that is not needed: one command may remove thousands.
         if !is_captured && length < limits::BURIED_VALUE_BYTES {
-            self.records.free(place);
+            self.records.free(handle);
         } else {
-            let record = self.records.take(place);
-            self.let_go(key, record);
+            let record = self.records.take(handle);
+            self.retire(key, record);
         }
         Some(deadline)
     }

@@ -6,16 +6,22 @@ use crate::kv::engine::record::NEVER;
 use crate::kv::engine::slab::Handle;
 use crate::kv::state::scope::{self, PAGES, PREFIX_BYTES};
 
-/// The stored key of a page.
+/// The size of a collection's ID.
+pub(super) const ID_BYTES: usize = size_of::<u64>();
+const NUMBER_OFFSET: usize = PREFIX_BYTES + ID_BYTES;
+const PAGE_KEY_BYTES: usize = NUMBER_OFFSET + size_of::<u64>();
+
+/// The stored key of a page: the prefix of the `PAGES` space, the collection's ID (little-endian,
+/// as in its root) and the page number (big-endian).
 #[derive(Clone, Copy)]
-pub(in crate::kv) struct PageKey([u8; PREFIX_BYTES + 16]);
+pub(in crate::kv) struct PageKey([u8; PAGE_KEY_BYTES]);
 
 impl PageKey {
     pub fn new(collection: u64, number: u64) -> PageKey {
-        let mut key = [0; PREFIX_BYTES + 16];
+        let mut key = [0; PAGE_KEY_BYTES];
         key[..PREFIX_BYTES].copy_from_slice(&scope::prefix(PAGES));
-        key[PREFIX_BYTES..][..8].copy_from_slice(&collection.to_le_bytes());
-        key[PREFIX_BYTES + 8..].copy_from_slice(&number.to_be_bytes());
+        key[PREFIX_BYTES..NUMBER_OFFSET].copy_from_slice(&collection.to_le_bytes());
+        key[NUMBER_OFFSET..].copy_from_slice(&number.to_be_bytes());
         PageKey(key)
     }
 }
@@ -24,24 +30,28 @@ impl PageKey {
 #[derive(Clone, Copy)]
 pub(in crate::kv) struct Page {
     pub key: PageKey,
-    place: Handle,
+    handle: Handle,
 }
 
 impl Store {
+    /// Looks up a page, which must exist, and prefetches all of it.
     pub(in crate::kv) fn find_page(&self, key: PageKey) -> Page {
         self.work.touch(0);
-        Page { key, place: self.records.find_whole(&key.0).expect("a node's children exist") }
+        Page { key, handle: self.records.find_whole(&key.0).expect("a node's children exist") }
     }
 
+    /// The page's stored bytes, including its padding.
     pub(in crate::kv) fn page_bytes(&self, page: Page) -> &[u8] {
-        self.records.at(page.place).value
+        self.records.at(page.handle).value
     }
 
+    /// Creates or replaces a page. Uses a revision, but adds nothing to the change history.
     pub(in crate::kv) fn put_page(&mut self, key: PageKey, value: &[u8]) {
         self.work.touch(value.len());
         self.put(&key.0, value, NEVER, 0);
     }
 
+    /// Removes a page without using a revision.
     pub(in crate::kv) fn remove_page(&mut self, key: PageKey) {
         self.work.touch(0);
         self.remove(&key.0);
@@ -50,9 +60,9 @@ impl Store {
     /// Has the effect of `put_page` with some of the page's bytes replaced.
     pub(in crate::kv) fn patch_page(&mut self, page: Page, offset: usize, patch: &[u8]) {
         self.remember(&page.key.0);
-        let (record, next) = (self.records.at(page.place), self.revision.next());
+        let (record, next) = (self.records.at(page.handle), self.revision.next());
         self.work.touch(record.value.len());
-        if !self.is_captured(record) && self.records.patch(page.place, offset, patch, next) {
+        if !self.is_captured(record) && self.records.patch(page.handle, offset, patch, next) {
             self.revision = next;
             return;
         }

@@ -5,14 +5,13 @@
 use super::Store;
 use crate::limits;
 
-/// Bytes at which [`Store::random_key`] goes one way or another: behind so many that differ it
-/// takes the first key.
+/// The most branch points that [`Store::random_key`] descends before it takes the first key.
 const RANDOM_KEY_STEPS: usize = 64;
 
 impl Store {
-    /// Some living key. Any can come, but not all as often: at each byte in which keys that begin
-    /// alike differ, each way is as likely, however many keys lie that way. Where very many are
-    /// dead and not yet removed it may be one of them, as on a replica of Redis.
+    /// Picks a live key. Any key can be picked, but not uniformly: the search treats the keys as a
+    /// trie and takes each branch with equal probability, whatever its size. If very many expired
+    /// keys await removal, it may return one of them, as a Redis replica does.
     pub fn random_key(&self, draw: impl Fn() -> u64) -> Option<&[u8]> {
         let mut prefix = Vec::new();
         let mut key = self.first_from(b"")?;
@@ -24,43 +23,43 @@ impl Store {
             }
             prefix.clear();
             prefix.extend_from_slice(&last[..common]);
-            key = self.random_way(&prefix, key, last, &draw);
+            key = self.random_branch(&prefix, key, last, &draw);
             match key.get(common) {
                 Some(byte) => prefix.push(*byte),
                 None => break,
             }
         }
-        // The first key that lives, from there on or else from the beginning.
-        let most = limits::COUNTED_DEAD_KEYS;
-        let living = |start| self.walk_from(start).take(most).find(|(_, item)| item.is_some());
-        let found = living(key).or_else(|| living(b"")).map(|(key, _)| key);
-        found.or_else(|| (self.count_in(self.scope().database).0 > most).then_some(key))
+        // Take the first live key from there on, or else from the beginning.
+        let limit = limits::COUNTED_DEAD_KEYS;
+        let first_live = |start| self.walk_from(start).take(limit).find(|(_, item)| item.is_some());
+        let found = first_live(key).or_else(|| first_live(b"")).map(|(key, _)| key);
+        found.or_else(|| (self.count_in(self.scope().database).0 > limit).then_some(key))
     }
 
-    /// The keys from `first` to `last` all begin with `prefix`: for one of the bytes that follow it
-    /// in some, or for its end, the first that goes on so.
-    fn random_way<'a>(
+    /// Picks a random branch after `prefix` (a next byte, or the end of the key) and returns its
+    /// first key. All keys from `first` to `last` must start with `prefix`.
+    fn random_branch<'a>(
         &'a self,
         prefix: &[u8],
         first: &'a [u8],
         last: &[u8],
         draw: impl Fn() -> u64,
     ) -> &'a [u8] {
-        let (mut chosen, mut way, mut ways) = (first, first, 1);
+        let (mut chosen, mut branch, mut branches) = (first, first, 1);
         let mut start = prefix.to_vec();
-        while way.get(prefix.len()) < last.get(prefix.len()) {
+        while branch.get(prefix.len()) < last.get(prefix.len()) {
             start.truncate(prefix.len());
-            start.push(way.get(prefix.len()).map_or(0, |byte| byte + 1));
-            way = self.first_from(&start).expect("the last one is not behind it");
-            ways += 1;
-            if draw().is_multiple_of(ways) {
-                chosen = way;
+            start.push(branch.get(prefix.len()).map_or(0, |byte| byte + 1));
+            branch = self.first_from(&start).expect("`last` is at or after `start`");
+            branches += 1;
+            if draw().is_multiple_of(branches) {
+                chosen = branch;
             }
         }
         chosen
     }
 
-    /// The first record's key from `start` on, living or dead.
+    /// The first key from `start` on, live or expired.
     fn first_from(&self, start: &[u8]) -> Option<&[u8]> {
         self.work.touch(0);
         self.records
@@ -69,7 +68,7 @@ impl Store {
             .and_then(|record| self.name_of(record.key))
     }
 
-    /// The last record's key that begins with `prefix`, living or dead.
+    /// The last key that starts with `prefix`, live or expired.
     fn last_with(&self, prefix: &[u8]) -> Option<&[u8]> {
         self.work.touch(0);
         let kept = prefix.iter().rposition(|byte| *byte != u8::MAX).map_or(0, |last| last + 1);

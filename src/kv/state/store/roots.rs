@@ -3,19 +3,36 @@
 //! Pages are ordinary records, so snapshots, loading and savepoints need nothing special. When a
 //! root is deleted, its pages are freed over the following log entries, the same on every replica.
 
+use std::ops::Range;
+
 use super::Store;
+use super::pages::ID_BYTES;
 use crate::kv::engine::record::{COLLECTION, NEVER, RecordRef};
 use crate::kv::engine::slab::Handle;
 use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{GARBAGE, PAGES};
 use crate::types::ClusterTime;
 
-/// Set in a root's first byte if the next eight are the prefix of its pages' keys.
-pub(in crate::kv) const HAS_PAGES: u8 = 0x80;
+/// The layout of the header that starts a root.
+///
+/// The first byte is the tag: the collection's kind, plus `HAS_PAGES` if it has pages. Only in that
+/// case, the collection's ID (little-endian) and the tree's height follow. The ID is the prefix of
+/// its pages' keys. After the header come the entry count, as a varint, and the root node.
+pub(in crate::kv) struct RootHeader;
 
-fn pages_of(record: RecordRef<'_>) -> Option<[u8; 8]> {
+impl RootHeader {
+    pub const HAS_PAGES: u8 = 0x80;
+    pub const TAG: usize = 0;
+    pub const ID: Range<usize> = 1..1 + ID_BYTES;
+    pub const HEIGHT: usize = Self::ID.end;
+    pub const UNPAGED_BYTES: usize = Self::TAG + 1;
+    pub const PAGED_BYTES: usize = Self::HEIGHT + 1;
+}
+
+/// The key prefix of the record's pages, if it is the root of a collection that has any.
+fn pages_of(record: RecordRef<'_>) -> Option<[u8; ID_BYTES]> {
     let (tag, rest) = record.value.split_first().filter(|_| record.is_collection())?;
-    rest.first_chunk().copied().filter(|_| tag & HAS_PAGES != 0)
+    rest.first_chunk().copied().filter(|_| tag & RootHeader::HAS_PAGES != 0)
 }
 
 impl Store {
@@ -70,14 +87,14 @@ impl Store {
 
     /// Keeps the pages of a root that was deleted and written again under another key.
     pub(in crate::kv) fn keep_pages(&mut self, root: &[u8]) {
-        if root[0] & HAS_PAGES != 0 {
-            self.set_internal(GARBAGE, &root[1..9], None);
+        if root[RootHeader::TAG] & RootHeader::HAS_PAGES != 0 {
+            self.set_internal(GARBAGE, &root[RootHeader::ID], None);
         }
     }
 
-    /// Accounts for the record at `place` being replaced or removed.
-    pub(super) fn replace_root(&mut self, place: Handle, new: Option<RecordRef<'_>>) {
-        let old = self.records.at(place);
+    /// Accounts for replacing or removing the record at `handle`, and discards its orphaned pages.
+    pub(super) fn replace_root(&mut self, handle: Handle, new: Option<RecordRef<'_>>) {
+        let old = self.records.at(handle);
         self.counts.collections += usize::from(new.is_some_and(RecordRef::is_collection));
         self.counts.collections -= usize::from(old.is_collection());
         if let Some(pages) = pages_of(old).filter(|pages| Some(*pages) != new.and_then(pages_of)) {
@@ -85,17 +102,20 @@ impl Store {
         }
     }
 
-    pub(in crate::kv) fn discard_pages(&mut self, prefix: [u8; 8]) {
+    /// Queues the pages with this key prefix for removal by `sweep_pages`.
+    pub(in crate::kv) fn discard_pages(&mut self, prefix: [u8; ID_BYTES]) {
         self.set_internal(GARBAGE, &prefix, Some(b""));
     }
 
+    /// Whether any discarded pages await removal.
     pub(super) fn has_garbage(&self) -> bool {
         self.count_in(GARBAGE).0 > 0
     }
 
+    /// Removes up to `limit` records: discarded pages, then the `GARBAGE` record that lists them.
     pub(in crate::kv) fn sweep_pages(&mut self, mut limit: usize) {
         while limit > 0 && self.has_garbage() {
-            let prefix = self.internals(GARBAGE, b"").next().expect("it is counted").key.to_vec();
+            let prefix = self.internals(GARBAGE, b"").next().expect("garbage exists").key.to_vec();
             limit -= self.remove_internal(PAGES, &prefix, limit);
             if limit > 0 {
                 self.set_internal(GARBAGE, &prefix, None);

@@ -13,13 +13,20 @@ use crate::kv::state::capture::Capture;
 use crate::limits;
 use crate::types::{ClusterTime, Revision};
 
+/// The number of records that `Store::fingerprint` covers.
+#[cfg(feature = "testing")]
+const FINGERPRINT_RECORDS: usize = 256;
+
+/// One entry of the undo log.
 #[derive(Debug, Clone)]
 enum Undo {
+    /// A key's previous record, or `None` if it did not exist.
     Record(Box<[u8]>, Option<Record>),
+    /// The records and deadlines that a clear removed.
     Clear(Box<Records>, BTreeSet<(ClusterTime, Box<[u8]>)>),
 }
 
-/// Figures about the store, for those who must not see a trial's.
+/// Store statistics, for readers that must not see the effects of a trial.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Totals {
     /// Keys and keys with a TTL per database, including expired ones.
@@ -35,9 +42,11 @@ pub(crate) struct Totals {
     pub next_deadline: Option<ClusterTime>,
 }
 
+/// The undo log, and the state to restore once it has been replayed.
 #[derive(Debug, Clone)]
 pub(super) struct Savepoint {
     steps: Vec<Undo>,
+    /// The snapshot in progress, suspended until the rollback.
     pub capture: Option<Box<Capture>>,
     totals: Totals,
     content_bytes: usize,
@@ -47,7 +56,7 @@ pub(super) struct Savepoint {
 }
 
 impl Store {
-    /// Users must not change until it is rolled back.
+    /// Starts recording changes for a rollback. ACL users must not change until then.
     pub(in crate::kv) fn open_savepoint(&mut self) {
         assert!(self.undo.is_none(), "savepoints do not nest");
         self.leases.open_savepoint();
@@ -116,16 +125,17 @@ impl Store {
         true
     }
 
+    /// Restores one key's record and deadline. The caller restores the counts.
     fn revert(&mut self, key: Box<[u8]>, record: Option<Record>) {
-        let place = self.records.seek(&key);
-        let deadline = place.map_or(NEVER, |place| self.records.at(place).deadline);
+        let handle = self.records.seek(&key);
+        let deadline = handle.map_or(NEVER, |handle| self.records.at(handle).deadline);
         let restored = record.as_ref().map_or(NEVER, |record| record.deadline);
         if deadline != restored && deadline != NEVER {
             self.deadlines.remove(&(deadline, key.clone()));
         }
         let Some(record) = record else { return drop(self.records.remove(&key)) };
-        match place {
-            Some(place) => self.records.overwrite(place, record.with_key(&key)),
+        match handle {
+            Some(handle) => self.records.overwrite(handle, record.with_key(&key)),
             None => self.records.insert(record.with_key(&key)).expect("the key is absent"),
         }
         if deadline != restored && restored != NEVER {
@@ -133,7 +143,7 @@ impl Store {
         }
     }
 
-    /// Must precede every change of a record.
+    /// Saves a record if a savepoint is open. Must precede every change of a record.
     #[inline]
     pub(super) fn remember(&mut self, key: &[u8]) {
         if let Some(savepoint) = &mut self.undo {
@@ -141,6 +151,7 @@ impl Store {
         }
     }
 
+    /// Moves all records and deadlines into the undo log, leaving the store empty.
     pub(super) fn remember_all(&mut self) {
         self.undo.as_mut().expect("a savepoint is open").steps.push(Undo::Clear(
             Box::new(std::mem::take(&mut self.records)),
@@ -156,7 +167,7 @@ impl Store {
     #[cfg(feature = "testing")]
     pub(in crate::kv) fn fingerprint(&self) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
-        for record in self.records.iter_from(b"").take(256) {
+        for record in self.records.iter_from(b"").take(FINGERPRINT_RECORDS) {
             let RecordRef { key, value, revision, deadline } = record;
             let is_scheduled = self.deadlines.contains(&(deadline, key.into()));
             std::hash::Hash::hash(
@@ -184,7 +195,8 @@ impl Store {
 }
 
 impl Savepoint {
-    /// Every change gives a record a new revision, so a newer record has been saved already.
+    /// Adds the key's current record to the undo log. Every change gives a record a new revision,
+    /// so a record newer than the savepoint has been saved already.
     #[inline(never)]
     fn save(&mut self, records: &Records, key: &[u8]) {
         let record = records.get(key);

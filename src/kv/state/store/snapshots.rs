@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::Store;
-use crate::kv::engine::lazy_free::Graveyard;
+use crate::kv::engine::lazy_free::LazyFreeQueue;
 use crate::kv::engine::record::{NEVER, Record, RecordRef};
 use crate::kv::engine::records::Records;
 use crate::kv::state::capture::{Capture, Sections, SnapshotProgress};
@@ -14,23 +14,23 @@ use crate::proto::snapshot::{SnapshotEnd, SnapshotHeader, SnapshotRecord};
 use crate::types::ClusterTime;
 
 impl Store {
-    /// Begins a snapshot of the state as it is, under this header; appends the file's first bytes
-    /// to `out`. Until the snapshot is finished or abandoned, each change keeps what it needs.
+    /// Starts a snapshot of the current state and appends the file's first bytes to `out`. Until it
+    /// is finished or abandoned, each change preserves the old data that the snapshot needs.
     pub(in crate::kv) fn begin_capture(&mut self, header: &SnapshotHeader, out: &mut Vec<u8>) {
         assert!(self.capture.is_none(), "one snapshot is taken at a time");
-        assert_eq!(header.revision, self.revision, "the header is that of this state");
+        assert_eq!(header.revision, self.revision, "the header must describe this state");
         let sections = Sections::new(self.sessions.captured(), self.leases.captured());
         let capture = Capture::new(header, sections, self.records.len(), out);
         self.capture = Some(Box::new(capture));
     }
 
-    /// Appends the snapshot's next bytes to `out`; its end once these were the last.
+    /// Appends the snapshot's next bytes to `out`. Returns its totals once it is complete.
     pub(in crate::kv) fn capture_slice(
         &mut self,
         max_bytes: usize,
         out: &mut Vec<u8>,
     ) -> Option<SnapshotEnd> {
-        let mut capture = self.capture.take().expect("slices are taken of a snapshot that began");
+        let mut capture = self.capture.take().expect("a snapshot is in progress");
         if capture.slice(&self.records, max_bytes, out) {
             return Some(capture.finish(out));
         }
@@ -38,50 +38,49 @@ impl Store {
         None
     }
 
-    /// Gives up the snapshot that is being taken, if there is one.
+    /// Abandons the snapshot in progress, if any, even if a savepoint has suspended it.
     pub(in crate::kv) fn abandon_capture(&mut self) {
-        let set_aside = self.undo.as_mut().and_then(|savepoint| savepoint.capture.take());
-        if let Some(capture) = self.capture.take().or(set_aside) {
-            self.graveyard.take_over(capture.abandon());
+        let suspended = self.undo.as_mut().and_then(|savepoint| savepoint.capture.take());
+        if let Some(capture) = self.capture.take().or(suspended) {
+            self.lazy_free.append(capture.abandon());
         }
     }
 
-    /// What has left and still takes memory.
-    pub(in crate::kv) fn graveyard(&self) -> &Graveyard {
-        &self.graveyard
+    pub(in crate::kv) fn lazy_free(&self) -> &LazyFreeQueue {
+        &self.lazy_free
     }
 
-    /// Gives back a slice of the memory of what has left.
+    /// Frees one slice of the lazy-free queue.
     pub(in crate::kv) fn free_slice(&mut self) {
-        self.graveyard.free_slice();
+        self.lazy_free.free_slice();
     }
 
-    /// Takes all that another store holds, to give its memory back.
-    pub(in crate::kv) fn bury(&mut self, mut other: Store) {
-        assert!(other.capture.is_none(), "a store in the making is in no snapshot");
-        self.graveyard.take_over(other.graveyard);
-        self.graveyard.bury_pieces(other.leases.detach_all());
-        self.bury_all(other.records, other.deadlines);
+    /// Queues all of another store's memory for lazy freeing.
+    pub(in crate::kv) fn free_lazily(&mut self, mut other: Store) {
+        assert!(other.capture.is_none(), "a partly loaded store has no snapshot in progress");
+        self.lazy_free.append(other.lazy_free);
+        self.lazy_free.push_chunks(other.leases.detach_all());
+        self.free_records_lazily(other.records, other.deadlines);
     }
 
-    pub(super) fn bury_all(
+    pub(super) fn free_records_lazily(
         &mut self,
         records: Records,
         deadlines: BTreeSet<(ClusterTime, Box<[u8]>)>,
     ) {
-        self.graveyard.bury_records(records);
-        self.graveyard.bury(deadlines, |(_, key)| key.len());
+        self.lazy_free.push_records(records);
+        self.lazy_free.push(deadlines, |(_, key)| key.len());
     }
 
-    /// How far the snapshot that is being taken has come.
+    /// The progress of the current snapshot, even if a savepoint has suspended it.
     pub(in crate::kv) fn capture_progress(&self) -> Option<SnapshotProgress> {
-        let set_aside = || self.undo.as_ref()?.capture.as_ref();
-        self.capture.as_ref().or_else(set_aside).map(|capture| capture.progress())
+        let suspended = || self.undo.as_ref()?.capture.as_ref();
+        self.capture.as_ref().or_else(suspended).map(|capture| capture.progress())
     }
 
     /// An empty store with the clock and revision of a snapshot.
     pub(in crate::kv) fn of_snapshot(header: &SnapshotHeader) -> Store {
-        let history = History::behind(header.revision);
+        let history = History::starting_after(header.revision);
         let mut store = Store { revision: header.revision, history, ..Store::default() };
         store.advance_clock(header.clock);
         store.raise(header.command_set);
@@ -90,8 +89,8 @@ impl Store {
         store
     }
 
-    /// Puts a snapshot's record in. `false`, and nothing done, if its key was there already. Records
-    /// that come in the order of their keys are put in fast.
+    /// Restores a snapshot record. Returns `false` and changes nothing if its key already exists.
+    /// Insertion is fastest in key order.
     pub(in crate::kv) fn restore(&mut self, record: SnapshotRecord<'_>) -> bool {
         let SnapshotRecord { key, value, revision, deadline, .. } = record;
         let deadline = deadline.unwrap_or(NEVER);
@@ -102,37 +101,37 @@ impl Store {
         true
     }
 
-    /// To be called behind the last record that was restored, before the store is used.
-    pub(in crate::kv) fn restored(&mut self) {
-        self.records.learn_all();
+    /// Must be called after the last record is restored and before the store is used.
+    pub(in crate::kv) fn finish_restore(&mut self) {
+        self.records.index_restored();
         self.load_users();
     }
 
-    /// Drops everything without a revision.
+    /// Drops all records without using a revision.
     pub(in crate::kv) fn discard(&mut self) {
-        assert!(self.capture.is_none(), "a snapshot of what is dropped was given up");
+        assert!(self.capture.is_none(), "the snapshot must be abandoned first");
         let records = std::mem::take(&mut self.records);
         let deadlines = std::mem::take(&mut self.deadlines);
-        self.bury_all(records, deadlines);
-        self.graveyard.bury_pieces(self.leases.detach_all());
+        self.free_records_lazily(records, deadlines);
+        self.lazy_free.push_chunks(self.leases.detach_all());
         self.history.forget(self.revision);
         self.content_bytes = 0;
         self.counts = Default::default();
     }
 
-    /// Whether the snapshot in the making needs this record once it is gone: else it isn't even copied.
+    /// Whether the snapshot in progress needs this record preserved. If not, it is not copied.
     pub(super) fn is_captured(&self, record: RecordRef<'_>) -> bool {
         self.capture.as_ref().is_some_and(|capture| capture.wants(record.key, record.revision))
     }
 
-    /// What was the record of `key` is needed by the snapshot in the making, or by nobody.
-    pub(super) fn let_go(&mut self, key: &[u8], record: Record) {
-        let left = match &mut self.capture {
-            Some(capture) => capture.record_left(key, record),
+    /// Passes the former record of `key` to the snapshot if that needs it, or else frees it.
+    pub(super) fn retire(&mut self, key: &[u8], record: Record) {
+        let unneeded = match &mut self.capture {
+            Some(capture) => capture.on_remove(key, record),
             None => Some(record),
         };
-        if let Some(record) = left {
-            self.graveyard.bury_value(record.value);
+        if let Some(record) = unneeded {
+            self.lazy_free.push_value(record.value);
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::kv::state::scope::{self, Scope};
 use crate::limits;
 use crate::types::{ClusterTime, CommandSet, LeaseId, Revision};
 
+/// Record counts, maintained on every write.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Counts {
     /// Keys and keys with a TTL per space. Those of database 0 are the remainder.
@@ -19,9 +20,11 @@ pub(super) struct Counts {
     pub collections: usize,
 }
 
+/// Keys removed for a migration, with their records and leases.
 type Displaced = Vec<(Vec<u8>, Record, Option<LeaseId>)>;
 
 impl Store {
+    /// Whether the active command set divides the keys into spaces.
     pub(super) fn has_spaces(&self) -> bool {
         self.command_set >= CommandSet::THIRD
     }
@@ -30,11 +33,12 @@ impl Store {
         self.scope.get()
     }
 
-    /// Returns the previous scope, which the caller must restore.
+    /// Switches to `scope`. Returns the previous scope, which the caller must restore.
     pub(crate) fn enter(&self, scope: Scope) -> Scope {
         self.scope.replace(scope)
     }
 
+    /// Runs `read` in `scope`, then restores the previous scope.
     pub(crate) fn within<T>(&self, scope: Scope, read: impl FnOnce() -> T) -> T {
         let outer = self.enter(scope);
         let result = read();
@@ -48,6 +52,7 @@ impl Store {
         if self.has_spaces() { scope::qualify(self.scope().database, key) } else { key.into() }
     }
 
+    /// Splits a stored key into its space and its name.
     #[inline]
     pub(crate) fn split<'a>(&self, stored: &'a [u8]) -> (u8, &'a [u8]) {
         if self.has_spaces() { scope::split(stored) } else { (0, stored) }
@@ -59,7 +64,8 @@ impl Store {
         (space == self.scope().database).then_some(key)
     }
 
-    /// An empty `end` is the end of the selected database.
+    /// The stored form of an exclusive range end. An empty `end` is the end of the selected
+    /// database; `None` is the end of the store.
     pub(super) fn upper_bound<'a>(&self, end: &'a [u8]) -> Option<Cow<'a, [u8]>> {
         match end {
             [] => self.has_spaces().then(|| scope::qualify(self.scope().database + 1, b"")),
@@ -67,11 +73,13 @@ impl Store {
         }
     }
 
+    /// Looks up a live record by its stored key.
     #[inline]
     pub(super) fn find(&self, stored: &[u8]) -> Option<RecordRef<'_>> {
         self.records.get(stored).filter(|record| self.is_alive(*record))
     }
 
+    /// Like [`Store::revision_of`], but takes a stored key and is not counted in the statistics.
     pub(crate) fn revision_of_stored(&self, stored: &[u8]) -> Revision {
         self.work.touch(0);
         self.find(stored).map_or(Revision::ZERO, |record| super::item(record).revision)
@@ -88,6 +96,7 @@ impl Store {
         }
     }
 
+    /// Adjusts the counts of keys and of keys with a TTL in the stored key's space.
     #[inline]
     pub(super) fn count_key(&mut self, stored: &[u8], keys: isize, expiring: isize) {
         if let (space @ 1.., _) = self.split(stored)
@@ -97,6 +106,7 @@ impl Store {
         }
     }
 
+    /// Adds a newly inserted record to the sizes, counts and deadlines.
     #[inline]
     pub(super) fn count_new(&mut self, record: RecordRef<'_>) {
         self.content_bytes += record.key.len() + record.value.len();
@@ -105,6 +115,7 @@ impl Store {
         self.move_deadline(record.key, NEVER, record.deadline);
     }
 
+    /// Adds a change of a stored key to the history.
     #[inline]
     pub(super) fn log_change(
         &mut self,
@@ -117,6 +128,7 @@ impl Store {
         self.log_detailed(kind, Detail { database, ..Detail::default() }, key, value, deadline);
     }
 
+    /// Adds a change to the history at the current revision, unless a savepoint is open.
     #[inline]
     pub(super) fn log_detailed(
         &mut self,
@@ -148,11 +160,13 @@ impl Store {
         is_empty
     }
 
+    /// The value of a record that clients cannot see.
     pub(crate) fn internal(&self, space: u8, key: &[u8]) -> Option<&[u8]> {
         self.work.touch(0);
         self.records.get(&scope::qualify(space, key)).map(|record| record.value)
     }
 
+    /// The revision of a record that clients cannot see.
     pub(in crate::kv) fn internal_revision(&self, space: u8, key: &[u8]) -> Option<Revision> {
         self.records.get(&scope::qualify(space, key)).map(|record| record.revision)
     }
@@ -198,6 +212,7 @@ impl Store {
         &self.users
     }
 
+    /// Writes or removes an ACL user, in both its record and the parsed table.
     pub(in crate::kv) fn set_user(&mut self, name: &str, user: Option<User>) {
         self.set_internal(
             scope::USERS,
@@ -207,6 +222,7 @@ impl Store {
         Arc::make_mut(&mut self.users).set(name, user);
     }
 
+    /// Rebuilds the parsed user table from the `USERS` space.
     pub(super) fn load_users(&mut self) {
         let mut users = Users::default();
         for record in self.internals(scope::USERS, b"") {
@@ -226,8 +242,9 @@ impl Store {
         displaced
     }
 
-    /// They get new revisions, which a snapshot in progress relies on.
-    pub(super) fn put_back(&mut self, displaced: Displaced) {
+    /// Writes displaced keys back in the new layout. They get new revisions, which a snapshot in
+    /// progress relies on.
+    pub(super) fn reinsert_displaced(&mut self, displaced: Displaced) {
         for (key, record, lease) in displaced {
             self.set(&key, &record.value, known_deadline(record.deadline));
             if let Some(lease) = lease {
