@@ -249,7 +249,7 @@ mod tests {
         hash(&handle.0.to_le_bytes())
     }
 
-    fn find_indexed(index: &Index, numbers: std::ops::Range<u32>) -> usize {
+    fn count_indexed(index: &Index, numbers: std::ops::Range<u32>) -> usize {
         let find = |number| index.find(hash_of(Handle(number)), |handle| handle.0 == number);
         numbers.filter(|number| find(*number).is_some()).count()
     }
@@ -277,7 +277,7 @@ mod tests {
     fn index_knows_most_records_at_every_size() {
         for count in [1, 5, 100, 1000, 1500, 2000, 3000, 50_000] {
             let index = filled(count);
-            let (known, all) = (known(&index, 0..count), count as usize);
+            let (known, all) = (count_indexed(&index, 0..count), count as usize);
             // A tenth finds no place on average; where buckets are few, chance makes it more.
             assert!(known * 100 >= all * 85, "{known} of {count}");
             assert_eq!(index.buckets, all.div_ceil(RECORDS_PER_BUCKET));
@@ -293,12 +293,12 @@ mod tests {
             let handle = Handle(number);
             index.remove(hash_of(handle), handle, 19_999 - number as usize);
             if number % 64 == 0 {
-                assert_eq!(known(&index, 0..number + 1), 0);
+                assert_eq!(count_indexed(&index, 0..number + 1), 0);
                 check(&index);
             }
         }
-        assert_eq!(known(&index, 0..19_900), 0);
-        assert!(known(&index, 19_900..20_000) >= 70);
+        assert_eq!(count_indexed(&index, 0..19_900), 0);
+        assert!(count_indexed(&index, 19_900..20_000) >= 70);
         assert_eq!(index.buckets, 4 * 100 / RECORDS_PER_BUCKET);
         assert_eq!((segments, index.segments.len()), (7, index.buckets.div_ceil(SEGMENT_BUCKETS)));
     }
