@@ -1,9 +1,8 @@
 //! Glob patterns as `KEYS` takes them: `*`, `?`, `[a-z]`, `[^a]`, `\x`.
 //!
-//! Matches what Redis's `stringmatchlen` matches, but remembers only the last `*`: going back
-//! further never helps, and it keeps the time below pattern times text where Redis's recursion is
-//! exponential. Where even that is much, all places of the pattern are followed at once. Called for
-//! whatever takes a pattern.
+//! Matches what Redis's `stringmatchlen` matches, but backtracks only to the last `*`. Going back
+//! further never helps, and this bounds the time by pattern length times text length, where Redis's
+//! recursion is exponential. If even that is slow, a bit-parallel matcher takes over.
 
 use super::error::CommandError;
 use crate::limits;
@@ -19,22 +18,28 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     matches_counted(pattern, text, &mut 0)
 }
 
-/// The same; adds to `steps` how many bytes were looked at, those of the pattern each time anew.
+/// Like [`matches()`], and adds the number of bytes examined to `steps`. A pattern byte counts each
+/// time it is read.
 pub fn matches_counted(pattern: &[u8], text: &[u8], steps: &mut usize) -> bool {
-    // To follow all places at once takes some preparation: what ends sooner goes without.
+    // The bit-parallel matcher has a setup cost, so backtrack first for up to that many steps.
     let is_bounded = pattern.len() <= limits::PATTERN_BYTES;
-    let most = if is_bounded { BYTES * pattern.len() } else { usize::MAX };
+    let max_steps = if is_bounded { BYTE_VALUES * pattern.len() } else { usize::MAX };
     let mut taken = 0;
-    let found = matches_within(pattern, text, most, &mut taken);
+    let found = matches_within(pattern, text, max_steps, &mut taken);
     *steps += taken;
-    found.unwrap_or_else(|| matches_at_once(pattern, text, steps))
+    found.unwrap_or_else(|| matches_bit_parallel(pattern, text, steps))
 }
 
-/// Whether it matches; nothing where that takes more than `most` steps.
-fn matches_within(pattern: &[u8], text: &[u8], most: usize, steps: &mut usize) -> Option<bool> {
+/// Matches by backtracking. Returns `None` if that takes more than `max_steps`.
+fn matches_within(
+    pattern: &[u8],
+    text: &[u8],
+    max_steps: usize,
+    steps: &mut usize,
+) -> Option<bool> {
     let mut at = 0;
     let mut position = 0;
-    // The pattern behind the last star, and the text that the star has not swallowed yet.
+    // The pattern position after the last star, and the first text position it has not consumed.
     let mut star: Option<(usize, usize)> = None;
     loop {
         if pattern.get(at) == Some(&b'*') {
@@ -50,7 +55,7 @@ fn matches_within(pattern: &[u8], text: &[u8], most: usize, steps: &mut usize) -
         }
         let (matched, length) = match_byte(&pattern[at..], text[position]);
         *steps += length.max(1);
-        if *steps > most {
+        if *steps > max_steps {
             return None;
         }
         if matched {
@@ -58,28 +63,28 @@ fn matches_within(pattern: &[u8], text: &[u8], most: usize, steps: &mut usize) -
             position += 1;
             continue;
         }
-        let Some((behind, swallowed)) = star else {
+        let Some((after_star, consumed)) = star else {
             return Some(false);
         };
-        star = Some((behind, swallowed + 1));
-        at = behind;
-        position = swallowed + 1;
+        star = Some((after_star, consumed + 1));
+        at = after_star;
+        position = consumed + 1;
     }
 }
 
-/// How many bytes there are.
-const BYTES: usize = 256;
+/// The number of distinct byte values.
+const BYTE_VALUES: usize = 256;
 
-/// The elements of the longest pattern, and its end, a bit each.
+/// The words needed for one bit per element of the longest pattern, plus one for its end.
 const WORDS: usize = limits::PATTERN_BYTES / 64 + 1;
 
-/// Whether it matches, by following all places of the pattern that the text may have come to, a bit
-/// each: Baeza-Yates and Gonnet, *A new approach to text searching*, 1992. Takes a 64th of pattern
-/// times text, whatever they are.
-fn matches_at_once(pattern: &[u8], text: &[u8], steps: &mut usize) -> bool {
-    // By the byte: the elements that take it. Stars are none: where one stands before an element,
-    // the text may stay there.
-    let mut takers = vec![[0_u64; WORDS]; BYTES];
+/// Matches by tracking every reachable pattern position as one bit (Baeza-Yates and Gonnet, *A new
+/// approach to text searching*, 1992). Takes pattern length times text length over 64 for any
+/// input.
+fn matches_bit_parallel(pattern: &[u8], text: &[u8], steps: &mut usize) -> bool {
+    // For each byte value, the elements that accept it. A star is not an element: it lets the match
+    // stay at the position before the next element.
+    let mut accepts = vec![[0_u64; WORDS]; BYTE_VALUES];
     let mut stars = [0_u64; WORDS];
     let (mut at, mut end) = (0, 0);
     while at < pattern.len() {
@@ -88,30 +93,30 @@ fn matches_at_once(pattern: &[u8], text: &[u8], steps: &mut usize) -> bool {
             at += 1;
             continue;
         }
-        for (byte, takers) in (0..=u8::MAX).zip(&mut takers) {
+        for (byte, accepts) in (0..=u8::MAX).zip(&mut accepts) {
             let (matched, _) = match_byte(&pattern[at..], byte);
-            takers[end / 64] |= u64::from(matched) << (end % 64);
+            accepts[end / 64] |= u64::from(matched) << (end % 64);
         }
         at += match_byte(&pattern[at..], 0).1;
         end += 1;
     }
     let words = end / 64 + 1;
-    *steps += BYTES * pattern.len() + words * text.len();
-    let mut places = [0_u64; WORDS];
-    places[0] = 1;
+    *steps += BYTE_VALUES * pattern.len() + words * text.len();
+    let mut states = [0_u64; WORDS];
+    states[0] = 1;
     for byte in text {
-        let takers = &takers[usize::from(*byte)];
-        let mut carried = 0;
-        for ((place, takers), stars) in places.iter_mut().zip(takers).zip(&stars).take(words) {
-            let passed = *place & takers;
-            *place = *place & stars | passed << 1 | carried;
-            carried = passed >> 63;
+        let accepts = &accepts[usize::from(*byte)];
+        let mut carry = 0;
+        for ((state, accepts), stars) in states.iter_mut().zip(accepts).zip(&stars).take(words) {
+            let advanced = *state & accepts;
+            *state = *state & stars | advanced << 1 | carry;
+            carry = advanced >> 63;
         }
     }
-    places[end / 64] >> (end % 64) & 1 == 1
+    states[end / 64] >> (end % 64) & 1 == 1
 }
 
-/// Whether the first element of `pattern`, which is no star, takes `byte`; and its length.
+/// Whether the first element of `pattern`, which is not a star, accepts `byte`; and its length.
 fn match_byte(pattern: &[u8], byte: u8) -> (bool, usize) {
     match pattern {
         [] => (false, 0),
@@ -125,8 +130,8 @@ fn match_byte(pattern: &[u8], byte: u8) -> (bool, usize) {
     }
 }
 
-/// Whether the class behind a `[` takes `byte`; and its length, the `]` included. A class without
-/// its `]` ends with the pattern, as in Redis.
+/// Whether the class after a `[` accepts `byte`; and its length, including the `]`. An unclosed
+/// class ends with the pattern, as in Redis.
 fn match_class(class: &[u8], byte: u8) -> (bool, usize) {
     let negated = class.first() == Some(&b'^');
     let mut at = usize::from(negated);
@@ -156,20 +161,20 @@ fn match_class(class: &[u8], byte: u8) -> (bool, usize) {
     (matched != negated, at)
 }
 
-/// What every match begins with: where a search through ordered keys starts and ends.
+/// The prefix of every match, which bounds a search through ordered keys.
 pub fn literal_prefix(pattern: &[u8]) -> Vec<u8> {
     let mut prefix = Vec::new();
     let mut rest = pattern;
     loop {
         match rest {
             [] | [b'*' | b'?' | b'[', ..] => return prefix,
-            [b'\\', escaped, behind @ ..] => {
+            [b'\\', escaped, tail @ ..] => {
                 prefix.push(*escaped);
-                rest = behind;
+                rest = tail;
             }
-            [literal, behind @ ..] => {
+            [literal, tail @ ..] => {
                 prefix.push(*literal);
-                rest = behind;
+                rest = tail;
             }
         }
     }
@@ -212,34 +217,34 @@ mod tests {
     }
 
     #[test]
-    fn matches_ends_where_redis_would_not() {
+    fn many_stars_do_not_take_exponential_time() {
         let mut pattern = b"a*".repeat(10_000);
         pattern.push(b'b');
         assert!(!matches(&pattern, &b"a".repeat(20_000)));
     }
 
     #[test]
-    fn matches_takes_no_pattern_times_text() {
+    fn worst_case_steps_stay_far_below_pattern_times_text() {
         let text = b"a".repeat(limits::KEY_BYTES);
         let class = [&b"*["[..], &b"b".repeat(limits::PATTERN_BYTES - 3), b"]"].concat();
         let run = [&b"*"[..], &b"a".repeat(limits::PATTERN_BYTES - 2), b"b"].concat();
         for pattern in [class, run] {
             let mut steps = 0;
             assert!(!matches_counted(&pattern, &text, &mut steps));
-            assert!(steps < 2 * BYTES * pattern.len() + 18 * text.len(), "{steps}");
+            assert!(steps < 2 * BYTE_VALUES * pattern.len() + 18 * text.len(), "{steps}");
         }
     }
 
-    /// The definition, by recursion.
+    /// The recursive definition, as a reference.
     fn matches_slowly(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], []) => true,
             ([b'*', rest @ ..], _) => {
                 (0..=text.len()).any(|skipped| matches_slowly(rest, &text[skipped..]))
             }
-            ([_, ..], [byte, behind @ ..]) => {
+            ([_, ..], [byte, tail @ ..]) => {
                 let (matched, length) = match_byte(pattern, *byte);
-                matched && matches_slowly(&pattern[length..], behind)
+                matched && matches_slowly(&pattern[length..], tail)
             }
             _ => false,
         }
@@ -253,12 +258,12 @@ mod tests {
         ) {
             let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
             prop_assert_eq!(matches(pattern, text), matches_slowly(pattern, text));
-            let at_once = matches_at_once(pattern, text, &mut 0);
-            prop_assert_eq!(at_once, matches_slowly(pattern, text));
-            // Beyond the first word too.
+            let bit_parallel = matches_bit_parallel(pattern, text, &mut 0);
+            prop_assert_eq!(bit_parallel, matches_slowly(pattern, text));
+            // Also test positions beyond the first 64-bit word.
             let long = [&[b'?'; 60][..], pattern].concat();
             let longer = [&[b'x'; 60][..], text].concat();
-            prop_assert_eq!(matches_at_once(&long, &longer, &mut 0), at_once);
+            prop_assert_eq!(matches_bit_parallel(&long, &longer, &mut 0), bit_parallel);
             if matches(pattern, text) {
                 prop_assert!(text.starts_with(&literal_prefix(pattern)));
             }

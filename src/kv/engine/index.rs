@@ -9,19 +9,17 @@ use super::prefetch::prefetch;
 use super::slab::Handle;
 use crate::limits;
 
-/// Records that a bucket takes, and how many there are for each bucket when the table grows. A tenth
-/// of new keys finds its bucket full; a write of a key that the table doesn't know teaches it, so
-/// that in the long run it is less.
+/// A bucket's capacity, and the average load at which the table grows. About a tenth of new keys
+/// find their bucket full. Writing an unindexed key indexes it, so the long-run share is lower.
 const BUCKET_RECORDS: usize = 10;
 const RECORDS_PER_BUCKET: usize = 6;
 
-/// A tag is this part of a record's hash. Those bits decide where records go when a table of many
-/// buckets grows, which then looks at no record; what they don't decide yet tells the records of a
-/// bucket apart.
+/// A tag is the 16 bits of a record's hash from this bit up. A large table splits buckets by these
+/// bits without reading any record. The bits not yet used for that distinguish a bucket's records.
 const TAG_SHIFT: u32 = 12;
-const MOST_BUCKETS: usize = 1 << (TAG_SHIFT + u16::BITS);
+const MAX_BUCKETS: usize = 1 << (TAG_SHIFT + u16::BITS);
 
-/// Buckets that are allocated together: what there is already never moves.
+/// Buckets are allocated in segments of this many, so existing buckets never move.
 const SEGMENT_BUCKETS: usize = limits::STORE_PAGE_BYTES / size_of::<Bucket>();
 
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +33,7 @@ struct Bucket {
 const EMPTY: Bucket =
     Bucket { handles: [Handle(0); BUCKET_RECORDS], tags: [0; BUCKET_RECORDS], count: 0 };
 
-/// The table. See the file's head.
+/// The hash table.
 #[derive(Clone, Default, Debug)]
 pub(in crate::kv) struct Index {
     segments: Vec<Box<[Bucket; SEGMENT_BUCKETS]>>,
@@ -43,20 +41,24 @@ pub(in crate::kv) struct Index {
 }
 
 impl Index {
-    /// The record with this hash for which `is_it`, if the table knows it.
+    /// The indexed record with this hash that satisfies `is_match`, if any.
     #[inline]
-    pub(in crate::kv) fn find(&self, hash: u64, is_it: impl Fn(Handle) -> bool) -> Option<Handle> {
+    pub(in crate::kv) fn find(
+        &self,
+        hash: u64,
+        is_match: impl Fn(Handle) -> bool,
+    ) -> Option<Handle> {
         if self.buckets == 0 {
             return None;
         }
-        let bucket = self.bucket(self.place(hash));
-        bucket.with_tag(tag(hash)).find(|handle| is_it(*handle))
+        let bucket = self.bucket(self.bucket_of(hash));
+        bucket.with_tag(tag(hash)).find(|handle| is_match(*handle))
     }
 
     #[inline]
     pub(in crate::kv) fn prefetch(&self, hash: u64) {
         if self.buckets > 0 {
-            prefetch(self.bucket(self.place(hash)));
+            prefetch(self.bucket(self.bucket_of(hash)));
         }
     }
 
@@ -66,7 +68,7 @@ impl Index {
         self.find(hash, |_| true)
     }
 
-    /// Adds a record, in place of another if its bucket is full. There are `records` in all.
+    /// Adds a record, evicting another if its bucket is full. `records` is the store's total.
     pub(in crate::kv) fn insert(
         &mut self,
         hash: u64,
@@ -74,11 +76,11 @@ impl Index {
         records: usize,
         hash_of: impl Fn(Handle) -> u64,
     ) {
-        if self.buckets * RECORDS_PER_BUCKET < records && self.buckets < MOST_BUCKETS {
+        if self.buckets * RECORDS_PER_BUCKET < records && self.buckets < MAX_BUCKETS {
             self.grow(hash_of);
         }
-        let place = self.place(hash);
-        let bucket = self.bucket_mut(place);
+        let position = self.bucket_of(hash);
+        let bucket = self.bucket_mut(position);
         // Evict, so that a key that is written often does not stay unindexed.
         if usize::from(bucket.count) == BUCKET_RECORDS {
             bucket.remove(bucket.handles[(hash >> 32) as usize % BUCKET_RECORDS]);
@@ -86,38 +88,38 @@ impl Index {
         bucket.push(tag(hash), handle);
     }
 
-    /// Forgets a record, which is about to leave or to move. `records` are left.
+    /// Removes a record that is about to be deleted or moved. `records` is the remaining total.
     pub(in crate::kv) fn remove(&mut self, hash: u64, handle: Handle, records: usize) {
         if self.buckets == 0 {
             return;
         }
-        let place = self.place(hash);
-        self.bucket_mut(place).remove(handle);
+        let position = self.bucket_of(hash);
+        self.bucket_mut(position).remove(handle);
         if self.buckets * RECORDS_PER_BUCKET > 4 * records.max(RECORDS_PER_BUCKET) {
             self.shrink();
         }
     }
 
-    /// How many records it knows.
+    /// The number of indexed records.
     #[cfg(test)]
     pub(in crate::kv) fn len(&self) -> usize {
-        (0..self.buckets).map(|place| usize::from(self.bucket(place).count)).sum()
+        (0..self.buckets).map(|position| usize::from(self.bucket(position).count)).sum()
     }
 
-    /// Bytes of memory that it takes, but for what their alignment does.
+    /// Heap memory in bytes, excluding alignment padding.
     #[cfg(test)]
     pub(in crate::kv) fn heap_bytes(&self) -> usize {
-        let segment = super::record::piece_bytes(SEGMENT_BUCKETS * size_of::<Bucket>());
+        let segment = super::record::malloc_bytes(SEGMENT_BUCKETS * size_of::<Bucket>());
         self.segments.len() * segment + self.segments.capacity() * 8
     }
 
-    /// Adds a bucket, which takes what is its own from the one that had it so far.
+    /// Adds a bucket by splitting an existing one.
     fn grow(&mut self, hash_of: impl Fn(Handle) -> u64) {
         if self.buckets.is_multiple_of(SEGMENT_BUCKETS)
             && self.buckets / SEGMENT_BUCKETS == self.segments.len()
         {
             let segment = vec![EMPTY; SEGMENT_BUCKETS].into_boxed_slice();
-            self.segments.push(segment.try_into().expect("it has the length of a segment"));
+            self.segments.push(segment.try_into().expect("the vector has a segment's length"));
         }
         let added = self.buckets;
         self.buckets += 1;
@@ -128,16 +130,16 @@ impl Index {
         let split = added - (1 << bit);
         let old = std::mem::replace(self.bucket_mut(split), EMPTY);
         for (tag, handle) in old.entries() {
-            let goes = match bit.checked_sub(TAG_SHIFT) {
+            let split_bit = match bit.checked_sub(TAG_SHIFT) {
                 Some(tag_bit) => u64::from(tag) >> tag_bit & 1,
                 None => hash_of(handle) >> bit & 1,
             };
-            let place = if goes == 1 { added } else { split };
-            self.bucket_mut(place).push(tag, handle);
+            let position = if split_bit == 1 { added } else { split };
+            self.bucket_mut(position).push(tag, handle);
         }
     }
 
-    /// Takes the last bucket away; what it has goes back, where there is room.
+    /// Removes the last bucket and merges its entries back, dropping those that do not fit.
     fn shrink(&mut self) {
         self.buckets -= 1;
         let removed = self.buckets;
@@ -151,21 +153,21 @@ impl Index {
         }
     }
 
-    fn place(&self, hash: u64) -> usize {
+    fn bucket_of(&self, hash: u64) -> usize {
         let wide = self.buckets.next_power_of_two() - 1;
-        let place = hash as usize & wide;
-        if place < self.buckets { place } else { place & (wide >> 1) }
+        let position = hash as usize & wide;
+        if position < self.buckets { position } else { position & (wide >> 1) }
     }
 
-    fn bucket(&self, place: usize) -> &Bucket {
-        &self.segments[place / SEGMENT_BUCKETS][place % SEGMENT_BUCKETS]
+    fn bucket(&self, position: usize) -> &Bucket {
+        &self.segments[position / SEGMENT_BUCKETS][position % SEGMENT_BUCKETS]
     }
 
-    fn bucket_mut(&mut self, place: usize) -> &mut Bucket {
-        &mut self.segments[place / SEGMENT_BUCKETS][place % SEGMENT_BUCKETS]
+    fn bucket_mut(&mut self, position: usize) -> &mut Bucket {
+        &mut self.segments[position / SEGMENT_BUCKETS][position % SEGMENT_BUCKETS]
     }
 
-    /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
+    /// Frees the index in bounded chunks, yielding the size of each.
     pub(in crate::kv) fn into_chunks(self) -> impl Iterator<Item = usize> + Send + 'static {
         self.segments.into_iter().map(|segment| size_of_val(&*segment))
     }
@@ -178,7 +180,7 @@ impl Bucket {
     }
 
     fn with_tag(&self, tag: u16) -> impl Iterator<Item = Handle> + '_ {
-        let mut left = self.places_of(tag);
+        let mut left = self.tag_mask(tag);
         std::iter::from_fn(move || {
             let handle = *self.handles.get(left.trailing_zeros() as usize)?;
             left &= left - 1;
@@ -186,27 +188,27 @@ impl Bucket {
         })
     }
 
-    /// A bit for each of its records that has this tag. All places are looked at, whether there is a
-    /// record or not: that takes no decision, which a processor would have to guess.
-    fn places_of(&self, tag: u16) -> u16 {
-        let alike = |place: usize| u16::from(self.tags[place] == tag) << place;
-        let places = (0..BUCKET_RECORDS).fold(0, |bits, place| bits | alike(place));
-        places & ((1 << self.count) - 1)
+    /// A bitmask of the records that have this tag. Unused slots are compared too, which avoids
+    /// unpredictable branches.
+    fn tag_mask(&self, tag: u16) -> u16 {
+        let match_bit = |position: usize| u16::from(self.tags[position] == tag) << position;
+        let mask = (0..BUCKET_RECORDS).fold(0, |bits, position| bits | match_bit(position));
+        mask & ((1 << self.count) - 1)
     }
 
     fn push(&mut self, tag: u16, handle: Handle) {
-        let place = usize::from(self.count);
-        if place < BUCKET_RECORDS {
-            (self.tags[place], self.handles[place]) = (tag, handle);
+        let position = usize::from(self.count);
+        if position < BUCKET_RECORDS {
+            (self.tags[position], self.handles[position]) = (tag, handle);
             self.count += 1;
         }
     }
 
     fn remove(&mut self, handle: Handle) {
         let count = usize::from(self.count);
-        if let Some(place) = self.handles[..count].iter().position(|other| *other == handle) {
-            self.tags[place] = self.tags[count - 1];
-            self.handles[place] = self.handles[count - 1];
+        if let Some(position) = self.handles[..count].iter().position(|other| *other == handle) {
+            self.tags[position] = self.tags[count - 1];
+            self.handles[position] = self.handles[count - 1];
             self.count -= 1;
         }
     }
@@ -216,8 +218,8 @@ fn tag(hash: u64) -> u16 {
     (hash >> TAG_SHIFT) as u16
 }
 
-/// A key's hash: eight bytes a step, and all of its bits good for a place. Nothing that nodes agree
-/// on comes of it.
+/// Hashes a key, eight bytes per step. All bits are usable for bucket selection. No replicated
+/// state depends on this hash.
 #[inline]
 pub(in crate::kv) fn hash(key: &[u8]) -> u64 {
     const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -227,9 +229,9 @@ pub(in crate::kv) fn hash(key: &[u8]) -> u64 {
     };
     let mut hash = key.len() as u64;
     let mut rest = key;
-    while let Some((word, behind)) = rest.split_first_chunk() {
+    while let Some((word, tail)) = rest.split_first_chunk() {
         hash = step(hash, u64::from_le_bytes(*word));
-        rest = behind;
+        rest = tail;
     }
     let mut last = 0;
     for byte in rest {
@@ -244,7 +246,7 @@ const _: () = assert!(size_of::<Bucket>() == 64);
 mod tests {
     use super::*;
 
-    /// Stands for a record whose key is its number.
+    /// The hash of a record whose key is its handle's number.
     fn hash_of(handle: Handle) -> u64 {
         hash(&handle.0.to_le_bytes())
     }
@@ -254,12 +256,12 @@ mod tests {
         numbers.filter(|number| find(*number).is_some()).count()
     }
 
-    /// Each record is in its own bucket.
+    /// Checks that each record is in the right bucket.
     fn check(index: &Index) {
-        for place in 0..index.buckets {
-            for (tag_there, handle) in index.bucket(place).entries() {
+        for position in 0..index.buckets {
+            for (stored_tag, handle) in index.bucket(position).entries() {
                 let hash = hash_of(handle);
-                assert_eq!((index.place(hash), tag(hash)), (place, tag_there));
+                assert_eq!((index.bucket_of(hash), tag(hash)), (position, stored_tag));
             }
         }
     }
@@ -274,11 +276,11 @@ mod tests {
     }
 
     #[test]
-    fn index_knows_most_records_at_every_size() {
+    fn most_records_are_indexed_at_every_size() {
         for count in [1, 5, 100, 1000, 1500, 2000, 3000, 50_000] {
             let index = filled(count);
             let (known, all) = (count_indexed(&index, 0..count), count as usize);
-            // A tenth finds no place on average; where buckets are few, chance makes it more.
+            // On average a tenth is not indexed. With few buckets, chance can make it more.
             assert!(known * 100 >= all * 85, "{known} of {count}");
             assert_eq!(index.buckets, all.div_ceil(RECORDS_PER_BUCKET));
             check(&index);
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn remove_forgets_and_gives_memory_back() {
+    fn remove_drops_entries_and_frees_segments() {
         let mut index = filled(20_000);
         let segments = index.segments.len();
         for number in 0..19_900 {

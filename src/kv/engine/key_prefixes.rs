@@ -7,47 +7,47 @@
 
 use super::prefetch::prefetch;
 
-/// Bytes of the shared beginning that are skipped at most: they are kept here, so that a search
-/// compares them without a look at a key.
+/// The longest common prefix that is skipped. It is stored inline, so that a search can compare it
+/// without reading a key.
 const SKIPPED_BYTES: usize = 23;
 
-/// The heads of a node's keys, in the keys' order. It may hold none.
+/// The heads of a node's keys, in key order. May be empty.
 #[derive(Clone, Default, Debug)]
 pub(in crate::kv) struct Heads {
     heads: Vec<u32>,
     skipped: u8,
-    /// What all keys begin with: the first `skipped` bytes of it.
-    beginning: [u8; SKIPPED_BYTES],
+    /// The first `skipped` bytes are the prefix common to all keys.
+    prefix: [u8; SKIPPED_BYTES],
 }
 
 impl Heads {
-    /// The heads of these keys, which are sorted: `count` of them, each found by its place.
+    /// Computes the heads of `count` sorted keys, which `key_at` returns by index.
     pub(in crate::kv) fn of<'a>(count: usize, key_at: impl Fn(usize) -> &'a [u8]) -> Heads {
         let mut heads = Heads::default();
         if count > 0 {
-            // What the first and the last key share is shared by all between them.
+            // The common prefix of the first and last key is common to all keys between them.
             let (first, last) = (key_at(0), key_at(count - 1));
             heads.skip(shared_bytes(first, last), first);
             let skipped = usize::from(heads.skipped);
-            heads.heads = (0..count).map(|place| head(&key_at(place)[skipped..])).collect();
+            heads.heads = (0..count).map(|index| head(&key_at(index)[skipped..])).collect();
         }
         heads
     }
 
-    /// The place of `key`, or as an error the place at which it would be put in.
+    /// The index of `key`, or else the index at which to insert it, as in `binary_search`.
     pub(in crate::kv) fn find<'a>(
         &self,
         key: &[u8],
         key_at: impl Fn(usize) -> &'a [u8],
     ) -> Result<usize, usize> {
-        let beginning = &self.beginning[..usize::from(self.skipped)];
-        let Some(rest) = key.strip_prefix(beginning) else {
-            let is_before = key < beginning;
+        let prefix = &self.prefix[..usize::from(self.skipped)];
+        let Some(rest) = key.strip_prefix(prefix) else {
+            let is_before = key < prefix;
             return Err(if is_before { 0 } else { self.heads.len() });
         };
         let head = head(rest);
         let mut low = self.heads.partition_point(|other| *other < head);
-        // Keys of the same head differ only behind it, if at all. Mostly there is one, or none.
+        // Keys with equal heads need a full comparison. Usually there is at most one.
         let mut high = low;
         while self.heads.get(high) == Some(&head) {
             high += 1;
@@ -73,39 +73,39 @@ impl Heads {
         self.heads.partition_point(|other| *other < head)
     }
 
-    /// Puts in the head of a key that was put in at `place`, where it is found by now.
-    pub(in crate::kv) fn insert<'a>(&mut self, place: usize, key_at: impl Fn(usize) -> &'a [u8]) {
-        let key = key_at(place);
+    /// Adds the head of a key inserted at `index`. `key_at` must already include that key.
+    pub(in crate::kv) fn insert<'a>(&mut self, index: usize, key_at: impl Fn(usize) -> &'a [u8]) {
+        let key = key_at(index);
         let skipped = usize::from(self.skipped);
         let count = self.heads.len() + 1;
-        if count > 1 && key.starts_with(&self.beginning[..skipped]) {
+        if count > 1 && key.starts_with(&self.prefix[..skipped]) {
             grow(&mut self.heads);
-            self.heads.insert(place, head(&key[skipped..]));
+            self.heads.insert(index, head(&key[skipped..]));
         } else {
             *self = Heads::of(count, key_at);
         }
     }
 
-    /// Takes out the head of the key that was at `place`.
-    pub(in crate::kv) fn remove(&mut self, place: usize) {
-        self.heads.remove(place);
+    /// Removes the head of the key that was at `index`.
+    pub(in crate::kv) fn remove(&mut self, index: usize) {
+        self.heads.remove(index);
     }
 
-    /// Bytes of memory that they take.
+    /// Heap memory in bytes.
     #[cfg(test)]
     pub(in crate::kv) fn heap_bytes(&self) -> usize {
-        super::record::piece_bytes(self.heads.capacity() * size_of::<u32>())
+        super::record::malloc_bytes(self.heads.capacity() * size_of::<u32>())
     }
 
     fn skip(&mut self, bytes: usize, key: &[u8]) {
         let bytes = bytes.min(SKIPPED_BYTES);
         self.skipped = bytes as u8;
-        self.beginning[..bytes].copy_from_slice(&key[..bytes]);
+        self.prefix[..bytes].copy_from_slice(&key[..bytes]);
     }
 }
 
-/// Four bytes as a number that orders as they do. A key that ends earlier orders before one that
-/// goes on with zeros, which its head can't tell: heads that are equal say nothing.
+/// The first four bytes as an integer with the same order. A short key is padded with zeros, so
+/// equal heads do not imply equal keys.
 fn head(bytes: &[u8]) -> u32 {
     match bytes.first_chunk() {
         Some(chunk) => u32::from_be_bytes(*chunk),
@@ -117,13 +117,13 @@ fn head(bytes: &[u8]) -> u32 {
     }
 }
 
-/// How many bytes two keys have in common at their beginning.
+/// The length of the common prefix of two keys.
 pub(in crate::kv) fn shared_bytes(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(a, b)| a == b).count()
 }
 
-/// Makes room for one element more, in steps that waste less than doubling: nodes are many, and
-/// each is small.
+/// Reserves space for one more element. Small steps waste less than doubling, because nodes are
+/// small and numerous.
 pub(in crate::kv) fn grow<T>(list: &mut Vec<T>) {
     const STEP: usize = 8;
     if list.len() == list.capacity() {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! short   key length u8 (below 248), value length u8, revision u32
-//! long    248 + flags u8, two lengths (u8, or u16 each), revision (u32 or u64), deadline u64 if any
+//! long    248 + flags u8, two lengths (u8 or u16 each), revision (u32 or u64), deadline u64 if any
 //! ```
 
 use byteorder::{ByteOrder, LittleEndian};
@@ -13,16 +13,16 @@ use byteorder::{ByteOrder, LittleEndian};
 use super::record::{NEVER, RecordRef};
 use crate::types::{ClusterTime, Revision};
 
-const SHORT_HEAD_BYTES: usize = 6;
+const SHORT_HEADER_BYTES: usize = 6;
 
-/// From here on the first byte is no length of a key: it says what the head has.
+/// A first byte of at least this value is not a key length: it holds a long header's flags.
 const LONG: u8 = 0xf8;
 const HAS_DEADLINE: u8 = 1;
 const WIDE_REVISION: u8 = 2;
 const WIDE_LENGTHS: u8 = 4;
 
-/// What stands before a record's key.
-struct Head {
+/// The decoded header that precedes a record's key.
+struct Header {
     bytes: usize,
     key_bytes: usize,
     value_bytes: usize,
@@ -30,26 +30,27 @@ struct Head {
     deadline: ClusterTime,
 }
 
-/// Bytes that a record takes. Only one whose lengths are below 2^16 can be written.
+/// The encoded length of a record. Its key and value must each be shorter than 2^16 bytes.
 #[inline]
 pub(in crate::kv) fn length(record: &RecordRef<'_>) -> usize {
-    let head_bytes = if is_short(record) { SHORT_HEAD_BYTES } else { head_bytes(flags(record)) };
-    head_bytes + record.key.len() + record.value.len()
+    let header_bytes =
+        if is_short(record) { SHORT_HEADER_BYTES } else { header_bytes(flags(record)) };
+    header_bytes + record.key.len() + record.value.len()
 }
 
-/// Writes a record to the beginning of `bytes`, which has room for it.
+/// Writes a record at the start of `bytes`, which must be large enough.
 #[inline]
 pub(in crate::kv) fn write(bytes: &mut [u8], record: &RecordRef<'_>) {
-    let (key, rest) = write_head(bytes, record).split_at_mut(record.key.len());
+    let (key, rest) = write_header(bytes, record).split_at_mut(record.key.len());
     key.copy_from_slice(record.key);
     rest[..record.value.len()].copy_from_slice(record.value);
 }
 
-/// The same where a record of the same key stands already: mostly that stays where it is.
+/// Like `write`, over a record with the same key. The key usually need not be rewritten.
 #[inline]
 pub(in crate::kv) fn overwrite(bytes: &mut [u8], record: &RecordRef<'_>) {
     if bytes[0] < LONG && is_short(record) {
-        let rest = write_short_head(bytes, record);
+        let rest = write_short_header(bytes, record);
         rest[record.key.len()..][..record.value.len()].copy_from_slice(record.value);
     } else {
         write(bytes, record);
@@ -64,17 +65,17 @@ pub(in crate::kv) fn patch(
     patch: &[u8],
     revision: Revision,
 ) -> bool {
-    let head = read_head(bytes);
+    let header = read_header(bytes);
     let is_wide = |revision: Revision| revision.0 > u32::MAX.into();
-    if offset + patch.len() > head.value_bytes || is_wide(revision) != is_wide(head.revision) {
+    if offset + patch.len() > header.value_bytes || is_wide(revision) != is_wide(header.revision) {
         return false;
     }
-    let revision_end = head.bytes - if head.deadline == NEVER { 0 } else { 8 };
+    let revision_end = header.bytes - if header.deadline == NEVER { 0 } else { 8 };
     match is_wide(revision) {
         true => LittleEndian::write_u64(&mut bytes[revision_end - 8..], revision.0),
         false => LittleEndian::write_u32(&mut bytes[revision_end - 4..], revision.0 as u32),
     }
-    bytes[head.bytes + head.key_bytes + offset..][..patch.len()].copy_from_slice(patch);
+    bytes[header.bytes + header.key_bytes + offset..][..patch.len()].copy_from_slice(patch);
     true
 }
 
@@ -82,10 +83,10 @@ pub(in crate::kv) fn patch(
 #[inline]
 pub(in crate::kv) fn key(bytes: &[u8]) -> &[u8] {
     match bytes[0] {
-        short if short < LONG => &bytes[SHORT_HEAD_BYTES..][..usize::from(short)],
+        short if short < LONG => &bytes[SHORT_HEADER_BYTES..][..usize::from(short)],
         _ => {
-            let Head { bytes: head_bytes, key_bytes, .. } = read_long_head(bytes);
-            &bytes[head_bytes..][..key_bytes]
+            let Header { bytes: header_bytes, key_bytes, .. } = read_long_header(bytes);
+            &bytes[header_bytes..][..key_bytes]
         }
     }
 }
@@ -93,23 +94,24 @@ pub(in crate::kv) fn key(bytes: &[u8]) -> &[u8] {
 /// The record at the beginning of `bytes`.
 #[inline]
 pub(in crate::kv) fn read(bytes: &[u8]) -> RecordRef<'_> {
-    let Head { bytes: head_bytes, key_bytes, value_bytes, revision, deadline } = read_head(bytes);
-    let (key, rest) = bytes[head_bytes..].split_at(key_bytes);
+    let Header { bytes: header_bytes, key_bytes, value_bytes, revision, deadline } =
+        read_header(bytes);
+    let (key, rest) = bytes[header_bytes..].split_at(key_bytes);
     RecordRef { key, value: &rest[..value_bytes], revision, deadline }
 }
 
-/// Whether the short head will do.
+/// Whether the record fits the short header.
 #[inline]
 fn is_short(record: &RecordRef<'_>) -> bool {
     let RecordRef { key, value, revision, deadline } = record;
-    // No decision for each: nearly always all of them hold.
+    // `&` avoids a branch per condition; nearly always all of them hold.
     (key.len() < LONG.into())
         & (value.len() <= u8::MAX.into())
         & (revision.0 <= u32::MAX.into())
         & (*deadline == NEVER)
 }
 
-/// The flags of a long head.
+/// The flags of a long header.
 fn flags(record: &RecordRef<'_>) -> u8 {
     let RecordRef { key, value, revision, deadline } = record;
     let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
@@ -118,44 +120,44 @@ fn flags(record: &RecordRef<'_>) -> u8 {
         | flag(key.len().max(value.len()) > u8::MAX.into(), WIDE_LENGTHS)
 }
 
-/// Bytes of a long head.
-fn head_bytes(flags: u8) -> usize {
+/// The length of a long header.
+fn header_bytes(flags: u8) -> usize {
     let lengths = if flags & WIDE_LENGTHS == 0 { 2 } else { 4 };
     let revision = if flags & WIDE_REVISION == 0 { 4 } else { 8 };
     let deadline = if flags & HAS_DEADLINE == 0 { 0 } else { 8 };
     1 + lengths + revision + deadline
 }
 
-/// Writes a record's head; what is behind it.
+/// Writes a record's header and returns the bytes after it.
 #[inline]
-fn write_head<'a>(bytes: &'a mut [u8], record: &RecordRef<'_>) -> &'a mut [u8] {
+fn write_header<'a>(bytes: &'a mut [u8], record: &RecordRef<'_>) -> &'a mut [u8] {
     match is_short(record) {
-        true => write_short_head(bytes, record),
-        false => write_long_head(bytes, record),
+        true => write_short_header(bytes, record),
+        false => write_long_header(bytes, record),
     }
 }
 
 #[inline]
-fn write_short_head<'a>(bytes: &'a mut [u8], record: &RecordRef<'_>) -> &'a mut [u8] {
-    let (head, rest) = bytes.split_at_mut(SHORT_HEAD_BYTES);
-    head[0] = record.key.len() as u8;
-    head[1] = record.value.len() as u8;
-    LittleEndian::write_u32(&mut head[2..], record.revision.0 as u32);
+fn write_short_header<'a>(bytes: &'a mut [u8], record: &RecordRef<'_>) -> &'a mut [u8] {
+    let (header, rest) = bytes.split_at_mut(SHORT_HEADER_BYTES);
+    header[0] = record.key.len() as u8;
+    header[1] = record.value.len() as u8;
+    LittleEndian::write_u32(&mut header[2..], record.revision.0 as u32);
     rest
 }
 
-fn write_long_head<'a>(bytes: &'a mut [u8], record: &RecordRef<'_>) -> &'a mut [u8] {
+fn write_long_header<'a>(bytes: &'a mut [u8], record: &RecordRef<'_>) -> &'a mut [u8] {
     let RecordRef { key, value, revision, deadline } = record;
     let flags = flags(record);
-    let (head, rest) = bytes.split_at_mut(head_bytes(flags));
-    head[0] = LONG | flags;
+    let (header, rest) = bytes.split_at_mut(header_bytes(flags));
+    header[0] = LONG | flags;
     let fields = if flags & WIDE_LENGTHS == 0 {
-        (head[1], head[2]) = (key.len() as u8, value.len() as u8);
-        &mut head[3..]
+        (header[1], header[2]) = (key.len() as u8, value.len() as u8);
+        &mut header[3..]
     } else {
-        LittleEndian::write_u16(&mut head[1..], key.len() as u16);
-        LittleEndian::write_u16(&mut head[3..], value.len() as u16);
-        &mut head[5..]
+        LittleEndian::write_u16(&mut header[1..], key.len() as u16);
+        LittleEndian::write_u16(&mut header[3..], value.len() as u16);
+        &mut header[5..]
     };
     let fields = if flags & WIDE_REVISION == 0 {
         LittleEndian::write_u32(fields, revision.0 as u32);
@@ -171,12 +173,12 @@ fn write_long_head<'a>(bytes: &'a mut [u8], record: &RecordRef<'_>) -> &'a mut [
 }
 
 #[inline]
-fn read_head(bytes: &[u8]) -> Head {
+fn read_header(bytes: &[u8]) -> Header {
     if bytes[0] >= LONG {
-        return read_long_head(bytes);
+        return read_long_header(bytes);
     }
-    Head {
-        bytes: SHORT_HEAD_BYTES,
+    Header {
+        bytes: SHORT_HEADER_BYTES,
         key_bytes: bytes[0].into(),
         value_bytes: bytes[1].into(),
         revision: Revision(LittleEndian::read_u32(&bytes[2..]).into()),
@@ -185,7 +187,7 @@ fn read_head(bytes: &[u8]) -> Head {
 }
 
 #[inline]
-fn read_long_head(bytes: &[u8]) -> Head {
+fn read_long_header(bytes: &[u8]) -> Header {
     let flags = bytes[0] & !LONG;
     let wide = |at: usize| LittleEndian::read_u16(&bytes[at..]).into();
     let (key_bytes, value_bytes, fields) = match flags & WIDE_LENGTHS {
@@ -200,14 +202,14 @@ fn read_long_head(bytes: &[u8]) -> Head {
         0 => NEVER,
         _ => ClusterTime(LittleEndian::read_u64(fields)),
     };
-    Head { bytes: head_bytes(flags), key_bytes, value_bytes, revision, deadline }
+    Header { bytes: header_bytes(flags), key_bytes, value_bytes, revision, deadline }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Each side of every bound at which a head becomes another one.
+    /// Records on both sides of every boundary between header formats.
     fn records() -> impl Iterator<Item = (Vec<u8>, Vec<u8>, Revision, ClusterTime)> {
         let lengths = [0, 1, 18, 247, 248, 255, 256, 2000];
         let revisions = [0, 1, u64::from(u32::MAX), 1 << 32, 1 << 40, u64::MAX];
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn overwrite_does_what_write_does_whatever_was_there() {
+    fn overwrite_matches_write_for_any_old_record() {
         for (key, old_value, revision, deadline) in records() {
             if key.len() % 247 > 8 {
                 continue;
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn patch_does_what_write_does_unless_the_length_changes() {
+    fn patch_matches_write_unless_the_length_changes() {
         for (key, value, revision, deadline) in records().step_by(5) {
             let old = RecordRef { key: &key, value: &value, revision, deadline };
             for next in [Revision(2), Revision(1 << 33)] {
@@ -270,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn length_is_six_bytes_more_than_key_and_value_as_a_rule() {
+    fn typical_header_is_six_bytes() {
         let (key, value, revision) = (&[1; 18][..], &[2; 100][..], Revision(4_000_000_000));
         let record = RecordRef { key, value, revision, deadline: NEVER };
         assert_eq!(length(&record), 124);

@@ -10,42 +10,43 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::slab::Handle;
 use crate::limits;
 
-/// One key in so many is a pivot.
+/// On average one key in this many is a pivot.
 const KEYS_PER_PIVOT: u64 = 32;
 
-/// So many pivots are given back together.
-const PIECE: usize = 32;
+/// The number of pivots freed in one step.
+const CHUNK_PIVOTS: usize = 32;
 
-/// The pivots by their cursor. Keys with one hash are none while there are several of them, so that it
-/// doesn't matter which came first: with 59 bits that takes a client who looks for them.
+/// The pivots by cursor. Keys that share a cursor are not pivots while more than one exists, so
+/// insertion order does not matter. With 53-bit cursors, such collisions are in practice
+/// deliberate.
 #[derive(Clone, Default, Debug)]
 pub(in crate::kv) struct Pivots {
-    places: BTreeMap<u64, Handle>,
-    /// Where the keys are that share their cursor with others.
+    handles: BTreeMap<u64, Handle>,
+    /// The keys that share their cursor with others.
     shared: BTreeMap<u64, BTreeSet<Handle>>,
-    gone: Gone,
+    removed: Removed,
 }
 
-/// The last pivots that went, by their cursor.
+/// Recently removed pivots, by cursor.
 #[derive(Clone, Default, Debug)]
-struct Gone {
+struct Removed {
     keys: BTreeMap<u64, Box<[u8]>>,
     /// Their cursors, oldest first.
     cursors: VecDeque<u64>,
     bytes: usize,
 }
 
-/// What one of them counts beside its key.
-const GONE_BYTES: usize = 64;
+/// The overhead of a removed pivot beyond its key.
+const REMOVED_BYTES: usize = 64;
 
-impl Gone {
+impl Removed {
     fn push(&mut self, cursor: u64, key: &[u8]) {
         self.bytes += key.len();
         match self.keys.insert(cursor, key.into()) {
-            // It had come again, and is forgotten as early as it would have been.
+            // The pivot was re-added and removed again. It keeps its place in the eviction order.
             Some(before) => self.bytes -= before.len(),
             None => {
-                self.bytes += GONE_BYTES;
+                self.bytes += REMOVED_BYTES;
                 self.cursors.push_back(cursor);
             }
         }
@@ -53,43 +54,43 @@ impl Gone {
             && let Some(oldest) = self.cursors.pop_front()
         {
             let key = self.keys.remove(&oldest).expect("each cursor has its key");
-            self.bytes -= GONE_BYTES + key.len();
+            self.bytes -= REMOVED_BYTES + key.len();
         }
     }
 }
 
 impl Pivots {
-    /// A key came.
-    pub(in crate::kv) fn insert(&mut self, key: &[u8], place: Handle) {
+    /// Registers an inserted key.
+    pub(in crate::kv) fn insert(&mut self, key: &[u8], handle: Handle) {
         let Some(cursor) = sampled(key) else { return };
         if let Some(shared) = self.shared.get_mut(&cursor) {
-            shared.insert(place);
-        } else if let Some(other) = self.places.insert(cursor, place) {
-            self.places.remove(&cursor);
-            self.shared.insert(cursor, BTreeSet::from([place, other]));
+            shared.insert(handle);
+        } else if let Some(other) = self.handles.insert(cursor, handle) {
+            self.handles.remove(&cursor);
+            self.shared.insert(cursor, BTreeSet::from([handle, other]));
         }
     }
 
-    /// A key went.
-    pub(in crate::kv) fn remove(&mut self, key: &[u8], place: Handle) {
+    /// Unregisters a removed key.
+    pub(in crate::kv) fn remove(&mut self, key: &[u8], handle: Handle) {
         let Some(cursor) = sampled(key) else { return };
-        if self.place_of(cursor) == Some(place) {
-            self.places.remove(&cursor);
-            self.gone.push(cursor, key);
+        if self.handle_of(cursor) == Some(handle) {
+            self.handles.remove(&cursor);
+            self.removed.push(cursor, key);
         } else if let Some(shared) = self.shared.get_mut(&cursor) {
-            shared.remove(&place);
+            shared.remove(&handle);
             if shared.len() == 1 {
-                self.places.extend(shared.pop_first().map(|last| (cursor, last)));
+                self.handles.extend(shared.pop_first().map(|last| (cursor, last)));
                 self.shared.remove(&cursor);
             }
         }
     }
 
-    /// A key is elsewhere.
+    /// Updates the handle of a record that has moved.
     pub(in crate::kv) fn replace(&mut self, key: &[u8], before: Handle, after: Handle) {
         let Some(cursor) = sampled(key) else { return };
-        if self.place_of(cursor) == Some(before) {
-            self.places.insert(cursor, after);
+        if self.handle_of(cursor) == Some(before) {
+            self.handles.insert(cursor, after);
         } else if let Some(shared) = self.shared.get_mut(&cursor)
             && shared.remove(&before)
         {
@@ -97,38 +98,39 @@ impl Pivots {
         }
     }
 
-    /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
+    /// Frees the pivots in bounded chunks, yielding the size of each.
     pub(in crate::kv) fn into_chunks(self) -> impl Iterator<Item = usize> + Send + 'static {
-        let mut places = self.places.into_iter();
+        let mut handles = self.handles.into_iter();
         std::iter::from_fn(move || {
-            let count = places.by_ref().take(PIECE).count();
+            let count = handles.by_ref().take(CHUNK_PIVOTS).count();
             (count > 0).then_some(count * size_of::<(u64, Handle)>())
         })
     }
 
-    /// The key that a cursor stood for, if it went not long ago.
-    pub(in crate::kv) fn gone(&self, cursor: u64) -> Option<&[u8]> {
-        self.gone.keys.get(&cursor).map(|key| &**key)
+    /// The key of a recently removed pivot.
+    pub(in crate::kv) fn removed(&self, cursor: u64) -> Option<&[u8]> {
+        self.removed.keys.get(&cursor).map(|key| &**key)
     }
 
-    /// Where the key is that a cursor stands for.
-    pub(in crate::kv) fn place_of(&self, cursor: u64) -> Option<Handle> {
-        self.places.get(&cursor).copied()
+    /// The handle of the pivot with this cursor.
+    pub(in crate::kv) fn handle_of(&self, cursor: u64) -> Option<Handle> {
+        self.handles.get(&cursor).copied()
     }
 }
 
-/// Clients written in JavaScript make a number of it, which is exact up to here. Redis's are small.
-const MOST_CURSOR: u64 = (1 << 53) - 1;
+/// JavaScript clients parse a cursor as a number, which is exact up to this value. Redis's own
+/// cursors are small.
+const MAX_CURSOR: u64 = (1 << 53) - 1;
 
-/// The cursor of a key that the sample takes. Part of what nodes of different versions agree on:
-/// a scan may begin on one and go on on another.
+/// The key's cursor, if the key is in the sample. This must not change between versions, because a
+/// scan may start on one node and continue on another.
 pub(in crate::kv) fn sampled(key: &[u8]) -> Option<u64> {
     let hash = hash(key);
-    let cursor = (hash / KEYS_PER_PIVOT) & MOST_CURSOR;
+    let cursor = (hash / KEYS_PER_PIVOT) & MAX_CURSOR;
     (hash.is_multiple_of(KEYS_PER_PIVOT) && cursor != 0).then_some(cursor)
 }
 
-/// Eight bytes a step, each mixed in by a multiplication, and the length at the end.
+/// Mixes in eight bytes per step, then the length.
 fn hash(key: &[u8]) -> u64 {
     let (words, rest) = key.as_chunks();
     let mut hash = words.iter().fold(0, |hash, word| mix(hash ^ u64::from_le_bytes(*word)));
@@ -139,7 +141,7 @@ fn hash(key: &[u8]) -> u64 {
     mix(hash ^ key.len() as u64)
 }
 
-/// The finisher of SplitMix64 (Steele, Lea, Flood, *Fast splittable pseudorandom number
+/// The finalizer of SplitMix64 (Steele, Lea, Flood, *Fast splittable pseudorandom number
 /// generators*, 2014).
 pub(in crate::kv) fn mix(word: u64) -> u64 {
     let word = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -153,14 +155,14 @@ mod tests {
     use super::*;
 
     impl Pivots {
-        /// The cursor of a key, if that is found at this place.
-        fn cursor_of(&self, key: &[u8], place: Handle) -> Option<u64> {
-            sampled(key).filter(|cursor| self.place_of(*cursor) == Some(place))
+        /// The key's cursor, if that resolves to this handle.
+        fn cursor_of(&self, key: &[u8], handle: Handle) -> Option<u64> {
+            sampled(key).filter(|cursor| self.handle_of(*cursor) == Some(handle))
         }
     }
 
     #[test]
-    fn hash_is_what_other_versions_come_to() {
+    fn hash_is_stable_across_versions() {
         let hashes: [(&[u8], u64); 5] = [
             (b"", 0xe220_a839_7b1d_cdaf),
             (b"a", 0x1218_42d0_0719_760b),
@@ -172,34 +174,38 @@ mod tests {
     }
 
     #[test]
-    fn pivots_are_one_key_in_so_many() {
+    fn pivots_sample_keys_and_follow_moves() {
         let mut pivots = Pivots::default();
         let keys: Vec<_> =
             (0..32_000).map(|number| (format!("key:{number}"), Handle(number))).collect();
-        keys.iter().for_each(|(key, place)| pivots.insert(key.as_bytes(), *place));
-        let count = pivots.places.len();
+        keys.iter().for_each(|(key, handle)| pivots.insert(key.as_bytes(), *handle));
+        let count = pivots.handles.len();
         assert!((900..1100).contains(&count), "{count}");
-        assert_eq!(pivots.clone().into_chunks().count(), count.div_ceil(PIECE));
+        assert_eq!(pivots.clone().into_chunks().count(), count.div_ceil(CHUNK_PIVOTS));
         let mut seen = 0;
-        for (key, place) in &keys {
-            let (key, moved) = (key.as_bytes(), Handle(place.0 + 40_000));
-            let cursor = pivots.cursor_of(key, *place);
-            pivots.replace(key, *place, moved);
+        for (key, handle) in &keys {
+            let (key, moved) = (key.as_bytes(), Handle(handle.0 + 40_000));
+            let cursor = pivots.cursor_of(key, *handle);
+            pivots.replace(key, *handle, moved);
             assert_eq!(pivots.cursor_of(key, moved), cursor);
             if let Some(cursor) = cursor {
                 seen += 1;
-                assert_eq!(pivots.place_of(cursor), Some(moved));
-                assert_eq!(pivots.cursor_of(key, *place), None, "it is there no more");
+                assert_eq!(pivots.handle_of(cursor), Some(moved));
+                assert_eq!(
+                    pivots.cursor_of(key, *handle),
+                    None,
+                    "the old handle is no longer a pivot"
+                );
             }
-            pivots.remove(key, *place);
+            pivots.remove(key, *handle);
             assert_eq!(pivots.cursor_of(key, moved), cursor, "another record's key stays");
             pivots.remove(key, moved);
         }
-        assert_eq!((seen, pivots.places.len()), (count, 0));
+        assert_eq!((seen, pivots.handles.len()), (count, 0));
     }
 
     #[test]
-    fn keys_of_one_hash_are_pivots_one_at_a_time_whichever_came_first() {
+    fn colliding_key_is_a_pivot_only_when_alone() {
         let one: &[u8] = b"bbbbbbbb00000002";
         let other: &[u8] = b"aaaaaaaa\x0c\x8d\x13\xc4P\xf7\x91\x35";
         let cursor = sampled(one).unwrap();
@@ -207,36 +213,36 @@ mod tests {
         for [first, second] in [[one, other], [other, one]] {
             let mut pivots = Pivots::default();
             pivots.insert(first, Handle(1));
-            assert_eq!(pivots.place_of(cursor), Some(Handle(1)));
+            assert_eq!(pivots.handle_of(cursor), Some(Handle(1)));
             pivots.insert(second, Handle(2));
-            assert_eq!(pivots.place_of(cursor), None);
+            assert_eq!(pivots.handle_of(cursor), None);
             pivots.replace(second, Handle(2), Handle(3));
             pivots.remove(first, Handle(1));
-            assert_eq!(pivots.place_of(cursor), Some(Handle(3)));
+            assert_eq!(pivots.handle_of(cursor), Some(Handle(3)));
             pivots.remove(second, Handle(3));
-            assert!(pivots.places.is_empty() && pivots.shared.is_empty());
+            assert!(pivots.handles.is_empty() && pivots.shared.is_empty());
         }
     }
 
     #[test]
-    fn gone_pivots_are_remembered_up_to_a_bound() {
+    fn removed_pivots_are_remembered_up_to_a_limit() {
         let mut pivots = Pivots::default();
         let keys = (0..).map(|number| format!("key:{number:060}"));
         let mut sampled = keys.filter_map(|key| Some((sampled(key.as_bytes())?, key)));
-        let most = limits::GONE_PIVOTS_BYTES / (GONE_BYTES + 64);
-        let gone: Vec<(u64, String)> = sampled.by_ref().take(most + 10).collect();
-        for (cursor, key) in &gone {
+        let capacity = limits::GONE_PIVOTS_BYTES / (REMOVED_BYTES + 64);
+        let removed: Vec<(u64, String)> = sampled.by_ref().take(capacity + 10).collect();
+        for (cursor, key) in &removed {
             let key = key.as_bytes();
-            // Some come twice, and go twice.
+            // Some are inserted and removed twice.
             for _ in 0..1 + cursor % 2 {
                 pivots.insert(key, Handle(1));
                 pivots.remove(key, Handle(1));
             }
-            assert_eq!(pivots.gone(*cursor), Some(key));
-            assert!(pivots.gone.bytes <= limits::GONE_PIVOTS_BYTES);
+            assert_eq!(pivots.removed(*cursor), Some(key));
+            assert!(pivots.removed.bytes <= limits::GONE_PIVOTS_BYTES);
         }
-        let is_known = |(cursor, _): &&(u64, String)| pivots.gone(*cursor).is_some();
-        assert_eq!(gone.iter().filter(is_known).count(), most);
-        assert!(pivots.gone(gone[0].0).is_none(), "the oldest ones are forgotten");
+        let is_known = |(cursor, _): &&(u64, String)| pivots.removed(*cursor).is_some();
+        assert_eq!(removed.iter().filter(is_known).count(), capacity);
+        assert!(pivots.removed(removed[0].0).is_none(), "the oldest ones are evicted");
     }
 }

@@ -3,10 +3,10 @@
 use crate::proto::snapshot::SnapshotRecord;
 use crate::types::{ClusterTime, Revision};
 
-/// Stands for "no deadline" in a record. No command can set it: deadlines come from an `i64`.
+/// Means "no deadline" in a record. No command can set it: deadlines come from an `i64`.
 pub(in crate::kv) const NEVER: ClusterTime = ClusterTime(u64::MAX);
 
-/// What is stored of one key.
+/// The data stored for one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::kv) struct Record {
     pub(in crate::kv) value: Vec<u8>,
@@ -14,7 +14,7 @@ pub(in crate::kv) struct Record {
     pub(in crate::kv) deadline: ClusterTime,
 }
 
-/// A record where it stands, with its key.
+/// A borrowed record and its key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::kv) struct RecordRef<'a> {
     pub(in crate::kv) key: &'a [u8],
@@ -24,7 +24,7 @@ pub(in crate::kv) struct RecordRef<'a> {
 }
 
 impl Record {
-    /// Takes the memory of the value before, where that fits.
+    /// Replaces the value, reusing its allocation if the size is similar.
     pub(in crate::kv) fn overwrite(&mut self, value: &[u8]) {
         let capacity = self.value.capacity();
         if value.len() > capacity || value.len() < capacity / 2 {
@@ -42,7 +42,7 @@ impl Record {
 }
 
 impl<'a> RecordRef<'a> {
-    /// A copy to keep.
+    /// An owned copy, without the key.
     pub(in crate::kv) fn to_record(self) -> Record {
         let RecordRef { value, revision, deadline, .. } = self;
         Record { value: value.to_vec(), revision, deadline }
@@ -59,14 +59,13 @@ impl<'a> RecordRef<'a> {
     }
 }
 
-/// What the C library's allocator takes for a piece of so many bytes on a machine of 64 bits: a
-/// length before it, in multiples of 16.
+/// The memory that a 64-bit `malloc` uses for `bytes`: a length prefix, rounded up to 16.
 #[cfg(test)]
-pub(in crate::kv) fn piece_bytes(bytes: usize) -> usize {
+pub(in crate::kv) fn malloc_bytes(bytes: usize) -> usize {
     if bytes == 0 { 0 } else { (bytes + 8).next_multiple_of(16).max(32) }
 }
 
-/// A stored deadline, or none.
+/// Converts a stored deadline, mapping `NEVER` to `None`.
 pub(in crate::kv) fn known_deadline(deadline: ClusterTime) -> Option<ClusterTime> {
     (deadline != NEVER).then_some(deadline)
 }
@@ -74,6 +73,7 @@ pub(in crate::kv) fn known_deadline(deadline: ClusterTime) -> Option<ClusterTime
 /// Set in a stored revision if the value is the root of a collection.
 pub(in crate::kv) const COLLECTION: u64 = crate::proto::snapshot::COLLECTION_FLAG;
 
+/// A stored revision without the `COLLECTION` flag.
 pub(in crate::kv) fn untagged(revision: Revision) -> Revision {
     Revision(revision.0 & !COLLECTION)
 }

@@ -20,30 +20,30 @@ const CACHED_RECORDS: usize = if cfg!(feature = "testing") { 2 } else { 4096 };
 /// Bytes of a record that a batch prefetches. The processor streams the rest of a longer one.
 const PREFETCHED_BYTES: usize = 256;
 
-/// See the file's head.
+/// The records of a store.
 #[derive(Clone, Default, Debug)]
 pub(in crate::kv) struct Records {
     slab: Slab,
     tree: Tree,
     index: Index,
-    /// Where a page of SCAN may end.
+    /// The keys at which a SCAN page may end.
     pivots: Pivots,
-    /// What was restored and is yet to be learned by the index.
-    unlearned: Vec<Handle>,
+    /// Restored records that are not in the index yet.
+    unindexed: Vec<Handle>,
     /// Records that have moved since the last prefetch.
     moves: Cell<usize>,
-    /// How many keys were brought near.
+    /// The number of keys prefetched.
     #[cfg(test)]
     pub(in crate::kv) warmed: Cell<usize>,
 }
 
 impl Records {
-    /// How many there are.
+    /// The number of records.
     pub(in crate::kv) fn len(&self) -> usize {
         self.tree.len()
     }
 
-    /// Where the record of `key` is, until that or any other one changes.
+    /// The handle of `key`. It is valid until any record changes.
     pub(in crate::kv) fn find(&self, key: &[u8]) -> Option<Handle> {
         self.find_indexed(key).or_else(|| self.tree.get(key, &self.slab))
     }
@@ -57,11 +57,11 @@ impl Records {
         self.index.find(index::hash(key), has_key).or_else(|| self.tree.get(key, &self.slab))
     }
 
-    /// Like `find`, where the record is about to change: the index learns what it didn't know.
+    /// Like `find`, for a record that is about to change. Adds it to the index if it is missing.
     pub(in crate::kv) fn seek(&mut self, key: &[u8]) -> Option<Handle> {
         self.find_indexed(key).or_else(|| {
             let handle = self.tree.get(key, &self.slab)?;
-            self.learn(handle);
+            self.add_to_index(handle);
             Some(handle)
         })
     }
@@ -72,7 +72,7 @@ impl Records {
         self.prefetch(keys, self.moves.take() > limits::WARMED_KEYS / 4);
     }
 
-    /// The same for keys whose records are about to be taken out: they leave the tree too.
+    /// Like `warm`, for keys that are about to be removed, which also updates the tree.
     pub(in crate::kv) fn warm_to_remove(&self, keys: &[&[u8]]) {
         self.prefetch(keys, true);
     }
@@ -110,51 +110,50 @@ impl Records {
         self.find(key).map(|handle| self.slab.record(handle))
     }
 
-    /// The record at a place that `find` has told.
+    /// The record for a handle that `find` returned.
     #[inline]
     pub(in crate::kv) fn at(&self, handle: Handle) -> RecordRef<'_> {
         self.slab.record(handle)
     }
 
-    /// Where the record of `key` is, as far as the index knows. What it doesn't know may be there.
+    /// Looks `key` up in the index only. A miss does not mean that the key is absent.
     #[inline]
     pub(in crate::kv) fn find_indexed(&self, key: &[u8]) -> Option<Handle> {
         self.index.find(index::hash(key), |handle| self.slab.key(handle) == key)
     }
 
-    /// Puts a record in.
+    /// Inserts a record.
     ///
     /// # Errors
-    /// Its key is there: where, which the index has learned. Nothing else was done.
+    /// If the key exists, returns its handle, which is now indexed. Nothing else changes.
     pub(in crate::kv) fn insert(&mut self, record: RecordRef<'_>) -> Result<(), Handle> {
         let handle = self.slab.put(record);
         let inserted = self.tree.insert(handle, &self.slab);
         match inserted {
             Ok(()) => {
                 self.pivots.insert(record.key, handle);
-                self.learn(handle);
+                self.add_to_index(handle);
             }
-            Err(there) => {
+            Err(existing) => {
                 self.slab.free(handle);
                 if self.find_indexed(record.key).is_none() {
-                    self.learn(there);
+                    self.add_to_index(existing);
                 }
             }
         }
         inserted
     }
 
-    /// Puts one of many records in that come one after the other, and that nobody looks for before
-    /// the last one was followed by [`index_restored`](Records::index_restored): the index learns many at once,
-    /// so that the processor waits for many of its lines at once. `false`, and nothing done, if its
-    /// key is there.
+    /// Inserts a record during a bulk load. Returns `false` and changes nothing if its key exists.
+    /// Records are indexed in batches, so that their cache misses overlap. Call
+    /// [`index_restored`](Records::index_restored) after the last one and before any lookup.
     pub(in crate::kv) fn restore(&mut self, record: RecordRef<'_>) -> bool {
         let handle = self.slab.put(record);
         let is_new = self.tree.insert(handle, &self.slab).is_ok();
         if is_new {
             self.pivots.insert(record.key, handle);
-            self.unlearned.push(handle);
-            if self.unlearned.len() == limits::WARMED_KEYS {
+            self.unindexed.push(handle);
+            if self.unindexed.len() == limits::WARMED_KEYS {
                 self.index_restored();
             }
         } else {
@@ -163,20 +162,20 @@ impl Records {
         is_new
     }
 
-    /// The index learns what was restored.
+    /// Adds the pending restored records to the index.
     pub(in crate::kv) fn index_restored(&mut self) {
-        for handle in &self.unlearned {
+        for handle in &self.unindexed {
             self.index.prefetch(index::hash(self.slab.key(*handle)));
         }
-        let mut unlearned = std::mem::take(&mut self.unlearned);
-        for handle in unlearned.drain(..) {
-            self.learn(handle);
+        let mut unindexed = std::mem::take(&mut self.unindexed);
+        for handle in unindexed.drain(..) {
+            self.add_to_index(handle);
         }
-        // The emptied list keeps its memory for the next ones.
-        self.unlearned = unlearned;
+        // Keep the list's allocation for the next batch.
+        self.unindexed = unindexed;
     }
 
-    /// Makes the record at this place, which has the same key, what is given.
+    /// Replaces the record at `handle` with one of the same key.
     pub(in crate::kv) fn overwrite(&mut self, handle: Handle, record: RecordRef<'_>) {
         let moved = self.slab.overwrite(handle, record);
         self.move_from(handle, moved);
@@ -188,7 +187,7 @@ impl Records {
         self.move_from(handle, moved);
     }
 
-    /// Puts `patch` into a record's value, if that is done in place; see [`Slab::patch`].
+    /// Writes `patch` into a record's value, if that is possible in place; see [`Slab::patch`].
     pub(in crate::kv) fn patch(
         &mut self,
         handle: Handle,
@@ -199,7 +198,7 @@ impl Records {
         self.slab.patch(handle, offset, patch, revision)
     }
 
-    /// Gives a record another revision and deadline.
+    /// Changes a record's revision and deadline.
     pub(in crate::kv) fn set_deadline(
         &mut self,
         handle: Handle,
@@ -210,17 +209,18 @@ impl Records {
         self.move_from(handle, moved);
     }
 
-    /// What a record is that is about to be overwritten, for someone who keeps it.
+    /// Returns the contents of a record that is about to be overwritten.
     pub(in crate::kv) fn take_value(&mut self, handle: Handle) -> Record {
         self.slab.take_value(handle)
     }
 
-    /// Takes a record out.
+    /// Removes and returns a record.
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) -> Option<Record> {
         self.unlink(key).map(|handle| self.take(handle))
     }
 
-    /// Takes a record out, but for what it is: that can be looked at until it is taken or freed.
+    /// Removes a key from the tree, index and pivots. Its record stays readable until it is taken
+    /// or freed.
     pub(in crate::kv) fn unlink(&mut self, key: &[u8]) -> Option<Handle> {
         let handle = self.tree.remove(key, &self.slab)?;
         self.index.remove(index::hash(key), handle, self.tree.len());
@@ -228,17 +228,17 @@ impl Records {
         Some(handle)
     }
 
-    /// What an unlinked record was; its place is free.
+    /// Returns an unlinked record and frees its slot.
     pub(in crate::kv) fn take(&mut self, handle: Handle) -> Record {
         self.slab.take(handle)
     }
 
-    /// Frees the place of an unlinked record.
+    /// Frees an unlinked record.
     pub(in crate::kv) fn free(&mut self, handle: Handle) {
         self.slab.free(handle);
     }
 
-    /// Takes the first record out, with its key.
+    /// Removes and returns the first record and its key.
     pub(in crate::kv) fn pop_first(&mut self) -> Option<(Box<[u8]>, Record)> {
         let first = self.tree.iter().next()?;
         let key: Box<[u8]> = self.slab.key(first).into();
@@ -246,20 +246,20 @@ impl Records {
         Some((key, record))
     }
 
-    /// The cursor that stands for this key, never 0, if it is a pivot.
+    /// The key's cursor, which is never 0, if the key is a pivot.
     pub(in crate::kv) fn cursor_of(&self, key: &[u8]) -> Option<u64> {
         let cursor = pivots::sampled(key)?;
         (self.key_at(cursor)? == key).then_some(cursor)
     }
 
-    /// The key that a cursor stands for.
+    /// The pivot with this cursor.
     pub(in crate::kv) fn key_at(&self, cursor: u64) -> Option<&[u8]> {
-        self.pivots.place_of(cursor).map(|handle| self.slab.key(handle))
+        self.pivots.handle_of(cursor).map(|handle| self.slab.key(handle))
     }
 
-    /// The key that a cursor stood for, if it went not long ago.
+    /// The recently removed pivot with this cursor.
     pub(in crate::kv) fn removed_key_at(&self, cursor: u64) -> Option<&[u8]> {
-        self.pivots.gone(cursor)
+        self.pivots.removed(cursor)
     }
 
     /// The records from `start` on, in order.
@@ -270,7 +270,7 @@ impl Records {
         Walk::new(self.tree.iter_from(start, &self.slab), &self.slab)
     }
 
-    /// The records behind `start`, or all where there is none, in order.
+    /// The records after `start` (all if `None`), in order.
     pub(in crate::kv) fn iter_after<'a>(
         &'a self,
         start: Option<&[u8]>,
@@ -282,7 +282,7 @@ impl Records {
         Walk::new(handles, &self.slab)
     }
 
-    /// The records below `end`, or all where there is none, from the last one down.
+    /// The records below `end` (all if `None`), in descending order.
     pub(in crate::kv) fn iter_down_from<'a>(
         &'a self,
         end: Option<&[u8]>,
@@ -290,14 +290,14 @@ impl Records {
         Walk::new(self.tree.iter_down_from(end, &self.slab), &self.slab)
     }
 
-    /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
+    /// Frees everything in bounded chunks, yielding the size of each.
     pub(in crate::kv) fn into_chunks(self) -> impl Iterator<Item = usize> + Send + 'static {
         let Records { slab, tree, index, pivots, .. } = self;
         let handles = tree.into_chunks().chain(pivots.into_chunks());
         slab.into_chunks().chain(handles).chain(index.into_chunks())
     }
 
-    /// A change has perhaps given a record another place.
+    /// Updates the tree, index and pivots if a change has moved a record.
     fn move_from(&mut self, before: Handle, moved: Option<Handle>) {
         let Some(after) = moved else {
             return;
@@ -305,35 +305,35 @@ impl Records {
         self.moves.update(|count| count + 1);
         let key: &[u8] = self.slab.key(after);
         self.index.remove(index::hash(key), before, self.tree.len());
-        // Both are still there: the tree looks at the one that it has.
+        // Free the old slot last: the tree's search still reads the key from it.
         self.tree.replace(key, after, &self.slab);
         self.pivots.replace(key, before, after);
-        self.learn(after);
+        self.add_to_index(after);
         self.slab.free(before);
     }
 
-    fn learn(&mut self, handle: Handle) {
+    fn add_to_index(&mut self, handle: Handle) {
         let hash_of = |handle| index::hash(self.slab.key(handle));
         self.index.insert(hash_of(handle), handle, self.tree.len(), hash_of);
     }
 }
 
-/// So many records ahead a walk brings near at most.
-const AHEAD: usize = 16;
+/// The maximum number of records that a walk prefetches.
+const READ_AHEAD: usize = 16;
 
-/// Records in the order of their handles. Neighbours in the order of their keys are far apart in memory:
-/// the further a walk goes, the more of them it brings near at once.
+/// Resolves handles to records. Records that are adjacent in key order are far apart in memory, so
+/// the walk prefetches them in batches that grow as it continues.
 struct Walk<'a, I> {
     handles: I,
     slab: &'a Slab,
-    ahead: [Handle; AHEAD],
+    ahead: [Handle; READ_AHEAD],
     next: usize,
     count: usize,
 }
 
 impl<'a, I: Iterator<Item = Handle>> Walk<'a, I> {
     fn new(handles: I, slab: &'a Slab) -> Walk<'a, I> {
-        Walk { handles, slab, ahead: [Handle(0); AHEAD], next: 0, count: 0 }
+        Walk { handles, slab, ahead: [Handle(0); READ_AHEAD], next: 0, count: 0 }
     }
 }
 
@@ -342,10 +342,10 @@ impl<'a, I: Iterator<Item = Handle>> Iterator for Walk<'a, I> {
 
     fn next(&mut self) -> Option<RecordRef<'a>> {
         if self.next == self.count {
-            let most = (2 * self.count).clamp(1, AHEAD);
+            let batch = (2 * self.count).clamp(1, READ_AHEAD);
             (self.next, self.count) = (0, 0);
-            for (place, handle) in self.ahead[..most].iter_mut().zip(&mut self.handles) {
-                *place = handle;
+            for (slot, handle) in self.ahead[..batch].iter_mut().zip(&mut self.handles) {
+                *slot = handle;
                 self.slab.prefetch(handle, PREFETCHED_BYTES);
                 self.count += 1;
             }

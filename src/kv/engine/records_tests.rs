@@ -8,7 +8,7 @@ use super::*;
 use crate::kv::engine::record::NEVER;
 
 #[derive(Default)]
-struct Plot {
+struct Fixture {
     records: Records,
     model: BTreeMap<Vec<u8>, Record>,
     revision: Revision,
@@ -16,16 +16,16 @@ struct Plot {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// So many keys from here on, with values of this length.
+    /// The first key, the number of further keys, and the value length.
     Set(u16, u8, usize),
     Append(u16, usize),
     Deadline(u16, Option<u64>),
-    /// So many keys from here on.
+    /// The first key and the number of further keys.
     Remove(u16, u8),
     PopFirst,
 }
 
-/// Fewer keys than numbers, so that steps meet; more than what the index takes without growing.
+/// Few enough keys that steps collide, but enough to make the index grow.
 fn key(number: u16) -> Vec<u8> {
     format!("user:{:04}:name", number % 3000).into_bytes()
 }
@@ -42,25 +42,25 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-impl Plot {
-    fn carry_out(&mut self, step: &Step) {
+impl Fixture {
+    fn apply(&mut self, step: &Step) {
         self.revision = self.revision.next();
         match *step {
             Step::Set(number, count, length) => {
                 (0..=u16::from(count)).for_each(|n| self.set(&key(number.wrapping_add(n)), length));
             }
             Step::Append(number, length) => {
-                let Some(place) = self.records.seek(&key(number)) else { return };
+                let Some(handle) = self.records.seek(&key(number)) else { return };
                 let tail = vec![b't'; length];
-                self.records.append(place, &tail, self.revision);
+                self.records.append(handle, &tail, self.revision);
                 let record = self.model.get_mut(&key(number)).expect("it was found");
                 record.value.extend_from_slice(&tail);
                 record.revision = self.revision;
             }
             Step::Deadline(number, deadline) => {
-                let Some(place) = self.records.seek(&key(number)) else { return };
+                let Some(handle) = self.records.seek(&key(number)) else { return };
                 let deadline = deadline.map_or(NEVER, ClusterTime);
-                self.records.set_deadline(place, self.revision, deadline);
+                self.records.set_deadline(handle, self.revision, deadline);
                 let record = self.model.get_mut(&key(number)).expect("it was found");
                 (record.deadline, record.revision) = (deadline, self.revision);
             }
@@ -81,10 +81,10 @@ impl Plot {
         let record = Record { value, revision: self.revision, deadline: NEVER };
         let known = self.records.find_indexed(key);
         match self.records.insert(record.with_key(key)) {
-            Err(place) => {
-                assert!(known.is_none_or(|known| known == place));
-                assert_eq!(self.records.seek(key), Some(place));
-                self.records.overwrite(place, record.with_key(key));
+            Err(handle) => {
+                assert!(known.is_none_or(|known| known == handle));
+                assert_eq!(self.records.seek(key), Some(handle));
+                self.records.overwrite(handle, record.with_key(key));
             }
             Ok(()) => assert_eq!((known, self.model.contains_key(key)), (None, false)),
         }
@@ -103,10 +103,13 @@ impl Plot {
             assert_eq!(self.records.get(key), Some(record.with_key(key)));
             let Records { slab, tree, index, .. } = &self.records;
             let hint = index.find(index::hash(key), |handle| slab.key(handle) == *key);
-            assert!(hint.is_none() || hint == tree.get(key, slab), "the index knows it elsewhere");
+            assert!(
+                hint.is_none() || hint == tree.get(key, slab),
+                "the index disagrees with the tree"
+            );
             known += usize::from(hint.is_some());
         }
-        assert_eq!(self.records.index.len(), known, "the index knows what is gone");
+        assert_eq!(self.records.index.len(), known, "the index holds a removed record");
     }
 }
 
@@ -114,31 +117,31 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn records_do_what_the_standard_map_does(steps in prop::collection::vec(step(), 0..80)) {
-        let mut plot = Plot::default();
+    fn records_match_the_standard_map(steps in prop::collection::vec(step(), 0..80)) {
+        let mut fixture = Fixture::default();
         for step in &steps {
-            plot.carry_out(step);
-            plot.check();
+            fixture.apply(step);
+            fixture.check();
         }
     }
 }
 
 #[test]
-fn seek_teaches_the_index_what_it_lost() {
-    let mut plot = Plot::default();
-    (0..3000).for_each(|number| plot.set(&key(number), 10));
-    let known = plot.records.index.len();
-    assert!(known < 3000, "chance has filled some buckets");
-    // The table grows over 600 more, and splits what was full: there is room for some of the lost.
-    (0..600_u16).for_each(|number| plot.set(format!("more:{number}").as_bytes(), 10));
-    (0..3000).for_each(|number| assert!(plot.records.seek(&key(number)).is_some()));
-    assert!(plot.records.index.len() > known + 600, "not only the new ones are known");
-    plot.check();
+fn seek_indexes_evicted_records() {
+    let mut fixture = Fixture::default();
+    (0..3000).for_each(|number| fixture.set(&key(number), 10));
+    let known = fixture.records.index.len();
+    assert!(known < 3000, "some buckets overflow");
+    // Adding 600 keys splits full buckets, which makes space for some of the unindexed keys.
+    (0..600_u16).for_each(|number| fixture.set(format!("more:{number}").as_bytes(), 10));
+    (0..3000).for_each(|number| assert!(fixture.records.seek(&key(number)).is_some()));
+    assert!(fixture.records.index.len() > known + 600, "old keys were indexed too");
+    fixture.check();
 }
 
-/// What records of 18 and 100 bytes take in slab, tree and index, beside that, in hundredths of a
-/// byte each.
-fn beside_content(keys: impl Iterator<Item = u32>) -> [usize; 3] {
+/// The overhead per record in the slab, tree and index, in hundredths of a byte, for 18-byte keys
+/// and 100-byte values.
+fn overhead(keys: impl Iterator<Item = u32>) -> [usize; 3] {
     let mut records = Records::default();
     let (value, mut count) = ([b'v'; 100], 0);
     for number in keys {
@@ -154,13 +157,13 @@ fn beside_content(keys: impl Iterator<Item = u32>) -> [usize; 3] {
 }
 
 #[test]
-fn records_take_little_beside_their_content() {
+fn per_record_overhead_is_small() {
     const COUNT: u32 = 100_000;
-    // One behind the other, with one that is behind all of them, as there may be.
-    let [slab, tree, index] = beside_content(std::iter::once(u32::MAX).chain(0..COUNT));
+    // Ascending order, below one greater key, so that inserts are not at the end of the tree.
+    let [slab, tree, index] = overhead(std::iter::once(u32::MAX).chain(0..COUNT));
     assert!(slab <= 650 && tree <= 980 && index <= 1100, "{slab} {tree} {index}");
-    // In no order at all.
+    // Random order.
     let scattered = (0..COUNT).map(|number| number.wrapping_mul(2_654_435_761));
-    let [slab, tree, index] = beside_content(scattered);
+    let [slab, tree, index] = overhead(scattered);
     assert!(slab <= 650 && tree <= 1400 && index <= 1100, "{slab} {tree} {index}");
 }

@@ -14,123 +14,123 @@ use crate::types::{ClusterTime, Revision};
 
 const PAGE_BYTES: usize = limits::STORE_PAGE_BYTES;
 
-/// A handle is a page and a slot in it: so many bits are the slot's, enough for the shortest ones.
+/// A handle is a page number and a slot number. These bits suffice for a page of the smallest
+/// slots.
 const SLOT_BITS: u32 = 11;
 const SHORTEST_BYTES: usize = PAGE_BYTES >> SLOT_BITS;
 
-/// Records that take more stand alone: a page of few slots would waste its end.
+/// Larger records are allocated separately, because a page of few slots would waste its tail.
 const SMALL_BYTES: usize = 2048;
 
-/// Lengths of slots are multiples of four bytes up to here, of eight up to twice as much, and so on:
-/// what rounding takes is little beside a record, and there are few lengths, each of which may have
-/// a page that is not full.
+/// Slot sizes are multiples of four bytes up to this size, of eight up to twice this size, and so
+/// on. That keeps rounding small relative to a record, and limits the number of size classes, each
+/// of which may have a partly filled page.
 const FINE_BYTES: usize = 256;
 const FINE_STEP_BYTES: usize = 4;
 const CLASSES: usize = class_of(SMALL_BYTES) + 1;
 
-/// Pages at most, 32 GiB of them; from there on small records stand alone too.
+/// The page limit, 32 GiB in total. Beyond it, small records are allocated separately too.
 const PAGES: usize = 1 << (31 - SLOT_BITS);
 
 const SPARE_PAGES: usize = 4;
 
-/// Set in the handle of a record that stands alone.
-const ALONE: u32 = 1 << 31;
+/// Set in the handle of a separately allocated record.
+const STANDALONE: u32 = 1 << 31;
 
-/// Stands for "none" among the free slots of a page.
+/// Ends a page's free list.
 const NO_SLOT: u16 = u16::MAX;
 
-/// Names a record as long as that stays where it is: until it is freed, or a change gives it
-/// another place.
+/// Identifies a record until it is freed or a change moves it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(in crate::kv) struct Handle(pub(in crate::kv) u32);
 
-/// All records. See the file's head.
+/// The storage of all records.
 #[derive(Clone, Default, Debug)]
 pub(in crate::kv) struct Slab {
-    /// The pages, apart from which slots are free: a look-up needs nothing else.
+    /// Kept apart from `states`, because a lookup needs nothing else.
     pages: Vec<Page>,
     states: Vec<PageState>,
-    /// Numbers of pages that were given back.
+    /// The numbers of released pages.
     vacant: Vec<u32>,
-    /// By the class of slots: the pages that have a free one.
-    roomy: Vec<Vec<u32>>,
+    /// For each size class, the pages that have a free slot.
+    partial_pages: Vec<Vec<u32>>,
     /// The last pages that became empty. A record that keeps changing its size, such as the end of
     /// a queue, would otherwise allocate and release a page on every write.
     spare: Vec<Box<[u8; PAGE_BYTES]>>,
-    alone: Vec<Option<Alone>>,
-    vacant_alone: Vec<u32>,
+    standalone: Vec<Option<Standalone>>,
+    vacant_standalone: Vec<u32>,
 }
 
 #[derive(Clone, Debug)]
 struct Page {
-    /// None where it was given back.
+    /// `None` if the page was released.
     bytes: Option<Box<[u8; PAGE_BYTES]>>,
-    /// Bytes of a slot.
+    /// The slot size in bytes.
     slot: u16,
 }
 
-/// What is kept of a page beside its bytes. Slots are numbered from the page's beginning.
+/// A page's allocation state. Slots are numbered from the start of the page.
 #[derive(Clone, Copy, Debug)]
 struct PageState {
     used: u16,
-    /// The first of the slots that were freed; each one's first bytes name the next.
+    /// The head of the free list. Each freed slot starts with the number of the next.
     freed: u16,
-    /// The first of the slots that were never used.
+    /// The first slot that has never been used.
     fresh: u16,
-    /// How many there are.
+    /// The total number of slots.
     slots: u16,
-    /// Its place in the list of pages with a free slot, if it has one.
-    place: u32,
+    /// The page's index in `partial_pages`, if it has a free slot.
+    index: u32,
 }
 
 #[derive(Clone, Debug)]
-struct Alone {
+struct Standalone {
     key: Box<[u8]>,
     record: Record,
 }
 
 impl Slab {
-    /// Puts a record in.
+    /// Stores a record.
     pub(in crate::kv) fn put(&mut self, record: RecordRef<'_>) -> Handle {
         let length = packed::length(&record);
         if length <= SMALL_BYTES
             && let Some(handle) = self.take_slot(class_of(length))
         {
-            let Place::Slot(page, slot) = place_of(handle) else {
+            let Location::Slot(page, slot) = location_of(handle) else {
                 unreachable!("a slot is in a page");
             };
             packed::write(self.slot_mut(page, slot), &record);
             return handle;
         }
-        let alone = Alone { key: record.key.into(), record: record.to_record() };
-        let place = self.vacant_alone.pop().unwrap_or_else(|| {
-            self.alone.push(None);
-            self.alone.len() as u32 - 1
+        let standalone = Standalone { key: record.key.into(), record: record.to_record() };
+        let index = self.vacant_standalone.pop().unwrap_or_else(|| {
+            self.standalone.push(None);
+            self.standalone.len() as u32 - 1
         });
-        assert!(place < ALONE, "so many records don't fit any memory");
-        self.alone[place as usize] = Some(alone);
-        Handle(ALONE | place)
+        assert!(index < STANDALONE, "too many standalone records for a handle");
+        self.standalone[index as usize] = Some(standalone);
+        Handle(STANDALONE | index)
     }
 
     /// The key of a record.
     #[inline]
     pub(in crate::kv) fn key(&self, handle: Handle) -> &[u8] {
-        match place_of(handle) {
-            Place::Slot(page, slot) => packed::key(self.at_slot(page, slot)),
-            Place::Alone(place) => {
-                &self.alone[place].as_ref().expect("a handle names a record").key
+        match location_of(handle) {
+            Location::Slot(page, slot) => packed::key(self.at_slot(page, slot)),
+            Location::Standalone(index) => {
+                &self.standalone[index].as_ref().expect("the handle is valid").key
             }
         }
     }
 
-    /// A record as it is.
+    /// Reads a record.
     #[inline]
     pub(in crate::kv) fn record(&self, handle: Handle) -> RecordRef<'_> {
-        match place_of(handle) {
-            Place::Slot(page, slot) => packed::read(self.at_slot(page, slot)),
-            Place::Alone(place) => {
-                let alone = self.alone[place].as_ref().expect("a handle names a record");
-                alone.record.with_key(&alone.key)
+        match location_of(handle) {
+            Location::Slot(page, slot) => packed::read(self.at_slot(page, slot)),
+            Location::Standalone(index) => {
+                let standalone = self.standalone[index].as_ref().expect("the handle is valid");
+                standalone.record.with_key(&standalone.key)
             }
         }
     }
@@ -138,27 +138,27 @@ impl Slab {
     /// Prefetches up to `bytes` from the start of a record.
     #[inline]
     pub(in crate::kv) fn prefetch(&self, handle: Handle, bytes: usize) {
-        match place_of(handle) {
-            Place::Slot(page, slot) => {
+        match location_of(handle) {
+            Location::Slot(page, slot) => {
                 let bytes = usize::from(self.pages[page].slot).min(bytes);
                 prefetch(&self.at_slot(page, slot)[..bytes]);
             }
-            Place::Alone(place) => prefetch(&self.alone[place]),
+            Location::Standalone(index) => prefetch(&self.standalone[index]),
         }
     }
 
-    /// Makes the record of a key what is given. If its place doesn't fit, that is left as it is, to
-    /// be freed by the caller, and the new place is returned.
+    /// Replaces a record with one of the same key. If that needs another slot, returns the new
+    /// handle and leaves the old record for the caller to free.
     pub(in crate::kv) fn overwrite(
         &mut self,
         handle: Handle,
         record: RecordRef<'_>,
     ) -> Option<Handle> {
         let length = packed::length(&record);
-        match place_of(handle) {
-            Place::Slot(page, slot) => {
+        match location_of(handle) {
+            Location::Slot(page, slot) => {
                 let bytes = self.slot_mut(page, slot);
-                // What leaves less than the finest step has this class, whatever its length is.
+                // A length within the finest step of the slot size is always in this class.
                 if bytes.len().wrapping_sub(length) < FINE_STEP_BYTES
                     || length <= SMALL_BYTES && slot_bytes(class_of(length)) == bytes.len()
                 {
@@ -166,26 +166,26 @@ impl Slab {
                     return None;
                 }
             }
-            Place::Alone(place) if length > SMALL_BYTES => {
-                let Alone { record: old, .. } = self.alone_mut(place);
+            Location::Standalone(index) if length > SMALL_BYTES => {
+                let Standalone { record: old, .. } = self.standalone_mut(index);
                 (old.revision, old.deadline) = (record.revision, record.deadline);
                 old.overwrite(record.value);
                 return None;
             }
-            Place::Alone(_) => {}
+            Location::Standalone(_) => {}
         }
         Some(self.put(record))
     }
 
-    /// Appends to a record's value; as [`overwrite`](Slab::overwrite).
+    /// Appends to a record's value. May move it, like [`overwrite`](Slab::overwrite).
     pub(in crate::kv) fn append(
         &mut self,
         handle: Handle,
         tail: &[u8],
         revision: Revision,
     ) -> Option<Handle> {
-        if let Place::Alone(place) = place_of(handle) {
-            let Alone { record, .. } = self.alone_mut(place);
+        if let Location::Standalone(index) = location_of(handle) {
+            let Standalone { record, .. } = self.standalone_mut(index);
             record.revision = revision;
             record.value.extend_from_slice(tail);
             return None;
@@ -195,8 +195,8 @@ impl Slab {
         self.overwrite(handle, RecordRef { key: &key, value: &value, revision, deadline })
     }
 
-    /// Puts `patch` into a record's value in place, behind zeros where that is shorter. False, and
-    /// nothing done, if a record in a slot would change its length.
+    /// Writes `patch` into a record's value in place, padding a shorter value with zeros. Returns
+    /// `false` and changes nothing if a record in a slot would change its length.
     pub(in crate::kv) fn patch(
         &mut self,
         handle: Handle,
@@ -204,13 +204,13 @@ impl Slab {
         patch: &[u8],
         revision: Revision,
     ) -> bool {
-        let place = match place_of(handle) {
-            Place::Alone(place) => place,
-            Place::Slot(page, slot) => {
+        let index = match location_of(handle) {
+            Location::Standalone(index) => index,
+            Location::Slot(page, slot) => {
                 return packed::patch(self.slot_mut(page, slot), offset, patch, revision);
             }
         };
-        let Alone { record, .. } = self.alone_mut(place);
+        let Standalone { record, .. } = self.standalone_mut(index);
         let end = offset + patch.len();
         record.revision = revision;
         record.value.resize(record.value.len().max(end), 0);
@@ -218,15 +218,15 @@ impl Slab {
         true
     }
 
-    /// Gives a record another deadline; as [`overwrite`](Slab::overwrite).
+    /// Changes a record's deadline. May move it, like [`overwrite`](Slab::overwrite).
     pub(in crate::kv) fn set_deadline(
         &mut self,
         handle: Handle,
         revision: Revision,
         deadline: ClusterTime,
     ) -> Option<Handle> {
-        if let Place::Alone(place) = place_of(handle) {
-            let Alone { record, .. } = self.alone_mut(place);
+        if let Location::Standalone(index) = location_of(handle) {
+            let Standalone { record, .. } = self.standalone_mut(index);
             (record.revision, record.deadline) = (revision, deadline);
             return None;
         }
@@ -235,66 +235,66 @@ impl Slab {
         self.overwrite(handle, RecordRef { key: &key, value: &value, revision, deadline })
     }
 
-    /// Takes a record out.
+    /// Frees a record.
     pub(in crate::kv) fn free(&mut self, handle: Handle) {
-        match place_of(handle) {
-            Place::Slot(page, slot) => self.free_slot(page, slot),
-            Place::Alone(place) => drop(self.take_alone(place)),
+        match location_of(handle) {
+            Location::Slot(page, slot) => self.free_slot(page, slot),
+            Location::Standalone(index) => drop(self.take_standalone(index)),
         }
     }
 
-    /// Takes a record out and keeps it: a value that stands alone is moved.
+    /// Removes and returns a record. A standalone value is moved, not copied.
     pub(in crate::kv) fn take(&mut self, handle: Handle) -> Record {
-        match place_of(handle) {
-            Place::Slot(page, slot) => {
+        match location_of(handle) {
+            Location::Slot(page, slot) => {
                 let record = self.record(handle).to_record();
                 self.free_slot(page, slot);
                 record
             }
-            Place::Alone(place) => self.take_alone(place).record,
+            Location::Standalone(index) => self.take_standalone(index).record,
         }
     }
 
-    /// What a record is, for someone who keeps it, while it is about to be overwritten: a value
-    /// that stands alone is moved out.
+    /// Returns the contents of a record that is about to be overwritten. A standalone value is
+    /// moved out, not copied.
     pub(in crate::kv) fn take_value(&mut self, handle: Handle) -> Record {
-        match place_of(handle) {
-            Place::Slot(..) => self.record(handle).to_record(),
-            Place::Alone(place) => {
-                let Alone { record, .. } = self.alone_mut(place);
+        match location_of(handle) {
+            Location::Slot(..) => self.record(handle).to_record(),
+            Location::Standalone(index) => {
+                let Standalone { record, .. } = self.standalone_mut(index);
                 Record { value: std::mem::take(&mut record.value), ..*record }
             }
         }
     }
 
-    /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
+    /// Frees the slab in bounded chunks, yielding the size of each.
     pub(in crate::kv) fn into_chunks(self) -> impl Iterator<Item = usize> + Send + 'static {
         let pages = self.pages.into_iter().filter_map(|page| page.bytes).map(|page| page.len());
-        let alone = self.alone.into_iter().flatten().map(|alone| alone.record.value.len());
-        pages.chain(alone)
+        let standalone =
+            self.standalone.into_iter().flatten().map(|standalone| standalone.record.value.len());
+        pages.chain(standalone)
     }
 
-    /// Bytes of memory that it takes.
+    /// Heap memory in bytes.
     #[cfg(test)]
     pub(in crate::kv) fn heap_bytes(&self) -> usize {
-        use super::record::piece_bytes;
+        use super::record::malloc_bytes;
         let pages = self.pages.iter().filter(|page| page.bytes.is_some()).count();
-        let alone =
-            self.alone.iter().flatten().map(|alone| {
-                piece_bytes(alone.key.len()) + piece_bytes(alone.record.value.capacity())
-            });
+        let standalone = self.standalone.iter().flatten().map(|standalone| {
+            malloc_bytes(standalone.key.len()) + malloc_bytes(standalone.record.value.capacity())
+        });
         let lists = self.pages.capacity() * size_of::<Page>()
             + self.states.capacity() * size_of::<PageState>()
-            + self.alone.capacity() * size_of::<Option<Alone>>();
-        pages * piece_bytes(PAGE_BYTES) + alone.sum::<usize>() + lists
+            + self.standalone.capacity() * size_of::<Option<Standalone>>();
+        pages * malloc_bytes(PAGE_BYTES) + standalone.sum::<usize>() + lists
     }
 
-    /// A free slot of a class, and that it is taken; none where there are no more pages.
+    /// Allocates a slot of this class. Returns `None` at the page limit.
     fn take_slot(&mut self, class: usize) -> Option<Handle> {
-        if self.roomy.is_empty() {
-            self.roomy.resize(CLASSES, Vec::new());
+        if self.partial_pages.is_empty() {
+            self.partial_pages.resize(CLASSES, Vec::new());
         }
-        let page = match self.roomy[class].last() {
+        let page = match self.partial_pages[class].last() {
             Some(page) => *page as usize,
             None => self.add_page(class)?,
         };
@@ -308,9 +308,9 @@ impl Slab {
             freed
         };
         self.states[page].used += 1;
-        if !self.states[page].has_room() {
-            let last = self.roomy[class].pop();
-            assert_eq!(last, Some(page as u32), "slots are taken of the last page of a list");
+        if !self.states[page].has_free_slot() {
+            let last = self.partial_pages[class].pop();
+            assert_eq!(last, Some(page as u32), "slots come from the last page in the list");
         }
         Some(Handle((page as u32) << SLOT_BITS | u32::from(slot)))
     }
@@ -320,38 +320,38 @@ impl Slab {
             Some(page) => page as usize,
             None if self.pages.len() < PAGES => {
                 self.pages.push(Page { bytes: None, slot: 0 });
-                self.states.push(PageState { used: 0, freed: 0, fresh: 0, slots: 0, place: 0 });
+                self.states.push(PageState { used: 0, freed: 0, fresh: 0, slots: 0, index: 0 });
                 self.pages.len() - 1
             }
             None => return None,
         };
         let bytes = self.spare.pop().unwrap_or_else(|| {
             let bytes = vec![0; PAGE_BYTES].into_boxed_slice();
-            bytes.try_into().expect("it has the length of a page")
+            bytes.try_into().expect("the vector has a page's length")
         });
         let slot = slot_bytes(class);
         self.pages[page] = Page { bytes: Some(bytes), slot: slot as u16 };
-        let (slots, place) = ((PAGE_BYTES / slot) as u16, self.roomy[class].len() as u32);
-        self.states[page] = PageState { used: 0, freed: NO_SLOT, fresh: 0, slots, place };
-        self.roomy[class].push(page as u32);
+        let (slots, index) = ((PAGE_BYTES / slot) as u16, self.partial_pages[class].len() as u32);
+        self.states[page] = PageState { used: 0, freed: NO_SLOT, fresh: 0, slots, index };
+        self.partial_pages[class].push(page as u32);
         Some(page)
     }
 
     fn free_slot(&mut self, page: usize, slot: usize) {
         let state = self.states[page];
         LittleEndian::write_u16(self.slot_mut(page, slot), state.freed);
-        let roomy = &mut self.roomy[class_of(self.pages[page].slot.into())];
+        let partial_pages = &mut self.partial_pages[class_of(self.pages[page].slot.into())];
         let now = &mut self.states[page];
         (now.freed, now.used) = (slot as u16, state.used - 1);
-        if !state.has_room() {
-            now.place = roomy.len() as u32;
-            roomy.push(page as u32);
+        if !state.has_free_slot() {
+            now.index = partial_pages.len() as u32;
+            partial_pages.push(page as u32);
         }
         if now.used == 0 {
-            let place = now.place as usize;
-            roomy.swap_remove(place);
-            if let Some(moved) = roomy.get(place) {
-                self.states[*moved as usize].place = place as u32;
+            let index = now.index as usize;
+            partial_pages.swap_remove(index);
+            if let Some(moved) = partial_pages.get(index) {
+                self.states[*moved as usize].index = index as u32;
             }
             let bytes = self.pages[page].bytes.take();
             self.spare.extend(bytes.filter(|_| self.spare.len() < SPARE_PAGES));
@@ -359,57 +359,57 @@ impl Slab {
         }
     }
 
-    fn take_alone(&mut self, place: usize) -> Alone {
-        self.vacant_alone.push(place as u32);
-        self.alone[place].take().expect("a handle names a record")
+    fn take_standalone(&mut self, index: usize) -> Standalone {
+        self.vacant_standalone.push(index as u32);
+        self.standalone[index].take().expect("the handle is valid")
     }
 
-    fn alone_mut(&mut self, place: usize) -> &mut Alone {
-        self.alone[place].as_mut().expect("a handle names a record")
+    fn standalone_mut(&mut self, index: usize) -> &mut Standalone {
+        self.standalone[index].as_mut().expect("the handle is valid")
     }
 
-    /// A page from the beginning of a slot on.
+    /// A page's bytes from the start of a slot on.
     fn at_slot(&self, page: usize, slot: usize) -> &[u8] {
         let Page { bytes, slot: slot_bytes } = &self.pages[page];
-        let bytes = bytes.as_deref().expect("a record's page is there");
+        let bytes = bytes.as_deref().expect("a record's page is allocated");
         &bytes[slot * usize::from(*slot_bytes)..]
     }
 
     fn slot_mut(&mut self, page: usize, slot: usize) -> &mut [u8] {
         let Page { bytes, slot: slot_bytes } = &mut self.pages[page];
-        let bytes = bytes.as_deref_mut().expect("a record's page is there");
+        let bytes = bytes.as_deref_mut().expect("a record's page is allocated");
         let slot_bytes = usize::from(*slot_bytes);
         &mut bytes[slot * slot_bytes..][..slot_bytes]
     }
 }
 
 impl PageState {
-    fn has_room(self) -> bool {
+    fn has_free_slot(self) -> bool {
         self.freed != NO_SLOT || self.fresh < self.slots
     }
 }
 
-enum Place {
+enum Location {
     /// A page, and a slot in it.
     Slot(usize, usize),
-    Alone(usize),
+    Standalone(usize),
 }
 
-fn place_of(handle: Handle) -> Place {
-    let place = (handle.0 & !ALONE) as usize;
-    match handle.0 & ALONE {
-        0 => Place::Slot(place >> SLOT_BITS, place % (1 << SLOT_BITS)),
-        _ => Place::Alone(place),
+fn location_of(handle: Handle) -> Location {
+    let index = (handle.0 & !STANDALONE) as usize;
+    match handle.0 & STANDALONE {
+        0 => Location::Slot(index >> SLOT_BITS, index % (1 << SLOT_BITS)),
+        _ => Location::Standalone(index),
     }
 }
 
-/// The class of the slots that a record of so many bytes goes to.
+/// The size class for a record of this length.
 const fn class_of(bytes: usize) -> usize {
     let bytes = if bytes < SHORTEST_BYTES { SHORTEST_BYTES } else { bytes };
     if bytes <= FINE_BYTES {
         return bytes.div_ceil(FINE_STEP_BYTES);
     }
-    // Each doubling has half as many classes as there are up to the first one.
+    // Each doubling has half as many classes as the range up to `FINE_BYTES`.
     let doublings = (bytes - 1).ilog2() - FINE_BYTES.ilog2();
     let half = FINE_BYTES / FINE_STEP_BYTES / 2;
     let step = (2 * FINE_STEP_BYTES) << doublings;

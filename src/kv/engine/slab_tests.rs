@@ -14,7 +14,7 @@ fn pages(slab: &Slab) -> usize {
 }
 
 #[test]
-fn free_gives_back_pages_and_places() {
+fn free_releases_pages_and_reuses_slots() {
     let mut slab = Slab::default();
     let put = |slab: &mut Slab| -> Vec<Handle> {
         let key = |number: u32| number.to_le_bytes();
@@ -22,9 +22,9 @@ fn free_gives_back_pages_and_places() {
     };
     let first = put(&mut slab);
     let filled = pages(&slab);
-    // 6 + 4 + 100 bytes, rounded up to 112, of a page's 32,768: 292 to a page.
+    // 6 + 4 + 100 bytes round up to 112, so a page of 32,768 holds 292.
     assert_eq!(filled, 5000_usize.div_ceil(292));
-    // Every second slot is free, and is used again before there is a new page.
+    // Free every second slot. Those are reused before a new page is allocated.
     first.iter().step_by(2).for_each(|handle| slab.free(*handle));
     assert_eq!(pages(&slab), filled);
     let again: Vec<_> =
@@ -33,10 +33,10 @@ fn free_gives_back_pages_and_places() {
     for handle in again.iter().chain(first.iter().skip(1).step_by(2)) {
         slab.free(*handle);
     }
-    assert_eq!(pages(&slab), 0, "an empty page is given back");
-    assert!(slab.roomy.iter().all(Vec::is_empty));
+    assert_eq!(pages(&slab), 0, "an empty page is released");
+    assert!(slab.partial_pages.iter().all(Vec::is_empty));
     put(&mut slab);
-    assert_eq!((pages(&slab), slab.pages.len()), (filled, filled), "numbers are used again");
+    assert_eq!((pages(&slab), slab.pages.len()), (filled, filled), "page numbers are reused");
 }
 
 #[test]
@@ -50,26 +50,27 @@ fn an_emptied_page_is_reused_for_another_size() {
 }
 
 #[test]
-fn put_beyond_a_page_stands_alone() {
+fn large_record_is_allocated_separately() {
     let mut slab = Slab::default();
-    // A head for such a length takes 9 bytes, and a deadline 8 more.
+    // The header for this length takes 9 bytes, and a deadline 8 more.
     let largest = vec![1; SMALL_BYTES - 9 - 1];
     let small = slab.put(record(b"k", &largest, NEVER));
-    let alone = slab.put(record(b"k", &largest, ClusterTime(5)));
+    let standalone = slab.put(record(b"k", &largest, ClusterTime(5)));
     assert!(
-        matches!(place_of(small), Place::Slot(..)) && matches!(place_of(alone), Place::Alone(_))
+        matches!(location_of(small), Location::Slot(..))
+            && matches!(location_of(standalone), Location::Standalone(_))
     );
-    assert_eq!(slab.record(alone), record(b"k", &largest, ClusterTime(5)));
-    // A value that is moved out leaves the key, so that the record can be found and overwritten.
-    let kept = slab.take_value(alone);
-    assert_eq!((kept.value, slab.key(alone)), (largest.clone(), &b"k"[..]));
+    assert_eq!(slab.record(standalone), record(b"k", &largest, ClusterTime(5)));
+    // Moving the value out leaves the key, so the record can still be found and overwritten.
+    let kept = slab.take_value(standalone);
+    assert_eq!((kept.value, slab.key(standalone)), (largest.clone(), &b"k"[..]));
     let long = vec![2; 3 * SMALL_BYTES];
-    assert_eq!(slab.overwrite(alone, record(b"k", &long, NEVER)), None);
-    assert_eq!(slab.record(alone), record(b"k", &long, NEVER));
-    let moved = slab.overwrite(alone, record(b"k", b"short", NEVER));
-    assert!(moved.is_some_and(|handle| matches!(place_of(handle), Place::Slot(..))));
-    slab.free(alone);
-    assert_eq!(slab.put(record(b"l", &long, NEVER)), alone, "the place is used again");
+    assert_eq!(slab.overwrite(standalone, record(b"k", &long, NEVER)), None);
+    assert_eq!(slab.record(standalone), record(b"k", &long, NEVER));
+    let moved = slab.overwrite(standalone, record(b"k", b"short", NEVER));
+    assert!(moved.is_some_and(|handle| matches!(location_of(handle), Location::Slot(..))));
+    slab.free(standalone);
+    assert_eq!(slab.put(record(b"l", &long, NEVER)), standalone, "the handle is reused");
 }
 
 #[test]
@@ -89,9 +90,9 @@ fn class_of_is_the_shortest_that_fits_and_wastes_little() {
 #[test]
 fn put_in_the_shortest_slots_fills_a_page() {
     let mut slab = Slab::default();
-    let most = PAGE_BYTES / SHORTEST_BYTES;
+    let capacity = PAGE_BYTES / SHORTEST_BYTES;
     let key = |number: usize| (number as u16).to_le_bytes();
-    let all: Vec<_> = (0..most).map(|n| slab.put(record(&key(n), b"", NEVER))).collect();
+    let all: Vec<_> = (0..capacity).map(|n| slab.put(record(&key(n), b"", NEVER))).collect();
     assert_eq!(pages(&slab), 1);
     for (number, handle) in all.iter().enumerate() {
         assert_eq!(slab.record(*handle), record(&key(number), b"", NEVER));
@@ -114,30 +115,32 @@ fn step() -> impl Strategy<Value = Step> {
     let length = || prop_oneof![4 => 0..60_usize, 2 => 1900..2100_usize, 1 => 0..9000_usize];
     prop_oneof![
         4 => (key(), length(), any::<bool>()).prop_map(|(k, l, d)| Step::Put(k, l, d)),
-        4 => (any::<usize>(), length(), any::<bool>()).prop_map(|(n, l, d)| Step::Overwrite(n, l, d)),
+        4 => (any::<usize>(), length(), any::<bool>())
+            .prop_map(|(n, l, d)| Step::Overwrite(n, l, d)),
         2 => (any::<usize>(), 0..30_usize).prop_map(|(n, l)| Step::Append(n, l)),
         2 => (any::<usize>(), any::<bool>()).prop_map(|(n, d)| Step::Deadline(n, d)),
         3 => any::<usize>().prop_map(Step::Free),
     ]
 }
 
-/// A record as it should be.
+/// A record's expected key and contents.
 type Expected = (Vec<u8>, Record);
 
-/// A change that has moved a record leaves the place before to be freed.
-fn settle(slab: &mut Slab, at: &mut Handle, moved: Option<Handle>, key: &[u8]) {
+/// If a change moved the record, frees its old slot and updates the handle.
+fn finish_move(slab: &mut Slab, at: &mut Handle, moved: Option<Handle>, key: &[u8]) {
     if let Some(moved) = moved {
-        assert_eq!(slab.key(*at), key, "it can still be found where it was");
+        assert_eq!(slab.key(*at), key, "the old handle is still valid");
         slab.free(std::mem::replace(at, moved));
     }
 }
 
-fn carry_out(step: &Step, number: u8, slab: &mut Slab, all: &mut Vec<(Handle, Expected)>) {
+fn apply(step: &Step, number: u8, slab: &mut Slab, all: &mut Vec<(Handle, Expected)>) {
     let revision = Revision(u64::from(number));
-    let deadline = |has: bool| if has { ClusterTime(u64::from(number)) } else { NEVER };
+    let deadline =
+        |has_deadline: bool| if has_deadline { ClusterTime(u64::from(number)) } else { NEVER };
     let filled = |length: usize| vec![number; length];
-    if let Step::Put(key, length, has) = step {
-        let record = Record { value: filled(*length), revision, deadline: deadline(*has) };
+    if let Step::Put(key, length, has_deadline) = step {
+        let record = Record { value: filled(*length), revision, deadline: deadline(*has_deadline) };
         all.push((slab.put(record.with_key(key)), (key.clone(), record)));
         return;
     }
@@ -151,47 +154,47 @@ fn carry_out(step: &Step, number: u8, slab: &mut Slab, all: &mut Vec<(Handle, Ex
     if all.is_empty() {
         return;
     }
-    let place = one % all.len();
-    let (handle, (key, record)) = &mut all[place];
+    let index = one % all.len();
+    let (handle, (key, record)) = &mut all[index];
     record.revision = if matches!(step, Step::Free(_)) { record.revision } else { revision };
     let moved = match step {
-        Step::Overwrite(_, length, has) => {
-            (record.value, record.deadline) = (filled(*length), deadline(*has));
+        Step::Overwrite(_, length, has_deadline) => {
+            (record.value, record.deadline) = (filled(*length), deadline(*has_deadline));
             slab.overwrite(*handle, record.with_key(key))
         }
         Step::Append(_, length) => {
             record.value.extend(filled(*length));
             slab.append(*handle, &filled(*length), revision)
         }
-        Step::Deadline(_, has) => {
-            record.deadline = deadline(*has);
+        Step::Deadline(_, has_deadline) => {
+            record.deadline = deadline(*has_deadline);
             slab.set_deadline(*handle, revision, record.deadline)
         }
         Step::Put(..) | Step::Free(_) => {
             let taken = slab.take(*handle);
             assert_eq!(taken, *record);
-            all.swap_remove(place);
+            all.swap_remove(index);
             return;
         }
     };
-    settle(slab, handle, moved, key);
+    finish_move(slab, handle, moved, key);
 }
 
 proptest! {
     #[test]
-    fn slab_keeps_every_record_as_it_was_left(steps in prop::collection::vec(step(), 0..400)) {
+    fn slab_matches_a_model(steps in prop::collection::vec(step(), 0..400)) {
         let (mut slab, mut all) = (Slab::default(), Vec::new());
         for (number, step) in steps.iter().enumerate() {
-            carry_out(step, number as u8, &mut slab, &mut all);
+            apply(step, number as u8, &mut slab, &mut all);
             for (handle, (key, record)) in &all {
                 prop_assert_eq!(slab.record(*handle), record.with_key(key));
             }
         }
         let used: usize = slab.states.iter().map(|state| usize::from(state.used)).sum();
-        let alone = slab.alone.iter().flatten().count();
-        prop_assert_eq!(used + alone, all.len());
+        let standalone = slab.standalone.iter().flatten().count();
+        prop_assert_eq!(used + standalone, all.len());
         all.into_iter().for_each(|(handle, _)| slab.free(handle));
         prop_assert_eq!(pages(&slab), 0);
-        prop_assert!(slab.alone.iter().all(Option::is_none));
+        prop_assert!(slab.standalone.iter().all(Option::is_none));
     }
 }

@@ -9,18 +9,18 @@ use super::prefetch::prefetch;
 use super::slab::{Handle, Slab};
 use crate::limits;
 
-/// Entries of a leaf, and children of a branch, at most. Below a quarter of it a node is joined
-/// with a neighbour, where both fit one.
+/// The maximum number of entries in a leaf or children in a branch. A node below a quarter of this
+/// is merged with a neighbour if both fit in one node.
 const WIDTH: usize = 128;
 
-/// So many keys that were put into a leaf each behind the one before are taken for a run that goes
-/// on: then the leaf is parted where the run is, and what lies behind it stays full.
-const RISING_KEYS: u8 = 8;
+/// This many consecutive ascending inserts into a leaf count as a run. The leaf is then split at
+/// the insertion point, so that the part that the run has passed stays full.
+const RUN_KEYS: u8 = 8;
 
 /// Bytes of a record that hold its header and a typical key.
 const KEY_PREFETCH_BYTES: usize = 48;
 
-/// The handles of all records, in the order of their keys. See the file's head.
+/// The handles of all records, in key order.
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Tree {
     root: TreeNode,
@@ -39,26 +39,26 @@ type Key = Box<[u8]>;
 struct Leaf {
     heads: Heads,
     handles: Vec<Handle>,
-    /// Where the last key was put in, and how many before it each stand behind the one before that.
+    /// The index of the last insert, and the length of the ascending run that led to it.
     last: u8,
-    rising: u8,
+    run_length: u8,
 }
 
 #[derive(Clone, Debug)]
 struct Branch {
-    /// Those of the fences.
+    /// The heads of the fences.
     heads: Heads,
-    /// One less than children: `fences[i]` stands between the children `i` and `i + 1`.
+    /// One fewer than `children`: `fences[i]` separates children `i` and `i + 1`.
     fences: Vec<Key>,
     children: Vec<TreeNode>,
 }
 
-/// What became of a record that was to be put in.
+/// The result of an insert.
 enum Inserted {
-    /// Its key is that of this one.
-    WasThere(Handle),
+    /// This record already has the key.
+    Exists(Handle),
     Fits,
-    /// It became too much for the node: its upper part, and the fence before that.
+    /// The node was split. Holds the new fence and the upper part.
     Split(Key, TreeNode),
 }
 
@@ -69,7 +69,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// How many records there are.
+    /// The number of records.
     pub(in crate::kv) fn len(&self) -> usize {
         self.len
     }
@@ -113,13 +113,13 @@ impl Tree {
             .for_each(|handle| slab.prefetch(**handle, KEY_PREFETCH_BYTES));
     }
 
-    /// Puts a record in.
+    /// Inserts a record.
     ///
     /// # Errors
-    /// The record that has its key; nothing was done.
+    /// If the key exists, returns its handle and changes nothing.
     pub(in crate::kv) fn insert(&mut self, handle: Handle, slab: &Slab) -> Result<(), Handle> {
         match self.root.insert(handle, slab.key(handle), slab, true) {
-            Inserted::WasThere(other) => return Err(other),
+            Inserted::Exists(other) => return Err(other),
             Inserted::Fits => {}
             Inserted::Split(fence, upper) => {
                 let lower = std::mem::replace(&mut self.root, TreeNode::Leaf(Leaf::default()));
@@ -130,7 +130,7 @@ impl Tree {
         Ok(())
     }
 
-    /// The record of `key`, which is there, is another one from now on.
+    /// Replaces the handle of `key`, which must exist.
     pub(in crate::kv) fn replace(&mut self, key: &[u8], handle: Handle, slab: &Slab) {
         let mut node = &mut self.root;
         loop {
@@ -140,27 +140,27 @@ impl Tree {
                     node = &mut branch.children[child];
                 }
                 TreeNode::Leaf(leaf) => {
-                    let place = leaf.find(key, slab).expect("only a record that is there moves");
-                    leaf.handles[place] = handle;
+                    let index = leaf.find(key, slab).expect("a moved record is in the tree");
+                    leaf.handles[index] = handle;
                     return;
                 }
             }
         }
     }
 
-    /// Takes the record of `key` out.
+    /// Removes `key` and returns its handle.
     pub(in crate::kv) fn remove(&mut self, key: &[u8], slab: &Slab) -> Option<Handle> {
         let removed = self.root.remove(key, slab)?;
         self.len -= 1;
         if let TreeNode::Branch(branch) = &mut self.root
             && branch.children.len() == 1
         {
-            self.root = branch.children.pop().expect("there is one");
+            self.root = branch.children.pop().expect("the branch has one child");
         }
         Some(removed)
     }
 
-    /// All records, in the order of their keys.
+    /// All records, in key order.
     pub(in crate::kv) fn iter(&self) -> Iter<'_> {
         let mut iter = Iter { branches: Vec::new(), handles: [].iter() };
         iter.descend(&self.root);
@@ -172,7 +172,7 @@ impl Tree {
         self.iter_at(start, slab, |found| found)
     }
 
-    /// The records behind `start`, in order.
+    /// The records after `start`, in order.
     pub(in crate::kv) fn iter_after(&self, start: &[u8], slab: &Slab) -> Iter<'_> {
         self.iter_at(start, slab, |found| found + 1)
     }
@@ -188,15 +188,15 @@ impl Tree {
                     node = &branch.children[child];
                 }
                 TreeNode::Leaf(leaf) => {
-                    let place = leaf.find(start, slab).map_or_else(|missing| missing, begin);
-                    iter.handles = leaf.handles[place..].iter();
+                    let index = leaf.find(start, slab).map_or_else(|missing| missing, begin);
+                    iter.handles = leaf.handles[index..].iter();
                     return iter;
                 }
             }
         }
     }
 
-    /// The records below `end`, or all where there is none, from the last one down.
+    /// The records below `end` (all if `None`), in descending order.
     pub(in crate::kv) fn iter_down_from(&self, end: Option<&[u8]>, slab: &Slab) -> IterDown<'_> {
         let mut iter = IterDown { branches: Vec::new(), handles: [].iter() };
         let Some(end) = end else {
@@ -212,23 +212,23 @@ impl Tree {
                     node = &branch.children[child];
                 }
                 TreeNode::Leaf(leaf) => {
-                    let place = leaf.find(end, slab).unwrap_or_else(|missing| missing);
-                    iter.handles = leaf.handles[..place].iter();
+                    let index = leaf.find(end, slab).unwrap_or_else(|missing| missing);
+                    iter.handles = leaf.handles[..index].iter();
                     return iter;
                 }
             }
         }
     }
 
-    /// Bytes of memory that it takes.
+    /// Heap memory in bytes.
     #[cfg(test)]
     pub(in crate::kv) fn heap_bytes(&self) -> usize {
         self.root.heap_bytes()
     }
 
-    /// Takes everything apart, in pieces of bounded size; each says how many bytes it was.
-    pub(in crate::kv) fn into_chunks(self) -> IntoPieces {
-        IntoPieces { branches: vec![vec![self.root].into_iter()] }
+    /// Frees the tree in bounded chunks, yielding the size of each.
+    pub(in crate::kv) fn into_chunks(self) -> IntoChunks {
+        IntoChunks { branches: vec![vec![self.root].into_iter()] }
     }
 }
 
@@ -249,25 +249,25 @@ impl TreeNode {
 
     #[cfg(test)]
     fn heap_bytes(&self) -> usize {
-        use super::record::piece_bytes;
+        use super::record::malloc_bytes;
         match self {
             TreeNode::Leaf(leaf) => {
-                let handles = piece_bytes(leaf.handles.capacity() * size_of::<Handle>());
+                let handles = malloc_bytes(leaf.handles.capacity() * size_of::<Handle>());
                 handles + leaf.heads.heap_bytes()
             }
             TreeNode::Branch(branch) => {
-                let fences = branch.fences.iter().map(|fence| piece_bytes(fence.len()));
-                let lists = piece_bytes(branch.fences.capacity() * size_of::<Key>())
-                    + piece_bytes(branch.children.capacity() * size_of::<TreeNode>());
+                let fences = branch.fences.iter().map(|fence| malloc_bytes(fence.len()));
+                let lists = malloc_bytes(branch.fences.capacity() * size_of::<Key>())
+                    + malloc_bytes(branch.children.capacity() * size_of::<TreeNode>());
                 let children = branch.children.iter().map(TreeNode::heap_bytes);
                 fences.sum::<usize>() + lists + branch.heads.heap_bytes() + children.sum::<usize>()
             }
         }
     }
 
-    /// `is_last`: nothing in the tree is behind this node. Keys that come in order are put in at
-    /// its end; then what is full stays full, and a tree that is loaded from a file is dense. So it
-    /// is where keys rise elsewhere, for leaves at least, which are nearly all of the tree.
+    /// `is_last` means that this is the rightmost node of its level. An append there splits at the
+    /// end, so full nodes stay full and a tree loaded from a snapshot is dense. Leaves, which are
+    /// nearly all of the tree, do the same for ascending runs elsewhere.
     fn insert(&mut self, handle: Handle, key: &[u8], slab: &Slab, is_last: bool) -> Inserted {
         match self {
             TreeNode::Leaf(leaf) => leaf.insert(handle, key, slab, is_last),
@@ -278,9 +278,9 @@ impl TreeNode {
     fn remove(&mut self, key: &[u8], slab: &Slab) -> Option<Handle> {
         match self {
             TreeNode::Leaf(leaf) => {
-                let place = leaf.find(key, slab).ok()?;
-                leaf.heads.remove(place);
-                Some(leaf.handles.remove(place))
+                let index = leaf.find(key, slab).ok()?;
+                leaf.heads.remove(index);
+                Some(leaf.handles.remove(index))
             }
             TreeNode::Branch(branch) => {
                 let child = branch.child_of(key);
@@ -291,7 +291,7 @@ impl TreeNode {
         }
     }
 
-    /// Takes over all of the right neighbour, from which `fence` parts this node.
+    /// Merges the right neighbour into this node. `fence` separates the two.
     fn join(&mut self, fence: Key, right: TreeNode, slab: &Slab) {
         match (self, right) {
             (TreeNode::Leaf(leaf), TreeNode::Leaf(mut right)) => {
@@ -311,12 +311,12 @@ impl TreeNode {
 
 impl Leaf {
     fn of(handles: Vec<Handle>, slab: &Slab) -> Leaf {
-        let heads = Heads::of(handles.len(), |place| slab.key(handles[place]));
-        Leaf { heads, handles, last: 0, rising: 0 }
+        let heads = Heads::of(handles.len(), |index| slab.key(handles[index]));
+        Leaf { heads, handles, last: 0, run_length: 0 }
     }
 
     fn find(&self, key: &[u8], slab: &Slab) -> Result<usize, usize> {
-        self.heads.find(key, |place| slab.key(self.handles[place]))
+        self.heads.find(key, |index| slab.key(self.handles[index]))
     }
 
     fn insert(&mut self, handle: Handle, key: &[u8], slab: &Slab, is_last: bool) -> Inserted {
@@ -324,29 +324,29 @@ impl Leaf {
             Some(last) if is_last && slab.key(*last) < key => Err(self.handles.len()),
             _ => self.find(key, slab),
         };
-        let place = match found {
-            Ok(place) => return Inserted::WasThere(self.handles[place]),
-            Err(place) => place,
+        let index = match found {
+            Ok(index) => return Inserted::Exists(self.handles[index]),
+            Err(index) => index,
         };
         if self.handles.len() < WIDTH {
-            self.put(place, handle, slab);
+            self.put(index, handle, slab);
             return Inserted::Fits;
         }
-        let at = match is_last && place == WIDTH || self.rises_at(place) {
-            true => place,
+        let at = match is_last && index == WIDTH || self.continues_run(index) {
+            true => index,
             false => WIDTH / 2,
         };
         let mut upper = Leaf::default();
         if at < WIDTH {
             upper = Leaf::of(self.handles.split_off(at), slab);
             self.handles.shrink_to_fit();
-            let Leaf { handles, last, rising, .. } = std::mem::take(self);
-            *self = Leaf { last, rising, ..Leaf::of(handles, slab) };
+            let Leaf { handles, last, run_length, .. } = std::mem::take(self);
+            *self = Leaf { last, run_length, ..Leaf::of(handles, slab) };
         }
-        match place.checked_sub(at) {
-            // Only what is full to the last has no room for one more.
-            Some(place) if at == WIDTH || place > 0 => upper.put(place, handle, slab),
-            _ => self.put(place, handle, slab),
+        match index.checked_sub(at) {
+            // A key at the split point goes to the lower leaf, unless that is still full.
+            Some(index) if at == WIDTH || index > 0 => upper.put(index, handle, slab),
+            _ => self.put(index, handle, slab),
         }
         let lowest = slab.key(upper.handles[0]);
         let highest = slab.key(self.handles[self.handles.len() - 1]);
@@ -354,36 +354,36 @@ impl Leaf {
         Inserted::Split(fence, TreeNode::Leaf(upper))
     }
 
-    /// Whether a key that belongs at this place goes on with a run.
-    fn rises_at(&self, place: usize) -> bool {
-        self.rising >= RISING_KEYS && place == usize::from(self.last) + 1
+    /// Whether an insert at `index` continues an ascending run.
+    fn continues_run(&self, index: usize) -> bool {
+        self.run_length >= RUN_KEYS && index == usize::from(self.last) + 1
     }
 
-    fn put(&mut self, place: usize, handle: Handle, slab: &Slab) {
-        let goes_on = place == usize::from(self.last) + 1;
-        self.rising = if goes_on { self.rising.saturating_add(1) } else { 0 };
-        self.last = place as u8;
+    fn put(&mut self, index: usize, handle: Handle, slab: &Slab) {
+        let is_sequential = index == usize::from(self.last) + 1;
+        self.run_length = if is_sequential { self.run_length.saturating_add(1) } else { 0 };
+        self.last = index as u8;
         grow(&mut self.handles);
-        self.handles.insert(place, handle);
+        self.handles.insert(index, handle);
         let handles = &self.handles;
-        self.heads.insert(place, |place| slab.key(handles[place]));
+        self.heads.insert(index, |index| slab.key(handles[index]));
     }
 }
 
 impl Branch {
     fn of(fences: Vec<Key>, children: Vec<TreeNode>) -> Branch {
-        assert_eq!(fences.len() + 1, children.len(), "a fence between each two children");
+        assert_eq!(fences.len() + 1, children.len(), "one fence separates each pair of children");
         Branch { heads: heads_of(&fences), fences, children }
     }
 
-    /// Which child has `key`, if it is there.
+    /// The index of the child whose range contains `key`.
     fn child_of(&self, key: &[u8]) -> usize {
-        let found = self.heads.find(key, |place| &self.fences[place][..]);
+        let found = self.heads.find(key, |index| &self.fences[index][..]);
         found.map_or_else(|missing| missing, |fence| fence + 1)
     }
 
     fn insert(&mut self, handle: Handle, key: &[u8], slab: &Slab, is_last: bool) -> Inserted {
-        // Keys that come in order are all behind the last fence.
+        // Keys that arrive in order all belong after the last fence.
         let child = match self.fences.last() {
             Some(fence) if is_last && **fence <= *key => self.fences.len(),
             _ => self.child_of(key),
@@ -398,7 +398,7 @@ impl Branch {
         self.fences.insert(child, fence);
         self.children.insert(child + 1, upper);
         let fences = &self.fences;
-        self.heads.insert(child, |place| &fences[place][..]);
+        self.heads.insert(child, |index| &fences[index][..]);
         if self.children.len() <= WIDTH {
             return Inserted::Fits;
         }
@@ -412,8 +412,8 @@ impl Branch {
         Inserted::Split(fence, TreeNode::Branch(Branch::of(fences, children)))
     }
 
-    /// A record has left this child: joins it with a neighbour where it has become small, so that a
-    /// tree that shrinks gives its memory back.
+    /// After a removal from `child`, merges it with a neighbour if it has become small, so that a
+    /// shrinking tree releases memory.
     fn join_small(&mut self, child: usize, slab: &Slab) {
         if self.children[child].len() >= WIDTH / 4 {
             return;
@@ -436,13 +436,13 @@ impl Branch {
 }
 
 fn heads_of(fences: &[Key]) -> Heads {
-    Heads::of(fences.len(), |place| &fences[place][..])
+    Heads::of(fences.len(), |index| &fences[index][..])
 }
 
 /// Walks a [`Tree`].
 #[derive(Debug)]
 pub(in crate::kv) struct Iter<'a> {
-    /// What is left of each branch above the handles.
+    /// The unvisited children of each branch above the current leaf.
     branches: Vec<std::slice::Iter<'a, TreeNode>>,
     handles: std::slice::Iter<'a, Handle>,
 }
@@ -472,10 +472,10 @@ impl Iterator for Iter<'_> {
     }
 }
 
-/// Walks a [`Tree`] from its end.
+/// Walks a [`Tree`] in descending order.
 #[derive(Debug)]
 pub(in crate::kv) struct IterDown<'a> {
-    /// What is left of each branch above the handles, to be taken from its end.
+    /// The unvisited children of each branch above the current leaf, taken from the back.
     branches: Vec<std::slice::Iter<'a, TreeNode>>,
     handles: std::slice::Iter<'a, Handle>,
 }
@@ -505,13 +505,13 @@ impl Iterator for IterDown<'_> {
     }
 }
 
-/// Takes a [`Tree`] apart, a leaf at a time.
+/// Frees a [`Tree`] one leaf at a time.
 #[derive(Debug)]
-pub(in crate::kv) struct IntoPieces {
+pub(in crate::kv) struct IntoChunks {
     branches: Vec<std::vec::IntoIter<TreeNode>>,
 }
 
-impl Iterator for IntoPieces {
+impl Iterator for IntoChunks {
     type Item = usize;
 
     fn next(&mut self) -> Option<usize> {

@@ -11,20 +11,20 @@ use crate::types::Revision;
 
 type Model = BTreeMap<Vec<u8>, Handle>;
 
-/// A tree, and the slab that knows its keys.
+/// A tree, the slab that holds its keys, and a model of the tree.
 #[derive(Default)]
-struct Plot {
+struct Fixture {
     tree: Tree,
     slab: Slab,
     model: Model,
 }
 
-impl Plot {
-    fn filled(keys: impl Iterator<Item = Vec<u8>>) -> Plot {
-        let mut plot = Plot::default();
-        keys.for_each(|key| plot.insert(&key));
-        plot.check();
-        plot
+impl Fixture {
+    fn filled(keys: impl Iterator<Item = Vec<u8>>) -> Fixture {
+        let mut fixture = Fixture::default();
+        keys.for_each(|key| fixture.insert(&key));
+        fixture.check();
+        fixture
     }
 
     fn insert(&mut self, key: &[u8]) {
@@ -47,7 +47,7 @@ impl Plot {
         }
     }
 
-    /// The record of a key moves elsewhere.
+    /// Moves a key's record to another slot.
     fn replace(&mut self, key: &[u8]) {
         let Some(handle) = self.model.get_mut(key) else { return };
         let record = self.slab.record(*handle);
@@ -58,7 +58,7 @@ impl Plot {
         self.slab.free(std::mem::replace(handle, moved));
     }
 
-    /// Every node keeps what the searches rely on.
+    /// Checks the invariants of every node.
     fn check(&self) {
         let depth = depth_of(&self.tree.root);
         let count = check_node(&self.tree.root, None, None, depth, &self.slab);
@@ -76,7 +76,7 @@ fn depth_of(node: &TreeNode) -> usize {
     }
 }
 
-/// `from <= key < to` for every key below this node. Returns how many there are.
+/// Checks `from <= key < to` for every key below this node, and returns their number.
 fn check_node(
     node: &TreeNode,
     from: Option<&[u8]>,
@@ -85,7 +85,7 @@ fn check_node(
     slab: &Slab,
 ) -> usize {
     assert!(node.len() <= WIDTH);
-    let is_within = |key: &[u8]| {
+    let assert_within = |key: &[u8]| {
         assert!(from.is_none_or(|from| from <= key) && to.is_none_or(|to| key < to));
     };
     match node {
@@ -93,20 +93,20 @@ fn check_node(
             assert_eq!(depth, 1, "all leaves are at the same depth");
             let keys: Vec<_> = leaf.handles.iter().map(|handle| slab.key(*handle)).collect();
             assert!(keys.is_sorted_by(|one, other| one < other));
-            for (place, key) in keys.iter().enumerate() {
-                is_within(key);
-                assert_eq!(leaf.find(key, slab), Ok(place));
+            for (index, key) in keys.iter().enumerate() {
+                assert_within(key);
+                assert_eq!(leaf.find(key, slab), Ok(index));
             }
             keys.len()
         }
         TreeNode::Branch(branch) => {
             assert_eq!(branch.fences.len() + 1, branch.children.len());
-            branch.fences.iter().for_each(|fence| is_within(fence));
-            let fence = |place: usize| branch.fences.get(place).map(|fence| &fence[..]);
+            branch.fences.iter().for_each(|fence| assert_within(fence));
+            let fence = |index: usize| branch.fences.get(index).map(|fence| &fence[..]);
             let children = branch.children.iter().enumerate();
-            let counts = children.map(|(place, child)| {
-                let lower = place.checked_sub(1).and_then(fence).or(from);
-                check_node(child, lower, fence(place).or(to), depth - 1, slab)
+            let counts = children.map(|(index, child)| {
+                let lower = index.checked_sub(1).and_then(fence).or(from);
+                check_node(child, lower, fence(index).or(to), depth - 1, slab)
             });
             counts.sum()
         }
@@ -116,39 +116,41 @@ fn check_node(
 #[test]
 fn insert_in_order_leaves_full_nodes_and_backwards_half_full_ones() {
     let numbered = |number: usize| format!("key:{number:012}").into_bytes();
-    let plot = Plot::filled((0..10_000).map(numbered));
-    let TreeNode::Branch(root) = &plot.tree.root else { panic!("so many records fit no leaf") };
+    let fixture = Fixture::filled((0..10_000).map(numbered));
+    let TreeNode::Branch(root) = &fixture.tree.root else { panic!("the root must be a branch") };
     let first = &root.children[0];
-    assert_eq!(first.len(), WIDTH, "what is full stays full");
-    Plot::filled((0..10_000).rev().map(numbered));
+    assert_eq!(first.len(), WIDTH, "ascending inserts leave full nodes");
+    Fixture::filled((0..10_000).rev().map(numbered));
 }
 
 #[test]
 fn remove_joins_nodes_until_a_leaf_is_left() {
     for step in [1, 7, 4999] {
-        let mut plot = Plot::filled((0..5000).map(|n| format!("{n:05}").into_bytes()));
+        let mut fixture = Fixture::filled((0..5000).map(|n| format!("{n:05}").into_bytes()));
         for number in 0..5000 {
-            plot.remove(format!("{:05}", number * step % 5000).as_bytes());
+            fixture.remove(format!("{:05}", number * step % 5000).as_bytes());
             if number % 97 == 0 {
-                plot.check();
+                fixture.check();
             }
         }
-        assert!(matches!(plot.tree.root, TreeNode::Leaf(_)) || depth_of(&plot.tree.root) <= 2);
-        assert_eq!(plot.tree.iter().count(), 0);
+        assert!(
+            matches!(fixture.tree.root, TreeNode::Leaf(_)) || depth_of(&fixture.tree.root) <= 2
+        );
+        assert_eq!(fixture.tree.iter().count(), 0);
     }
 }
 
 #[test]
-fn into_pieces_comes_to_every_leaf() {
+fn into_chunks_visits_every_leaf() {
     let keys = (0..3000_u32).map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes().to_vec());
-    let bytes: usize = Plot::filled(keys).tree.into_chunks().sum();
+    let bytes: usize = Fixture::filled(keys).tree.into_chunks().sum();
     assert_eq!(bytes, 3000 * size_of::<Handle>());
 }
 
-/// Keys of few letters, so that they meet; of one or both beginnings, longer and shorter than what
-/// a node skips; and with zeros at their end, which no head shows.
+/// Keys from a small alphabet, so that they collide. Their prefixes are shorter and longer than
+/// what a node skips, and some end in zeros, which heads cannot distinguish.
 fn any_key() -> impl Strategy<Value = Vec<u8>> {
-    let beginning = prop_oneof![
+    let prefix = prop_oneof![
         Just(&b""[..]),
         Just(&b"user:"[..]),
         Just(&b"a long beginning that is more than a node skips:"[..]),
@@ -157,22 +159,22 @@ fn any_key() -> impl Strategy<Value = Vec<u8>> {
         prop::collection::vec(prop::sample::select(vec![0, b'a', b'b', 0xff]), 0..12),
         (0..3000_u32).prop_map(|number| format!("{number:06}").into_bytes()),
     ];
-    (beginning, rest).prop_map(|(beginning, rest)| [beginning, &rest].concat())
+    (prefix, rest).prop_map(|(prefix, rest)| [prefix, &rest].concat())
 }
 
 proptest! {
     #[test]
-    fn tree_does_what_the_standard_map_does(
+    fn tree_matches_the_standard_map(
         steps in prop::collection::vec((0..12_u8, any_key()), 0..1500),
     ) {
-        let mut plot = Plot::default();
-        for (what, key) in &steps {
+        let mut fixture = Fixture::default();
+        for (operation, key) in &steps {
             let key = &key[..];
-            let Plot { tree, slab, model } = &plot;
-            match what {
-                0..=5 => plot.insert(key),
-                6..=8 => plot.remove(key),
-                9 => plot.replace(key),
+            let Fixture { tree, slab, model } = &fixture;
+            match operation {
+                0..=5 => fixture.insert(key),
+                6..=8 => fixture.remove(key),
+                9 => fixture.replace(key),
                 10 => {
                     let below = tree.iter_down_from(Some(key), slab).take(3);
                     let expected = model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(key)));
@@ -184,12 +186,12 @@ proptest! {
                     prop_assert!(from.eq(expected.take(3).map(|(_, handle)| *handle)));
                 }
             }
-            let Plot { tree, slab, model } = &plot;
+            let Fixture { tree, slab, model } = &fixture;
             prop_assert_eq!(tree.get(key, slab), model.get(key).copied());
             let mut expected = model.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
             let expected = expected.next().map(|(_, handle)| *handle);
             prop_assert_eq!(tree.iter_after(key, slab).next(), expected);
         }
-        plot.check();
+        fixture.check();
     }
 }

@@ -8,26 +8,26 @@ use std::cell::Cell;
 
 use crate::limits;
 
-/// What was done since the store was made.
+/// The work done since the store was created.
 #[derive(Clone, Default, Debug)]
 pub struct Work {
     done: Cell<u64>,
 }
 
 impl Work {
-    /// A key was looked up or written, and so many bytes with it.
+    /// Counts one key lookup or write, plus `bytes`.
     pub(in crate::kv) fn touch(&self, bytes: usize) {
         self.add(limits::LOOKUP_WORK + bytes);
     }
 
-    /// So many bytes more were looked through or copied.
+    /// Counts bytes that were scanned or copied.
     pub fn add(&self, bytes: usize) {
         self.done.set(self.done.get() + bytes as u64);
     }
 
-    /// The end of what may be done from here on, where that is `most` bytes.
-    pub fn until(&self, most: u64) -> Until {
-        Until(self.done.get().saturating_add(most))
+    /// The limit that allows `budget` more bytes of work from now.
+    pub fn until(&self, budget: u64) -> Until {
+        Until(self.done.get().saturating_add(budget))
     }
 
     /// The work since `start`, which is an earlier `until(0)`.
@@ -35,13 +35,13 @@ impl Work {
         self.done.get() - start.0
     }
 
-    /// Whether that end was reached.
+    /// Whether the limit has been reached.
     pub fn is_over(&self, until: Until) -> bool {
         self.done.get() >= until.0
     }
 }
 
-/// How far a turn or a transaction may go.
+/// The work count at which a turn or a transaction must stop.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Until(u64);
 

@@ -58,7 +58,7 @@ pub struct Change<'a> {
     pub key: &'a [u8],
     /// The value or the appended bytes; otherwise empty.
     pub value: &'a [u8],
-    /// When the key expires, by the cluster clock. Only for `Set` and `Deadline`.
+    /// When the key expires, as a Unix time in milliseconds. Only for `Set` and `Deadline`.
     pub deadline: Option<ClusterTime>,
 }
 

@@ -330,8 +330,8 @@ impl Store {
         Ok(ttl_ms)
     }
 
-    /// How often the leader logs the time while leases exist, so that a longer gap in the log proves
-    /// an outage. The interval shrinks as the next lease nears its end.
+    /// How often the leader logs the time while leases exist, so that a longer gap in the log
+    /// proves an outage. The interval shrinks as the next lease nears its end.
     pub(crate) fn lease_tick_ms(&self) -> Option<u64> {
         let left_ms = self.leases.next_deadline()?.0.saturating_sub(self.clock().0);
         Some(
