@@ -1,15 +1,15 @@
-//! Whatever stands in the log, applying it must not panic and must be the same on every node: each
-//! command with any arguments, right or wrong in number, on two stores.
+//! Applying any log entry must not panic and must give the same result on every node. Runs each
+//! command with arbitrary arguments, of valid or invalid number, on two stores.
 
 use proptest::prelude::*;
 use raftkv::kv::command::{self, Handler, ReadContext, WriteContext};
-use raftkv::kv::luck::Luck;
+use raftkv::kv::rng::Rng;
 use raftkv::kv::store::Store;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::reply::Reply;
 use raftkv::types::ClusterTime;
 
-fn word() -> impl Strategy<Value = Vec<u8>> {
+fn arg() -> impl Strategy<Value = Vec<u8>> {
     let option = prop::sample::select(vec![
         "NX", "XX", "GET", "EX", "PX", "EXAT", "PXAT", "KEEPTTL", "IFEQ", "IFREV", "GT", "LT",
         "ASYNC", "LEASE", "KEYS",
@@ -28,32 +28,32 @@ fn word() -> impl Strategy<Value = Vec<u8>> {
     ]);
     prop_oneof![
         4 => prop::sample::select(vec!["a", "b", "c", ""]).prop_map(|key| key.as_bytes().to_vec()),
-        2 => option.prop_map(|word| word.as_bytes().to_vec()),
+        2 => option.prop_map(|arg| arg.as_bytes().to_vec()),
         2 => number.prop_map(|number| number.to_string().into_bytes()),
         1 => prop::collection::vec(any::<u8>(), 0..4),
     ]
 }
 
-/// A code, the arguments behind the name, and how far the clock moves before.
+/// A command code, the arguments after the name, and how far the clock advances first.
 fn entry() -> impl Strategy<Value = (u16, Vec<Vec<u8>>, u64)> {
     (
         1_u16..128,
-        prop::collection::vec(word(), 0..6),
+        prop::collection::vec(arg(), 0..6),
         prop_oneof![Just(0), 0_u64..2000, any::<u64>()],
     )
 }
 
-fn apply(store: &mut Store, code: u16, words: &[Vec<u8>]) -> Option<Reply> {
+fn apply(store: &mut Store, code: u16, argv: &[Vec<u8>]) -> Option<Reply> {
     let command = command::by_code(code)?;
     let mut encoded = Vec::new();
     push_arg(&mut encoded, command.name.as_bytes());
-    words.iter().for_each(|word| push_arg(&mut encoded, word));
-    let args = Args::checked(words.len() as u32 + 1, &encoded).unwrap();
+    argv.iter().for_each(|arg| push_arg(&mut encoded, arg));
+    let args = Args::checked(argv.len() as u32 + 1, &encoded).unwrap();
     let before = store.revision();
     let result = match command.handler {
         Handler::Write { apply, .. } => apply(&mut WriteContext { store }, args),
         Handler::Read { run, .. } => run(
-            &ReadContext { store, now: store.clock(), luck: &Luck::new(1), is_logged: false },
+            &ReadContext { store, now: store.clock(), luck: &Rng::new(1), is_logged: false },
             args,
         ),
         Handler::Connection { .. } | Handler::Container => unreachable!("these have no code"),
@@ -64,8 +64,8 @@ fn apply(store: &mut Store, code: u16, words: &[Vec<u8>]) -> Option<Reply> {
     Some(result.unwrap_or_else(|error| error.reply()))
 }
 
-/// What anybody can see of a store: the live keys. Revisions aside: a removal takes one, and so they
-/// depend on when it was, which is the same on every node.
+/// The live keys, as clients see them. Revisions are omitted: a removal uses one, so they depend on
+/// when it happens. In a cluster that is the same on every node.
 fn visible(store: &Store) -> Vec<(Vec<u8>, Vec<u8>, Option<ClusterTime>)> {
     let items = store.iter_from(b"");
     items.map(|(key, item)| (key.to_vec(), item.value.to_vec(), item.deadline)).collect()
@@ -73,15 +73,15 @@ fn visible(store: &Store) -> Vec<(Vec<u8>, Vec<u8>, Option<ClusterTime>)> {
 
 proptest! {
     #[test]
-    fn apply_takes_anything_and_is_deterministic(entries in prop::collection::vec(entry(), 0..30)) {
+    fn any_input_applies_deterministically(entries in prop::collection::vec(entry(), 0..30)) {
         let mut stores = [Store::new(), Store::new()];
         let mut clock = 0_u64;
-        for (code, words, passed_ms) in entries {
-            clock = clock.saturating_add(passed_ms);
+        for (code, argv, elapsed_ms) in entries {
+            clock = clock.saturating_add(elapsed_ms);
             let replies = stores.each_mut().map(|store| {
                 store.advance_clock(ClusterTime(clock));
                 store.expire_due(1);
-                apply(store, code, &words)
+                apply(store, code, &argv)
             });
             let [one, other] = &stores;
             prop_assert_eq!(&replies[0], &replies[1]);
@@ -91,26 +91,26 @@ proptest! {
     }
 
     #[test]
-    fn apply_hides_what_is_dead_before_it_is_removed(
+    fn expired_keys_are_invisible_before_removal(
         entries in prop::collection::vec(entry(), 0..30)
     ) {
-        let (mut swift, mut slow) = (Store::new(), Store::new());
+        let (mut eager, mut lazy) = (Store::new(), Store::new());
         let mut clock = 0_u64;
-        for (code, words, passed_ms) in entries {
-            clock = clock.saturating_add(passed_ms);
+        for (code, argv, elapsed_ms) in entries {
+            clock = clock.saturating_add(elapsed_ms);
             let name = command::by_code(code).map_or("", |command| command.name);
-            // A number that nobody gave is that of a mutation.
-            if name == "session|open" || name == "lease|grant" && words.len() == 2 {
+            // A generated ID is a revision, so it may differ.
+            if name == "session|open" || name == "lease|grant" && argv.len() == 2 {
                 continue;
             }
-            swift.advance_clock(ClusterTime(clock));
-            slow.advance_clock(ClusterTime(clock));
-            swift.expire_due(usize::MAX);
-            let replies = [&mut swift, &mut slow].map(|store| apply(store, code, &words));
-            // These tell revisions, or draw among what is stored.
+            eager.advance_clock(ClusterTime(clock));
+            lazy.advance_clock(ClusterTime(clock));
+            eager.expire_due(usize::MAX);
+            let replies = [&mut eager, &mut lazy].map(|store| apply(store, code, &argv));
+            // These expose revisions, or pick among the stored keys.
             let may_differ = ["getrev", "krange", "set", "txn", "randomkey"].contains(&name);
             prop_assert!(may_differ || replies[0] == replies[1], "{}: {:?}", name, replies);
-            prop_assert_eq!(visible(&swift), visible(&slow));
+            prop_assert_eq!(visible(&eager), visible(&lazy));
         }
     }
 }

@@ -1,12 +1,12 @@
-//! Leases against a model so simple that it is obviously right: any sequence of commands, and dead
-//! keys that are removed sooner or later.
+//! Tests leases against a simple model, with arbitrary command sequences and arbitrary delays in
+//! removing expired keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use raftkv::kv::command::{self, Handler, ReadContext, WriteContext};
 use raftkv::kv::history::ChangeKind;
-use raftkv::kv::luck::Luck;
+use raftkv::kv::rng::Rng;
 use raftkv::kv::store::Store;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::reply::Reply;
@@ -17,7 +17,7 @@ enum Step {
     Grant(u8, u64),
     KeepAlive(u8),
     Revoke(u8),
-    /// A key, perhaps with a time to live, perhaps of a lease.
+    /// A key, an optional TTL and an optional lease.
     Set(u8, Option<u64>, Option<u8>),
     Append(u8),
     Expire(u8, u64),
@@ -26,7 +26,7 @@ enum Step {
     /// With REPLACE.
     Copy(u8, u8),
     Clear,
-    Pass(u64),
+    AdvanceClock(u64),
     Remove(usize),
 }
 
@@ -36,7 +36,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (lease(), ms()).prop_map(|(lease, ms)| Step::Grant(lease, ms)),
         3 => lease().prop_map(Step::KeepAlive),
         1 => lease().prop_map(Step::Revoke),
-        9 => (key(), prop::option::of(ms()), prop::option::weighted(0.7, lease()))
+        9 => (key(), prop::option::owner(ms()), prop::option::weighted(0.7, lease()))
             .prop_map(|(key, ms, lease)| Step::Set(key, ms, lease)),
         1 => key().prop_map(Step::Append),
         2 => (key(), ms()).prop_map(|(key, ms)| Step::Expire(key, ms)),
@@ -46,23 +46,23 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_filter("they differ", |(from, to)| from != to)
             .prop_map(|(from, to)| Step::Copy(from, to)),
         1 => Just(Step::Clear),
-        6 => (0_u64..20).prop_map(Step::Pass),
+        6 => (0_u64..20).prop_map(Step::AdvanceClock),
         3 => (0_usize..3).prop_map(Step::Remove),
     ]
 }
 
-/// What lives, and nothing else.
+/// Holds only live leases and keys.
 #[derive(Default)]
 struct Model {
     clock: u64,
-    /// Time to live and end of each lease.
+    /// The TTL and deadline of each lease.
     leases: BTreeMap<u8, (u64, u64)>,
     /// Deadline and lease of each key.
     keys: BTreeMap<u8, (Option<u64>, Option<u8>)>,
 }
 
 impl Model {
-    /// Returns what the command answers, if the step is one.
+    /// Returns the expected reply, if the step has one to check.
     fn apply(&mut self, step: &Step) -> Option<Reply> {
         let no_lease = Reply::Error("NOLEASE no such lease".into());
         let count = |is_done: bool| Reply::Integer(i64::from(is_done));
@@ -84,7 +84,7 @@ impl Model {
             Step::Revoke(lease) => match self.leases.remove(&lease) {
                 Some(_) => {
                     let before = self.keys.len();
-                    self.keys.retain(|_, (_, of)| *of != Some(lease));
+                    self.keys.retain(|_, (_, owner)| *owner != Some(lease));
                     Reply::Integer((before - self.keys.len()) as i64)
                 }
                 None => no_lease,
@@ -119,7 +119,7 @@ impl Model {
                 self.keys.clear();
                 Reply::OK
             }
-            Step::Pass(ms) => {
+            Step::AdvanceClock(ms) => {
                 self.clock += ms;
                 let clock = self.clock;
                 self.leases.retain(|_, (_, end)| *end > clock);
@@ -152,38 +152,38 @@ fn line(step: &Step) -> Option<String> {
         Step::Rename(from, to) => format!("RENAME {from} {to}"),
         Step::Copy(from, to) => format!("COPY {from} {to} REPLACE"),
         Step::Clear => "FLUSHALL".to_owned(),
-        Step::Pass(_) | Step::Remove(_) => return None,
+        Step::AdvanceClock(_) | Step::Remove(_) => return None,
     })
 }
 
 fn run(store: &mut Store, line: &str) -> Reply {
     let mut bytes = Vec::new();
-    line.split(' ').for_each(|word| push_arg(&mut bytes, word.as_bytes()));
+    line.split(' ').for_each(|arg| push_arg(&mut bytes, arg.as_bytes()));
     let args = Args::new(line.split(' ').count() as u32, &bytes);
-    let row = command::resolve(args).expect("a right command");
-    let result = match row.handler {
+    let spec = command::resolve(args).expect("a valid command");
+    let result = match spec.handler {
         Handler::Write { apply, .. } => apply(&mut WriteContext { store }, args),
         Handler::Read { run, .. } => run(
-            &ReadContext { store, now: store.clock(), luck: &Luck::new(1), is_logged: false },
+            &ReadContext { store, now: store.clock(), luck: &Rng::new(1), is_logged: false },
             args,
         ),
-        _ => panic!("{line} is no command of the store"),
+        _ => panic!("{line} is not a store command"),
     };
     result.unwrap_or_else(|error| error.reply())
 }
 
 fn assert_same(store: &mut Store, model: &Model) {
-    let word = |key: &u8| Reply::bulk(key.to_string().as_bytes());
+    let bulk = |key: &u8| Reply::bulk(key.to_string().as_bytes());
     let keys = |store: &Store| -> Vec<Reply> {
         store.iter_from(b"").map(|(key, _)| Reply::bulk(key)).collect()
     };
-    assert_eq!(keys(store), model.keys.keys().map(word).collect::<Vec<_>>());
+    assert_eq!(keys(store), model.keys.keys().map(bulk).collect::<Vec<_>>());
     assert_eq!(store.len(), model.keys.len());
     let ids = model.leases.keys().map(|id| Reply::Integer(i64::from(*id))).collect();
     assert_eq!(run(store, "LEASE LIST"), Reply::Array(ids));
     for (lease, (ms, end)) in &model.leases {
-        let attached = model.keys.iter().filter(|(_, (_, of))| *of == Some(*lease));
-        let attached = attached.map(|(key, _)| word(key)).collect();
+        let attached = model.keys.iter().filter(|(_, (_, owner))| *owner == Some(*lease));
+        let attached = attached.map(|(key, _)| bulk(key)).collect();
         let times = [end - model.clock, *ms].map(|ms| Reply::Integer(ms as i64));
         let expected = Reply::Array([&times[..], &[Reply::Array(attached)]].concat());
         assert_eq!(run(store, &format!("LEASE TTL {lease} KEYS")), expected);
@@ -194,10 +194,11 @@ fn assert_same(store: &mut Store, model: &Model) {
     }
 }
 
-/// Who was told every change has the keys that are stored.
-fn told(store: &Store) -> BTreeSet<Vec<u8>> {
+/// The stored keys, reconstructed from the change history.
+fn replay_history(store: &Store) -> BTreeSet<Vec<u8>> {
     let mut keys = BTreeSet::new();
-    let mut position = store.history().behind_revision(Revision::ZERO).expect("all of it is kept");
+    let mut position =
+        store.history().after_revision(Revision::ZERO).expect("the history is complete");
     while let Some(change) = store.history().next(&mut position) {
         match change.kind {
             ChangeKind::Set => {
@@ -217,7 +218,7 @@ proptest! {
         let (mut store, mut model) = (Store::new(), Model::default());
         for step in &steps {
             match step {
-                Step::Pass(ms) => store.advance_clock(ClusterTime(store.clock().0 + ms)),
+                Step::AdvanceClock(ms) => store.advance_clock(ClusterTime(store.clock().0 + ms)),
                 Step::Remove(limit) => assert!(store.expire_due(*limit) <= *limit),
                 _ => {}
             }
@@ -226,12 +227,12 @@ proptest! {
                 prop_assert_eq!(reply, Some(expected), "{:?}", step);
             }
             assert_same(&mut store, &model);
-            prop_assert_eq!(told(&store).len(), store.stored());
+            prop_assert_eq!(replay_history(&store).len(), store.stored());
         }
         while store.expire_due(1) > 0 {}
         assert_same(&mut store, &model);
         prop_assert_eq!(store.stored(), model.keys.len());
-        // With everything gone nothing is left that counts.
+        // After everything is removed, no memory is counted.
         store.clear();
         for lease in model.leases.keys() {
             run(&mut store, &format!("LEASE REVOKE {lease}"));

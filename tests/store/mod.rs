@@ -1,4 +1,4 @@
-//! The state machine, held against models of it, and against itself on another node.
+//! Tests the state machine against models, and against a second replica.
 
 mod apply_any;
 mod lease_model;

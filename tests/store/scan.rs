@@ -1,5 +1,5 @@
-//! SCAN returns every key that is there throughout, whatever else comes and goes and on whichever
-//! node each call runs; RANDOMKEY can return any key.
+//! SCAN returns every key that exists throughout the scan, regardless of other writes and of which
+//! node serves each call. RANDOMKEY can return any key.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use raftkv::kv::command::{self, Handler, ReadContext, WriteContext};
 use raftkv::kv::error::CommandError;
-use raftkv::kv::luck::Luck;
+use raftkv::kv::rng::Rng;
 use raftkv::kv::scan::list_slice;
 use raftkv::kv::store::Store;
 use raftkv::limits;
@@ -15,50 +15,50 @@ use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::reply::Reply;
 use raftkv::types::ClusterTime;
 
-fn run(store: &mut Store, words: &[&str]) -> Reply {
-    try_run(store, words).unwrap()
+fn run(store: &mut Store, argv: &[&str]) -> Reply {
+    try_run(store, argv).unwrap()
 }
 
-fn try_run(store: &mut Store, words: &[&str]) -> Result<Reply, CommandError> {
+fn try_run(store: &mut Store, argv: &[&str]) -> Result<Reply, CommandError> {
     let mut encoded = Vec::new();
-    words.iter().for_each(|word| push_arg(&mut encoded, word.as_bytes()));
-    let args = Args::checked(words.len() as u32, &encoded).unwrap();
+    argv.iter().for_each(|arg| push_arg(&mut encoded, arg.as_bytes()));
+    let args = Args::checked(argv.len() as u32, &encoded).unwrap();
     let command = command::resolve(args).unwrap();
     match command.handler {
         Handler::Write { apply, .. } => apply(&mut WriteContext { store }, args),
         Handler::Read { run, .. } => {
-            let luck = Luck::new(store.revision().0);
-            run(&ReadContext { store, now: store.clock(), luck: &luck, is_logged: false }, args)
+            let rng = Rng::new(store.revision().0);
+            run(&ReadContext { store, now: store.clock(), luck: &rng, is_logged: false }, args)
         }
-        _ => unreachable!("a command of the store"),
+        _ => unreachable!("not a store command"),
     }
 }
 
 fn text(reply: &Reply) -> String {
-    let Reply::Bulk(bytes) = reply else { panic!("{reply:?} is no string") };
+    let Reply::Bulk(bytes) = reply else { panic!("{reply:?} is not a string") };
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
 /// One page: the next cursor, and the keys.
 fn page(store: &mut Store, cursor: &str, options: &[&str]) -> (String, Vec<String>) {
-    let words: Vec<&str> = ["SCAN", cursor].into_iter().chain(options.iter().copied()).collect();
-    let Reply::Array(parts) = run(store, &words) else { panic!("SCAN answers an array") };
-    let Reply::Array(keys) = &parts[1] else { panic!("SCAN answers an array of keys") };
+    let argv: Vec<&str> = ["SCAN", cursor].into_iter().chain(options.iter().copied()).collect();
+    let Reply::Array(parts) = run(store, &argv) else { panic!("SCAN returns an array") };
+    let Reply::Array(keys) = &parts[1] else { panic!("SCAN returns an array of keys") };
     (text(&parts[0]), keys.iter().map(text).collect())
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn scan_returns_what_is_there_throughout(
+    fn scan_returns_every_key_that_exists_throughout(
         changes in prop::collection::vec((0_u32..2000, any::<bool>(), any::<bool>()), 400),
         count in 1_usize..40,
     ) {
-        // The same log on two nodes; one of them has a dead key that the other has removed.
+        // Two nodes apply the same log. One still stores an expired key that the other has removed.
         let mut nodes = [Store::new(), Store::new()];
-        let stays: BTreeSet<String> = (0..2000).step_by(2).map(|n| format!("key:{n}")).collect();
+        let stable: BTreeSet<String> = (0..2000).step_by(2).map(|n| format!("key:{n}")).collect();
         for store in &mut nodes {
-            stays.iter().for_each(|key| {
+            stable.iter().for_each(|key| {
                 store.set(key.as_bytes(), b"v", None);
             });
             store.set(b"key:0:dead", b"v", Some(ClusterTime(1)));
@@ -69,7 +69,7 @@ proptest! {
         let mut seen = BTreeSet::new();
         let mut cursor = String::from("0");
         let mut changes = changes.into_iter();
-        // Where the pivot of a cursor goes, the scan begins anew: that ends with the changes.
+        // Removing a cursor's pivot may restart the scan, so it must finish once the changes stop.
         for _ in 0..4000 {
             let change = changes.next();
             for store in &mut nodes {
@@ -87,7 +87,7 @@ proptest! {
             }
         }
         prop_assert_eq!(cursor, "0", "the scan ends");
-        prop_assert!(stays.is_subset(&seen));
+        prop_assert!(stable.is_subset(&seen));
         prop_assert!(!seen.contains("key:0:dead"));
     }
 }
@@ -105,26 +105,26 @@ fn scan_with_a_pattern_looks_only_where_it_can_match() {
 }
 
 #[test]
-fn keys_chosen_so_that_no_page_can_end_are_refused_and_not_told_at_once() {
+fn scan_refuses_an_oversized_page_without_pivots() {
     let mut store = Store::new();
     let mut keys = (0..).map(|number| format!("key:{number}"));
     let mut last = String::new();
     while store.len() <= limits::SCAN_PAGE_KEYS {
-        last = keys.next().expect("there is no end of them");
+        last = keys.next().expect("the iterator is infinite");
         store.set(last.as_bytes(), b"", None);
         if store.scan_cursor(last.as_bytes()).is_some() {
             store.delete(last.as_bytes());
         }
     }
     assert_eq!(try_run(&mut store, &["SCAN", "0"]), Err(CommandError::ScanPage));
-    // One fewer, and one page has them all.
+    // With one key fewer, they all fit in one page.
     assert!(store.delete(last.as_bytes()));
     let (next, keys) = page(&mut store, "0", &[]);
     assert_eq!((next.as_str(), keys.len()), ("0", store.len()));
 }
 
 #[test]
-fn a_scan_that_deletes_what_it_finds_never_begins_anew() {
+fn scan_that_deletes_its_results_never_restarts() {
     let mut store = Store::new();
     (0..5000).for_each(|number| {
         store.set(format!("key:{number}").as_bytes(), b"", None);
@@ -147,13 +147,13 @@ fn a_scan_that_deletes_what_it_finds_never_begins_anew() {
 }
 
 #[test]
-fn a_scan_ends_although_its_keys_live_shorter_than_it() {
+fn scan_finishes_over_short_lived_keys() {
     let mut store = Store::new();
     let mut next = 0;
     let mut pages = 0;
     let mut cursor = String::from("0");
     loop {
-        // Each page finds other keys than the one before it.
+        // Replace all keys between pages.
         (next.max(2000) - 2000..next).for_each(|number| {
             run(&mut store, &["DEL", &format!("key:{number}")]);
         });
@@ -166,14 +166,14 @@ fn a_scan_ends_although_its_keys_live_shorter_than_it() {
         if cursor == "0" {
             break;
         }
-        assert!(pages < 100, "it begins again and again");
+        assert!(pages < 100, "the scan keeps restarting");
     }
     assert!(pages > 3, "{pages} pages");
 }
 
 #[test]
-fn a_scan_in_the_log_looks_at_nothing_but_the_keys() {
-    // Two nodes with the same keys; one of them was there when a key went.
+fn logged_scan_ignores_removed_pivots() {
+    // Two nodes have the same keys, but only one of them saw a key being removed.
     let mut nodes = [Store::new(), Store::new()];
     let keys: Vec<String> = (0..500).map(|number| format!("key:{number}")).collect();
     keys.iter().for_each(|key| {
@@ -200,10 +200,10 @@ proptest! {
         keys.iter().for_each(|key| {
             store.set(key.as_bytes(), b"", None);
         });
-        let luck = Luck::new(7);
+        let rng = Rng::new(7);
         let mut seen = BTreeSet::new();
         for _ in 0..20_000 {
-            let key = store.random_key(|| luck.draw()).expect("there are keys");
+            let key = store.random_key(|| rng.draw()).expect("there are keys");
             seen.insert(String::from_utf8(key.to_vec()).unwrap());
         }
         prop_assert_eq!(seen, keys);
@@ -213,22 +213,22 @@ proptest! {
 #[test]
 fn randomkey_returns_no_dead_key() {
     let mut store = Store::new();
-    let luck = Luck::new(7);
-    assert_eq!(store.random_key(|| luck.draw()), None);
+    let rng = Rng::new(7);
+    assert_eq!(store.random_key(|| rng.draw()), None);
     (0..100).for_each(|n| {
         store.set(format!("dead:{n}").as_bytes(), b"", Some(ClusterTime(5)));
     });
     store.set(b"alive", b"", None);
     store.advance_clock(ClusterTime(5));
     for _ in 0..100 {
-        assert_eq!(store.random_key(|| luck.draw()), Some(&b"alive"[..]));
+        assert_eq!(store.random_key(|| rng.draw()), Some(&b"alive"[..]));
     }
     store.delete(b"alive");
-    assert_eq!(store.random_key(|| luck.draw()), None);
+    assert_eq!(store.random_key(|| rng.draw()), None);
 }
 
-/// So many keys that are dead and not yet removed, between two that live.
-fn store_of_dead(count: usize) -> Store {
+/// A store with `count` expired but unremoved keys between two live ones.
+fn store_with_expired(count: usize) -> Store {
     let mut store = Store::new();
     store.set(b"a", b"", None);
     store.set(b"z", b"", None);
@@ -241,7 +241,7 @@ fn store_of_dead(count: usize) -> Store {
 
 #[test]
 fn scan_ends_a_page_among_dead_keys() {
-    let mut store = store_of_dead(5 * limits::SCAN_KEYS);
+    let mut store = store_with_expired(5 * limits::SCAN_KEYS);
     let (mut cursor, mut pages, mut seen) = (String::from("0"), 0, Vec::new());
     while pages == 0 || cursor != "0" {
         let (next, keys) = page(&mut store, &cursor, &[]);
@@ -254,7 +254,7 @@ fn scan_ends_a_page_among_dead_keys() {
 
 #[test]
 fn keys_counts_dead_keys_in_its_slices() {
-    let mut store = store_of_dead(limits::TRANSACTION_KEYS);
+    let mut store = store_with_expired(limits::TRANSACTION_KEYS);
     let (mut from, mut slices, mut found) = (Box::from(&b""[..]), 0, Vec::new());
     loop {
         let slice = list_slice(&store, b"*", &from, &mut found);
@@ -267,9 +267,9 @@ fn keys_counts_dead_keys_in_its_slices() {
 }
 
 #[test]
-fn krange_and_kdel_pass_so_many_dead_keys_and_no_more() {
-    let mut store = store_of_dead(limits::RANGE_DEAD_KEYS);
-    let listed = |store: &mut Store, words| match run(store, words) {
+fn krange_and_kdel_skip_a_bounded_number_of_expired_keys() {
+    let mut store = store_with_expired(limits::RANGE_DEAD_KEYS);
+    let listed = |store: &mut Store, argv| match run(store, argv) {
         Reply::Array(parts) => parts[1].clone(),
         other => panic!("{other:?}"),
     };
@@ -283,8 +283,8 @@ fn krange_and_kdel_pass_so_many_dead_keys_and_no_more() {
     store.set(b"dead:x", b"", Some(ClusterTime(6)));
     store.set(b"dead:y", b"", Some(ClusterTime(6)));
     store.advance_clock(ClusterTime(6));
-    for words in [&["KRANGE", "", ""][..], &["KRANGE", "", "", "REV"], &["KDEL", "", ""]] {
-        assert_eq!(try_run(&mut store, words), Err(CommandError::RangeDead), "{words:?}");
+    for argv in [&["KRANGE", "", ""][..], &["KRANGE", "", "", "REV"], &["KDEL", "", ""]] {
+        assert_eq!(try_run(&mut store, argv), Err(CommandError::RangeDead), "{argv:?}");
     }
     let first = items(1, b"$1\r\na\r\n");
     assert_eq!(listed(&mut store, &["KRANGE", "", "", "LIMIT", "1"]), first);
@@ -293,30 +293,31 @@ fn krange_and_kdel_pass_so_many_dead_keys_and_no_more() {
 }
 
 #[test]
-fn dbsize_and_randomkey_look_at_so_many_dead_keys_and_no_more() {
-    let most = limits::COUNTED_DEAD_KEYS;
-    let mut store = store_of_dead(most);
+fn dbsize_and_randomkey_examine_a_bounded_number_of_expired_keys() {
+    let limit = limits::COUNTED_DEAD_KEYS;
+    let mut store = store_with_expired(limit);
     assert_eq!(run(&mut store, &["DBSIZE"]), Reply::Integer(2));
-    let mut store = store_of_dead(2 * most + 9);
-    assert_eq!(run(&mut store, &["DBSIZE"]), Reply::count(2 + most + 9));
+    let mut store = store_with_expired(2 * limit + 9);
+    assert_eq!(run(&mut store, &["DBSIZE"]), Reply::count(2 + limit + 9));
     run(&mut store, &["DEL", "a", "z"]);
-    let Reply::Bulk(key) = run(&mut store, &["RANDOMKEY"]) else { panic!("it looks no further") };
+    let Reply::Bulk(key) = run(&mut store, &["RANDOMKEY"]) else {
+        panic!("expected an expired key")
+    };
     assert!(key.starts_with(b"dead:"));
-    store.expire_due(2 * most);
+    store.expire_due(2 * limit);
     assert_eq!((run(&mut store, &["RANDOMKEY"]), store.len()), (Reply::Nil, 0));
 }
 
 #[test]
 fn keys_and_scan_look_at_fewer_keys_where_matching_takes_long() {
-    // 1. Keys of 8,000 bytes, and a pattern that comes to its end with none of them.
+    // 1. Keys of 8,000 bytes, and a slow pattern that matches none of them.
     let mut store = Store::new();
     for number in 0..1000 {
         store.set(format!("{}{number}", "a".repeat(8000)).as_bytes(), b"", None);
     }
     let pattern = format!("*{}b", "a".repeat(limits::PATTERN_BYTES - 2));
 
-    // 2. A slice of KEYS and a page of SCAN have some 10 of them, and the latter those up to a
-    // pivot.
+    // 2. A KEYS slice covers about 10 keys. So does a SCAN page, plus those up to the next pivot.
     let (mut from, mut slices) = (Box::from(&b""[..]), 1);
     while let Some(next) = list_slice(&store, pattern.as_bytes(), &from, &mut Vec::new()).next {
         (from, slices) = (next, slices + 1);
@@ -325,11 +326,11 @@ fn keys_and_scan_look_at_fewer_keys_where_matching_takes_long() {
     let options = ["MATCH", &pattern, "COUNT", "1000"];
     assert_ne!(page(&mut store, "0", &options).0, "0");
 
-    // 3. KEYS at one moment is refused; a longer pattern is everywhere.
+    // 3. An atomic KEYS is refused, and every command refuses a longer pattern.
     assert_eq!(try_run(&mut store, &["KEYS", &pattern]), Err(CommandError::Matching));
     assert_eq!(page(&mut store, "0", &["COUNT", "1000"]).1.len(), 1000);
     let longer = format!("{pattern}*");
-    for words in [
+    for argv in [
         &["KEYS", &longer][..],
         &["SCAN", "0", "MATCH", &longer],
         &["PSUBSCRIBE", "a", &longer],
@@ -337,15 +338,16 @@ fn keys_and_scan_look_at_fewer_keys_where_matching_takes_long() {
         &["COMMAND", "LIST", "FILTERBY", "PATTERN", &longer],
     ] {
         let mut encoded = Vec::new();
-        words.iter().for_each(|word| push_arg(&mut encoded, word.as_bytes()));
-        let args = Args::checked(words.len() as u32, &encoded).unwrap();
-        assert_eq!(command::resolve(args).err(), Some(CommandError::PatternTooLong), "{words:?}");
+        argv.iter().for_each(|arg| push_arg(&mut encoded, arg.as_bytes()));
+        let args = Args::checked(argv.len() as u32, &encoded).unwrap();
+        assert_eq!(command::resolve(args).err(), Some(CommandError::PatternTooLong), "{argv:?}");
     }
 }
 
 #[test]
-fn what_keys_cost_to_match_and_to_copy_is_counted() {
-    // A transaction and a turn are bounded by it: 32,000 times RANDOMKEY made each node hold 2 GiB.
+fn matching_and_copying_keys_counts_as_work() {
+    // This count bounds transactions and turns. Without it, 32,000 RANDOMKEY calls would make each
+    // node hold 2 GiB.
     let mut store = Store::new();
     store.set(&vec![b'a'; limits::KEY_BYTES], b"", None);
     let slow = format!("*{}b", "a".repeat(limits::PATTERN_BYTES - 2));
@@ -357,9 +359,9 @@ fn what_keys_cost_to_match_and_to_copy_is_counted() {
         &["SCAN", "0", "MATCH", &slow],
         &["FLUSHALL"],
     ];
-    for words in commands {
+    for argv in commands {
         let until = store.work().until(limits::KEY_BYTES as u64);
-        let _ = try_run(&mut store, words);
-        assert!(store.work().is_over(until), "{words:.20?}");
+        let _ = try_run(&mut store, argv);
+        assert!(store.work().is_over(until), "{argv:.20?}");
     }
 }

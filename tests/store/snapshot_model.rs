@@ -1,5 +1,5 @@
-//! Snapshots against a replay of the log: whatever happens while one is taken, it is the state at
-//! its index, record by record.
+//! Tests snapshots against a replay of the log. Whatever happens while a snapshot is taken, it must
+//! equal the state at its index, record by record.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -19,17 +19,17 @@ use raftkv::types::{
     BatchSeq, Boot, ClusterId, ClusterTime, Incarnation, LogIndex, ServerId, SnapshotId, Term,
 };
 
-type Words = Vec<Vec<u8>>;
+type Argv = Vec<Vec<u8>>;
 
-/// An entry of the log, and what it means.
+/// A log entry and its decoded batch.
 #[derive(Clone, Debug)]
 struct Applied {
     entry: Entry,
-    batch: Option<(BatchId, Vec<Words>)>,
+    batch: Option<(BatchId, Vec<Argv>)>,
 }
 
-fn words(text: &[&str]) -> Words {
-    text.iter().map(|word| word.as_bytes().to_vec()).collect()
+fn argv(text: &[&str]) -> Argv {
+    text.iter().map(|arg| arg.as_bytes().to_vec()).collect()
 }
 
 fn gateway(server: u64) -> GatewayId {
@@ -40,9 +40,9 @@ fn gateway(server: u64) -> GatewayId {
     }
 }
 
-/// A log that grows, the machine that applies it, and the snapshot that is being taken of it.
+/// A growing log, the state machine that applies it, and the snapshot in progress.
 #[derive(Default)]
-struct Plot {
+struct Fixture {
     log: Vec<Applied>,
     machine: StateMachine,
     clock_ms: u64,
@@ -51,14 +51,14 @@ struct Plot {
     finished: usize,
 }
 
-impl Plot {
-    fn founded() -> Plot {
-        let mut plot = Plot::default();
-        plot.append(EntryKind::Membership, None);
-        plot
+impl Fixture {
+    fn bootstrapped() -> Fixture {
+        let mut fixture = Fixture::default();
+        fixture.append(EntryKind::Membership, None);
+        fixture
     }
 
-    fn append(&mut self, kind: EntryKind, commands: Option<Vec<Words>>) {
+    fn append(&mut self, kind: EntryKind, commands: Option<Vec<Argv>>) {
         let batch = commands.map(|commands| {
             self.next_seq += 1;
             let seq = BatchSeq(self.next_seq);
@@ -79,25 +79,26 @@ impl Plot {
         self.log.push(applied);
     }
 
-    fn batch(&mut self, commands: Vec<Words>) {
+    fn batch(&mut self, commands: Vec<Argv>) {
         self.append(EntryKind::Batch, Some(commands));
     }
 
     fn begin(&mut self) {
         let mut file = Vec::new();
         let id = self.machine.begin_snapshot(context(), &mut file);
-        let last = &self.log.last().expect("founded").entry;
+        let last = &self.log.last().expect("the log is not empty").entry;
         assert_eq!(id, SnapshotId { index: last.index, term: last.term });
         self.taken = Some((id, file));
     }
 
-    /// One slice; at the end the whole file is compared with a replay.
+    /// Takes one slice. After the last one, compares the file with a replay.
     fn slice(&mut self, max_bytes: usize) -> bool {
-        let (id, file) = self.taken.as_mut().expect("begun");
-        let before = self.machine.snapshot_progress().expect("it is being taken");
+        let (id, file) = self.taken.as_mut().expect("a snapshot was started");
+        let before = self.machine.snapshot_progress().expect("a snapshot is in progress");
         assert_eq!((before.id, before.bytes), (*id, file.len() as u64));
         let Some(end) = self.machine.snapshot_slice(max_bytes, file) else {
-            let after = self.machine.snapshot_progress().expect("it is still being taken");
+            let after =
+                self.machine.snapshot_progress().expect("the snapshot is still in progress");
             assert_eq!(after.total_records, before.total_records);
             assert!(after.records <= after.total_records && after.bytes == file.len() as u64);
             return false;
@@ -109,20 +110,20 @@ impl Plot {
     }
 
     fn check(&mut self) {
-        let (id, file) = self.taken.take().expect("it was taken just now");
+        let (id, file) = self.taken.take().expect("a snapshot was just taken");
         let mut replayed = StateMachine::default();
         let applied = id.index.0 as usize;
         self.log[..applied].iter().for_each(|applied| apply(&mut replayed, applied));
 
-        // 1. Loaded it is what a replay up to its index gives.
+        // 1. The loaded state equals a replay up to the snapshot's index.
         let (header, mut loaded) = load(&file, 1 + applied * 7919 % 5000);
         assert_eq!((header.id, header.digest), (id, replayed.digest()));
         assert_same(&loaded, &replayed);
-        // 2. So is a snapshot of what was loaded, to the byte: dead records and all.
+        // 2. Snapshots of both are byte-identical, including expired records.
         let second = whole_snapshot(&mut loaded);
         assert_eq!(second, whole_snapshot(&mut replayed));
         assert_same(&load(&second, second.len()).1, &replayed);
-        // 3. And it goes on like the machine that never stopped.
+        // 3. Applying the rest of the log gives the same state as the original machine.
         for applied in &self.log[applied..] {
             apply(&mut loaded, applied);
         }
@@ -142,32 +143,32 @@ fn context() -> SnapshotContext {
 fn apply(machine: &mut StateMachine, applied: &Applied) {
     machine.begin(&applied.entry);
     if applied.entry.kind == EntryKind::Membership {
-        // Each time another one, so that its row in the table is told from an older one's.
+        // Use a new gateway each time, so that its row differs from those of older memberships.
         machine.set_members([gateway(1), gateway(1 + applied.entry.index.0)].into_iter());
     }
     let Some((id, commands)) = &applied.batch else {
         return;
     };
     assert_eq!(machine.admit(*id), Verdict::Apply);
-    for words in commands {
+    for argv in commands {
         let mut encoded = Vec::new();
-        words.iter().for_each(|word| push_arg(&mut encoded, word));
-        let args = Args::checked(words.len() as u32, &encoded).expect("just encoded");
+        argv.iter().for_each(|arg| push_arg(&mut encoded, arg));
+        let args = Args::checked(argv.len() as u32, &encoded).expect("just encoded");
         if let Some((mark, args)) = in_session::parse_do(args) {
-            let row = command::resolve(args).expect("it is in the table");
-            let marked = InSession::new(mark, row, args);
+            let spec = command::resolve(args).expect("the command exists");
+            let marked = InSession::new(mark, spec, args);
             machine.execute(BatchCommand { code: marked.row().code, args: marked.args() });
             continue;
         }
-        let row = command::resolve(args).expect("it is in the table");
-        machine.execute(BatchCommand { code: row.code, args });
+        let spec = command::resolve(args).expect("the command exists");
+        machine.execute(BatchCommand { code: spec.code, args });
     }
 }
 
-fn load(file: &[u8], piece_bytes: usize) -> (SnapshotHeader, StateMachine) {
+fn load(file: &[u8], chunk_bytes: usize) -> (SnapshotHeader, StateMachine) {
     let mut loader = Loader::new();
-    file.chunks(piece_bytes).for_each(|piece| loader.feed(piece).expect("just written"));
-    loader.finish().expect("whole")
+    file.chunks(chunk_bytes).for_each(|chunk| loader.feed(chunk).expect("just written"));
+    loader.finish().expect("the file is complete")
 }
 
 fn whole_snapshot(machine: &mut StateMachine) -> Vec<u8> {
@@ -192,15 +193,15 @@ fn assert_same(one: &StateMachine, other: &StateMachine) {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Batch(Vec<Words>),
-    Pass(u64),
+    Batch(Vec<Argv>),
+    AdvanceClock(u64),
     Membership,
     Begin,
     Slice(usize),
     Abandon,
 }
 
-fn command() -> impl Strategy<Value = Words> {
+fn command() -> impl Strategy<Value = Argv> {
     let key = || (0_u8..14).prop_map(|key| format!("key:{key}"));
     let value = prop_oneof![
         20 => (0_usize..40).prop_map(|length| "v".repeat(length)),
@@ -209,47 +210,47 @@ fn command() -> impl Strategy<Value = Words> {
     ];
     let ms = || prop::sample::select(vec!["1", "30", "60", "100"]);
     prop_oneof![
-        6 => (key(), value).prop_map(|(key, value)| words(&["set", &key, &value])),
-        4 => (key(), ms()).prop_map(|(key, ms)| words(&["set", &key, "mortal", "px", ms])),
-        4 => (key(), "[a-z]{0,9}").prop_map(|(key, tail)| words(&["append", &key, &tail])),
+        6 => (key(), value).prop_map(|(key, value)| argv(&["set", &key, &value])),
+        4 => (key(), ms()).prop_map(|(key, ms)| argv(&["set", &key, "mortal", "px", ms])),
+        4 => (key(), "[a-z]{0,9}").prop_map(|(key, tail)| argv(&["append", &key, &tail])),
         3 => (key(), prop::sample::select(vec!["0", "5", "2500"])).prop_map(|(key, offset)| {
-            words(&["setrange", &key, offset, "patch"])
+            argv(&["setrange", &key, offset, "patch"])
         }),
-        4 => (key(), ms()).prop_map(|(key, ms)| words(&["pexpire", &key, ms])),
-        1 => key().prop_map(|key| words(&["pexpire", &key, "-1"])),
-        2 => key().prop_map(|key| words(&["persist", &key])),
-        4 => key().prop_map(|key| words(&["del", &key])),
-        2 => key().prop_map(|key| words(&["incr", &key])),
-        1 => Just(words(&["flushall"])),
-        1 => Just(words(&["session", "open"])),
-        // A session has the number of its mutation: some of these meet one.
+        4 => (key(), ms()).prop_map(|(key, ms)| argv(&["pexpire", &key, ms])),
+        1 => key().prop_map(|key| argv(&["pexpire", &key, "-1"])),
+        2 => key().prop_map(|key| argv(&["persist", &key])),
+        4 => key().prop_map(|key| argv(&["del", &key])),
+        2 => key().prop_map(|key| argv(&["incr", &key])),
+        1 => Just(argv(&["flushall"])),
+        1 => Just(argv(&["session", "open"])),
+        // A session's ID is a revision, so some of these IDs exist.
         4 => (1_u8..12, 1_u8..5, 1_u8..5, key()).prop_map(|(session, number, awaited, key)| {
             let [session, number, awaited] = [session, number, awaited].map(|n| n.to_string());
-            words(&["session", "do", &session, &number, &awaited, "append", &key, "s"])
+            argv(&["session", "do", &session, &number, &awaited, "append", &key, "s"])
         }),
-        1 => (1_u8..12).prop_map(|session| words(&["session", "close", &session.to_string()])),
+        1 => (1_u8..12).prop_map(|session| argv(&["session", "close", &session.to_string()])),
         2 => (1_u8..4, ms()).prop_map(|(lease, ms)| {
-            words(&["lease", "grant", ms, &lease.to_string()])
+            argv(&["lease", "grant", ms, &lease.to_string()])
         }),
         4 => (key(), 1_u8..4).prop_map(|(key, lease)| {
-            words(&["set", &key, "leased", "lease", &lease.to_string()])
+            argv(&["set", &key, "leased", "lease", &lease.to_string()])
         }),
-        1 => (1_u8..4).prop_map(|lease| words(&["lease", "keepalive", &lease.to_string()])),
-        1 => (1_u8..4).prop_map(|lease| words(&["lease", "revoke", &lease.to_string()])),
+        1 => (1_u8..4).prop_map(|lease| argv(&["lease", "keepalive", &lease.to_string()])),
+        1 => (1_u8..4).prop_map(|lease| argv(&["lease", "revoke", &lease.to_string()])),
     ]
 }
 
-/// More keys with one deadline than one entry removes, so that dead ones stay stored.
-fn crowd() -> Vec<Words> {
-    let key = |n| words(&["set", &format!("crowd:{n}"), "", "px", "40"]);
+/// More keys with one deadline than one entry removes, so that expired keys stay stored.
+fn expiring_keys() -> Vec<Argv> {
+    let key = |n| argv(&["set", &format!("crowd:{n}"), "", "px", "40"]);
     (0..limits::EXPIRE_KEYS + 20).map(key).collect()
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         12 => prop::collection::vec(command(), 0..5).prop_map(Step::Batch),
-        1 => Just(Step::Batch(crowd())),
-        3 => (0_u64..50).prop_map(Step::Pass),
+        1 => Just(Step::Batch(expiring_keys())),
+        3 => (0_u64..50).prop_map(Step::AdvanceClock),
         1 => Just(Step::Membership),
         4 => Just(Step::Begin),
         9 => prop::sample::select(vec![1, 60, 200, 30_000]).prop_map(Step::Slice),
@@ -257,31 +258,31 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn run(steps: Vec<Step>) -> Plot {
-    let mut plot = Plot::founded();
+fn run(steps: Vec<Step>) -> Fixture {
+    let mut fixture = Fixture::bootstrapped();
     for step in steps {
         match step {
-            Step::Batch(commands) => plot.batch(commands),
-            Step::Membership => plot.append(EntryKind::Membership, None),
-            Step::Pass(ms) => {
-                plot.clock_ms += ms;
-                plot.append(EntryKind::Empty, None);
+            Step::Batch(commands) => fixture.batch(commands),
+            Step::Membership => fixture.append(EntryKind::Membership, None),
+            Step::AdvanceClock(ms) => {
+                fixture.clock_ms += ms;
+                fixture.append(EntryKind::Empty, None);
             }
-            Step::Begin if plot.taken.is_none() => plot.begin(),
-            Step::Slice(max_bytes) if plot.taken.is_some() => {
-                plot.slice(max_bytes);
+            Step::Begin if fixture.taken.is_none() => fixture.begin(),
+            Step::Slice(max_bytes) if fixture.taken.is_some() => {
+                fixture.slice(max_bytes);
             }
             Step::Abandon => {
-                plot.machine.abandon_snapshot();
-                plot.taken = None;
+                fixture.machine.abandon_snapshot();
+                fixture.taken = None;
             }
             Step::Begin | Step::Slice(_) => {}
         }
     }
-    while plot.taken.is_some() {
-        plot.slice(100);
+    while fixture.taken.is_some() {
+        fixture.slice(100);
     }
-    plot
+    fixture
 }
 
 proptest! {
@@ -295,16 +296,16 @@ proptest! {
     }
 }
 
-/// A machine with `count` keys of which the last ones are reached last.
-fn filled(count: usize) -> Plot {
-    let mut plot = Plot::founded();
-    let key = |n| words(&["set", &format!("key:{n:04}"), &format!("value {n}"), "px", "1000"]);
-    plot.batch((0..count).map(key).collect());
-    plot
+/// A state machine with `count` keys, whose key order is their numeric order.
+fn filled(count: usize) -> Fixture {
+    let mut fixture = Fixture::bootstrapped();
+    let key = |n| argv(&["set", &format!("key:{n:04}"), &format!("value {n}"), "px", "1000"]);
+    fixture.batch((0..count).map(key).collect());
+    fixture
 }
 
-fn finish(plot: &mut Plot) -> usize {
-    (1..).find(|_| plot.slice(64)).expect("a snapshot comes to its end")
+fn finish(fixture: &mut Fixture) -> usize {
+    (1..).find(|_| fixture.slice(64)).expect("the snapshot finishes")
 }
 
 #[test]
@@ -324,111 +325,116 @@ fn snapshot_slice_writes_old_values_once_whatever_happens_to_a_key() {
     ];
     let large = "x".repeat(3000);
     for change in changes {
-        // With the cursor before the key, and behind it; with a value that is copied where it
-        // stays, and one that isn't.
+        // Put the cursor before and after the key. Use a small value, which is copied on an
+        // in-place change, and a large one, which is not.
         for (slices, value) in [(3, "small"), (70, "small"), (3, &large), (70, &large)] {
-            let mut plot = filled(100);
-            plot.batch(vec![words(&["set", "key:0050", value, "px", "1000"])]);
-            plot.begin();
-            (0..slices).for_each(|_| assert!(!plot.slice(1)));
-            change.iter().for_each(|command| plot.batch(vec![words(command)]));
-            finish(&mut plot);
-            assert_eq!(plot.finished, 1, "{change:?} after {slices} slices");
+            let mut fixture = filled(100);
+            fixture.batch(vec![argv(&["set", "key:0050", value, "px", "1000"])]);
+            fixture.begin();
+            (0..slices).for_each(|_| assert!(!fixture.slice(1)));
+            change.iter().for_each(|command| fixture.batch(vec![argv(command)]));
+            finish(&mut fixture);
+            assert_eq!(fixture.finished, 1, "{change:?} after {slices} slices");
         }
     }
 }
 
 #[test]
-fn snapshot_slice_has_what_expired_meanwhile() {
-    let mut plot = filled(100);
-    plot.begin();
-    (0..10).for_each(|_| assert!(!plot.slice(1)));
-    plot.clock_ms += 5000;
-    plot.append(EntryKind::Empty, None);
-    assert_eq!(plot.machine.store().stored(), 0, "all were removed");
-    let backlog = plot.machine.snapshot_progress().expect("it goes on").backlog_bytes;
-    assert!(backlog > 90 * 10, "what was not yet written waits: {backlog}");
-    finish(&mut plot);
-    assert_eq!(plot.finished, 1);
+fn snapshot_includes_keys_that_expire_while_it_is_taken() {
+    let mut fixture = filled(100);
+    fixture.begin();
+    (0..10).for_each(|_| assert!(!fixture.slice(1)));
+    fixture.clock_ms += 5000;
+    fixture.append(EntryKind::Empty, None);
+    assert_eq!(fixture.machine.store().stored(), 0, "all were removed");
+    let backlog =
+        fixture.machine.snapshot_progress().expect("a snapshot is in progress").backlog_bytes;
+    assert!(backlog > 90 * 10, "unwritten records are queued: {backlog}");
+    finish(&mut fixture);
+    assert_eq!(fixture.finished, 1);
 }
 
 #[test]
 fn snapshot_slice_keeps_no_copy_of_a_large_value_that_grows_or_gets_a_deadline() {
-    let mut plot = Plot::founded();
+    let mut fixture = Fixture::bootstrapped();
     let large = "x".repeat(1024 * 1024);
-    let key = |n| words(&["set", &format!("key:{n}"), &large]);
-    plot.batch((0..8).map(key).collect());
-    plot.begin();
+    let key = |n| argv(&["set", &format!("key:{n}"), &large]);
+    fixture.batch((0..8).map(key).collect());
+    fixture.begin();
     for n in 0..8 {
-        plot.batch(vec![words(&["append", &format!("key:{n}"), "tail"])]);
-        plot.batch(vec![words(&["pexpire", &format!("key:{n}"), "10"])]);
+        fixture.batch(vec![argv(&["append", &format!("key:{n}"), "tail"])]);
+        fixture.batch(vec![argv(&["pexpire", &format!("key:{n}"), "10"])]);
     }
-    let backlog = plot.machine.snapshot_progress().expect("it goes on").backlog_bytes;
+    let backlog =
+        fixture.machine.snapshot_progress().expect("a snapshot is in progress").backlog_bytes;
     assert_eq!(backlog, 0);
-    // What is dropped then waits, but no more than it took before.
-    plot.batch(vec![words(&["set", "key:7", "small"])]);
-    plot.batch(vec![words(&["del", "key:6"])]);
-    let backlog = plot.machine.snapshot_progress().expect("it goes on").backlog_bytes;
+    // Removed values are queued, but take no more memory than before.
+    fixture.batch(vec![argv(&["set", "key:7", "small"])]);
+    fixture.batch(vec![argv(&["del", "key:6"])]);
+    let backlog =
+        fixture.machine.snapshot_progress().expect("a snapshot is in progress").backlog_bytes;
     assert!((2 << 20..(2 << 20) + 2000).contains(&backlog), "{backlog}");
-    plot.slice(1);
-    plot.slice(1);
-    let backlog = plot.machine.snapshot_progress().expect("it goes on").backlog_bytes;
+    fixture.slice(1);
+    fixture.slice(1);
+    let backlog =
+        fixture.machine.snapshot_progress().expect("a snapshot is in progress").backlog_bytes;
     assert_eq!(backlog, 0, "the next slices wrote it first");
-    finish(&mut plot);
-    assert_eq!(plot.finished, 1);
+    finish(&mut fixture);
+    assert_eq!(fixture.finished, 1);
 }
 
 #[test]
 fn snapshot_slice_is_bounded_by_bytes_and_by_keys() {
-    let mut plot = filled(3 * limits::SNAPSHOT_SLICE_KEYS);
-    plot.begin();
-    let records = |plot: &Plot| plot.machine.snapshot_progress().map(|progress| progress.records);
-    assert!(!plot.slice(usize::MAX));
-    assert_eq!(records(&plot), Some(limits::SNAPSHOT_SLICE_KEYS as u64));
-    // Changed keys are passed by, but looking at them counts, and so does what left in between.
-    let key = |n| words(&["set", &format!("key:{n:04}"), "new"]);
-    plot.batch((0..3 * limits::SNAPSHOT_SLICE_KEYS).map(key).collect());
-    assert!(!plot.slice(100 * limits::SNAPSHOT_SLICE_KEYS));
-    assert_eq!(records(&plot), Some(2 * limits::SNAPSHOT_SLICE_KEYS as u64));
-    plot.batch(vec![words(&["flushall"])]);
-    assert!(!plot.slice(usize::MAX));
-    assert_eq!(records(&plot), Some(3 * limits::SNAPSHOT_SLICE_KEYS as u64));
-    assert_eq!(finish(&mut plot), 4, "the cleared store is freed in slices");
+    let mut fixture = filled(3 * limits::SNAPSHOT_SLICE_KEYS);
+    fixture.begin();
+    let records =
+        |fixture: &Fixture| fixture.machine.snapshot_progress().map(|progress| progress.records);
+    assert!(!fixture.slice(usize::MAX));
+    assert_eq!(records(&fixture), Some(limits::SNAPSHOT_SLICE_KEYS as u64));
+    // The cursor skips changed keys, but they count towards the limit, as do queued records.
+    let key = |n| argv(&["set", &format!("key:{n:04}"), "new"]);
+    fixture.batch((0..3 * limits::SNAPSHOT_SLICE_KEYS).map(key).collect());
+    assert!(!fixture.slice(100 * limits::SNAPSHOT_SLICE_KEYS));
+    assert_eq!(records(&fixture), Some(2 * limits::SNAPSHOT_SLICE_KEYS as u64));
+    fixture.batch(vec![argv(&["flushall"])]);
+    assert!(!fixture.slice(usize::MAX));
+    assert_eq!(records(&fixture), Some(3 * limits::SNAPSHOT_SLICE_KEYS as u64));
+    assert_eq!(finish(&mut fixture), 4, "the cleared store is freed in slices");
 }
 
 #[test]
 fn snapshot_has_sessions_and_leases_as_they_were_when_it_began() {
-    let mut plot = filled(100);
-    plot.batch(vec![words(&["session", "open"])]);
-    let id = plot.machine.store().revision().0.to_string();
-    let session = |number: &str| words(&["session", "do", &id, number, "1", "incr", "counter"]);
-    plot.batch(vec![session("1"), words(&["lease", "grant", "500", "9"])]);
-    plot.batch(vec![words(&["set", "key:0050", "leased", "lease", "9"])]);
-    plot.begin();
-    plot.batch(vec![session("2"), session("1"), words(&["session", "close", &id])]);
-    plot.batch(vec![words(&["set", "key:0050", "free"]), words(&["lease", "revoke", "9"])]);
-    plot.clock_ms += 400;
-    plot.append(EntryKind::Empty, None);
-    assert!(plot.machine.store().sessions().is_empty());
-    finish(&mut plot);
-    assert_eq!(plot.finished, 1);
+    let mut fixture = filled(100);
+    fixture.batch(vec![argv(&["session", "open"])]);
+    let id = fixture.machine.store().revision().0.to_string();
+    let session = |number: &str| argv(&["session", "do", &id, number, "1", "incr", "counter"]);
+    fixture.batch(vec![session("1"), argv(&["lease", "grant", "500", "9"])]);
+    fixture.batch(vec![argv(&["set", "key:0050", "leased", "lease", "9"])]);
+    fixture.begin();
+    fixture.batch(vec![session("2"), session("1"), argv(&["session", "close", &id])]);
+    fixture.batch(vec![argv(&["set", "key:0050", "free"]), argv(&["lease", "revoke", "9"])]);
+    fixture.clock_ms += 400;
+    fixture.append(EntryKind::Empty, None);
+    assert!(fixture.machine.store().sessions().is_empty());
+    finish(&mut fixture);
+    assert_eq!(fixture.finished, 1);
 }
 
 #[test]
-fn begin_snapshot_of_nothing_is_a_whole_file() {
+fn snapshot_of_an_empty_store_is_valid() {
     let mut machine = StateMachine::default();
     let file = whole_snapshot(&mut machine);
     assert_same(&load(&file, 1).1, &StateMachine::default());
 }
 
 #[test]
-fn loader_refuses_a_key_that_comes_twice_and_a_file_that_is_cut() {
+fn loader_rejects_duplicate_keys_and_truncated_files() {
     use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, SnapshotRecord};
     use raftkv::proto::snapshot_encoder::SnapshotEncoder;
     use raftkv::types::Revision;
 
-    let mut plot = filled(3);
-    let file = whole_snapshot(&mut plot.machine);
+    let mut fixture = filled(3);
+    let file = whole_snapshot(&mut fixture.machine);
     let (header, _) = load(&file, file.len());
     let mut twice = Vec::new();
     let mut encoder = SnapshotEncoder::new(&header, &mut twice);
@@ -441,11 +447,11 @@ fn loader_refuses_a_key_that_comes_twice_and_a_file_that_is_cut() {
         first_bytes = record.encoded_len();
     }
     encoder.finish(&mut twice);
-    let error = Loader::new().feed(&twice).expect_err("a key twice");
+    let error = Loader::new().feed(&twice).expect_err("duplicate key");
     let second = start + (BLOCK_HEADER_BYTES + first_bytes) as u64;
     assert_eq!((error.offset, error.fault), (second, SnapshotFault::DuplicateKey));
 
-    // What the decoder doesn't remember for it, the loader knows: a key that came early.
+    // The decoder does not track early keys, so the loader must detect this duplicate.
     let mut twice = Vec::new();
     let mut encoder = SnapshotEncoder::new(&header, &mut twice);
     let record = SnapshotRecord { key, value: b"1", revision, deadline, is_early };
@@ -453,21 +459,21 @@ fn loader_refuses_a_key_that_comes_twice_and_a_file_that_is_cut() {
     encoder.record(record, &mut twice);
     encoder.record(SnapshotRecord { key: b"b", ..record }, &mut twice);
     encoder.finish(&mut twice);
-    let error = Loader::new().feed(&twice).expect_err("a key twice");
+    let error = Loader::new().feed(&twice).expect_err("duplicate key");
     let third = start + (BLOCK_HEADER_BYTES + 2 * first_bytes) as u64;
     assert_eq!((error.offset, error.fault), (third, SnapshotFault::DuplicateKey));
 
     let mut loader = Loader::new();
-    loader.feed(&file[..file.len() - 1]).expect("so far it is good");
-    assert_eq!(loader.finish().expect_err("cut").fault, SnapshotFault::Cut);
+    loader.feed(&file[..file.len() - 1]).expect("a prefix is valid");
+    assert_eq!(loader.finish().expect_err("truncated file").fault, SnapshotFault::Cut);
 }
 
 #[test]
-fn digest_tells_entries_results_and_orders_apart() {
+fn digest_distinguishes_entries_results_and_order() {
     let digest = |commands: &[&[&str]]| {
-        let mut plot = Plot::founded();
-        commands.iter().for_each(|command| plot.batch(vec![words(command)]));
-        plot.machine.digest()
+        let mut fixture = Fixture::bootstrapped();
+        commands.iter().for_each(|command| fixture.batch(vec![argv(command)]));
+        fixture.machine.digest()
     };
     let digests = [
         digest(&[]),

@@ -1,4 +1,4 @@
-//! The store against a model so simple that it is obviously right, with any sequence of operations.
+//! Tests the store against a simple model, with arbitrary sequences of operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,20 +38,20 @@ struct Value {
     deadline: Option<u64>,
 }
 
-/// What is dead is kept apart until it is removed, soonest first, which takes a revision.
+/// Expired keys wait in `dead` until they are removed, soonest first. Each removal uses a revision.
 #[derive(Default)]
 struct Model {
     values: BTreeMap<Vec<u8>, Value>,
     dead: BTreeSet<(u64, Vec<u8>)>,
     clock: u64,
     revision: u64,
-    /// Mutations that change nothing: what is set was dead before, and is dead at once.
+    /// Mutations that log no change: setting an absent key with a deadline that has passed.
     silent: u64,
 }
 
 impl Model {
-    /// A key is written: if it was dead, its removal comes first.
-    fn bury(&mut self, key: u8) {
+    /// Before a write, removes the key if it has expired.
+    fn remove_if_expired(&mut self, key: u8) {
         let before = self.dead.len();
         self.dead.retain(|(_, dead)| *dead != [key]);
         self.revision += (before - self.dead.len()) as u64;
@@ -61,7 +61,7 @@ impl Model {
         match *operation {
             Operation::Set(key, value, deadline) => {
                 if deadline.is_none_or(|deadline| deadline > self.clock) {
-                    self.bury(key);
+                    self.remove_if_expired(key);
                 } else {
                     self.silent += u64::from(!self.values.contains_key(&vec![key]));
                 }
@@ -70,7 +70,7 @@ impl Model {
                 self.values.insert(vec![key], value);
             }
             Operation::Append(key, value) => {
-                self.bury(key);
+                self.remove_if_expired(key);
                 self.revision += 1;
                 let new = Value { bytes: Vec::new(), revision: 0, deadline: None };
                 let entry = self.values.entry(vec![key]).or_insert(new);
@@ -121,12 +121,12 @@ fn apply(store: &mut Store, operation: &Operation) {
             assert_eq!(store.get(&[key]).unwrap().value.len(), length);
         }
         Operation::SetDeadline(key, deadline) => {
-            let lived = store.contains(&[key]);
-            assert_eq!(store.set_deadline(&[key], deadline.map(ClusterTime)), lived);
+            let existed = store.contains(&[key]);
+            assert_eq!(store.set_deadline(&[key], deadline.map(ClusterTime)), existed);
         }
         Operation::Delete(key) => {
-            let lived = store.contains(&[key]);
-            assert_eq!(store.delete(&[key]), lived);
+            let existed = store.contains(&[key]);
+            assert_eq!(store.delete(&[key]), existed);
         }
         Operation::Clear => store.clear(),
         Operation::AdvanceClock(time) => store.advance_clock(ClusterTime(time)),
@@ -134,10 +134,11 @@ fn apply(store: &mut Store, operation: &Operation) {
     }
 }
 
-/// What somebody holds who was told every change and nothing else, and how many those were.
-fn told(store: &Store) -> (BTreeMap<Vec<u8>, Value>, u64) {
+/// The state reconstructed from the change history alone, and the number of changes.
+fn replay_history(store: &Store) -> (BTreeMap<Vec<u8>, Value>, u64) {
     let mut values: BTreeMap<Vec<u8>, Value> = BTreeMap::new();
-    let mut position = store.history().behind_revision(Revision::ZERO).expect("all of it is kept");
+    let mut position =
+        store.history().after_revision(Revision::ZERO).expect("the history is complete");
     let (mut last, mut count) = (0, 0);
     while let Some(change) = store.history().next(&mut position) {
         let (key, revision) = (change.key.to_vec(), change.revision.0);
@@ -150,30 +151,30 @@ fn told(store: &Store) -> (BTreeMap<Vec<u8>, Value>, u64) {
                 values.insert(key, value);
             }
             ChangeKind::Appended => {
-                let value = values.get_mut(&key).expect("there is something to append to");
+                let value = values.get_mut(&key).expect("an appended key exists");
                 value.bytes.extend_from_slice(change.value);
                 value.revision = revision;
             }
             ChangeKind::Deadline => {
-                let value = values.get_mut(&key).expect("what is given a deadline is there");
+                let value = values.get_mut(&key).expect("a key that gets a deadline exists");
                 (value.revision, value.deadline) = (revision, deadline);
             }
             ChangeKind::Deleted => assert!(values.remove(&key).is_some()),
             ChangeKind::Expired => {
-                let value = values.remove(&key).expect("what expires was there");
+                let value = values.remove(&key).expect("an expired key existed");
                 assert!(value.deadline.is_some_and(|deadline| deadline <= store.clock().0));
             }
             ChangeKind::Cleared => values.clear(),
-            ChangeKind::Message => panic!("nobody has published"),
+            ChangeKind::Message => panic!("no message was published"),
         }
     }
     (values, count)
 }
 
 fn assert_same(store: &Store, model: &Model) {
-    let (mut held, count) = told(store);
-    // Also what the next change hides is told: a dead key that is overwritten has expired.
-    assert_eq!(count, model.revision - model.silent, "each mutation is told");
+    let (mut held, count) = replay_history(store);
+    // Overwriting an expired key must log its expiry too.
+    assert_eq!(count, model.revision - model.silent, "each mutation is in the history");
     let stored = held.len();
     held.retain(|_, value| value.deadline.is_none_or(|deadline| deadline > model.clock));
     assert_eq!((&held, stored), (&model.values, model.values.len() + model.dead.len()));
@@ -193,7 +194,7 @@ fn assert_same(store: &Store, model: &Model) {
     assert_eq!(store.is_empty(), model.values.is_empty());
     assert_eq!(store.revision(), Revision(model.revision));
     assert_eq!(store.clock(), ClusterTime(model.clock));
-    // Dead keys may still be stored, so that the next deadline is never later than the model's.
+    // Expired keys may still be stored, so the next deadline may be earlier than the model's.
     let soonest = model.values.values().filter_map(|value| value.deadline).min();
     if let Some(soonest) = soonest {
         assert!(store.next_deadline().is_some_and(|deadline| deadline.0 <= soonest));
@@ -210,19 +211,19 @@ proptest! {
             model.apply(operation);
             assert_same(&store, &model);
         }
-        // 1. Everything dead goes in bounded steps, and nobody sees it go.
+        // 1. Expired keys are removed in bounded steps, with no visible effect.
         while store.expire_due(1) > 0 {}
         let dead = model.dead.len();
         model.apply(&Operation::ExpireDue(dead));
         assert_same(&store, &model);
         prop_assert!(store.next_deadline().is_none_or(|deadline| deadline > store.clock()));
-        // 2. A store that was filled with just what lives counts the same bytes.
+        // 2. A store filled with only the live keys reports the same size.
         let mut again = Store::new();
         for (key, value) in &model.values {
             again.set(key, &value.bytes, value.deadline.map(ClusterTime));
         }
         prop_assert_eq!(store.used_bytes(), again.used_bytes());
-        // 3. And an emptied one counts none.
+        // 3. An emptied store reports zero.
         store.clear();
         prop_assert_eq!((store.used_bytes(), store.next_deadline()), (0, None));
     }
@@ -235,7 +236,7 @@ fn expire_due_removes_the_soonest_first_and_ties_by_key() {
         store.set(key, b"", Some(ClusterTime(deadline)));
     }
     store.advance_clock(ClusterTime(5));
-    // 1. Three are dead at once, for everybody.
+    // 1. Three keys expire at once.
     assert_eq!(store.len(), 1);
     assert!(!store.contains(b"b") && !store.contains(b"d"));
     // 2. They are removed one by one, in an order that is the same on every node.
@@ -247,17 +248,17 @@ fn expire_due_removes_the_soonest_first_and_ties_by_key() {
         .collect();
     let deadlines: Vec<_> = bytes.iter().map(|(deadline, _)| *deadline).collect();
     assert_eq!(deadlines, [Some(5), Some(5), Some(9), Some(9)]);
-    // 3. Each removal is a mutation with a revision of its own.
+    // 3. Each removal uses its own revision.
     assert_eq!(store.revision(), Revision(7));
 }
 
 #[test]
-fn set_on_a_dead_key_that_is_still_stored_begins_anew() {
+fn write_to_an_expired_but_stored_key_creates_a_new_key() {
     let mut store = Store::new();
     store.set(b"a", b"old", Some(ClusterTime(5)));
     store.advance_clock(ClusterTime(5));
-    assert!(!store.delete(b"a"), "a dead key is not there to be deleted");
-    assert!(!store.set_deadline(b"a", None), "nor to be brought back");
+    assert!(!store.delete(b"a"), "an expired key cannot be deleted");
+    assert!(!store.set_deadline(b"a", None), "an expired key cannot be revived");
     assert_eq!(store.append(b"a", b"new"), 3);
     assert_eq!(store.get(b"a").unwrap().deadline, None);
     assert_eq!(store.next_deadline(), None);
