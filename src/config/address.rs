@@ -1,30 +1,30 @@
-//! `host:port`, as node.toml writes addresses.
+//! Validates `host:port` addresses.
 //!
-//! Called by `check`, and for RAFT ADD and its like. Looks at the text only: whether a name
-//! resolves is found out when it is bound or connected to, because it may come to resolve later.
+//! Only the syntax is checked. Names are resolved on bind or connect, because a name that does not
+//! resolve now may resolve later.
 
 use crate::limits;
 
-/// What is wrong with an address, or nothing.
+/// Describes why `address` is invalid, or returns `None` if it is valid.
 pub fn problem(address: &str) -> Option<String> {
-    const RIGHT: &str = "expected host:port, such as \"10.0.0.1:7101\"";
+    const EXPECTED: &str = "expected host:port, such as \"10.0.0.1:7101\"";
     if address.len() > limits::ADDRESS_BYTES {
-        return Some(format!("it is longer than {} bytes; {RIGHT}", limits::ADDRESS_BYTES));
+        return Some(format!("it is longer than {} bytes; {EXPECTED}", limits::ADDRESS_BYTES));
     }
     let Some((host, port)) = address.rsplit_once(':') else {
-        return Some(format!("{address:?} has no port; {RIGHT}"));
+        return Some(format!("{address:?} has no port; {EXPECTED}"));
     };
     if !host_is_plausible(host) {
-        return Some(format!("{address:?} has no valid host; {RIGHT}"));
+        return Some(format!("{address:?} has no valid host; {EXPECTED}"));
     }
     let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
     match port.parse::<u16>() {
         Ok(number) if digits && number > 0 => None,
-        _ => Some(format!("{address:?} has no port from 1 to 65535; {RIGHT}")),
+        _ => Some(format!("{address:?} has no port from 1 to 65535; {EXPECTED}")),
     }
 }
 
-/// The same of an address that others are to dial.
+/// Describes why `address` cannot be advertised to other nodes: it is invalid or a wildcard.
 pub fn advertised_problem(address: &str) -> Option<String> {
     let is_unspecified = || {
         let parsed = address.parse().ok();
@@ -40,7 +40,7 @@ pub fn advertised_problem(address: &str) -> Option<String> {
     })
 }
 
-/// A name or an IPv4 address as it is, an IPv6 address in brackets.
+/// Accepts a host name, an IPv4 address, or an IPv6 address in brackets.
 fn host_is_plausible(host: &str) -> bool {
     if let Some(inner) = host.strip_prefix('[') {
         return inner

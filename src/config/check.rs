@@ -11,7 +11,7 @@ use toml::Spanned;
 use super::file::{self, File, NodeTable, Number};
 use super::settings::{self, Settings};
 use super::{
-    ClientConfig, ClusterConfig, Config, LimitsConfig, ListenConfig, LogConfig, Mistake,
+    ClientConfig, ClusterConfig, Config, ConfigError, LimitsConfig, ListenConfig, LogConfig,
     NodeConfig, Overrides, RaftConfig, Readmit, StorageConfig, address,
 };
 use crate::limits;
@@ -21,18 +21,18 @@ const DATA_DIR: &str = "./raftkv-data";
 const CLIENT: &str = "127.0.0.1:7101";
 const PEER: &str = "127.0.0.1:7201";
 
-/// The text that the values came from: it gives each mistake its line.
+/// Holds the source text, to give each error a line number.
 #[derive(Clone, Copy)]
 struct Checker<'a> {
     text: &'a str,
 }
 
-/// The settings that `text` and the command line give.
+/// Builds the settings from `text` and the command line.
 pub(super) fn settings(
     text: &str,
     overrides: &Overrides,
     sources: &super::Sources,
-) -> Result<Settings, Mistake> {
+) -> Result<Settings, ConfigError> {
     const HEARTBEAT: &str = "raft.heartbeat_ms";
     const ELECTION: &str = "raft.election_timeout_ms";
     let mut file = file::parse(text)?;
@@ -47,7 +47,7 @@ pub(super) fn settings(
         if let Some(value) = values.remove(key.name) {
             let span = value.span();
             (key.assign)(&mut settings, value)
-                .map_err(|problem| Mistake::at(text, Some(span), key.name, &problem))?;
+                .map_err(|problem| ConfigError::at(text, Some(span), key.name, &problem))?;
         }
         if let Some((source, value)) = sources.get(key.name) {
             key.assign_text(&mut settings, value).map_err(|problem| missing(source, &problem))?;
@@ -68,13 +68,13 @@ pub(super) fn settings(
         let most = lowest - 1;
         let problem =
             format!("is {heartbeat}, expected 1 to {most}: below {ELECTION}'s lowest, {lowest}");
-        return Err(Mistake::at(text, timing_span, HEARTBEAT, &problem));
+        return Err(ConfigError::at(text, timing_span, HEARTBEAT, &problem));
     }
     Ok(settings)
 }
 
 /// The ids, addresses and data directory of `file`, with defaults for everything else.
-fn topology(text: &str, file: &File, overrides: &Overrides) -> Result<Config, Mistake> {
+fn topology(text: &str, file: &File, overrides: &Overrides) -> Result<Config, ConfigError> {
     let checker = Checker { text };
     let listed = checker.nodes(&file.cluster.node)?;
     let (id, nodes) = checker.id(file, listed, overrides)?;
@@ -93,17 +93,17 @@ fn topology(text: &str, file: &File, overrides: &Overrides) -> Result<Config, Mi
     })
 }
 
-/// A mistake that has no line: a key that is missing, or an option of the command line.
-fn missing(key: &str, problem: &str) -> Mistake {
-    Mistake::at("", None, key, problem)
+/// An error without a line number: a missing key or a command-line option.
+fn missing(key: &str, problem: &str) -> ConfigError {
+    ConfigError::at("", None, key, problem)
 }
 
-/// What `--join` gives: other servers' peer addresses.
+/// Validates the `--join` list, which must hold other nodes' peer addresses.
 fn join_addresses(
     nodes: &[NodeConfig],
     id: ServerId,
     overrides: &Overrides,
-) -> Result<Vec<String>, Mistake> {
+) -> Result<Vec<String>, ConfigError> {
     let own = nodes.iter().find(|node| node.id == id).map(|node| &node.peer);
     for address in &overrides.join {
         if let Some(problem) = address::problem(address) {
@@ -118,8 +118,8 @@ fn join_addresses(
 }
 
 impl Checker<'_> {
-    fn mistake(self, span: Range<usize>, key: &str, problem: &str) -> Mistake {
-        Mistake::at(self.text, Some(span), key, problem)
+    fn error_at(self, span: Range<usize>, key: &str, problem: &str) -> ConfigError {
+        ConfigError::at(self.text, Some(span), key, problem)
     }
 
     fn number(
@@ -128,42 +128,42 @@ impl Checker<'_> {
         value: Option<&Spanned<Number>>,
         default: u64,
         range: RangeInclusive<u64>,
-    ) -> Result<u64, Mistake> {
+    ) -> Result<u64, ConfigError> {
         let Some(value) = value else {
             return Ok(default);
         };
-        value.get_ref().within(range).map_err(|problem| self.mistake(value.span(), key, &problem))
+        value.get_ref().within(range).map_err(|problem| self.error_at(value.span(), key, &problem))
     }
 
-    fn address(self, key: &str, value: &Spanned<String>) -> Result<String, Mistake> {
+    fn address(self, key: &str, value: &Spanned<String>) -> Result<String, ConfigError> {
         match address::problem(value.get_ref()) {
             None => Ok(value.get_ref().clone()),
-            Some(problem) => Err(self.mistake(value.span(), key, &problem)),
+            Some(problem) => Err(self.error_at(value.span(), key, &problem)),
         }
     }
 
-    /// One that others are told.
-    fn own_address(self, key: &str, value: &Spanned<String>) -> Result<String, Mistake> {
+    /// Validates an address that is advertised to other nodes and clients.
+    fn advertised_address(self, key: &str, value: &Spanned<String>) -> Result<String, ConfigError> {
         match address::advertised_problem(value.get_ref()) {
             None => Ok(value.get_ref().clone()),
-            Some(problem) => Err(self.mistake(value.span(), key, &problem)),
+            Some(problem) => Err(self.error_at(value.span(), key, &problem)),
         }
     }
 
-    /// The list of nodes by id; nothing that names a node twice or an address twice passes.
-    fn nodes(self, tables: &[Spanned<NodeTable>]) -> Result<Vec<NodeConfig>, Mistake> {
+    /// Returns the nodes sorted by ID. Rejects duplicate IDs and addresses.
+    fn nodes(self, tables: &[Spanned<NodeTable>]) -> Result<Vec<NodeConfig>, ConfigError> {
         let mut nodes: Vec<NodeConfig> = Vec::new();
         let mut taken: Vec<(String, ServerId, &str)> = Vec::new();
         for table in tables {
             if nodes.len() == limits::MEMBERS {
                 let problem = format!("more than {} nodes in one cluster", limits::MEMBERS);
-                return Err(self.mistake(table.span(), "cluster.node", &problem));
+                return Err(self.error_at(table.span(), "cluster.node", &problem));
             }
             let node = self.node(table)?;
             if nodes.iter().any(|other| other.id == node.id) {
                 let span = table.get_ref().id.as_ref().map_or(table.span(), Spanned::span);
                 let problem = format!("two nodes have the id {}; IDs must be unique", node.id);
-                return Err(self.mistake(span, "cluster.node.id", &problem));
+                return Err(self.error_at(span, "cluster.node.id", &problem));
             }
             let table = table.get_ref();
             let addresses = [
@@ -180,7 +180,7 @@ impl Checker<'_> {
                          own address"
                     );
                     let key = format!("cluster.node.{name}");
-                    return Err(self.mistake(value.span(), &key, &problem));
+                    return Err(self.error_at(value.span(), &key, &problem));
                 }
                 taken.push((address, node.id, name));
             }
@@ -190,12 +190,12 @@ impl Checker<'_> {
         Ok(nodes)
     }
 
-    fn node(self, table: &Spanned<NodeTable>) -> Result<NodeConfig, Mistake> {
+    fn node(self, table: &Spanned<NodeTable>) -> Result<NodeConfig, ConfigError> {
         let node = table.get_ref();
         let absent = |name: &str, example: &str| {
             let key = format!("cluster.node.{name}");
             let problem = format!("is missing, expected a line such as {name} = {example}");
-            self.mistake(table.span(), &key, &problem)
+            self.error_at(table.span(), &key, &problem)
         };
         let id = node.id.as_ref().ok_or_else(|| absent("id", "1"))?;
         let peer = node.peer.as_ref().ok_or_else(|| absent("peer", "\"10.0.0.1:7201\""))?;
@@ -204,19 +204,22 @@ impl Checker<'_> {
         let http = node.http.as_ref();
         Ok(NodeConfig {
             id: ServerId(id),
-            peer: self.own_address("cluster.node.peer", peer)?,
-            client: self.own_address("cluster.node.client", client)?,
-            http: http.map(|http| self.own_address("cluster.node.http", http)).transpose()?,
+            peer: self.advertised_address("cluster.node.peer", peer)?,
+            client: self.advertised_address("cluster.node.client", client)?,
+            http: http
+                .map(|http| self.advertised_address("cluster.node.http", http))
+                .transpose()?,
         })
     }
 
-    /// Which node this is, and the list with it in it: a file without a list means a single node.
+    /// Returns this node's ID and a member list that includes it. An empty list means a single
+    /// node.
     fn id(
         self,
         file: &File,
         mut nodes: Vec<NodeConfig>,
         overrides: &Overrides,
-    ) -> Result<(ServerId, Vec<NodeConfig>), Mistake> {
+    ) -> Result<(ServerId, Vec<NodeConfig>), ConfigError> {
         let in_file = self.number("id", file.id.as_ref(), 1, 1..=i64::MAX as u64)?;
         let id = overrides.id.unwrap_or(ServerId(in_file));
         if id == ServerId::ZERO {
@@ -243,7 +246,7 @@ impl Checker<'_> {
         let problem =
             format!("is {id}, which matches no [[cluster.node]], expected one of {listed}");
         Err(match (&file.id, overrides.id) {
-            (Some(value), None) => self.mistake(value.span(), "id", &problem),
+            (Some(value), None) => self.error_at(value.span(), "id", &problem),
             _ => missing("--id", &problem),
         })
     }
@@ -252,13 +255,13 @@ impl Checker<'_> {
         self,
         value: Option<&Spanned<String>>,
         overrides: &Overrides,
-    ) -> Result<PathBuf, Mistake> {
+    ) -> Result<PathBuf, ConfigError> {
         const EMPTY: &str = "is empty, expected a directory";
         match (&overrides.data_dir, value) {
             (Some(path), _) if path.as_os_str().is_empty() => Err(missing("--data-dir", EMPTY)),
             (Some(path), _) => Ok(path.clone()),
             (None, Some(value)) if value.get_ref().is_empty() => {
-                Err(self.mistake(value.span(), "data_dir", EMPTY))
+                Err(self.error_at(value.span(), "data_dir", EMPTY))
             }
             (None, Some(value)) => Ok(PathBuf::from(value.get_ref())),
             (None, None) => Ok(PathBuf::from(DATA_DIR)),
@@ -270,7 +273,7 @@ impl Checker<'_> {
         file: &File,
         nodes: &[NodeConfig],
         id: ServerId,
-    ) -> Result<ListenConfig, Mistake> {
+    ) -> Result<ListenConfig, ConfigError> {
         let own = nodes.iter().find(|node| node.id == id);
         let keys = [
             ("listen.client", &file.listen.client, own.map(|node| &node.client)),
@@ -284,18 +287,18 @@ impl Checker<'_> {
             };
             let address = address.to_ascii_lowercase();
             let other = bound.iter().find(|(taken, ..)| *taken == address);
-            let mistake = |span, key: &str, other: &str| {
+            let error_at = |span, key: &str, other: &str| {
                 let problem = format!(
                     "{address} is already used by {other}; each port needs its own address"
                 );
-                Err(self.mistake(span, key, &problem))
+                Err(self.error_at(span, key, &problem))
             };
             match (value, other) {
-                (Some(value), Some((_, other, _))) => return mistake(value.span(), key, other),
+                (Some(value), Some((_, other, _))) => return error_at(value.span(), key, other),
                 // The address that peers know this node by.
                 (None, Some((_, other, Some(value)))) => {
                     let advertised = key.replace("listen.", "cluster.node.");
-                    return mistake(value.span(), other, &advertised);
+                    return error_at(value.span(), other, &advertised);
                 }
                 _ => {}
             }

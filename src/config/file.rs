@@ -11,7 +11,7 @@ use serde::de::{DeserializeOwned, Deserializer, Error as _, SeqAccess, Visitor};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, ValueDeserializer};
 
-use super::Mistake;
+use super::ConfigError;
 
 #[derive(Deserialize, Default)]
 #[serde(default, expecting = "a table")]
@@ -45,8 +45,7 @@ pub(super) struct ListenTable {
     pub http: Option<Spanned<String>>,
 }
 
-/// A whole number, not negative. A type of our own, so that the message of a wrong value speaks of
-/// numbers and not of Rust's types.
+/// A non-negative integer. The newtype keeps Rust type names out of error messages.
 #[derive(Clone, Copy)]
 pub(super) struct Number(pub u64);
 
@@ -192,7 +191,7 @@ impl Value<'_> {
 pub(super) fn values<'a>(
     text: &'a str,
     known: &[&'static str],
-) -> Result<BTreeMap<String, Value<'a>>, Mistake> {
+) -> Result<BTreeMap<String, Value<'a>>, ConfigError> {
     let split = || known.iter().filter_map(|key| key.split_once('.'));
     let mut sections = vec!["id", "data_dir", "cluster", "listen"];
     sections.extend(split().map(|(section, _)| section).filter(|section| *section != "cluster"));
@@ -201,7 +200,7 @@ pub(super) fn values<'a>(
     for (section, content) in DeTable::parse_recoverable(text).0.into_inner() {
         let (span, section) = (section.span(), section.into_inner());
         if !sections.contains(&&*section) {
-            return Err(Mistake::at(text, Some(span), &section, &not_one_of(&sections)));
+            return Err(ConfigError::at(text, Some(span), &section, &not_one_of(&sections)));
         }
         let mut names: Vec<_> =
             split().filter(|(of, _)| *of == section).map(|(_, name)| name).collect();
@@ -215,12 +214,12 @@ pub(super) fn values<'a>(
                 .parse::<AnyTable>()
                 .err()
                 .unwrap_or_else(|| format!("is an array, expected a table: write [{section}]"));
-            return Err(Mistake::at(text, Some(span), &section, &problem));
+            return Err(ConfigError::at(text, Some(span), &section, &problem));
         };
         for (name, value) in table {
             let key = format!("{section}.{}", name.get_ref());
             if !names.contains(&&**name.get_ref()) {
-                return Err(Mistake::at(text, Some(name.span()), &key, &not_one_of(&names)));
+                return Err(ConfigError::at(text, Some(name.span()), &key, &not_one_of(&names)));
             }
             values.insert(key, Value(value));
         }
@@ -240,7 +239,7 @@ fn not_one_of(names: &[&str]) -> String {
 struct AnyTable {}
 
 /// Checks the syntax of `text` and reads the topology.
-pub(super) fn parse(text: &str) -> Result<File, Mistake> {
+pub(super) fn parse(text: &str) -> Result<File, ConfigError> {
     toml::from_str(text).map_err(|error| {
         let span = error.span();
         let (table, _) = DeTable::parse_recoverable(text);
@@ -254,7 +253,7 @@ pub(super) fn parse(text: &str) -> Result<File, Mistake> {
             }
             None => (key, message.to_owned()),
         };
-        Mistake::at(text, span, &key.unwrap_or_default(), &problem)
+        ConfigError::at(text, span, &key.unwrap_or_default(), &problem)
     })
 }
 
@@ -286,8 +285,8 @@ fn key_at(table: &DeTable<'_>, span: &Range<usize>) -> Option<String> {
     })
 }
 
-/// The path of a key that stands at `span` for the second time: its own name, in the table of the
-/// nearest header above it. The parsed text is of no help, it holds only the first.
+/// The path of the duplicate key at `span`: its name under the nearest table header above it. This
+/// scans the text, because the parsed table holds only the first occurrence.
 fn duplicate_key(text: &str, span: &Range<usize>) -> Option<String> {
     let name = text.get(span.clone())?.trim();
     let before = text.get(..span.start)?;

@@ -1,13 +1,12 @@
-//! node.toml -> [`Config`]. Every mistake is one line that names its key and what would be right.
+//! Parses and validates node.toml into a [`Config`].
 //!
-//! `file` is the file as serde reads it, `check` turns it into a `Config` or a [`Mistake`],
-//! `values` is what the rest of the program sees. Called by `main`; opens no file itself, so that a
-//! refused configuration has touched nothing.
+//! Every [`ConfigError`] is one line that names the key and the expected value. This module does no
+//! I/O, so rejecting a configuration has no side effects.
 
 mod address;
 mod check;
+mod error;
 mod file;
-mod mistake;
 mod notify;
 mod security;
 pub(crate) mod settings;
@@ -17,7 +16,9 @@ mod values;
 use std::path::PathBuf;
 
 pub use address::advertised_problem as address_problem;
-pub use mistake::Mistake;
+pub use error::ConfigError;
+#[doc(hidden)]
+pub use error::ConfigError as Mistake;
 pub use notify::NotifyFlags;
 pub(crate) use security::{AuthSettings, ClientCertificates, PasswordHash, TlsMode, TlsSettings};
 pub use settings::Settings;
@@ -30,7 +31,7 @@ pub use values::{
 
 use crate::types::ServerId;
 
-/// What the command line says; it beats the file.
+/// Command-line options that override the file.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Overrides {
     /// `--id`
@@ -42,32 +43,32 @@ pub struct Overrides {
 }
 
 impl Config {
-    /// The configuration that `text`, a node.toml, and the command line give together.
+    /// Parses `text`, a node.toml, and applies the command-line overrides.
     ///
     /// # Errors
-    /// The first mistake in the file.
-    pub fn parse(text: &str, overrides: &Overrides) -> Result<Config, Mistake> {
+    /// The first error in the file.
+    pub fn parse(text: &str, overrides: &Overrides) -> Result<Config, ConfigError> {
         Settings::parse(text, overrides).map(|settings| Config::clone(&settings))
     }
 
-    /// A single node with the defaults: what `raftkvd` without a file runs.
+    /// The default single-node configuration, which `raftkvd` uses when it has no file.
     ///
     /// # Errors
-    /// An `--id` that cannot be one.
-    pub fn single(overrides: &Overrides) -> Result<Config, Mistake> {
+    /// An invalid override, such as `--id 0`.
+    pub fn single(overrides: &Overrides) -> Result<Config, ConfigError> {
         Config::parse("", overrides)
     }
 
-    /// This node's own line of the list.
+    /// This node's entry in the member list.
     pub fn own(&self) -> &NodeConfig {
         self.cluster
             .nodes
             .iter()
             .find(|node| node.id == self.id)
-            .expect("check::config has found the id in the list")
+            .expect("validation ensures that the id is in the member list")
     }
 
-    /// Where the client port is bound, and the key that says so.
+    /// The bind address of the client port, and the key that sets it.
     pub fn client_listen(&self) -> (&str, &'static str) {
         match &self.listen.client {
             Some(address) => (address, "listen.client"),
@@ -75,7 +76,7 @@ impl Config {
         }
     }
 
-    /// Where the peer port is bound, and the key that says so.
+    /// The bind address of the peer port, and the key that sets it.
     pub fn peer_listen(&self) -> (&str, &'static str) {
         match &self.listen.peer {
             Some(address) => (address, "listen.peer"),

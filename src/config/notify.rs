@@ -1,41 +1,40 @@
-//! Which changes are told to subscribers: the letters of Redis's `notify-keyspace-events`.
+//! The flags of Redis's `notify-keyspace-events`, which select the keyspace notifications to
+//! publish.
 //!
-//! Called for node.toml's `[client] notify_keyspace_events`, and by `node/subscriptions/pubsub.rs`.
-//! Letters of what raftkv doesn't have (other types, evictions) are taken, as Redis does, and mean
-//! nothing.
+//! Letters for features that raftkv lacks, such as eviction, are accepted and have no effect.
 
 use std::fmt;
 
-/// A set of classes of events, and where they are told.
+/// A set of event classes and the channels to publish them on.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct NotifyFlags(u32);
 
-/// Each letter, in the order in which Redis shows them.
+/// The flag letters, in the order in which Redis prints them.
 const LETTERS: &[u8; 14] = b"g$lshzxetdnKEm";
 
-/// Those that `A` stands for: all but `n`, `K`, `E` and `m`.
+/// The flags that `A` stands for: all except `n`, `K`, `E` and `m`.
 const ALL: NotifyFlags = NotifyFlags((1 << 10) - 1);
 
 impl NotifyFlags {
-    /// What happens to keys of any type.
+    /// Events on keys of any type.
     pub const GENERIC: NotifyFlags = NotifyFlags(1);
-    /// What happens to strings.
+    /// Events on strings.
     pub const STRING: NotifyFlags = NotifyFlags(1 << 1);
     /// Keys that expire.
     pub const EXPIRED: NotifyFlags = NotifyFlags(1 << 6);
     /// Keys that are created.
     pub(crate) const NEW: NotifyFlags = NotifyFlags(1 << 10);
-    /// Told to who listens to the key.
+    /// Publishes on the key's `__keyspace@<db>__` channel.
     pub const KEYSPACE: NotifyFlags = NotifyFlags(1 << 11);
-    /// Told to who listens to the event.
+    /// Publishes on the event's `__keyevent@<db>__` channel.
     pub const KEYEVENT: NotifyFlags = NotifyFlags(1 << 12);
 
-    /// Reads letters; `None` if one is unknown.
+    /// Parses flag letters. Returns `None` if one is unknown.
     pub fn parse(letters: &[u8]) -> Option<NotifyFlags> {
         let mut flags = NotifyFlags::default();
         for letter in letters {
             flags.0 |= match LETTERS.iter().position(|known| known == letter) {
-                Some(place) => 1 << place,
+                Some(bit) => 1 << bit,
                 None if *letter == b'A' => ALL.0,
                 None => return None,
             };
@@ -43,7 +42,7 @@ impl NotifyFlags {
         Some(flags)
     }
 
-    /// Whether all of `other` are there.
+    /// Whether every flag in `other` is set.
     pub fn contains(self, other: NotifyFlags) -> bool {
         self.0 & other.0 == other.0
     }
@@ -56,8 +55,8 @@ impl fmt::Display for NotifyFlags {
             f.write_str("A")?;
             rest &= !ALL.0;
         }
-        for (place, letter) in LETTERS.iter().enumerate() {
-            if rest & (1 << place) != 0 {
+        for (bit, letter) in LETTERS.iter().enumerate() {
+            if rest & (1 << bit) != 0 {
                 write!(f, "{}", char::from(*letter))?;
             }
         }
@@ -70,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_takes_redis_letters_and_shows_them_as_redis_does() {
+    fn flags_parse_and_display_like_redis() {
         for (given, shown) in [("", ""), ("KEA", "AKE"), ("Kx", "xK"), ("g$xE", "g$xE")] {
             let flags = NotifyFlags::parse(given.as_bytes()).unwrap();
             assert_eq!(flags.to_string(), shown, "{given}");
@@ -78,7 +77,7 @@ mod tests {
         assert_eq!(NotifyFlags::parse(b"KQ"), None);
         let flags = NotifyFlags::parse(b"EA").unwrap();
         assert!(flags.contains(NotifyFlags::EXPIRED) && !flags.contains(NotifyFlags::KEYSPACE));
-        // `A` leaves out what a client must ask for by name.
+        // `A` excludes the classes that must be enabled explicitly.
         assert!(!NotifyFlags::parse(b"A").unwrap().to_string().contains('m'));
     }
 }

@@ -36,7 +36,7 @@ pub struct TlsSettings {
 }
 
 impl TlsSettings {
-    /// The key that the other keys need.
+    /// A key that is unset although the other keys require it.
     pub(super) fn missing_key(&self) -> Option<&'static str> {
         let needs_ca =
             self.peer != TlsMode::Off || self.client_certificates != ClientCertificates::Off;

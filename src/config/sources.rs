@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use toml::Spanned;
 
 use super::file::{File, NodeTable, Number};
-use super::{Mistake, Overrides, settings};
+use super::{ConfigError, Overrides, settings};
 use crate::config::Settings;
 
 /// The keys that are not in the settings table.
@@ -18,7 +18,7 @@ const DEFAULT_PORTS: [&str; 3] = ["7201", "7101", "7301"];
 pub struct Sources {
     /// Per key: where its value came from, and the value.
     values: BTreeMap<&'static str, (String, String)>,
-    /// The machine's name, from which a node can tell its id.
+    /// The host name, from which a node can derive its ID.
     pub hostname: String,
     pub(super) memory_bytes: Option<u64>,
 }
@@ -31,7 +31,7 @@ fn variable(key: &str) -> String {
     format!("RAFTKV_{}", key.replace('.', "_").to_uppercase())
 }
 
-/// A value that has no place in the file.
+/// Wraps a value that has no position in the file.
 fn unplaced<T>(value: T) -> Spanned<T> {
     Spanned::new(usize::MAX..usize::MAX, value)
 }
@@ -51,7 +51,7 @@ impl Sources {
         Ok(())
     }
 
-    /// Takes an environment variable if it names a setting. Returns whether it looks misspelled.
+    /// Records an environment variable if it names a setting. Returns whether it looks misspelled.
     pub fn offer(&mut self, name: &str, value: &str) -> bool {
         // Kubernetes sets variables like these for every service.
         let is_injected = name.contains("_PORT") || name.contains("_SERVICE_");
@@ -77,8 +77,8 @@ impl Sources {
         file: &mut File,
         overrides: &mut Overrides,
         settings: &Settings,
-    ) -> Result<(), Mistake> {
-        let invalid = |key, problem: &str| Mistake::at("", None, key, problem);
+    ) -> Result<(), ConfigError> {
+        let invalid = |key, problem: &str| ConfigError::at("", None, key, problem);
         if let Some((source, id)) = self.get("id") {
             file.id = Some(unplaced(Number(
                 id.parse()

@@ -1,7 +1,6 @@
-//! node.toml as values: [`Config`] and its parts, with their defaults.
+//! [`Config`], its sections and their defaults. Validation is in `check`.
 //!
-//! The file is the same on all nodes but for `id` and `data_dir`. Called by everything that is
-//! configured; the core is given the parts it needs. Checks nothing: that is `check`.
+//! node.toml is identical on all nodes except for `id` and `data_dir`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,22 +12,22 @@ use crate::types::ServerId;
 /// One node's whole configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
-    /// This node.
+    /// This node's ID.
     pub id: ServerId,
-    /// Where its files are.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// The members that a new cluster starts with.
     pub cluster: ClusterConfig,
-    /// Peer addresses of a cluster to be let into, which the command line gives; such a node founds
-    /// nothing, and of the list above only its own line counts.
+    /// Peer addresses of an existing cluster to join, from the command line. If there are any, the
+    /// node does not bootstrap and uses only its own entry in `cluster`.
     pub join: Vec<String>,
-    /// Where to bind, if elsewhere than the addresses above.
+    /// Bind addresses, where they differ from the advertised ones.
     pub listen: ListenConfig,
-    /// Timing of consensus.
+    /// Raft timing.
     pub raft: RaftConfig,
     /// The client port.
     pub client: ClientConfig,
-    /// The log.
+    /// Log and snapshot storage.
     pub storage: StorageConfig,
     /// Quotas.
     pub limits: LimitsConfig,
@@ -39,39 +38,39 @@ pub struct Config {
 /// `[cluster]`
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterConfig {
-    /// The cluster's name; nodes of another name are refused.
+    /// The cluster's name. Nodes with a different name are refused.
     pub name: String,
     /// `[[cluster.node]]`, ordered by id.
     pub nodes: Vec<NodeConfig>,
-    /// What becomes of a member that lost its disk.
+    /// How a member that lost its disk rejoins.
     pub readmit: Readmit,
 }
 
-/// How a member that comes back on another data directory is let in again, as a learner that is
-/// promoted once it has caught up.
+/// How a member that returns with a different data directory is readmitted. It rejoins as a learner
+/// and is promoted once it has caught up.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Readmit {
-    /// By RAFT ADD.
+    /// An operator runs RAFT ADD.
     #[default]
     Manual,
-    /// By whoever leads, as soon as it says hello.
+    /// The leader readmits the node as soon as it connects.
     Auto,
 }
 
 /// `[[cluster.node]]`: addresses are `host:port`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeConfig {
-    /// Its id, 1 and up.
+    /// The node's ID, at least 1.
     pub id: ServerId,
-    /// Where peers reach it.
+    /// The address advertised to peers.
     pub peer: String,
-    /// Where clients reach it.
+    /// The address advertised to clients.
     pub client: String,
-    /// Where HTTP is served, if it is.
+    /// The HTTP address, if HTTP is enabled.
     pub http: Option<String>,
 }
 
-/// `[listen]`: `host:port`, or nothing to bind where the node's own addresses say.
+/// `[listen]`: bind addresses as `host:port`. `None` binds the node's advertised address.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ListenConfig {
     /// For clients.
@@ -85,36 +84,36 @@ pub struct ListenConfig {
 /// `[raft]`
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RaftConfig {
-    /// A follower that hears no leader for a random time between these becomes a candidate.
+    /// A follower with no leader contact for a random time in this range becomes a candidate.
     pub election_timeout: (Duration, Duration),
-    /// How often an idle leader says that it is there.
+    /// The interval between an idle leader's heartbeats.
     pub heartbeat: Duration,
-    /// Whether lease reads are offered. They rely on clocks that no hypervisor stops.
+    /// Enables lease reads. They are safe only if no hypervisor pauses the clock.
     pub lease: bool,
 }
 
 /// `[client]`
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClientConfig {
-    /// A command that could not be decided for so long is answered `-CLUSTERDOWN` or `-INDOUBT`.
+    /// A command that is undecided for this long gets `-CLUSTERDOWN` or `-INDOUBT`.
     pub request_timeout: Duration,
-    /// A client that sends nothing for so long is closed; zero: never.
+    /// A client that is idle for this long is disconnected. Zero disables the timeout.
     pub idle_timeout: Duration,
-    /// Which changes are told to subscribers.
+    /// The keyspace notifications to publish.
     pub notify_keyspace_events: NotifyFlags,
-    /// Whether DEBUG is carried out: for tests alone.
+    /// Enables DEBUG. For tests only.
     pub debug_commands: bool,
-    /// Whether clients are sent to the leader.
+    /// Whether clients are redirected to the leader.
     pub redirect: Redirect,
 }
 
-/// Whether a node that doesn't lead sends clients on.
+/// Whether a follower redirects clients to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Redirect {
-    /// It serves them.
+    /// The follower serves clients itself.
     #[default]
     None,
-    /// It answers `-MOVED`, as a replica in a Redis Cluster does.
+    /// The follower replies `-MOVED`, like a replica in Redis Cluster.
     Moved,
 }
 
@@ -123,7 +122,7 @@ pub enum Redirect {
 pub enum SyncMode {
     /// io_uring where the kernel allows it, else the helper thread.
     Auto,
-    /// io_uring or nothing.
+    /// io_uring, with no fallback.
     Uring,
     /// The helper thread.
     Thread,
@@ -136,19 +135,19 @@ pub struct StorageConfig {
     pub sync: SyncMode,
     /// A log segment's size in bytes.
     pub segment_bytes: u64,
-    /// So many bytes of log since the last snapshot make the next one due, or twice as many as the
-    /// last one has (up to 2 GiB) if that is more.
+    /// A snapshot is taken after this many bytes of log, or after twice the last snapshot's size
+    /// (up to 2 GiB) if that is more.
     pub snapshot_log_bytes: u64,
 }
 
 /// `[limits]`
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LimitsConfig {
-    /// The store's quota in bytes; zero: none.
+    /// The store's quota in bytes. Zero means no limit.
     pub max_memory: u64,
-    /// Client connections.
+    /// The maximum number of client connections.
     pub max_clients: usize,
-    /// See [`limits::TURN_WORK`]; no key of the file, but tests make it small.
+    /// See [`limits::TURN_WORK`]. It has no key in node.toml; tests lower it.
     pub turn_work: u64,
 }
 

@@ -10,7 +10,7 @@ mod table;
 mod tests;
 
 use super::file::Value;
-use super::{ClientConfig, Config, Mistake, Overrides, check};
+use super::{ClientConfig, Config, ConfigError, Overrides, check};
 use crate::limits;
 pub(crate) use parameter::Parameter;
 pub(super) use parameter::memory_bytes;
@@ -63,7 +63,7 @@ impl Settings {
     ///
     /// # Errors
     /// The first error in the file.
-    pub fn parse(text: &str, overrides: &Overrides) -> Result<Settings, Mistake> {
+    pub fn parse(text: &str, overrides: &Overrides) -> Result<Settings, ConfigError> {
         Settings::from_sources(text, overrides, &super::Sources::default())
     }
 
@@ -73,7 +73,7 @@ impl Settings {
         text: &str,
         overrides: &Overrides,
         sources: &super::Sources,
-    ) -> Result<Settings, Mistake> {
+    ) -> Result<Settings, ConfigError> {
         check::settings(text, overrides, sources)
     }
 
@@ -96,7 +96,7 @@ impl Settings {
         self.logs_json
     }
 
-    /// How a tool on this node reaches its client port: the CA, certificate, key and password files.
+    /// The CA, certificate, key and password files that a local tool needs for the client port.
     #[doc(hidden)]
     pub fn client_files(&self) -> [Option<&str>; 4] {
         let [ca, cert, key] = [&self.tls.ca_file, &self.tls.cert_file, &self.tls.key_file]

@@ -28,7 +28,7 @@ impl Parameter {
     }
 }
 
-/// An integer within `range`; `outside` is the error for any other.
+/// Parses an integer within `range`. `outside` is the error for an out-of-range value.
 pub(super) fn integer(
     value: &[u8],
     range: RangeInclusive<i64>,
@@ -38,8 +38,7 @@ pub(super) fn integer(
     if range.contains(&number) { Ok(number) } else { Err(outside) }
 }
 
-/// A number of bytes as Redis's configuration takes it: `100`, `100mb`, `1g`; 1k is 1000 and 1kb is
-/// 1024.
+/// Parses a size in Redis's syntax: `100`, `100mb`, `1g`. 1k is 1000 and 1kb is 1024.
 pub(in crate::config) fn memory_bytes(value: &[u8]) -> Option<u64> {
     let digits = value.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (number, unit) = value.split_at(digits);
@@ -62,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_bytes_reads_redis_s_units() {
+    fn memory_bytes_parses_redis_units() {
         let read: [(&[u8], _); 8] = [
             (b"0", Some(0)),
             (b"100", Some(100)),

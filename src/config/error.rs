@@ -1,27 +1,28 @@
-//! One mistake in a configuration: the line, the key, and what would be right.
-//!
-//! Called by `file` and `check`, printed by `main` behind the file's name. Its text is always a
-//! single line, whatever the file contained.
+//! The configuration error type. It always displays as a single line, whatever the file contains.
 
 use std::fmt;
 use std::ops::Range;
 
-/// A mistake in a configuration.
+/// An error in a configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Mistake {
-    /// The line in the file, 1 and up; none if the mistake has no place there (a missing key, an
-    /// option of the command line).
+pub struct ConfigError {
+    /// The 1-based line in the file. `None` for a missing key or a command-line option.
     pub line: Option<usize>,
-    /// The key with its table, such as `raft.heartbeat_ms`; empty where the text is no TOML.
+    /// The key with its table, such as `raft.heartbeat_ms`. Empty if the text is not valid TOML.
     pub key: String,
-    /// What is wrong, and what would be right.
+    /// What is wrong and what was expected.
     pub problem: String,
 }
 
-impl Mistake {
-    /// A mistake at the bytes `span` of `text`.
-    pub(super) fn at(text: &str, span: Option<Range<usize>>, key: &str, problem: &str) -> Mistake {
-        Mistake {
+impl ConfigError {
+    /// Creates an error located at the byte range `span` of `text`.
+    pub(super) fn at(
+        text: &str,
+        span: Option<Range<usize>>,
+        key: &str,
+        problem: &str,
+    ) -> ConfigError {
+        ConfigError {
             line: span
                 .filter(|span| span.start != usize::MAX)
                 .map(|span| line_of(text, span.start)),
@@ -31,7 +32,7 @@ impl Mistake {
     }
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(line) = self.line {
             write!(f, "line {line}: ")?;
@@ -43,7 +44,7 @@ impl fmt::Display for Mistake {
     }
 }
 
-impl std::error::Error for Mistake {}
+impl std::error::Error for ConfigError {}
 
 fn line_of(text: &str, offset: usize) -> usize {
     let before = &text.as_bytes()[..offset.min(text.len())];
