@@ -1,6 +1,6 @@
-//! The command line, as clap reads it; its doc comments are what `--help` prints.
+//! Command-line arguments. clap prints the doc comments as `--help`.
 //!
-//! Called by `main`. A wrong command line ends the process with 2 before anything was touched.
+//! An invalid command line exits with code 2 before any side effect.
 
 use std::path::PathBuf;
 
@@ -62,7 +62,7 @@ pub struct NodeArguments {
 }
 
 impl NodeArguments {
-    /// What beats the file.
+    /// The options that override the configuration file.
     pub fn overrides(&self) -> Overrides {
         let (id, data_dir) = (self.id.map(ServerId), self.data_dir.clone());
         Overrides { id, data_dir, join: self.join.clone() }

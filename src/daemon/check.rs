@@ -1,6 +1,5 @@
-//! `raftkvd check`: what a configuration would run, in words.
-//!
-//! Called by `main`. Touches neither the data directory nor a port.
+//! `raftkvd check`: validates and prints a configuration without touching the data directory or
+//! binding a port.
 
 use std::fmt::Write as _;
 use std::process::ExitCode;
@@ -10,7 +9,7 @@ use raftkv::config::{Config, Settings, SyncMode};
 use super::arguments::NodeArguments;
 use super::{USAGE, fail, journal};
 
-/// Checks and prints; 0 or 2.
+/// Exits with 0 if the configuration is valid, or else with 2.
 pub fn check(arguments: &NodeArguments) -> ExitCode {
     let config = arguments.load();
     match config.and_then(|config| journal::check(&config).map(|()| config)) {
@@ -29,7 +28,7 @@ fn describe(config: &Settings) -> String {
     let (low, high) = config.raft.election_timeout;
     let mut text = String::new();
     let mut line = |name: &str, value: String| {
-        writeln!(text, "  {name:<10} {value}").expect("a String takes all that is written");
+        writeln!(text, "  {name:<10} {value}").expect("writing to a String cannot fail");
     };
     line("data", config.data_dir.display().to_string());
     line("clients", format!("{client} ({client_key})"));

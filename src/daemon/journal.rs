@@ -1,7 +1,7 @@
-//! Where the process's log lines go: stderr or a file, each line written at once.
+//! Log output to stderr, stdout or a file, with one write per line.
 //!
-//! `n2 2026-03-01T12:00:00.123Z [INFO] text`: the node's id first, because the logs of several
-//! nodes are often read side by side. Called by `run`.
+//! The format is `n2 2026-03-01T12:00:00.123Z [INFO] text`. The node ID comes first because the
+//! logs of several nodes are often read side by side.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -17,25 +17,24 @@ use simplelog::{ConfigBuilder, WriteLogger};
 
 use super::log_queue::LogQueue;
 
-/// Starts logging as `config` says. SIGHUP has a log file opened anew by its name: it was moved away, to
-/// begin another one.
+/// Installs the logger. SIGHUP reopens the log file, for log rotation.
 ///
 /// # Errors
-/// One line that names the file which cannot be opened.
+/// A one-line message that names the file that cannot be opened.
 pub fn start(config: &Settings) -> Result<(), String> {
-    let is_moved = Arc::new(AtomicBool::new(false));
+    let should_reopen = Arc::new(AtomicBool::new(false));
     let target = match &config.log.file {
         None => Target::Stderr,
         Some(path) if ["stdout", "-"].map(Path::new).contains(&path.as_path()) => Target::Stdout,
         Some(path) => {
-            let file = open(path).map_err(|error| refused(path, &error))?;
-            signal_hook::flag::register(SIGHUP, is_moved.clone())
+            let file = open(path).map_err(|error| open_error(path, &error))?;
+            signal_hook::flag::register(SIGHUP, should_reopen.clone())
                 .map_err(|error| format!("cannot handle SIGHUP: {error}"))?;
             Target::File { path: path.clone(), file }
         }
     };
     let prefix = format!("n{} ", config.id);
-    let mut lines = Lines { prefix, line: Vec::new(), target, is_moved, has_complained: false };
+    let mut lines = Lines { prefix, line: Vec::new(), target, should_reopen, has_warned: false };
     let (is_json, id) = (config.logs_json(), config.id.0);
     let queue = LogQueue::start(move |time, line| {
         if is_json {
@@ -61,7 +60,7 @@ pub fn start(config: &Settings) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a log could be begun as `config` says; makes no file.
+/// Checks that the log file could be opened, without creating it.
 ///
 /// # Errors
 /// As [`start`].
@@ -74,20 +73,20 @@ pub fn check(config: &Config) -> Result<(), String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             parent.unwrap_or(Path::new(".")).metadata().map(drop)
         }
-        // A pipe would wait for its reader.
+        // Opening a FIFO would block until it has a reader.
         Ok(status) if status.is_file() || status.is_dir() => {
             OpenOptions::new().append(true).open(path).map(drop)
         }
         found => found.map(drop),
     };
-    found.map_err(|error| refused(path, &error))
+    found.map_err(|error| open_error(path, &error))
 }
 
 fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-fn refused(path: &Path, error: &io::Error) -> String {
+fn open_error(path: &Path, error: &io::Error) -> String {
     format!("log.file: {}: {error}", path.display())
 }
 
@@ -97,36 +96,36 @@ enum Target {
     File { path: PathBuf, file: File },
 }
 
-/// Gathers what the logger writes into whole lines, so that lines of several processes that share
-/// one stderr never mix.
+/// Buffers the logger's output into whole lines, so that processes that share one stderr never
+/// interleave within a line.
 struct Lines {
     prefix: String,
     line: Vec<u8>,
     target: Target,
-    /// SIGHUP came.
-    is_moved: Arc<AtomicBool>,
-    /// It was said that the file can't be begun anew.
-    has_complained: bool,
+    /// Set by SIGHUP.
+    should_reopen: Arc<AtomicBool>,
+    /// A failure to reopen the file has been reported.
+    has_warned: bool,
 }
 
 impl Lines {
-    /// Begins the file anew where it was moved away. While that can't be, the old one is in use, which is
-    /// said once, there and on stderr.
-    fn follow(&mut self) {
+    /// Reopens the file after SIGHUP. Until that succeeds the old file stays in use, and the
+    /// failure is reported once, in that file and on stderr.
+    fn reopen_if_requested(&mut self) {
         let Target::File { path, file } = &mut self.target else { return };
-        if !self.is_moved.swap(false, Ordering::Relaxed) {
+        if !self.should_reopen.swap(false, Ordering::Relaxed) {
             return;
         }
         match open(path) {
             Ok(other) => {
                 *file = other;
-                self.has_complained = false;
+                self.has_warned = false;
             }
             Err(error) => {
                 // The next line tries again.
-                self.is_moved.store(true, Ordering::Relaxed);
-                if !std::mem::replace(&mut self.has_complained, true) {
-                    let what = refused(path, &error);
+                self.should_reopen.store(true, Ordering::Relaxed);
+                if !std::mem::replace(&mut self.has_warned, true) {
+                    let what = open_error(path, &error);
                     let line = format!("{}{what}; still writing to the old file\n", self.prefix);
                     let _lost = file.write_all(line.as_bytes());
                     let _lost = io::stderr().write_all(line.as_bytes());
@@ -146,13 +145,13 @@ impl Lines {
 impl Write for Lines {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.line.is_empty() {
-            // A clock before 1970 is wrong anyway: the line matters, not its date.
+            // A clock before 1970 is shown as the epoch: the line matters more than its date.
             self.start_line(SystemTime::now());
         }
         self.line.extend_from_slice(bytes);
         if self.line.ends_with(b"\n") {
-            self.follow();
-            // A log that cannot be written must not end a node that serves: the line is lost.
+            self.reopen_if_requested();
+            // A logging failure must not stop the node, so the line is dropped.
             let _lost = match &mut self.target {
                 Target::Stdout => io::stdout().write_all(&self.line),
                 Target::Stderr => io::stderr().write_all(&self.line),
@@ -187,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn utc_knows_leap_years_and_the_ends_of_years() {
+    fn utc_handles_leap_years_and_year_boundaries() {
         let cases = [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_399_999, "2000-02-28T23:59:59.999Z"),
@@ -203,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_write_gathers_a_line_and_names_the_node() {
+    fn writer_buffers_lines_adds_node_id_and_reopens_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let (path, moved) = (directory.path().join("log"), directory.path().join("log.1"));
         let read = |path| std::fs::read_to_string(path).unwrap();
@@ -211,26 +210,28 @@ mod tests {
             prefix: "n7 ".to_owned(),
             line: Vec::new(),
             target: Target::File { path: path.clone(), file: open(&path).unwrap() },
-            is_moved: Arc::default(),
-            has_complained: false,
+            should_reopen: Arc::default(),
+            has_warned: false,
         };
         lines.write_all(b"[INFO] a").unwrap();
         assert_eq!(read(&path), "");
         lines.write_all(b" b\n").unwrap();
         let text = read(&path);
         assert!(text.starts_with("n7 20") && text.ends_with("Z [INFO] a b\n"), "{text}");
-        // It is moved away, and goes on in the old file until it is told so.
+        // After the file is renamed, lines go to the old file until SIGHUP.
         std::fs::rename(&path, &moved).unwrap();
         lines.write_all(b"[INFO] c\n").unwrap();
         assert!(read(&moved).ends_with("c\n") && !path.exists());
-        lines.is_moved.store(true, Ordering::Relaxed);
+        lines.should_reopen.store(true, Ordering::Relaxed);
         lines.write_all(b"[INFO] d\n").unwrap();
         assert!(read(&path).ends_with("d\n") && read(&moved).ends_with("c\n"));
-        // Where it can't be begun anew that is said once, and tried again until it can.
-        let Target::File { path: aim, .. } = &mut lines.target else { panic!("it is a file") };
+        // A failed reopen is reported once and retried until it succeeds.
+        let Target::File { path: target_path, .. } = &mut lines.target else {
+            panic!("expected a file")
+        };
         let missing = directory.path().join("missing/log");
-        aim.clone_from(&missing);
-        lines.is_moved.store(true, Ordering::Relaxed);
+        target_path.clone_from(&missing);
+        lines.should_reopen.store(true, Ordering::Relaxed);
         lines.write_all(b"[INFO] e\n").unwrap();
         lines.write_all(b"[INFO] f\n").unwrap();
         let text = read(&path);

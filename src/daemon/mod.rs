@@ -1,7 +1,6 @@
-//! What the program raftkvd is beside the library: its command line and its subcommands.
+//! The command line and subcommands of raftkvd. The node itself is in the library.
 //!
-//! Called by `main`. Reads files and arguments, prints, and ends the process with 0, 1 or 2; the
-//! node itself is in the library.
+//! Every subcommand exits with 0, [`FAULT`] or [`USAGE`].
 
 pub mod arguments;
 pub mod cert;
@@ -27,12 +26,12 @@ use std::process::ExitCode;
 use raftkv::config::Config;
 use raftkv::storage;
 
-/// A runtime fault: a lock held, corruption, a disk error, a failed assertion.
+/// Exit code for a runtime failure: a held lock, corruption, a disk error or a failed assertion.
 pub const FAULT: u8 = 1;
-/// Bad usage or a mistake in the configuration.
+/// Exit code for an invalid command line or configuration.
 pub const USAGE: u8 = 2;
 
-/// Prints `problem` on one line and gives the exit code.
+/// Prints `problem` on one line and returns the exit code.
 pub fn fail(code: u8, problem: &str) -> ExitCode {
     eprintln!("raftkvd: {problem}");
     ExitCode::from(code)
@@ -50,8 +49,8 @@ fn create_file(path: &Path, contents: &str, mode: u32) -> Result<(), String> {
         .map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Which data directory, and as whose. It may be a link, as systemd makes them for a service's state;
-/// what is in it may not.
+/// The storage options for `config`. The data directory may be a symlink, as systemd creates for a
+/// service's state, but the files in it may not.
 pub fn storage_options(config: &Config) -> storage::Options {
     storage::Options {
         dir: config.data_dir.canonicalize().unwrap_or_else(|_| config.data_dir.clone()),

@@ -1,18 +1,17 @@
-//! How far a long offline work is: one line that changes at a terminal, a line each tenth elsewhere.
+//! Progress of a long offline operation on stderr: a bar on a terminal, or else a line per 10%.
 //!
-//! Called by `snapshot/` and `recover_quorum`. Writes to stderr only. The tools' progress bar is not
-//! used, so that raftkvd builds without what the tools need.
+//! This avoids `indicatif` so that raftkvd builds without the tools' dependencies.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// A terminal's line is written anew so often at most.
+/// The minimum interval between redraws on a terminal.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// The width of the bar in characters.
 const WIDTH: u64 = 30;
 
-/// How far a work is.
+/// A progress indicator.
 pub struct Progress {
     what: &'static str,
     total: u64,
@@ -22,13 +21,13 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// A work of `total` bytes, of which nothing is done yet.
+    /// Starts an operation on `total` bytes.
     pub fn new(what: &'static str, total: u64) -> Progress {
         let is_terminal = io::stderr().is_terminal();
         Progress { what, total: total.max(1), is_terminal, shown_at: None, tenths: None }
     }
 
-    /// So many bytes are done.
+    /// Reports that `done` bytes have been processed.
     pub fn at(&mut self, done: u64) {
         let tenths = done * 10 / self.total;
         let is_due = match self.is_terminal {
@@ -42,7 +41,7 @@ impl Progress {
         }
     }
 
-    /// The work has come to its end, or is given up: the line stays as it is.
+    /// Ends the progress line, whether the operation completed or was abandoned.
     pub fn end(self) {
         if self.is_terminal && self.shown_at.is_some() {
             eprintln!();
@@ -53,7 +52,7 @@ impl Progress {
         let Progress { what, total, .. } = self;
         let percent = done.min(*total) * 100 / total;
         let line = format!("{what}: {percent:3}% of {total} bytes");
-        // A progress line that cannot be written is not worth ending the work for.
+        // Failing to print progress must not abort the operation.
         let _lost = match self.is_terminal {
             true => {
                 let filled = "#".repeat((percent * WIDTH / 100) as usize);

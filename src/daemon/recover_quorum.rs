@@ -1,9 +1,9 @@
-//! `raftkvd recover-quorum`: one server goes on alone, when the majority is gone for good.
+//! `raftkvd recover-quorum`: turns a stopped node into a one-member cluster after a majority is
+//! permanently lost.
 //!
-//! Everything that this server's log holds is kept, committed or not: what was acknowledged and is
-//! not in it is lost, and nobody can say whether there was any. So it asks first, keeps the old
-//! files, and starts a new lineage, so that no server of the old cluster that turns up is ever
-//! heard again. Called by `main`, with the node stopped.
+//! The node's whole log is kept, committed or not. Acknowledged writes that it lacks are lost, and
+//! there is no way to detect them. The command therefore asks for confirmation and keeps the old
+//! files. It also starts a new lineage, so that returning members of the old cluster are refused.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -26,11 +26,11 @@ use raftkv::types::Revision;
 
 use super::arguments::RecoverArguments;
 use super::progress::Progress;
-use super::snapshot::each_piece;
+use super::snapshot::for_each_chunk;
 use super::snapshot::restore::{new_cluster, new_lineage};
 use super::{FAULT, USAGE, fail, storage_options};
 
-/// Why it ends without having changed anything.
+/// Why recovery failed.
 enum Problem {
     Usage(String),
     Fault(String),
@@ -42,7 +42,7 @@ impl From<String> for Problem {
     }
 }
 
-/// Recovers; 0, 1 or 2.
+/// Runs the subcommand. Exits with 0, 1 or 2.
 pub fn recover_quorum(arguments: &RecoverArguments) -> ExitCode {
     if !arguments.node.join.is_empty() {
         return fail(USAGE, "recover-quorum creates a new cluster and cannot be used with --join");
@@ -73,9 +73,11 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Prob
     let Some(membership) = membership.filter(|membership| !membership.is_empty()) else {
         storage.close().map_err(|error| text(&error))?;
         let text = "there is no data in this directory: nothing to recover";
-        return Err(Problem::Fault(format!("{text}\n{}", set_aside(config)).trim_end().to_owned()));
+        return Err(Problem::Fault(
+            format!("{text}\n{}", describe_quarantined(config)).trim_end().to_owned(),
+        ));
     };
-    eprint!("{}{}", warning(config, &recovered, &membership), set_aside(config));
+    eprint!("{}{}", warning(config, &recovered, &membership), describe_quarantined(config));
     if !arguments.yes_i_lost_the_majority_for_good && !is_confirmed(&config.cluster.name)? {
         storage.close().map_err(|error| text(&error))?;
         let text = "not confirmed: nothing was changed. Type the cluster's name at a terminal, \
@@ -85,7 +87,7 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Prob
     let (header, mut machine) = load(config, &recovered)?;
     let lineage = new_lineage()?;
     let begun = Founding::begin_over(storage, &options, lineage).map_err(|error| text(&error))?;
-    let (mut founding, aside) = begun;
+    let (mut founding, quarantine_dir) = begun;
     let revision = write(config, &mut founding, &header, &mut machine)?;
     founding.finish().map_err(|error| text(&error))?;
     Ok(format!(
@@ -100,7 +102,7 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Prob
         lineage.0,
         machine.store().stored(),
         revision,
-        aside.display(),
+        quarantine_dir.display(),
         config.own().peer,
         config.own().client,
     ))
@@ -147,9 +149,8 @@ fn warning(config: &Config, recovered: &Recovered, membership: &Membership) -> S
     )
 }
 
-/// What the directories hold that were set aside, and how to go on with one of them; nothing where
-/// there is none.
-fn set_aside(config: &Config) -> String {
+/// Describes the quarantined directories and how to recover from one. Empty if there are none.
+fn describe_quarantined(config: &Config) -> String {
     let mut text = String::new();
     for number in 1..=limits::DAMAGED_KEPT as u32 {
         let path = aside::path(&config.data_dir, number);
@@ -169,7 +170,7 @@ fn set_aside(config: &Config) -> String {
     text
 }
 
-/// How far a directory that was set aside goes, or why that can't be told.
+/// Describes the last entry in a quarantined directory, or why the directory is unusable.
 fn contents(path: &Path) -> String {
     let report = match inspection::inspect(path) {
         Ok(report) => report,
@@ -205,24 +206,24 @@ fn is_confirmed(name: &str) -> Result<bool, String> {
     Ok(line.trim_end_matches(['\r', '\n']) == name)
 }
 
-/// The state that the snapshot and every entry behind it make.
+/// Loads the snapshot and applies every entry after it.
 fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine), String> {
     let mut machine = StateMachine::default();
     if let Some((header, _)) = &recovered.snapshot {
         let path = shelf::path(&config.data_dir.join("snap"), header.id);
         let mut loader = Loader::new();
-        each_piece(&path, "loading", |bytes| {
+        for_each_chunk(&path, "loading", |bytes| {
             loader.feed(bytes).map_err(|error| error.to_string())
         })?;
         machine = loader.finish().map_err(|error| error.to_string())?.1;
     }
     recovered.entries.iter().for_each(|entry| replay(&mut machine, entry));
-    // The header of a snapshot of it says how the new one is called.
+    // Begin a snapshot only to get its header, from which the new cluster's header is derived.
     let mut bytes = Vec::new();
     begin_snapshot_of(&mut machine, recovered.identity.cluster, &mut bytes);
     machine.abandon_snapshot();
     match SnapshotDecoder::new().decode(&mut &bytes[..]) {
-        // Before anything is moved: what this build can't read another one can.
+        // Refuse an unknown command set before moving any file, so a newer build can still recover.
         Ok(Some(SnapshotItem::Header(header))) if header.command_set > THIS.known => {
             Err(RefoundError::CommandSet(header.command_set).to_string())
         }
@@ -231,7 +232,7 @@ fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, State
     }
 }
 
-/// Writes the new cluster's first snapshot. Returns the revision that it begins with.
+/// Writes the new cluster's first snapshot. Returns its initial revision.
 fn write(
     config: &Config,
     founding: &mut Founding,
@@ -242,23 +243,23 @@ fn write(
     let header_of_new = refounded(header, &new).map_err(|error| error.to_string())?;
     let (id, revision) = (header_of_new.id, header_of_new.revision);
     let mut refounding = Refounding::new(new);
-    let (mut bytes, mut made) = (Vec::new(), Vec::new());
+    let (mut bytes, mut output) = (Vec::new(), Vec::new());
     begin_snapshot_of(machine, header.cluster, &mut bytes);
     let mut progress = Progress::new("writing", machine.store().used_bytes() as u64);
     let mut done = 0;
     loop {
         let end = machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes);
         done += bytes.len() as u64;
-        refounding.feed(&bytes, &mut made).map_err(|error| error.to_string())?;
+        refounding.feed(&bytes, &mut output).map_err(|error| error.to_string())?;
         bytes.clear();
-        founding.write(id, std::mem::take(&mut made)).map_err(|error| error.to_string())?;
+        founding.write(id, std::mem::take(&mut output)).map_err(|error| error.to_string())?;
         progress.at(done);
         if end.is_some() {
             break;
         }
     }
     progress.end();
-    refounding.finish(&mut made).map_err(|error| error.to_string())?;
-    founding.write(id, made).map_err(|error| error.to_string())?;
+    refounding.finish(&mut output).map_err(|error| error.to_string())?;
+    founding.write(id, output).map_err(|error| error.to_string())?;
     Ok(revision)
 }

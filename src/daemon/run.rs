@@ -1,7 +1,7 @@
-//! A node: recover, bind, serve, end.
+//! Runs a node: bind, recover, serve and shut down.
 //!
-//! Called by `main`. The only place that draws a random seed and that says how a failed assertion
-//! ends the process: it prints and exits, so that nothing is acknowledged after it.
+//! This is the only place that draws the node's random seed. It also installs the panic hook, which
+//! exits the process so that nothing is acknowledged after a failed assertion.
 
 use std::net::ToSocketAddrs as _;
 use std::os::linux::net::SocketAddrExt as _;
@@ -28,7 +28,7 @@ use signal_hook::flag::register_conditional_shutdown;
 use super::arguments::{Arguments, NodeArguments};
 use super::{FAULT, USAGE, fail, journal, log_queue, storage_options};
 
-/// Runs a node until it is asked to end.
+/// Runs a node until it is told to stop.
 pub fn run(arguments: &Arguments) -> ExitCode {
     let mut config = match arguments.node.load() {
         Ok(config) => config,
@@ -40,19 +40,19 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     exit_on_panic(config.log.file.is_some());
     allocator::keep_freed();
     if let Some(parent) = arguments.end_with_parent
-        && !end_with(parent)
+        && !exit_with_parent(parent)
     {
         return fail(FAULT, "the parent process has already exited");
     }
     config.limits.max_clients = allow_clients(config.limits.max_clients);
     info!("raftkvd {} starting, process {}", env!("CARGO_PKG_VERSION"), std::process::id());
-    let ends_at_once = match end_by_signals() {
-        Ok(ends_at_once) => ends_at_once,
+    let exit_on_signal = match install_signal_handlers() {
+        Ok(exit_on_signal) => exit_on_signal,
         Err(error) => return fail(FAULT, &format!("signals: {error}")),
     };
-    // An old copy is set aside by the start behind it, which is not one: it has another incarnation.
+    // Restarting quarantines an outdated copy and creates a new incarnation, so the loop ends.
     let ended = loop {
-        match serve(&config, &arguments.node, &ends_at_once) {
+        match serve(&config, &arguments.node, &exit_on_signal) {
             Ok(Ended::OldCopy) => info!("restarting to quarantine the outdated data directory"),
             ended => break ended,
         }
@@ -71,27 +71,27 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     }
 }
 
-/// SIGTERM and SIGINT end the process at once while the flag is set: before the loop, as a start can take
-/// long and loses nothing by it, and behind it. The first process of a container would not even hear them
-/// otherwise.
-fn end_by_signals() -> std::io::Result<Arc<AtomicBool>> {
-    let ends_at_once = Arc::new(AtomicBool::new(true));
+/// Makes SIGTERM and SIGINT exit immediately while the returned flag is set, which is before and
+/// after the event loop runs. Startup can be slow and is safe to interrupt. Without a handler, PID
+/// 1 in a container would ignore these signals.
+fn install_signal_handlers() -> std::io::Result<Arc<AtomicBool>> {
+    let exit_on_signal = Arc::new(AtomicBool::new(true));
     for signal in [SIGTERM, SIGINT] {
-        // The status that a shell shows for it.
-        register_conditional_shutdown(signal, 128 + signal, Arc::clone(&ends_at_once))?;
+        // The status that a shell reports for this signal.
+        register_conditional_shutdown(signal, 128 + signal, Arc::clone(&exit_on_signal))?;
     }
     // A reload request during recovery must not kill the process.
     signal_hook::flag::register(signal_hook::consts::SIGUSR1, Arc::default())?;
-    Ok(ends_at_once)
+    Ok(exit_on_signal)
 }
 
-/// Binds, so that nothing is touched where that fails; recovers; turns until the end.
+/// Binds first, so that a bind failure leaves the data untouched, then recovers and runs the loop.
 fn serve(
     config: &Settings,
     arguments: &NodeArguments,
-    ends_at_once: &AtomicBool,
+    exit_on_signal: &AtomicBool,
 ) -> Result<Ended, String> {
-    ends_at_once.store(true, Ordering::Relaxed);
+    exit_on_signal.store(true, Ordering::Relaxed);
     if config.data_dir.is_file() {
         return Err(format!("data_dir: {} is a file", config.data_dir.display()));
     }
@@ -107,15 +107,15 @@ fn serve(
     {
         warn!("cannot notify systemd: {error}");
     }
-    // From here on the loop hears them.
-    ends_at_once.store(false, Ordering::Relaxed);
+    // From here on, the event loop handles stop signals.
+    exit_on_signal.store(false, Ordering::Relaxed);
     let arguments = arguments.clone();
     let loader = Box::new(move || arguments.load());
     let ended = server.and_then(|server| {
         server.with_loader(loader).with_dropped_log_lines(log_queue::dropped_lines).run()
     });
-    let (ended, storage) = ended.map_err(|error| loop_fault(config, &error))?;
-    ends_at_once.store(true, Ordering::Relaxed);
+    let (ended, storage) = ended.map_err(|error| describe_loop_error(config, &error))?;
+    exit_on_signal.store(true, Ordering::Relaxed);
     close(storage).map_err(|error| error.to_string())?;
     if ended == Ended::Stopped {
         info!("stopped");
@@ -147,12 +147,12 @@ fn wait_for_own_names(config: &Settings) {
     }
 }
 
-/// Closes the storage, or ends the process where the disk doesn't let it: as if it had been killed.
+/// Closes the storage. If the disk hangs, exits the process as if it had been killed.
 fn close(storage: Storage) -> Result<(), StorageError> {
-    let (closed, waits) = mpsc::channel::<()>();
-    // Without the thread it takes as long as it takes.
-    let _watches = thread::Builder::new().name("stop".to_owned()).spawn(move || {
-        if waits.recv_timeout(limits::STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+    let (closed, close_done) = mpsc::channel::<()>();
+    // If the watchdog thread cannot be spawned, closing has no timeout.
+    let _watchdog = thread::Builder::new().name("stop".to_owned()).spawn(move || {
+        if close_done.recv_timeout(limits::STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             log::error!(
                 "disk unresponsive for {} s: exiting without sealing the log; no acknowledged \
                  write is lost",
@@ -167,8 +167,8 @@ fn close(storage: Storage) -> Result<(), StorageError> {
     result
 }
 
-/// One line; an address that cannot be bound is named with the key that gives it.
-fn loop_fault(config: &Settings, error: &LoopError) -> String {
+/// Formats `error` as one line. A bind error is prefixed with the key that set the address.
+fn describe_loop_error(config: &Settings, error: &LoopError) -> String {
     let keys = [
         config.client_listen(),
         config.peer_listen(),
@@ -182,8 +182,7 @@ fn loop_fault(config: &Settings, error: &LoopError) -> String {
     error.to_string()
 }
 
-/// A failed assertion ends the process at once: whatever it would have done next would rest on a
-/// state that cannot be.
+/// Exits immediately on a panic, because any further work would rest on a broken invariant.
 fn exit_on_panic(log_too: bool) {
     std::panic::set_hook(Box::new(move |panic| {
         let backtrace = std::backtrace::Backtrace::capture();
@@ -195,15 +194,15 @@ fn exit_on_panic(log_too: bool) {
     }));
 }
 
-/// Asks the kernel to end this process when its parent does. False if the parent is gone already.
-fn end_with(parent: i32) -> bool {
+/// Requests SIGTERM when the parent exits. Returns false if the parent has already exited.
+fn exit_with_parent(parent: i32) -> bool {
     let asked = set_parent_process_death_signal(Some(Signal::TERM));
-    // Asked first, looked second: a parent that ended in between is seen here.
+    // Check the parent after the request, to catch one that exited before it took effect.
     asked.is_ok() && getppid().map(Pid::as_raw_pid) == Some(parent)
 }
 
-/// Raises the limit on open files as far as the system allows, or where it sets none to `needed`, and
-/// returns it; `None` where there is no limit.
+/// Raises the soft limit on open files to the hard limit, or to `needed` if there is no hard limit.
+/// Returns the resulting limit, or `None` if unlimited.
 pub fn raise_open_files(needed: u64) -> Option<u64> {
     let current = getrlimit(Resource::Nofile);
     let allowed = current.current?;
@@ -212,9 +211,9 @@ pub fn raise_open_files(needed: u64) -> Option<u64> {
     Some(if setrlimit(Resource::Nofile, wanted).is_ok() { raised } else { allowed })
 }
 
-/// Raises the limit on open files as far as the system allows, and returns how many clients it then has
-/// room for. Taking more would one day leave no descriptor for the log's next segment, which ends the
-/// process. A start needs more than clients do, where the log has many segments.
+/// Raises the limit on open files and returns how many clients fit within it. Accepting more could
+/// leave no descriptor for the next log segment, which is fatal. Recovering a log with many
+/// segments can need more descriptors than the clients do.
 fn allow_clients(max_clients: usize) -> usize {
     let needed = max_clients as u64 + limits::SPARE_DESCRIPTORS;
     let Some(allowed) = raise_open_files(needed) else {
@@ -223,12 +222,12 @@ fn allow_clients(max_clients: usize) -> usize {
     if allowed >= needed {
         return max_clients;
     }
-    // Where there are hardly any, half of them are for the node itself.
+    // With a very low limit, reserve half of the descriptors for the node itself.
     let spare = limits::SPARE_DESCRIPTORS.min(allowed / 2);
-    let room = usize::try_from(allowed - spare).unwrap_or(usize::MAX).min(max_clients);
+    let client_limit = usize::try_from(allowed - spare).unwrap_or(usize::MAX).min(max_clients);
     warn!(
         "limits.max_clients is {max_clients}, but the system allows this process {allowed} open \
-         files, and {needed} are needed: accepting at most {room} clients; raise ulimit -n"
+         files, and {needed} are needed: accepting at most {client_limit} clients; raise ulimit -n"
     );
-    room
+    client_limit
 }

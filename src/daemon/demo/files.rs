@@ -1,7 +1,7 @@
-//! The files of a demo: one node.toml for each node, written once and used again afterwards.
+//! The demo's configuration files: one per node, written on the first run and then reused.
 //!
-//! Called by `demo`. A directory that holds a demo is resumed with what its files say, because the
-//! nodes' data remembers the addresses; options that say otherwise are refused.
+//! An existing demo resumes from its files, because the nodes' data records their addresses.
+//! Conflicting options are rejected.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -17,21 +17,21 @@ const BASE_PORT: u16 = 7100;
 const PEER_OFFSET: u16 = 100;
 const HTTP_OFFSET: u16 = 200;
 
-/// One node of a demo.
+/// The configuration and paths of one demo node.
 pub struct NodeFiles {
     pub config: Settings,
-    /// Its node.toml.
+    /// The node's configuration file.
     pub file: PathBuf,
-    /// Its data directory.
+    /// The node's data directory.
     pub data: PathBuf,
-    /// What it logs.
+    /// The node's log file.
     pub log: PathBuf,
 }
 
 /// Reads the demo in the directory, or writes a new one.
 ///
 /// # Errors
-/// One line for the operator.
+/// A one-line message for the operator.
 pub fn prepare(arguments: &DemoArguments) -> Result<Vec<NodeFiles>, String> {
     std::fs::create_dir_all(&arguments.dir)
         .map_err(|error| format!("--dir: {}: {error}", arguments.dir.display()))?;
@@ -59,7 +59,7 @@ fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>, Strin
             .map_err(|error| error.to_string())?;
         cert::secure(dir, &settings.cluster.nodes)?;
     }
-    // Node 1's file is written last: its presence says that all of them are there.
+    // Node 1's file is written last, so its presence means that all the files exist.
     for id in (1..=nodes).rev() {
         let path = config_path(dir, id);
         let security = if arguments.secure {
@@ -84,7 +84,7 @@ fn text(dir: &Path, id: u16, nodes: u16, base: u16) -> String {
             "\n[[cluster.node]]\nid = {id}\npeer = \"127.0.0.1:{peer}\"\n\
              client = \"127.0.0.1:{client}\"\nhttp = \"127.0.0.1:{http}\"\n"
         )
-        .expect("a String takes all that is written");
+        .expect("writing to a String cannot fail");
     }
     text + "\n[cluster]\nname = \"demo\"\n"
 }
@@ -126,7 +126,7 @@ fn read(dir: &Path) -> Result<Vec<NodeFiles>, String> {
 fn read_one(dir: &Path, id: u16) -> Result<NodeFiles, String> {
     let file = config_path(dir, id);
     let data = dir.join(format!("node{id}"));
-    // The directory may have been moved since it was written: where it is now counts.
+    // Override `data_dir`, because the demo may have been moved since the file was written.
     let node = NodeArguments {
         config: Some(file.clone()),
         data_dir: Some(data.clone()),

@@ -1,7 +1,7 @@
-//! `raftkvd demo`: a whole cluster on this machine, as real processes.
+//! `raftkvd demo`: runs a local cluster as child processes.
 //!
-//! Writes or resumes the files (`files`), runs the nodes (`nodes`), tells the user how to talk to
-//! them, and waits. Called by `main`. It is no part of the cluster: the nodes need nothing from it.
+//! The demo process prepares the files, starts the nodes, prints how to connect and waits. It is
+//! not a cluster member, and the nodes do not depend on it.
 
 mod files;
 mod nodes;
@@ -18,12 +18,12 @@ use super::arguments::DemoArguments;
 use super::{FAULT, USAGE, fail};
 use nodes::DemoNode;
 
-/// How often children and signals are looked at.
+/// The polling interval for child processes and signals.
 const POLL: Duration = Duration::from_millis(20);
-/// After how long without a leader the user is told where to look.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long to wait for a leader before pointing the user to the logs.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the demo until it is asked to end, or until no node is left.
+/// Runs the demo until it receives a stop signal or every node has exited.
 pub fn demo(arguments: &DemoArguments) -> ExitCode {
     let prepared = match files::prepare(arguments) {
         Ok(prepared) => prepared,
@@ -32,98 +32,103 @@ pub fn demo(arguments: &DemoArguments) -> ExitCode {
     if let Err(problem) = nodes::check_ports(&prepared) {
         return fail(FAULT, &problem);
     }
-    let mut asked = match Asked::listen() {
-        Ok(asked) => asked,
+    let mut stop_signals = match StopSignals::listen() {
+        Ok(stop_signals) => stop_signals,
         Err(error) => return fail(FAULT, &format!("signals: {error}")),
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let mut running: Vec<DemoNode> = Vec::new();
     for files in prepared {
         match DemoNode::start(files) {
             Ok(node) => running.push(node),
             Err(problem) => {
-                nodes::end(&mut running, || false);
+                nodes::stop_all(&mut running, || false);
                 return fail(FAULT, &problem);
             }
         }
     }
-    say(&introduction(&running, arguments));
-    let outcome = watch(&mut running, began, &mut asked);
-    if running.iter().any(DemoNode::runs) {
-        say("\nStopping the nodes.\n");
+    print_flushed(&introduction(&running, arguments));
+    let outcome = watch(&mut running, started, &mut stop_signals);
+    if running.iter().any(DemoNode::is_running) {
+        print_flushed("\nStopping the nodes.\n");
     }
-    nodes::end(&mut running, || asked.times() > 1);
+    nodes::stop_all(&mut running, || stop_signals.received() > 1);
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => fail(FAULT, &problem),
     }
 }
 
-/// How often the process was asked to end.
-struct Asked {
+/// Counts the stop signals received.
+struct StopSignals {
     signals: Signals,
-    times: usize,
+    received: usize,
 }
 
-impl Asked {
-    fn listen() -> std::io::Result<Asked> {
+impl StopSignals {
+    fn listen() -> std::io::Result<StopSignals> {
         let signals = Signals::new([SIGINT, SIGTERM])?;
         if !ignores_hangup() {
             signals.add_signal(SIGHUP)?;
         }
-        Ok(Asked { signals, times: 0 })
+        Ok(StopSignals { signals, received: 0 })
     }
 
-    fn times(&mut self) -> usize {
-        self.times += self.signals.pending().count();
-        self.times
+    fn received(&mut self) -> usize {
+        self.received += self.signals.pending().count();
+        self.received
     }
 }
 
-/// Waits for a leader, says who it is, then waits for the end. An error is why the demo cannot go
-/// on.
-fn watch(running: &mut [DemoNode], began: Instant, asked: &mut Asked) -> Result<(), String> {
+/// Waits for a leader and prints it, then waits for a stop signal. Fails if a node exits before
+/// there is a leader, or if all nodes exit.
+fn watch(
+    running: &mut [DemoNode],
+    started: Instant,
+    stop_signals: &mut StopSignals,
+) -> Result<(), String> {
     let mut ready = false;
-    let mut patience = began + PATIENCE;
-    while asked.times() == 0 {
+    let mut warn_at = started + LEADER_TIMEOUT;
+    while stop_signals.received() == 0 {
         for node in running.iter_mut() {
-            let Some(status) = node.just_ended() else {
+            let Some(status) = node.poll_exit() else {
                 continue;
             };
             let log = node.files.log.display();
             let id = node.files.config.id;
             if !ready {
                 let last = last_line(&node.files.log);
-                return Err(format!("node {id} {}: {last} ({log})", ending(status)));
+                return Err(format!("node {id} {}: {last} ({log})", describe_exit(status)));
             }
             let file = node.files.file.display();
             let data = node.files.data.display();
-            say(&format!(
+            print_flushed(&format!(
                 "Node {id} {}. To restart it: raftkvd -c {file} --data-dir {data}\n",
-                ending(status)
+                describe_exit(status)
             ));
         }
-        if !running.iter().any(DemoNode::runs) {
+        if !running.iter().any(DemoNode::is_running) {
             return Err("all nodes have exited".to_owned());
         }
         if !ready && let Some(leader) = running.iter().find_map(DemoNode::leader) {
             ready = true;
-            let seconds = began.elapsed().as_secs_f64();
-            say(&format!(
+            let seconds = started.elapsed().as_secs_f64();
+            print_flushed(&format!(
                 "Ready after {seconds:.2} s: node {leader} leads. Ctrl-C stops all nodes.\n"
             ));
         }
-        if !ready && Instant::now() > patience {
-            patience = Instant::now() + PATIENCE;
-            say("Still no leader; check the nodes' logs.\n");
+        if !ready && Instant::now() > warn_at {
+            warn_at = Instant::now() + LEADER_TIMEOUT;
+            print_flushed("Still no leader; check the nodes' logs.\n");
         }
-        // No server runs on this thread: it only watches processes, which nothing wakes it for.
+        // Sleeping is fine: this thread serves no requests, and nothing wakes it when a child
+        // exits.
         std::thread::sleep(POLL);
     }
     Ok(())
 }
 
-fn ending(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt as _;
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exited with code {code}"),
@@ -188,8 +193,8 @@ Kill one (kill -9 {pid}) and keep using the others.
     )
 }
 
-/// Prints at once. That nobody reads it any more is no reason to end the nodes.
-fn say(text: &str) {
+/// Prints and flushes. Errors are ignored, because a closed stdout must not stop the nodes.
+fn print_flushed(text: &str) {
     let mut stdout = std::io::stdout().lock();
-    let _unread = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
+    let _ignored = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }

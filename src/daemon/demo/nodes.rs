@@ -1,7 +1,7 @@
-//! The nodes of a demo as child processes: started, asked how they are, and ended.
+//! Starts, probes and stops the demo's child processes.
 //!
-//! Called by `demo`. Each child is this same executable. It is told to end when this process does,
-//! so that not even `kill -9` of the demo leaves nodes behind.
+//! Each child runs this executable and exits when its parent does, so even `kill -9` of the demo
+//! leaves no orphans.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -17,22 +17,22 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::files::NodeFiles;
 use crate::daemon::health;
 
-/// How long the nodes may take to end before they are killed.
-const END_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the children are looked at while they end.
+/// How long the nodes have to exit before they are killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The polling interval while waiting for the nodes to exit.
 const POLL: Duration = Duration::from_millis(20);
 
-/// One running node, or one that has ended.
+/// A node's process, running or exited.
 pub struct DemoNode {
     pub files: NodeFiles,
     pub child: Child,
-    ended: bool,
+    has_exited: bool,
 }
 
-/// Says which port is taken before any node is started.
+/// Checks that every port is free, before any node is started.
 ///
 /// # Errors
-/// One line for the operator.
+/// A one-line message for the operator.
 pub fn check_ports(nodes: &[NodeFiles]) -> Result<(), String> {
     for node in nodes {
         let (client, _) = node.config.client_listen();
@@ -53,10 +53,10 @@ pub fn check_ports(nodes: &[NodeFiles]) -> Result<(), String> {
 }
 
 impl DemoNode {
-    /// Starts the node as a process of its own.
+    /// Starts the node as a child process.
     ///
     /// # Errors
-    /// One line for the operator.
+    /// A one-line message for the operator.
     pub fn start(files: NodeFiles) -> Result<DemoNode, String> {
         let start = || -> io::Result<Child> {
             let log = OpenOptions::new().create(true).append(true).open(&files.log)?;
@@ -70,33 +70,32 @@ impl DemoNode {
                 .stdin(Stdio::null())
                 .stdout(Stdio::null())
                 .stderr(log)
-                // A group of its own: Ctrl-C reaches only this process, which then ends the nodes.
+                // In a separate group, so Ctrl-C reaches only the demo, which then stops the nodes.
                 .process_group(0)
                 .spawn()
         };
         match start() {
-            Ok(child) => Ok(DemoNode { files, child, ended: false }),
+            Ok(child) => Ok(DemoNode { files, child, has_exited: false }),
             Err(error) => Err(format!("node {}: {error}", files.config.id)),
         }
     }
 
-    /// How it ended, once.
-    pub fn just_ended(&mut self) -> Option<ExitStatus> {
-        if self.ended {
+    /// Returns the exit status the first time that the process is found to have exited.
+    pub fn poll_exit(&mut self) -> Option<ExitStatus> {
+        if self.has_exited {
             return None;
         }
-        // A child that cannot be waited for has been reaped: it is gone as well.
+        // If waiting fails, the child was already reaped, so it has exited too.
         let status = self.child.try_wait().unwrap_or(Some(ExitStatus::default()))?;
-        self.ended = true;
+        self.has_exited = true;
         Some(status)
     }
 
-    /// Whether it has not ended.
-    pub fn runs(&self) -> bool {
-        !self.ended
+    pub fn is_running(&self) -> bool {
+        !self.has_exited
     }
 
-    /// Which node leads, if this one can serve a linearizable write now.
+    /// The leader's ID, if this node can serve a linearizable write now.
     pub fn leader(&self) -> Option<u64> {
         let [.., password_file] = self.files.config.client_files();
         let password =
@@ -117,28 +116,28 @@ impl DemoNode {
     }
 
     fn signal(&self, signal: Signal) {
-        // The process may have ended meanwhile: then there is nobody to tell.
-        let pid = Pid::from_raw(self.child.id().cast_signed()).filter(|_| self.runs());
-        let _told = pid.map(|pid| kill_process(pid, signal));
+        // The process may have exited in the meantime, so errors are ignored.
+        let pid = Pid::from_raw(self.child.id().cast_signed()).filter(|_| self.is_running());
+        let _ignored = pid.map(|pid| kill_process(pid, signal));
     }
 }
 
-/// Ends all nodes that run: asks them, waits, and kills those that stay.
-pub fn end(nodes: &mut [DemoNode], mut hurry: impl FnMut() -> bool) {
+/// Sends SIGTERM to every running node, waits, and kills those that remain.
+pub fn stop_all(nodes: &mut [DemoNode], mut should_kill: impl FnMut() -> bool) {
     for node in nodes.iter() {
         node.signal(Signal::TERM);
     }
-    let deadline = Instant::now() + END_TIMEOUT;
-    while nodes.iter().any(DemoNode::runs) && Instant::now() < deadline && !hurry() {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while nodes.iter().any(DemoNode::is_running) && Instant::now() < deadline && !should_kill() {
         for node in nodes.iter_mut() {
-            node.just_ended();
+            node.poll_exit();
         }
-        // It waits for processes to end, and serves nobody meanwhile.
+        // Sleeping is fine: this thread serves no requests.
         std::thread::sleep(POLL);
     }
-    for node in nodes.iter_mut().filter(|node| node.runs()) {
+    for node in nodes.iter_mut().filter(|node| node.is_running()) {
         node.signal(Signal::KILL);
-        // It cannot refuse, and waiting for it fails only if it was reaped already.
-        let _gone = node.child.wait();
+        // SIGKILL cannot be ignored, and `wait` fails only if the child was already reaped.
+        let _ignored = node.child.wait();
     }
 }

@@ -91,13 +91,13 @@ pub fn inspect(report: &Report) -> Value {
 }
 
 fn meta(meta: &Meta) -> Value {
-    let (standing, aside) = match &meta.standing {
+    let (standing, quarantine) = match &meta.standing {
         Standing::Sound => ("sound", None),
         Standing::OldCopy => ("old-copy", None),
         Standing::Contradicted(_) => ("contradicted", None),
         Standing::Unfinished => ("unfinished", None),
-        Standing::SettingAside(aside) => ("setting-aside", Some(aside)),
-        Standing::Recovering(aside) => ("recovering", Some(aside)),
+        Standing::SettingAside(quarantine) => ("setting-aside", Some(quarantine)),
+        Standing::Recovering(quarantine) => ("recovering", Some(quarantine)),
     };
     let peers = meta.peers.iter().map(|peer| {
         json!({
@@ -114,13 +114,13 @@ fn meta(meta: &Meta) -> Value {
         "incarnation": meta.incarnation.to_string(),
         "boot": meta.boot.0,
         "standing": standing,
-        "set_aside_number": aside.map(|aside| aside.number),
-        "set_aside_why": aside.map(|aside| &aside.why),
+        "set_aside_number": quarantine.map(|quarantine| quarantine.number),
+        "set_aside_why": quarantine.map(|quarantine| &quarantine.why),
         "peers": Value::from_iter(peers),
     })
 }
 
-/// A snapshot's header and whether its file is whole.
+/// A snapshot's header and whether its file is intact.
 pub fn snapshot(report: &SnapshotReport) -> Value {
     json!({
         "file": report.path.to_string_lossy(),
@@ -170,7 +170,7 @@ fn segment(report: &Report, segment: &SegmentReport) -> Value {
     })
 }
 
-/// A record of the log.
+/// One log record.
 pub fn record(segment: u64, offset: u64, record: &Record) -> Value {
     let mut object = json!({
         "segment": segment,

@@ -1,7 +1,7 @@
-//! `raftkvd verify DIR` and `raftkvd inspect DIR`: the truth about a stopped data directory.
+//! `raftkvd verify DIR` and `raftkvd inspect DIR`: read-only reports on a stopped node's data.
 //!
-//! Called by `main`. What is read, and what a start would make of it, is the library's
-//! ([`raftkv::storage::inspection`]); here it is printed, for people or as JSON. Never writes.
+//! [`raftkv::storage::inspection`] reads the directory and predicts what startup would do. This
+//! module prints the result as text or JSON.
 
 pub mod json;
 pub mod table;
@@ -19,8 +19,8 @@ use raftkv::types::ServerId;
 use super::arguments::{InspectArguments, VerifyArguments};
 use super::{FAULT, USAGE, fail, storage_options};
 
-/// Checks every byte: 0 and a line for each file, or 1 and the first bad byte. Where a configuration
-/// is given, whose directory it is as well.
+/// Verifies every byte and prints a line per file. Exits with 0, or with 1 and the first corrupt
+/// offset. Given a configuration, also checks that the directory belongs to that node.
 pub fn verify(arguments: &VerifyArguments) -> ExitCode {
     let VerifyArguments { dir, config, id, .. } = arguments;
     let overrides =
@@ -42,7 +42,7 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
     let Some(dir) = dir.as_ref().or(configured) else {
         return fail(USAGE, "specify a data directory or a configuration");
     };
-    let report = match look_into(dir) {
+    let report = match inspect_dir(dir) {
         Ok(report) => report,
         Err(problem) => return fail(FAULT, &problem),
     };
@@ -67,9 +67,9 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
     }
 }
 
-/// Prints what a directory holds; 0 if it could be read, whatever it holds.
+/// Prints a directory's contents. Exits with 0 if it is readable, even if it is corrupt.
 pub fn inspect(arguments: &InspectArguments) -> ExitCode {
-    let report = match look_into(&arguments.dir) {
+    let report = match inspect_dir(&arguments.dir) {
         Ok(report) => report,
         Err(problem) => return fail(FAULT, &problem),
     };
@@ -87,8 +87,9 @@ pub fn inspect(arguments: &InspectArguments) -> ExitCode {
     }
 }
 
-/// Whether it is a data directory at all comes first: else it would be called a damaged one.
-fn look_into(dir: &Path) -> Result<Report, String> {
+/// First checks that `dir` is a data directory, so that an unrelated one is not reported as
+/// corrupt.
+fn inspect_dir(dir: &Path) -> Result<Report, String> {
     let found = dir.read_dir().map_err(|error| format!("{}: {error}", dir.display()))?;
     let is_ours = |name: &OsStr| ["meta", "log", "snap"].iter().any(|own| *own == name);
     if !found.flatten().any(|entry| is_ours(&entry.file_name())) {
@@ -100,7 +101,7 @@ fn look_into(dir: &Path) -> Result<Report, String> {
     inspection::inspect(dir).map_err(|error| error.to_string())
 }
 
-/// A line for each record of the log that can be read, as it is read: a log may be long.
+/// Prints a line per readable log record. The output is streamed, because a log can be long.
 fn print_log(report: &Report, as_json: bool) -> Result<(), StorageError> {
     if report.meta.is_none() {
         return Ok(());
@@ -118,7 +119,7 @@ fn print_log(report: &Report, as_json: bool) -> Result<(), StorageError> {
     })?;
     let written = written.and_then(|()| out.flush());
     match written {
-        // Whoever reads it has seen enough.
+        // The reader closed the pipe, as `head` does.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => written.map_err(|error| {
             StorageError::Disk(DiskError::new("write", Path::new("/dev/stdout"), error))
@@ -135,7 +136,7 @@ fn print(text: &str) -> Result<(), String> {
     }
 }
 
-/// `path` as it is called in the directory.
+/// `path` relative to the data directory.
 fn relative(report: &Report, path: &Path) -> String {
     path.strip_prefix(&report.dir).unwrap_or(path).display().to_string()
 }

@@ -1,6 +1,4 @@
-//! The reports as text for people.
-//!
-//! Called by `inspect`. A line for each thing, aligned; sizes in bytes, times as they are kept.
+//! The reports as aligned text, one line per item. Sizes are in bytes and times are as stored.
 
 use std::fmt::Write as _;
 
@@ -13,13 +11,13 @@ use raftkv::types::{Divergence, Lineage, ServerId};
 
 use super::relative;
 
-/// Lines that are being gathered.
+/// A text report under construction.
 #[derive(Default)]
 struct Text(String);
 
 impl Text {
     fn line(&mut self, line: &str) {
-        writeln!(self.0, "{line}").expect("a String takes all that is written");
+        writeln!(self.0, "{line}").expect("writing to a String cannot fail");
     }
 
     fn named(&mut self, name: &str, value: &str) {
@@ -47,7 +45,7 @@ pub fn verify(report: &Report) -> String {
     text.0
 }
 
-/// What a start would do, in words.
+/// Describes what startup would do.
 pub fn start(start: &Start) -> String {
     match start {
         Start::Recovers { snapshot, last, .. } => match snapshot {
@@ -124,11 +122,11 @@ fn describe(meta: &Meta, text: &mut Text) {
         Standing::Unfinished => {
             "unfinished: a restore or recover-quorum was interrupted".to_owned()
         }
-        Standing::SettingAside(aside) => {
-            format!("being quarantined in damaged-{}: {}", aside.number, aside.why)
+        Standing::SettingAside(quarantine) => {
+            format!("being quarantined in damaged-{}: {}", quarantine.number, quarantine.why)
         }
-        Standing::Recovering(aside) => {
-            format!("recovering, quarantined in damaged-{}: {}", aside.number, aside.why)
+        Standing::Recovering(quarantine) => {
+            format!("recovering, quarantined in damaged-{}: {}", quarantine.number, quarantine.why)
         }
     };
     text.named("standing", &standing);
@@ -145,7 +143,7 @@ fn voted(term: u64, voted_for: Option<ServerId>) -> String {
     }
 }
 
-/// A snapshot's header and whether its file is whole.
+/// A snapshot's header and whether its file is intact.
 pub fn snapshot(report: &SnapshotReport) -> String {
     let mut text = Text::default();
     text.named("snapshot", &report.path.display().to_string());
@@ -201,7 +199,7 @@ fn segment(report: &Report, segment: &SegmentReport) -> String {
     )
 }
 
-/// What a record is, in a word.
+/// The name of a record's type.
 pub fn kind(body: &Body) -> &'static str {
     match body {
         Body::Entry(entry) => match entry.kind {
@@ -219,7 +217,7 @@ pub fn kind(body: &Body) -> &'static str {
     }
 }
 
-/// A record of the log, on a line.
+/// Formats a log record as one line.
 pub fn record(segment: u64, offset: u64, record: &Record) -> String {
     let what = match &record.body {
         Body::Entry(entry) => {

@@ -1,6 +1,6 @@
-//! `raftkvd snapshot inspect FILE`: what a backup holds, as a table or as JSON.
+//! `raftkvd snapshot inspect FILE`: summarizes a backup as a table or as JSON.
 //!
-//! Called by `main`. Reads the whole file first: it says nothing of one that is not whole.
+//! The whole file is verified first. Nothing is summarized from a corrupt one.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -13,7 +13,7 @@ use super::{Contents, verify};
 use crate::daemon::inspect::json::hex;
 use crate::daemon::{FAULT, fail};
 
-/// Prints; 0, or 1 where the file is no whole snapshot.
+/// Exits with 0, or with 1 if the file is not an intact snapshot.
 pub fn inspect(path: &Path, json: bool) -> ExitCode {
     match verify(path) {
         Ok(contents) => {
@@ -37,7 +37,7 @@ fn as_table(path: &Path, contents: &Contents) -> String {
     let Contents { header, end, .. } = contents;
     let mut text = format!("{}: intact\n", path.display());
     let mut line = |name: &str, value: String| {
-        writeln!(text, "  {name:<12} {value}").expect("a String takes all that is written");
+        writeln!(text, "  {name:<12} {value}").expect("writing to a String cannot fail");
     };
     line("bytes", end.bytes.to_string());
     line("records", format!("{}, {} of them with a TTL", end.records, contents.expiring));

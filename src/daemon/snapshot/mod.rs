@@ -1,7 +1,7 @@
-//! `raftkvd snapshot`: what can be done with a backup where no node runs.
+//! `raftkvd snapshot`: offline operations on a backup.
 //!
-//! `restore` makes a data directory of one, `inspect` says what is in one. Both read it from its
-//! first byte to its last, with all its checksums, before anything is believed. Called by `main`.
+//! `restore` creates a data directory from a backup and `inspect` summarizes one. Both verify every
+//! checksum in the file before using its contents.
 
 pub mod inspect;
 pub mod restore;
@@ -18,7 +18,7 @@ use super::progress::Progress;
 /// Bytes read at a time.
 pub const WINDOW_BYTES: usize = 256 * 1024;
 
-/// What a whole backup holds.
+/// A summary of a verified backup.
 pub struct Contents {
     pub header: SnapshotHeader,
     pub end: SnapshotEnd,
@@ -28,16 +28,16 @@ pub struct Contents {
     pub expiring: u64,
 }
 
-/// Reads a backup from its first byte to its last.
+/// Reads and verifies a whole backup.
 ///
 /// # Errors
-/// One line: the file, and at which byte it stops being a snapshot.
+/// A one-line message with the file name and the offset of the first invalid byte.
 pub fn verify(path: &Path) -> Result<Contents, String> {
     let (mut decoder, mut header) = (SnapshotDecoder::new(), None);
     let (mut key_bytes, mut value_bytes, mut expiring) = (0, 0, 0);
-    each_piece(path, "verifying", |mut bytes| {
-        let is_begun = header.is_some();
-        let what = if is_begun { "" } else { "not a raftkv backup: " };
+    for_each_chunk(path, "verifying", |mut bytes| {
+        let has_header = header.is_some();
+        let what = if has_header { "" } else { "not a raftkv backup: " };
         while let Some(item) =
             decoder.decode(&mut bytes).map_err(|error| format!("{what}{error}"))?
         {
@@ -54,18 +54,18 @@ pub fn verify(path: &Path) -> Result<Contents, String> {
         Ok(())
     })?;
     let end = decoder.finish().map_err(|error| named(path, &error))?;
-    let header = header.expect("a snapshot that came to its end began with a header");
+    let header = header.expect("a complete snapshot has a header");
     Ok(Contents { header, end, key_bytes, value_bytes, expiring })
 }
 
-/// Hands over a file piece by piece.
+/// Passes a file to `consume` in chunks, showing progress.
 ///
 /// # Errors
 /// One line that names the file.
-pub fn each_piece(
+pub fn for_each_chunk(
     path: &Path,
     what: &'static str,
-    mut take: impl FnMut(&[u8]) -> Result<(), String>,
+    mut consume: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
     let mut file = File::open(path).map_err(|error| named(path, &error))?;
     let status = file.metadata().map_err(|error| named(path, &error))?;
@@ -81,7 +81,7 @@ pub fn each_piece(
             progress.end();
             return Ok(());
         }
-        if let Err(problem) = take(&window[..read]) {
+        if let Err(problem) = consume(&window[..read]) {
             progress.end();
             return Err(named(path, &problem));
         }

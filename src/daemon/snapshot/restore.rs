@@ -1,8 +1,7 @@
-//! `raftkvd snapshot restore FILE`: a data directory of a new cluster from a backup.
+//! `raftkvd snapshot restore FILE`: creates a new cluster's data directory from a backup.
 //!
-//! The file is verified as a whole before the directory is touched. The new cluster has one voter,
-//! this server, a lineage of its own, and a revision that is higher than any that a client has ever
-//! seen. Called by `main`.
+//! The whole file is verified before the directory is touched. The new cluster has this node as its
+//! only voter, a new lineage, and a revision above any that a client has seen.
 
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -15,11 +14,11 @@ use raftkv::node::refound::{NewCluster, Refounding, refounded};
 use raftkv::storage::founding::Founding;
 use raftkv::types::{Lineage, WallClock};
 
-use super::{each_piece, verify};
+use super::{for_each_chunk, verify};
 use crate::daemon::arguments::RestoreArguments;
 use crate::daemon::{FAULT, USAGE, fail, storage_options};
 
-/// Restores; 0, 1 or 2.
+/// Runs the subcommand. Exits with 0, 1 or 2.
 pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     if !arguments.node.join.is_empty() {
         return fail(USAGE, "restore creates a new cluster and cannot be used with --join");
@@ -56,14 +55,14 @@ fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String,
     let header = refounded(&contents.header, &new).map_err(|error| error.to_string())?;
     let (id, revision) = (header.id, header.revision);
     let mut refounding = Refounding::new(new).with_members(nodes);
-    each_piece(&arguments.file, "restoring", |bytes| {
-        let mut made = Vec::new();
-        refounding.feed(bytes, &mut made).map_err(|error| error.to_string())?;
-        founding.write(id, made).map_err(|error| error.to_string())
+    for_each_chunk(&arguments.file, "restoring", |bytes| {
+        let mut output = Vec::new();
+        refounding.feed(bytes, &mut output).map_err(|error| error.to_string())?;
+        founding.write(id, output).map_err(|error| error.to_string())
     })?;
-    let mut made = Vec::new();
-    let (_, end) = refounding.finish(&mut made).map_err(|error| error.to_string())?;
-    founding.write(id, made).map_err(|error| error.to_string())?;
+    let mut output = Vec::new();
+    let (_, end) = refounding.finish(&mut output).map_err(|error| error.to_string())?;
+    founding.write(id, output).map_err(|error| error.to_string())?;
     founding.finish().map_err(|error| error.to_string())?;
     let (own, name) = (config.own(), &config.cluster.name);
     if nodes.len() > 1 {
@@ -94,10 +93,10 @@ fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String,
     ))
 }
 
-/// A lineage that no cluster has had.
+/// Generates a random lineage.
 ///
 /// # Errors
-/// The system has no randomness.
+/// System randomness is unavailable.
 pub fn new_lineage() -> Result<Lineage, String> {
     let number = SysRng
         .try_next_u64()
@@ -105,7 +104,7 @@ pub fn new_lineage() -> Result<Lineage, String> {
     Ok(Lineage(number.max(1)))
 }
 
-/// The cluster whose only member this server is.
+/// Describes a new cluster whose only member is this node.
 pub fn new_cluster(config: &Config, founding: &Founding) -> NewCluster {
     let own = config.own();
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
