@@ -1,7 +1,7 @@
-//! Three real nodes on this machine: started, killed, stopped, continued, and asked how they are.
+//! A local cluster of three raftkvd processes that can be killed, paused and queried.
 //!
-//! Called by `failover`. Uses only what an operator has: a configuration file, signals, `INFO raft`
-//! and `RAFT HEALTH`. Whatever happens, dropping it ends its processes.
+//! It uses only what an operator has: a configuration file, signals, `INFO raft` and `RAFT HEALTH`.
+//! Dropping the cluster kills its processes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,16 +20,16 @@ use rustix::process::{Pid, Signal, kill_process};
 /// How many nodes a cluster has.
 pub const NODES: usize = 3;
 
-/// Where free ports are looked for.
+/// The range searched for free ports.
 const PORTS: Range<u16> = 10_000..12_000;
 
-/// How long a node may take to answer a question about itself.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of a status query.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long to wait between two looks at the cluster.
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+/// The interval between health checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A cluster of processes. Nodes are named by their place, 0 and up; their ids are one more.
+/// A cluster of processes. Nodes are addressed by zero-based index; a node's ID is its index + 1.
 pub struct Cluster {
     raftkvd: PathBuf,
     dir: PathBuf,
@@ -64,7 +64,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a node that isn't running. What it says is added to its file in the directory.
+    /// Starts a stopped node, appending its output to its log file.
     pub fn spawn(&mut self, node: usize) -> io::Result<()> {
         assert!(self.children[node].is_none(), "a node is started once");
         let path = self.dir.join(format!("node{}.log", node + 1));
@@ -86,12 +86,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Where clients reach a node.
+    /// A node's client address.
     pub fn endpoint(&self, node: usize) -> &str {
         &self.endpoints[node]
     }
 
-    /// `kill -9`, and waits for the end of the process, so that its data directory is free.
+    /// Sends SIGKILL and waits for the process to exit, so that its data directory is unlocked.
     pub fn kill(&mut self, node: usize) -> io::Result<()> {
         if let Some(mut child) = self.children[node].take() {
             child.kill()?;
@@ -106,8 +106,8 @@ impl Cluster {
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
-    /// Waits until all nodes name one leader, serve writes and have applied what any of them has
-    /// committed. Returns the leader.
+    /// Waits until all nodes agree on the leader, serve writes and have applied the highest commit
+    /// index. Returns the leader.
     pub fn wait_until_healthy(&mut self, timeout: Duration) -> io::Result<usize> {
         let deadline = Instant::now() + timeout;
         loop {
@@ -121,7 +121,7 @@ impl Cluster {
                 let message = format!("the cluster is not healthy after {seconds} s: {why}");
                 return Err(io::Error::new(io::ErrorKind::TimedOut, message));
             }
-            thread::sleep(LOOK_PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -142,7 +142,7 @@ impl Cluster {
             if info.applied_index < committed {
                 return Err(format!("node {} lags behind", node + 1));
             }
-            match self.ask(node, &["RAFT", "HEALTH"])? {
+            match self.query(node, &["RAFT", "HEALTH"])? {
                 Value::Simple(text) if text == "OK" => {}
                 other => return Err(format!("node {}: {other:?}", node + 1)),
             }
@@ -151,7 +151,7 @@ impl Cluster {
     }
 
     fn info(&self, node: usize) -> Result<Info, String> {
-        let text = match self.ask(node, &["INFO", "raft"])? {
+        let text = match self.query(node, &["INFO", "raft"])? {
             Value::Bulk(text) | Value::Text(text) => String::from_utf8_lossy(&text).into_owned(),
             other => return Err(format!("node {}: INFO raft: {other:?}", node + 1)),
         };
@@ -172,13 +172,13 @@ impl Cluster {
         })
     }
 
-    fn ask(&self, node: usize, args: &[&str]) -> Result<Value, String> {
-        Connection::open(&self.endpoints[node], Wire::Text, ANSWER_TIMEOUT)
-            .and_then(|mut connection| connection.call(args, ANSWER_TIMEOUT))
+    fn query(&self, node: usize, args: &[&str]) -> Result<Value, String> {
+        Connection::open(&self.endpoints[node], Wire::Text, REPLY_TIMEOUT)
+            .and_then(|mut connection| connection.call(args, REPLY_TIMEOUT))
             .map_err(|error| format!("node {}: {error}", node + 1))
     }
 
-    /// A node that ended by itself is an error at once, not a time-out later.
+    /// Fails immediately if a node exited on its own, instead of waiting for the timeout.
     fn check_running(&mut self) -> io::Result<()> {
         for (node, child) in self.children.iter_mut().enumerate() {
             if let Some(child) = child
@@ -194,15 +194,15 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for child in self.children.iter_mut().flatten() {
-            // One that has ended already is as good.
+            // Errors are ignored: the process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Ports that were free a moment ago. They lie below those that Linux gives to outgoing
-/// connections, so that a killed node's port is still free when it comes back.
+/// Finds ports that are currently free. They are below Linux's ephemeral range, so that a killed
+/// node's port is still free when it restarts.
 fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     let first = PORTS.start + (std::process::id() % u32::from(PORTS.end - PORTS.start)) as u16;
     let mut listeners = Vec::new();
@@ -221,11 +221,11 @@ fn free_ports(count: usize) -> io::Result<Vec<u16>> {
 
 fn configuration(dir: &Path, peers: &[u16], clients: &[u16]) -> String {
     let mut text = format!("id = 1\ndata_dir = {:?}\n", dir.join("node1"));
-    for (place, (peer, client)) in peers.iter().zip(clients).enumerate() {
+    for (index, (peer, client)) in peers.iter().zip(clients).enumerate() {
         text += &format!(
             "\n[[cluster.node]]\nid = {}\npeer = \"127.0.0.1:{peer}\"\nclient = \
              \"127.0.0.1:{client}\"\n",
-            place + 1
+            index + 1
         );
     }
     text
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configuration_is_as_the_design_writes_it() {
+    fn configuration_lists_every_node() {
         let text = configuration(Path::new("/tmp/x"), &[1, 2, 3], &[4, 5, 6]);
         let parsed: toml::Table = text.parse().unwrap();
         assert_eq!(parsed["id"].as_integer(), Some(1));

@@ -1,6 +1,4 @@
-//! Two results side by side: `rkv-bench --compare A.json B.json`.
-//!
-//! Called by `main`. Reads what `--json` printed; B is told as a ratio of A.
+//! `rkv-bench --compare A.json B.json`: compares two `--json` results and prints the ratio B/A.
 
 use std::fs;
 use std::io;
@@ -8,8 +6,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
-/// The figures that are compared: their place in the JSON, and whether more is better.
-const FIGURES: [(&str, &str, bool); 8] = [
+/// The compared metrics: label, JSON pointer, and whether higher is better.
+const METRICS: [(&str, &str, bool); 8] = [
     ("requests/s", "/requests_per_second", true),
     ("mean ms", "/latency_ms/mean", false),
     ("p50 ms", "/latency_ms/p50", false),
@@ -23,30 +21,30 @@ const FIGURES: [(&str, &str, bool); 8] = [
 /// Prints the comparison.
 ///
 /// # Errors
-/// A file that can't be read, or that is no result of this program, by its name.
+/// A file cannot be read or is not a result of this program. The error names the file.
 pub fn run(first: &Path, second: &Path) -> io::Result<bool> {
     print!("{}", table(&read(first)?, &read(second)?));
     Ok(true)
 }
 
 fn read(path: &Path) -> io::Result<Value> {
-    let wrong = |what: String| io::Error::other(format!("{}: {what}", path.display()));
-    let text = fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-    let result: Value = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
-    match FIGURES.iter().find(|(_, place, _)| number(&result, place).is_none()) {
+    let invalid = |what: String| io::Error::other(format!("{}: {what}", path.display()));
+    let text = fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+    let result: Value = serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
+    match METRICS.iter().find(|(_, pointer, _)| number(&result, pointer).is_none()) {
         None => Ok(result),
-        Some((_, place, _)) => {
-            let what = format!("has no number at {place}: expected the output of --json");
-            Err(wrong(what))
+        Some((_, pointer, _)) => {
+            let what = format!("has no number at {pointer}: expected the output of --json");
+            Err(invalid(what))
         }
     }
 }
 
-fn number(result: &Value, place: &str) -> Option<f64> {
-    result.pointer(place).and_then(Value::as_f64)
+fn number(result: &Value, pointer: &str) -> Option<f64> {
+    result.pointer(pointer).and_then(Value::as_f64)
 }
 
-/// What differs in how they were run, and the figures with their ratio.
+/// Lists the run parameters that differ, then each metric with its ratio.
 fn table(first: &Value, second: &Value) -> String {
     let mut out = String::new();
     let run = |result: &Value| result.get("run").and_then(Value::as_object).cloned();
@@ -58,8 +56,8 @@ fn table(first: &Value, second: &Value) -> String {
         }
     }
     out.push_str(&format!("{:<10} {:>12} {:>12} {:>8}\n", "", "A", "B", "B/A"));
-    for (name, place, more_is_better) in FIGURES {
-        let (one, other) = (number(first, place), number(second, place));
+    for (name, pointer, more_is_better) in METRICS {
+        let (one, other) = (number(first, pointer), number(second, pointer));
         let (Some(one), Some(other)) = (one, other) else { continue };
         let verdict = match other / one {
             ratio if !ratio.is_finite() => String::new(),
@@ -92,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn table_says_what_is_better_and_what_was_run_differently() {
+    fn table_shows_verdicts_and_differing_parameters() {
         let text = table(&result(1000.0, 2.0, 50), &result(1500.0, 2.02, 60));
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "differs: clients is 50 in A and 60 in B");
@@ -103,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn read_names_the_file_and_what_is_missing() {
+    fn read_error_names_the_file_and_the_missing_metric() {
         let directory = std::env::temp_dir();
         let path = directory.join(format!("rkv-bench-{}.json", std::process::id()));
         std::fs::write(&path, "{\"requests_per_second\": 1}").unwrap();

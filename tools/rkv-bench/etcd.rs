@@ -1,9 +1,9 @@
-//! The same load for etcd, through etcd's own protocol: one thread's share of the connections.
+//! The load driver for etcd's gRPC protocol (feature `etcd`). Each thread runs a single-threaded
+//! tokio runtime; no other module uses tokio.
 //!
-//! Called by `load`, behind the feature `etcd`. Each connection is a client of its own, with its own
-//! HTTP/2 connection. etcd has no pipelining: the commands of a batch are sent at once, as so many
-//! requests on that connection, and the next batch follows when all are answered. The counting and
-//! the schedule are those of `worker`. The only file that runs on tokio, one thread of it.
+//! Each connection is a separate client with its own HTTP/2 connection. etcd has no pipelining, so
+//! a batch is sent as concurrent requests, and the next batch starts when all have completed.
+//! Counting and scheduling are the same as in `worker`.
 
 use std::cell::RefCell;
 use std::io;
@@ -24,14 +24,14 @@ use tokio::time::{sleep, timeout};
 use crate::report::{Report, Second};
 use crate::schedule::Schedule;
 use crate::tally::{self, Batch, Phase, Tally};
-use crate::worker::{LAST_REPLIES, Plan, RECONNECT_PAUSE, STALLED};
+use crate::worker::{DRAIN_TIMEOUT, Plan, RECONNECT_PAUSE, STALL_TIMEOUT};
 use crate::workload::{Commands, Plain, key_name, random_value};
 
-/// Keys in one transaction of the fill: as many as etcd allows by default.
+/// Keys per prefill transaction: etcd's default maximum.
 const FILL_KEYS: u64 = 128;
 
-/// How often is looked whether a second is over, and everything with it.
-const LOOK: Duration = Duration::from_millis(20);
+/// How often to check whether the reporting interval or the run has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What the connections of one thread share.
 struct State {
@@ -46,19 +46,19 @@ struct Connection {
     plan: Rc<Plan>,
     shared: Shared,
     commands: Commands,
-    /// Which of the addresses it is connected to.
+    /// The index of its node in `Plan::addresses`.
     address: usize,
     client: Option<KvClient>,
     /// When its batches are due, in an open loop.
     due: Option<UnboundedReceiver<Instant>>,
-    /// Batches of all connections that are due and not sent.
+    /// The number of batches that are due but unsent, across all connections.
     overdue: Arc<AtomicUsize>,
 }
 
-/// Runs the share of thread `thread` of `threads`; each second's results go to `seconds`.
+/// Runs one thread's share of the load and sends each interval's results to `seconds`.
 ///
 /// # Errors
-/// The system's, where it has no poll or timer. What happens to connections is counted.
+/// The OS cannot create a poller or timer. Connection errors are counted, not returned.
 pub fn run(
     plan: &Plan,
     thread: usize,
@@ -78,7 +78,7 @@ pub fn run(
 /// Sets all keys through one connection.
 ///
 /// # Errors
-/// The server's.
+/// A connection or transaction fails.
 pub fn fill(endpoints: &[String], keys: u64, value_bytes: usize) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
@@ -127,11 +127,11 @@ async fn run_connections(
     if let Some(schedule) = schedule {
         let end = shared.borrow().tally.ends_at();
         let overdue = Arc::clone(&overdue);
-        // It ends with the last batch, or with the first connection that takes none any more.
-        thread::spawn(move || keep_time(schedule, &queues, end, &overdue));
+        // The thread exits after the last batch, or as soon as a connection stops receiving.
+        thread::spawn(move || dispatch_due_batches(schedule, &queues, end, &overdue));
     }
     loop {
-        let ended = timeout(LOOK, connections.join_next()).await;
+        let ended = timeout(POLL_INTERVAL, connections.join_next()).await;
         let mut state = shared.borrow_mut();
         state.tally.end_second_if_over(Instant::now());
         if matches!(ended, Ok(None)) {
@@ -139,7 +139,7 @@ async fn run_connections(
         }
         let is_over = state.tally.phase(Instant::now()) == Phase::Over;
         let silence = state.tally.silence();
-        if silence > STALLED || is_over && silence > LAST_REPLIES {
+        if silence > STALL_TIMEOUT || is_over && silence > DRAIN_TIMEOUT {
             let awaited = state.awaited;
             state.tally.failed("no-reply", awaited);
             state.tally.failed("not-sent", overdue.load(Relaxed) * plan.pipeline);
@@ -148,8 +148,9 @@ async fn run_connections(
     }
 }
 
-/// Hands out what is due, in a thread of its own: tokio's timers tell no less than a millisecond.
-fn keep_time(
+/// Dispatches batches as they become due. It runs on its own thread because tokio's timers have
+/// only millisecond resolution.
+fn dispatch_due_batches(
     mut schedule: Schedule,
     queues: &[UnboundedSender<Instant>],
     end: Option<Instant>,
@@ -189,11 +190,11 @@ impl Connection {
         }
     }
 
-    /// Sends a batch and waits until all of it is answered.
+    /// Sends a batch and waits for all its replies.
     async fn send(&mut self, batch: Batch) {
         let Some(client) = self.connected().await else {
-            self.shared.borrow_mut().tally.failed_of(batch, "refused");
-            return self.begin_anew().await;
+            self.shared.borrow_mut().tally.failed_batch(batch, "refused");
+            return self.reset_connection().await;
         };
         if batch.is_measured {
             self.shared.borrow_mut().awaited += batch.count;
@@ -203,7 +204,7 @@ impl Connection {
         for _ in 1..batch.count {
             requests.spawn_local(call(client.clone(), self.commands.next_plain()));
         }
-        // One of them needs no task of its own: without a pipeline there is none.
+        // Run one request inline, so that no task is spawned when the pipeline depth is 1.
         let first = call(client, self.commands.next_plain()).await;
         is_lost |= self.replied(batch, first);
         while let Some(ended) = requests.join_next().await {
@@ -213,19 +214,19 @@ impl Connection {
             }
         }
         if is_lost {
-            self.begin_anew().await;
+            self.reset_connection().await;
         }
     }
 
-    /// Counts a reply; whether the connection is of no more use.
+    /// Counts a reply. Returns whether the connection is lost.
     fn replied(&self, batch: Batch, result: Result<(), Error>) -> bool {
         let mut state = self.shared.borrow_mut();
         if batch.is_measured {
             state.awaited -= 1;
         }
-        let word = result.as_ref().err().map(word);
-        state.tally.replied(batch, Instant::now(), word.as_deref());
-        word.is_some_and(|word| word == "Unavailable" || word == "reset")
+        let label = result.as_ref().err().map(label);
+        state.tally.replied(batch, Instant::now(), label.as_deref());
+        label.is_some_and(|label| label == "Unavailable" || label == "reset")
     }
 
     async fn connected(&mut self) -> Option<KvClient> {
@@ -236,14 +237,14 @@ impl Connection {
         self.client.clone()
     }
 
-    async fn begin_anew(&mut self) {
+    async fn reset_connection(&mut self) {
         self.client = None;
         self.address = (self.address + 1) % self.plan.addresses.len();
         sleep(RECONNECT_PAUSE).await;
     }
 }
 
-/// A read is linearizable: etcd's default.
+/// Reads are linearizable, which is etcd's default.
 async fn call(mut client: KvClient, command: Plain) -> Result<(), Error> {
     match command.value {
         Some(value) => client.put(command.key, value, None).await.map(|_| ()),
@@ -251,8 +252,8 @@ async fn call(mut client: KvClient, command: Plain) -> Result<(), Error> {
     }
 }
 
-/// What an error counts under.
-fn word(error: &Error) -> String {
+/// The label under which an error is counted.
+fn label(error: &Error) -> String {
     match error {
         Error::GRpcStatus(status) => format!("{:?}", status.code()),
         _ => "reset".to_owned(),

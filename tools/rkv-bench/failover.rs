@@ -1,10 +1,12 @@
-//! How long writes wait when the leader dies: rounds of killing it under a client that writes.
+//! Measures failover time by repeatedly killing the leader while a client writes.
 //!
-//! Called by `main`. The client stays connected to one surviving node and sends one INCR after the
-//! other, as a stock Redis client would; or with `--own-node` it is the Rust client, connected to
-//! the leader that dies, and its session says what became of its writes. An error or a sum that is
-//! not exact ends the run, and so does a stock client's lost connection. Measured is from the kill to the reply of the first write *sent after the kill*;
-//! a write under way at that moment may have been committed before it.
+//! By default the client stays connected to a surviving node and sends one INCR at a time, like a
+//! stock Redis client. With `--own-node` it is the Rust client, connected to the leader, and its
+//! session resolves the outcome of interrupted writes. An error, a wrong counter value or a stock
+//! client's lost connection fails the run.
+//!
+//! The time runs from the kill to the reply of the first write *sent after the kill*, because a
+//! write in flight may have been committed before it.
 
 use std::fs;
 use std::io;
@@ -23,19 +25,19 @@ use serde_json::json;
 
 use crate::cluster::{Cluster, NODES};
 
-/// The key that is counted up.
+/// The counter's key.
 const KEY: &str = "bench:failover";
 
-/// The longest that a write may take before the run is given up.
+/// A write that takes longer fails the run.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The longest that a cluster may take to be whole again.
+/// How long the cluster may take to become healthy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The longest wait between the last of the writes before it and the kill, in microseconds.
+/// The maximum random delay between the warm-up writes and the kill, in microseconds.
 const KILL_DELAY_US: u64 = 20_000;
 
-/// Writes that must have gone through before the leader is killed.
+/// The writes that must succeed before the leader is killed.
 const WRITES_BEFORE: usize = 50;
 
 /// The command line of a fail-over run.
@@ -75,7 +77,7 @@ struct Write {
     acknowledged: Instant,
 }
 
-/// What one round came to.
+/// The result of one round.
 #[derive(Debug)]
 struct Round {
     leader: usize,
@@ -85,7 +87,7 @@ struct Round {
     writes: usize,
 }
 
-/// Runs all rounds; an error is one that a client saw, or of the cluster.
+/// Runs all rounds. Fails on any client or cluster error.
 pub fn run(arguments: &FailoverArguments) -> io::Result<bool> {
     let raftkvd = match &arguments.raftkvd {
         Some(path) => path.clone(),
@@ -130,8 +132,8 @@ fn run_rounds(arguments: &FailoverArguments, cluster: &mut Cluster) -> io::Resul
     Ok(rounds)
 }
 
-/// Takes `leader` away while a client writes through node `through`: a stock one, unless that is the
-/// leader. `count` is what the counter holds.
+/// Kills or pauses `leader` while a client writes through node `through`. The client uses a session
+/// if that node is the leader. `count` is the counter's current value.
 fn run_round(
     cluster: &mut Cluster,
     leader: usize,
@@ -147,18 +149,18 @@ fn run_round(
     };
     let before = *count;
     let (sender, writes) = channel();
-    let writer = thread::spawn(move || write_on(writer, before, &sender));
+    let writer = thread::spawn(move || write_loop(writer, before, &sender));
 
     let mut seen = Vec::new();
-    // Not always right behind a reply: a write may be anywhere on its way.
+    // A random delay makes the kill hit any stage of a write, not only the moment after a reply.
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(before as u64);
     let delay = Duration::from_micros(rng.random_range(0..KILL_DELAY_US));
-    let taken_away =
+    let disabled =
         receive_until(&writes, &mut seen, |_, seen| seen.len() >= WRITES_BEFORE).then(|| {
             thread::sleep(delay);
-            take_away(cluster, leader, stop)
+            disable_leader(cluster, leader, stop)
         });
-    let killed = match taken_away {
+    let killed = match disabled {
         Some(Ok(killed)) => Some(killed),
         Some(Err(error)) => return Err(error),
         None => None,
@@ -166,7 +168,7 @@ fn run_round(
     if let Some(killed) = killed {
         receive_until(&writes, &mut seen, |write, _| write.sent >= killed);
     }
-    // The writer ends once nobody takes what it sends.
+    // The writer exits once the receiver is dropped.
     drop(writes);
     *count = match writer.join() {
         Ok(counted) => counted.map_err(|error| {
@@ -186,8 +188,8 @@ fn run_round(
     })
 }
 
-/// Returns the moment just before.
-fn take_away(cluster: &mut Cluster, leader: usize, stop: bool) -> io::Result<Instant> {
+/// Kills or pauses the leader. Returns the time just before the signal.
+fn disable_leader(cluster: &mut Cluster, leader: usize, stop: bool) -> io::Result<Instant> {
     let killed = Instant::now();
     if stop {
         cluster.signal(leader, Signal::STOP)?;
@@ -197,18 +199,18 @@ fn take_away(cluster: &mut Cluster, leader: usize, stop: bool) -> io::Result<Ins
     Ok(killed)
 }
 
-/// Who writes.
+/// The client that sends the writes.
 enum Writer {
-    /// One connection; its loss ends the run.
+    /// A single connection. Losing it fails the run.
     Stock(Box<Connection>),
-    /// A client of all nodes, in a session.
+    /// A session client that knows all nodes.
     InSession(Box<Client>),
 }
 
 impl Writer {
-    /// One that begins at this node.
+    /// A session client that connects to node `first` first.
     fn in_session(cluster: &Cluster, first: usize) -> Writer {
-        let nodes = (0..NODES).map(|place| (first + place) % NODES);
+        let nodes = (0..NODES).map(|offset| (first + offset) % NODES);
         let endpoints = nodes.map(|node| cluster.endpoint(node).to_owned()).collect();
         let mut options = Options::new(endpoints);
         options.retry_timeout = WRITE_TIMEOUT;
@@ -216,18 +218,18 @@ impl Writer {
     }
 
     fn write(&mut self) -> Result<Value, String> {
-        let words = ["INCR", KEY];
+        let args = ["INCR", KEY];
         match self {
             Writer::Stock(connection) => {
-                connection.call(&words, WRITE_TIMEOUT).map_err(|error| error.to_string())
+                connection.call(&args, WRITE_TIMEOUT).map_err(|error| error.to_string())
             }
-            Writer::InSession(client) => client.command(&words).map_err(|error| error.to_string()),
+            Writer::InSession(client) => client.command(&args).map_err(|error| error.to_string()),
         }
     }
 }
 
-/// Counts up, one write at a time, until nobody takes what it reports. Returns the counter.
-fn write_on(mut writer: Writer, mut count: i64, writes: &Sender<Write>) -> Result<i64, String> {
+/// Increments the counter, one write at a time, until the receiver is dropped. Returns the counter.
+fn write_loop(mut writer: Writer, mut count: i64, writes: &Sender<Write>) -> Result<i64, String> {
     loop {
         let sent = Instant::now();
         match writer.write()? {
@@ -245,8 +247,7 @@ fn write_on(mut writer: Writer, mut count: i64, writes: &Sender<Write>) -> Resul
     }
 }
 
-/// Collects writes until `is_enough` says so of the last one and all; `false` if the writer ended
-/// first.
+/// Collects writes until `is_enough(last, all)` holds. Returns false if the writer stops first.
 fn receive_until(
     writes: &Receiver<Write>,
     seen: &mut Vec<Write>,
@@ -314,7 +315,7 @@ fn show_summary(arguments: &FailoverArguments, rounds: &[Round]) {
     println!("{summary}");
 }
 
-/// `sorted` is not empty; of two in the middle, their mean.
+/// `sorted` must not be empty. For an even length, returns the mean of the middle two.
 fn median(sorted: &[Duration]) -> Duration {
     let middle = sorted.len() / 2;
     if sorted.len() % 2 == 1 {
@@ -332,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn median_is_the_middle() {
+    fn median_handles_odd_and_even_lengths() {
         let of = |list: &[u64]| {
             let list: Vec<_> = list.iter().map(|&it| Duration::from_millis(it)).collect();
             median(&list).as_millis()

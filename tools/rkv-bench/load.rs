@@ -1,6 +1,4 @@
-//! A load run: arguments, threads, the result.
-//!
-//! Called by `main`. The load itself is in `worker`, what is seen of it meanwhile in `progress`.
+//! A load run: parses its arguments, starts the worker threads and prints the result.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -113,7 +111,7 @@ pub struct LoadArguments {
     quiet: bool,
 }
 
-/// Connections with --sessions: each is a thread.
+/// The maximum number of connections with --sessions, where each uses a thread.
 const SESSION_CLIENTS: u32 = 1000;
 
 fn parse_exponent(text: &str) -> Result<f64, String> {
@@ -125,7 +123,7 @@ fn parse_exponent(text: &str) -> Result<f64, String> {
         .ok_or_else(|| "expected a number from 0 to 10, such as 0.99".to_owned())
 }
 
-/// Runs a load and prints its result; tells whether there was no error.
+/// Runs the load and prints its result. Returns whether it completed without errors.
 pub fn run(arguments: &LoadArguments) -> io::Result<bool> {
     let endpoints = match arguments.leader {
         true => vec![find_leader(&arguments.connect)?],
@@ -155,7 +153,7 @@ pub fn run(arguments: &LoadArguments) -> io::Result<bool> {
     Ok(report.errors.is_empty() && report.requests() > 0)
 }
 
-/// Where clients reach the node that leads.
+/// The leader's client address.
 fn find_leader(endpoints: &[String]) -> io::Result<String> {
     let mut options = Options::new(endpoints.to_vec());
     options.wire = Wire::Text;
@@ -165,8 +163,9 @@ fn find_leader(endpoints: &[String]) -> io::Result<String> {
         return Err(io::Error::other("--leader: the server has no RAFT NODES"));
     };
     let text = String::from_utf8_lossy(&text).into_owned();
-    let leads = text.lines().find(|line| line.contains(" role=leader "));
-    let word = leads.and_then(|line| line.split(' ').find_map(|word| word.strip_prefix("client=")));
+    let leader_line = text.lines().find(|line| line.contains(" role=leader "));
+    let word =
+        leader_line.and_then(|line| line.split(' ').find_map(|word| word.strip_prefix("client=")));
     word.map(str::to_owned).ok_or_else(|| io::Error::other("--leader: there is no leader"))
 }
 
@@ -203,10 +202,10 @@ fn plan_of(arguments: &LoadArguments, endpoints: &[String]) -> io::Result<Plan> 
     })
 }
 
-/// What one thread of load is: it runs its share, and says what each second came to.
+/// The body of a load thread: runs its share of the load and reports each interval's results.
 type Driver = fn(&Plan, usize, usize, &Sender<Second>) -> io::Result<Report>;
 
-/// Which protocol is spoken.
+/// Selects the driver for the requested protocol.
 fn driver_of(arguments: &LoadArguments) -> io::Result<Driver> {
     if arguments.sessions {
         return Ok(sessions::run);
@@ -223,12 +222,12 @@ fn driver_of(arguments: &LoadArguments) -> io::Result<Driver> {
     Ok(worker::run)
 }
 
-/// Keys that the fill sets by one command, and bytes of their values. Some servers take a connection's
-/// commands one after the other, each through the log: a SET for each key would take minutes there.
+/// The limits on keys and value bytes per prefill MSET. Some servers commit a connection's commands
+/// one at a time, so one SET per key would take minutes.
 const FILL_KEYS: usize = 100;
 const FILL_COMMAND_BYTES: usize = 256 * 1024;
 
-/// Commands of the fill that are under way.
+/// The number of prefill commands in flight.
 const FILL_COMMANDS: usize = 10;
 
 /// Sets all keys through one connection.
@@ -248,11 +247,11 @@ fn fill(arguments: &LoadArguments) -> io::Result<()> {
         let mut commands: Vec<Vec<Vec<u8>>> = Vec::new();
         while commands.len() < FILL_COMMANDS && number < arguments.keys {
             let end = arguments.keys.min(number + keys_each);
-            let mut words = vec![b"MSET".to_vec()];
+            let mut args = vec![b"MSET".to_vec()];
             for key in number..end {
-                words.extend([key_name(key).into_bytes(), value.clone()]);
+                args.extend([key_name(key).into_bytes(), value.clone()]);
             }
-            commands.push(words);
+            commands.push(args);
             number = end;
         }
         for result in client.pipeline(&commands) {
@@ -278,7 +277,7 @@ fn run_threads(
                 scope.spawn(move || driver(plan, thread, threads, &sender))
             })
             .collect();
-        // What is left are the workers' own: it is over when they are.
+        // Leave only the workers' senders, so the channel closes when they finish.
         drop(sender);
         let seconds = progress::follow(&receiver, threads, plan.measure, is_quiet);
         let mut total = Report::new();

@@ -1,10 +1,11 @@
-//! rkv-bench: how fast a server answers under load, and how soon after its leader's death.
+//! rkv-bench: measures throughput and latency under load, and failover time.
 //!
-//! The way through its files: `load` starts threads of `worker`s, which send what `workload` makes,
-//! when `schedule` says so, and count it in a `tally` that ends as a `report`; `progress` shows it as
-//! it goes on; `compare` puts two results side by side; `failover` kills the leaders of a `cluster`
-//! that it starts. Speaks plain RESP, so that the same run can be done against any server that does;
-//! `etcd`, behind the feature of that name, is the one driver of another protocol.
+//! `load` starts `worker` threads, which send the commands from `workload` at the times set by
+//! `schedule` and count them in a `tally` that produces a `report`. `progress` shows a run live and
+//! `compare` compares two results. `failover` starts a `cluster` and kills its leaders.
+//!
+//! The load uses plain RESP, so it runs against any Redis-protocol server. The only other driver is
+//! `etcd`, enabled by the feature of that name.
 
 mod cluster;
 mod compare;

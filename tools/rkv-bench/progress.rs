@@ -1,7 +1,6 @@
-//! A run as it goes on: a line for each second, and how much of it is done.
+//! Live progress: a line per second and a progress bar.
 //!
-//! Called by `load`, in a thread of its own; the workers send their seconds. Lines go to standard
-//! error, so that the result on standard output can be redirected.
+//! Output goes to stderr, so that the result on stdout can be redirected.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -12,10 +11,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::report::{Report, Second};
 use crate::worker::Measure;
 
-/// Seconds that were not sent by every thread so far, with the number of those that have.
-type Gathering = BTreeMap<u64, (usize, Report)>;
+/// Intervals that not every thread has reported yet, each with the number of threads that have.
+type PendingSeconds = BTreeMap<u64, (usize, Report)>;
 
-/// Shows the seconds that `threads` workers send until all have ended; gives back those seconds.
+/// Merges and prints the workers' interval results until all workers finish. Returns the results.
 pub fn follow(
     seconds: &Receiver<Second>,
     threads: usize,
@@ -23,11 +22,11 @@ pub fn follow(
     is_quiet: bool,
 ) -> Vec<Second> {
     let bar = if is_quiet { ProgressBar::hidden() } else { bar(measure) };
-    let mut gathering = Gathering::new();
-    let mut whole = Vec::new();
+    let mut pending = PendingSeconds::new();
+    let mut merged = Vec::new();
     let mut answered = 0;
     while let Ok(second) = seconds.recv() {
-        let entry = gathering.entry(second.number).or_insert_with(|| (0, Report::new()));
+        let entry = pending.entry(second.number).or_insert_with(|| (0, Report::new()));
         entry.0 += 1;
         entry.1.merge(&second.report);
         answered += second.report.requests();
@@ -35,21 +34,21 @@ pub fn follow(
             Measure::For(_) => second.number + 1,
             Measure::Requests(_) => answered,
         });
-        while gathering.first_key_value().is_some_and(|(_, (sent, _))| *sent == threads) {
-            whole.extend(pop(&mut gathering).inspect(|second| show(&bar, second, is_quiet)));
+        while pending.first_key_value().is_some_and(|(_, (sent, _))| *sent == threads) {
+            merged.extend(pop(&mut pending).inspect(|second| show(&bar, second, is_quiet)));
         }
     }
-    // A second in which some thread had already ended.
-    while let Some(second) = pop(&mut gathering) {
+    // Flush the intervals that some thread never reported because it had finished.
+    while let Some(second) = pop(&mut pending) {
         show(&bar, &second, is_quiet);
-        whole.push(second);
+        merged.push(second);
     }
     bar.finish_and_clear();
-    whole
+    merged
 }
 
-fn pop(gathering: &mut Gathering) -> Option<Second> {
-    gathering.pop_first().map(|(number, (_, report))| Second { number, report })
+fn pop(pending: &mut PendingSeconds) -> Option<Second> {
+    pending.pop_first().map(|(number, (_, report))| Second { number, report })
 }
 
 fn show(bar: &ProgressBar, second: &Second, is_quiet: bool) {
@@ -57,7 +56,7 @@ fn show(bar: &ProgressBar, second: &Second, is_quiet: bool) {
         return;
     }
     let line = second.report.line(second.number + 1);
-    // A bar that is not at a terminal swallows what it is given to print.
+    // A bar that is not on a terminal discards what it is asked to print.
     match std::io::stderr().is_terminal() {
         true => bar.println(line),
         false => eprintln!("{line}"),
@@ -70,8 +69,7 @@ fn bar(measure: Measure) -> ProgressBar {
         Measure::Requests(requests) => (requests, "requests"),
     };
     let template = format!("{{wide_bar}} {{pos}}/{{len}} {unit}, {{eta}} left");
-    let style = ProgressStyle::with_template(&template)
-        .expect("the template is made of constants and well-formed");
+    let style = ProgressStyle::with_template(&template).expect("the progress template is valid");
     ProgressBar::new(length).with_style(style)
 }
 
@@ -83,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn follow_adds_up_what_all_threads_did_in_a_second() {
+    fn follow_merges_each_second_across_threads() {
         let (sender, receiver) = channel();
         for number in [0, 0, 1, 2, 1] {
             let mut report = Report::new();

@@ -1,6 +1,4 @@
-//! What a run came to: counts, errors and a latency histogram, as a table or as JSON.
-//!
-//! Filled by `worker`, shown by `progress` and `load`.
+//! A run's results: counts, errors and a latency histogram, printed as a table or as JSON.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,19 +6,19 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-/// The longest latency that is told apart from longer ones.
+/// Longer latencies are recorded as this value.
 const LATENCY_MAX: Duration = Duration::from_secs(300);
 
-/// What one second of measuring came to, for one worker or for all together.
+/// The results of one reporting interval (a second by default), for one worker or for all.
 #[derive(Debug)]
 pub struct Second {
-    /// From 0 up.
+    /// The interval's zero-based index.
     pub number: u64,
-    /// Its own requests.
+    /// The requests in this interval.
     pub report: Report,
 }
 
-/// How far a row of the distribution reaches, beside the one before it.
+/// The ratio between the upper bounds of consecutive histogram rows.
 const STEP: f64 = 1.5;
 
 /// The length of the longest bar.
@@ -31,44 +29,44 @@ const BAR_WIDTH: usize = 40;
 pub struct Report {
     /// Latencies of requests that were answered without an error, in nanoseconds.
     latencies: Histogram<u64>,
-    /// How often which error came: a reply's first word, or how a connection was lost.
+    /// Error counts by label: an error reply's code, or the cause of a lost connection.
     pub errors: BTreeMap<String, u64>,
-    /// How often something was sent once more, where the client does that.
+    /// The number of resends, if the client retries.
     pub retries: u64,
     /// From the first measured request to the last reply.
     pub elapsed: Duration,
 }
 
 impl Report {
-    /// Nothing yet.
+    /// Creates an empty report.
     pub fn new() -> Report {
         let longest = LATENCY_MAX.as_nanos() as u64;
         Report {
             latencies: Histogram::new_with_bounds(1, longest, 3)
-                .expect("1 ns to 300 s at three digits are bounds that the histogram takes"),
+                .expect("1 ns to 300 s at three digits are valid histogram bounds"),
             errors: BTreeMap::new(),
             retries: 0,
             elapsed: Duration::ZERO,
         }
     }
 
-    /// One request that was answered.
+    /// Records a successful request.
     pub fn record(&mut self, latency: Duration) {
         self.latencies.saturating_record(latency.as_nanos() as u64);
     }
 
-    /// `count` requests that came to nothing.
-    pub fn record_errors(&mut self, word: &str, count: u64) {
+    /// Records `count` failed requests.
+    pub fn record_errors(&mut self, label: &str, count: u64) {
         if count > 0 {
-            *self.errors.entry(word.to_owned()).or_default() += count;
+            *self.errors.entry(label.to_owned()).or_default() += count;
         }
     }
 
-    /// Adds another worker's results. They ran side by side.
+    /// Adds the results of a worker that ran concurrently.
     pub fn merge(&mut self, other: &Report) {
         self.latencies.add(&other.latencies).expect("both have the same bounds");
-        for (word, count) in &other.errors {
-            self.record_errors(word, *count);
+        for (label, count) in &other.errors {
+            self.record_errors(label, *count);
         }
         self.retries += other.retries;
         self.elapsed = self.elapsed.max(other.elapsed);
@@ -86,7 +84,7 @@ impl Report {
         self.requests() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// A latency in milliseconds that so large a part (0 to 1) of the requests did not pass.
+    /// The latency at `quantile` (0 to 1), in milliseconds.
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
         self.latencies.value_at_quantile(quantile) as f64 / 1e6
     }
@@ -104,7 +102,7 @@ impl Report {
         ]
     }
 
-    /// For people. `title` says what was run.
+    /// Formats a summary table. `title` describes the run.
     pub fn table(&self, title: &str) -> String {
         let mut out = format!(
             "{title}\n  requests    {} in {:.2} s, {:.0} requests/s\n",
@@ -124,13 +122,12 @@ impl Report {
             out.push_str(&format!("  retries     {}\n", self.retries));
         }
         let errors: Vec<_> =
-            self.errors.iter().map(|(word, count)| format!("{word} {count}")).collect();
+            self.errors.iter().map(|(label, count)| format!("{label} {count}")).collect();
         let errors = if errors.is_empty() { "none".to_owned() } else { errors.join(", ") };
         out + &format!("  errors      {errors}\n")
     }
 
-    /// How the latencies are distributed, as bars: each row reaches half as far again as the one
-    /// before it.
+    /// Formats the latency histogram as bars. Each row's bound is 1.5 times the previous one.
     pub fn distribution(&self) -> String {
         let mut rows: Vec<(f64, u64)> = Vec::new();
         for value in self.latencies.iter_recorded() {
@@ -157,7 +154,7 @@ impl Report {
         out
     }
 
-    /// For people: one line of a run that goes on.
+    /// Formats one line of live progress.
     pub fn line(&self, second: u64) -> String {
         let errors: u64 = self.errors.values().sum();
         format!(
@@ -170,7 +167,7 @@ impl Report {
         )
     }
 
-    /// For programs: one second of the run.
+    /// One interval as JSON.
     pub fn second_json(&self, second: u64) -> Value {
         json!({
             "second": second,
@@ -182,7 +179,7 @@ impl Report {
         })
     }
 
-    /// For programs; `run` says what was run.
+    /// The whole report as JSON. `run` holds the run's parameters.
     pub fn json(&self, run: Value) -> Value {
         let latencies: serde_json::Map<_, _> = self
             .latencies_ms()
@@ -226,7 +223,7 @@ mod tests {
         assert_eq!(json["sent_again"], 3);
         let p50 = json["latency_ms"]["p50"].as_f64().unwrap();
         assert!((50.9..51.1).contains(&p50), "{p50}");
-        // What is beyond the histogram counts as its end, within its precision.
+        // A latency above the histogram's range is recorded as its maximum, within its precision.
         assert!(json["latency_ms"]["max"].as_f64().unwrap() > 299_000.0);
         let chart = first.distribution();
         assert!(chart.lines().count() > 8, "{chart}");

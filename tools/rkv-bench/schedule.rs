@@ -1,8 +1,7 @@
-//! An open loop: when each batch is due, whether or not the server has answered those before it.
+//! The open-loop schedule of one thread: when each batch is due, regardless of earlier replies.
 //!
-//! A server that stalls delays all that would have been sent meanwhile, and each of them waits from
-//! the moment at which it was due: no stall hides behind a client that politely waits (what Gil Tene
-//! calls coordinated omission). Called by the drivers, one schedule a thread.
+//! Latency is measured from the due time, so a server stall counts against every batch that it
+//! delays. This avoids what Gil Tene calls coordinated omission.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -15,12 +14,12 @@ use rustix::time::{
     timerfd_settime,
 };
 
-/// Batches that are due at even distances, by turns for each of a thread's connections.
+/// Evenly spaced batches, assigned round-robin to a thread's connections.
 #[derive(Debug)]
 pub struct Schedule {
     begin: Instant,
-    /// Between two batches of this thread.
-    distance: Duration,
+    /// The time between two batches of this thread.
+    spacing: Duration,
     /// How many batches have been handed out.
     taken: u64,
     connections: u64,
@@ -28,29 +27,29 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Thread `thread` of `threads` sends its share of `batches_per_second`, beginning now.
+    /// Schedules one thread's share of `batches_per_second`, starting now.
     ///
     /// # Errors
-    /// The system's, where it gives no timer.
+    /// The OS cannot create a timer.
     pub fn new(
         batches_per_second: f64,
         thread: usize,
         threads: usize,
         connections: usize,
     ) -> io::Result<Schedule> {
-        let distance = Duration::from_secs_f64(threads as f64 / batches_per_second);
-        let offset = distance.mul_f64(thread as f64 / threads as f64);
+        let spacing = Duration::from_secs_f64(threads as f64 / batches_per_second);
+        let offset = spacing.mul_f64(thread as f64 / threads as f64);
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK)?;
         let begin = Instant::now() + offset;
-        Ok(Schedule { begin, distance, taken: 0, connections: connections as u64, timer })
+        Ok(Schedule { begin, spacing, taken: 0, connections: connections as u64, timer })
     }
 
-    /// Wakes a poll whenever the alarm that was set last goes off.
+    /// Registers the timer, so that its expiry wakes the poll.
     pub fn register(&self, registry: &Registry, token: Token) -> io::Result<()> {
         registry.register(&mut SourceFd(&self.timer.as_raw_fd()), token, Interest::READABLE)
     }
 
-    /// The connection whose next batch is due by `now`, and since when.
+    /// If a batch is due by `now`, returns its connection and its due time.
     pub fn take(&mut self, now: Instant) -> Option<(usize, Instant)> {
         let due = self.next();
         if due > now {
@@ -61,9 +60,10 @@ impl Schedule {
         Some((connection as usize, due))
     }
 
-    /// Sets the alarm to the next batch. It is set anew each time: only a new one wakes the poll.
+    /// Arms the timer for the next batch. Only a fresh expiry wakes the poll, so call it every
+    /// time.
     pub fn set_alarm(&self, now: Instant) -> io::Result<()> {
-        // Zero would switch it off.
+        // Zero would disarm the timer.
         let wait = self.next().saturating_duration_since(now).max(Duration::from_nanos(1));
         let value =
             Timespec { tv_sec: wait.as_secs().cast_signed(), tv_nsec: wait.subsec_nanos().into() };
@@ -75,8 +75,8 @@ impl Schedule {
 
     /// When the next batch is due.
     pub fn next(&self) -> Instant {
-        // Counted from the beginning, so that no error adds up.
-        self.begin + Duration::from_secs_f64(self.distance.as_secs_f64() * self.taken as f64)
+        // Computed from the start, so that rounding errors do not accumulate.
+        self.begin + Duration::from_secs_f64(self.spacing.as_secs_f64() * self.taken as f64)
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn take_gives_each_connection_its_turn_at_even_distances() {
+    fn batches_are_evenly_spaced_and_round_robin() {
         let mut schedule = Schedule::new(1000.0, 0, 1, 3).unwrap();
         let begin = schedule.begin;
         assert_eq!(schedule.take(begin - Duration::from_nanos(1)), None);
@@ -96,10 +96,10 @@ mod tests {
     }
 
     #[test]
-    fn threads_send_in_between_each_other() {
+    fn thread_schedules_are_staggered() {
         let first = Schedule::new(100.0, 0, 2, 1).unwrap();
         let second = Schedule::new(100.0, 1, 2, 1).unwrap();
-        assert_eq!((first.distance, second.distance), (Duration::from_millis(20), first.distance));
+        assert_eq!((first.spacing, second.spacing), (Duration::from_millis(20), first.spacing));
         let apart = second.begin - first.begin;
         assert!(apart >= Duration::from_millis(10), "{apart:?}");
     }

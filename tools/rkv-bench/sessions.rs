@@ -1,9 +1,10 @@
-//! The same load through the Rust client: every connection is a client with a session of its own.
+//! The load driver for `--sessions`: each connection is a thread with its own Rust client and
+//! session.
 //!
-//! Called by `load`, with --sessions. Each connection is a thread that sends a batch, waits for its
-//! replies and sends the next, as the client does it: a write whose reply is lost is sent again under
-//! its number, to the next node. What was sent more than once is counted beside the errors, of which
-//! there are none unless no node answers for long. The counting is that of `worker`.
+//! A thread sends a batch, waits for its replies and sends the next. If a reply is lost, the client
+//! resends the write to the next node with the same sequence number. Resends are counted separately
+//! from errors, which occur only if no node answers for a long time. Counting is the same as in
+//! `worker`.
 
 use std::io;
 use std::sync::mpsc::Sender;
@@ -18,13 +19,13 @@ use crate::tally::{Batch, Tally};
 use crate::worker::Plan;
 use crate::workload::Commands;
 
-/// How long a client goes on with what was surely not done, or may be sent again.
-const RETRY: Duration = Duration::from_secs(20);
+/// How long a client retries commands that were not executed or are safe to resend.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs connection `number` of `connections`; each second's results go to `seconds`.
+/// Runs connection `number` of `connections` and sends each interval's results to `seconds`.
 ///
 /// # Errors
-/// None: what happens to connections is counted.
+/// Never fails. Connection errors are counted.
 pub fn run(
     plan: &Plan,
     number: usize,
@@ -34,16 +35,16 @@ pub fn run(
     let mut endpoints: Vec<String> = plan.addresses.iter().map(ToString::to_string).collect();
     endpoints.rotate_left(number % plan.addresses.len());
     let mut options = Options::new(endpoints);
-    options.retry_timeout = RETRY;
+    options.retry_timeout = RETRY_TIMEOUT;
     let mut client = connector().client(options);
     let mut commands = Commands::new(&plan.workload, number);
     let mut tally = Tally::new(plan, number, connections, seconds);
     while let Some(batch) = tally.take_batch(Instant::now()) {
         let before = client.retries();
-        let words: Vec<_> = (0..batch.count).map(|_| next(&mut commands)).collect();
-        let results = match &words[..] {
-            [words] => vec![client.command(words)],
-            words => client.pipeline(words),
+        let args: Vec<_> = (0..batch.count).map(|_| next(&mut commands)).collect();
+        let results = match &args[..] {
+            [args] => vec![client.command(args)],
+            args => client.pipeline(args),
         };
         for result in results {
             count(&mut tally, &mut commands, batch, result);
@@ -56,18 +57,18 @@ pub fn run(
     Ok(tally.finish())
 }
 
-/// The next command's words.
+/// The next command's arguments.
 fn next(commands: &mut Commands) -> Vec<Vec<u8>> {
     let mut encoded = Vec::new();
     commands.push_next(&mut encoded);
-    let Ok(Some(Value::Array(words))) = ReplyDecoder::new().decode(&mut &encoded[..]) else {
+    let Ok(Some(Value::Array(args))) = ReplyDecoder::new().decode(&mut &encoded[..]) else {
         unreachable!("a command is an array of bulks");
     };
-    let bytes = |word| match word {
+    let bytes = |arg| match arg {
         Value::Bulk(bytes) => bytes,
-        _ => unreachable!("a command's words are bulks"),
+        _ => unreachable!("a command's arguments are bulk strings"),
     };
-    words.into_iter().map(bytes).collect()
+    args.into_iter().map(bytes).collect()
 }
 
 fn count(
@@ -81,14 +82,14 @@ fn count(
         Err(ClientError::Reply(reply)) => commands.error_of(&Value::Error(reply.text)),
         Err(error) => {
             commands.forget();
-            Some(word_of(&error).to_owned())
+            Some(error_label(&error).to_owned())
         }
     };
     tally.replied(batch, Instant::now(), error.as_deref());
 }
 
-/// The word under which a command without a reply counts.
-fn word_of(error: &ClientError) -> &'static str {
+/// The error label for a command that got no reply.
+fn error_label(error: &ClientError) -> &'static str {
     match error {
         ClientError::InDoubt(_) => "INDOUBT",
         ClientError::Unreachable { .. } => "unreachable",

@@ -1,8 +1,6 @@
-//! What one thread of load counts: when measuring begins and ends, and what each second, or shorter
-//! interval, came to.
+//! Per-thread accounting: the measurement window and the results of each reporting interval.
 //!
-//! Called by the drivers (`worker` for Redis's protocol, `etcd` for etcd's), so that the same rules
-//! count for both. Sends each second to whoever shows it.
+//! All drivers share this module, so that every protocol is measured by the same rules.
 
 use std::io;
 use std::sync::mpsc::Sender;
@@ -12,36 +10,36 @@ use crate::report::{Report, Second};
 use crate::schedule::Schedule;
 use crate::worker::{Measure, Plan};
 
-/// Whether and as what new batches are sent.
+/// Whether new batches are sent and measured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {
-    /// They are sent and not counted.
+    /// Batches are sent but not measured.
     WarmUp,
-    /// They count.
+    /// Batches are sent and measured.
     Measured,
-    /// None are sent.
+    /// No more batches are sent.
     Over,
 }
 
 /// A batch that may be sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Batch {
-    /// How many commands.
+    /// The number of commands.
     pub count: usize,
-    /// From when its latency counts.
+    /// The time from which its latency is measured.
     pub began: Instant,
-    /// Whether it counts at all.
+    /// False during the warm-up.
     pub is_measured: bool,
 }
 
-/// See the file's head.
+/// One thread's counters and measurement window.
 #[derive(Debug)]
 pub struct Tally {
     pipeline: usize,
     measure: Measure,
     interval: Duration,
     seconds: Sender<Second>,
-    /// What the second under way has come to.
+    /// The results of the current interval.
     second: Second,
     report: Report,
     warm_until: Instant,
@@ -50,12 +48,12 @@ pub struct Tally {
     quota: u64,
     /// The last reply to a measured request.
     last_measured: Instant,
-    /// The last reply of all.
+    /// The last reply to any request.
     last_reply: Instant,
 }
 
 impl Tally {
-    /// The share of thread `thread` of `threads`, beginning now.
+    /// Starts counting for thread `thread` of `threads`.
     pub fn new(plan: &Plan, thread: usize, threads: usize, seconds: &Sender<Second>) -> Tally {
         let begin = Instant::now();
         let warm_until = begin + plan.warm_up;
@@ -78,7 +76,7 @@ impl Tally {
         }
     }
 
-    /// What becomes of a batch that begins at `now`.
+    /// The phase of a batch that starts at `now`.
     pub fn phase(&self, now: Instant) -> Phase {
         if now < self.warm_until {
             Phase::WarmUp
@@ -89,7 +87,7 @@ impl Tally {
         }
     }
 
-    /// The batch that begins at `began`, unless no more are sent.
+    /// Reserves a batch that starts at `began`. Returns `None` once the run is over.
     pub fn take_batch(&mut self, began: Instant) -> Option<Batch> {
         let phase = self.phase(began);
         if phase == Phase::Over {
@@ -103,11 +101,11 @@ impl Tally {
         Some(Batch { count, began, is_measured: phase == Phase::Measured })
     }
 
-    /// A reply has come at `now`; `error` is the word that it counts under if it is one.
+    /// Records a reply received at `now`. `error` is its label if it is an error.
     pub fn replied(&mut self, batch: Batch, now: Instant, error: Option<&str>) {
         if batch.is_measured {
             match error {
-                Some(word) => self.second.report.record_errors(word, 1),
+                Some(label) => self.second.report.record_errors(label, 1),
                 None => self.second.report.record(now - batch.began),
             }
             self.last_measured = now;
@@ -115,47 +113,47 @@ impl Tally {
         self.last_reply = now;
     }
 
-    /// Counts what was sent once more.
+    /// Counts resends.
     pub fn retried(&mut self, count: u64) {
         self.second.report.retries += count;
     }
 
-    /// Counts commands that came to nothing.
-    pub fn failed(&mut self, word: &str, count: usize) {
-        self.second.report.record_errors(word, count as u64);
+    /// Counts failed commands.
+    pub fn failed(&mut self, label: &str, count: usize) {
+        self.second.report.record_errors(label, count as u64);
     }
 
-    /// Counts a whole batch that came to nothing.
+    /// Counts every command of a batch as failed.
     #[cfg(feature = "etcd")]
-    pub fn failed_of(&mut self, batch: Batch, word: &str) {
+    pub fn failed_batch(&mut self, batch: Batch, label: &str) {
         if batch.is_measured {
-            self.failed(word, batch.count);
+            self.failed(label, batch.count);
         }
     }
 
-    /// Counts what was due at these moments and never sent, as far as it would have been measured.
+    /// Counts batches that were due at these times but never sent, except those of the warm-up.
     pub fn never_sent(&mut self, due: impl Iterator<Item = Instant>) {
         let batches = due.filter(|due| *due >= self.warm_until).count();
         self.failed("not-sent", batches * self.pipeline);
     }
 
-    /// When the last batch may begin, unless a number of requests says so.
+    /// The end of the measurement window. `None` if the run is limited by a request count.
     #[cfg(feature = "etcd")]
     pub fn ends_at(&self) -> Option<Instant> {
         self.measure_until
     }
 
-    /// How long no reply has come.
+    /// The time since the last reply.
     pub fn silence(&self) -> Duration {
         self.last_reply.elapsed()
     }
 
-    /// Adds a second that is over to the whole, and sends it.
+    /// If the current interval has ended, adds it to the total and sends it.
     pub fn end_second_if_over(&mut self, now: Instant) {
         let intervals = |time: Duration| (time.as_nanos() / self.interval.as_nanos()) as u64;
         let mut number = intervals(now.saturating_duration_since(self.warm_until));
         if let Measure::For(duration) = self.measure {
-            // The last replies come after the last second, and belong to it.
+            // Replies that arrive after the last interval are counted in it.
             number = number.min(intervals(duration).saturating_sub(1));
         }
         if number > self.second.number {
@@ -164,7 +162,7 @@ impl Tally {
         }
     }
 
-    /// All that was measured; the last second is sent.
+    /// Sends the last interval and returns the total.
     pub fn finish(&mut self) -> Report {
         self.end_second();
         self.report.elapsed = self.last_measured.saturating_duration_since(self.warm_until);
@@ -174,22 +172,22 @@ impl Tally {
     fn end_second(&mut self) {
         self.report.merge(&self.second.report);
         let next = Second { number: self.second.number + 1, report: Report::new() };
-        // Whoever shows the seconds may have stopped.
-        let _shown = self.seconds.send(std::mem::replace(&mut self.second, next));
+        // The receiver may have stopped.
+        let _ignored = self.seconds.send(std::mem::replace(&mut self.second, next));
     }
 }
 
-/// When the batches of this thread's share of the connections are due, for an open loop.
+/// This thread's schedule, or `None` for a closed loop.
 ///
 /// # Errors
-/// The system's, where it gives no timer.
+/// The OS cannot create a timer.
 pub fn schedule(plan: &Plan, thread: usize, threads: usize) -> io::Result<Option<Schedule>> {
     let own = (thread..plan.connections).step_by(threads).count();
     let batches_per_second = plan.rate.map(|rate| rate / plan.pipeline as f64);
     batches_per_second.map(|rate| Schedule::new(rate, thread, threads, own)).transpose()
 }
 
-/// The part of `total` that falls to one of `threads`.
+/// One thread's share of `total`.
 fn share(total: u64, thread: usize, threads: usize) -> u64 {
     let (thread, threads) = (thread as u64, threads as u64);
     total / threads + u64::from(thread < total % threads)

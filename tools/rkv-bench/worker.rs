@@ -1,8 +1,8 @@
-//! One thread of load: its share of the connections on one mio poll.
+//! The RESP load driver: one thread runs its share of the connections on one mio poll.
 //!
-//! Called by `load`. In a closed loop each connection sends a batch, waits for all its replies, and
-//! sends the next; in an open one it sends what `schedule` says is due as soon as it can. A lost
-//! connection is counted with all that waited on it, and made anew to the next node.
+//! In a closed loop, each connection sends a batch, waits for all its replies and sends the next.
+//! In an open loop, it sends each batch as soon as possible after it is due. When a connection is
+//! lost, its outstanding requests count as errors and it reconnects to the next node.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -19,19 +19,19 @@ use crate::schedule::Schedule;
 use crate::tally::{self, Batch, Phase, Tally};
 use crate::workload::{Commands, Workload};
 
-/// How long to wait for the last replies. What has not come by then counts as `no-reply`.
-pub const LAST_REPLIES: Duration = Duration::from_secs(10);
+/// How long to wait for the final replies. Missing ones count as `no-reply`.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long to go on without a single reply.
-pub const STALLED: Duration = Duration::from_secs(30);
+/// The run is abandoned after this long without any reply.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long after a lost connection a new one is tried.
+/// The delay before reconnecting.
 pub const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How many batches may be due on one connection and not sent. More are counted as `not-sent`.
+/// The limit on one connection's overdue batches. Further ones count as `not-sent`.
 const OVERDUE_MAX: usize = 100_000;
 
-/// The token of the schedule's alarm.
+/// The token of the schedule's timer.
 const ALARM: Token = Token(usize::MAX);
 
 /// When measuring ends.
@@ -54,13 +54,13 @@ pub struct Plan {
     pub connections: usize,
     /// Commands in a batch.
     pub pipeline: usize,
-    /// Commands a second of all connections together, for an open loop.
+    /// For an open loop, the total commands per second over all connections.
     pub rate: Option<f64>,
-    /// The load before measuring.
+    /// How long the load runs before measuring starts.
     pub warm_up: Duration,
     /// When measuring ends.
     pub measure: Measure,
-    /// How long what counts as a second is.
+    /// The length of a reporting interval.
     pub interval: Duration,
     /// The names of `addresses`, which certificates must match.
     pub endpoints: Vec<String>,
@@ -70,7 +70,7 @@ struct Connection {
     stream: Option<raftkv::tls::Transport>,
     /// The outstanding replies to AUTH and SELECT.
     preamble: usize,
-    /// Which of the addresses it is connected to.
+    /// The index of its node in `Plan::addresses`.
     address: usize,
     connect_at: Instant,
     commands: Commands,
@@ -80,7 +80,7 @@ struct Connection {
     /// Requests of the current batch without a reply.
     awaited: usize,
     batch: Option<Batch>,
-    /// Since when which batches are due, in an open loop.
+    /// The due times of unsent batches, in an open loop.
     overdue: VecDeque<Instant>,
 }
 
@@ -91,10 +91,10 @@ struct Worker<'a> {
     schedule: Option<Schedule>,
 }
 
-/// Runs the share of thread `thread` of `threads`; each second's results go to `seconds`.
+/// Runs one thread's share of the load and sends each interval's results to `seconds`.
 ///
 /// # Errors
-/// The system's, where it has no poll or timer. What happens to connections is counted.
+/// The OS cannot create a poller or timer. Connection errors are counted, not returned.
 pub fn run(
     plan: &Plan,
     thread: usize,
@@ -124,14 +124,14 @@ pub fn run(
         for event in events.iter().filter(|event| event.token() != ALARM) {
             worker.drive(&mut connections[event.token().0]);
         }
-        worker.send_what_is_due(&mut connections)?;
+        worker.send_due_batches(&mut connections)?;
         worker.tally.end_second_if_over(Instant::now());
         let is_over = worker.tally.phase(Instant::now()) == Phase::Over;
         if is_over && connections.iter().all(Connection::is_idle) {
             break;
         }
         let waited = worker.tally.silence();
-        if waited > STALLED || is_over && waited > LAST_REPLIES {
+        if waited > STALL_TIMEOUT || is_over && waited > DRAIN_TIMEOUT {
             connections.iter_mut().for_each(|connection| worker.give_up(connection));
             break;
         }
@@ -196,7 +196,7 @@ impl Worker<'_> {
         }
     }
 
-    /// Goes on with a connection until it must wait for its socket.
+    /// Advances a connection until its socket would block.
     fn drive(&mut self, connection: &mut Connection) {
         while let Some(stream) = &mut connection.stream {
             if connection.sent < connection.output.len() {
@@ -221,8 +221,8 @@ impl Worker<'_> {
         }
     }
 
-    /// Hands out what the schedule says is due, and sets its alarm.
-    fn send_what_is_due(&mut self, connections: &mut [Connection]) -> io::Result<()> {
+    /// Dispatches the batches that are due and rearms the timer.
+    fn send_due_batches(&mut self, connections: &mut [Connection]) -> io::Result<()> {
         let now = Instant::now();
         while let Some((at, since)) = self.schedule.as_mut().and_then(|due| due.take(now)) {
             if self.tally.phase(since) == Phase::Over {
@@ -242,7 +242,8 @@ impl Worker<'_> {
         }
     }
 
-    /// Returns whether there is a batch to send. It counts from when it was due.
+    /// Prepares the next batch and returns whether there is one. Its latency starts at its due
+    /// time.
     fn begin_batch(&mut self, connection: &mut Connection) -> bool {
         let began = match self.schedule {
             None => Instant::now(),
@@ -253,7 +254,7 @@ impl Worker<'_> {
         };
         connection.batch = self.tally.take_batch(began);
         let Some(batch) = connection.batch else {
-            // The number of requests was reached: what else is due is not sent.
+            // The request count has been reached, so drop the remaining batches.
             connection.overdue.clear();
             return false;
         };
@@ -266,7 +267,7 @@ impl Worker<'_> {
         true
     }
 
-    /// Takes what the socket has; returns whether it may have more.
+    /// Reads from the socket once. Returns whether more data may be available.
     fn read(&mut self, connection: &mut Connection) -> bool {
         let Some(stream) = &mut connection.stream else {
             return false;
@@ -278,11 +279,11 @@ impl Worker<'_> {
         let _ = stream.flush();
         match read {
             Ok(0) => {
-                self.lose(connection, "closed");
+                self.drop_connection(connection, "closed");
                 false
             }
             Ok(count) => {
-                self.take_replies(connection, count);
+                self.process_replies(connection, count);
                 true
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
@@ -293,7 +294,7 @@ impl Worker<'_> {
         }
     }
 
-    fn take_replies(&mut self, connection: &mut Connection, count: usize) {
+    fn process_replies(&mut self, connection: &mut Connection, count: usize) {
         let now = Instant::now();
         let mut input = &self.buffer[..count];
         loop {
@@ -301,7 +302,7 @@ impl Worker<'_> {
                 Ok(Some(raftkv::proto::reply_decoder::Value::Error(_)))
                     if connection.preamble > 0 =>
                 {
-                    return self.lose(connection, "login-refused");
+                    return self.drop_connection(connection, "login-refused");
                 }
                 Ok(Some(_)) if connection.preamble > 0 => {
                     connection.preamble -= 1;
@@ -309,7 +310,7 @@ impl Worker<'_> {
                 }
                 Ok(Some(reply)) if connection.awaited > 0 => reply,
                 Ok(None) => break,
-                Ok(Some(_)) | Err(_) => return self.lose(connection, "not-a-reply"),
+                Ok(Some(_)) | Err(_) => return self.drop_connection(connection, "not-a-reply"),
             };
             connection.awaited -= 1;
             let error = connection.commands.error_of(&reply);
@@ -319,37 +320,37 @@ impl Worker<'_> {
     }
 
     fn fail(&mut self, connection: &mut Connection, error: &io::Error) {
-        let word = match error.kind() {
+        let label = match error.kind() {
             io::ErrorKind::ConnectionRefused => "refused",
             io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => "reset",
             io::ErrorKind::InvalidData => "tls-error",
             _ => "io-error",
         };
-        self.lose(connection, word);
+        self.drop_connection(connection, label);
     }
 
-    /// Counts what waited on the connection, or the connection itself if nothing did, and
-    /// prepares the next one. During the warm-up nothing is counted.
-    fn lose(&mut self, connection: &mut Connection, word: &str) {
+    /// Counts an error per outstanding request, or one if there are none, and schedules a
+    /// reconnect. Nothing is counted during the warm-up.
+    fn drop_connection(&mut self, connection: &mut Connection, label: &str) {
         let is_measured = match connection.awaited {
             0 => self.tally.phase(Instant::now()) == Phase::Measured,
             _ => connection.batch.is_some_and(|batch| batch.is_measured),
         };
         if is_measured {
-            self.tally.failed(word, connection.awaited.max(1));
+            self.tally.failed(label, connection.awaited.max(1));
         }
-        self.prepare_next(connection);
+        self.reset_connection(connection);
     }
 
-    /// Counts what waits on a connection, and what was never sent: nothing comes any more.
+    /// Counts a connection's outstanding and unsent requests as errors when the run is abandoned.
     fn give_up(&mut self, connection: &mut Connection) {
         if connection.awaited > 0 {
-            self.lose(connection, "no-reply");
+            self.drop_connection(connection, "no-reply");
         }
         self.tally.never_sent(connection.overdue.drain(..));
     }
 
-    fn prepare_next(&self, connection: &mut Connection) {
+    fn reset_connection(&self, connection: &mut Connection) {
         connection.stream = None;
         connection.decoder = ReplyDecoder::new();
         connection.commands.forget();

@@ -1,7 +1,6 @@
-//! What is sent: one command after the other for one connection, and what its reply must be.
+//! Generates one connection's commands and checks their replies.
 //!
-//! Called by `worker`. Keys and the choice of reads come from a seeded generator, so that two runs
-//! send the same.
+//! Keys and the read/write mix come from a seeded RNG, so every run sends the same commands.
 
 use clap::ValueEnum;
 use raftkv::client::encode_command;
@@ -36,31 +35,31 @@ pub struct Workload {
     pub value_bytes: usize,
     /// The share of reads of [`Kind::Mixed`], in percent.
     pub read_percent: u32,
-    /// The exponent of Zipf's law, where some keys are used more often than others.
+    /// The Zipf exponent, if the key distribution is skewed.
     pub zipf: Option<f64>,
 }
 
-/// A command in no protocol's words.
+/// A protocol-independent GET or SET.
 #[cfg(feature = "etcd")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plain {
-    /// Its key.
+    /// The key to read or write.
     pub key: String,
-    /// What to set it to; nothing to read it.
+    /// The value to write, or `None` for a read.
     pub value: Option<Vec<u8>>,
 }
 
-/// Makes the commands of one connection.
+/// Generates the commands of one connection.
 #[derive(Debug)]
 pub struct Commands {
     workload: Workload,
     rng: Xoshiro256PlusPlus,
-    /// How often the first, the second ... key is used.
+    /// The distribution of key ranks, if it is skewed.
     ranks: Option<Zipf<f64>>,
     value: Vec<u8>,
     /// The connection's own key, for [`Kind::Cas`].
     own_key: String,
-    /// What the own key holds once all that was sent is done; `None` if that is not known.
+    /// The value of `own_key` once all sent commands are applied, or `None` if unknown.
     own_value: Option<u64>,
 }
 
@@ -106,11 +105,11 @@ impl Commands {
         Plain { key: key_name(self.random_key()), value: (!is_read).then(|| self.value.clone()) }
     }
 
-    /// The word under which a reply counts as an error, if it is one.
+    /// The reply's error label, or `None` if it succeeded.
     pub fn error_of(&mut self, reply: &Value) -> Option<String> {
         let error = match reply {
             Value::Error(text) => Some(text.split(' ').next().unwrap_or_default().to_owned()),
-            // A swap that did not take place although nobody else writes the key.
+            // The CAS failed although no other client writes this key.
             Value::Integer(0 | -1) if self.workload.kind == Kind::Cas => {
                 Some("not-swapped".to_owned())
             }
@@ -122,7 +121,7 @@ impl Commands {
         error
     }
 
-    /// What was sent may not have been done: begin anew where that matters.
+    /// Forgets the expected CAS value, because a sent command may not have been applied.
     pub fn forget(&mut self) {
         self.own_value = None;
     }
@@ -157,12 +156,12 @@ impl Commands {
     }
 }
 
-/// Zipf's law for so many keys; nothing where the exponent is none.
+/// A Zipf distribution over `keys` keys, or `None` if the exponent is invalid.
 pub fn zipf(keys: u64, exponent: f64) -> Option<Zipf<f64>> {
     Zipf::new(keys as f64, exponent).ok()
 }
 
-/// Mixes a number (the finaliser of SplitMix64), so that keys used often are not neighbours.
+/// Hashes a number with the SplitMix64 finaliser, so that hot keys are not adjacent.
 fn scatter(number: u64) -> u64 {
     let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -192,14 +191,14 @@ mod tests {
     fn next(commands: &mut Commands) -> Vec<String> {
         let mut out = Vec::new();
         commands.push_next(&mut out);
-        let Some(Value::Array(words)) = ReplyDecoder::new().decode(&mut &out[..]).unwrap() else {
-            panic!("not one whole command");
+        let Some(Value::Array(args)) = ReplyDecoder::new().decode(&mut &out[..]).unwrap() else {
+            panic!("expected one complete command");
         };
-        let word = |value: &Value| match value {
+        let arg = |value: &Value| match value {
             Value::Bulk(bytes) => String::from_utf8(bytes.clone()).unwrap(),
             other => panic!("{other:?}"),
         };
-        words.iter().map(word).collect()
+        args.iter().map(arg).collect()
     }
 
     #[test]
@@ -207,18 +206,18 @@ mod tests {
         let mut commands = commands(Kind::Mixed);
         let mut reads = 0;
         for _ in 0..1000 {
-            let words = next(&mut commands);
-            assert!(words[1].as_str() < "bench:000000000010", "{words:?}");
-            match words[0].as_str() {
+            let args = next(&mut commands);
+            assert!(args[1].as_str() < "bench:000000000010", "{args:?}");
+            match args[0].as_str() {
                 "GET" => reads += 1,
-                _ => assert_eq!(words[2].len(), 5),
+                _ => assert_eq!(args[2].len(), 5),
             }
         }
         assert!((400..600).contains(&reads), "{reads}");
     }
 
     #[test]
-    fn random_key_by_zipfs_law_prefers_some_keys_and_stays_within_them() {
+    fn zipf_keys_are_skewed_and_in_range() {
         let workload = Workload {
             kind: Kind::Get,
             keys: 1000,
@@ -239,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn push_next_of_cas_counts_on_until_something_fails() {
+    fn cas_workload_increments_and_resets_after_a_failure() {
         let mut commands = commands(Kind::Cas);
         assert_eq!(next(&mut commands), ["SET", "bench:cas:3", "0"]);
         assert_eq!(next(&mut commands), ["CAS", "bench:cas:3", "0", "1"]);
@@ -250,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn error_of_is_the_first_word() {
+    fn error_label_is_the_error_code() {
         let error = Value::Error("CLUSTERDOWN no leader".to_owned());
         assert_eq!(commands(Kind::Set).error_of(&error).as_deref(), Some("CLUSTERDOWN"));
         assert_eq!(commands(Kind::Incr).error_of(&Value::Integer(0)), None);

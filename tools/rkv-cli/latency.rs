@@ -1,7 +1,7 @@
-//! `--latency [COMMAND ...]`: how long a command takes, from its sending to its reply.
+//! `--latency [COMMAND ...]`: measures a command's round-trip time.
 //!
-//! One at a time over one connection, PING unless another one is given: PING is the way to the node
-//! and back, a GET or SET the way to a majority as well. Called by `main`.
+//! Commands are sent one at a time on one connection. The default, PING, measures the round trip to
+//! the node; GET and SET also include a round trip to a quorum.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -11,34 +11,33 @@ use raftkv::client::Client;
 use serde_json::json;
 
 use super::Outcome;
-use super::render::{self, Look, Style};
+use super::render::{self, OutputFormat, Style};
 
-/// Between two commands.
+/// The pause between commands.
 const PAUSE: Duration = Duration::from_millis(10);
-/// How long it measures where nobody looks on and nothing else is said.
-const UNWATCHED: Duration = Duration::from_secs(1);
-/// Between two looks at a terminal.
+/// How long to measure without a live display or a count.
+const DEFAULT_DURATION: Duration = Duration::from_secs(1);
+/// The redraw interval on a terminal.
 const REFRESH: Duration = Duration::from_millis(100);
 
-/// Measures until there are `count` samples; without a number, at a terminal until Ctrl-C, else for
-/// a second.
+/// Takes `count` samples. Without a count, runs until Ctrl-C on a terminal, or else for a second.
 pub fn run(
     client: &mut Client,
     args: &[Vec<u8>],
     count: Option<u64>,
-    look: Look,
+    output: OutputFormat,
 ) -> io::Result<Outcome> {
     let ping = [b"PING".to_vec()];
     let args = if args.is_empty() { &ping[..] } else { args };
     let mut samples = Histogram::<u64>::new(3).map_err(io::Error::other)?;
-    let is_watched = io::stdout().is_terminal() && matches!(look.style, Style::Typed | Style::Raw);
+    let is_live = io::stdout().is_terminal() && matches!(output.style, Style::Typed | Style::Raw);
     let began = Instant::now();
     let mut shown_at = began;
     let mut stdout = io::stdout();
     loop {
         let sent = Instant::now();
         if let Err(error) = client.command(args) {
-            let line = render::error(&error, Look { style: Style::Raw, ..look });
+            let line = render::error(&error, OutputFormat { style: Style::Raw, ..output });
             io::stderr().write_all(line.as_bytes())?;
             return Ok(Outcome::Failed);
         }
@@ -46,27 +45,27 @@ pub fn run(
         samples.saturating_record(us);
         let is_over = match count {
             Some(count) => samples.len() >= count,
-            None => !is_watched && began.elapsed() >= UNWATCHED,
+            None => !is_live && began.elapsed() >= DEFAULT_DURATION,
         };
         if is_over {
             break;
         }
-        if is_watched && shown_at.elapsed() >= REFRESH {
+        if is_live && shown_at.elapsed() >= REFRESH {
             write!(stdout, "\x1b[2K\r{}", text(&samples))?;
             stdout.flush()?;
             shown_at = Instant::now();
         }
         std::thread::sleep(PAUSE);
     }
-    if is_watched {
+    if is_live {
         write!(stdout, "\x1b[2K\r")?;
     }
-    stdout.write_all(summary(&samples, look.style).as_bytes())?;
+    stdout.write_all(summary(&samples, output.style).as_bytes())?;
     stdout.flush()?;
     Ok(Outcome::Done)
 }
 
-/// What is shown of the distribution, in milliseconds.
+/// The reported statistics, in milliseconds.
 fn figures(samples: &Histogram<u64>) -> [(&'static str, f64); 6] {
     let ms = |us: u64| us as f64 / 1000.0;
     [

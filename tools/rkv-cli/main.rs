@@ -1,11 +1,10 @@
-//! rkv-cli: commands from the command line, from a prompt or from a pipe; replies as redis-cli
-//! shows them.
+//! rkv-cli: runs commands from the command line, a prompt or a pipe, and prints replies like
+//! redis-cli.
 //!
-//! The way through its files: this one reads the arguments and runs commands, `render` shows
-//! replies (`tables` those about the cluster, `paint` in colour), `stream` the commands that are
-//! answered again and again, `raft` follows changes of members, `save` makes backups, `prompt` is
-//! the interactive loop; `watch`, `stat`, `latency`, `bigkeys` and `pipe` are the options of those
-//! names. Stands on `raftkv::client`, which decides what may be sent twice.
+//! This file parses the arguments and runs commands. `render`, `tables` and `paint` format replies,
+//! `stream` handles streaming commands, `raft` waits for membership changes, `save` takes backups
+//! and `prompt` is the interactive loop. `watch`, `stat`, `latency`, `bigkeys` and `pipe` implement
+//! the options of those names. `raftkv::client` decides which commands are safe to resend.
 
 mod bigkeys;
 #[path = "../common/connect.rs"]
@@ -41,7 +40,7 @@ use raftkv::proto::inline::{UnbalancedQuotes, split_line};
 
 use clap::CommandFactory as _;
 use paint::{Paint, When};
-use render::{Look, Style};
+use render::{OutputFormat, Style};
 use watch::Watch;
 
 use crate::connect::connector;
@@ -207,7 +206,7 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
     seconds.map(Duration::from_secs_f64).ok_or_else(refused)
 }
 
-/// How it went; the worst of all commands is the exit code.
+/// A command's result. The worst one becomes the exit code.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     Done = 0,
@@ -215,21 +214,21 @@ enum Outcome {
     BadUsage = 2,
 }
 
-/// How long a command is tried elsewhere at least, when one node has taken all the time that it had.
-const TIME_FOR_OTHERS: Duration = Duration::from_secs(3);
+/// The minimum time left for retrying on other nodes after one node has timed out.
+const FAILOVER_MARGIN: Duration = Duration::from_secs(3);
 
-/// What runs commands and shows what came of them.
+/// Runs commands and prints their results.
 struct Session {
     client: Client,
-    look: Look,
+    output: OutputFormat,
     /// How long connecting may take.
     connect_timeout: Duration,
-    /// Somebody types.
+    /// Commands are typed at an interactive prompt.
     is_prompt: bool,
 }
 
 impl Session {
-    /// Runs one command and shows its reply. An error is that of writing the output.
+    /// Runs one command and prints its reply. Fails only if writing the output fails.
     fn run(&mut self, args: &[Vec<u8>]) -> io::Result<Outcome> {
         if let Some(text) = shorthand::help(args, Arguments::command) {
             return writeln!(io::stdout(), "{text}").map(|()| Outcome::Done);
@@ -239,28 +238,28 @@ impl Session {
             eprintln!("rkv-cli: {problem}");
             return Ok(Outcome::Failed);
         }
-        if stream::is_one(args) {
-            // The first one that answers; if none does, it is said below.
+        if stream::handles(args) {
+            // Pick the first reachable node. If there is none, `stream::run` reports the error.
             let _ = self.client.connect();
             let endpoint = self.client.endpoint();
-            return stream::run(endpoint, self.connect_timeout, args, self.look, self.is_prompt);
+            return stream::run(endpoint, self.connect_timeout, args, self.output, self.is_prompt);
         }
         let result = self.client.command(args);
         let mut stdout = io::stdout().lock();
         let outcome = match &result {
             Ok(value) => {
-                stdout.write_all(&render::reply(value, args, self.look))?;
+                stdout.write_all(&render::reply(value, args, self.output))?;
                 Outcome::Done
             }
-            // A node that goes has nothing to say; one that hangs neither, but it is still there.
+            // A node that shuts down closes without replying. A timeout means that it is still up.
             Err(ClientError::InDoubt(Doubt::Link { error, .. }))
                 if is_shutdown(args) && !matches!(error, LinkError::TimedOut) =>
             {
                 Outcome::Done
             }
             Err(error) => {
-                let line = render::error(error, self.look);
-                if render::is_for_stderr(error, self.look.style) {
+                let line = render::error(error, self.output);
+                if render::is_for_stderr(error, self.output.style) {
                     io::stderr().write_all(line.as_bytes())?;
                 } else {
                     stdout.write_all(line.as_bytes())?;
@@ -271,7 +270,7 @@ impl Session {
         stdout.flush()?;
         drop(stdout);
         match raft::goal(args).filter(|_| outcome == Outcome::Done) {
-            Some(goal) if matches!(self.look.style, Style::Typed | Style::Raw) => {
+            Some(goal) if matches!(self.output.style, Style::Typed | Style::Raw) => {
                 let is_reached = raft::follow(&mut self.client, &goal)?;
                 Ok(if is_reached { Outcome::Done } else { Outcome::Failed })
             }
@@ -319,7 +318,7 @@ fn run_save(wanted: Result<save::Save, String>, options: &Options) -> ExitCode {
         Err(usage) => (usage, Outcome::BadUsage),
         Ok(wanted) => match save::save(endpoints, *wire, *reply_timeout, &wanted) {
             Ok(text) => {
-                // It is made, whether anybody hears of it or not.
+                // The backup is complete even if this message cannot be printed.
                 let _ = if wanted.is_stdout() {
                     writeln!(io::stderr(), "{text}")
                 } else {
@@ -334,8 +333,8 @@ fn run_save(wanted: Result<save::Save, String>, options: &Options) -> ExitCode {
     ExitCode::from(outcome as u8)
 }
 
-/// How things are to be shown.
-fn look(arguments: &Arguments) -> Look {
+/// Selects the output format.
+fn output(arguments: &Arguments) -> OutputFormat {
     let is_terminal = io::stdout().is_terminal();
     let style = match () {
         () if arguments.json => Style::Json,
@@ -344,37 +343,37 @@ fn look(arguments: &Arguments) -> Look {
         () if arguments.no_raw || is_terminal => Style::Typed,
         () => Style::Raw,
     };
-    Look { style, paint: Paint::new(arguments.color, is_terminal) }
+    OutputFormat { style, paint: Paint::new(arguments.color, is_terminal) }
 }
 
-/// Does what the arguments ask for.
+/// Runs the mode that the arguments select.
 fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Result<Outcome> {
-    let look = look(&arguments);
+    let output = output(&arguments);
     if let Some(prefix) = arguments.watch {
         let watch = Watch { prefix, from: arguments.from, count: arguments.count };
-        return watch::run(&options, watch, look);
+        return watch::run(&options, watch, output);
     }
     let connect_timeout = options.connect_timeout;
     let is_prompt = command.is_empty() && io::stdin().is_terminal();
     let mut session =
-        Session { client: connector().client(options.clone()), look, connect_timeout, is_prompt };
+        Session { client: connector().client(options.clone()), output, connect_timeout, is_prompt };
     let client = &mut session.client;
     if arguments.stat {
-        stat::run(client, arguments.interval, arguments.count, look)
+        stat::run(client, arguments.interval, arguments.count, output)
     } else if arguments.latency {
-        latency::run(client, command, arguments.count, look)
+        latency::run(client, command, arguments.count, output)
     } else if arguments.bigkeys {
-        bigkeys::run(client, look)
+        bigkeys::run(client, output)
     } else if arguments.pipe {
-        pipe::run(client, look)
-    } else if migrate::is_one(command) {
+        pipe::run(client, output)
+    } else if migrate::handles(command) {
         Ok(migrate::run(&options, command, arguments.connect.db))
     } else if !command.is_empty() {
         session.run(command)
     } else if is_prompt {
         prompt::run(&mut session, arguments.history)
     } else {
-        // Only an extra: without it fail-over goes to the given endpoints alone.
+        // Best effort: if discovery fails, failover uses only the given endpoints.
         let _ = session.client.discover();
         session.run_lines(io::stdin().lock())
     }
@@ -389,8 +388,8 @@ fn main() -> ExitCode {
     let mut options = Options::new(arguments.connect.install(Arguments::command()));
     options.wire = if arguments.text { Wire::Text } else { Wire::Frames };
     options.reply_timeout = Duration::from_secs(arguments.timeout);
-    // Who has not answered in time is to leave some for the others.
-    options.retry_timeout = options.retry_timeout.max(options.reply_timeout + TIME_FOR_OTHERS);
+    // Leave time to try other nodes after one times out.
+    options.retry_timeout = options.retry_timeout.max(options.reply_timeout + FAILOVER_MARGIN);
     let command = std::mem::take(&mut arguments.command);
     let command: Vec<Vec<u8>> = command.into_iter().map(OsString::into_vec).collect();
     let has_mode = arguments.watch.is_some() || arguments.stat || arguments.bigkeys;
@@ -401,7 +400,7 @@ fn main() -> ExitCode {
     if arguments.count.is_some() && !arguments.takes_count() {
         eprintln!("rkv-cli: warning: --count is ignored without --watch, --stat or --latency");
     }
-    if !migrate::is_one(&command) {
+    if !migrate::handles(&command) {
         shorthand::warn_about_flags(&Arguments::command(), &command);
     }
     if let Some(wanted) = save::parse(&command) {
@@ -412,7 +411,7 @@ fn main() -> ExitCode {
     }
     match run(arguments, &command, options) {
         Ok(outcome) => ExitCode::from(outcome as u8),
-        // Nobody reads the output any more, as with `| head`.
+        // The reader closed the pipe, as with `| head`.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("rkv-cli: {error}");
@@ -431,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_behind_the_command_belong_to_it() {
+    fn flags_after_the_command_are_its_arguments() {
         let parsed = Arguments::parse_from(["rkv-cli", "--json", "SET", "a", "-1", "--raw"]);
         assert_eq!(parsed.command, ["SET", "a", "-1", "--raw"]);
         assert!(parsed.json && !parsed.raw);

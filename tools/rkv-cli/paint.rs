@@ -1,7 +1,7 @@
-//! Colour: where a person looks on, and nowhere else.
+//! ANSI colour for terminal output.
 //!
-//! On at a terminal, unless NO_COLOR is set or the terminal can't (TERM=dumb); `--color` decides
-//! otherwise. Called by everything that shows something. Knows nothing of what is shown.
+//! Colour is enabled on a terminal unless NO_COLOR is set or TERM is `dumb`. `--color` overrides
+//! this.
 
 use std::ffi::OsString;
 
@@ -19,24 +19,24 @@ pub enum When {
     Never,
 }
 
-/// What a piece of text is painted as.
+/// A text colour or style.
 #[derive(Clone, Copy, Debug)]
 pub enum Colour {
-    /// What went wrong, or is gone.
+    /// Errors and deletions.
     Red,
-    /// What is well, or new.
+    /// Healthy states and new values.
     Green,
-    /// What is changed, or to be looked at.
+    /// Changes and warnings.
     Yellow,
     /// Names.
     Cyan,
     /// Headings.
     Bold,
-    /// What is of less interest.
+    /// Secondary information.
     Dim,
 }
 
-/// Whether text is painted.
+/// Whether output is coloured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Paint {
     is_on: bool,
@@ -47,7 +47,7 @@ impl Paint {
     #[cfg(test)]
     pub const OFF: Paint = Paint { is_on: false };
 
-    /// Decides by what was asked for, where the text goes to, and the environment.
+    /// Decides from `--color`, the output's destination and the environment.
     pub fn new(when: When, is_terminal: bool) -> Paint {
         Paint::decide(when, is_terminal, std::env::var_os("NO_COLOR"), std::env::var_os("TERM"))
     }
@@ -69,12 +69,12 @@ impl Paint {
         }
     }
 
-    /// Whether there is colour at all.
+    /// Whether colour is enabled.
     pub fn is_on(self) -> bool {
         self.is_on
     }
 
-    /// The text, in that colour.
+    /// Wraps `text` in the colour's escape codes, if colour is enabled.
     pub fn paint(self, colour: Colour, text: &str) -> String {
         if !self.is_on {
             return text.to_owned();
@@ -96,13 +96,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colour_is_for_terminals_that_want_it() {
+    fn colour_follows_flag_terminal_and_environment() {
         let decided = |when, is_terminal, no_color: Option<&str>, term: Option<&str>| {
             Paint::decide(when, is_terminal, no_color.map(Into::into), term.map(Into::into)).is_on
         };
         let term = Some("xterm");
         assert!(decided(When::Auto, true, None, term));
-        assert!(decided(When::Auto, true, Some(""), term), "an empty NO_COLOR says nothing");
+        assert!(decided(When::Auto, true, Some(""), term), "an empty NO_COLOR is ignored");
         assert!(!decided(When::Auto, true, Some("1"), term));
         assert!(!decided(When::Auto, false, None, term));
         assert!(!decided(When::Auto, true, None, Some("dumb")));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn paint_ends_what_it_begins() {
+    fn paint_resets_the_colour() {
         let paint = Paint { is_on: true };
         assert_eq!(paint.paint(Colour::Red, "no"), "\x1b[31mno\x1b[0m");
         assert_eq!(Paint::OFF.paint(Colour::Red, "no"), "no");

@@ -1,8 +1,8 @@
-//! `--pipe`: commands from a pipe, many ahead of their replies: for loading much at once.
+//! `--pipe`: bulk loading with pipelined commands from stdin.
 //!
-//! Takes what a node's client port takes, RESP arrays and inline lines, and only counts the replies.
-//! Where a connection breaks, what may have been done is counted as in doubt and not sent again, and
-//! what surely was not sent goes on with the next node. Called by `main`. Holds a few MiB.
+//! The input is RESP arrays or inline commands, as on a node's client port. Replies are only
+//! counted. If a connection breaks, commands that may have executed are counted as in doubt and not
+//! resent, and unsent commands go to the next node. Memory use is a few MiB.
 
 use std::io::{self, IsTerminal, Read, Write};
 
@@ -17,19 +17,19 @@ use rustix::fs::fstat;
 use serde_json::json;
 
 use super::Outcome;
-use super::render::{Look, Style};
+use super::render::{OutputFormat, Style};
 
 /// Bytes that are read at once.
 const READ_BYTES: usize = 256 * 1024;
-/// Commands that are sent in one go, and bytes of them: the client parts them further.
+/// The limits on commands and bytes per chunk. The client splits chunks further.
 const CHUNK_COMMANDS: usize = 10_000;
 const CHUNK_BYTES: usize = 4 * 1024 * 1024;
-/// How many errors are shown as they come; all are counted.
+/// How many errors are printed. All are counted.
 const SHOWN: u64 = 10;
 
 type Command = Vec<Vec<u8>>;
 
-/// What came of the commands.
+/// Counts of the commands' outcomes.
 #[derive(Clone, Copy, Default, Debug)]
 struct Tally {
     replies: u64,
@@ -66,17 +66,17 @@ impl Tally {
     }
 }
 
-/// Sends all that comes from the pipe; an error of the replies shows in the exit code.
-pub fn run(client: &mut Client, look: Look) -> io::Result<Outcome> {
-    // Only an extra: without it fail-over goes to the given endpoints alone.
+/// Sends every command from stdin. Any error reply makes the exit code nonzero.
+pub fn run(client: &mut Client, output: OutputFormat) -> io::Result<Outcome> {
+    // Best effort: if discovery fails, failover uses only the given endpoints.
     let _ = client.discover();
     let mut load = Load {
         client,
         waiting: Vec::new(),
         waiting_bytes: 0,
         tally: Tally::default(),
-        is_over: false,
-        in_vain: 0,
+        is_aborted: false,
+        refused_attempts: 0,
         lines: Vec::new(),
         line: 1,
         command_line: 1,
@@ -89,14 +89,14 @@ pub fn run(client: &mut Client, look: Look) -> io::Result<Outcome> {
         bar.finish_and_clear();
     }
     let tally = load.tally;
-    stdout.write_all(tally.text(look.style).as_bytes())?;
+    stdout.write_all(tally.text(output.style).as_bytes())?;
     stdout.flush()?;
     if let Err(problem) = ended {
         writeln!(io::stderr(), "rkv-cli: {problem}")?;
         return Ok(Outcome::BadUsage);
     }
-    let is_well = tally.errors + tally.in_doubt + tally.not_sent == 0;
-    Ok(if is_well { Outcome::Done } else { Outcome::Failed })
+    let is_clean = tally.errors + tally.in_doubt + tally.not_sent == 0;
+    Ok(if is_clean { Outcome::Done } else { Outcome::Failed })
 }
 
 struct Load<'a> {
@@ -104,10 +104,10 @@ struct Load<'a> {
     waiting: Vec<Command>,
     waiting_bytes: usize,
     tally: Tally,
-    /// No node could be reached any more, or all of them refuse: nothing further is read.
-    is_over: bool,
-    /// How often, one time after the other, nothing was done because of what will pass.
-    in_vain: u32,
+    /// Every node is unreachable or refuses commands, so no more input is read.
+    is_aborted: bool,
+    /// Consecutive attempts in which nothing was executed because of retryable errors.
+    refused_attempts: u32,
     bar: Option<ProgressBar>,
     /// The first line of each waiting command.
     lines: Vec<usize>,
@@ -118,8 +118,8 @@ struct Load<'a> {
 }
 
 impl Load<'_> {
-    /// Reads to the end. What is wrong with the input is told once all before it was sent.
-    /// What there is goes as soon as `has_more` says that nothing more waits.
+    /// Reads to the end of the input. An input error is returned after all earlier commands are
+    /// sent. Buffered commands are sent as soon as `has_more` reports that no input is ready.
     fn read(
         &mut self,
         input: &mut impl Read,
@@ -128,18 +128,20 @@ impl Load<'_> {
         let mut decoder = RequestDecoder::new();
         let mut buffer = vec![0; READ_BYTES];
         let mut total = 0;
-        // Whether the input ends where a command ends.
-        let mut is_whole = true;
+        // Whether the input so far ends at a command boundary.
+        let mut at_boundary = true;
         loop {
             let count = input.read(&mut buffer)?;
             if count == 0 {
                 break;
             }
-            if self.is_over {
+            if self.is_aborted {
                 return Ok(Ok(()));
             }
             total += count as u64;
-            if let Err(problem) = self.take(&mut decoder, &buffer[..count], &mut is_whole)? {
+            if let Err(problem) =
+                self.decode_input(&mut decoder, &buffer[..count], &mut at_boundary)?
+            {
                 self.send();
                 return Ok(Err(problem));
             }
@@ -150,50 +152,50 @@ impl Load<'_> {
                 self.send();
             }
         }
-        if !is_whole {
-            // The last line may have no end.
-            let ended = self.take(&mut decoder, b"\n", &mut is_whole)?;
+        if !at_boundary {
+            // The last line may lack a newline.
+            let ended = self.decode_input(&mut decoder, b"\n", &mut at_boundary)?;
             self.send();
             let is_cut =
                 || Err(format!("line {}: the input ends within a command", self.command_line));
-            return Ok(ended.and_then(|()| if is_whole { Ok(()) } else { is_cut() }));
+            return Ok(ended.and_then(|()| if at_boundary { Ok(()) } else { is_cut() }));
         }
         self.send();
         Ok(Ok(()))
     }
 
-    fn take(
+    fn decode_input(
         &mut self,
         decoder: &mut RequestDecoder,
         mut input: &[u8],
-        is_whole: &mut bool,
+        at_boundary: &mut bool,
     ) -> io::Result<Result<(), String>> {
         let mut encoded = Vec::new();
         loop {
             encoded.clear();
-            if *is_whole {
+            if *at_boundary {
                 input = self.skip_comments(input);
                 self.command_line = self.line;
             }
             let (used, decoded) = decoder.decode(input, &mut encoded);
-            *is_whole &= input[..used].trim_ascii().is_empty();
+            *at_boundary &= input[..used].trim_ascii().is_empty();
             self.line += input[..used].iter().filter(|byte| **byte == b'\n').count();
             input = &input[used..];
             match decoded {
                 Decoded::Incomplete => return Ok(Ok(())),
                 Decoded::Command { count } => {
-                    *is_whole = true;
+                    *at_boundary = true;
                     let args = Args::new(count, &encoded);
                     self.waiting.push(args.iter().map(<[u8]>::to_vec).collect());
                     self.waiting_bytes += encoded.len();
                     self.lines.push(self.command_line);
-                    let is_much = self.waiting.len() >= CHUNK_COMMANDS;
-                    if is_much || self.waiting_bytes >= CHUNK_BYTES {
+                    let is_full = self.waiting.len() >= CHUNK_COMMANDS;
+                    if is_full || self.waiting_bytes >= CHUNK_BYTES {
                         self.send();
                     }
                 }
                 Decoded::Refused(_) => {
-                    *is_whole = true;
+                    *at_boundary = true;
                     self.note_error(self.command_line, "a command is too large");
                 }
                 Decoded::Closed(error) => {
@@ -218,7 +220,7 @@ impl Load<'_> {
         input
     }
 
-    /// Sends what waits, and counts what comes of it.
+    /// Sends the buffered commands and counts their results.
     fn send(&mut self) {
         self.waiting_bytes = 0;
         while !self.waiting.is_empty() {
@@ -238,13 +240,13 @@ impl Load<'_> {
                         self.tally.in_doubt += 1;
                         self.show(&format!("line {line}: {error}"), self.tally.in_doubt);
                     }
-                    Err(ClientError::NotSent) if !self.is_over => {
+                    Err(ClientError::NotSent) if !self.is_aborted => {
                         self.waiting.push(command);
                         self.lines.push(line);
                     }
                     Err(ClientError::NotSent) => self.tally.not_sent += 1,
                     Err(error @ ClientError::Unreachable { .. }) => {
-                        self.is_over = true;
+                        self.is_aborted = true;
                         self.tally.not_sent += 1;
                         self.show(&error.to_string(), 1);
                     }
@@ -254,16 +256,16 @@ impl Load<'_> {
         }
     }
 
-    /// The client goes to other nodes while a refusal may pass. Where none does anything for the next
-    /// command either, it is not that command.
+    /// The client already tries other nodes on a retryable error. If the next attempt is refused
+    /// too, the problem is the cluster and not one command, so the load stops.
     fn note_refusals(&mut self, results: &[Result<Value, ClientError>]) {
-        let is_passing =
+        let is_retryable =
             |it: &_| matches!(it, Err(ClientError::Reply(reply)) if reply.is_passing());
-        let is_undone = |it: &_| matches!(it, Err(ClientError::NotSent));
-        let is_refused = results.iter().any(is_passing) && !results.iter().any(Result::is_ok)
-            || results.iter().all(is_undone);
-        self.in_vain = if is_refused { self.in_vain + 1 } else { 0 };
-        if self.in_vain > 1 && !std::mem::replace(&mut self.is_over, true) {
+        let is_unsent = |it: &_| matches!(it, Err(ClientError::NotSent));
+        let is_refused = results.iter().any(is_retryable) && !results.iter().any(Result::is_ok)
+            || results.iter().all(is_unsent);
+        self.refused_attempts = if is_refused { self.refused_attempts + 1 } else { 0 };
+        if self.refused_attempts > 1 && !std::mem::replace(&mut self.is_aborted, true) {
             self.show("no node is accepting commands: the rest is not sent", 1);
         }
     }
@@ -273,10 +275,10 @@ impl Load<'_> {
         self.show(&format!("line {line}: {text}"), self.tally.errors);
     }
 
-    /// Shows one of the first of its kind.
+    /// Prints `text` if it is among the first `SHOWN` of its kind.
     fn show(&self, text: &str, number: u64) {
         if number <= SHOWN {
-            // Whether anybody reads it or not, the rest is to be sent.
+            // Keep loading even if stderr is closed.
             let _ = writeln!(io::stderr(), "{text}");
         }
     }
@@ -290,7 +292,7 @@ fn problem(error: ProtocolError) -> String {
     format!("the input is not a list of commands: {text}")
 }
 
-/// Whether the pipe has something now, or has ended.
+/// Whether stdin has data ready or is at end of file.
 fn has_more() -> bool {
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     let stdin = io::stdin();
@@ -298,7 +300,7 @@ fn has_more() -> bool {
     ready.is_ok_and(|count| count > 0)
 }
 
-/// A bar where somebody looks on: of the file's length where it is a file.
+/// A progress bar if stderr is a terminal. It has a total if stdin is a file.
 fn progress() -> Option<ProgressBar> {
     if !io::stderr().is_terminal() {
         return None;
@@ -311,5 +313,5 @@ fn progress() -> Option<ProgressBar> {
     };
     let style = ProgressStyle::with_template(template);
     let bar = ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr());
-    Some(bar.with_style(style.expect("the template is a constant, and a good one")))
+    Some(bar.with_style(style.expect("the progress template is valid")))
 }

@@ -1,9 +1,7 @@
-//! The interactive loop: history, completion and hints from the command table, the node's name as
-//! the prompt.
+//! The interactive prompt, with history, completion and hints. The prompt is the node's address.
 //!
-//! Called by `main` when there is a terminal and no command. Which commands there are is asked of
-//! the server (`COMMAND`); what they take is told by this program's own table. Decides nothing about
-//! commands.
+//! Command names come from the server (`COMMAND`) and argument hints from this build's command
+//! table. The prompt does not validate commands.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -35,25 +33,25 @@ through earlier lines. Quotes as in a shell: SET a \"two words\\n\". `clear` cle
 const HISTORY_LINES: usize = 1000;
 
 struct Prompter {
-    /// Upper case, sorted; a subcommand's is behind its command's, with a blank between.
+    /// Uppercase and sorted. A subcommand is listed as `COMMAND SUBCOMMAND`.
     names: Vec<String>,
     history: HistoryHinter,
     paint: Paint,
 }
 
-/// What is shown behind the cursor, and what the right arrow takes of it.
-struct Shown {
+/// A hint shown after the cursor, and whether the right arrow accepts it.
+struct PromptHint {
     text: String,
-    is_taken: bool,
+    is_completion: bool,
 }
 
-impl Hint for Shown {
+impl Hint for PromptHint {
     fn display(&self) -> &str {
         &self.text
     }
 
     fn completion(&self) -> Option<&str> {
-        self.is_taken.then_some(self.text.as_str())
+        self.is_completion.then_some(self.text.as_str())
     }
 }
 
@@ -71,16 +69,16 @@ impl Completer for Prompter {
 }
 
 impl Hinter for Prompter {
-    type Hint = Shown;
+    type Hint = PromptHint;
 
-    fn hint(&self, line: &str, position: usize, context: &Context<'_>) -> Option<Shown> {
+    fn hint(&self, line: &str, position: usize, context: &Context<'_>) -> Option<PromptHint> {
         if position < line.len() {
             return None;
         }
-        // What a command takes, once it is named; before that, an earlier line.
-        let rest = arguments_hint(line).map(|text| Shown { text, is_taken: false });
+        // Hint at the arguments once the command is known, or else at a line from the history.
+        let rest = arguments_hint(line).map(|text| PromptHint { text, is_completion: false });
         let earlier = || self.history.hint(line, position, context);
-        rest.or_else(|| earlier().map(|text| Shown { text, is_taken: true }))
+        rest.or_else(|| earlier().map(|text| PromptHint { text, is_completion: true }))
     }
 }
 
@@ -101,8 +99,7 @@ impl Highlighter for Prompter {
 impl Validator for Prompter {}
 impl Helper for Prompter {}
 
-/// Names that begin with `typed`: of commands in the first word, of subcommands in the second.
-/// Behind `help` they are the same.
+/// The command or subcommand names that start with `typed`, ignoring a leading `help`.
 fn candidates(names: &[String], typed: &str) -> Vec<Pair> {
     let (before, wanted) = match typed.get(..5) {
         Some(word) if word.eq_ignore_ascii_case("help ") => typed.split_at(5),
@@ -116,40 +113,40 @@ fn candidates(names: &[String], typed: &str) -> Vec<Pair> {
     names.iter().filter(fits).map(pair).collect()
 }
 
-/// The row that these words name, and how many of them do.
-fn row(words: &[&str]) -> Option<(&'static Command, usize)> {
-    let row = command::lookup(words.first()?.as_bytes())?;
-    let own = |row: &'static Command| row.name.split_once('|').map_or("", |(_, name)| name);
+/// The command or subcommand that `words` starts with, and the number of words in its name.
+fn spec(words: &[&str]) -> Option<(&'static Command, usize)> {
+    let spec = command::lookup(words.first()?.as_bytes())?;
+    let own = |spec: &'static Command| spec.name.split_once('|').map_or("", |(_, name)| name);
     let subcommand = words
         .get(1)
-        .and_then(|word| row.subcommands.iter().find(|row| own(row).eq_ignore_ascii_case(word)));
-    Some(subcommand.map_or((row, 1), |row| (row, 2)))
+        .and_then(|word| spec.subcommands.iter().find(|spec| own(spec).eq_ignore_ascii_case(word)));
+    Some(subcommand.map_or((spec, 1), |spec| (spec, 2)))
 }
 
-/// What the command on this line takes beside what is there already.
+/// The arguments of this line's command that have not been typed yet.
 fn arguments_hint(line: &str) -> Option<String> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let (row, named) = row(&words)?;
+    let (spec, named) = spec(&words)?;
     let is_between = line.ends_with(' ');
-    if row.usage.is_empty() {
+    if spec.usage.is_empty() {
         return None;
     }
     let typed = &words[named..];
-    let mut places = 0;
-    let left: Vec<&str> = parts(row.usage)
+    let mut positionals = 0;
+    let left: Vec<&str> = parts(spec.usage)
         .into_iter()
         .filter(|part| match part.strip_prefix('[') {
-            // An option is gone once one of its words is there.
+            // Hide an option once one of its keywords has been typed.
             Some(inner) => {
-                let marks = inner.split(|c: char| !c.is_ascii_alphanumeric());
-                let mut marks = marks.filter(|mark| {
-                    !mark.is_empty() && mark.bytes().all(|byte| !byte.is_ascii_lowercase())
+                let keywords = inner.split(|c: char| !c.is_ascii_alphanumeric());
+                let mut keywords = keywords.filter(|keyword| {
+                    !keyword.is_empty() && keyword.bytes().all(|byte| !byte.is_ascii_lowercase())
                 });
-                !marks.any(|mark| typed.iter().any(|word| word.eq_ignore_ascii_case(mark)))
+                !keywords.any(|keyword| typed.iter().any(|word| word.eq_ignore_ascii_case(keyword)))
             }
             None => {
-                places += 1;
-                places > typed.len()
+                positionals += 1;
+                positionals > typed.len()
             }
         })
         .collect();
@@ -159,17 +156,17 @@ fn arguments_hint(line: &str) -> Option<String> {
     Some(format!("{}{}", if is_between { "" } else { " " }, left.join(" ")))
 }
 
-/// The words of a usage line; what stands in brackets is one.
+/// Splits a usage line at spaces, keeping each bracketed group together.
 fn parts(usage: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     let (mut depth, mut start) = (0_usize, 0);
-    for (place, byte) in usage.bytes().enumerate() {
+    for (index, byte) in usage.bytes().enumerate() {
         match byte {
             b'[' => depth += 1,
             b']' => depth = depth.saturating_sub(1),
             b' ' if depth == 0 => {
-                parts.push(&usage[start..place]);
-                start = place + 1;
+                parts.push(&usage[start..index]);
+                start = index + 1;
             }
             _ => {}
         }
@@ -181,19 +178,19 @@ fn parts(usage: &str) -> Vec<&str> {
 
 /// `help COMMAND`, from the table and the manual.
 fn help(words: &[&str], paint: Paint) -> String {
-    let Some((row, _)) = row(words) else {
+    let Some((spec, _)) = spec(words) else {
         return format!("no such command: {}\n", words.join(" "));
     };
-    let name = row.name.replace('|', " ").to_ascii_uppercase();
-    let title = paint.paint(Colour::Bold, &format!("{name} {}", row.usage));
+    let name = spec.name.replace('|', " ").to_ascii_uppercase();
+    let title = paint.paint(Colour::Bold, &format!("{name} {}", spec.usage));
     let mut out = format!(
         "{}\n  {}. Since {}, {}\n",
         title.trim_end(),
-        row.summary,
-        row.since,
-        row.complexity
+        spec.summary,
+        spec.since,
+        spec.complexity
     );
-    if let Some(entry) = manual::entry(row.name) {
+    if let Some(entry) = manual::entry(spec.name) {
         for (what, text) in
             [("Replies", entry.replies), ("Errors", entry.errors), ("Differs", entry.differs)]
         {
@@ -202,9 +199,9 @@ fn help(words: &[&str], paint: Paint) -> String {
             }
         }
     }
-    for row in row.subcommands {
-        let name = row.name.replace('|', " ").to_ascii_uppercase();
-        out.push_str(&format!("  {}\n", format!("{name} {}", row.usage).trim_end()));
+    for spec in spec.subcommands {
+        let name = spec.name.replace('|', " ").to_ascii_uppercase();
+        out.push_str(&format!("  {}\n", format!("{name} {}", spec.usage).trim_end()));
     }
     out
 }
@@ -222,9 +219,9 @@ fn names_of(reply: Value) -> Vec<String> {
             Some(Value::Simple(text)) => text.to_ascii_uppercase(),
             _ => continue,
         };
-        let row = command::lookup(name.as_bytes());
-        for row in row.into_iter().flat_map(|row| row.subcommands) {
-            names.push(row.name.replace('|', " ").to_ascii_uppercase());
+        let spec = command::lookup(name.as_bytes());
+        for spec in spec.into_iter().flat_map(|spec| spec.subcommands) {
+            names.push(spec.name.replace('|', " ").to_ascii_uppercase());
         }
         names.push(name);
     }
@@ -236,13 +233,13 @@ fn command_names(client: &mut Client) -> Vec<String> {
     client.command(&["COMMAND"]).map(names_of).unwrap_or_default()
 }
 
-/// Whether a line may be kept: passwords are not.
-fn is_kept(line: &str) -> bool {
+/// Whether a line may be saved in the history. Lines with passwords are not.
+fn belongs_in_history(line: &str) -> bool {
     let words: Vec<String> = line.split_whitespace().map(str::to_ascii_lowercase).collect();
-    let is = |place: usize, word: &str| words.get(place).is_some_and(|it| it == word);
-    let says_auth = words.iter().any(|word| word == "auth");
+    let is = |index: usize, word: &str| words.get(index).is_some_and(|it| it == word);
+    let has_auth = words.iter().any(|word| word == "auth");
     let is_secret = is(0, "auth")
-        || is(0, "hello") && says_auth
+        || is(0, "hello") && has_auth
         || is(1, "setuser")
         || words.iter().any(|word| word == "requirepass");
     !words.is_empty() && !is_secret
@@ -256,19 +253,19 @@ fn history_file(wanted: Option<PathBuf>) -> Option<PathBuf> {
     }
 }
 
-/// Reads and runs lines until the end. The exit code is 0: errors were seen by who typed.
-/// `history`: the file that keeps the lines, an empty name for none; by default `~/.rkv_history`.
+/// Runs the prompt until the user exits. The exit code is 0, since the user has seen any errors.
+/// `history` is the history file: empty for none, `~/.rkv_history` by default.
 pub fn run(session: &mut Session, history: Option<PathBuf>) -> io::Result<Outcome> {
     let mut names = Vec::new();
     match session.client.connect() {
         Ok(()) => {
-            // Only an extra: without it fail-over goes to the given endpoints alone.
+            // Best effort: if discovery fails, failover uses only the given endpoints.
             let _ = session.client.discover();
             names = command_names(&mut session.client);
         }
         Err(error) => eprintln!("rkv-cli: {error}"),
     }
-    let paint = session.look.paint;
+    let paint = session.output.paint;
     let config = Config::builder()
         .max_history_size(HISTORY_LINES)
         .map_err(io::Error::other)?
@@ -280,7 +277,7 @@ pub fn run(session: &mut Session, history: Option<PathBuf>) -> io::Result<Outcom
     editor.set_helper(Some(Prompter { names, history: HistoryHinter::new(), paint }));
     let history = history_file(history);
     if let Some(path) = &history {
-        // There is none on the first run.
+        // The file does not exist on the first run.
         let _ = editor.load_history(path);
     }
     read_lines(session, &mut editor, history.as_deref())?;
@@ -299,9 +296,9 @@ fn read_lines(
             Err(ReadlineError::Eof) => return Ok(()),
             Err(error) => return Err(io::Error::other(error)),
         };
-        if is_kept(&line) {
+        if belongs_in_history(&line) {
             editor.add_history_entry(line.as_str()).map_err(io::Error::other)?;
-            // At once: Ctrl-C may end the program while the command lasts.
+            // Save now, because Ctrl-C may exit the program while the command runs.
             if let Some(error) = history.and_then(|path| editor.append_history(path).err()) {
                 eprintln!("rkv-cli: the history is not saved: {error}");
                 history = None;
@@ -311,7 +308,7 @@ fn read_lines(
         match words.first().map(|word| word.to_ascii_lowercase()).as_deref() {
             Some("quit" | "exit") => return Ok(()),
             Some("help" | "?") if words.len() == 1 => print!("{HELP}"),
-            Some("help" | "?") => print!("{}", help(&words[1..], session.look.paint)),
+            Some("help" | "?") => print!("{}", help(&words[1..], session.output.paint)),
             Some("clear") if words.len() == 1 => {
                 editor.clear_screen().map_err(io::Error::other)?;
             }
@@ -356,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_hint_tells_what_is_left() {
+    fn hint_shows_the_remaining_arguments() {
         let hint = |line: &str| arguments_hint(line).unwrap_or_default();
         assert_eq!(hint("get"), " key");
         assert_eq!(hint("GET "), "key");
@@ -371,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn help_tells_of_a_command_what_the_manual_does() {
+    fn help_shows_the_manual_entry() {
         let text = help(&["set"], Paint::OFF);
         assert!(text.starts_with("SET key value ["), "{text}");
         assert!(text.contains("\n  Replies: ") && text.contains("\n  Errors: "), "{text}");
@@ -381,10 +378,10 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_not_kept() {
-        assert!(is_kept("GET auth"));
-        assert!(!is_kept("auth secret"));
-        assert!(!is_kept("HELLO 3 AUTH default secret"));
-        assert!(!is_kept("   "));
+    fn passwords_are_not_saved_in_history() {
+        assert!(belongs_in_history("GET auth"));
+        assert!(!belongs_in_history("auth secret"));
+        assert!(!belongs_in_history("HELLO 3 AUTH default secret"));
+        assert!(!belongs_in_history("   "));
     }
 }

@@ -1,8 +1,7 @@
-//! RAFT ADD and its like, followed to their end: what becomes of the member is shown until nothing
-//! more is to come.
+//! Follows RAFT ADD and other membership changes, printing progress until they complete.
 //!
-//! The cluster carries a change on by itself; this only looks on, by RAFT NODES, and may be
-//! interrupted at any time. Called for each command that the server has answered with OK.
+//! The cluster completes a change on its own. This module only polls RAFT NODES, so it is safe to
+//! interrupt.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -12,36 +11,36 @@ use raftkv::proto::reply_decoder::Value;
 
 use crate::connect::connector;
 
-/// How often the members are looked at.
+/// The polling interval.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long nothing may change before this gives up looking on.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Stop waiting after this long without progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is waited for.
+/// The membership state to wait for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Goal {
-    /// The member of this id votes.
-    Votes(u64),
-    /// It follows as a learner, and has caught up.
-    Learns(u64),
-    /// There is no such member.
-    IsGone(u64),
+    /// The member with this ID is a voter.
+    Voter(u64),
+    /// The member is a learner and has caught up.
+    Learner(u64),
+    /// The member has been removed.
+    Removed(u64),
 }
 
-/// What the command `args` leads to, if it is one that takes a while.
+/// The state that the command `args` leads to, if it is an asynchronous membership change.
 pub fn goal(args: &[Vec<u8>]) -> Option<Goal> {
-    let word = |place: usize| args.get(place).map(|arg| arg.to_ascii_lowercase());
+    let word = |index: usize| args.get(index).map(|arg| arg.to_ascii_lowercase());
     let has = |option: &[u8]| args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(option));
     if word(0)? != b"raft" || has(b"dryrun") {
         return None;
     }
-    let id = |place: usize| std::str::from_utf8(args.get(place)?).ok()?.parse().ok();
+    let id = |index: usize| std::str::from_utf8(args.get(index)?).ok()?.parse().ok();
     match word(1)?.as_slice() {
-        b"add" if has(b"learner") => Some(Goal::Learns(id(2)?)),
-        b"add" | b"promote" => Some(Goal::Votes(id(2)?)),
-        b"replace" => Some(Goal::Votes(id(3)?)),
-        b"remove" => Some(Goal::IsGone(id(2)?)),
+        b"add" if has(b"learner") => Some(Goal::Learner(id(2)?)),
+        b"add" | b"promote" => Some(Goal::Voter(id(2)?)),
+        b"replace" => Some(Goal::Voter(id(3)?)),
+        b"remove" => Some(Goal::Removed(id(2)?)),
         _ => None,
     }
 }
@@ -49,7 +48,7 @@ pub fn goal(args: &[Vec<u8>]) -> Option<Goal> {
 /// Catches mistakes that the server accepts. Returns why the command must not be sent.
 pub fn check(client: &mut Client, args: &[Vec<u8>]) -> Option<String> {
     warn_of_loopback_addresses(client, args);
-    if let Goal::IsGone(id) = goal(args)? {
+    if let Goal::Removed(id) = goal(args)? {
         // Only a warning: a script may repeat a removal.
         if let Ok(Value::Bulk(nodes) | Value::Text(nodes)) = client.command(&["RAFT", "NODES"]) {
             let nodes = String::from_utf8_lossy(&nodes);
@@ -91,12 +90,12 @@ fn warn_of_loopback_addresses(client: &mut Client, args: &[Vec<u8>]) {
     }
 }
 
-/// Shows on stderr how far `goal` is, whenever that changes. Returns whether it was reached.
+/// Prints each change in progress towards `goal` on stderr. Returns whether it was reached.
 pub fn follow(client: &mut Client, goal: &Goal) -> io::Result<bool> {
     let mut shown = String::new();
     let mut since = Instant::now();
     loop {
-        // A node that can't be asked now is asked again.
+        // A failed query is retried on the next poll.
         if let Ok(Value::Bulk(text) | Value::Text(text)) = client.command(&["RAFT", "NODES"]) {
             let (state, is_done) = state(&String::from_utf8_lossy(&text), goal);
             if state != shown {
@@ -108,10 +107,10 @@ pub fn follow(client: &mut Client, goal: &Goal) -> io::Result<bool> {
                 return Ok(true);
             }
         }
-        if since.elapsed() > PATIENCE {
-            let seconds = PATIENCE.as_secs();
+        if since.elapsed() > PROGRESS_TIMEOUT {
+            let seconds = PROGRESS_TIMEOUT.as_secs();
             let advice = match goal {
-                Goal::IsGone(_) => "RAFT NODES shows when the change is complete",
+                Goal::Removed(_) => "RAFT NODES shows when the change is complete",
                 _ => "is the node running with --join, and was its peer address given first?",
             };
             writeln!(io::stderr(), "rkv-cli: nothing changed for {seconds} seconds: {advice}")?;
@@ -121,13 +120,13 @@ pub fn follow(client: &mut Client, goal: &Goal) -> io::Result<bool> {
     }
 }
 
-/// How far `goal` is by the lines of RAFT NODES, and whether it is reached.
+/// Describes the progress towards `goal` from RAFT NODES output, and whether it is reached.
 fn state(nodes: &str, goal: &Goal) -> (String, bool) {
-    let (Goal::Votes(id) | Goal::Learns(id) | Goal::IsGone(id)) = *goal;
+    let (Goal::Voter(id) | Goal::Learner(id) | Goal::Removed(id)) = *goal;
     let own = format!("id={id}");
     let line = nodes.lines().find(|line| line.split_whitespace().next() == Some(own.as_str()));
     let Some(line) = line else {
-        let is_gone = *goal == Goal::IsGone(id);
+        let is_gone = *goal == Goal::Removed(id);
         return (format!("server {id}: not a member"), is_gone);
     };
     let field = |name: &str| {
@@ -136,15 +135,15 @@ fn state(nodes: &str, goal: &Goal) -> (String, bool) {
     };
     let caught_up = field("caught_up");
     let (text, is_done) = match (field("vote"), field("met"), goal) {
-        ("yes", _, Goal::Votes(_)) => ("voter".to_owned(), true),
+        ("yes", _, Goal::Voter(_)) => ("voter".to_owned(), true),
         ("yes", _, _) => ("voter".to_owned(), false),
         ("joining", ..) => ("learner, becoming a voter".to_owned(), false),
         ("leaving", ..) => ("leaving".to_owned(), false),
         (_, "no", _) => ("learner, waiting for its first handshake".to_owned(), false),
-        // Only the leader knows how far the others are.
-        _ if caught_up == "-" => ("learner".to_owned(), matches!(goal, Goal::Learns(_))),
+        // Only the leader knows the other members' replication progress.
+        _ if caught_up == "-" => ("learner".to_owned(), matches!(goal, Goal::Learner(_))),
         _ => {
-            let is_done = matches!(goal, Goal::Learns(_)) && caught_up == "100%";
+            let is_done = matches!(goal, Goal::Learner(_)) && caught_up == "100%";
             (format!("learner, catching up {caught_up}"), is_done)
         }
     };
@@ -160,18 +159,18 @@ mod tests {
     }
 
     #[test]
-    fn goal_is_what_takes_a_while() {
-        assert_eq!(goal(&args("raft add 4 a:1 b:2")), Some(Goal::Votes(4)));
-        assert_eq!(goal(&args("RAFT ADD 4 a:1 b:2 LEARNER")), Some(Goal::Learns(4)));
-        assert_eq!(goal(&args("RAFT REPLACE 3 4 a:1 b:2")), Some(Goal::Votes(4)));
-        assert_eq!(goal(&args("RAFT REMOVE 3")), Some(Goal::IsGone(3)));
+    fn only_membership_changes_have_a_goal() {
+        assert_eq!(goal(&args("raft add 4 a:1 b:2")), Some(Goal::Voter(4)));
+        assert_eq!(goal(&args("RAFT ADD 4 a:1 b:2 LEARNER")), Some(Goal::Learner(4)));
+        assert_eq!(goal(&args("RAFT REPLACE 3 4 a:1 b:2")), Some(Goal::Voter(4)));
+        assert_eq!(goal(&args("RAFT REMOVE 3")), Some(Goal::Removed(3)));
         for line in ["RAFT ADD 4 DRYRUN", "RAFT NODES", "SET raft add", "RAFT TRANSFER 3"] {
             assert_eq!(goal(&args(line)), None, "{line}");
         }
     }
 
     #[test]
-    fn state_tells_each_step() {
+    fn state_describes_each_step() {
         let nodes = |fields: &str| format!("id=1 role=leader vote=yes\r\nid=4 {fields}\r\n");
         let steps = [
             ("role=learner vote=no met=no caught_up=-", "waiting for its first handshake", false),
@@ -180,11 +179,11 @@ mod tests {
             ("role=follower vote=yes met=yes caught_up=100%", "voter", true),
         ];
         for (fields, expected, is_over) in steps {
-            let (text, is_done) = state(&nodes(fields), &Goal::Votes(4));
+            let (text, is_done) = state(&nodes(fields), &Goal::Voter(4));
             assert!(text.ends_with(expected) && is_done == is_over, "{text}");
         }
         assert_eq!(
-            state("id=1 vote=yes\r\n", &Goal::IsGone(4)),
+            state("id=1 vote=yes\r\n", &Goal::Removed(4)),
             ("server 4: not a member".to_owned(), true)
         );
     }

@@ -1,7 +1,5 @@
-//! Replies as text: with types as redis-cli shows them at a terminal, bare as it does in a pipe, as
-//! JSON or as CSV.
-//!
-//! Called for each reply. Only makes bytes; where they go is its caller's affair.
+//! Formats replies: typed (like redis-cli on a terminal), raw (like redis-cli in a pipe), JSON or
+//! CSV. This module does no I/O.
 
 use raftkv::client::ClientError;
 use raftkv::proto::reply_decoder::Value;
@@ -15,35 +13,35 @@ use super::tables;
 pub enum Style {
     /// `(integer) 1`, `"a string"`, `(nil)`, numbered arrays.
     Typed,
-    /// The bare content, an array's items one a line.
+    /// The raw content, with one array item per line.
     Raw,
-    /// One line of JSON a reply.
+    /// One line of JSON per reply.
     Json,
-    /// One record of CSV a reply (RFC 4180), an array's items its fields.
+    /// One CSV record (RFC 4180) per reply, with array items as fields.
     Csv,
 }
 
-/// How everything is shown.
+/// The output style and colour setting.
 #[derive(Clone, Copy, Debug)]
-pub struct Look {
-    /// Its form.
+pub struct OutputFormat {
+    /// How replies are formatted.
     pub style: Style,
-    /// Its colour.
+    /// Whether output is coloured.
     pub paint: Paint,
 }
 
-/// A reply to the command `args`, its line's end included.
-pub fn reply(value: &Value, args: &[Vec<u8>], look: Look) -> Vec<u8> {
+/// Formats the reply to the command `args`, including the line ending.
+pub fn reply(value: &Value, args: &[Vec<u8>], output: OutputFormat) -> Vec<u8> {
     let mut out = Vec::new();
     let text = match value {
         Value::Bulk(bytes) | Value::Text(bytes) => std::str::from_utf8(bytes).ok(),
         _ => None,
     };
     let form = tables::form(args).zip(text);
-    match look.style {
-        Style::Typed if !is_text(args) => typed(value, "", look.paint, &mut out),
+    match output.style {
+        Style::Typed if !is_text(args) => typed(value, "", output.paint, &mut out),
         Style::Typed if form.is_some() => {
-            let table = form.and_then(|(form, text)| tables::table(form, text, look.paint));
+            let table = form.and_then(|(form, text)| tables::table(form, text, output.paint));
             out.extend_from_slice(table.as_deref().or(text).unwrap_or_default().as_bytes());
         }
         Style::Typed | Style::Raw => {
@@ -66,9 +64,9 @@ pub fn reply(value: &Value, args: &[Vec<u8>], look: Look) -> Vec<u8> {
     out
 }
 
-/// What came instead of a reply, its line's end included.
-pub fn error(error: &ClientError, look: Look) -> String {
-    match (look.style, error) {
+/// Formats an error, including the line ending.
+pub fn error(error: &ClientError, output: OutputFormat) -> String {
+    match (output.style, error) {
         (Style::Json, ClientError::Reply(_)) => {
             format!("{}\n", json!({"error": error.to_string()}))
         }
@@ -82,31 +80,31 @@ pub fn error(error: &ClientError, look: Look) -> String {
             format!("{}\r\n", String::from_utf8_lossy(&out))
         }
         (Style::Typed, ClientError::Reply(_)) => {
-            format!("{}\n", look.paint.paint(Colour::Red, &format!("(error) {error}")))
+            format!("{}\n", output.paint.paint(Colour::Red, &format!("(error) {error}")))
         }
         (_, ClientError::Reply(_) | ClientError::InDoubt(_)) => format!("{error}\n"),
         _ => format!("rkv-cli: {error}\n"),
     }
 }
 
-/// What the server said belongs to the output; that nothing could be asked does not, but for JSON,
-/// where each command has its line.
+/// Error replies and in-doubt outcomes go to stdout, and client failures to stderr. With JSON
+/// everything goes to stdout, so that each command has one line.
 pub fn is_for_stderr(error: &ClientError, style: Style) -> bool {
     style != Style::Json && !matches!(error, ClientError::Reply(_) | ClientError::InDoubt(_))
 }
 
-/// Commands whose reply is a text for people, shown as it is.
+/// Whether the command replies with human-readable text, which is printed unquoted.
 fn is_text(args: &[Vec<u8>]) -> bool {
-    let word = |place: usize, expected: &str| {
-        args.get(place).is_some_and(|arg| arg.eq_ignore_ascii_case(expected.as_bytes()))
+    let word = |index: usize, expected: &str| {
+        args.get(index).is_some_and(|arg| arg.eq_ignore_ascii_case(expected.as_bytes()))
     };
     word(0, "INFO")
         || word(0, "CLIENT") && (word(1, "LIST") || word(1, "INFO"))
         || word(0, "RAFT") && (word(1, "NODES") || word(1, "INFO"))
 }
 
-/// Ends each line. `prefix` goes in front of every line but the first, which stands behind the
-/// number of its item.
+/// Appends newline-terminated lines. `prefix` indents every line except the first, which follows
+/// its item number.
 fn typed(value: &Value, prefix: &str, paint: Paint, out: &mut Vec<u8>) {
     let line = match value {
         Value::Simple(text) => text.clone(),
@@ -140,9 +138,9 @@ fn typed_items(
     out: &mut Vec<u8>,
 ) {
     let (width, inner) = numbering(items.len(), prefix);
-    for (place, item) in items.iter().enumerate() {
-        let before = if place == 0 { "" } else { prefix };
-        out.extend_from_slice(format!("{before}{:>width$}{mark} ", place + 1).as_bytes());
+    for (index, item) in items.iter().enumerate() {
+        let before = if index == 0 { "" } else { prefix };
+        out.extend_from_slice(format!("{before}{:>width$}{mark} ", index + 1).as_bytes());
         typed(item, &inner, paint, out);
     }
     if items.is_empty() {
@@ -153,9 +151,9 @@ fn typed_items(
 
 fn typed_pairs(pairs: &[(Value, Value)], prefix: &str, paint: Paint, out: &mut Vec<u8>) {
     let (width, inner) = numbering(pairs.len(), prefix);
-    for (place, (key, value)) in pairs.iter().enumerate() {
-        let before = if place == 0 { "" } else { prefix };
-        out.extend_from_slice(format!("{before}{:>width$}# ", place + 1).as_bytes());
+    for (index, (key, value)) in pairs.iter().enumerate() {
+        let before = if index == 0 { "" } else { prefix };
+        out.extend_from_slice(format!("{before}{:>width$}# ", index + 1).as_bytes());
         typed(key, &inner, paint, out);
         out.pop();
         out.extend_from_slice(b" => ");
@@ -169,7 +167,7 @@ fn typed_pairs(pairs: &[(Value, Value)], prefix: &str, paint: Paint, out: &mut V
     }
 }
 
-/// Whether a value takes several lines, and so begins on one of its own.
+/// Whether a value spans several lines and therefore starts on a new one.
 fn is_long(value: &Value) -> bool {
     match value {
         Value::Array(items) | Value::Set(items) | Value::Push(items) => items.len() > 1,
@@ -178,13 +176,13 @@ fn is_long(value: &Value) -> bool {
     }
 }
 
-/// The width of the items' numbers, and what goes in front of their further lines.
+/// The width of the item numbers, and the indentation of continuation lines.
 fn numbering(count: usize, prefix: &str) -> (usize, String) {
     let width = count.to_string().len();
     (width, format!("{prefix}{}", " ".repeat(width + 2)))
 }
 
-/// In quotes, on one line, whatever it holds.
+/// Quotes and escapes `bytes` so that they fit on one line.
 pub fn quoted(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for &byte in bytes {
@@ -214,16 +212,16 @@ fn raw(value: &Value, out: &mut Vec<u8>) {
         Value::Double(number) => out.extend_from_slice(number.to_string().as_bytes()),
         Value::Boolean(truth) => out.extend_from_slice(format!("({truth})").as_bytes()),
         Value::Array(items) | Value::Set(items) | Value::Push(items) => {
-            for (place, item) in items.iter().enumerate() {
-                if place > 0 {
+            for (index, item) in items.iter().enumerate() {
+                if index > 0 {
                     out.push(b'\n');
                 }
                 raw(item, out);
             }
         }
         Value::Map(pairs) => {
-            for (place, (key, value)) in pairs.iter().enumerate() {
-                if place > 0 {
+            for (index, (key, value)) in pairs.iter().enumerate() {
+                if index > 0 {
                     out.push(b'\n');
                 }
                 raw(key, out);
@@ -234,7 +232,7 @@ fn raw(value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-/// A record's fields: nested ones one after the other, nil as an empty field without quotes.
+/// Appends CSV fields. Nested values are flattened and nil is an empty, unquoted field.
 fn csv(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Simple(text) => push_csv(text.as_bytes(), out),
@@ -247,16 +245,16 @@ fn csv(value: &Value, out: &mut Vec<u8>) {
         Value::Boolean(truth) => out.extend_from_slice(truth.to_string().as_bytes()),
         Value::Nil => {}
         Value::Array(items) | Value::Set(items) | Value::Push(items) => {
-            for (place, item) in items.iter().enumerate() {
-                if place > 0 {
+            for (index, item) in items.iter().enumerate() {
+                if index > 0 {
                     out.push(b',');
                 }
                 csv(item, out);
             }
         }
         Value::Map(pairs) => {
-            for (place, (key, value)) in pairs.iter().enumerate() {
-                if place > 0 {
+            for (index, (key, value)) in pairs.iter().enumerate() {
+                if index > 0 {
                     out.push(b',');
                 }
                 csv(key, out);
@@ -267,7 +265,7 @@ fn csv(value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-/// A field that is text: in quotes, quotes in it twice.
+/// Appends a quoted CSV field, doubling any quotes in it.
 pub fn push_csv(bytes: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     for &byte in bytes {
@@ -287,7 +285,7 @@ pub fn json_of(value: &Value) -> serde_json::Value {
         Value::Integer(number) => json!(number),
         Value::Bulk(bytes) | Value::Text(bytes) => match std::str::from_utf8(bytes) {
             Ok(text) => json!(text),
-            // JSON has no bytes.
+            // JSON has no byte strings.
             Err(_) => {
                 let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
                 json!({ "hex": hex })
@@ -328,8 +326,8 @@ mod tests {
     }
 
     fn shown(value: &Value, style: Style) -> String {
-        let look = Look { style, paint: Paint::OFF };
-        String::from_utf8(reply(value, &[b"GET".to_vec()], look)).unwrap()
+        let output = OutputFormat { style, paint: Paint::OFF };
+        String::from_utf8(reply(value, &[b"GET".to_vec()], output)).unwrap()
     }
 
     #[test]
@@ -369,13 +367,13 @@ mod tests {
         assert_eq!(shown(&Value::Array(Vec::new()), Style::Raw), "\n");
         let items = Value::Array(vec![bulk("a"), Value::Integer(1), Value::Nil, bulk("b")]);
         assert_eq!(shown(&items, Style::Raw), "a\n1\n\nb\n");
-        let look = Look { style: Style::Raw, paint: Paint::OFF };
-        let info = reply(&bulk("# Server\r\n"), &[b"info".to_vec()], look);
+        let output = OutputFormat { style: Style::Raw, paint: Paint::OFF };
+        let info = reply(&bulk("# Server\r\n"), &[b"info".to_vec()], output);
         assert_eq!(info, b"# Server\r\n");
     }
 
     #[test]
-    fn csv_is_one_record_a_reply() {
+    fn csv_is_one_record_per_reply() {
         let items = Value::Array(vec![
             bulk("a \"b\", c"),
             Value::Integer(1),

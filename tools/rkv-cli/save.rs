@@ -1,9 +1,8 @@
-//! `rkv-cli snapshot save FILE`: a backup of a cluster that runs, from any of its nodes.
+//! `rkv-cli snapshot save FILE`: backs up a running cluster from any node.
 //!
-//! A read that is linearizable comes first, so that the node has applied whatever was acknowledged
-//! before; then the node takes a snapshot, and its file is read piece by piece, verified as it
-//! comes, and gets its name only once it is whole and on the disk. Called by `main`. Holds a few
-//! pieces in memory, never the file.
+//! A linearizable read first ensures that the node has applied every acknowledged write. The node
+//! then takes a snapshot, which is downloaded and verified in chunks. The file gets its final name
+//! only once it is complete and durable. Only a few chunks are held in memory.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -26,22 +25,22 @@ use rustix::io::Errno;
 
 use crate::connect::connector;
 
-/// Pieces that are asked for ahead.
-const AHEAD: usize = 4;
-/// Between two looks at how far the node is.
+/// The number of chunk requests in flight.
+const CHUNKS_IN_FLIGHT: usize = 4;
+/// The polling interval while waiting for the snapshot.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// A node that takes no snapshot for so long cannot.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How often a snapshot may be replaced by newer ones while it is read.
+/// Give up if the node's snapshot makes no progress for this long.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// The limit on downloads, each of which fails if a newer snapshot replaces the one being read.
 const ATTEMPTS: u32 = 3;
 
-/// What is to be saved, and how.
+/// The arguments of `snapshot save`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Save {
     pub file: PathBuf,
     /// Overwrite the file.
     pub force: bool,
-    /// Take what the node has, without asking a majority whether that is all.
+    /// Save the node's local state without confirming with a quorum that it is current.
     pub stale: bool,
 }
 
@@ -51,10 +50,10 @@ impl Save {
     }
 }
 
-/// Reads `snapshot save FILE [--force] [--stale]`; `None` where it is another command.
+/// Parses `snapshot save FILE [--force] [--stale]`. Returns `None` for any other command.
 pub fn parse(args: &[Vec<u8>]) -> Option<Result<Save, String>> {
-    let is = |place: usize, word: &[u8]| {
-        args.get(place).is_some_and(|arg: &Vec<u8>| arg.eq_ignore_ascii_case(word))
+    let is = |index: usize, word: &[u8]| {
+        args.get(index).is_some_and(|arg: &Vec<u8>| arg.eq_ignore_ascii_case(word))
     };
     if !is(0, b"snapshot") {
         return None;
@@ -77,7 +76,7 @@ pub fn parse(args: &[Vec<u8>]) -> Option<Result<Save, String>> {
     Some(if has_file { Ok(save) } else { Err(usage) })
 }
 
-/// Why there is no backup.
+/// An error message.
 type Problem = String;
 
 /// A snapshot that a node has on its disk.
@@ -87,10 +86,10 @@ struct Source {
     bytes: u64,
 }
 
-/// Makes the backup from the first node that answers. Returns what is to be said.
+/// Takes a backup from the first reachable node. Returns a summary to print.
 ///
 /// # Errors
-/// One line.
+/// A one-line message.
 pub fn save(
     endpoints: &[String],
     wire: Wire,
@@ -104,7 +103,7 @@ pub fn save(
     if !wanted.force && !wanted.is_stdout() && path.symlink_metadata().is_ok() {
         return Err(format!("{} already exists; --force overwrites it", path.display()));
     }
-    let mut node = Node::reach(endpoints, wire, timeout)?;
+    let mut node = Node::connect(endpoints, wire, timeout)?;
     let mut tried = 0;
     loop {
         let source = node.snapshot(wanted.stale)?;
@@ -123,34 +122,34 @@ pub fn save(
     }
 }
 
-/// Reads the snapshot into the file; `None` if the node no longer has it.
+/// Downloads the snapshot. Returns `None` if the node no longer has it.
 fn fetch(node: &mut Node, source: Source, wanted: &Save) -> Result<Option<SnapshotEnd>, Problem> {
     let mut target = (!wanted.is_stdout()).then(|| Target::begin(wanted)).transpose()?;
     let mut decoder = SnapshotDecoder::new();
     let progress = Progress::new(source.bytes);
-    let mut asked = 0;
-    let mut under_way = VecDeque::new();
+    let mut requested = 0;
+    let mut in_flight = VecDeque::new();
     let mut done = 0;
     while done < source.bytes {
-        while under_way.len() < AHEAD && asked < source.bytes {
-            let length = (source.bytes - asked).min(limits::EXPORT_PIECE_BYTES as u64);
-            node.ask(source.id, asked, length)?;
-            under_way.push_back(length);
-            asked += length;
+        while in_flight.len() < CHUNKS_IN_FLIGHT && requested < source.bytes {
+            let length = (source.bytes - requested).min(limits::EXPORT_PIECE_BYTES as u64);
+            node.request_chunk(source.id, requested, length)?;
+            in_flight.push_back(length);
+            requested += length;
         }
-        let length = under_way.pop_front().expect("something is left to be read");
-        let Some(piece) = node.piece(length)? else {
-            // The connection is used again: what else was asked for is answered first.
-            under_way.into_iter().try_for_each(|length| node.piece(length).map(drop))?;
+        let length = in_flight.pop_front().expect("something is left to be read");
+        let Some(chunk) = node.receive_chunk(length)? else {
+            // Drain the outstanding replies, because the connection is reused.
+            in_flight.into_iter().try_for_each(|length| node.receive_chunk(length).map(drop))?;
             return Ok(None);
         };
-        check(&mut decoder, &piece, source.id).map_err(|problem| {
+        check(&mut decoder, &chunk, source.id).map_err(|problem| {
             format!("{}: the received snapshot is corrupt: {problem}", node.endpoint)
         })?;
         match &mut target {
-            Some(target) => target.write(&piece)?,
+            Some(target) => target.write(&chunk)?,
             None => io::stdout()
-                .write_all(&piece)
+                .write_all(&chunk)
                 .and_then(|()| io::stdout().flush())
                 .map_err(|error| format!("stdout: {error}"))?,
         }
@@ -163,9 +162,9 @@ fn fetch(node: &mut Node, source: Source, wanted: &Save) -> Result<Option<Snapsh
     Ok(Some(end))
 }
 
-/// Every byte is verified before it is written, and so is which snapshot it is of.
-fn check(decoder: &mut SnapshotDecoder, mut piece: &[u8], id: SnapshotId) -> Result<(), Problem> {
-    while let Some(item) = decoder.decode(&mut piece).map_err(|error| error.to_string())? {
+/// Verifies a chunk before it is written, including that the header names the expected snapshot.
+fn check(decoder: &mut SnapshotDecoder, mut chunk: &[u8], id: SnapshotId) -> Result<(), Problem> {
+    while let Some(item) = decoder.decode(&mut chunk).map_err(|error| error.to_string())? {
         if let SnapshotItem::Header(header) = item
             && header.id != id
         {
@@ -183,7 +182,7 @@ struct Node {
 }
 
 impl Node {
-    fn reach(endpoints: &[String], wire: Wire, timeout: Duration) -> Result<Node, Problem> {
+    fn connect(endpoints: &[String], wire: Wire, timeout: Duration) -> Result<Node, Problem> {
         let mut problems = Vec::new();
         for endpoint in endpoints {
             match connector().open(endpoint, wire, timeout) {
@@ -209,8 +208,8 @@ impl Node {
     /// A durable snapshot that includes everything that was acknowledged before.
     fn snapshot(&mut self, stale: bool) -> Result<Source, Problem> {
         if !stale {
-            // Answered only by who has applied all that was committed when it came. It names no key, so that
-            // no node sends it to the leader.
+            // A linearizable read waits until the node has applied everything committed before it.
+            // DBSIZE names no key, so it is never redirected to the leader.
             self.call(&["CLIENT", "READMODE", "linearizable"])?;
             if let Value::Error(text) = self.call(&["DBSIZE"])? {
                 let advice = "--stale saves this node's local state, which may lack recent writes";
@@ -239,8 +238,8 @@ impl Node {
                 since = Instant::now();
             }
             last = state;
-            if since.elapsed() > PATIENCE {
-                let seconds = PATIENCE.as_secs();
+            if since.elapsed() > PROGRESS_TIMEOUT {
+                let seconds = PROGRESS_TIMEOUT.as_secs();
                 let text =
                     "the node has not completed a snapshot; check its log and free disk space";
                 return Err(format!("{}: after {seconds} seconds, {text}", self.endpoint));
@@ -257,7 +256,7 @@ impl Node {
         }
     }
 
-    fn ask(&mut self, id: SnapshotId, offset: u64, length: u64) -> Result<(), Problem> {
+    fn request_chunk(&mut self, id: SnapshotId, offset: u64, length: u64) -> Result<(), Problem> {
         let numbers = [id.index.0, id.term.0, offset, length].map(|number| number.to_string());
         let [index, term, offset, length] = &numbers;
         self.connection.queue(&["RAFT", "EXPORT", index, term, offset, length]);
@@ -265,10 +264,10 @@ impl Node {
         sent.map_err(|error| format!("{}: {error}", self.endpoint))
     }
 
-    fn piece(&mut self, length: u64) -> Result<Option<Vec<u8>>, Problem> {
+    fn receive_chunk(&mut self, length: u64) -> Result<Option<Vec<u8>>, Problem> {
         let reply = self.connection.receive(Instant::now() + self.timeout);
         match reply.map_err(|error| format!("{}: {error}", self.endpoint))? {
-            Value::Bulk(piece) if piece.len() as u64 == length => Ok(Some(piece)),
+            Value::Bulk(chunk) if chunk.len() as u64 == length => Ok(Some(chunk)),
             Value::Nil => Ok(None),
             Value::Error(text) => Err(format!("{}: {text}", self.endpoint)),
             _ => Err(format!("{}: snapshot chunk has an unexpected length", self.endpoint)),
@@ -286,7 +285,7 @@ fn number(info: &str, name: &str) -> Result<u64, Problem> {
     text.trim().parse().map_err(|_| format!("the node reports {name}:{text}"))
 }
 
-/// The file that is being made, under another name until it is whole.
+/// The output file, which has a temporary name until it is complete.
 struct Target {
     path: PathBuf,
     temporary: PathBuf,
@@ -315,7 +314,7 @@ impl Target {
             ),
             _ => named(&temporary, &error),
         })?;
-        if !is_ours(&file, &temporary).map_err(|error| named(&temporary, &error))? {
+        if !try_lock(&file, &temporary).map_err(|error| named(&temporary, &error))? {
             return Err(format!("{}: another backup is in progress", temporary.display()));
         }
         file.set_len(0).map_err(|error| named(&temporary, &error))?;
@@ -326,12 +325,12 @@ impl Target {
         self.file.write_all(bytes).map_err(|error| named(&self.temporary, &error))
     }
 
-    /// The file is whole: durable first, then under its name, then that is durable.
+    /// Syncs the file, renames it and syncs the directory.
     fn finish(mut self) -> Result<(), Problem> {
         self.file.sync_all().map_err(|error| named(&self.temporary, &error))?;
         let flags = if self.force { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
         let renamed = match renameat_with(CWD, &self.temporary, CWD, &self.path, flags) {
-            // NFS and others can't rename without overwriting; a second name they can refuse.
+            // NFS and others lack RENAME_NOREPLACE, but a hard link also fails if the name exists.
             Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) if !self.force => {
                 std::fs::hard_link(&self.temporary, &self.path)
                     .and_then(|()| std::fs::remove_file(&self.temporary))
@@ -347,9 +346,9 @@ impl Target {
     }
 }
 
-/// Whether nobody else writes this file, nor has given it its final name meanwhile. It is locked until it
-/// is closed.
-fn is_ours(file: &File, path: &Path) -> io::Result<bool> {
+/// Locks the file until it is closed. Returns false if another process holds the lock or has
+/// renamed the file in the meantime.
+fn try_lock(file: &File, path: &Path) -> io::Result<bool> {
     match flock(file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(Errno::WOULDBLOCK) => return Ok(false),
@@ -366,8 +365,8 @@ fn is_ours(file: &File, path: &Path) -> io::Result<bool> {
 impl Drop for Target {
     fn drop(&mut self) {
         if !self.is_done {
-            // Nobody could use it; where it can't be removed, the next backup says that it is there.
-            let _left = std::fs::remove_file(&self.temporary);
+            // A partial file is useless. If removal fails, the next backup reports it.
+            let _ignored = std::fs::remove_file(&self.temporary);
         }
     }
 }
@@ -376,7 +375,7 @@ fn named(path: &Path, error: &io::Error) -> Problem {
     format!("{}: {error}", path.display())
 }
 
-/// A bar at a terminal, a line for each tenth elsewhere.
+/// A progress bar on a terminal, or else a line per 10%.
 struct Progress {
     total: u64,
     bar: Option<ProgressBar>,
@@ -389,7 +388,7 @@ impl Progress {
             let template = "[{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
             let style = ProgressStyle::with_template(template);
             let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
-            bar.with_style(style.expect("the template is a constant, and a good one"))
+            bar.with_style(style.expect("the progress template is valid"))
         });
         Progress { total, bar, tenths: std::cell::Cell::new(u64::MAX) }
     }
@@ -400,7 +399,7 @@ impl Progress {
         }
         let tenths = done * 10 / self.total.max(1);
         if self.tenths.replace(tenths) != tenths {
-            // Who doesn't listen has a backup all the same.
+            // The backup continues even if stderr is closed.
             let _ = writeln!(io::stderr(), "saving: {:3}% of {} bytes", tenths * 10, self.total);
         }
     }
@@ -432,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn finish_overwrites_nothing_that_came_meanwhile() {
+    fn finish_does_not_overwrite_a_file_created_meanwhile() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("backup");
         let wanted = Save { file: file.clone(), force: false, stale: false };
@@ -446,11 +445,11 @@ mod tests {
     }
 
     #[test]
-    fn begin_leaves_a_backup_alone_that_is_being_made_also_by_force() {
+    fn force_does_not_overwrite_a_backup_in_progress() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("backup");
         let wanted = Save { file: file.clone(), force: true, stale: false };
-        // What one that was killed has left is in nobody's way.
+        // A leftover from a killed backup does not block a new one.
         std::fs::write(directory.path().join("backup.tmp"), b"the rest of an older one").unwrap();
         let mut target = Target::begin(&wanted).unwrap();
         target.write(b"whole").unwrap();

@@ -1,4 +1,4 @@
-//! What people type that is not a server command.
+//! Shorthands and help, which the client handles instead of the server.
 
 use std::borrow::Cow;
 

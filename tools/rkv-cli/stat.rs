@@ -1,6 +1,4 @@
-//! `--stat`: a line about a node each second: what it holds, what it does, and what it is.
-//!
-//! Made from INFO, of the node that the client is connected to. Called by `main`.
+//! `--stat`: prints the connected node's size, load and Raft state from INFO, once per interval.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -11,12 +9,12 @@ use serde_json::json;
 
 use super::Outcome;
 use super::paint::Colour;
-use super::render::{self, Look, Style};
+use super::render::{self, OutputFormat, Style};
 
 /// Lines between two headings.
 const PAGE: u64 = 20;
 
-/// What a line tells.
+/// The values in one line.
 #[derive(Clone, PartialEq, Debug)]
 struct Sample {
     node: String,
@@ -26,31 +24,31 @@ struct Sample {
     keys: u64,
     memory_bytes: u64,
     clients: u64,
-    /// All commands so far.
+    /// The total number of commands processed.
     commands: u64,
     commit: u64,
     applied: u64,
 }
 
-/// Shows a line each `interval`, `count` lines at most.
+/// Prints a line every `interval`, up to `count` lines.
 pub fn run(
     client: &mut Client,
     interval: Duration,
     count: Option<u64>,
-    look: Look,
+    output: OutputFormat,
 ) -> io::Result<Outcome> {
     let mut last: Option<(Instant, Sample)> = None;
-    // Only an extra: without it fail-over goes to the given endpoints alone.
+    // Best effort: if discovery fails, failover uses only the given endpoints.
     let _ = client.discover();
     let mut shown = 0;
     while count.is_none_or(|count| shown < count) {
         if shown > 0 {
             std::thread::sleep(interval);
         }
-        let sample = match ask(client) {
+        let sample = match fetch_sample(client) {
             Ok(sample) => sample,
             Err(error) => {
-                let line = render::error(&error, Look { style: Style::Raw, ..look });
+                let line = render::error(&error, OutputFormat { style: Style::Raw, ..output });
                 io::stderr().write_all(line.as_bytes())?;
                 return Ok(Outcome::Failed);
             }
@@ -62,10 +60,10 @@ pub fn run(
             done as f64 / now.duration_since(*at).as_secs_f64()
         });
         let mut stdout = io::stdout();
-        if shown % PAGE == 0 && look.style != Style::Json {
-            stdout.write_all(heading(look).as_bytes())?;
+        if shown % PAGE == 0 && output.style != Style::Json {
+            stdout.write_all(heading(output).as_bytes())?;
         }
-        stdout.write_all(line(&sample, rate, look).as_bytes())?;
+        stdout.write_all(line(&sample, rate, output).as_bytes())?;
         stdout.flush()?;
         shown += 1;
         last = Some((now, sample));
@@ -73,7 +71,7 @@ pub fn run(
     Ok(Outcome::Done)
 }
 
-fn ask(client: &mut Client) -> Result<Sample, ClientError> {
+fn fetch_sample(client: &mut Client) -> Result<Sample, ClientError> {
     let info = client.command(&["INFO", "everything"])?;
     let text = match &info {
         Value::Bulk(text) | Value::Text(text) => String::from_utf8_lossy(text),
@@ -82,7 +80,7 @@ fn ask(client: &mut Client) -> Result<Sample, ClientError> {
     Ok(read(&text, client.endpoint()))
 }
 
-/// What INFO says; 0 for what it does not.
+/// Parses INFO output. Missing numbers are 0.
 fn read(info: &str, endpoint: &str) -> Sample {
     let value = |name: &str| {
         let field = |line: &str| {
@@ -122,22 +120,22 @@ const COLUMNS: [(&str, usize); 10] = [
     ("behind", 7),
 ];
 
-fn heading(look: Look) -> String {
-    match look.style {
+fn heading(output: OutputFormat) -> String {
+    match output.style {
         Style::Csv => {
             let names = COLUMNS.map(|(name, _)| format!("\"{name}\""));
             format!("{}\r\n", names.join(","))
         }
         _ => {
             let names = COLUMNS.map(|(name, width)| format!("{name:>width$}"));
-            format!("{}\n", look.paint.paint(Colour::Bold, &names.join(" ")))
+            format!("{}\n", output.paint.paint(Colour::Bold, &names.join(" ")))
         }
     }
 }
 
-fn line(sample: &Sample, rate: Option<f64>, look: Look) -> String {
+fn line(sample: &Sample, rate: Option<f64>, output: OutputFormat) -> String {
     let behind = sample.commit.saturating_sub(sample.applied);
-    if look.style == Style::Json {
+    if output.style == Style::Json {
         let object = json!({
             "node": sample.node, "role": sample.role, "term": sample.term,
             "leader": sample.leader, "keys": sample.keys, "memory_bytes": sample.memory_bytes,
@@ -146,7 +144,7 @@ fn line(sample: &Sample, rate: Option<f64>, look: Look) -> String {
         });
         return format!("{object}\n");
     }
-    let is_csv = look.style == Style::Csv;
+    let is_csv = output.style == Style::Csv;
     let memory = match is_csv {
         true => sample.memory_bytes.to_string(),
         false => human(sample.memory_bytes),
@@ -171,14 +169,14 @@ fn line(sample: &Sample, rate: Option<f64>, look: Look) -> String {
         cells.iter().zip(COLUMNS).map(|(cell, (_, width))| format!("{cell:>width$}")).collect();
     let text = padded.join(" ");
     let painted = match sample.role.as_str() {
-        "leader" => look.paint.paint(Colour::Green, &text),
+        "leader" => output.paint.paint(Colour::Green, &text),
         "follower" => text,
-        _ => look.paint.paint(Colour::Yellow, &text),
+        _ => output.paint.paint(Colour::Yellow, &text),
     };
     format!("{painted}\n")
 }
 
-/// Bytes as people read them.
+/// Formats a byte count with a binary unit.
 pub fn human(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut size = bytes as f64;
@@ -197,24 +195,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn line_tells_what_info_says() {
+    fn line_shows_the_info_fields() {
         let info = "# Memory\r\nused_memory:2097152\r\nconnected_clients:3\r\nraft_role:leader\r\n\
                     raft_term:4\r\nraft_leader_id:2\r\nraft_commit_index:12\r\n\
                     raft_applied_index:10\r\ntotal_commands_processed:99\r\n\
                     db0:keys=7,expires=0,avg_ttl=0\r\n";
         let sample = read(info, "a:1");
-        let raw = Look { style: Style::Raw, paint: Paint::OFF };
+        let raw = OutputFormat { style: Style::Raw, paint: Paint::OFF };
         let words: Vec<String> =
             line(&sample, Some(10.4), raw).split_whitespace().map(str::to_owned).collect();
         let expected = ["a:1", "leader", "4", "2", "7", "2.0", "MiB", "3", "10", "12", "2"];
         assert_eq!(words, expected);
         let heading = heading(raw);
-        assert_eq!(heading.len(), line(&sample, None, raw).len(), "columns stand under names");
-        let json = Look { style: Style::Json, ..raw };
+        assert_eq!(
+            heading.len(),
+            line(&sample, None, raw).len(),
+            "columns align with their headings"
+        );
+        let json = OutputFormat { style: Style::Json, ..raw };
         let object: serde_json::Value = serde_json::from_str(&line(&sample, None, json)).unwrap();
         assert_eq!(object["keys"], 7);
         assert_eq!(object["commands_per_second"], serde_json::Value::Null);
-        let csv = Look { style: Style::Csv, ..raw };
+        let csv = OutputFormat { style: Style::Csv, ..raw };
         assert_eq!(line(&sample, None, csv), "a:1,leader,4,2,7,2097152,3,,12,2\r\n");
     }
 

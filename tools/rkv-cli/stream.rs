@@ -1,7 +1,7 @@
-//! Commands that are answered again and again: MONITOR, SUBSCRIBE, PSUBSCRIBE, KWATCH.
+//! Streaming commands: MONITOR, SUBSCRIBE, PSUBSCRIBE and KWATCH.
 //!
-//! Each runs on a connection of its own, in plain RESP2, where messages come as replies do, until
-//! the node closes it, or Ctrl-C. `watch` is the kind that goes on elsewhere. Called by `main`.
+//! Each runs on its own RESP2 connection, where messages arrive like replies, until the node closes
+//! it or the user presses Ctrl-C. Unlike `watch`, these streams do not fail over.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,25 +14,25 @@ use signal_hook::consts::SIGINT;
 use signal_hook::flag;
 
 use super::Outcome;
-use super::render::{self, Look, Style};
+use super::render::{self, OutputFormat, Style};
 use crate::connect::connector;
 
 /// How soon Ctrl-C is noticed at a prompt.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Whether the command is one of these.
-pub fn is_one(args: &[Vec<u8>]) -> bool {
+/// Whether `args` is a streaming command.
+pub fn handles(args: &[Vec<u8>]) -> bool {
     let names = ["MONITOR", "SUBSCRIBE", "PSUBSCRIBE", "KWATCH"];
     let name = args.first().map(|name| name.to_ascii_uppercase()).unwrap_or_default();
     names.iter().any(|known| name == known.as_bytes())
 }
 
-/// Shows what comes, until it ends. `is_prompt`: Ctrl-C ends this and not the program.
+/// Prints messages until the stream ends. With `is_prompt`, Ctrl-C ends only the stream.
 pub fn run(
     endpoint: &str,
     timeout: Duration,
     args: &[Vec<u8>],
-    look: Look,
+    output: OutputFormat,
     is_prompt: bool,
 ) -> io::Result<Outcome> {
     let mut connection = match connector().open(endpoint, Wire::Text, timeout) {
@@ -40,26 +40,26 @@ pub fn run(
         Err(error) => return fail(endpoint, &error),
     };
     let interrupt = if is_prompt { Some(Interrupt::listen()?) } else { None };
-    if look.style == Style::Typed {
+    if output.style == Style::Typed {
         writeln!(io::stderr(), "Reading messages... (Ctrl-C to quit)")?;
     }
     connection.queue(args);
     let sent = connection.flush(Instant::now() + timeout);
     let ended = sent.map_or_else(
         |error| fail(endpoint, &error),
-        |()| read(&mut connection, endpoint, args, look, interrupt),
+        |()| read(&mut connection, endpoint, args, output, interrupt),
     );
     if let Some(interrupt) = interrupt {
-        interrupt.ends_all.store(true, Ordering::Relaxed);
+        interrupt.exits_program.store(true, Ordering::Relaxed);
     }
     ended
 }
 
-/// What Ctrl-C does: it ends what is being told, and everything where nothing is. The library can't give
-/// the signal back once it has had it, so that is arranged once.
+/// Makes Ctrl-C end the active stream, or exit the program if there is none. signal-hook cannot
+/// restore the default handler, so the handlers are installed only once.
 struct Interrupt {
-    has_come: Arc<AtomicBool>,
-    ends_all: Arc<AtomicBool>,
+    is_raised: Arc<AtomicBool>,
+    exits_program: Arc<AtomicBool>,
 }
 
 impl Interrupt {
@@ -68,19 +68,19 @@ impl Interrupt {
         let interrupt = match INTERRUPT.get() {
             Some(interrupt) => interrupt,
             None => {
-                let (has_come, ends_all) = (Arc::default(), Arc::default());
-                flag::register_conditional_default(SIGINT, Arc::clone(&ends_all))?;
-                flag::register(SIGINT, Arc::clone(&has_come))?;
-                INTERRUPT.get_or_init(|| Interrupt { has_come, ends_all })
+                let (is_raised, exits_program) = (Arc::default(), Arc::default());
+                flag::register_conditional_default(SIGINT, Arc::clone(&exits_program))?;
+                flag::register(SIGINT, Arc::clone(&is_raised))?;
+                INTERRUPT.get_or_init(|| Interrupt { is_raised, exits_program })
             }
         };
-        interrupt.has_come.store(false, Ordering::Relaxed);
-        interrupt.ends_all.store(false, Ordering::Relaxed);
+        interrupt.is_raised.store(false, Ordering::Relaxed);
+        interrupt.exits_program.store(false, Ordering::Relaxed);
         Ok(interrupt)
     }
 
-    fn has_come(&self) -> bool {
-        self.has_come.load(Ordering::Relaxed)
+    fn is_raised(&self) -> bool {
+        self.is_raised.load(Ordering::Relaxed)
     }
 }
 
@@ -88,14 +88,14 @@ fn read(
     connection: &mut Connection,
     endpoint: &str,
     args: &[Vec<u8>],
-    look: Look,
+    output: OutputFormat,
     interrupt: Option<&Interrupt>,
 ) -> io::Result<Outcome> {
     let mut stdout = io::stdout();
-    while !interrupt.is_some_and(Interrupt::has_come) {
+    while !interrupt.is_some_and(Interrupt::is_raised) {
         match connection.receive(Instant::now() + INTERVAL) {
             Ok(value) => {
-                stdout.write_all(&render::reply(&value, args, look))?;
+                stdout.write_all(&render::reply(&value, args, output))?;
                 stdout.flush()?;
                 if matches!(value, Value::Error(_)) {
                     return Ok(Outcome::Failed);

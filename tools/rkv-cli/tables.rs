@@ -1,26 +1,25 @@
-//! What a node says of its cluster and of itself, as tables for people and as objects for programs.
+//! Formats RAFT NODES, RAFT INFO and INFO as tables or JSON objects.
 //!
-//! RAFT NODES has a line a member with `name=value` fields; RAFT INFO and INFO have a `name:value`
-//! line each. Called by `render`. Text that has another form is given back as none, and shown as it
-//! came.
+//! RAFT NODES has one line of `name=value` fields per member. The other two have one `name:value`
+//! line per field. Any other text yields `None` and is printed unchanged.
 
 use serde_json::{Map, Value as Json, json};
 
 use super::paint::{Colour, Paint};
 
-/// Texts that are made of fields.
+/// The layout of a structured text reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Form {
-    /// A line a member.
+    /// One line per member.
     Nodes,
-    /// A line a field, perhaps in sections.
+    /// One line per field, optionally in sections.
     Fields,
 }
 
-/// The form of what the command `args` answers, if it has one.
+/// The layout of the reply to `args`, if it is structured.
 pub fn form(args: &[Vec<u8>]) -> Option<Form> {
-    let is = |place: usize, expected: &str| {
-        args.get(place).is_some_and(|arg| arg.eq_ignore_ascii_case(expected.as_bytes()))
+    let is = |index: usize, expected: &str| {
+        args.get(index).is_some_and(|arg| arg.eq_ignore_ascii_case(expected.as_bytes()))
     };
     if is(0, "RAFT") && is(1, "NODES") {
         return Some(Form::Nodes);
@@ -28,7 +27,7 @@ pub fn form(args: &[Vec<u8>]) -> Option<Form> {
     (is(0, "INFO") || is(0, "RAFT") && is(1, "INFO")).then_some(Form::Fields)
 }
 
-/// For people.
+/// Formats `text` as an aligned table.
 pub fn table(form: Form, text: &str, paint: Paint) -> Option<String> {
     match form {
         Form::Nodes => nodes_table(text, paint),
@@ -36,7 +35,7 @@ pub fn table(form: Form, text: &str, paint: Paint) -> Option<String> {
     }
 }
 
-/// For programs: of members an array of objects, of fields one object.
+/// Converts `text` to JSON: an array of objects for members, or one object for fields.
 pub fn object(form: Form, text: &str) -> Option<Json> {
     match form {
         Form::Nodes => {
@@ -64,17 +63,16 @@ fn nodes(text: &str) -> Option<Vec<Vec<(&str, &str)>>> {
     nodes.filter(|nodes| !nodes.is_empty())
 }
 
-/// A column for each field, as wide as it needs to be. Columns in which nobody has anything to say
-/// are left out.
+/// One column per field, sized to fit. Columns that are `-` for every member are omitted.
 fn nodes_table(text: &str, paint: Paint) -> Option<String> {
     let nodes = nodes(text)?;
     let names: Vec<&str> = nodes[0].iter().map(|(name, _)| *name).collect();
-    let is_even = nodes.iter().all(|node| node.iter().map(|(name, _)| *name).eq(names.clone()));
-    if !is_even {
+    let is_uniform = nodes.iter().all(|node| node.iter().map(|(name, _)| *name).eq(names.clone()));
+    if !is_uniform {
         return None;
     }
-    let is_told = |column: &usize| nodes.iter().any(|node| node[*column].1 != "-");
-    let columns: Vec<usize> = (0..names.len()).filter(is_told).collect();
+    let has_value = |column: &usize| nodes.iter().any(|node| node[*column].1 != "-");
+    let columns: Vec<usize> = (0..names.len()).filter(has_value).collect();
     let width = |column: usize| {
         let values = nodes.iter().map(|node| node[column].1.len());
         values.chain([names[column].len()]).max().unwrap_or(0)
@@ -82,11 +80,11 @@ fn nodes_table(text: &str, paint: Paint) -> Option<String> {
     let mut out = String::new();
     let mut push_line = |cells: Vec<(Option<Colour>, &str)>| {
         let last = cells.len().saturating_sub(1);
-        for (place, (colour, text)) in cells.into_iter().enumerate() {
+        for (index, (colour, text)) in cells.into_iter().enumerate() {
             let painted = colour.map_or(text.to_owned(), |colour| paint.paint(colour, text));
             out.push_str(&painted);
-            if place < last {
-                let gap = width(columns[place]) - text.len() + 2;
+            if index < last {
+                let gap = width(columns[index]) - text.len() + 2;
                 out.extend(std::iter::repeat_n(' ', gap));
             }
         }
@@ -136,7 +134,7 @@ mod tests {
                          id=20 role=follower client=bb:7101 http=- match=-\r\n";
 
     #[test]
-    fn table_of_members_has_a_column_a_field() {
+    fn members_table_has_one_column_per_field() {
         let expected = "id  role      client   match\n\
                         1   leader    a:7101   9\n\
                         20  follower  bb:7101  -\n";
@@ -157,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn object_has_what_the_text_has() {
+    fn object_contains_the_text_fields() {
         let object = object(Form::Nodes, NODES).unwrap();
         assert_eq!(object[1]["client"], "bb:7101");
         let fields = super::object(Form::Fields, "# Raft\r\nraft_term:3\r\n\r\n").unwrap();
@@ -165,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn form_is_that_of_the_command() {
+    fn form_depends_on_the_command() {
         let form_of = |line: &str| {
             let words = line.split(' ').map(|word| word.as_bytes().to_vec());
             form(&words.collect::<Vec<_>>())

@@ -1,9 +1,8 @@
-//! `--watch PREFIX`: every change of the keys with a prefix, once and in order, through fail-overs.
+//! `--watch PREFIX`: prints every change under a prefix, once and in order, across failovers.
 //!
-//! Stands on KWATCH: when a node is lost, the next one is asked for what came behind the last
-//! revision that was shown, so nothing is missed and nothing shown twice. A node that keeps quiet for
-//! longer than its marks allow counts as lost, and so does one that has no majority. Where the changes are gone from every node's history,
-//! it says so and ends. Called by `main`.
+//! When a node is lost, KWATCH resumes on the next one after the last revision printed. A node
+//! counts as lost if it misses its progress events or has no quorum. If the changes have been
+//! compacted from the history, the watch reports that and exits.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -17,19 +16,19 @@ use serde_json::json;
 
 use super::Outcome;
 use super::paint::Colour;
-use super::render::{self, Look, Style, quoted};
+use super::render::{self, OutputFormat, Style, quoted};
 use crate::connect::connector;
 
-/// A node says every few seconds how far it is; after so long without a word it is left.
-const PATIENCE: Duration = limits::WATCH_MARK_INTERVAL.saturating_mul(3);
-/// Before each round over all nodes but the first.
+/// A node sends a progress event every few seconds. It counts as lost after this much silence.
+const SILENCE_TIMEOUT: Duration = limits::WATCH_MARK_INTERVAL.saturating_mul(3);
+/// The pause after trying every node.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What is watched.
+/// The arguments of `--watch`.
 #[derive(Clone, Debug)]
 pub struct Watch {
     pub prefix: OsString,
-    /// The changes behind this revision; `None`: those from now on.
+    /// Start after this revision, or from now if `None`.
     pub from: Option<u64>,
     /// How many changes to show.
     pub count: Option<u64>,
@@ -46,20 +45,20 @@ struct Change {
     deadline: Option<i64>,
 }
 
-/// Why one node's stream is over.
+/// Why one node's stream ended.
 enum End {
-    /// All that was asked for was shown.
+    /// The requested number of changes was printed.
     Enough,
-    /// The node is lost, or can't serve; another one may.
+    /// The node is unreachable or cannot serve. Another one may.
     Lost(String),
-    /// No node can go on.
+    /// The watch cannot continue on any node.
     Refused(String),
 }
 
-/// Shows changes until there were enough, or none can be had any more.
-pub fn run(options: &Options, watch: Watch, look: Look) -> io::Result<Outcome> {
+/// Prints changes until the count is reached or the watch cannot continue.
+pub fn run(options: &Options, watch: Watch, output: OutputFormat) -> io::Result<Outcome> {
     let mut endpoints = options.endpoints.clone();
-    // Only an extra: without it fail-over goes to the given endpoints alone.
+    // Best effort: if discovery fails, failover uses only the given endpoints.
     let mut client = connector().client(options.clone());
     if client.discover().is_ok() {
         endpoints = client.endpoints().to_vec();
@@ -69,13 +68,13 @@ pub fn run(options: &Options, watch: Watch, look: Look) -> io::Result<Outcome> {
         prefix: watch.prefix.into_vec(),
         position: watch.from,
         left: watch.count.unwrap_or(u64::MAX),
-        look,
+        output,
         was_connected: false,
         lineage: None,
     };
-    for turn in 0.. {
-        let place = turn % endpoints.len();
-        let endpoint = &endpoints[place];
+    for attempt in 0.. {
+        let index = attempt % endpoints.len();
+        let endpoint = &endpoints[index];
         let text = match watching.follow(endpoint, options)? {
             End::Enough => return Ok(Outcome::Done),
             End::Lost(text) => text,
@@ -84,8 +83,8 @@ pub fn run(options: &Options, watch: Watch, look: Look) -> io::Result<Outcome> {
                 return Ok(Outcome::Failed);
             }
         };
-        writeln!(io::stderr(), "rkv-cli: {endpoint}: {text}{}", watching.where_it_goes_on())?;
-        if place + 1 == endpoints.len() {
+        writeln!(io::stderr(), "rkv-cli: {endpoint}: {text}{}", watching.resume_note())?;
+        if index + 1 == endpoints.len() {
             if !watching.was_connected {
                 break;
             }
@@ -100,21 +99,21 @@ struct Watching {
     /// Everything up to this revision was shown.
     position: Option<u64>,
     left: u64,
-    look: Look,
+    output: OutputFormat,
     was_connected: bool,
     /// The history that `position` refers to.
     lineage: Option<u64>,
 }
 
 impl Watching {
-    fn where_it_goes_on(&self) -> String {
+    fn resume_note(&self) -> String {
         match self.position {
             Some(position) if self.was_connected => format!("; resuming from {position}"),
             _ => String::new(),
         }
     }
 
-    /// Shows what one node tells.
+    /// Streams changes from one node.
     fn follow(&mut self, endpoint: &str, options: &Options) -> io::Result<End> {
         let opened = connector().open(endpoint, Wire::Text, options.connect_timeout);
         let mut connection = match opened {
@@ -135,31 +134,31 @@ impl Watching {
                  again and watch from their revision"
             )));
         }
-        let mut words = vec![b"KWATCH".to_vec(), self.prefix.clone()];
+        let mut parts = vec![b"KWATCH".to_vec(), self.prefix.clone()];
         if let Some(position) = self.position {
-            words.extend([b"FROM".to_vec(), position.to_string().into_bytes()]);
+            parts.extend([b"FROM".to_vec(), position.to_string().into_bytes()]);
         }
-        match connection.call(&words, options.reply_timeout) {
+        match connection.call(&parts, options.reply_timeout) {
             Ok(Value::Integer(revision)) => {
                 self.was_connected = true;
                 self.lineage = self.lineage.or(lineage);
                 self.position.get_or_insert(revision.unsigned_abs());
             }
-            // This node can't serve for now, or was removed; others may.
-            Ok(Value::Error(text)) if is_passing(&text) => return Ok(End::Lost(text)),
+            // This node is temporarily unavailable or was removed, so try another.
+            Ok(Value::Error(text)) if is_retryable(&text) => return Ok(End::Lost(text)),
             Ok(Value::Error(text)) => return Ok(End::Refused(text)),
             Ok(_) => return Ok(End::Refused("not a raftkv server".to_owned())),
             Err(error) => return Ok(End::Lost(error.to_string())),
         }
         let mut has_event = false;
         while self.left > 0 {
-            let change = match connection.receive(Instant::now() + PATIENCE) {
+            let change = match connection.receive(Instant::now() + SILENCE_TIMEOUT) {
                 Ok(Value::Error(text)) => return Ok(End::Lost(text)),
                 Ok(value) => change(value),
                 Err(LinkError::TimedOut) => {
                     return Ok(End::Lost(format!(
                         "no response for {} seconds",
-                        PATIENCE.as_secs()
+                        SILENCE_TIMEOUT.as_secs()
                     )));
                 }
                 Err(error) => return Ok(End::Lost(error.to_string())),
@@ -181,7 +180,7 @@ impl Watching {
             self.show(&change)?;
             self.position = Some(change.revision);
             if change.event == "progress"
-                && let Err(text) = ask_health(endpoint, options)
+                && let Err(text) = check_health(endpoint, options)
             {
                 return Ok(End::Lost(text));
             }
@@ -190,20 +189,20 @@ impl Watching {
     }
 
     fn show(&mut self, change: &Change) -> io::Result<()> {
-        let is_mark = change.event == "progress";
-        // A mark is for programs, which go on from it one day.
-        if is_mark && self.look.style != Style::Json {
+        let is_progress = change.event == "progress";
+        // Progress events matter only to programs, which can resume from them.
+        if is_progress && self.output.style != Style::Json {
             return Ok(());
         }
         let mut stdout = io::stdout();
-        stdout.write_all(&line(change, self.look))?;
+        stdout.write_all(&line(change, self.output))?;
         stdout.flush()?;
-        self.left -= u64::from(!is_mark);
+        self.left -= u64::from(!is_progress);
         Ok(())
     }
 }
 
-fn is_passing(text: &str) -> bool {
+fn is_retryable(text: &str) -> bool {
     ErrorReply { text: text.to_owned() }.is_passing()
 }
 
@@ -212,8 +211,8 @@ fn lineage_at(endpoint: &str, options: &Options) -> Result<Option<u64>, LinkErro
     Ok(connector().open(endpoint, Wire::Frames, options.connect_timeout)?.lineage())
 }
 
-/// A node without a majority has nothing to tell, and doesn't know it: it is asked where it was quiet.
-fn ask_health(endpoint: &str, options: &Options) -> Result<(), String> {
+/// A node without a quorum just sends no changes, so its health is checked whenever it is idle.
+fn check_health(endpoint: &str, options: &Options) -> Result<(), String> {
     let opened = connector().open(endpoint, Wire::Text, options.connect_timeout);
     let mut connection = opened.map_err(|error| error.to_string())?;
     match connection.call(&["RAFT", "HEALTH"], options.reply_timeout) {
@@ -223,19 +222,19 @@ fn ask_health(endpoint: &str, options: &Options) -> Result<(), String> {
     }
 }
 
-/// What a message says; `None` if it is no change.
+/// Parses a KWATCH message. Returns `None` for any other message.
 fn change(message: Value) -> Option<Change> {
-    let Value::Array(words) = message else {
+    let Value::Array(parts) = message else {
         return None;
     };
-    let mut words = words.into_iter();
-    let mut bulk = || match words.next()? {
+    let mut parts = parts.into_iter();
+    let mut bulk = || match parts.next()? {
         Value::Bulk(bytes) => Some(bytes),
         _ => None,
     };
-    let (word, _prefix, event) = (bulk()?, bulk()?, bulk()?);
-    let event = String::from_utf8(event).ok().filter(|_| word == b"kwatch")?;
-    let Value::Integer(revision) = words.next()? else {
+    let (part, _prefix, event) = (bulk()?, bulk()?, bulk()?);
+    let event = String::from_utf8(event).ok().filter(|_| part == b"kwatch")?;
+    let Value::Integer(revision) = parts.next()? else {
         return None;
     };
     let mut change = Change {
@@ -245,8 +244,8 @@ fn change(message: Value) -> Option<Change> {
         value: None,
         deadline: None,
     };
-    for word in words {
-        match word {
+    for part in parts {
+        match part {
             Value::Bulk(bytes) if change.key.is_none() => change.key = Some(bytes),
             Value::Bulk(bytes) => change.value = Some(bytes),
             Value::Integer(deadline) => change.deadline = Some(deadline),
@@ -256,10 +255,10 @@ fn change(message: Value) -> Option<Change> {
     Some(change)
 }
 
-/// A change as it is shown: its revision, what happened, and to what.
-fn line(change: &Change, look: Look) -> Vec<u8> {
+/// Formats a change: its revision, event, key and value.
+fn line(change: &Change, output: OutputFormat) -> Vec<u8> {
     let Change { event, revision, key, value, deadline } = change;
-    match look.style {
+    match output.style {
         Style::Json => {
             let text = |bytes: &Vec<u8>| render::json_of(&Value::Bulk(bytes.clone()));
             let mut object = json!({ "revision": revision, "event": event });
@@ -294,13 +293,15 @@ fn line(change: &Change, look: Look) -> Vec<u8> {
                 "del" | "expired" | "clear" => Colour::Red,
                 _ => Colour::Yellow,
             };
-            let mut out = format!("{revision} {}", look.paint.paint(colour, event));
+            let mut out = format!("{revision} {}", output.paint.paint(colour, event));
             for bytes in [key, value].into_iter().flatten() {
                 out.push(' ');
                 out.push_str(&quoted(bytes));
             }
             if let Some(deadline) = deadline {
-                out.push_str(&look.paint.paint(Colour::Dim, &format!(" expires_at_ms={deadline}")));
+                out.push_str(
+                    &output.paint.paint(Colour::Dim, &format!(" expires_at_ms={deadline}")),
+                );
             }
             out.push('\n');
             out.into_bytes()
@@ -318,7 +319,7 @@ mod tests {
     }
 
     fn set() -> Change {
-        let words = vec![
+        let parts = vec![
             bulk("kwatch"),
             bulk("k"),
             bulk("set"),
@@ -327,11 +328,11 @@ mod tests {
             bulk("a \"b\"\n"),
             Value::Integer(9000),
         ];
-        change(Value::Array(words)).unwrap()
+        change(Value::Array(parts)).unwrap()
     }
 
     #[test]
-    fn change_reads_what_is_told() {
+    fn change_parses_watch_messages() {
         assert_eq!((set().revision, set().deadline), (7, Some(9000)));
         let mark = vec![bulk("kwatch"), bulk("k"), bulk("progress"), Value::Integer(8)];
         let mark = change(Value::Array(mark)).unwrap();
@@ -343,8 +344,8 @@ mod tests {
     #[test]
     fn line_is_one_line_in_each_form() {
         let shown = |style| {
-            let look = Look { style, paint: Paint::OFF };
-            String::from_utf8(line(&set(), look)).unwrap()
+            let output = OutputFormat { style, paint: Paint::OFF };
+            String::from_utf8(line(&set(), output)).unwrap()
         };
         assert_eq!(shown(Style::Raw), "7 set \"k1\" \"a \\\"b\\\"\\n\" expires_at_ms=9000\n");
         let json =

@@ -1,9 +1,8 @@
-//! Servers in memory that take their turns one after the other, and clients that wait for them.
+//! An in-memory cluster whose nodes run their turns sequentially, with blocking clients.
 //!
-//! Called by `count`. Time is a number that each step moves by the same distance, so that nothing
-//! depends on how fast it runs. What is counted is marked by functions of its own: a profiler
-//! counts while one of [`counted_leader_turn`] and [`counted_follower_turn`] runs, and nothing else
-//! (`bench/instructions` names them).
+//! Time is simulated and advances by a fixed amount per step, so results do not depend on the
+//! machine's speed. The profiler counts instructions only inside [`counted_leader_turn`] and
+//! [`counted_follower_turn`], which `bench/instructions` refers to by name.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -16,19 +15,19 @@ use raftkv::types::{Instant, LogIndex, ServerId};
 
 use crate::server::Server;
 
-/// How far a step moves the time: about what a message and a synced write take.
+/// Simulated time per step: about the latency of a message or a synced write.
 const STEP: Duration = Duration::from_micros(50);
 
-/// How far a step moves it while nothing is asked for.
+/// Simulated time per step while there are no requests.
 const IDLE_STEP: Duration = Duration::from_millis(1);
 
-/// After so many steps something is wrong: a second of the cluster's time.
+/// More steps than this (a second of simulated time) indicate a bug.
 const STEPS_MAX: usize = 20_000;
 
-/// Large enough that few rows begin a new one, and those by a share of their counts that is small.
+/// Large enough that few benchmarks start a new segment, and that it adds little to their counts.
 const SEGMENT_BYTES: u64 = 4 << 20;
 
-/// See the file's head.
+/// The nodes and their simulated clock.
 pub struct Cluster {
     servers: Vec<Server>,
     leader: usize,
@@ -37,23 +36,23 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Servers that have met and elected one of them.
+    /// Starts the nodes, connects them and waits for a leader.
     ///
     /// # Errors
-    /// The storage's.
+    /// A storage error.
     pub fn start(nodes: usize) -> Result<Cluster, StorageError> {
         let now = Instant(1_000_000_000);
         let text = configuration(nodes);
         let mut servers = Vec::new();
         for id in 1..=nodes as u64 {
             let own = Overrides { id: Some(ServerId(id)), ..Overrides::default() };
-            let config = Config::parse(&text, &own).expect("the text is ours");
+            let config = Config::parse(&text, &own).expect("the generated configuration is valid");
             servers.push(Server::start(&config, now)?);
         }
         for first in 0..nodes {
             for second in 0..nodes {
                 if let Ok([from, to]) = servers.get_disjoint_mut([first, second]) {
-                    from.meet(to, now)?;
+                    from.handshake(to, now)?;
                 }
             }
         }
@@ -69,16 +68,16 @@ impl Cluster {
         panic!("no leader after {STEPS_MAX} steps: {statuses:#?}");
     }
 
-    /// A client connects to the leader.
+    /// Connects a client to the leader.
     pub fn connect(&mut self) -> usize {
         self.servers[self.leader].connect(self.now)
     }
 
-    /// Each client sends what is in its place of `sent`; all wait for their replies, which come
-    /// back in the same places.
+    /// Sends `sent[i]` from `clients[i]` and runs the cluster until it is idle. The replies are
+    /// stored in `answers[i]`.
     ///
     /// # Errors
-    /// The storage's.
+    /// A storage error.
     pub fn call(
         &mut self,
         clients: &[usize],
@@ -95,16 +94,16 @@ impl Cluster {
             }
             for (client, answer) in clients.iter().zip(&mut *answers) {
                 let awaited = self.servers[self.leader].take_answers(*client, answer);
-                assert_eq!(awaited, 0, "a cluster at rest has answered everybody");
+                assert_eq!(awaited, 0, "an idle cluster has replied to every command");
             }
             return Ok(());
         }
         panic!("the cluster is not idle after {STEPS_MAX} steps");
     }
 
-    /// Every server that has something to do takes a turn; what it says arrives in the next step.
-    fn step(&mut self, distance: Duration) -> Result<(), StorageError> {
-        self.now = self.now.after(distance);
+    /// Runs a turn on every node that has work. Its messages arrive in the next step.
+    fn step(&mut self, elapsed: Duration) -> Result<(), StorageError> {
+        self.now = self.now.after(elapsed);
         let is_due: Vec<bool> = self.servers.iter().map(|one| one.is_due(self.now)).collect();
         for (number, server) in self.servers.iter_mut().enumerate().filter(|(n, _)| is_due[*n]) {
             match (self.is_counting, number == self.leader) {
@@ -116,14 +115,14 @@ impl Cluster {
         for first in 0..self.servers.len() {
             for second in 0..self.servers.len() {
                 if let Ok([from, to]) = self.servers.get_disjoint_mut([first, second]) {
-                    from.carry_mail(server_id(first), to, server_id(second));
+                    from.deliver_messages(server_id(first), to, server_id(second));
                 }
             }
         }
         Ok(())
     }
 
-    /// Who leads, once all follow it and have applied what is committed.
+    /// The leader, once all nodes follow it and have applied its commit index.
     fn settled_leader(&self) -> Option<usize> {
         let statuses: Vec<_> = self.servers.iter().map(|server| server.node.status()).collect();
         let leader = statuses.iter().position(|status| status.role == Role::Leader)?;
@@ -136,7 +135,7 @@ impl Cluster {
     }
 }
 
-/// The two must not come to the same code: a linker would make one function of them.
+/// The two counted functions must compile to different code, or the linker would merge them.
 #[inline(never)]
 fn counted_leader_turn(server: &mut Server, now: Instant) -> Result<(), StorageError> {
     let result = server.turn(now);
@@ -155,8 +154,8 @@ fn server_id(number: usize) -> ServerId {
     ServerId(number as u64 + 1)
 }
 
-/// Snapshots are put off: one that falls into a count would be counted whole. Segments are small:
-/// a start reads a whole one, which is not counted and takes most of the time.
+/// Snapshots are postponed, because one would add its whole cost to a benchmark. Segments are small
+/// because startup reads a whole one, which is not counted but dominates the run time.
 fn configuration(nodes: usize) -> String {
     let snapshot_log_bytes = limits::SNAPSHOT_LOG_BYTES_MAX;
     let mut text = format!(

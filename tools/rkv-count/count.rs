@@ -1,6 +1,6 @@
-//! Runs a row: makes its cluster, fills its keys, and sends its commands in steps.
+//! Runs one benchmark: starts a cluster, prefills the keys and sends the commands in steps.
 //!
-//! Called by `main`. Each reply is looked at: a count of commands that failed would say nothing.
+//! Every reply is checked, because an instruction count for failed commands is meaningless.
 
 use std::hint::black_box;
 
@@ -15,13 +15,13 @@ use crate::matrix::{Command, Row};
 /// Steps before the count begins.
 const WARM_UP_STEPS: usize = 4;
 
-/// Commands that are counted at least ...
+/// The minimum number of counted commands.
 const COMMANDS_MIN: usize = 1000;
 
-/// ... and steps.
+/// The minimum number of counted steps.
 const STEPS_MIN: usize = 4;
 
-/// Keys that are set by one command of the fill, and commands of it in one step.
+/// Keys per prefill command, and prefill commands per step.
 const FILL_KEYS: u64 = 100;
 const FILL_COMMANDS: u64 = 100;
 
@@ -31,10 +31,10 @@ struct Load {
     value: Vec<u8>,
 }
 
-/// Runs a row; returns how many commands were counted.
+/// Runs a benchmark and returns the number of commands counted.
 ///
 /// # Errors
-/// The storage's.
+/// A storage error.
 pub fn run(row: &Row) -> Result<usize, StorageError> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
     let value = (0..row.value_bytes).map(|_| rng.random_range(b'!'..=b'~')).collect();
@@ -57,7 +57,7 @@ pub fn run(row: &Row) -> Result<usize, StorageError> {
     Ok(steps * row.batch())
 }
 
-/// A profiler writes down what it has counted so far, and begins anew.
+/// The profiler dumps and resets its counts when this function is called.
 #[inline(never)]
 pub fn row_ends(row: &Row) {
     black_box(row);
@@ -73,15 +73,15 @@ impl Load {
             let end = self.row.keys.min(number + FILL_KEYS * FILL_COMMANDS);
             while number < end {
                 let next = end.min(number + FILL_KEYS);
-                let mut words = vec![b"MSET".to_vec()];
+                let mut args = vec![b"MSET".to_vec()];
                 for key in number..next {
-                    words.push(self.key(key));
-                    words.push(match self.row.command {
+                    args.push(self.key(key));
+                    args.push(match self.row.command {
                         Command::Incr => b"0".to_vec(),
                         Command::Set | Command::Get => self.value.clone(),
                     });
                 }
-                encode_command(&words, &mut sent);
+                encode_command(&args, &mut sent);
                 number = next;
             }
             cluster.call(&[client], &[sent], &mut answers)?;
@@ -94,7 +94,7 @@ impl Load {
         format!("bench:{number:012}").into_bytes()
     }
 
-    /// What each client sends in one step.
+    /// Generates each client's commands for one step.
     fn make(&mut self, sent: &mut [Vec<u8>]) {
         for bytes in sent {
             bytes.clear();
@@ -134,8 +134,7 @@ impl Load {
 mod tests {
     use super::*;
 
-    /// Each answer is checked by `run` itself: what is asserted here is that it sends as much as it
-    /// says, on clusters of every size.
+    /// `run` checks every reply itself. This checks its command count for each cluster size.
     #[test]
     fn run_sends_what_it_counts() {
         for (command, nodes) in [(Command::Set, 1), (Command::Get, 3), (Command::Incr, 5)] {
@@ -157,7 +156,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "-ERR")]
-    fn check_does_not_take_an_error_for_an_answer() {
+    fn check_rejects_an_error_reply() {
         let mut load = Load {
             row: crate::matrix::rows(false)[0],
             rng: Xoshiro256PlusPlus::seed_from_u64(1),

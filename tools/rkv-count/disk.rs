@@ -1,9 +1,8 @@
-//! A disk that takes everything at once and forgets the log: what is counted is the program's own
-//! work, not a disk's.
+//! An in-memory disk that completes every operation immediately and discards log writes, so that
+//! only the program's own work is counted.
 //!
-//! Handed to the unchanged `Storage::open_on`. Called by `server`. What is written while a
-//! directory is made is kept, as the storage reads it again; of log writes nothing is. Never fails
-//! for lack of space.
+//! It runs under the real `Storage`. Files written while the data directory is created are kept,
+//! because the storage reads them back. It never runs out of space.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,21 +14,21 @@ use std::rc::Rc;
 use raftkv::storage::DiskError;
 use raftkv::storage::disk::{Disk, Done, FileId, FileKind, Open, Operation, Outcome, Token};
 
-/// One file, or what is left of it.
+/// A file's retained contents.
 #[derive(Default)]
 struct Content {
     length: u64,
-    /// Its first bytes; those behind them are zeros.
+    /// A prefix of the file. The remaining bytes are zeros.
     bytes: Vec<u8>,
 }
 
-/// See the file's head.
+/// The in-memory disk.
 #[derive(Default)]
 pub struct ForgetfulDisk {
-    /// Names, and which file each stands for.
+    /// Maps each path to an index into `files`.
     names: BTreeMap<PathBuf, usize>,
     files: Vec<Content>,
-    /// Which file each open one is; a directory is none.
+    /// Maps each handle to an index into `files`, or to `None` for a directory.
     open: Vec<Option<usize>>,
     done: Vec<Done>,
     has_done: Rc<Cell<bool>>,
@@ -37,9 +36,8 @@ pub struct ForgetfulDisk {
 }
 
 impl ForgetfulDisk {
-    /// An empty disk, whose random numbers follow from `seed`: what differs from run to run would
-    /// be counted. The flag says whether there is something to reap, as a real disk's descriptor
-    /// does.
+    /// Creates an empty disk. Its random numbers derive from `seed`, so that counts are
+    /// reproducible. The returned flag signals pending completions, like a real disk's descriptor.
     pub fn new(seed: u64) -> (ForgetfulDisk, Rc<Cell<bool>>) {
         let disk = ForgetfulDisk { random: seed << 32, ..ForgetfulDisk::default() };
         let has_done = Rc::clone(&disk.has_done);
@@ -65,9 +63,9 @@ impl ForgetfulDisk {
         content.bytes[offset as usize..end as usize].copy_from_slice(bytes);
     }
 
-    fn carry_out(&mut self, operation: Operation) -> Result<Outcome, DiskError> {
+    fn execute(&mut self, operation: Operation) -> Result<Outcome, DiskError> {
         match operation {
-            // A segment: nothing of it is kept, and its length was promised when it was made.
+            // Segment data is discarded. The length was set when the file was allocated.
             Operation::WriteDurable { .. } | Operation::WriteZeros { .. } => {}
             Operation::Write { file, offset, bytes } => self.write(file, offset, &bytes),
             Operation::Release { file, offset, length } => {
@@ -180,7 +178,7 @@ impl Disk for ForgetfulDisk {
     }
 
     fn submit(&mut self, token: Token, operation: Operation) -> Result<(), DiskError> {
-        let result = self.carry_out(operation);
+        let result = self.execute(operation);
         self.done.push(Done { token, result });
         self.has_done.set(true);
         Ok(())

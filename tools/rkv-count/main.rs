@@ -1,9 +1,9 @@
-//! rkv-count: a fixed amount of work, to have its instructions counted by a profiler.
+//! rkv-count: fixed workloads for counting instructions with a profiler.
 //!
-//! `matrix` has the rows; `count` runs one on a `cluster` of `server`s in memory, each with its
-//! node, its storage on a `disk` that forgets, and all codecs. Run by `bench/instructions` under
-//! callgrind; without one it only says how many commands each row has. The same rows take the same
-//! steps in every run, on every machine.
+//! `matrix` lists the benchmarks. `count` runs one on an in-memory `cluster` of `server`s, each
+//! with the real node, storage and codecs on a fake `disk`. `bench/instructions` runs this program
+//! under callgrind; on its own it only prints each benchmark's command count. Every run takes the
+//! same steps on every machine.
 
 mod cluster;
 mod count;

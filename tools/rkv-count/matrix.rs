@@ -1,40 +1,40 @@
-//! The rows that are counted: what is asked for, and what one thing is varied in each family.
+//! The benchmark matrix. Each family of benchmarks varies one parameter.
 //!
-//! Called by `main`. The expected counts of `bench/instructions.txt` go by the rows' names.
+//! `bench/instructions.txt` records the expected counts by benchmark name.
 
 /// A command of the workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Command {
-    /// SET of a random key that is there.
+    /// SET of a random existing key.
     Set,
-    /// GET of a random key that is there, linearizable.
+    /// Linearizable GET of a random existing key.
     Get,
-    /// INCR of a random counter that is there.
+    /// INCR of a random existing counter.
     Incr,
 }
 
-/// One row.
+/// The parameters of one benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Row {
-    /// Which of the dimensions its family varies.
+    /// The parameter that its family varies.
     pub family: &'static str,
     /// What the clients send.
     pub command: Command,
-    /// Clients that send, all in the same turn.
+    /// Active clients, which all send in the same turn.
     pub clients: usize,
-    /// Commands that each of them sends at once.
+    /// Commands that each client sends at once.
     pub pipeline: usize,
     /// Bytes of a value.
     pub value_bytes: usize,
     /// Keys in the store.
     pub keys: u64,
-    /// Clients that are connected and silent.
+    /// Connected clients that send nothing.
     pub idle: usize,
     /// Nodes of the cluster.
     pub nodes: usize,
 }
 
-/// What is varied in a family stands in its rows; everything else is this.
+/// The defaults for the parameters that a family does not vary.
 const BASE: Row = Row {
     family: "",
     command: Command::Set,
@@ -47,7 +47,7 @@ const BASE: Row = Row {
 };
 
 impl Row {
-    /// The name, of one word.
+    /// The benchmark's name, without spaces.
     pub fn name(&self) -> String {
         let Row { family, clients, pipeline, value_bytes, keys, idle, nodes, .. } = self;
         let command = format!("{:?}", self.command).to_lowercase();
@@ -68,7 +68,7 @@ impl Row {
     }
 }
 
-/// All rows. Those with a million keys and more take minutes to fill, and come with `deep` only.
+/// All benchmarks. Those with a million keys or more take minutes to prefill and need `deep`.
 pub fn rows(deep: bool) -> Vec<Row> {
     let mut rows = Vec::new();
     for command in [Command::Set, Command::Get, Command::Incr] {
@@ -88,7 +88,7 @@ pub fn rows(deep: bool) -> Vec<Row> {
         }
         for keys in [1000, 10_000, 100_000, 1_000_000, 10_000_000] {
             if keys < 1_000_000 || deep {
-                // One node: what the others do with a key is the same.
+                // One node is enough: followers do the same work per key.
                 rows.push(Row { family: "keys", command, keys, nodes: 1, ..BASE });
             }
         }
@@ -102,10 +102,10 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn rows_have_names_of_their_own_and_deep_ones_come_with_deep_only() {
+    fn names_are_unique_and_large_benchmarks_need_deep() {
         let shallow: BTreeSet<String> = rows(false).iter().map(Row::name).collect();
         let deep: BTreeSet<String> = rows(true).iter().map(Row::name).collect();
-        assert_eq!(deep.len(), rows(true).len(), "the expected counts go by names");
+        assert_eq!(deep.len(), rows(true).len(), "expected counts are keyed by name");
         let added: Vec<&String> = deep.difference(&shallow).collect();
         assert_eq!(added.len(), 4, "{added:?}");
         assert!(added.iter().all(|name| name.ends_with("000000")), "{added:?}");

@@ -1,8 +1,7 @@
-//! One server in memory: the unchanged `Node`, `Storage` and codecs, and one turn of them.
+//! One in-memory node, built from the real `Node`, `Storage` and codecs.
 //!
-//! The order of a turn is that of `loop/turn.rs`, with buffers in place of sockets. Called by
-//! `cluster`. Contains no system call, so that a count of its instructions is the same in every
-//! run.
+//! A turn runs in the same order as in `loop/turn.rs`, with buffers instead of sockets. It makes no
+//! system calls, so its instruction count is the same in every run.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -22,10 +21,10 @@ use raftkv::types::{ClientId, Instant, ServerId, WallClock};
 
 use crate::disk::ForgetfulDisk;
 
-/// What the wall clocks show when the count begins, in milliseconds.
+/// The wall clock's initial value, in Unix milliseconds.
 const WALL_BEGIN_MS: u64 = 1_700_000_000_000;
 
-/// Random numbers of each node come from this and its id.
+/// Each node's RNG seed is this plus its ID.
 const SEED: u64 = 7;
 
 /// A connection with a peer.
@@ -37,7 +36,7 @@ struct Link {
 }
 
 /// A client's connection.
-struct Conversation {
+struct ClientConnection {
     id: ClientId,
     commands: RequestDecoder,
     incoming: Vec<u8>,
@@ -46,27 +45,27 @@ struct Conversation {
     awaited: usize,
 }
 
-/// See the file's head.
+/// A node with its storage and connections.
 pub struct Server {
     pub node: Node,
     storage: Storage,
     links: BTreeMap<ServerId, Link>,
-    clients: Vec<Conversation>,
+    clients: Vec<ClientConnection>,
     /// Clients with bytes to be read.
     ready: Vec<usize>,
     /// Bytes have come from a peer.
-    has_mail: bool,
-    /// The disk has finished something.
+    has_peer_input: bool,
+    /// The disk has completions to reap.
     disk_ready: Rc<Cell<bool>>,
     requests: Requests,
     effects: Vec<Effect>,
 }
 
 impl Server {
-    /// A server of `config`, on an empty data directory.
+    /// Starts a node on an empty data directory.
     ///
     /// # Errors
-    /// The storage's.
+    /// A storage error.
     pub fn start(config: &Config, now: Instant) -> Result<Server, StorageError> {
         let options = Options {
             dir: PathBuf::from("/data"),
@@ -84,21 +83,22 @@ impl Server {
             links: BTreeMap::new(),
             clients: Vec::new(),
             ready: Vec::new(),
-            has_mail: false,
+            has_peer_input: false,
             disk_ready,
             requests: Requests::default(),
             effects: Vec::new(),
         })
     }
 
-    /// Says hello to `other`, which takes it: half of a connection between the two.
+    /// Sends a handshake to `other`, which sets up one direction of their connection.
     ///
     /// # Errors
-    /// The storage's, which remembers the peer.
-    pub fn meet(&mut self, other: &mut Server, now: Instant) -> Result<(), StorageError> {
+    /// `other` fails to record the peer in its storage.
+    pub fn handshake(&mut self, other: &mut Server, now: Instant) -> Result<(), StorageError> {
         let own = self.node.status().server;
         let hello = self.node.hello_to(other.node.status().server);
-        let verdict = other.node.judge_hello(now, &hello).expect("founders know each other");
+        let verdict =
+            other.node.judge_hello(now, &hello).expect("initial members accept each other");
         if let Some(identity) = verdict.record {
             other.storage.record_peer(identity)?;
         }
@@ -110,13 +110,13 @@ impl Server {
         Ok(())
     }
 
-    /// A client connects; returns its number.
+    /// Connects a client and returns its index.
     pub fn connect(&mut self, now: Instant) -> usize {
         let number = self.clients.len();
         let id = ClientId { slot: number as u32, generation: number as u32 + 1 };
         let address = SocketAddr::from(([127, 0, 0, 1], 50_000));
         let info = ClientInfo { id: id.generation.into(), address, local_address: address };
-        self.clients.push(Conversation {
+        self.clients.push(ClientConnection {
             id,
             commands: RequestDecoder::new(),
             incoming: Vec::new(),
@@ -127,13 +127,13 @@ impl Server {
         number
     }
 
-    /// Where a client's bytes go that are read in the next turn.
+    /// The client's input buffer, which the next turn reads.
     pub fn incoming(&mut self, client: usize) -> &mut Vec<u8> {
         self.ready.push(client);
         &mut self.clients[client].incoming
     }
 
-    /// What a client was answered since the last call, and how many commands still wait.
+    /// Moves the client's new replies to `answers`. Returns how many replies are outstanding.
     pub fn take_answers(&mut self, client: usize, answers: &mut Vec<u8>) -> usize {
         let client = &mut self.clients[client];
         answers.clear();
@@ -141,28 +141,28 @@ impl Server {
         client.awaited
     }
 
-    /// What goes to a peer, into its buffer there.
-    pub fn carry_mail(&mut self, own: ServerId, other: &mut Server, peer: ServerId) {
+    /// Moves the bytes queued for `peer` into its input buffer.
+    pub fn deliver_messages(&mut self, own: ServerId, other: &mut Server, peer: ServerId) {
         let Some(link) = self.links.get_mut(&peer).filter(|link| !link.outgoing.is_empty()) else {
             return;
         };
         let there = other.links.get_mut(&own).expect("connections have two ends");
         there.incoming.append(&mut link.outgoing);
-        other.has_mail = true;
+        other.has_peer_input = true;
     }
 
-    /// Whether a turn would bring something about.
+    /// Whether a turn would have any work to do.
     pub fn is_due(&self, now: Instant) -> bool {
-        self.has_mail
+        self.has_peer_input
             || self.disk_ready.get()
             || !self.ready.is_empty()
             || self.node.deadline(now) <= now
     }
 
-    /// One turn.
+    /// Runs one turn of the event loop.
     ///
     /// # Errors
-    /// The storage's.
+    /// A storage error.
     pub fn turn(&mut self, now: Instant) -> Result<(), StorageError> {
         self.read_peers(now);
         if self.node.accepts_requests() {
@@ -178,18 +178,18 @@ impl Server {
             self.handle(now, Input::Requests { batch });
         }
         self.handle(now, Input::EndOfTurn);
-        self.carry_out()?;
+        self.execute_effects()?;
         self.storage.submit()
     }
 
     fn read_peers(&mut self, now: Instant) {
-        if !std::mem::take(&mut self.has_mail) {
+        if !std::mem::take(&mut self.has_peer_input) {
             return;
         }
         for link in self.links.values_mut() {
             let mut bytes = &link.incoming[..];
             while let Some(frame) = link.frames.decode(&mut bytes).expect("servers send frames") {
-                // As `loop/peer.rs` does: the one copy.
+                // Copy the payload once, as `loop/peer.rs` does.
                 let payload = Bytes::copy_from_slice(frame.payload);
                 let packet = peer_message::decode(&payload).expect("servers send messages");
                 self.node.handle(now, Input::Receive { packet }, &mut self.effects);
@@ -228,7 +228,7 @@ impl Server {
         Ok(())
     }
 
-    fn carry_out(&mut self) -> Result<(), StorageError> {
+    fn execute_effects(&mut self) -> Result<(), StorageError> {
         for effect in self.effects.drain(..) {
             match effect {
                 Effect::Persist { seq, write } => self.storage.append(seq, &write),
@@ -244,7 +244,7 @@ impl Server {
                     client.awaited -= 1;
                     reply.encode(protocol, &mut client.outgoing);
                 }
-                Effect::Push { .. } => unreachable!("no client of the workload listens"),
+                Effect::Push { .. } => unreachable!("the workload does not subscribe"),
                 Effect::Close { .. } => unreachable!("no client of the workload is closed"),
                 effect => driver::carry_out(effect, &mut self.storage)?,
             }

@@ -13,7 +13,7 @@ use raftkv::client::{Client, Options, Wire};
 
 use crate::Outcome;
 use crate::connect::connector;
-use server::{Item, Result, Server, Words, flatten};
+use server::{ByteStrings, Item, Result, Server, flatten};
 
 /// How far two expiry times may differ, given that they are copied as TTLs.
 const TTL_TOLERANCE_MS: u64 = 2000;
@@ -33,7 +33,7 @@ struct Arguments {
     redis_cacert: Option<PathBuf>,
 }
 
-pub fn is_one(command: &[Vec<u8>]) -> bool {
+pub fn handles(command: &[Vec<u8>]) -> bool {
     command.first().is_some_and(|name| {
         name.eq_ignore_ascii_case(b"import") || name.eq_ignore_ascii_case(b"export")
     })
@@ -41,9 +41,8 @@ pub fn is_one(command: &[Vec<u8>]) -> bool {
 
 /// `selected` is the database of `-n` or `--db`.
 pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outcome {
-    let arguments = Arguments::parse_from(
-        command.iter().map(|word| String::from_utf8_lossy(word).into_owned()),
-    );
+    let arguments =
+        Arguments::parse_from(command.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()));
     if let Some(database) =
         selected.filter(|it| *it > 0 && !arguments.url.ends_with(&format!("/{it}")))
     {
@@ -156,9 +155,10 @@ impl Migration {
             self.report(b"*", &format!("the database is not copied: {error}"));
             return Ok(());
         }
-        for (name, pass) in
-            [("copying", Self::copy as fn(&mut Self, &Words) -> _), ("verifying", Self::verify)]
-        {
+        for (name, pass) in [
+            ("copying", Self::copy as fn(&mut Self, &ByteStrings) -> _),
+            ("verifying", Self::verify),
+        ] {
             self.bar.reset();
             self.bar.set_message(format!("{name} db {}", self.database));
             let mut cursor = None;
@@ -171,7 +171,7 @@ impl Migration {
         Ok(())
     }
 
-    fn copy(&mut self, keys: &Words) -> Result<()> {
+    fn copy(&mut self, keys: &ByteStrings) -> Result<()> {
         let (mut commands, mut owners) = (Vec::new(), Vec::new());
         for ((key, item), existing) in
             keys.iter().zip(self.source.read(keys)?).zip(self.target.read(keys)?)
@@ -204,7 +204,7 @@ impl Migration {
         Ok(())
     }
 
-    fn verify(&mut self, keys: &Words) -> Result<()> {
+    fn verify(&mut self, keys: &ByteStrings) -> Result<()> {
         for ((key, copy), original) in
             keys.iter().zip(self.target.read(keys)?).zip(self.source.read(keys)?)
         {

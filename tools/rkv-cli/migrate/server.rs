@@ -8,17 +8,17 @@ use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
-pub type Words = Vec<Vec<u8>>;
+pub type ByteStrings = Vec<Vec<u8>>;
 
 pub const PAGE: usize = 256;
 const COMMAND_BYTES: usize = 256 * 1024;
 
-pub fn words(parts: &[&[u8]]) -> Words {
+pub fn byte_strings(parts: &[&[u8]]) -> ByteStrings {
     parts.iter().map(|part| part.to_vec()).collect()
 }
 
 /// All strings and numbers of a reply, in order.
-pub fn flatten(value: Value) -> Words {
+pub fn flatten(value: Value) -> ByteStrings {
     match value {
         Value::Bulk(bytes) | Value::Text(bytes) => vec![bytes],
         Value::Simple(text) => vec![text.into()],
@@ -29,7 +29,7 @@ pub fn flatten(value: Value) -> Words {
 }
 
 pub struct Item {
-    pub commands: Vec<Words>,
+    pub commands: Vec<ByteStrings>,
     expires: Option<Instant>,
 }
 
@@ -38,9 +38,10 @@ impl Item {
         self.expires.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u64)
     }
 
-    pub fn into_commands(self, key: &[u8]) -> impl Iterator<Item = Words> {
-        let expiry = self.ttl_ms().map(|ms| words(&[b"PEXPIRE", key, ms.to_string().as_bytes()]));
-        [words(&[b"DEL", key])].into_iter().chain(self.commands).chain(expiry)
+    pub fn into_commands(self, key: &[u8]) -> impl Iterator<Item = ByteStrings> {
+        let expiry =
+            self.ttl_ms().map(|ms| byte_strings(&[b"PEXPIRE", key, ms.to_string().as_bytes()]));
+        [byte_strings(&[b"DEL", key])].into_iter().chain(self.commands).chain(expiry)
     }
 }
 
@@ -48,7 +49,7 @@ pub struct Server(pub Client);
 
 impl Server {
     /// The outer error means that the server is lost.
-    pub fn pipeline(&mut self, commands: &[Words]) -> Result<Vec<Result<Value>>> {
+    pub fn pipeline(&mut self, commands: &[ByteStrings]) -> Result<Vec<Result<Value>>> {
         let results = self.0.pipeline(commands).into_iter().zip(commands);
         results
             .map(|(result, command)| {
@@ -69,7 +70,7 @@ impl Server {
         &mut self,
         command: &[&[u8]],
         cursor: &mut Option<Vec<u8>>,
-    ) -> Result<Option<Words>> {
+    ) -> Result<Option<ByteStrings>> {
         if cursor.as_deref() == Some(b"0") {
             return Ok(None);
         }
@@ -87,9 +88,9 @@ impl Server {
         Ok(Some(page.collect()))
     }
 
-    pub fn read(&mut self, keys: &Words) -> Result<Vec<Result<Option<Item>>>> {
+    pub fn read(&mut self, keys: &ByteStrings) -> Result<Vec<Result<Option<Item>>>> {
         let mut ask = |name: &[u8]| {
-            self.pipeline(&keys.iter().map(|key| words(&[name, key])).collect::<Vec<_>>())
+            self.pipeline(&keys.iter().map(|key| byte_strings(&[name, key])).collect::<Vec<_>>())
         };
         let (types, strings, ttls, now) =
             (ask(b"TYPE")?, ask(b"GET")?, ask(b"PTTL")?, Instant::now());
@@ -128,7 +129,7 @@ impl Server {
                         );
                     }
                 };
-                if commands.iter().flatten().any(|word| word.len() > limits::VALUE_BYTES) {
+                if commands.iter().flatten().any(|arg| arg.len() > limits::VALUE_BYTES) {
                     return Err(format!("a value exceeds {} MiB", limits::VALUE_BYTES >> 20).into());
                 }
                 Ok(Some(Item { commands, expires }))
@@ -136,8 +137,8 @@ impl Server {
         Ok(items.collect())
     }
 
-    fn list(&mut self, key: &[u8]) -> Result<Words> {
-        let (mut elements, mut page) = (Words::new(), PAGE);
+    fn list(&mut self, key: &[u8]) -> Result<ByteStrings> {
+        let (mut elements, mut page) = (ByteStrings::new(), PAGE);
         loop {
             let [first, last] =
                 [elements.len(), elements.len() + page - 1].map(|index| index.to_string());
@@ -154,7 +155,7 @@ impl Server {
         }
     }
 
-    fn members(&mut self, scan: &[u8], key: &[u8], width: usize) -> Result<BTreeSet<Words>> {
+    fn members(&mut self, scan: &[u8], key: &[u8], width: usize) -> Result<BTreeSet<ByteStrings>> {
         let (mut rows, mut cursor) = (BTreeSet::new(), None);
         while let Some(page) = self.scan(&[scan, key], &mut cursor)? {
             rows.extend(page.chunks_exact(width).map(Vec::from));
@@ -162,10 +163,11 @@ impl Server {
         Ok(rows)
     }
 
-    fn hash(&mut self, key: &[u8]) -> Result<Vec<Words>> {
+    fn hash(&mut self, key: &[u8]) -> Result<Vec<ByteStrings>> {
         let rows = Vec::from_iter(self.members(b"HSCAN", key, 2)?);
         for page in rows.chunks(PAGE) {
-            let mut command = words(&[b"HTTL", key, b"FIELDS", page.len().to_string().as_bytes()]);
+            let mut command =
+                byte_strings(&[b"HTTL", key, b"FIELDS", page.len().to_string().as_bytes()]);
             command.extend(page.iter().map(|row| row[0].clone()));
             let ttls = match self.0.command(&command) {
                 Err(ClientError::Reply(reply)) if reply.text.starts_with("ERR unknown command") => {
@@ -187,19 +189,23 @@ fn is_hyperloglog(value: &Value) -> bool {
 }
 
 /// Servers print the same score with different digits.
-fn score_first(row: Words) -> Result<Words> {
+fn score_first(row: ByteStrings) -> Result<ByteStrings> {
     let score: f64 = str::from_utf8(&row[1])?.parse()?;
-    Ok(words(&[format!("{:e}", score + 0.0).as_bytes(), &row[0]]))
+    Ok(byte_strings(&[format!("{:e}", score + 0.0).as_bytes(), &row[0]]))
 }
 
-fn batches(name: &[u8], key: &[u8], rows: impl IntoIterator<Item = Words>) -> Vec<Words> {
-    let (mut commands, mut bytes) = (Vec::<Words>::new(), 0);
+fn batches(
+    name: &[u8],
+    key: &[u8],
+    rows: impl IntoIterator<Item = ByteStrings>,
+) -> Vec<ByteStrings> {
+    let (mut commands, mut bytes) = (Vec::<ByteStrings>::new(), 0);
     for row in rows {
-        let size: usize = row.iter().map(|word| 64 + word.len()).sum();
+        let size: usize = row.iter().map(|arg| 64 + arg.len()).sum();
         match commands.last_mut().filter(|_| bytes + size <= COMMAND_BYTES) {
             Some(command) => command.extend(row),
             None => {
-                commands.push([words(&[name, key]), row].concat());
+                commands.push([byte_strings(&[name, key]), row].concat());
                 bytes = 0;
             }
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raftkv::proto::reply_decoder::Value;
 
-use super::server::{PAGE, Result, Server, Words, flatten, words};
+use super::server::{ByteStrings, PAGE, Result, Server, byte_strings, flatten};
 
 fn items(value: Value) -> Vec<Value> {
     if let Value::Array(items) = value { items } else { Vec::new() }
@@ -22,8 +22,8 @@ fn order(id: &[u8]) -> Vec<u64> {
 }
 
 /// All rows of `XRANGE` or `XPENDING`. Each starts with its ID.
-fn rows(server: &mut Server, command: &[&[u8]], end: &[&[u8]]) -> Result<Vec<Words>> {
-    let mut rows: Vec<Words> = Vec::new();
+fn rows(server: &mut Server, command: &[&[u8]], end: &[&[u8]]) -> Result<Vec<ByteStrings>> {
+    let mut rows: Vec<ByteStrings> = Vec::new();
     loop {
         let start = rows.last().map_or(b"-".to_vec(), |row| [b"(", &row[0][..]].concat());
         let page = items(
@@ -39,7 +39,7 @@ fn rows(server: &mut Server, command: &[&[u8]], end: &[&[u8]]) -> Result<Vec<Wor
     }
 }
 
-pub fn read(server: &mut Server, key: &[u8]) -> Result<Vec<Words>> {
+pub fn read(server: &mut Server, key: &[u8]) -> Result<Vec<ByteStrings>> {
     let mut entries: BTreeMap<_, _> = rows(server, &[b"XRANGE", key], &[b"+", b"COUNT"])?
         .into_iter()
         .map(|row| (order(&row[0]), row))
@@ -49,16 +49,30 @@ pub fn read(server: &mut Server, key: &[u8]) -> Result<Vec<Words>> {
     for group in items(server.0.command(&[&b"XINFO"[..], b"GROUPS", key])?) {
         let [name, last, read] = ["name", "last-delivered-id", "entries-read"]
             .map(|name| field(&group, name).unwrap_or("-1".into()));
-        groups.push(words(&[b"XGROUP", b"CREATE", key, &name, &last, b"ENTRIESREAD", &read]));
+        groups.push(byte_strings(&[
+            b"XGROUP",
+            b"CREATE",
+            key,
+            &name,
+            &last,
+            b"ENTRIESREAD",
+            &read,
+        ]));
         let consumers = items(server.0.command(&[&b"XINFO"[..], b"CONSUMERS", key, &name])?);
         groups.extend(consumers.iter().filter_map(|consumer| {
-            Some(words(&[b"XGROUP", b"CREATECONSUMER", key, &name, &field(consumer, "name")?]))
+            Some(byte_strings(&[
+                b"XGROUP",
+                b"CREATECONSUMER",
+                key,
+                &name,
+                &field(consumer, "name")?,
+            ]))
         }));
         for row in rows(server, &[b"XPENDING", key, &name], &[b"+"])? {
             let [id, consumer, _, count] = &row[..] else {
                 return Err("unexpected reply to XPENDING".into());
             };
-            groups.push(words(&[
+            groups.push(byte_strings(&[
                 b"XCLAIM",
                 key,
                 &name,
@@ -76,9 +90,9 @@ pub fn read(server: &mut Server, key: &[u8]) -> Result<Vec<Words>> {
                     oldest
                         .as_ref()
                         .is_some_and(|oldest| *oldest < order(id))
-                        .then(|| words(&[b"XDEL", key, id])),
+                        .then(|| byte_strings(&[b"XDEL", key, id])),
                 );
-                words(&[id, b"", b""])
+                byte_strings(&[id, b"", b""])
             });
         }
     }
@@ -86,12 +100,14 @@ pub fn read(server: &mut Server, key: &[u8]) -> Result<Vec<Words>> {
     let [last, deleted] = ["last-generated-id", "max-deleted-entry-id"]
         .map(|name| field(&info, name).unwrap_or("0-0".into()));
     let added = field(&info, "entries-added").unwrap_or(length.clone().into());
-    let placeholder = entries.is_empty().then(|| words(&[b"0-1", b"", b""]));
-    let additions =
-        entries.into_values().chain(placeholder).map(|row| [words(&[b"XADD", key]), row].concat());
+    let placeholder = entries.is_empty().then(|| byte_strings(&[b"0-1", b"", b""]));
+    let additions = entries
+        .into_values()
+        .chain(placeholder)
+        .map(|row| [byte_strings(&[b"XADD", key]), row].concat());
     let finish = [
-        words(&[b"XTRIM", key, b"MAXLEN", length.as_bytes()]),
-        words(&[b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted]),
+        byte_strings(&[b"XTRIM", key, b"MAXLEN", length.as_bytes()]),
+        byte_strings(&[b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted]),
     ];
     Ok(additions.chain(groups).chain(deletions).chain(finish).collect())
 }
