@@ -1,6 +1,5 @@
-//! What must hold of the frame decoder on any bytes: it never panics, and a stream in pieces
-//! decodes like the whole. Called by the fuzz target and by the replay of its corpus in
-//! `cargo test`.
+//! Frame decoder properties for arbitrary input: it never panics, and a chunked stream decodes like
+//! the whole stream.
 
 use raftkv::limits;
 use raftkv::proto::frame::{
@@ -10,20 +9,20 @@ use raftkv::proto::hello::{Hello, HelloRefused};
 
 type Decoded = (Vec<(FrameKind, u8, Vec<u8>)>, Option<FrameError>);
 
-/// The first byte says how the rest is cut into pieces.
+/// The first byte is the chunk size for the rest.
 pub fn check(data: &[u8]) {
     let Some((&cut, stream)) = data.split_first() else {
         return;
     };
     check_stream(cut, stream);
-    // A fuzzer cannot guess checksums: mend them, so that it gets behind them.
-    check_stream(cut, &with_mended_checksums(stream));
+    // A fuzzer cannot guess checksums, so repair them to get past validation.
+    check_stream(cut, &with_fixed_checksums(stream));
 }
 
 fn check_stream(cut: u8, stream: &[u8]) {
     let whole = decode([stream]);
-    let piece_bytes = usize::from(cut).max(1);
-    assert_eq!(decode(stream.chunks(piece_bytes)), whole);
+    let chunk_bytes = usize::from(cut).max(1);
+    assert_eq!(decode(stream.chunks(chunk_bytes)), whole);
     assert_eq!(decode(stream.chunks(1)), whole);
 
     let mut encoded = PREFACE.to_vec();
@@ -49,7 +48,7 @@ fn check_payload(kind: FrameKind, payload: &[u8]) {
                 return;
             };
             refused.encode(&mut encoded);
-            // A code from the future is decoded as the unknown one.
+            // An unrecognized code decodes as the unknown one, so skip the first byte.
             assert_eq!(encoded[1..], payload[1..]);
         }
         FrameKind::ClientRequest | FrameKind::ClientReply => {
@@ -60,36 +59,36 @@ fn check_payload(kind: FrameKind, payload: &[u8]) {
             encoded.extend_from_slice(resp);
             assert_eq!(encoded, payload);
         }
-        // Its own target is `peer_message`.
+        // Covered by the `peer_message` target.
         FrameKind::Peer => {}
     }
 }
 
-fn decode<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Decoded {
+fn decode<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Decoded {
     let mut decoder = FrameDecoder::new();
     let mut frames = Vec::new();
-    for mut piece in pieces {
+    for mut chunk in chunks {
         loop {
-            match decoder.decode(&mut piece) {
+            match decoder.decode(&mut chunk) {
                 Ok(Some(frame)) => frames.push((frame.kind, frame.flags, frame.payload.to_vec())),
                 Ok(None) => break,
                 Err(error) => return (frames, Some(error)),
             }
         }
-        assert!(piece.is_empty(), "`None` means that all was taken");
+        assert!(chunk.is_empty(), "`None` means that all input was consumed");
     }
     (frames, None)
 }
 
-fn with_mended_checksums(stream: &[u8]) -> Vec<u8> {
-    let mut mended = stream.to_vec();
-    let mut rest = mended.get_mut(PREFACE.len()..).unwrap_or_default();
+fn with_fixed_checksums(stream: &[u8]) -> Vec<u8> {
+    let mut fixed = stream.to_vec();
+    let mut rest = fixed.get_mut(PREFACE.len()..).unwrap_or_default();
     while rest.len() >= HEADER_BYTES {
         let length = u32::from_le_bytes([rest[0], rest[1], rest[2], rest[3]]) as usize;
-        let Some((frame, behind)) = rest.split_at_mut_checked(HEADER_BYTES + length) else {
+        let Some((frame, remainder)) = rest.split_at_mut_checked(HEADER_BYTES + length) else {
             break;
         };
-        // Where kind or length are refused, nobody looks at the checksum.
+        // An invalid kind or length is rejected before the checksum is read.
         let kind = FrameKind::from_code(frame[8]);
         if let Some(kind) = kind.filter(|_| (1..=limits::FRAME_BYTES).contains(&length)) {
             let mut right = Vec::new();
@@ -98,7 +97,7 @@ fn with_mended_checksums(stream: &[u8]) -> Vec<u8> {
             });
             frame[4..8].copy_from_slice(&right[4..8]);
         }
-        rest = behind;
+        rest = remainder;
     }
-    mended
+    fixed
 }

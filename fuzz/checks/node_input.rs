@@ -1,18 +1,20 @@
-//! What must hold of a `Node` whatever happens to it: it never panics, promises nothing that is
-//! not on its disk, answers each command once, and never spins. Called by the fuzz target and by
-//! the replay of its corpus in `cargo test`.
+//! `Node` properties for arbitrary input: it never panics, acknowledges nothing that is not
+//! durable, replies to each command once, and never busy-loops.
 //!
-//! The first byte chooses between two worlds. In the *hostile* one a single real node stands among
-//! members that send what they like. In the *honest* one all members are real, and the bytes are
-//! the schedule: what arrives, is lost, doubled, becomes durable, and who is restarted; there the
-//! global invariants hold as well, and once all is well again everyone agrees and serves.
+//! The first byte selects a mode. In *hostile* mode, one real node receives forged messages from
+//! its peers. In *honest* mode all nodes are real, and the input schedules deliveries, losses,
+//! duplicates, disk writes and restarts. The global invariants are then checked too, and once
+//! faults stop, all nodes must converge and serve.
 //!
-//! No Raft survives a member that lies about what the log holds, so that much is never forged:
-//! a batch in the node's own name and boot that it did not make, or with other commands (its
-//! gateway answers its clients by what it made); two different entries of one index and term (the
-//! log-matching property is what AppendEntries rests on); a membership that admits a member at
-//! another index than its own entry's (that index is what tells a gateway from its predecessor);
-//! and a connection whose hello the node has refused. All else is.
+//! Raft does not tolerate a member that lies about the log, so these are never forged:
+//!
+//! - A batch with the node's own ID and boot that it did not create, or with different commands.
+//!   Its gateway replies to clients based on the batches that it created.
+//! - Two different entries with the same index and term. AppendEntries relies on the Log Matching
+//!   Property.
+//! - A membership that admits a member at an index other than its own entry's. That index
+//!   distinguishes a gateway from its predecessor.
+//! - Messages on a connection whose handshake the node refused.
 
 #[path = "node_input/commands.rs"]
 mod commands;
@@ -31,30 +33,30 @@ use world::World;
 #[allow(unused_imports, reason = "the replay builds its seeds from them, the target does not")]
 pub use world::{FLOOD, SNAPSHOTS, Step};
 
-/// Steps of one input. More would only make the fuzzer slow.
+/// The limit on steps per input. More would only slow the fuzzer down.
 const STEPS: usize = 400;
 
-/// How far an input came, so that its replay can tell that it came anywhere.
+/// What an input achieved, so that the replay can check that seeds do something.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Seen {
-    /// A digest of all that the nodes did: the same for the same bytes.
+pub struct Summary {
+    /// A digest of the nodes' output. Equal inputs give equal digests.
     pub trace: u32,
-    /// Terms in which a real node led.
+    /// The number of terms in which a real node was leader.
     pub leaders: usize,
-    /// Entries that the node that is furthest has applied.
+    /// The highest applied index of any node.
     pub applied: u64,
     /// Commands that were answered.
     pub replies: u64,
-    /// Forged messages that a node counted as such.
+    /// Forged messages that a node detected and refused.
     pub refused: u64,
-    /// Servers that have a snapshot.
+    /// Nodes that have a snapshot.
     pub snapshots: usize,
     /// Snapshots that were sent, verified and made durable.
     pub installs: u64,
 }
 
-/// Runs what the bytes say.
-pub fn check(data: &[u8]) -> Seen {
+/// Runs the scenario that `data` encodes.
+pub fn check(data: &[u8]) -> Summary {
     let mut reader = reader::Reader::new(data);
     let mut world = World::new(&mut reader);
     for _ in 0..STEPS {
@@ -64,5 +66,5 @@ pub fn check(data: &[u8]) -> Seen {
         world.step(&mut reader);
     }
     world.finish();
-    world.seen()
+    world.summary()
 }

@@ -1,7 +1,6 @@
-//! What must hold of the decoder of peers' messages on any bytes: it never panics, what it accepts
-//! is encoded to the same bytes again, and a message in frames and in pieces is the same message.
-//! The batches and memberships that messages carry are held to it too. Called by the fuzz target
-//! and by the replay of its corpus in `cargo test`.
+//! Peer message decoder properties for arbitrary input: it never panics, accepted input re-encodes
+//! to the same bytes, and framing and chunking do not change the result. The batches and
+//! memberships inside messages are checked too.
 
 use bytes::Bytes;
 
@@ -13,7 +12,7 @@ use raftkv::proto::message::{Message, Packet};
 use raftkv::proto::peer_message::{self, PeerError};
 use raftkv::raft::membership::Membership;
 
-/// The first byte says how the framed message is cut into pieces; the rest is its payload.
+/// The first byte is the chunk size for the framed message, and the rest is the payload.
 pub fn check(data: &[u8]) {
     let Some((&cut, payload)) = data.split_first() else {
         return;
@@ -31,8 +30,8 @@ pub fn check(data: &[u8]) {
     if !payload.is_empty() {
         let mut stream = PREFACE.to_vec();
         encode_frame(FrameKind::Peer, 0, &mut stream, |out| out.extend_from_slice(payload));
-        for piece_bytes in [usize::from(cut).max(1), stream.len()] {
-            assert_eq!(decode_framed(stream.chunks(piece_bytes)), whole, "{piece_bytes} at a time");
+        for chunk_bytes in [usize::from(cut).max(1), stream.len()] {
+            assert_eq!(decode_framed(stream.chunks(chunk_bytes)), whole, "{chunk_bytes} at a time");
         }
     }
 }
@@ -59,19 +58,19 @@ fn check_batch(payload: &[u8]) {
     };
     let mut builder = BatchBuilder::default();
     for command in batch.commands() {
-        // What it counts is what it gives: nothing behind a decoded batch looks twice.
+        // The argument count must be right, because nothing validates a decoded batch again.
         assert_eq!(command.args.iter().count(), command.args.len());
         builder.push(command.code, &command.args);
     }
     assert_eq!(builder.len(), batch.len());
     let rebuilt = builder.finish(batch.id);
-    let again = Batch::decode(&rebuilt).expect("a built batch is one");
+    let again = Batch::decode(&rebuilt).expect("a built batch decodes");
     assert_eq!((again.id, again.standing), (batch.id, Standing::Whole));
     assert!(again.commands().eq(batch.commands()));
     assert_eq!(rebuilt.len(), payload.len());
 
     let emptied = batch.emptied(Standing::GivenUp);
-    let emptied = Batch::decode(&emptied).expect("an emptied batch is one");
+    let emptied = Batch::decode(&emptied).expect("an emptied batch decodes");
     assert_eq!((emptied.id, emptied.standing), (batch.id, Standing::GivenUp));
     assert!(emptied.is_empty());
 }
@@ -79,16 +78,16 @@ fn check_batch(payload: &[u8]) {
 fn check_membership(payload: &[u8]) {
     if let Some(membership) = Membership::decode(payload) {
         assert!(membership.encode() == payload, "encoding undoes decoding");
-        // Whoever they are, a majority of them can be asked for.
+        // The quorum check must not panic on any decoded membership.
         membership.is_quorum(|id| id.0 % 2 == 0);
     }
 }
 
-fn decode_framed<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Result<Packet, PeerError> {
+fn decode_framed<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Result<Packet, PeerError> {
     let mut decoder = FrameDecoder::new();
     let mut decoded = None;
-    for mut piece in pieces {
-        while let Some(frame) = decoder.decode(&mut piece).expect("it was framed just now") {
+    for mut chunk in chunks {
+        while let Some(frame) = decoder.decode(&mut chunk).expect("it was framed just now") {
             assert!(decoded.is_none(), "one frame went in");
             decoded = Some(peer_message::decode(&Bytes::copy_from_slice(frame.payload)));
         }

@@ -1,36 +1,35 @@
-//! What must hold of the request decoder for any bytes: no panic, bounded memory, well-formed
-//! arguments, and the same result however the input is cut. Called by the fuzz target and by
-//! `tests/fuzz/resp_decoder.rs`, which replays the corpus.
+//! Request decoder properties for arbitrary input: no panic, bounded memory, well-formed arguments,
+//! and the same result however the input is split.
 
 use raftkv::limits;
 use raftkv::proto::args::Args;
 use raftkv::proto::resp::{Decoded, RequestDecoder};
 
-/// Decodes `data` whole, in single bytes and in pieces of many sizes, and compares.
+/// Compares decoding `data` whole, byte by byte and in chunks of varying size.
 pub fn resp_decoder(data: &[u8]) {
     let whole = decode(data, |left| left);
     assert_eq!(decode(data, |_| 1), whole, "single bytes");
-    // A small generator, so that a failing input fails again: cuts depend on the data alone.
+    // The chunk sizes derive from the data alone, so that failures reproduce.
     let mut state =
         data.iter().fold(1_u64, |state, byte| state * 31 % 1_000_003 + u64::from(*byte));
-    let in_pieces = decode(data, |left| {
+    let in_chunks = decode(data, |left| {
         state =
             state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         left.min(1 + (state >> 33) as usize % 61)
     });
-    assert_eq!(in_pieces, whole, "in pieces");
+    assert_eq!(in_chunks, whole, "in chunks");
 }
 
-/// Everything that the decoder finds, `piece` giving the size of the next piece of what is left.
-fn decode(data: &[u8], mut piece: impl FnMut(usize) -> usize) -> Vec<(Decoded, Vec<u8>)> {
+/// Decodes all of `data`. `chunk` maps the remaining length to the next chunk's size.
+fn decode(data: &[u8], mut chunk: impl FnMut(usize) -> usize) -> Vec<(Decoded, Vec<u8>)> {
     let mut decoder = RequestDecoder::new();
     let mut found = Vec::new();
     let mut rest = data;
     while !rest.is_empty() {
-        let (mut input, behind) = rest.split_at(piece(rest.len()));
-        rest = behind;
+        let (mut input, remainder) = rest.split_at(chunk(rest.len()));
+        rest = remainder;
         loop {
-            // Something of another client stands in `out` already, and has to stay as it is.
+            // `out` already holds another client's data, which must be preserved.
             let mut out = b"before".to_vec();
             let (consumed, decoded) = decoder.decode(input, &mut out);
             assert!(out.starts_with(b"before"));
@@ -48,7 +47,7 @@ fn decode(data: &[u8], mut piece: impl FnMut(usize) -> usize) -> Vec<(Decoded, V
             match decoded {
                 Decoded::Incomplete => {
                     assert!(input.is_empty(), "an incomplete command consumes its input");
-                    // Each argument of n bytes came in n + 5 at least, and is kept in n + 4.
+                    // An argument of n bytes takes at least n + 5 on the wire and n + 4 in memory.
                     assert!(decoder.held_bytes() <= data.len() - rest.len());
                     break;
                 }

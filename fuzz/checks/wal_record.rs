@@ -1,25 +1,23 @@
-//! What must hold of the decoder of log records on any bytes: it never panics, decodes in pieces
-//! what it decodes as a whole, and what it accepts is encoded to the same bytes again. Called by
-//! the fuzz target and by the replay of its corpus in `cargo test`.
+//! Log record decoder properties for arbitrary input: it never panics, chunking does not change the
+//! result, and accepted input re-encodes to the same bytes.
 
 use raftkv::limits;
 use raftkv::proto::record::{ALIGN, HEADER_BYTES, check_chunks};
 
-/// A segment's number and salt, and the size of the pieces.
+/// The prefix holds the segment's number, its salt and the chunk size.
 const PREFIX_BYTES: usize = 17;
 
-/// The first 17 bytes are the prefix, the rest is what the segment holds.
+/// The first 17 bytes are the prefix, and the rest is the segment's contents.
 pub fn check(data: &[u8]) {
     check_chunks(data);
-    // A fuzzer guesses neither checksums nor a segment's number: mend them, so that it gets behind
-    // them.
-    check_chunks(&mended(data));
+    // A fuzzer cannot guess checksums or segment numbers, so repair them to get past validation.
+    check_chunks(&with_fixed_checksums(data));
 }
 
-fn mended(data: &[u8]) -> Vec<u8> {
-    let mut mended = data.to_vec();
-    let Some((prefix, mut rest)) = mended.split_at_mut_checked(PREFIX_BYTES) else {
-        return mended;
+fn with_fixed_checksums(data: &[u8]) -> Vec<u8> {
+    let mut fixed = data.to_vec();
+    let Some((prefix, mut rest)) = fixed.split_at_mut_checked(PREFIX_BYTES) else {
+        return fixed;
     };
     let (number, salt) = (&prefix[..8], &prefix[8..16]);
     while let Some(header) = rest.first_chunk_mut::<HEADER_BYTES>() {
@@ -30,13 +28,13 @@ fn mended(data: &[u8]) -> Vec<u8> {
         }
         header[16..24].copy_from_slice(number);
         let total = (HEADER_BYTES + length).next_multiple_of(ALIGN);
-        let Some((record, behind)) = rest.split_at_mut_checked(total) else { break };
+        let Some((record, remainder)) = rest.split_at_mut_checked(total) else { break };
         let mut hasher = crc32fast::Hasher::new();
         for part in [salt, &record[..4], &record[8..]] {
             hasher.update(part);
         }
         record[4..8].copy_from_slice(&hasher.finalize().to_le_bytes());
-        rest = behind;
+        rest = remainder;
     }
-    mended
+    fixed
 }

@@ -1,4 +1,4 @@
-//! Any bytes into the frame decoder: see `../checks/frame_decoder.rs`.
+//! Fuzzes the frame decoder: see `../checks/frame_decoder.rs`.
 #![no_main]
 
 #[path = "../checks/frame_decoder.rs"]

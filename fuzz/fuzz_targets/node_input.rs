@@ -1,4 +1,4 @@
-//! Anything that can happen to a node, in any order: see `../checks/node_input.rs`.
+//! Fuzzes a node with arbitrary event sequences: see `../checks/node_input.rs`.
 #![no_main]
 
 #[path = "../checks/node_input.rs"]

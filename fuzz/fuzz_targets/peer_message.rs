@@ -1,4 +1,4 @@
-//! Any bytes into the decoder of peers' messages: see `../checks/peer_message.rs`.
+//! Fuzzes the peer message decoder: see `../checks/peer_message.rs`.
 #![no_main]
 
 #[path = "../checks/peer_message.rs"]

@@ -1,4 +1,4 @@
-//! Any bytes into the readers of snapshots: see `../checks/snapshot_reader.rs`.
+//! Fuzzes the snapshot readers: see `../checks/snapshot_reader.rs`.
 #![no_main]
 
 #[path = "../checks/snapshot_reader.rs"]

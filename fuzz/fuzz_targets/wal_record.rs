@@ -1,4 +1,4 @@
-//! Log records from hostile bytes: see `../checks/wal_record.rs`.
+//! Fuzzes the log record decoder: see `../checks/wal_record.rs`.
 #![no_main]
 
 #[path = "../checks/wal_record.rs"]

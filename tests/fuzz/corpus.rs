@@ -1,19 +1,16 @@
-//! The committed corpus of a fuzz target, replayed by its test.
-//!
-//! Called by the tests that are named after the targets in `fuzz/fuzz_targets/`. Removes nothing
-//! that the fuzzer found.
+//! Replays a fuzz target's committed corpus. Inputs found by the fuzzer are never removed.
 
 use std::fs;
 use std::path::Path;
 
-/// Inputs made by hand, and their names.
+/// Named seed inputs.
 pub type Seeds = Vec<(&'static str, Vec<u8>)>;
 
-/// Gives `check` every input of the target's corpus. With `UPDATE_CORPUS=1` the seeds are written
-/// into it first.
+/// Runs `check` on every input in the target's corpus. With `UPDATE_CORPUS=1`, writes the seeds to
+/// the corpus first.
 ///
 /// # Panics
-/// If fewer inputs are there than seeds or than `least`: the corpus is gone, and nothing was shown.
+/// If there are fewer inputs than seeds or than `least`, since a missing corpus proves nothing.
 pub fn replay(target: &str, seeds: &Seeds, least: usize, mut check: impl FnMut(&[u8])) {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
     if std::env::var_os("UPDATE_CORPUS").is_some() {
@@ -25,7 +22,7 @@ pub fn replay(target: &str, seeds: &Seeds, least: usize, mut check: impl FnMut(&
     let mut inputs = 0;
     for file in fs::read_dir(&corpus).unwrap() {
         let path = file.unwrap().path();
-        // Shown only where the test fails: the last one named is the one.
+        // Printed only on failure, where the last path is the failing input.
         println!("{}", path.display());
         check(&fs::read(&path).unwrap());
         inputs += 1;

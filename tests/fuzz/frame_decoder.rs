@@ -1,5 +1,4 @@
-//! Replays the committed corpus of the fuzz target `frame_decoder`. With `UPDATE_CORPUS=1` it
-//! writes the seeds anew first; inputs that the fuzzer found are left alone.
+//! Replays the committed corpus of the fuzz target `frame_decoder`.
 
 use raftkv::proto::frame::{
     ClientTag, FLAG_MORE, FrameKind, PREFACE, encode_client_reply, encode_frame,
@@ -17,7 +16,7 @@ fn frame_decoder_corpus_holds() {
     crate::fuzz::corpus::replay("frame_decoder", &seeds(), 45, checks::check);
 }
 
-/// One byte that says how to cut, the preface, and what `frames` appends.
+/// The chunk size, the preface, and the bytes that `frames` appends.
 fn seed(cut: u8, frames: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = vec![cut];
     out.extend_from_slice(&PREFACE);

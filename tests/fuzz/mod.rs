@@ -1,4 +1,4 @@
-//! The committed corpora of the fuzz targets, replayed, and what each target's check must see.
+//! Replays the fuzz targets' committed corpora and tests their checks.
 
 mod corpus;
 mod frame_decoder;

@@ -1,5 +1,4 @@
-//! Replays the committed corpus of the fuzz target `node_input`. With `UPDATE_CORPUS=1` it writes
-//! the seeds anew first; inputs that the fuzzer found are left alone.
+//! Replays the committed corpus of the fuzz target `node_input`.
 
 #[path = "../../fuzz/checks/node_input.rs"]
 mod checks;
@@ -8,7 +7,7 @@ use raftkv::testing::{Mark, mark};
 
 use checks::{FLOOD, SNAPSHOTS, Step};
 
-/// The first byte of an input: a real node among others that are not, or three, or five real ones.
+/// Mode flags for an input's first byte: one real node with forged peers, or 1, 3 or 5 real nodes.
 const HOSTILE: u8 = 0;
 const ALONE: u8 = 2;
 const HONEST: u8 = 1;
@@ -23,20 +22,26 @@ fn node_input_corpus_holds() {
     });
 }
 
-/// A seed that came nowhere would be replayed for nothing.
+/// A seed that achieves nothing would test nothing.
 #[test]
-fn node_input_seeds_come_as_far_as_their_names_say() {
+fn node_input_seeds_reach_the_states_in_their_names() {
     for (name, seed) in seeds() {
         mark::take();
-        let seen = checks::check(&seed);
+        let summary = checks::check(&seed);
         let installed = mark::take()[Mark::SnapshotInstalled as usize].1;
-        println!("{name}: {seen:?}");
+        println!("{name}: {summary:?}");
         let leads = ["elected", "alone", "honest"].iter().any(|word| name.contains(word));
-        assert!(!leads || (seen.leaders > 0 && seen.applied > 1 && seen.replies > 0), "{name}");
-        assert!(name != "hostile-followed" || (seen.applied > 1 && seen.replies > 0), "{name}");
-        assert!(name != "hostile-two-leaders" || seen.refused > 0, "{name}");
-        assert!(!name.contains("snapshot") || seen.snapshots > 0, "{name}");
-        let has_installed = seen.installs > 0 && installed > 0;
+        assert!(
+            !leads || (summary.leaders > 0 && summary.applied > 1 && summary.replies > 0),
+            "{name}"
+        );
+        assert!(
+            name != "hostile-followed" || (summary.applied > 1 && summary.replies > 0),
+            "{name}"
+        );
+        assert!(name != "hostile-two-leaders" || summary.refused > 0, "{name}");
+        assert!(!name.contains("snapshot") || summary.snapshots > 0, "{name}");
+        let has_installed = summary.installs > 0 && installed > 0;
         assert!(!name.contains("install") || has_installed, "{name}");
     }
 }
@@ -51,26 +56,26 @@ fn input(first: u8, steps: &[(Step, &[u8])]) -> Vec<u8> {
     out
 }
 
-/// Bytes that `Reader` makes a choice of: our own term, the next one, and so on.
+/// Bytes that make `Reader` choose the node's own term or the next one.
 const OWN: u8 = 0;
 const NEXT: u8 = 80;
 
 fn seeds() -> crate::fuzz::corpus::Seeds {
     use Step::*;
-    // Rounds of good weather; enough of them for an election.
+    // Enough fault-free rounds for an election.
     let calm: (Step, &[u8]) = (Calm, &[23]);
     let calm_all: (Step, &[u8]) = (Calm, &[0, 23]);
     let with = |first, steps: &[(Step, &[u8])]| {
         let calm = if first & HONEST == 0 { calm } else { calm_all };
         input(first, &[&[calm, calm], steps].concat())
     };
-    // One client, on its first place, sends two commands: SET and GET, or GET and MGET. Where
-    // there are several servers, the first byte of a step says which.
+    // The client in slot 0 sends two commands: SET and GET, or GET and MGET. With several nodes, a
+    // step's first byte selects the node.
     let set: (Step, &[u8]) = (Commands, &[0, 0, 1, 0, 1]);
     let reads: (Step, &[u8]) = (Commands, &[0, 0, 1, 3, 5]);
     let honest_set: (Step, &[u8]) = (Commands, &[0, 0, 0, 1, 0, 1]);
-    // Server 2 leads the next term, founds the cluster and appends a batch of its own.
-    let founded = [
+    // Node 2 becomes leader of the next term, bootstraps the cluster and appends its own batch.
+    let bootstrap = [
         &[0, NEXT, 224, 0, 2][..],
         &[0, 0, 0, 0, 0, 0, 9],
         &[0, 0, 0, 4, 1, 0, 0, 1, 0, 0, 8, 9],
@@ -88,7 +93,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
                 [set, (EndTurn, &[]), (Deliver, &[0]), (Persist, &[0]), (EndTurn, &[])];
             with(HOSTILE, &late)
         }),
-        // Members, then the term: our own or the next, pre-vote or not.
+        // The sender and message kind, then the term and the pre-vote flag.
         ("hostile-vote-asked", {
             let asked: [(Step, &[u8]); 4] = [
                 (Forge, &[0, 0, NEXT, 0, 0, 0, OWN, OWN]),
@@ -100,7 +105,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
         }),
         ("hostile-followed", {
             let appended: [(Step, &[u8]); 7] = [
-                (Append, &founded),
+                (Append, &bootstrap),
                 (EndTurn, &[]),
                 (Persist, &[3]),
                 set,
@@ -112,7 +117,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
         }),
         ("hostile-two-leaders", {
             let both: [(Step, &[u8]); 4] = [
-                (Append, &founded),
+                (Append, &bootstrap),
                 (Append, &[1, OWN, 0, 0, 0, 0, 8, 9, 0]),
                 (LinkDown, &[1]),
                 (Append, &[1, OWN, 0, 0, 0, 0, 8, 9, 0]),
@@ -129,7 +134,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
             ];
             input(HOSTILE, &lost)
         }),
-        // One of each, to a leader of its own making and to one that follows.
+        // Each kind of flood, against the node as leader and as follower.
         ("hostile-flooded-with-commands", with(HOSTILE, &[(Flood, &[FLOOD, 0, 0]), calm])),
         ("hostile-flooded-with-reads", with(HOSTILE, &[(Flood, &[FLOOD, 0, 2]), calm])),
         ("hostile-flooded-with-questions", {
@@ -139,7 +144,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
         }),
         ("hostile-followed-and-flooded", {
             let flood: [(Step, &[u8]); 4] =
-                [(Append, &founded), (EndTurn, &[]), (Flood, &[FLOOD, 0, 0]), (Wait, &[252])];
+                [(Append, &bootstrap), (EndTurn, &[]), (Flood, &[FLOOD, 0, 0]), (Wait, &[252])];
             input(HOSTILE, &flood)
         }),
         (
@@ -174,7 +179,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
             let steps = [&steps[..], &[(Restart, &[3]), calm, reads, calm]].concat();
             with(ALONE | SNAPSHOTS, &steps)
         }),
-        // Server 2 is away while the others write and forget, and comes back.
+        // Node 2 is disconnected while the others write and compact their logs, then reconnects.
         ("honest-install-under-load", {
             let write: (Step, &[u8]) = (Commands, &[0, 0, 0, 1, 0, 1]);
             let away = [(LinkDown, &[1, 0][..]), (LinkDown, &[1, 2])];
@@ -210,7 +215,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
             with(HONEST, &stopped)
         }),
         ("honest-lost-and-doubled", {
-            let unruly: [(Step, &[u8]); 9] = [
+            let faults: [(Step, &[u8]); 9] = [
                 (Commands, &[1, 0, 0, 0, 2]),
                 (EndTurn, &[1]),
                 (Double, &[0, 0]),
@@ -221,7 +226,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
                 (Wait, &[0, 200]),
                 (Tick, &[2]),
             ];
-            with(HONEST, &unruly)
+            with(HONEST, &faults)
         }),
     ]
 }

@@ -1,5 +1,4 @@
-//! Replays the committed corpus of the fuzz target `peer_message`. With `UPDATE_CORPUS=1` it writes
-//! the seeds anew first; inputs that the fuzzer found are left alone.
+//! Replays the committed corpus of the fuzz target `peer_message`.
 
 use bytes::Bytes;
 
@@ -26,7 +25,7 @@ fn peer_message_corpus_holds() {
     crate::fuzz::corpus::replay("peer_message", &seeds(), 170, checks::check);
 }
 
-/// One byte that says how to cut, and a message.
+/// The chunk size and an encoded message.
 fn seed(cut: u8, message: Message) -> Vec<u8> {
     let envelope = Envelope {
         cluster: ClusterId::from_name("main"),
@@ -94,7 +93,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
         (EntryKind::Empty, Bytes::new()),
         (EntryKind::Batch, batch()),
     ];
-    let question = RequestVote {
+    let request = RequestVote {
         term: Term(7),
         pre_vote: true,
         transfer: false,
@@ -121,7 +120,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
     cut_short.truncate(cut_short.len() - 1);
     let mut trailing = seed(5, Message::TimeoutNow { term: Term(7) });
     trailing.push(0);
-    // Found by the fuzzer: a time beside the flag that says that there is none.
+    // Found by the fuzzer: a nonzero time although its flag marks it as absent.
     let mut vote_with_hidden_time = seed(2, Message::Vote(vote));
     *vote_with_hidden_time.last_mut().unwrap() = 1;
     let mut unknown = seed(5, Message::TimeoutNow { term: Term(7) });
@@ -142,14 +141,14 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
     };
     let mut install_changed = seed(5, Message::InstallSnapshot(install.clone()));
     *install_changed.last_mut().unwrap() ^= 1;
-    let asking = InstallSnapshot { offset: u64::MAX, total: u64::MAX, ..install.clone() };
-    let asking = InstallSnapshot { bytes: Bytes::new(), ..asking };
+    let probe = InstallSnapshot { offset: u64::MAX, total: u64::MAX, ..install.clone() };
+    let probe = InstallSnapshot { bytes: Bytes::new(), ..probe };
     let installed =
         |outcome| InstallSnapshotResponse { term: Term(7), snapshot, asked: 100, outcome };
     let next = InstallOutcome::Next { offset: 107 };
     let matched = AppendOutcome::Match { match_index: LogIndex(12) };
     vec![
-        ("request-vote", seed(1, Message::RequestVote(question))),
+        ("request-vote", seed(1, Message::RequestVote(request))),
         ("vote", seed(2, Message::Vote(vote))),
         ("append-entries", seed(3, Message::AppendEntries(append(&entries, 3)))),
         (
@@ -171,7 +170,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
         ),
         ("checkpoint", seed(5, Message::Checkpoint { index: LogIndex(9), digest: u64::MAX })),
         ("install-snapshot", seed(5, Message::InstallSnapshot(install))),
-        ("install-snapshot-asks", seed(5, Message::InstallSnapshot(asking))),
+        ("install-snapshot-asks", seed(5, Message::InstallSnapshot(probe))),
         ("install-snapshot-changed", install_changed),
         ("install-response-next", seed(5, Message::InstallSnapshotResponse(installed(next)))),
         (

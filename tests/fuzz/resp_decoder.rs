@@ -1,5 +1,5 @@
-//! The request decoder against bytes from outside: Redis's errors to the letter, the fuzz corpus,
-//! and the same result however the input is cut.
+//! The request decoder on untrusted input: Redis's exact errors, the fuzz corpus, and the same
+//! result however the input is split.
 
 use proptest::prelude::*;
 use raftkv::limits;
@@ -10,22 +10,22 @@ use raftkv::proto::resp::{Decoded, RequestDecoder};
 #[path = "../../fuzz/checks/resp_decoder.rs"]
 mod check;
 
-/// What a client would see of `input`: each command's words, each error's line.
-fn story(input: &[u8]) -> Vec<String> {
+/// Decodes `input` into one string per command or error reply.
+fn transcript(input: &[u8]) -> Vec<String> {
     let mut decoder = RequestDecoder::new();
-    let mut told = Vec::new();
+    let mut lines = Vec::new();
     let mut at = 0;
     loop {
         let mut out = Vec::new();
         let (consumed, decoded) = decoder.decode(&input[at..], &mut out);
         at += consumed;
         let error = match decoded {
-            Decoded::Incomplete => return told,
+            Decoded::Incomplete => return lines,
             Decoded::Command { count } => {
                 let args = Args::checked(count, &out).unwrap();
                 let words: Vec<_> =
                     args.iter().map(|word| word.escape_ascii().to_string()).collect();
-                told.push(words.join(" "));
+                lines.push(words.join(" "));
                 continue;
             }
             Decoded::Refused(refusal) => Some(refusal.reply()),
@@ -35,10 +35,10 @@ fn story(input: &[u8]) -> Vec<String> {
         if let Some(reply) = error {
             reply.encode(Protocol::Resp2, &mut line);
         }
-        told.push(String::from_utf8(line).unwrap());
+        lines.push(String::from_utf8(line).unwrap());
         if matches!(decoded, Decoded::Closed(_)) {
-            told.push("closed".into());
-            return told;
+            lines.push("closed".into());
+            return lines;
         }
     }
 }
@@ -46,21 +46,21 @@ fn story(input: &[u8]) -> Vec<String> {
 #[test]
 fn decode_alternates_between_resp_and_inline() {
     let input = b"PING\r\n*2\r\n$3\r\nGET\r\n$1\r\na\r\nSET a \"x y\"\n*1\r\n$4\r\nQUIT\r\n";
-    assert_eq!(story(input), ["PING", "GET a", "SET a x y", "QUIT"]);
+    assert_eq!(transcript(input), ["PING", "GET a", "SET a x y", "QUIT"]);
     check::resp_decoder(input);
 }
 
 #[test]
 fn decode_ignores_empty_lines_and_empty_arrays() {
     let input = b"\r\n\n  \r\n*0\r\n*-1\r\n*-7\r\nPING\n";
-    assert_eq!(story(input), ["PING"]);
+    assert_eq!(transcript(input), ["PING"]);
     check::resp_decoder(input);
 }
 
 #[test]
 fn decode_keeps_binary_arguments() {
     let input = b"*3\r\n$3\r\nSET\r\n$4\r\n\r\n\0\xff\r\n$0\r\n\r\n";
-    assert_eq!(story(input), ["SET \\r\\n\\x00\\xff "]);
+    assert_eq!(transcript(input), ["SET \\r\\n\\x00\\xff "]);
     check::resp_decoder(input);
 }
 
@@ -93,7 +93,7 @@ fn decode_closes_with_the_errors_of_redis() {
         (b"SET a\0b\r\n", "zero byte in inline request"),
     ] {
         let expected = [format!("-ERR Protocol error: {error}\r\n"), "closed".into()];
-        assert_eq!(story(input), expected, "{}", input.escape_ascii());
+        assert_eq!(transcript(input), expected, "{}", input.escape_ascii());
         check::resp_decoder(input);
     }
 }
@@ -104,14 +104,14 @@ fn oversized_command_is_refused_once_and_skipped() {
         .concat();
     let args = [&b"*1048577\r\n"[..], &b"$0\r\n\r\n".repeat(1_048_577)].concat();
     for command in [value, args] {
-        let decoded = story(&[&command[..], b"PING\r\n"].concat());
+        let decoded = transcript(&[&command[..], b"PING\r\n"].concat());
         assert!(decoded[0].starts_with("-ERR "));
-        assert_eq!(decoded[1..], story(b"PING\r\n"));
+        assert_eq!(decoded[1..], transcript(b"PING\r\n"));
     }
 }
 
 #[test]
-fn decode_closes_on_lines_without_an_end() {
+fn decode_closes_on_unterminated_lines() {
     for (start, error) in [
         (&b"a"[..], "too big inline request (at most 65536 bytes)"),
         (b"*1", "too big mbulk count string"),
@@ -119,11 +119,11 @@ fn decode_closes_on_lines_without_an_end() {
     ] {
         let input = [start, &b"1".repeat(limits::INLINE_BYTES)].concat();
         let expected = [format!("-ERR Protocol error: {error}\r\n"), "closed".into()];
-        assert_eq!(story(&input), expected);
+        assert_eq!(transcript(&input), expected);
         check::resp_decoder(&input);
     }
     let longest = [&b"a".repeat(limits::INLINE_BYTES)[..], b"\n"].concat();
-    assert_eq!(story(&longest).len(), 1);
+    assert_eq!(transcript(&longest).len(), 1);
     check::resp_decoder(&longest);
 }
 
@@ -137,14 +137,14 @@ fn decode_closes_without_a_reply_on_http_and_tls() {
         b"\0RKV",
         b"\xff\xfe",
     ] {
-        assert_eq!(story(input), ["", "closed"], "{}", input.escape_ascii());
+        assert_eq!(transcript(input), ["", "closed"], "{}", input.escape_ascii());
         check::resp_decoder(input);
     }
-    assert_eq!(story(b"GET HTTP/1.1\r\n"), ["GET HTTP/1.1"]);
+    assert_eq!(transcript(b"GET HTTP/1.1\r\n"), ["GET HTTP/1.1"]);
 }
 
 #[test]
-fn decode_drops_everything_behind_an_error() {
+fn decode_drops_everything_after_an_error() {
     let mut decoder = RequestDecoder::new();
     let mut out = Vec::new();
     let (_, decoded) = decoder.decode(b"*x\r\n", &mut out);
@@ -164,16 +164,16 @@ fn decode_skips_a_command_over_its_limit_and_keeps_the_connection() {
     }
     input.extend_from_slice(b"PING\r\n");
     let refused = format!("-ERR command is larger than {} bytes\r\n", limits::COMMAND_BYTES);
-    assert_eq!(story(&input), [refused, "PING".into()]);
+    assert_eq!(transcript(&input), [refused, "PING".into()]);
 
-    // In pieces, as a socket gives it: nothing is kept of it once it is too large.
+    // In chunks, as from a socket: nothing stays buffered once the command is too large.
     let mut decoder = RequestDecoder::new();
     let mut out = Vec::new();
     let mut seen = Vec::new();
-    for (number, piece) in input.chunks(limits::READ_BUDGET_BYTES).enumerate() {
+    for (number, chunk) in input.chunks(limits::READ_BUDGET_BYTES).enumerate() {
         let mut at = 0;
         loop {
-            let (consumed, decoded) = decoder.decode(&piece[at..], &mut out);
+            let (consumed, decoded) = decoder.decode(&chunk[at..], &mut out);
             at += consumed;
             if decoded == Decoded::Incomplete {
                 break;
@@ -189,7 +189,7 @@ fn decode_skips_a_command_over_its_limit_and_keeps_the_connection() {
 }
 
 #[test]
-fn decode_reserves_nothing_for_what_is_declared() {
+fn decode_does_not_preallocate_declared_lengths() {
     let mut decoder = RequestDecoder::new();
     let mut out = Vec::new();
     let (_, decoded) = decoder.decode(b"*1048576\r\n$8388608\r\nabc", &mut out);
@@ -203,7 +203,7 @@ fn corpus_is_replayed() {
     crate::fuzz::corpus::replay("resp_decoder", &Vec::new(), 70, check::resp_decoder);
 }
 
-/// Pieces of which streams are made that come near to being right.
+/// Fragments that combine into nearly valid streams.
 fn fragment() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         4 => prop::collection::vec(prop::collection::vec(any::<u8>(), 0..9), 1..5).prop_map(encode),
@@ -225,7 +225,7 @@ fn encode(words: Vec<Vec<u8>>) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn decode_does_not_depend_on_the_cuts(stream in prop::collection::vec(fragment(), 0..8)) {
+    fn decode_does_not_depend_on_chunking(stream in prop::collection::vec(fragment(), 0..8)) {
         check::resp_decoder(&stream.concat());
     }
 
@@ -244,6 +244,6 @@ proptest! {
                 words.join(" ")
             })
             .collect();
-        prop_assert_eq!(story(&stream), expected);
+        prop_assert_eq!(transcript(&stream), expected);
     }
 }

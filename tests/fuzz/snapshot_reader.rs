@@ -1,5 +1,4 @@
-//! Replays the committed corpus of the fuzz target `snapshot_reader`. With `UPDATE_CORPUS=1` it
-//! writes the seeds anew first; inputs that the fuzzer found are left alone.
+//! Replays the committed corpus of the fuzz target `snapshot_reader`.
 
 use bytes::Bytes;
 use raftkv::limits;
@@ -20,20 +19,20 @@ fn snapshot_reader_corpus_holds() {
 }
 
 #[test]
-fn snapshot_reader_mends_what_an_encoder_wrote_to_the_same() {
-    // What the check mends by is an implementation of its own.
+fn checksum_repair_reproduces_the_encoder_output() {
+    // The check's repair code is an independent implementation of the checksums.
     for (name, seed) in [seed("a", 1, &FEW), seed("b", 7, &[])] {
-        let mut damaged = seed[1..].to_vec();
-        damaged[4] ^= 1;
-        let last = damaged.len() - 1;
-        damaged[last] ^= 1;
-        assert_eq!(checks::with_mended_checksums(&damaged), &seed[1..], "{name}");
+        let mut corrupted = seed[1..].to_vec();
+        corrupted[4] ^= 1;
+        let last = corrupted.len() - 1;
+        corrupted[last] ^= 1;
+        assert_eq!(checks::with_fixed_checksums(&corrupted), &seed[1..], "{name}");
     }
 }
 
 #[test]
-fn snapshot_reader_holds_on_damaged_seeds() {
-    // A small generator, so that a failing input fails again.
+fn snapshot_reader_holds_on_corrupted_seeds() {
+    // A fixed-seed RNG, so that failures reproduce.
     let mut state = 0x1234_5678_9abc_def1_u64;
     let mut random = move |below: usize| {
         state ^= state << 13;
@@ -45,27 +44,27 @@ fn snapshot_reader_holds_on_damaged_seeds() {
     for _ in 0..5000 {
         let (_, seed) = &seeds[random(seeds.len())];
         let (_, other) = &seeds[random(seeds.len())];
-        let mut damaged = seed.clone();
+        let mut corrupted = seed.clone();
         for _ in 0..=random(4) {
-            if damaged.is_empty() {
+            if corrupted.is_empty() {
                 break;
             }
-            let at = random(damaged.len());
+            let at = random(corrupted.len());
             match random(5) {
-                0 => damaged[at] ^= 1 << random(8),
-                1 => damaged[at] = [0, 1, 0x7f, 0x80, 0xff][random(5)],
-                2 => damaged.truncate(at + 1),
-                3 => damaged
+                0 => corrupted[at] ^= 1 << random(8),
+                1 => corrupted[at] = [0, 1, 0x7f, 0x80, 0xff][random(5)],
+                2 => corrupted.truncate(at + 1),
+                3 => corrupted
                     .splice(at..at, other[random(other.len())..].iter().copied())
                     .for_each(drop),
-                _ => damaged.drain(at..damaged.len().min(at + 1 + random(40))).for_each(drop),
+                _ => corrupted.drain(at..corrupted.len().min(at + 1 + random(40))).for_each(drop),
             }
         }
-        checks::check(&damaged);
+        checks::check(&corrupted);
     }
 }
 
-/// Key, value, revision, deadline. A value that says so comes early.
+/// Key, value, revision and deadline. The value `early` marks an early record.
 type Record = (&'static [u8], &'static [u8], u64, Option<u64>);
 
 const FEW: [Record; 4] = [
@@ -95,7 +94,7 @@ fn header(clock: u64) -> SnapshotHeader {
     }
 }
 
-/// One byte that says how to cut, and a file.
+/// The chunk size and an encoded file.
 fn encode(cut: u8, header: &SnapshotHeader, records: &[Record]) -> Vec<u8> {
     let mut file = Vec::new();
     let mut encoder = SnapshotEncoder::new(header, &mut file);
@@ -112,7 +111,7 @@ fn seed(name: &'static str, cut: u8, records: &[Record]) -> (&'static str, Vec<u
     (name, encode(cut, &header(1000), records))
 }
 
-/// A seed with a change of its file.
+/// A seed whose file is modified by `change`.
 fn changed(
     name: &'static str,
     records: &[Record],

@@ -1,10 +1,9 @@
-//! What clients send: whole commands mostly, and now and then any bytes at all.
-//!
-//! Everything goes through the real request decoder. Called by `server`.
+//! Generates client input for the real request decoder: mostly whole commands, sometimes arbitrary
+//! bytes.
 
 use super::reader::Reader;
 
-/// Lines that a client may send; each is a command, or nearly.
+/// Inline commands, a few of them invalid.
 const LINES: [&str; 40] = [
     "SET a 1",
     "GET a",

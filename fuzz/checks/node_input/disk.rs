@@ -1,6 +1,6 @@
-//! A server's disk as the core knows it: writes become durable in order, late, or never.
+//! A model of a node's disk: writes become durable in order, possibly late or never.
 //!
-//! Called by `server`. Has no faults of its own: `sim/` has those, under the real log.
+//! It injects no disk faults. `sim/` does that, under the real log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,40 +16,40 @@ pub struct Disk {
     pub hard_state: HardState,
     pub entries: Vec<Entry>,
     pub known_peers: BTreeMap<ServerId, Identity>,
-    under_way: VecDeque<(WalSeq, LogWrite)>,
-    /// What the log begins behind.
+    in_flight: VecDeque<(WalSeq, LogWrite)>,
+    /// The entry just before the log's first one.
     base: SnapshotId,
-    /// Unfinished snapshots: of the server's own, and received.
+    /// Unfinished snapshots: one taken locally and one being received.
     unfinished: [Option<(SnapshotId, Vec<u8>)>; 2],
     /// The newest two that are durable, oldest first.
     snapshots: Vec<(SnapshotId, Bytes)>,
 }
 
 impl Disk {
-    /// Takes a write, which is not durable yet.
+    /// Queues a write, which is not yet durable.
     pub fn take(&mut self, seq: WalSeq, write: LogWrite) {
-        self.under_way.push_back((seq, write));
+        self.in_flight.push_back((seq, write));
     }
 
-    pub fn writes_under_way(&self) -> usize {
-        self.under_way.len()
+    pub fn writes_in_flight(&self) -> usize {
+        self.in_flight.len()
     }
 
-    /// Finishes the oldest writes; the number of the last of them, if there is one.
+    /// Makes the oldest `count` writes durable. Returns the last one's sequence number.
     pub fn finish(&mut self, count: usize) -> Option<WalSeq> {
-        let count = count.min(self.under_way.len());
+        let count = count.min(self.in_flight.len());
         let mut through = None;
-        for (seq, write) in self.under_way.drain(..count) {
+        for (seq, write) in self.in_flight.drain(..count) {
             if let Some(id) = write.reset {
                 let is_durable = self.snapshots.iter().any(|(durable, _)| *durable == id);
-                assert!(is_durable, "the log is given up for a durable snapshot only");
+                assert!(is_durable, "a log reset needs a durable snapshot");
                 self.base = id;
                 self.entries.clear();
             }
             if let Some(from) = write.truncate_from {
                 if from <= self.base.index {
-                    // A snapshot has come to cover what this was to replace, before it was written: the
-                    // log begins here now, and the snapshot vouches for what is missing.
+                    // A snapshot covered the truncated range before this write completed. The log
+                    // now starts here, and the snapshot supplies the missing entries.
                     let covers = |(id, _): &(SnapshotId, Bytes)| id.index >= self.base.index;
                     assert!(self.snapshots.last().is_some_and(covers), "nothing is lost");
                     self.base = SnapshotId { index: from.prev(), term: Term::ZERO };
@@ -77,15 +77,15 @@ impl Disk {
         through
     }
 
-    /// The process dies: some of the writes under way were finished all the same.
+    /// Simulates a crash in which only the first `finished` in-flight writes become durable.
     pub fn crash(&mut self, finished: usize) {
         self.finish(finished);
-        self.under_way.clear();
+        self.in_flight.clear();
         self.unfinished = [None, None];
     }
 
-    /// What a start finds: the newest snapshot, and the entries behind it. A log that doesn't have
-    /// the snapshot's last entry is given up.
+    /// Recovers the newest snapshot and the entries after it. A log that lacks the snapshot's last
+    /// entry is discarded.
     pub fn recover(&mut self) -> Option<(SnapshotHeader, u64)> {
         let (id, file) = self.snapshots.last()?.clone();
         if self.base.index < id.index {
@@ -102,7 +102,7 @@ impl Disk {
         Some((header(&file), file.len() as u64))
     }
 
-    /// Takes bytes of a snapshot, without gaps; how many it has now. `None` where it was given up.
+    /// Appends bytes to a snapshot and returns its new length, or `None` if it was abandoned.
     pub fn write_snapshot(
         &mut self,
         kind: SnapshotKind,
@@ -120,14 +120,14 @@ impl Disk {
         Some(file.len() as u64)
     }
 
-    /// It is durable now, unless it was given up.
+    /// Makes the snapshot durable. Returns false if it was abandoned.
     pub fn finish_snapshot(&mut self, kind: SnapshotKind, id: SnapshotId, length: u64) -> bool {
         let slot = &mut self.unfinished[kind as usize];
         let Some((_, file)) = slot.take_if(|(held, _)| *held == id) else {
             return false;
         };
-        assert_eq!(file.len() as u64, length, "all of it was handed over");
-        assert_eq!(header(&file).id, id, "a snapshot is what its name says");
+        assert_eq!(file.len() as u64, length, "the whole snapshot was written");
+        assert_eq!(header(&file).id, id, "a snapshot's header matches its ID");
         if self.snapshots.iter().all(|(held, _)| *held != id) {
             self.snapshots.push((id, Bytes::from(file)));
             self.snapshots.sort_by_key(|(id, _)| *id);
@@ -141,7 +141,7 @@ impl Disk {
         self.unfinished[kind as usize] = None;
     }
 
-    /// The log's beginning may go, as far as the older snapshot covers it.
+    /// Discards the log's prefix, as far as the older snapshot covers it.
     pub fn compact(&mut self, through: LogIndex) {
         let oldest = self.snapshots.first().map_or(LogIndex::ZERO, |(id, _)| id.index);
         if let Some(last) = self.entry(through.min(oldest)) {
@@ -151,7 +151,7 @@ impl Disk {
         }
     }
 
-    /// A piece of a durable snapshot.
+    /// Reads a chunk of a durable snapshot.
     pub fn read_snapshot(&self, id: SnapshotId, offset: u64, length: usize) -> Option<Bytes> {
         let (_, file) = self.snapshots.iter().find(|(held, _)| *held == id)?;
         Some(file.slice(offset as usize..offset as usize + length))

@@ -1,7 +1,7 @@
-//! Messages of members that do as they like: any term, any index, any entries.
+//! Forges messages from misbehaving members, with arbitrary terms, indices and entries.
 //!
-//! Some numbers are taken from the node itself, so that a message gets as far as the rule that it
-//! breaks. What is never forged, and why, is said at the head of `node_input`. Called by `world`.
+//! Some values come from the node's own state, so that a message passes the early checks and
+//! reaches the rule that it breaks. The `node_input` module lists what is never forged, and why.
 
 use bytes::Bytes;
 
@@ -24,10 +24,10 @@ use raftkv::types::{
 use super::reader::Reader;
 use super::server::{Server, incarnation};
 
-/// Entries of one forged AppendEntries.
+/// The limit on entries per forged AppendEntries.
 const ENTRIES: usize = 5;
 
-/// Commands in forged batches: sound ones, reads, and arguments that no gateway let through.
+/// Commands for forged batches: valid writes, reads, and arguments that a gateway would reject.
 const COMMANDS: [&[&str]; 14] = [
     &["set", "a", "1"],
     &["incr", "n"],
@@ -45,7 +45,7 @@ const COMMANDS: [&[&str]; 14] = [
     &["set"],
 ];
 
-/// The message that `choice` stands for.
+/// Forges a message of the kind `choice`.
 pub fn message(reader: &mut Reader<'_>, choice: Kind, server: &Server, from: ServerId) -> Message {
     let node = &server.node;
     let raft = node.raft();
@@ -107,7 +107,7 @@ pub const KINDS: [Kind; 8] = [
     Kind::ReadAnswer,
 ];
 
-/// What a good follower, voter or leader would answer to a packet of the node's.
+/// A well-behaved peer's response to a packet from the node.
 pub fn answer(packet: &Packet) -> Option<Message> {
     Some(match &packet.message {
         Message::RequestVote(request) => Message::Vote(Vote {
@@ -131,7 +131,7 @@ pub fn answer(packet: &Packet) -> Option<Message> {
     })
 }
 
-/// An envelope in which all is right.
+/// A valid envelope.
 pub fn envelope(cluster: ClusterId, from: ServerId, to: ServerId) -> Envelope {
     Envelope {
         cluster,
@@ -142,7 +142,7 @@ pub fn envelope(cluster: ClusterId, from: ServerId, to: ServerId) -> Envelope {
     }
 }
 
-/// An envelope in which something is wrong.
+/// An envelope with a wrong cluster, sender or receiver.
 pub fn wrong_envelope(reader: &mut Reader<'_>, right: Envelope) -> Envelope {
     match reader.below(5) {
         0 => Envelope { cluster: ClusterId(right.cluster.0 ^ 1), ..right },
@@ -199,7 +199,7 @@ fn append_entries(reader: &mut Reader<'_>, server: &Server) -> AppendEntries {
         };
         let index = prev_log_index.plus(number + gap);
         let entry = match raft.log().entry(index) {
-            // Of one index and term there is one entry.
+            // Entries with the same index and term must be identical.
             Some(own) if own.term == entry_term => own.clone(),
             _ => forge_entry(reader, server, index, entry_term, &membership),
         };
@@ -229,7 +229,7 @@ fn forge_entry(
     term: Term,
     membership: &Membership,
 ) -> Entry {
-    // The first entry of a cluster is its membership; without it nothing else goes on.
+    // A cluster's first entry is its membership, without which nothing else makes progress.
     let kind = match reader.below(16) {
         _ if membership.is_empty() && !reader.one_in(16) => EntryKind::Membership,
         0..=8 => EntryKind::Batch,
@@ -241,7 +241,7 @@ fn forge_entry(
         EntryKind::Empty if reader.one_in(16) => Bytes::copy_from_slice(reader.bytes(8)),
         EntryKind::Empty => Bytes::new(),
         EntryKind::Batch => batch(reader, server, None),
-        // One that the node doesn't know would end its process, and rightly so.
+        // An unknown command set would correctly make the node exit, so none is forged.
         EntryKind::CommandSet if reader.one_in(4) => Bytes::copy_from_slice(reader.bytes(3)),
         EntryKind::CommandSet => Bytes::copy_from_slice(&command_set::encode(CommandSet::FIRST)),
         EntryKind::Membership if reader.one_in(16) => Bytes::copy_from_slice(reader.bytes(8)),
@@ -250,7 +250,7 @@ fn forge_entry(
     Entry { index, term, time: time(reader), kind, payload }
 }
 
-/// The membership that the node's log has in force at `index`.
+/// The membership in effect at `index` in the node's log.
 fn membership_at(node: &Node, index: LogIndex) -> Membership {
     let mut at = index.min(node.raft().log().last_index());
     while let Some(entry) = node.raft().log().entry(at) {
@@ -264,7 +264,7 @@ fn membership_at(node: &Node, index: LogIndex) -> Membership {
     Membership::nobody()
 }
 
-/// Someone comes, goes, or gets or loses a vote. Whoever comes is admitted at this entry.
+/// Adds, removes, promotes or demotes a member. A new member is admitted at `index`.
 fn change(reader: &mut Reader<'_>, before: &Membership, index: LogIndex) -> Membership {
     let member = |id: ServerId| Member {
         id,
@@ -295,7 +295,7 @@ fn change(reader: &mut Reader<'_>, before: &Membership, index: LogIndex) -> Memb
     Membership::new(members)
 }
 
-/// A batch that the node knows, or one of somebody else's; never a new one in the node's own name
+/// A batch that the node has seen, or another gateway's. Never a new batch with the node's own ID
 /// and boot.
 fn batch(reader: &mut Reader<'_>, server: &Server, from: Option<ServerId>) -> Bytes {
     let known = &server.batches;
@@ -313,12 +313,12 @@ fn batch(reader: &mut Reader<'_>, server: &Server, from: Option<ServerId>) -> By
     }
     let mut builder = BatchBuilder::default();
     for _ in 0..reader.below(4) {
-        let words = COMMANDS[reader.below(COMMANDS.len())];
+        let args = COMMANDS[reader.below(COMMANDS.len())];
         let mut encoded = Vec::new();
-        words.iter().for_each(|word| push_arg(&mut encoded, word.as_bytes()));
-        let code = command::lookup(words[0].as_bytes()).map_or(0, |command| command.code);
+        args.iter().for_each(|arg| push_arg(&mut encoded, arg.as_bytes()));
+        let code = command::lookup(args[0].as_bytes()).map_or(0, |command| command.code);
         let code = if reader.one_in(16) { u16::from(reader.byte()) } else { code };
-        builder.push(code, &Args::new(words.len() as u32, &encoded));
+        builder.push(code, &Args::new(args.len() as u32, &encoded));
     }
     let mut gateway = ServerId(1 + reader.below(5) as u64);
     if let Some(from) = from.filter(|_| !reader.one_in(8)) {

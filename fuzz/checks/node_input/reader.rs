@@ -1,9 +1,8 @@
-//! The bytes of an input, as small choices: what to do next, to whom, and with which number.
+//! Decodes fuzzer input into small choices: the next step, its target and its numbers.
 //!
-//! A number from outside is most telling near the node's own: its term and one more, the end of
-//! its log and the place behind it. So numbers are drawn around those, and now and then at the
-//! ends of the range. Called by the rest of `node_input`; once the bytes are used up every choice
-//! is the first one.
+//! The interesting values are close to the node's own, such as its term or last index plus one.
+//! Numbers are therefore drawn near those, and occasionally at the extremes. Once the input is
+//! exhausted, every choice is the first option.
 
 use raftkv::types::{LogIndex, Term};
 
@@ -16,7 +15,7 @@ impl<'a> Reader<'a> {
         Reader { rest: bytes }
     }
 
-    /// Whether anything is left to be done.
+    /// Whether the input is exhausted.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
@@ -30,7 +29,7 @@ impl<'a> Reader<'a> {
         usize::from(self.byte()) % count.max(1)
     }
 
-    /// One choice in `count` that is the first one.
+    /// True for one in `count` byte values.
     pub fn one_in(&mut self, count: usize) -> bool {
         self.below(count) == count - 1
     }
@@ -39,7 +38,7 @@ impl<'a> Reader<'a> {
         self.byte() % 2 == 1
     }
 
-    /// So many bytes as the next one says, at most `most`.
+    /// A length-prefixed run of at most `most` bytes.
     pub fn bytes(&mut self, most: usize) -> &'a [u8] {
         let count = self.below(most + 1).min(self.rest.len());
         self.rest.split_off(..count).unwrap_or_default()
@@ -59,7 +58,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// An index near the end of the log, or near what is committed.
+    /// An index near the last index or the commit index.
     pub fn index(&mut self, last: LogIndex, commit: LogIndex) -> LogIndex {
         match self.byte() {
             0..=95 => last,

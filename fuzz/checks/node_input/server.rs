@@ -1,7 +1,7 @@
-//! One real `Node` with what a driver keeps beside it, and what must hold of its effects.
+//! A real `Node` with a minimal driver that checks its effects.
 //!
-//! Called by `world`. Everything that leaves the node passes through [`Server::carry_out`], which
-//! compares each promise with the disk as it is at that moment.
+//! Every effect passes through [`Server::execute_effects`], which checks each outgoing message
+//! against what is durable at that moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,13 +26,13 @@ use super::commands;
 use super::disk::Disk;
 use super::reader::Reader;
 
-/// Turns that may be wanted without any time passing. A node that wants more spins.
-const TURNS_AT_ONCE: usize = 64;
-/// Batches that are remembered, to be offered again.
+/// The limit on turns without time advancing. A node that wants more is busy-looping.
+const TURNS_WITHOUT_TIME: usize = 64;
+/// How many batches are kept for replay.
 const BATCHES: usize = 32;
 const CLIENTS: usize = 4;
 
-/// A connection of a client.
+/// A client connection.
 struct Client {
     id: ClientId,
     commands: RequestDecoder,
@@ -40,7 +40,7 @@ struct Client {
     replied: u64,
     /// The node wants it closed.
     is_closing: bool,
-    /// It sent what is no command: nothing more is read from it.
+    /// The client sent a protocol error, so nothing more is read from it.
     has_ended: bool,
 }
 
@@ -48,34 +48,34 @@ pub struct Server {
     pub id: ServerId,
     pub node: Node,
     pub disk: Disk,
-    /// Peers whose hello was accepted, and whose connection stands.
+    /// Connected peers whose handshake was accepted.
     pub links: BTreeSet<ServerId>,
-    /// Batches that this node made or was given: what an honest leader may append.
+    /// Batches that this node created or received, which an honest leader may append.
     pub batches: Vec<Bytes>,
     pub is_stopping: bool,
     config: Config,
     clients: Vec<Option<Client>>,
     generation: u32,
     last_seq: WalSeq,
-    /// Promises that left in this turn: votes, and read indices.
+    /// The votes and read index responses sent in this turn.
     left: (usize, usize),
-    /// The numbers of its own batches that were sent or appended.
+    /// The sequence numbers of this node's batches that were sent or appended.
     numbered: BTreeSet<BatchSeq>,
     before: Status,
-    /// Whom it promised its vote, in all its lives.
+    /// The candidate that this node voted for in each term, across restarts.
     votes: BTreeMap<Term, ServerId>,
     effects: Vec<Effect>,
-    /// What the disk did with snapshots, reported in the next turn.
+    /// Snapshot I/O results, delivered in the next turn.
     reports: Vec<Input>,
-    /// Whether there is room for them.
-    pub has_room: bool,
-    /// Snapshots from leaders that it has installed.
+    /// Whether snapshot writes succeed.
+    pub has_disk_space: bool,
+    /// The number of snapshots installed from a leader.
     pub installs: u64,
-    /// What it sent since that was last taken.
+    /// Sent packets that have not been collected yet.
     pub outbox: Vec<Packet>,
-    /// A digest of all that it did.
+    /// A digest of all its output.
     pub trace: u32,
-    /// Commands that it answered.
+    /// The number of replies sent.
     pub replies: u64,
 }
 
@@ -107,7 +107,7 @@ impl Server {
             votes: BTreeMap::new(),
             effects: Vec::new(),
             reports: Vec::new(),
-            has_room: true,
+            has_disk_space: true,
             installs: 0,
             outbox: Vec::new(),
             trace: 0,
@@ -115,7 +115,7 @@ impl Server {
         }
     }
 
-    /// The process ends, with or without having been asked to, and starts again.
+    /// Restarts the node, after either a crash or a clean stop.
     pub fn restart(&mut self, now: Instant, finished_writes: usize) {
         let was_recovering = self.node.recovering_reason().is_some();
         self.disk.crash(finished_writes);
@@ -138,7 +138,7 @@ impl Server {
     pub fn handle(&mut self, now: Instant, input: Input) {
         self.node.handle(now, input, &mut self.effects);
         self.check_state();
-        self.carry_out();
+        self.execute_effects();
     }
 
     pub fn end_turn(&mut self, now: Instant) {
@@ -155,11 +155,11 @@ impl Server {
         assert!(reads <= limits::LEADER_READ_REQUESTS, "bounded: read requests");
     }
 
-    /// Gives it the ticks that it wants, until it wants none for now.
+    /// Delivers ticks until the node's deadline is in the future.
     pub fn tick(&mut self, now: Instant, wall: WallClock) {
         let mut turns = 0;
         while self.node.deadline(now) <= now {
-            assert!(turns < TURNS_AT_ONCE, "bounded: it spins: {:?}", self.node.status());
+            assert!(turns < TURNS_WITHOUT_TIME, "bounded: it spins: {:?}", self.node.status());
             turns += 1;
             self.handle(now, Input::Tick { wall });
             self.end_turn(now);
@@ -179,8 +179,8 @@ impl Server {
         }
     }
 
-    /// A peer says hello; the connection stands if that is accepted.
-    pub fn hear_hello(&mut self, now: Instant, hello: &Hello) -> bool {
+    /// Handles a peer's handshake, and connects the peer if it is accepted.
+    pub fn receive_hello(&mut self, now: Instant, hello: &Hello) -> bool {
         let verdict = match self.node.judge_hello(now, hello) {
             Ok(verdict) => verdict,
             Err(_) => {
@@ -202,7 +202,7 @@ impl Server {
         }
     }
 
-    /// A client connects, in the place of the one that was there.
+    /// Connects a client, replacing the one in `slot`.
     pub fn connect(&mut self, now: Instant, slot: usize) {
         self.disconnect(now, slot);
         self.generation += 1;
@@ -226,8 +226,7 @@ impl Server {
         }
     }
 
-    /// Some clients send something, all of it in one turn. While the node takes no requests, the
-    /// sockets are not read.
+    /// Sends commands from several clients in one turn, unless the node is applying backpressure.
     pub fn send_commands(&mut self, now: Instant, reader: &mut Reader<'_>) {
         if !self.node.accepts_requests() {
             return;
@@ -240,7 +239,7 @@ impl Server {
             }
             let mut bytes = Vec::new();
             (0..=reader.below(4)).for_each(|_| commands::write(reader, &mut bytes));
-            let client = self.clients[slot].as_mut().expect("it connected");
+            let client = self.clients[slot].as_mut().expect("the client is connected");
             client.read(&bytes, &mut requests);
         }
         if !requests.is_empty() {
@@ -248,8 +247,8 @@ impl Server {
         }
     }
 
-    /// One client sends a write in each turn, for as long as its socket is read; a leader gathers
-    /// what is small, so to a leader they are large.
+    /// Sends one write per turn until the node applies backpressure. A leader batches small writes,
+    /// so it gets large ones.
     pub fn flood_commands(&mut self, now: Instant) {
         self.connect(now, 0);
         self.numbered.clear();
@@ -257,8 +256,8 @@ impl Server {
         let value = vec![b'v'; limits::GATHER_BYTES];
         let head = format!("*3\r\n$3\r\nSET\r\n$1\r\nn\r\n${}\r\n", value.len());
         let large = [head.as_bytes(), &value, b"\r\n"].concat();
-        // Where growth is refused, or the node can't follow its leader, so is each of them at once, and
-        // nothing waits.
+        // If growth is refused or the node cannot keep up with its leader, every write is rejected
+        // immediately and nothing queues.
         let refuses =
             |node: &Node| node.raft().growth_refusal().is_some() || node.raft().is_left_behind();
         while self.node.accepts_requests() && !refuses(&self.node) {
@@ -266,7 +265,7 @@ impl Server {
             assert!(turns <= 2 * limits::GATEWAY_WINDOW_BATCHES + 1, "bounded: waiting batches");
             let mut requests = Requests::default();
             let leads = self.node.raft().is_leader();
-            let client = self.clients[0].as_mut().expect("it connected");
+            let client = self.clients[0].as_mut().expect("the client is connected");
             client.read(if leads { &large } else { b"INCR n\r\n" }, &mut requests);
             self.handle(now, Input::Requests { batch: requests });
             self.end_turn(now);
@@ -275,7 +274,7 @@ impl Server {
         assert!(numbered <= limits::GATEWAY_WINDOW_BATCHES, "bounded: {numbered} batches");
     }
 
-    /// Whether every command that was sent on a standing connection has its reply.
+    /// Whether every command on an open connection has been answered.
     pub fn has_answered_all(&self) -> bool {
         let mut clients = self.clients.iter().flatten();
         clients.all(|client| client.is_closing || client.replied == client.sent)
@@ -294,19 +293,19 @@ impl Server {
         assert!(status.last_applied <= status.commit_index, "monotone: applied <= commit");
         assert!(status.commit_index <= status.last_log_index, "monotone: commit <= last");
         let raft = self.node.raft();
-        assert!(raft.durable_index() <= status.last_log_index, "durable: behind the log's end");
+        assert!(raft.durable_index() <= status.last_log_index, "durable: past the log's end");
         assert!(raft.log().last_term() <= status.current_term, "a term came before its entries");
         let leads = matches!(status.role, Role::Leader);
         assert!(!leads || status.leader == Some(self.id), "a leader follows itself");
         self.before = status;
     }
 
-    fn carry_out(&mut self) {
+    fn execute_effects(&mut self) {
         for effect in std::mem::take(&mut self.effects) {
             match effect {
                 Effect::Persist { seq, write } => {
                     assert_eq!(seq, self.last_seq.next(), "a write's number is never reused");
-                    assert!(!write.is_empty(), "nothing is written for nothing");
+                    assert!(!write.is_empty(), "a log write is never empty");
                     self.last_seq = seq;
                     let batches = write.entries.iter().filter(|e| e.kind == EntryKind::Batch);
                     batches.for_each(|entry| self.remember(&entry.payload));
@@ -319,23 +318,23 @@ impl Server {
                 }
                 Effect::Reply { client, reply, .. } => self.answer(client, &reply),
                 Effect::Push { client, bytes } => {
-                    let client = self.client(client).expect("it is there");
+                    let client = self.client(client).expect("the client is connected");
                     assert!(!client.is_closing && !bytes.is_empty());
                 }
                 Effect::Close { client } => {
-                    let client = self.client(client).expect("it is there");
+                    let client = self.client(client).expect("the client is connected");
                     assert!(!client.is_closing, "a client is closed once");
                     client.is_closing = true;
                 }
-                Effect::Diverged(told) => panic!("state-machine-safety: {told:?}"),
-                effect => self.carry_out_snapshot(effect),
+                Effect::Diverged(divergence) => panic!("state-machine-safety: {divergence:?}"),
+                effect => self.execute_snapshot_effect(effect),
             }
         }
     }
 
-    fn carry_out_snapshot(&mut self, effect: Effect) {
+    fn execute_snapshot_effect(&mut self, effect: Effect) {
         let report = match effect {
-            Effect::WriteSnapshot { kind, id, .. } if !self.has_room => {
+            Effect::WriteSnapshot { kind, id, .. } if !self.has_disk_space => {
                 self.disk.abandon_snapshot(kind);
                 Input::SnapshotFull { kind, id }
             }
@@ -361,23 +360,23 @@ impl Server {
         self.reports.push(report);
     }
 
-    /// Whether it has something to hear of its snapshots.
+    /// Whether snapshot I/O results are pending.
     pub fn has_reports(&self) -> bool {
         !self.reports.is_empty()
     }
 
-    /// A message leaves: what it promises is on the disk by now.
+    /// Checks that whatever an outgoing message promises is already durable.
     fn check_promise(&mut self, packet: &Packet) {
         let state = self.disk.hard_state;
         let to = packet.envelope.to;
         assert_eq!(packet.envelope.from, self.id);
         assert_ne!(to, self.id, "the node never sends to itself");
-        let takes_part = !matches!(
+        let is_raft_message = !matches!(
             packet.message,
             Message::Forward { .. } | Message::ReadIndex { .. } | Message::ReadIndexResponse { .. }
         );
         let recovers = self.node.recovering_reason().is_some();
-        assert!(!recovers || !takes_part, "a node that lost its disk takes part: {packet:?}");
+        assert!(!recovers || !is_raft_message, "a node that lost its disk takes part: {packet:?}");
         let own_vote = (state.current_term, state.voted_for);
         match &packet.message {
             Message::RequestVote(request) if !request.pre_vote => {
@@ -410,7 +409,7 @@ impl Server {
                 {
                     let kept = self.disk.term_at(match_index);
                     assert!(kept.is_some(), "durable-before-ack: {match_index} is not on disk");
-                    // What was applied long ago has left the memory; what is there is the same.
+                    // Old applied entries are no longer in memory. The others must match the disk.
                     let log = self.node.raft().log();
                     let own = log.term_at(match_index);
                     let is_kept = match_index >= log.base().last.index;
@@ -433,12 +432,12 @@ impl Server {
         assert_eq!(voted, candidate, "hard-state: two votes in {term}");
     }
 
-    /// What is sent fits a frame, and is what the receiver decodes.
+    /// Checks that a packet fits in a frame and survives a round trip through the codec.
     fn encode(&mut self, packet: &Packet) {
         let mut encoded = Vec::new();
         peer_message::encode(packet, &mut encoded);
         assert!(encoded.len() <= limits::FRAME_BYTES, "bounded: a frame");
-        self.note(&encoded);
+        self.add_to_trace(&encoded);
         let decoded = peer_message::decode(&Bytes::from(encoded));
         assert!(decoded.as_ref() == Ok(packet), "decoding undoes encoding");
     }
@@ -446,15 +445,15 @@ impl Server {
     fn answer(&mut self, id: ClientId, reply: &Reply) {
         let mut encoded = Vec::new();
         reply.encode(raftkv::proto::reply::Protocol::Resp2, &mut encoded);
-        self.note(&encoded);
+        self.add_to_trace(&encoded);
         self.replies += 1;
-        let client = self.client(id).expect("nobody answers a client that is gone");
-        assert!(!client.is_closing, "nothing follows on the close");
+        let client = self.client(id).expect("no reply goes to a disconnected client");
+        assert!(!client.is_closing, "no reply follows a close");
         client.replied += 1;
         assert!(client.replied <= client.sent, "exactly-once: one reply to a command");
     }
 
-    /// A batch that an honest leader may append, or append again.
+    /// Records a batch that an honest leader may append, possibly again.
     fn remember(&mut self, payload: &Bytes) {
         let own = Batch::decode(payload).map(|batch| batch.id);
         let is_own = |id: &BatchId| id.gateway.server == self.id && id.epoch == self.disk.boot;
@@ -471,7 +470,7 @@ impl Server {
         self.clients[id.slot as usize].as_mut().filter(|client| client.id == id)
     }
 
-    fn note(&mut self, bytes: &[u8]) {
+    fn add_to_trace(&mut self, bytes: &[u8]) {
         self.trace = self.trace.rotate_left(5) ^ bytes.len() as u32;
         for byte in bytes {
             self.trace = self.trace.wrapping_mul(0x0100_0193) ^ u32::from(*byte);
@@ -480,7 +479,7 @@ impl Server {
 }
 
 impl Client {
-    /// What a driver does with a client's bytes.
+    /// Decodes a client's bytes into requests, as a driver does.
     fn read(&mut self, mut bytes: &[u8], requests: &mut Requests) {
         while !self.has_ended {
             let (consumed, decoded) = self.commands.decode(bytes, requests.arena());

@@ -1,7 +1,7 @@
-//! The servers, the messages between them, and the time: one step for each choice of the input.
+//! The nodes, the network and the clock. Each choice in the input runs one step.
 //!
-//! Called by `node_input`. In the hostile world messages of the node's go nowhere, but may be
-//! answered, well or badly; in the honest one they wait to be delivered in any order.
+//! In hostile mode, the node's messages are not delivered but may get a valid or forged response.
+//! In honest mode, they are queued and delivered in any order.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -21,31 +21,31 @@ use raftkv::types::{
     Term, WallClock,
 };
 
-use super::Seen;
+use super::Summary;
 use super::forge::{self, KINDS};
 use super::reader::Reader;
 use super::server::{Server, incarnation};
 
-/// Messages that wait; the oldest is lost when there are more.
-const WAITING: usize = 128;
-/// Rounds of good weather that heal everything; an election takes some ten.
+/// The limit on queued messages. The oldest are dropped beyond it.
+const QUEUED_PACKETS: usize = 128;
+/// The limit on fault-free rounds until convergence. An election takes about ten.
 const HEALING_ROUNDS: usize = 3000;
 const NAME: &str = "main";
-/// The flag of a world whose servers take snapshots all the time, and how much log makes one due.
+/// The mode flag that makes nodes snapshot often, and the log bytes that trigger a snapshot.
 pub const SNAPSHOTS: u8 = 32;
 const SNAPSHOT_LOG_BYTES: u64 = 300;
-/// The step that is a flood, and the byte behind it. A flood takes as long as many inputs without
-/// one, so it has to be meant, and comes once.
+/// The flood step's code, which must also be its next byte. A flood costs as much as many ordinary
+/// inputs, so it is hard to hit by accident and runs at most once.
 pub const FLOOD: u8 = 0xf1;
 
 macro_rules! steps {
     ($($(#[$doc:meta])* $step:ident),* $(,)?) => {
-        /// What can happen next; in an input each is its number in this list.
+        /// A step of a scenario. The input encodes it as its index in this list.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[repr(u8)]
         pub enum Step {
             $($(#[$doc])* $step,)*
-            /// More of one thing in one turn than may wait.
+            /// Sends more of one kind of input than its queue can hold.
             Flood = FLOOD,
         }
         const ALL: &[Step] = &[$(Step::$step),*];
@@ -53,25 +53,25 @@ macro_rules! steps {
 }
 
 steps! {
-    /// The inputs so far were a turn.
+    /// Ends a node's turn.
     EndTurn,
-    /// Good weather for some rounds: all mail arrives, all writes finish, time passes.
+    /// Runs fault-free rounds: all messages arrive, all writes complete and time advances.
     Calm,
-    /// One waiting message arrives; hostile: it is answered well.
+    /// Delivers one queued message. In hostile mode, responds to it correctly.
     Deliver,
-    /// One waiting message is lost.
+    /// Drops one queued message.
     Lose,
-    /// One waiting message will arrive twice.
+    /// Duplicates one queued message.
     Double,
     /// The oldest writes become durable.
     Persist,
-    /// Time passes until a server wants a tick, and it gets it.
+    /// Advances time to a node's deadline and ticks it.
     Tick,
     /// Some time passes.
     Wait,
     /// Clients send commands.
     Commands,
-    /// A client goes, and perhaps another comes.
+    /// A client disconnects, and another may connect.
     Reconnect,
     /// A link comes up.
     LinkUp,
@@ -79,19 +79,19 @@ steps! {
     LinkDown,
     /// A process is killed and started again.
     Restart,
-    /// There is more or less room for the log.
+    /// The free disk space changes.
     Room,
-    /// A process is asked to end.
+    /// A node is told to stop.
     Stop,
-    /// A member says something (the next byte: what kind of message).
+    /// A member sends a forged message, whose kind is the next byte.
     Forge,
-    /// The same, with entries: the richest kind, so it has a step of its own.
+    /// A forged AppendEntries. It is the most complex message, so it has its own step.
     Append,
-    /// Mail for someone else.
+    /// A misaddressed message arrives.
     Misdirect,
-    /// A hello that may not be in order, or a refusal of the node's own.
+    /// A possibly invalid handshake arrives, or the node's own is refused.
     Hello,
-    /// A peer's frame of any bytes, through the decoder.
+    /// A peer frame with arbitrary bytes goes through the decoder.
     Raw,
 }
 
@@ -99,14 +99,14 @@ pub struct World {
     servers: Vec<Server>,
     members: u64,
     now: Instant,
-    mail: Vec<Packet>,
+    packets: Vec<Packet>,
     is_hostile: bool,
     is_flooded: bool,
-    /// Who led in which term.
+    /// The leader of each term.
     leaders: BTreeMap<Term, ServerId>,
-    /// What was applied at each index, where somebody has shown it before it was discarded.
+    /// The entry applied at each index, if it was observed before compaction.
     applied: BTreeMap<LogIndex, (Term, EntryKind, Bytes)>,
-    /// Up to where each server's applied entries were compared.
+    /// The last applied index checked on each node.
     checked: Vec<LogIndex>,
 }
 
@@ -126,7 +126,7 @@ impl World {
             servers,
             members,
             now,
-            mail: Vec::new(),
+            packets: Vec::new(),
             is_hostile,
             is_flooded: false,
             leaders: BTreeMap::new(),
@@ -137,9 +137,9 @@ impl World {
         world
     }
 
-    pub fn seen(&self) -> Seen {
+    pub fn summary(&self) -> Summary {
         let nodes = || self.servers.iter().map(|server| &server.node);
-        Seen {
+        Summary {
             trace: self.servers.iter().fold(0, |trace, one| trace.rotate_left(7) ^ one.trace),
             leaders: self.leaders.len(),
             applied: nodes().map(|node| node.status().last_applied.0).max().unwrap_or(0),
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// The next byte says what happens, the ones behind it to whom and how.
+    /// Runs one step. The next byte selects it, and the following ones its target and parameters.
     pub fn step(&mut self, reader: &mut Reader<'_>) {
         let step = match reader.byte() {
             FLOOD => Step::Flood,
@@ -160,12 +160,12 @@ impl World {
         let now = self.now;
         match step {
             Step::EndTurn => self.servers[at].end_turn(now),
-            Step::Calm => (0..=reader.below(24)).for_each(|_| self.calm()),
+            Step::Calm => (0..=reader.below(24)).for_each(|_| self.run_healthy_round()),
             Step::Deliver => self.deliver(reader.byte()),
-            Step::Lose => drop(self.take_mail(reader.byte())),
+            Step::Lose => drop(self.take_packet(reader.byte())),
             Step::Double => {
-                if let Some(packet) = self.take_mail(reader.byte()) {
-                    self.mail.extend([packet.clone(), packet]);
+                if let Some(packet) = self.take_packet(reader.byte()) {
+                    self.packets.extend([packet.clone(), packet]);
                 }
             }
             Step::Persist => self.servers[at].persist(now, 1 + reader.below(4)),
@@ -184,7 +184,7 @@ impl World {
             Step::Restart => self.restart(at, reader.below(4)),
             Step::Room => {
                 let room = [Room::Ample, Room::Scarce, Room::Exhausted][reader.below(3)];
-                self.servers[at].has_room = room != Room::Exhausted;
+                self.servers[at].has_disk_space = room != Room::Exhausted;
                 self.servers[at].handle(now, Input::LogRoom { room: room.into() });
             }
             Step::Stop => {
@@ -210,14 +210,14 @@ impl World {
         self.check();
     }
 
-    /// Everything is well from now on: all commands are answered, and real servers agree.
+    /// Stops all faults, then checks that every command is answered and that real nodes converge.
     pub fn finish(&mut self) {
         let now = self.now;
         for at in 0..self.servers.len() {
             if self.servers[at].is_stopping {
                 self.restart(at, usize::MAX);
             }
-            self.servers[at].has_room = true;
+            self.servers[at].has_disk_space = true;
             self.servers[at].handle(now, Input::LogRoom { room: Room::Ample.into() });
             self.servers[at].end_turn(now);
         }
@@ -225,10 +225,10 @@ impl World {
         if !self.is_hostile {
             return self.converge();
         }
-        // Nobody helps the node any more: it tells its clients what it knows, in time. A command
-        // that waited behind a read begins to wait for itself when that read is given up; behind a
-        // KEYS each write does, and the next KEYS behind that.
-        self.mail.clear();
+        // With no peer responding, the node must still answer its clients in bounded time. Timeouts
+        // add up: a command queued after a read starts its own only when that read times out. The
+        // same holds for each write after a KEYS, and for the next KEYS after that.
+        self.packets.clear();
         for _ in 0..12 {
             self.now = self.now.after(Duration::from_secs(6));
             let (now, wall) = (self.now, self.wall());
@@ -243,7 +243,7 @@ impl World {
     fn converge(&mut self) {
         self.link_all();
         for _ in 0..HEALING_ROUNDS {
-            self.calm();
+            self.run_healthy_round();
             self.check();
             if self.has_converged() {
                 return;
@@ -271,10 +271,10 @@ impl World {
         WallClock(1_700_000_000_000 + self.now.0 / 1_000_000)
     }
 
-    /// One round of good weather: turns for all, then time passes until someone wants a tick.
-    fn calm(&mut self) {
-        let mail = std::mem::take(&mut self.mail);
-        for packet in mail {
+    /// One fault-free round: every node runs a turn, then time advances to the next deadline.
+    fn run_healthy_round(&mut self) {
+        let packets = std::mem::take(&mut self.packets);
+        for packet in packets {
             if self.is_hostile {
                 self.answer(&packet);
             } else {
@@ -288,8 +288,8 @@ impl World {
             server.end_turn(now);
         }
         self.collect();
-        let is_busy = |s: &Server| s.disk.writes_under_way() > 0 || s.has_reports();
-        if self.mail.is_empty() && !self.servers.iter().any(is_busy) {
+        let is_busy = |s: &Server| s.disk.writes_in_flight() > 0 || s.has_reports();
+        if self.packets.is_empty() && !self.servers.iter().any(is_busy) {
             let wanted = self.servers.iter().map(|server| server.node.deadline(now)).min();
             let latest = now.after(Duration::from_millis(100));
             self.now = now.max(wanted.unwrap_or(latest).min(latest));
@@ -298,7 +298,7 @@ impl World {
 
     fn tick(&mut self, at: usize) {
         let wanted = self.servers[at].node.deadline(self.now);
-        // A key may want its tick in a hundred years.
+        // The deadline may be a key's expiry in a hundred years.
         let latest = self.now.after(Duration::from_secs(3600));
         self.now = self.now.max(wanted.min(latest));
         let (now, wall) = (self.now, self.wall());
@@ -316,7 +316,7 @@ impl World {
     }
 
     fn deliver(&mut self, choice: u8) {
-        let Some(packet) = self.take_mail(choice) else { return };
+        let Some(packet) = self.take_packet(choice) else { return };
         if self.is_hostile {
             self.answer(&packet);
         } else {
@@ -324,18 +324,18 @@ impl World {
         }
     }
 
-    fn take_mail(&mut self, choice: u8) -> Option<Packet> {
-        let count = self.mail.len();
-        (count > 0).then(|| self.mail.remove(usize::from(choice) % count))
+    fn take_packet(&mut self, choice: u8) -> Option<Packet> {
+        let count = self.packets.len();
+        (count > 0).then(|| self.packets.remove(usize::from(choice) % count))
     }
 
-    /// Takes what the servers have sent.
+    /// Queues the messages that the nodes have sent.
     fn collect(&mut self) {
         for server in &mut self.servers {
-            self.mail.append(&mut server.outbox);
+            self.packets.append(&mut server.outbox);
         }
-        let surplus = self.mail.len().saturating_sub(WAITING);
-        self.mail.drain(..surplus);
+        let surplus = self.packets.len().saturating_sub(QUEUED_PACKETS);
+        self.packets.drain(..surplus);
     }
 
     fn arrive(&mut self, packet: Packet) {
@@ -346,15 +346,15 @@ impl World {
         }
     }
 
-    /// Hostile, but here like a good member.
+    /// Responds as a well-behaved member, in hostile mode.
     fn answer(&mut self, packet: &Packet) {
         if let Some(message) = forge::answer(packet) {
-            self.hear(packet.envelope.to, message);
+            self.receive_from(packet.envelope.to, message);
         }
     }
 
-    /// The one real server hears this from another.
-    fn hear(&mut self, from: ServerId, message: Message) {
+    /// Delivers a peer's message to the one real node.
+    fn receive_from(&mut self, from: ServerId, message: Message) {
         let server = &mut self.servers[0];
         let envelope = forge::envelope(ClusterId::from_name(NAME), from, server.id);
         server.receive(self.now, Packet { envelope, message });
@@ -369,27 +369,27 @@ impl World {
                 if let Ok(Packet { message, .. }) = decoded
                     && !matches!(message, Message::AppendEntries(_))
                 {
-                    self.hear(from, message);
+                    self.receive_from(from, message);
                 }
             }
             Step::Append => {
                 let message = forge::message(reader, forge::Kind::Append, &self.servers[0], from);
-                self.hear(from, message);
+                self.receive_from(from, message);
             }
             _ => {
                 let kind = KINDS[reader.below(KINDS.len())];
                 let message = forge::message(reader, kind, &self.servers[0], from);
-                self.hear(from, message);
+                self.receive_from(from, message);
             }
         }
     }
 
-    /// What is over a bound is dropped, or not taken any more; see `limits.rs` at each.
+    /// Input over a limit must be dropped or blocked. See each limit in `limits.rs`.
     fn flood(&mut self, reader: &mut Reader<'_>) {
         self.is_flooded = true;
         let from = ServerId(2 + reader.below(4) as u64);
         let (now, raft) = (self.now, self.servers[0].node.raft());
-        let question = RequestVote {
+        let request = RequestVote {
             term: raft.current_term().next(),
             pre_vote: false,
             transfer: false,
@@ -400,9 +400,12 @@ impl World {
         match reader.below(3) {
             0 => return self.servers[0].flood_commands(now),
             1 => (0..2 * limits::WITHHELD_MESSAGES)
-                .for_each(|_| self.hear(from, Message::RequestVote(question))),
+                .for_each(|_| self.receive_from(from, Message::RequestVote(request))),
             _ => (0..2 * limits::LEADER_READ_REQUESTS as u64).for_each(|number| {
-                self.hear(from, Message::ReadIndex { id: ReadId { boot: Boot(1), number } });
+                self.receive_from(
+                    from,
+                    Message::ReadIndex { id: ReadId { boot: Boot(1), number } },
+                );
             }),
         }
         self.servers[0].end_turn(now);
@@ -419,7 +422,7 @@ impl World {
             3 => hello.sender_incarnation = Incarnation(reader.number()),
             4 => hello.nonce = Nonce(reader.number()),
             5 => hello.boot = Boot(reader.number()),
-            // From here on the node is one that lost its disk, until it is started again.
+            // The node now behaves as if it had lost its disk, until it restarts.
             6 if reader.one_in(4) => hello.receiver_incarnation = Incarnation(5),
             7 if reader.one_in(4) => {
                 let text = "an old copy".to_owned();
@@ -429,10 +432,10 @@ impl World {
             }
             _ => {}
         }
-        self.servers[0].hear_hello(now, &hello);
+        self.servers[0].receive_hello(now, &hello);
     }
 
-    /// Mail for someone else changes nothing.
+    /// A misaddressed message must not change the node's state.
     fn misdirect(&mut self, at: usize, reader: &mut Reader<'_>) {
         let from = ServerId(1 + reader.below(self.members as usize) as u64);
         let now = self.now;
@@ -452,7 +455,11 @@ impl World {
         }
         let before = format!("{:?}", server.node.raft());
         server.handle(now, Input::Receive { packet: Packet { envelope, message } });
-        assert_eq!(format!("{:?}", server.node.raft()), before, "mail for someone else counts");
+        assert_eq!(
+            format!("{:?}", server.node.raft()),
+            before,
+            "a misaddressed message changed the state"
+        );
     }
 
     fn link_all(&mut self) {
@@ -461,7 +468,7 @@ impl World {
         }
     }
 
-    /// Both sides say hello, where both are real.
+    /// Connects two nodes. In honest mode, both send a handshake.
     fn link_up(&mut self, at: usize, other: usize) {
         if at == other {
             return;
@@ -469,12 +476,12 @@ impl World {
         let now = self.now;
         let (a, b) = (ServerId(at as u64 + 1), ServerId(other as u64 + 1));
         if self.is_hostile {
-            self.servers[0].hear_hello(now, &hello(b, a, Boot(1)));
+            self.servers[0].receive_hello(now, &hello(b, a, Boot(1)));
         } else if !self.servers[at].links.contains(&b) {
             let hellos =
                 [(at, b), (other, a)].map(|(from, to)| self.servers[from].node.hello_to(to));
             let accepted = [(other, &hellos[0]), (at, &hellos[1])]
-                .map(|(to, hello)| self.servers[to].hear_hello(now, hello));
+                .map(|(to, hello)| self.servers[to].receive_hello(now, hello));
             assert_eq!(accepted, [true, true], "honest servers accept each other");
         }
     }
@@ -500,7 +507,7 @@ impl World {
         }
     }
 
-    /// What must hold of all servers together. Where others lie, only their leaders are counted.
+    /// Checks the cluster-wide invariants. In hostile mode, only records the leaders.
     fn check(&mut self) {
         let majority = self.servers.len() / 2 + 1;
         for (at, server) in self.servers.iter().enumerate() {
@@ -517,12 +524,12 @@ impl World {
                 let index = self.checked[at].next();
                 self.checked[at] = index;
                 let Some(entry) = server.node.raft().log().entry(index) else {
-                    // It came in a snapshot, or was discarded behind one.
+                    // The entry arrived in a snapshot or has been compacted.
                     continue;
                 };
-                let seen = (entry.term, entry.kind, entry.payload.clone());
+                let summary = (entry.term, entry.kind, entry.payload.clone());
                 if let Some(known) = self.applied.get(&index) {
-                    assert_eq!(known, &seen, "state-machine-safety: at {index}");
+                    assert_eq!(known, &summary, "state-machine-safety: at {index}");
                     continue;
                 }
                 let holds = |one: &&Server| {
@@ -530,7 +537,7 @@ impl World {
                 };
                 let holders = self.servers.iter().filter(holds).count();
                 assert!(holders >= majority, "durable-before-ack: {index} on {holders} disks");
-                self.applied.insert(index, seen);
+                self.applied.insert(index, summary);
             }
         }
     }
@@ -556,7 +563,7 @@ fn hello(from: ServerId, to: ServerId, boot: Boot) -> Hello {
 fn config(members: u64, lease: bool, has_quota: bool) -> Config {
     static DEFAULTS: OnceLock<Config> = OnceLock::new();
     let defaults = DEFAULTS.get_or_init(|| {
-        let mut config = Config::single(&Overrides::default()).expect("the defaults are sound");
+        let mut config = Config::single(&Overrides::default()).expect("the defaults are valid");
         config.cluster.name = NAME.to_owned();
         config
     });
