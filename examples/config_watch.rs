@@ -1,16 +1,15 @@
-//! A configuration that follows the keys with a prefix, through the failure of nodes.
+//! A local copy of the keys under a prefix, kept current across node failures.
 //!
-//! Begin: `KRANGE prefix end VALUES` answers the keys and the revision at which they were read.
-//! Follow: `KWATCH prefix FROM revision` tells each change behind it, in order. When the node is
-//! lost, `KWATCH prefix FROM last` on another one goes on where this one ended.
+//! Load: `KRANGE prefix end VALUES` returns the keys and the revision at which they were read.
+//! Follow: `KWATCH prefix FROM revision` streams every later change in order. If the node is lost,
+//! `KWATCH prefix FROM last` resumes on another one.
 //!
-//! What it promises: each change is told once and in the order in which it was made, so the
-//! configuration passes through the very states that the keys passed through. If a node is lost,
-//! nothing is missed and nothing told twice.
+//! Guarantees: each change is delivered once and in order, even across node failures, so the copy
+//! passes through the same states as the keys.
 //!
-//! What it does not: it is behind the cluster by a network's delay; who has to know better reads. The
-//! history is bounded: if this program was away for too long, the answer is COMPACTED, and the keys
-//! are read anew, so states in between are skipped.
+//! Limits: the copy lags by the network delay; read the keys directly for the latest values. The
+//! history is bounded. After a long disconnection the reply is COMPACTED and the keys are reloaded,
+//! which skips the states in between.
 //!
 //! ```sh
 //! cargo run --example config_watch -- 127.0.0.1:7101 127.0.0.1:7102 127.0.0.1:7103
@@ -25,18 +24,18 @@ use cluster::Cluster;
 
 pub mod cluster;
 
-/// A node says every five seconds how far it is; one that is silent for longer is left.
-const SILENCE: Duration = Duration::from_secs(12);
+/// A node sends a progress event every five seconds. It counts as lost after this much silence.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The keys with a prefix, as they are at a revision.
+/// The keys under a prefix, as of a revision.
 pub struct Config {
     cluster: Cluster,
     prefix: String,
-    /// Where the changes come from; `None`: it was lost.
+    /// The watch connection, or `None` if it must be opened.
     watch: Option<Connection>,
-    /// Up to this revision all changes are in `entries`.
+    /// `entries` includes every change up to this revision.
     pub revision: u64,
-    /// What the keys hold.
+    /// The keys and their values.
     pub entries: BTreeMap<String, String>,
 }
 
@@ -45,12 +44,12 @@ impl Config {
     pub fn read(cluster: Cluster, prefix: &str) -> RedisResult<Config> {
         let (prefix, entries) = (prefix.to_owned(), BTreeMap::new());
         let mut config = Config { cluster, prefix, watch: None, revision: 0, entries };
-        config.read_anew()?;
+        config.reload()?;
         Ok(config)
     }
 
-    fn read_anew(&mut self) -> RedisResult<()> {
-        // The first string behind all that begin with the prefix, which is ASCII.
+    fn reload(&mut self) -> RedisResult<()> {
+        // The smallest string after every key with this prefix, which is ASCII.
         let mut end = self.prefix.clone().into_bytes();
         if let Some(last) = end.last_mut() {
             *last += 1;
@@ -64,13 +63,13 @@ impl Config {
         Ok(())
     }
 
-    /// Waits for the next change, and has it in `entries`. It may return without one.
+    /// Waits for the next change and applies it to `entries`. May return without a change.
     pub fn follow(&mut self) -> RedisResult<()> {
         let mut watch = match self.watch.take() {
             Some(watch) => watch,
-            None => match self.begin() {
-                Err(error) if error.code() == Some("COMPACTED") => return self.read_anew(),
-                Err(error) if cluster::is_worth_another(&error) => {
+            None => match self.start_watch() {
+                Err(error) if error.code() == Some("COMPACTED") => return self.reload(),
+                Err(error) if cluster::is_retryable(&error) => {
                     self.cluster.leave_node();
                     return Ok(());
                 }
@@ -79,11 +78,11 @@ impl Config {
         };
         match watch.recv_response() {
             Ok(message) => {
-                if self.take(message)? {
+                if self.apply(message)? {
                     self.watch = Some(watch);
                     Ok(())
                 } else {
-                    self.read_anew()
+                    self.reload()
                 }
             }
             Err(error) if error.is_io_error() => {
@@ -94,39 +93,39 @@ impl Config {
         }
     }
 
-    /// Begins to watch on the next node that can be reached.
-    fn begin(&mut self) -> RedisResult<Connection> {
+    /// Starts a watch on the next reachable node.
+    fn start_watch(&mut self) -> RedisResult<Connection> {
         let mut connection = self.cluster.connect()?;
-        connection.set_read_timeout(Some(SILENCE))?;
+        connection.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         let mut watch = cmd("KWATCH");
         watch.arg(&self.prefix).arg("FROM").arg(self.revision);
         let _: u64 = watch.query(&mut connection)?;
         Ok(connection)
     }
 
-    /// Takes one message. False: changes are gone that it was not told of.
-    fn take(&mut self, message: Value) -> RedisResult<bool> {
-        let Value::Array(words) = message else {
+    /// Applies one message. Returns false if changes were compacted before they were delivered.
+    fn apply(&mut self, message: Value) -> RedisResult<bool> {
+        let Value::Array(fields) = message else {
             return Err((ErrorKind::UnexpectedReturnType, "a change is an array").into());
         };
-        let word = |place: usize| words.get(place).cloned().unwrap_or(Value::Nil);
-        let event = String::from_redis_value(word(2))?;
-        let revision = u64::from_redis_value(word(3))?;
-        let key = Option::<String>::from_redis_value(word(4))?.unwrap_or_default();
+        let field = |index: usize| fields.get(index).cloned().unwrap_or(Value::Nil);
+        let event = String::from_redis_value(field(2))?;
+        let revision = u64::from_redis_value(field(3))?;
+        let key = Option::<String>::from_redis_value(field(4))?.unwrap_or_default();
         match event.as_str() {
             "compacted" => return Ok(false),
             "set" => {
-                self.entries.insert(key, String::from_redis_value(word(5))?);
+                self.entries.insert(key, String::from_redis_value(field(5))?);
             }
             "append" => {
-                let appended = String::from_redis_value(word(5))?;
+                let appended = String::from_redis_value(field(5))?;
                 self.entries.entry(key).or_default().push_str(&appended);
             }
             "del" | "expired" => {
                 self.entries.remove(&key);
             }
             "clear" => self.entries.clear(),
-            // `expire` and `persist` change deadlines alone, `progress` nothing.
+            // `expire` and `persist` change only deadlines, and `progress` changes nothing.
             _ => {}
         }
         self.revision = revision;

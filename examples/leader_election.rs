@@ -1,17 +1,17 @@
-//! One of several processes leads; when it dies, another one does.
+//! Leader election among several processes.
 //!
-//! Campaign: `SET name candidate NX PX ttl REV`; whoever it answers a revision leads, and that
-//! revision is the *term*. Stay: `SET name candidate IFEQ candidate PX ttl`, several times within
-//! `ttl`. Resign: `CAD name candidate`. Everyone can ask who leads: `GET name`.
+//! Campaign: `SET name candidate NX PX ttl REV`. The candidate that gets a revision is the leader,
+//! and that revision is its *term*. Renew: `SET name candidate IFEQ candidate PX ttl`, several
+//! times per `ttl`. Resign: `CAD name candidate`. Find the leader: `GET name`.
 //!
-//! What it promises: on the cluster's clock at most one candidate leads, through the failure of any
-//! minority of nodes; terms grow. [`Candidate::leads_until`] ends before the cluster gives the place
-//! to somebody else, as long as this machine's clock runs as fast as the cluster's: a leader that
-//! can't renew its place has left it by then.
+//! Guarantees: by the cluster clock there is at most one leader, even if a minority of nodes fails,
+//! and terms increase. [`Candidate::leads_until`] expires before another candidate can win,
+//! provided that this machine's clock runs as fast as the cluster's. A leader that cannot renew has
+//! stepped down by then.
 //!
-//! What it does not: a process that is stopped and goes on later looks at its clock only when it
-//! next asks. What a leader does to the world has to carry its term, and be refused where a larger
-//! one has been seen (see `lock.rs`). A leader that dies is missed for up to `ttl`.
+//! Limits: a paused process does not notice that its time is up until it next checks. A leader's
+//! external actions must therefore carry its term, and be refused once a larger term has been seen
+//! (see `lock.rs`). After a leader dies, there is none for up to `ttl`.
 //!
 //! ```sh
 //! cargo run --example leader_election -- 127.0.0.1:7101 127.0.0.1:7102 127.0.0.1:7103
@@ -25,40 +25,41 @@ use cluster::Cluster;
 
 pub mod cluster;
 
-/// A process that would lead.
+/// A participant in the election.
 pub struct Candidate {
     cluster: Cluster,
     election: String,
-    /// Its own name in this term; nobody else's. A command of an earlier term that comes late must
-    /// not be about this one.
+    /// A unique name for this term, so that a delayed command from an earlier term cannot affect
+    /// this one.
     pub name: String,
     ttl: Duration,
-    reign: Option<Reign>,
+    leadership: Option<Leadership>,
 }
 
 #[derive(Clone, Copy)]
-struct Reign {
+struct Leadership {
     term: u64,
     until: Instant,
 }
 
 impl Candidate {
-    /// One that does not lead yet.
+    /// Creates a candidate that is not yet the leader.
     pub fn new(cluster: Cluster, election: &str, ttl: Duration) -> Candidate {
         let election = election.to_owned();
-        Candidate { cluster, election, name: cluster::unique_name(), ttl, reign: None }
+        Candidate { cluster, election, name: cluster::unique_name(), ttl, leadership: None }
     }
 
-    /// Call it every `ttl / 3` or so: campaigns, or renews its place. Returns the term in which it
-    /// leads now. After an error it leads until [`leads_until`](Candidate::leads_until), if it did.
+    /// Campaigns or renews; call it about every `ttl / 3`. Returns the term if this candidate is
+    /// the leader. After an error, a leader remains one until
+    /// [`leads_until`](Candidate::leads_until).
     pub fn campaign(&mut self) -> RedisResult<Option<u64>> {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let term = match self.leads() {
             Some(term) if self.renew()? => Some(term),
             Some(_) => None,
-            None => self.stand()?,
+            None => self.try_acquire()?,
         };
-        self.reign = term.map(|term| Reign { term, until: asked + self.ttl });
+        self.leadership = term.map(|term| Leadership { term, until: sent_at + self.ttl });
         Ok(self.leads())
     }
 
@@ -68,12 +69,13 @@ impl Candidate {
         set
     }
 
-    fn stand(&mut self) -> RedisResult<Option<u64>> {
+    fn try_acquire(&mut self) -> RedisResult<Option<u64>> {
         self.name = cluster::unique_name();
         let mut set = self.set();
         set.arg("NX").arg("REV");
         match self.cluster.once(&set) {
-            // It may be ours already; nobody else has our name.
+            // The SET may have succeeded. The name is unique, so reading the key shows whether it
+            // did.
             Err(error) if cluster::is_in_doubt(&error) => {
                 let found: Option<(String, u64)> =
                     self.cluster.repeat(cmd("GETREV").arg(&self.election))?;
@@ -86,30 +88,30 @@ impl Candidate {
     fn renew(&mut self) -> RedisResult<bool> {
         let mut set = self.set();
         set.arg("IFEQ").arg(&self.name);
-        // Said twice it is the same.
+        // This command is idempotent.
         Ok(self.cluster.repeat::<Option<String>>(&set)?.is_some())
     }
 
-    /// The term in which it leads, by its own clock.
+    /// The term, if this candidate is the leader according to its own clock.
     pub fn leads(&self) -> Option<u64> {
-        let reign = self.reign.filter(|reign| Instant::now() < reign.until);
-        reign.map(|reign| reign.term)
+        let leadership = self.leadership.filter(|leadership| Instant::now() < leadership.until);
+        leadership.map(|leadership| leadership.term)
     }
 
-    /// When it stops to lead unless it renews its place before.
+    /// When leadership expires unless it is renewed.
     pub fn leads_until(&self) -> Option<Instant> {
-        self.reign.map(|reign| reign.until)
+        self.leadership.map(|leadership| leadership.until)
     }
 
-    /// Leaves its place to the others at once.
+    /// Gives up leadership immediately.
     pub fn resign(&mut self) -> RedisResult<()> {
-        if self.reign.take().is_some() {
+        if self.leadership.take().is_some() {
             self.cluster.repeat::<i64>(cmd("CAD").arg(&self.election).arg(&self.name))?;
         }
         Ok(())
     }
 
-    /// Who leads, for those who only want to know.
+    /// The current leader's name.
     pub fn leader(&mut self) -> RedisResult<Option<String>> {
         self.cluster.repeat(cmd("GET").arg(&self.election))
     }

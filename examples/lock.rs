@@ -1,17 +1,17 @@
-//! A lock with a fencing token, in the commands that any Redis client can send.
+//! A lock with a fencing token, using commands that any Redis client can send.
 //!
-//! Acquire: `SET name owner NX PX ttl REV`; it answers the revision that the key got, the *token*,
-//! or nil where somebody else holds the lock. Release: `CAD name owner`, which deletes only what is
-//! one's own. Extend: `SET name owner IFEQ owner PX ttl`.
+//! Acquire: `SET name owner NX PX ttl REV` returns the key's new revision, which is the *token*, or
+//! nil if the lock is held. Release: `CAD name owner` deletes the key only for its owner. Extend:
+//! `SET name owner IFEQ owner PX ttl`.
 //!
-//! What it promises: on the cluster's clock at most one owner holds the lock, through the failure of
-//! any minority of nodes; each new owner's token is larger than all before. If the owner dies, the
-//! lock is free after `ttl`.
+//! Guarantees: by the cluster clock at most one owner holds the lock, even if a minority of nodes
+//! fails. Each new owner's token is larger than all earlier ones. If the owner dies, the lock is
+//! released after `ttl`.
 //!
-//! What it does not: an owner that was stopped for longer than `ttl` (a pause of its process, a slow
-//! network) still believes that it holds the lock. No lock with a time-out can know better; that is
-//! what the token is for. Whatever the lock protects must remember the largest token that it has
-//! seen and refuse smaller ones, as [`Guarded`] does. Nor is it fair: who asks again first, gets it.
+//! Limits: an owner that stalls for longer than `ttl` (a process pause, a slow network) still
+//! believes that it holds the lock. No lock with a timeout can prevent that, hence the token: the
+//! protected resource must remember the largest token it has seen and refuse smaller ones, as
+//! [`Guarded`] does. The lock is not fair: the first client to retry gets it.
 //!
 //! ```sh
 //! raftkvd demo
@@ -30,61 +30,61 @@ pub mod cluster;
 pub struct Lock {
     name: String,
     owner: String,
-    /// Larger than that of every earlier holder: hand it to what the lock protects.
+    /// Larger than every earlier holder's token. Pass it to the protected resource.
     pub token: u64,
-    /// Until then it is surely held: by this machine's clock, from before it was asked for.
+    /// The lock is held at least until then. Measured locally from before the request was sent.
     pub held_until: Instant,
 }
 
-/// Tries to take the lock, once. `None`: somebody else holds it.
+/// Tries once to acquire the lock. Returns `None` if another owner holds it.
 pub fn acquire(cluster: &mut Cluster, name: &str, ttl: Duration) -> RedisResult<Option<Lock>> {
     let owner = cluster::unique_name();
     let mut set = cmd("SET");
     set.arg(name).arg(&owner).arg("NX").arg("PX").arg(ttl.as_millis() as u64).arg("REV");
-    let asked = Instant::now();
+    let sent_at = Instant::now();
     let token = match cluster.once::<Option<u64>>(&set) {
-        // It may be ours already: a second SET NX would then be refused by the first. The owner's
-        // name is nobody else's, so looking tells.
-        Err(error) if cluster::is_in_doubt(&error) => look(cluster, name, &owner)?,
+        // The SET may have succeeded, in which case a retry would be refused by our own key. The
+        // owner name is unique, so reading the key shows whether it did.
+        Err(error) if cluster::is_in_doubt(&error) => token_if_owner(cluster, name, &owner)?,
         answer => answer?,
     };
-    let held_until = asked + ttl;
+    let held_until = sent_at + ttl;
     Ok(token.map(|token| Lock { name: name.to_owned(), owner, token, held_until }))
 }
 
-/// The token, if the lock is this owner's.
-fn look(cluster: &mut Cluster, name: &str, owner: &str) -> RedisResult<Option<u64>> {
+/// The token, if `owner` holds the lock.
+fn token_if_owner(cluster: &mut Cluster, name: &str, owner: &str) -> RedisResult<Option<u64>> {
     let found: Option<(String, u64)> = cluster.repeat(cmd("GETREV").arg(name))?;
     Ok(found.filter(|(holder, _)| holder == owner).map(|(_, revision)| revision))
 }
 
 impl Lock {
-    /// Keeps the lock for `ttl` from now. False: it was lost, and somebody else may hold it. The
-    /// token stays as it is: those who come later get larger ones.
+    /// Extends the lock to `ttl` from now. Returns false if it was lost. The token is unchanged,
+    /// and later holders still get larger ones.
     pub fn extend(&mut self, cluster: &mut Cluster, ttl: Duration) -> RedisResult<bool> {
         let mut set = cmd("SET");
         set.arg(&self.name).arg(&self.owner).arg("IFEQ").arg(&self.owner);
         set.arg("PX").arg(ttl.as_millis() as u64);
-        let asked = Instant::now();
-        // Should no answer come, a shorter time may hold.
-        self.held_until = self.held_until.min(asked + ttl);
-        // Said twice it is the same.
+        let sent_at = Instant::now();
+        // If the reply is lost, the new TTL may be in effect, and it may be the shorter one.
+        self.held_until = self.held_until.min(sent_at + ttl);
+        // This command is idempotent.
         let is_held = cluster.repeat::<Option<String>>(&set)?.is_some();
         if is_held {
-            self.held_until = asked + ttl;
+            self.held_until = sent_at + ttl;
         }
         Ok(is_held)
     }
 
-    /// Gives the lock back. False: it was lost before.
+    /// Releases the lock. Returns false if it was already lost.
     pub fn release(self, cluster: &mut Cluster) -> RedisResult<bool> {
-        // Said twice the second one finds nothing: 0 or -1 then says nothing about the first.
+        // After a retry, 0 or -1 does not show whether the first attempt deleted the key.
         let deleted: i64 = cluster.repeat(cmd("CAD").arg(&self.name).arg(&self.owner))?;
         Ok(deleted == 1)
     }
 }
 
-/// What a lock protects, as it has to be: it takes nothing from who held the lock earlier.
+/// A protected resource, which rejects writes from earlier lock holders.
 #[derive(Default)]
 pub struct Guarded<T> {
     largest_token: u64,
@@ -92,7 +92,7 @@ pub struct Guarded<T> {
 }
 
 impl<T> Guarded<T> {
-    /// Writes, unless a later holder of the lock has been here already.
+    /// Writes `value` unless a later lock holder has already written.
     pub fn write(&mut self, token: u64, value: T) -> Result<(), &'static str> {
         if token < self.largest_token {
             return Err("a later holder of the lock has written");

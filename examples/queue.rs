@@ -1,18 +1,17 @@
-//! A queue of jobs for many producers and many workers.
+//! A job queue for many producers and workers.
 //!
-//! Push: `INCR queue:NAME:tail` reserves a number, `SET queue:NAME:job:NUMBER payload NX` files the
-//! job under it. Take: `KRANGE` lists the earliest jobs in one linearizable read, and
-//! `SET queue:NAME:claim:NUMBER worker NX PX ttl` claims one. Done: a `TXN` deletes job and claim at
-//! once, if the claim is still one's own.
+//! Push: `INCR queue:NAME:tail` reserves a number and `SET queue:NAME:job:NUMBER payload NX` stores
+//! the job. Take: `KRANGE` lists the oldest jobs in one linearizable read, and `SET
+//! queue:NAME:claim:NUMBER worker NX PX ttl` claims one. Done: a `TXN` atomically deletes the job
+//! and the claim if the worker still holds the claim.
 //!
-//! What it promises: a job that [`Queue::push`] has returned from is not lost; it is worked on until
-//! some worker says that it is done. While a worker holds a claim, nobody else gets the job. Jobs
-//! are handed out in the order of their numbers, as far as workers keep up with them.
+//! Guarantees: once [`Queue::push`] returns, the job is handed out until a worker marks it done. No
+//! other worker gets a claimed job. Jobs are handed out in numeric order, as far as workers keep
+//! up.
 //!
-//! What it does not: a job can be worked on twice, if its worker takes longer than `ttl` or dies
-//! between its work and [`Queue::done`]; and it can be filed twice, if a node dies right when it is
-//! pushed and it is done before the push is repeated. So work has to bear being done again. A number
-//! that was reserved and never used is a gap, and nobody minds.
+//! Limits: jobs must be idempotent. A job can run twice if its worker exceeds `ttl` or dies before
+//! calling [`Queue::done`]. It can also be stored twice, if a node dies during the push and the job
+//! completes before the push is retried. Unused numbers leave harmless gaps.
 //!
 //! ```sh
 //! cargo run --example queue -- 127.0.0.1:7101 127.0.0.1:7102 127.0.0.1:7103
@@ -26,10 +25,10 @@ use cluster::Cluster;
 
 pub mod cluster;
 
-/// How many of the earliest jobs a worker looks at: more than there are workers.
+/// How many of the oldest jobs a worker considers. It should exceed the number of workers.
 const WINDOW: u64 = 64;
 
-/// A queue, and who pushes or works here.
+/// A producer's or worker's handle to a queue.
 pub struct Queue {
     cluster: Cluster,
     name: String,
@@ -44,7 +43,7 @@ pub struct Job {
 }
 
 impl Queue {
-    /// The queue of that name.
+    /// Opens the queue `name`.
     pub fn new(cluster: Cluster, name: &str) -> Queue {
         Queue { cluster, name: name.to_owned(), worker: cluster::unique_name() }
     }
@@ -53,24 +52,24 @@ impl Queue {
         format!("queue:{}:{kind}:{number}", self.name)
     }
 
-    /// Files a job.
+    /// Adds a job.
     pub fn push(&mut self, payload: &str) -> RedisResult<()> {
-        // A second INCR reserves another number, and leaves a gap.
+        // A retried INCR reserves another number, which only leaves a gap.
         let tail = format!("queue:{}:tail", self.name);
         let number: u64 = self.cluster.repeat(cmd("INCR").arg(tail))?;
-        // As wide as the largest number, so that keys are ordered as numbers are.
+        // Zero-padded, so that keys sort in numeric order.
         let key = self.key("job", &format!("{number:020}"));
         let mut set = cmd("SET");
         set.arg(key).arg(payload).arg("NX");
-        // Said twice the second one finds the first.
+        // With NX, a retry leaves the existing job unchanged.
         self.cluster.repeat::<Option<String>>(&set)?;
         Ok(())
     }
 
-    /// Claims the earliest job that nobody works on, for `ttl`.
+    /// Claims the oldest unclaimed job for `ttl`.
     pub fn take(&mut self, ttl: Duration) -> RedisResult<Option<Job>> {
         let prefix = self.key("job", "");
-        // Behind all jobs: `;` is the character behind `:`.
+        // `;` follows `:` in ASCII, so this sorts after every job key.
         let end = format!("{};", prefix.trim_end_matches(':'));
         let mut range = cmd("KRANGE");
         range.arg(&prefix).arg(end).arg("LIMIT").arg(WINDOW).arg("VALUES");
@@ -86,7 +85,7 @@ impl Queue {
     }
 
     fn claim(&mut self, number: &str, ttl: Duration) -> RedisResult<bool> {
-        // Claimed only while the job is there: it may be done since it was listed.
+        // Claim the job only if it still exists: it may have completed since it was listed.
         let (job, claim) = (self.key("job", number), self.key("claim", number));
         let mut txn = cmd("TXN");
         txn.arg("IF").arg("EXISTS").arg(&job).arg("IF").arg("MISSING").arg(&claim);
@@ -97,19 +96,19 @@ impl Queue {
                 let owner: Option<String> = self.cluster.repeat(cmd("GET").arg(&claim))?;
                 Ok(owner.as_deref() == Some(&self.worker))
             }
-            Err(error) if cluster::is_worth_another(&error) => Ok(false),
+            Err(error) if cluster::is_retryable(&error) => Ok(false),
             answer => Ok(answer?.0),
         }
     }
 
-    /// The job is done, and gone. False: the claim was lost, and somebody else may work on it.
+    /// Marks the job done and deletes it. Returns false if the claim was lost to another worker.
     pub fn done(&mut self, job: &Job) -> RedisResult<bool> {
         let (key, claim) = (self.key("job", &job.number), self.key("claim", &job.number));
         let mut txn = cmd("TXN");
         txn.arg("IF").arg("VALUE").arg(&claim).arg(&self.worker);
         txn.arg("THEN").arg(3).arg("DEL").arg(&key).arg(&claim);
-        // Said twice the second one finds no claim: then the job being gone tells that it was ours,
-        // or somebody's who has done it after us.
+        // A retry finds no claim. If the job is gone too, either the first attempt succeeded or
+        // another worker has completed it since.
         let (is_ours, _): (bool, redis::Value) = self.cluster.repeat(&txn)?;
         Ok(is_ours || !self.cluster.repeat::<bool>(cmd("EXISTS").arg(&key))?)
     }

@@ -1,15 +1,14 @@
-//! At most so many requests of a kind in a window of time, over all processes that ask.
+//! A fixed-window rate limiter shared by any number of processes.
 //!
-//! One transaction a request: `INCR key` counts it, `PEXPIRE key window NX` begins the window with the
-//! first one. The counter is gone when the window is over.
+//! Each request is one transaction: `INCR key` counts it, and `PEXPIRE key window NX` starts the
+//! window on the first request. The counter expires with the window.
 //!
-//! What it promises: of all requests that were asked about within one window, on whichever node, at
-//! most `limit` are allowed; a window begins with its first request. A request whose answer was lost
-//! counts as used: the limit is never exceeded because of a failure.
+//! Guarantees: at most `limit` requests are allowed per window, across all nodes. A request whose
+//! reply was lost still counts, so a failure never lets the limit be exceeded.
 //!
-//! What it does not: windows don't overlap, so around the border of two of them up to twice `limit`
-//! can pass within one window's length. Each request is a write to a majority: where that is too
-//! much, let a process take ten at once (`INCRBY key 10`) and hand them out itself.
+//! Limits: up to twice `limit` requests can pass around the boundary between two windows. Each
+//! request is a quorum write. If that is too expensive, reserve ten at once (`INCRBY key 10`) and
+//! hand them out locally.
 //!
 //! ```sh
 //! cargo run --example rate_limit -- 127.0.0.1:7101 127.0.0.1:7102 127.0.0.1:7103
@@ -23,7 +22,7 @@ use cluster::Cluster;
 
 pub mod cluster;
 
-/// A limit on something that has a name: a user, an address, a door.
+/// A rate limit per name, such as a user or an address.
 pub struct RateLimit {
     cluster: Cluster,
     limit: u64,
@@ -36,15 +35,15 @@ impl RateLimit {
         RateLimit { cluster, limit, window }
     }
 
-    /// Whether one more request of this name may pass.
+    /// Counts a request for `name` and returns whether it is allowed.
     pub fn allow(&mut self, name: &str) -> RedisResult<bool> {
         let key = format!("rate:{name}");
-        // A TXN without compares: both commands, at once.
+        // A TXN without conditions runs both commands atomically.
         let mut txn = cmd("TXN");
         txn.arg("THEN").arg(2).arg("INCR").arg(&key);
         let window = self.window.as_millis() as u64;
         txn.arg("THEN").arg(4).arg("PEXPIRE").arg(&key).arg(window).arg("NX");
-        // In doubt it is counted again: that errs on the side of fewer.
+        // A retry after an in-doubt result may count twice, which errs on the strict side.
         let (_, (count, _)): (bool, (u64, Value)) = self.cluster.repeat(&txn)?;
         Ok(count <= self.limit)
     }

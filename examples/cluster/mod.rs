@@ -1,20 +1,19 @@
-//! What all recipes stand on: any node serves any client, so a client of several nodes goes on with
-//! the next one when its own fails, and must know what it may say twice.
+//! A failover client shared by the examples. Any node serves any client, so it moves to the next
+//! node when one fails. The caller must know which commands are safe to send twice.
 //!
-//! A plain Redis client underneath (the `redis` crate); nothing of raftkv's own library. Used by the
-//! recipes beside it.
-// Each recipe is a crate of its own and uses a part of this.
+//! It uses only the `redis` crate, not raftkv's own library.
+// Each example is a separate crate and uses only part of this module.
 #![allow(dead_code)]
 
 use std::time::{Duration, Instant};
 
 use redis::{Cmd, Connection, ErrorKind, FromRedisValue, RedisResult, ServerErrorKind};
 
-/// How long one node may take to connect, or to answer: a little longer than the server's own
-/// `request_timeout_ms`, so that its verdict comes first.
+/// The connect and reply timeout. It exceeds the server's `request_timeout_ms`, so that the
+/// server's own error arrives first.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a command is said again before its caller is told that it failed.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a command is retried before its error is returned.
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The nodes, and a connection to one of them.
@@ -30,12 +29,12 @@ impl Cluster {
         Cluster { endpoints: endpoints.to_vec(), next: 0, connection: None }
     }
 
-    /// Says a command that may be said twice, on one node after the other, until it is answered.
+    /// Sends a command that is safe to repeat, retrying on successive nodes until it gets a reply.
     pub fn repeat<T: FromRedisValue>(&mut self, command: &Cmd) -> RedisResult<T> {
-        let give_up = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             match self.once(command) {
-                Err(error) if is_worth_another(&error) && Instant::now() < give_up => {
+                Err(error) if is_retryable(&error) && Instant::now() < deadline => {
                     std::thread::sleep(PAUSE);
                 }
                 result => return result,
@@ -43,16 +42,16 @@ impl Cluster {
         }
     }
 
-    /// Says a command once. After an error that is [`is_in_doubt`] it may have been done. The next
-    /// one goes to another node, where this one can't serve.
+    /// Sends a command once. It may have been executed if the error [`is_in_doubt`]. If this node
+    /// cannot serve, the next command goes to another one.
     pub fn once<T: FromRedisValue>(&mut self, command: &Cmd) -> RedisResult<T> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.connect()?,
         };
         let result = command.query(&mut connection);
-        let leaves = matches!(&result, Err(error) if is_worth_another(error));
-        if leaves {
+        let should_switch = matches!(&result, Err(error) if is_retryable(error));
+        if should_switch {
             self.next += 1;
         } else {
             self.connection = Some(connection);
@@ -60,7 +59,7 @@ impl Cluster {
         result
     }
 
-    /// A connection of its own to the next node that can be reached.
+    /// Opens a new connection to the next reachable node.
     pub fn connect(&mut self) -> RedisResult<Connection> {
         let mut failure = None;
         for _ in 0..self.endpoints.len() {
@@ -74,7 +73,7 @@ impl Cluster {
         Err(failure.unwrap_or_else(|| (ErrorKind::InvalidClientConfig, "no endpoints").into()))
     }
 
-    /// The next connection is to the next node.
+    /// Drops the connection, so that the next command goes to the next node.
     pub fn leave_node(&mut self) {
         self.connection = None;
         self.next += 1;
@@ -89,18 +88,18 @@ fn open(endpoint: &str) -> RedisResult<Connection> {
     Ok(connection)
 }
 
-/// Whether a command may have been done although it has failed: the connection broke, or the node
-/// says so itself.
+/// Whether a failed command may have been executed: the connection broke or the node replied
+/// `INDOUBT`.
 pub fn is_in_doubt(error: &redis::RedisError) -> bool {
     error.is_io_error() || error.code() == Some("INDOUBT")
 }
 
-/// Whether the same command may fare better: in doubt, or surely not done for now.
-pub fn is_worth_another(error: &redis::RedisError) -> bool {
+/// Whether a retry may succeed: the outcome is in doubt, or the node is temporarily unavailable.
+pub fn is_retryable(error: &redis::RedisError) -> bool {
     use ServerErrorKind::{BusyLoading, ClusterDown};
-    let is_passing =
+    let is_unavailable =
         matches!(error.kind(), ErrorKind::Server(ClusterDown) | ErrorKind::Server(BusyLoading));
-    is_in_doubt(error) || is_passing
+    is_in_doubt(error) || is_unavailable
 }
 
 /// The endpoints from the command line, by default those of `raftkvd demo`.
@@ -112,7 +111,7 @@ pub fn endpoints() -> Vec<String> {
     given
 }
 
-/// A name that nobody else has: who owns a lock, leads, or has claimed a job.
+/// A unique name for a lock owner, a candidate or a worker.
 pub fn unique_name() -> String {
     use std::hash::{BuildHasher, RandomState};
     // Each RandomState is seeded by the system.

@@ -1,5 +1,5 @@
-//! The client against scripted servers: what it repeats, what it calls in doubt, and that it never
-//! sends a write twice.
+//! The client against scripted servers: what it retries, what it reports as in doubt, and that it
+//! never resends a write outside a session.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -12,10 +12,10 @@ use raftkv::proto::frame::{FrameKind, PREFACE, encode_frame};
 use raftkv::proto::hello::{HelloRefused, Refusal};
 use raftkv::proto::reply_decoder::Value;
 
-use crate::clients::scripted::{Act, Server};
+use crate::clients::scripted::{Action, Server};
 
-fn ok(_: &str) -> Act {
-    Act::Reply(b"+OK\r\n".to_vec())
+fn ok(_: &str) -> Action {
+    Action::Reply(b"+OK\r\n".to_vec())
 }
 
 fn closed_endpoint() -> String {
@@ -34,32 +34,32 @@ fn simple(text: &str) -> Value {
 }
 
 #[test]
-fn command_goes_to_the_first_endpoint_that_answers() {
+fn command_goes_to_the_first_reachable_endpoint() {
     let server = Server::start(ok);
     let mut client = client_of(&[&closed_endpoint(), &server.endpoint]);
     assert_eq!(client.command(&["SET", "a", "1"]).unwrap(), simple("OK"));
     assert_eq!(client.endpoint(), server.endpoint);
-    assert_eq!(server.asked(), ["SET a 1"]);
+    assert_eq!(server.received(), ["SET a 1"]);
 }
 
-/// A FLUSHDB behind it emptied database 0.
+/// Otherwise a FLUSHDB after a reconnect would empty database 0.
 #[test]
-fn database_that_was_selected_is_that_of_the_next_connection_too() {
-    let first = Server::start(|line| if line == "SELECT 1" { ok(line) } else { Act::Close });
+fn selected_database_survives_a_reconnect() {
+    let first = Server::start(|line| if line == "SELECT 1" { ok(line) } else { Action::Close });
     let second = Server::start(ok);
     let mut options = Options::new(vec![first.endpoint.clone(), second.endpoint.clone()]);
-    // Who says so means for ever.
+    // `Duration::MAX` means no timeout.
     options.retry_timeout = Duration::MAX;
     options.reply_timeout = Duration::MAX;
     options.wire = Wire::Text;
     let mut client = Client::new(options);
     assert_eq!(client.command(&["SELECT", "1"]).unwrap(), simple("OK"));
     assert_eq!(client.command(&["GET", "a"]).unwrap(), simple("OK"));
-    assert_eq!(second.asked(), ["SELECT 1", "GET a"]);
+    assert_eq!(second.received(), ["SELECT 1", "GET a"]);
 }
 
 #[test]
-fn command_without_any_node_is_unreachable_and_says_why() {
+fn unreachable_error_lists_every_attempt() {
     let (first, second) = (closed_endpoint(), closed_endpoint());
     let error = client_of(&[&first, &second]).command(&["SET", "a", "1"]).unwrap_err();
     assert!(error.is_surely_not_done());
@@ -69,46 +69,46 @@ fn command_without_any_node_is_unreachable_and_says_why() {
 }
 
 #[test]
-fn command_that_writes_is_in_doubt_when_its_reply_is_lost() {
-    for lost in [|_: &str| Act::Close, |_: &str| Act::Silence] {
-        // 1. The first node takes the write and says nothing more.
+fn write_is_in_doubt_when_its_reply_is_lost() {
+    for lost in [|_: &str| Action::Close, |_: &str| Action::Silence] {
+        // 1. The first node receives the write and never replies.
         let (first, second) = (Server::start(lost), Server::start(ok));
         let mut client = client_of(&[&first.endpoint, &second.endpoint]);
         let error = client.command(&["INCR", "a"]).unwrap_err();
         let ClientError::InDoubt(Doubt::Link { endpoint, .. }) = error else { panic!("{error:?}") };
         assert_eq!(endpoint, first.endpoint);
-        // 2. Nobody was asked a second time; the next command finds the second node.
-        assert_eq!((first.asked().len(), second.asked().len()), (1, 0));
+        // 2. The write was not resent, and the next command goes to the second node.
+        assert_eq!((first.received().len(), second.received().len()), (1, 0));
         assert_eq!(client.command(&["INCR", "b"]).unwrap(), simple("OK"));
-        assert_eq!(second.asked(), ["INCR b"]);
+        assert_eq!(second.received(), ["INCR b"]);
     }
 }
 
 #[test]
-fn command_that_reads_is_repeated_on_the_next_node() {
-    let (first, second) = (Server::start(|_| Act::Close), Server::start(ok));
+fn read_is_retried_on_the_next_node() {
+    let (first, second) = (Server::start(|_| Action::Close), Server::start(ok));
     let mut client = client_of(&[&first.endpoint, &second.endpoint]);
     assert_eq!(client.command(&["GET", "a"]).unwrap(), simple("OK"));
-    assert_eq!((first.asked().len(), second.asked().len()), (1, 1));
+    assert_eq!((first.received().len(), second.received().len()), (1, 1));
 }
 
 #[test]
-fn command_surely_not_done_is_repeated_even_if_it_writes() {
+fn write_that_was_not_executed_is_retried() {
     for refusal in ["-CLUSTERDOWN no leader\r\n", "-LOADING wait\r\n"] {
-        let first = Server::start(move |_| Act::Reply(refusal.as_bytes().to_vec()));
+        let first = Server::start(move |_| Action::Reply(refusal.as_bytes().to_vec()));
         let second = Server::start(ok);
         let mut client = client_of(&[&first.endpoint, &second.endpoint]);
         assert_eq!(client.command(&["INCR", "a"]).unwrap(), simple("OK"));
-        assert_eq!((first.asked().len(), second.asked().len()), (1, 1));
+        assert_eq!((first.received().len(), second.received().len()), (1, 1));
     }
 }
 
 #[test]
-fn command_goes_where_a_refusal_sends_it_known_or_not() {
+fn redirect_is_followed_to_known_and_unknown_nodes() {
     for code in ["MOVED 12706", "REDIRECT"] {
         let leader = Server::start(ok);
         let refusal = format!("-{code} {}\r\n", leader.endpoint);
-        let follower = Server::start(move |_| Act::Reply(refusal.clone().into_bytes()));
+        let follower = Server::start(move |_| Action::Reply(refusal.clone().into_bytes()));
         let closed = closed_endpoint();
         for known in [vec![&follower.endpoint], vec![&follower.endpoint, &closed, &leader.endpoint]]
         {
@@ -116,17 +116,17 @@ fn command_goes_where_a_refusal_sends_it_known_or_not() {
             let mut client = client_of(&known);
             assert_eq!(client.command(&["INCR", "a"]).unwrap(), simple("OK"));
             assert_eq!(client.endpoint(), leader.endpoint);
-            assert_eq!((follower.asked().len(), leader.asked().len()), (1, 1));
+            assert_eq!((follower.received().len(), leader.received().len()), (1, 1));
         }
     }
 }
 
 #[test]
-fn command_sent_where_nobody_is_goes_on_with_the_nodes_that_are_known() {
+fn redirect_to_an_unreachable_node_falls_back_to_known_nodes() {
     let leader = Server::start(ok);
     let refusal = format!("-MOVED 12706 {}\r\n", closed_endpoint());
     let followers = [refusal.clone(), refusal]
-        .map(|refusal| Server::start(move |_| Act::Reply(refusal.clone().into_bytes())));
+        .map(|refusal| Server::start(move |_| Action::Reply(refusal.clone().into_bytes())));
     let known = [&followers[0].endpoint, &followers[1].endpoint, &leader.endpoint];
     let mut client = client_of(&known.map(String::as_str));
     assert_eq!(client.command(&["INCR", "a"]).unwrap(), simple("OK"));
@@ -134,35 +134,35 @@ fn command_sent_where_nobody_is_goes_on_with_the_nodes_that_are_known() {
 }
 
 #[test]
-fn command_refused_for_good_returns_the_refusal_at_once() {
-    let server = Server::start(|_| Act::Reply(b"-ERR syntax error\r\n".to_vec()));
+fn permanent_error_is_returned_without_a_retry() {
+    let server = Server::start(|_| Action::Reply(b"-ERR syntax error\r\n".to_vec()));
     let error = client_of(&[&server.endpoint]).command(&["SET", "a"]).unwrap_err();
     let ClientError::Reply(reply) = error else { panic!("{error:?}") };
     assert_eq!((reply.code(), reply.text.as_str()), ("ERR", "ERR syntax error"));
-    assert_eq!(server.asked().len(), 1);
+    assert_eq!(server.received().len(), 1);
 }
 
 #[test]
-fn command_refused_by_all_for_now_gives_up_with_the_refusal() {
-    let down = |_: &str| Act::Reply(b"-CLUSTERDOWN no leader\r\n".to_vec());
+fn retryable_error_is_returned_after_the_retry_timeout() {
+    let down = |_: &str| Action::Reply(b"-CLUSTERDOWN no leader\r\n".to_vec());
     let server = Server::start(down);
     let error = client_of(&[&server.endpoint]).command(&["SET", "a", "1"]).unwrap_err();
     assert!(matches!(&error, ClientError::Reply(reply) if reply.code() == "CLUSTERDOWN"));
-    assert!(server.asked().len() > 2);
+    assert!(server.received().len() > 2);
 }
 
 #[test]
-fn command_answered_indoubt_is_in_doubt_and_not_repeated() {
-    let server = Server::start(|_| Act::Reply(b"-INDOUBT may have been done\r\n".to_vec()));
+fn indoubt_reply_is_reported_and_not_retried() {
+    let server = Server::start(|_| Action::Reply(b"-INDOUBT may have been done\r\n".to_vec()));
     let error = client_of(&[&server.endpoint]).command(&["SET", "a", "1"]).unwrap_err();
     assert!(!error.is_surely_not_done());
     assert_eq!(error.to_string(), "INDOUBT may have been done");
-    assert_eq!(server.asked().len(), 1);
+    assert_eq!(server.received().len(), 1);
 }
 
 #[test]
-fn command_on_a_connection_closed_while_idle_is_no_doubt() {
-    // 1. The server closes after each reply, as one that is restarted does.
+fn connection_closed_while_idle_does_not_put_a_write_in_doubt() {
+    // 1. The server closes the connection after each reply, as if it had restarted.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     let server = thread::spawn(move || {
@@ -172,7 +172,7 @@ fn command_on_a_connection_closed_while_idle_is_no_doubt() {
             stream.write_all(b":1\r\n").unwrap();
         }
     });
-    // 2. The client sees the end of the first connection before it sends on it.
+    // 2. The client notices that the first connection is closed before it sends on it.
     let mut options = Options::new(vec![endpoint]);
     options.wire = Wire::Text;
     let mut client = Client::new(options);
@@ -189,7 +189,7 @@ fn command_too_large_is_not_sent() {
     let args = [&b"SET"[..], b"a", &value];
     let error = client_of(&[&server.endpoint]).command(&args).unwrap_err();
     assert!(matches!(error, ClientError::TooLarge { bytes } if bytes > limits::COMMAND_BYTES));
-    assert!(server.asked().is_empty());
+    assert!(server.received().is_empty());
 }
 
 #[test]
@@ -198,15 +198,15 @@ fn command_reads_a_reply_larger_than_a_frame() {
     let mut resp = format!("${}\r\n", value.len()).into_bytes();
     resp.extend_from_slice(&value);
     resp.extend_from_slice(b"\r\n");
-    let server = Server::start(move |_| Act::Reply(resp.clone()));
+    let server = Server::start(move |_| Action::Reply(resp.clone()));
     let mut options = Options::new(vec![server.endpoint]);
     options.reply_timeout = Duration::from_secs(30);
     assert!(Client::new(options).command(&["GET", "a"]).unwrap() == Value::Bulk(value));
 }
 
 #[test]
-fn pipeline_keeps_order_and_goes_on_beyond_its_window() {
-    let echo = |line: &str| Act::Reply(format!("+{}\r\n", &line[5..9]).into_bytes());
+fn pipeline_larger_than_its_window_keeps_order() {
+    let echo = |line: &str| Action::Reply(format!("+{}\r\n", &line[5..9]).into_bytes());
     let server = Server::start(echo);
     let padding = "x".repeat(1000);
     let commands: Vec<Vec<String>> = (1000..1300)
@@ -218,9 +218,9 @@ fn pipeline_keeps_order_and_goes_on_beyond_its_window() {
 }
 
 #[test]
-fn pipeline_that_breaks_parts_done_doubtful_and_not_sent() {
-    // 1. The node closes at the third command of a window; a second node is there for reads.
-    let first = Server::start(|line| if line == "SET c 1" { Act::Close } else { ok(line) });
+fn broken_pipeline_reports_done_in_doubt_and_unsent_commands() {
+    // 1. The node closes at the window's third command. A second node is available for reads.
+    let first = Server::start(|line| if line == "SET c 1" { Action::Close } else { ok(line) });
     let second = Server::start(ok);
     let large = "x".repeat(limits::CLIENT_PIPELINE_BYTES);
     let commands = [
@@ -231,29 +231,29 @@ fn pipeline_that_breaks_parts_done_doubtful_and_not_sent() {
         vec!["SET", "d", &large],
     ];
     let results = client_of(&[&first.endpoint, &second.endpoint]).pipeline(&commands);
-    // 2. Two are done, one is a maybe, the read behind it is done elsewhere, the rest never left.
+    // 2. Two succeed, one is in doubt, the read after it is retried, and the last is never sent.
     assert_eq!(*results[0].as_ref().unwrap(), simple("OK"));
     assert_eq!(*results[1].as_ref().unwrap(), simple("OK"));
     assert!(matches!(results[2], Err(ClientError::InDoubt(_))));
     assert_eq!(*results[3].as_ref().unwrap(), simple("OK"));
     assert!(matches!(results[4], Err(ClientError::NotSent)));
-    assert_eq!(second.asked(), ["GET c"]);
+    assert_eq!(second.received(), ["GET c"]);
 }
 
 #[test]
-fn pipeline_refused_by_all_for_now_tries_again_for_one_command_alone() {
-    let server = Server::start(|_| Act::Reply(b"-CLUSTERDOWN no leader\r\n".to_vec()));
+fn refused_pipeline_retries_only_its_first_command() {
+    let server = Server::start(|_| Action::Reply(b"-CLUSTERDOWN no leader\r\n".to_vec()));
     let results = client_of(&[&server.endpoint]).pipeline(&vec![vec!["GET", "a"]; 40]);
     let is_refused = |it: &Result<_, _>| matches!(it, Err(ClientError::Reply(_)));
     assert!(results.iter().all(is_refused), "{results:?}");
-    // All 40 at first, the first one for as long as it may take, and then the other 39.
-    let asked = server.asked().len();
-    assert!((82..200).contains(&asked), "{asked}");
+    // All 40 once, then the first until the retry timeout, then the other 39 once more.
+    let received = server.received().len();
+    assert!((82..200).contains(&received), "{received}");
 }
 
 #[test]
 fn pipeline_of_reads_gives_up_once_when_all_nodes_are_gone() {
-    // 1. The only node is gone with all that it was asked.
+    // 1. The only node goes away without replying.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     let server = thread::spawn(move || {
@@ -263,7 +263,7 @@ fn pipeline_of_reads_gives_up_once_when_all_nodes_are_gone() {
     let mut options = Options::new(vec![endpoint]);
     options.wire = Wire::Text;
     options.retry_timeout = Duration::from_millis(500);
-    // 2. The first read goes on trying for them all.
+    // 2. Only the first read is retried.
     let mut commands = vec![vec!["GET", "a"]; 100];
     commands.push(vec!["SET", "b", "1"]);
     let results = Client::new(options).pipeline(&commands);
@@ -284,18 +284,18 @@ fn discover_adds_the_other_members() {
     );
     let reply = format!("${}\r\n{nodes}\r\n", nodes.len()).into_bytes();
     let first = Server::start(move |line| match line {
-        "RAFT NODES" => Act::Reply(reply.clone()),
-        _ => Act::Close,
+        "RAFT NODES" => Action::Reply(reply.clone()),
+        _ => Action::Close,
     });
     let mut client = client_of(&[&first.endpoint]);
     assert_eq!(client.discover().unwrap(), 2);
     assert_eq!(client.endpoints(), [&first.endpoint[..], "127.0.0.1:2", &second.endpoint]);
     assert_eq!(client.command(&["GET", "a"]).unwrap(), simple("OK"));
-    assert_eq!(second.asked(), ["GET a"]);
+    assert_eq!(second.received(), ["GET a"]);
 }
 
 #[test]
-fn open_reports_what_the_server_refuses() {
+fn open_reports_a_refused_handshake() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     thread::spawn(move || {
@@ -310,7 +310,7 @@ fn open_reports_what_the_server_refuses() {
 }
 
 #[test]
-fn transaction_takes_no_command_that_would_end_it() {
+fn transaction_rejects_commands_that_would_end_it() {
     let mut client = client_of(&["127.0.0.1:1"]);
     for word in ["MULTI", "exec", "DISCARD", "RESET", "WATCH", "UNWATCH", "QUIT"] {
         let refused = client.transaction(&[vec!["SET", "a", "1"], vec![word, "a"]]);

@@ -1,6 +1,6 @@
-//! The recipes in examples/, as they are, against real nodes of which some die meanwhile.
+//! Runs the code in examples/ against real nodes, killing some of them.
 
-#![expect(clippy::duplicate_mod, reason = "each recipe is a program, with what all of them share")]
+#![expect(clippy::duplicate_mod, reason = "each example includes the shared cluster module")]
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::{Cluster as Nodes, eventually};
 
-// A recipe's `main` is for those who run it.
+// The tests do not call the examples' `main` functions.
 #[allow(dead_code)]
 #[path = "../../examples/config_watch.rs"]
 mod config_watch;
@@ -36,39 +36,39 @@ fn endpoints(nodes: &Nodes, first: usize) -> Vec<String> {
     all
 }
 
-/// Kills the leader, and brings it back once the others have another one.
-fn exchange_leader(nodes: &mut Nodes) {
+/// Kills the leader and restarts it after a new one is elected.
+fn replace_leader(nodes: &mut Nodes) {
     let leader = nodes.wait_for_leader();
     nodes.kill(leader);
     nodes.wait_for_leader();
     nodes.restart(leader);
 }
 
-/// Ends the threads of a test, also where it fails.
-struct EndWithTest<'a>(&'a AtomicBool);
+/// Stops a test's threads when dropped, even if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for EndWithTest<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn lock_is_held_by_one_at_a_time_through_a_fail_over() {
+fn lock_is_exclusive_across_a_failover() {
     let mut nodes = Nodes::start();
     let counted = AtomicUsize::new(0);
     let is_over = AtomicBool::new(false);
-    // What the lock protects: who comes with a token that is not larger than all before would have
-    // been let in beside somebody else.
+    // The protected resource: the largest token seen, and whether a holder is inside. A token that
+    // does not increase would mean two concurrent holders.
     let entered = Mutex::new((0_u64, false));
     thread::scope(|scope| {
-        let _end = EndWithTest(&is_over);
+        let _end = StopOnDrop(&is_over);
         for first in 0..3 {
             let mut cluster = lock::cluster::Cluster::new(&endpoints(&nodes, first));
             let (counted, is_over, entered) = (&counted, &is_over, &entered);
             scope.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
-                    // Longer than the test: a node's death must not let two in.
+                    // The TTL outlasts the test, so that expiry cannot explain a second holder.
                     let held = lock::acquire(&mut cluster, "lock", 60 * SECOND);
                     let Ok(Some(held)) = held else {
                         thread::sleep(Duration::from_millis(2));
@@ -83,25 +83,26 @@ fn lock_is_held_by_one_at_a_time_through_a_fail_over() {
                     thread::sleep(Duration::from_millis(1));
                     entered.lock().unwrap().1 = false;
                     counted.fetch_add(1, Ordering::Relaxed);
-                    // Said again after a node's death it finds nothing more to delete.
+                    // A release that is retried after a node failure may find the key already
+                    // deleted.
                     held.release(&mut cluster).unwrap();
                 }
             });
         }
-        let grows = |by: usize| {
+        let wait_for_acquisitions = |by: usize| {
             let goal = counted.load(Ordering::Relaxed) + by;
-            eventually("the lock goes round", 60 * SECOND, || {
+            eventually("the lock changes hands", 60 * SECOND, || {
                 (counted.load(Ordering::Relaxed) >= goal).then_some(())
             });
         };
-        grows(30);
+        wait_for_acquisitions(30);
         let leader = nodes.wait_for_leader();
         nodes.kill(leader);
         nodes.wait_for_leader();
-        // A holder that no longer knows whether it is one leaves the lock until its time is over:
-        // whoever looks on frees it, as an operator would.
+        // A client that is unsure whether it holds the lock leaves it held until it expires. Free
+        // it by hand, as an operator would.
         let mut operator = nodes.client(nodes.others(leader)[0]);
-        eventually("the lock is free or goes round", 60 * SECOND, || {
+        eventually("the lock is free or changes hands", 60 * SECOND, || {
             let before = counted.load(Ordering::Relaxed);
             thread::sleep(Duration::from_millis(500));
             let is_stuck = counted.load(Ordering::Relaxed) == before;
@@ -110,41 +111,41 @@ fn lock_is_held_by_one_at_a_time_through_a_fail_over() {
             }
             (!is_stuck).then_some(())
         });
-        grows(30);
+        wait_for_acquisitions(30);
     });
 }
 
 #[test]
-fn lock_tells_who_lost_it() {
+fn expired_lock_holder_is_fenced_off() {
     let nodes = Nodes::start();
     let mut ann = lock::cluster::Cluster::new(&endpoints(&nodes, 0));
     let mut bob = lock::cluster::Cluster::new(&endpoints(&nodes, 1));
     let mut held = lock::acquire(&mut ann, "lock", SECOND).unwrap().unwrap();
     assert!(held.extend(&mut ann, Duration::from_millis(300)).unwrap());
     assert!(lock::acquire(&mut bob, "lock", SECOND).unwrap().is_none());
-    let later = eventually("it is free after its time", 10 * SECOND, || {
+    let later = eventually("the lock expires", 10 * SECOND, || {
         lock::acquire(&mut bob, "lock", 60 * SECOND).unwrap()
     });
-    assert!(held.held_until < Instant::now(), "its holder's clock has told so before");
+    assert!(held.held_until < Instant::now(), "the holder's deadline passed first");
     assert!(later.token > held.token);
-    // What is protected is written by the later holder, and then by nobody with an earlier token.
+    // Once the later holder has written, the earlier token is rejected.
     let mut file = lock::Guarded::default();
     assert_eq!(file.write(later.token, "later"), Ok(()));
     assert!(file.write(held.token, "earlier").is_err());
-    assert!(!held.extend(&mut ann, SECOND).unwrap(), "it is somebody else's");
+    assert!(!held.extend(&mut ann, SECOND).unwrap(), "another owner holds the lock");
     assert!(!held.release(&mut ann).unwrap());
     assert!(later.release(&mut bob).unwrap());
 }
 
 #[test]
-fn leader_election_has_one_leader_through_a_fail_over() {
+fn election_has_one_leader_across_a_failover() {
     let mut nodes = Nodes::start();
     let ttl = 2 * SECOND;
     let leading = Mutex::new((0_u64, BTreeSet::new()));
     let is_over = AtomicBool::new(false);
     let terms = AtomicUsize::new(0);
     thread::scope(|scope| {
-        let _end = EndWithTest(&is_over);
+        let _end = StopOnDrop(&is_over);
         for first in 0..3 {
             let cluster = leader_election::cluster::Cluster::new(&endpoints(&nodes, first));
             let (leading, is_over, terms) = (&leading, &is_over, &terms);
@@ -152,15 +153,15 @@ fn leader_election_has_one_leader_through_a_fail_over() {
                 let mut candidate = leader_election::Candidate::new(cluster, "election", ttl);
                 let mut rounds = 0;
                 while !is_over.load(Ordering::Relaxed) {
-                    // An error leaves it what it was, until its time is over.
+                    // After an error, a candidate keeps its state until its TTL expires.
                     let _ = candidate.campaign();
-                    // Looked at with the lock held: who came later in has led later.
+                    // Checked under the mutex, so that observations are ordered in time.
                     let mut leading = leading.lock().unwrap();
                     if let Some(term) = candidate.leads() {
                         let is_new = leading.1.insert(term);
                         assert!(!is_new || term > leading.0, "{term} after {}", leading.0);
                         terms.fetch_add(usize::from(is_new), Ordering::Relaxed);
-                        // Of an earlier leader nothing may come any more.
+                        // An earlier leader must not still consider itself leader.
                         assert!(term >= leading.0, "{term} after {}", leading.0);
                         leading.0 = term;
                         rounds += 1;
@@ -168,27 +169,27 @@ fn leader_election_has_one_leader_through_a_fail_over() {
                     drop(leading);
                     if rounds == 3 {
                         rounds = 0;
-                        // It may fail: then its place is free after its time.
+                        // If this fails, the leadership expires instead.
                         let _ = candidate.resign();
                     }
                     thread::sleep(Duration::from_millis(50));
                 }
             });
         }
-        let goes_on = |by: usize| {
+        let wait_for_terms = |by: usize| {
             let goal = terms.load(Ordering::Relaxed) + by;
             eventually("there are further leaders", 60 * SECOND, || {
                 (terms.load(Ordering::Relaxed) >= goal).then_some(())
             });
         };
-        goes_on(3);
-        exchange_leader(&mut nodes);
-        goes_on(3);
+        wait_for_terms(3);
+        replace_leader(&mut nodes);
+        wait_for_terms(3);
     });
 }
 
 #[test]
-fn queue_loses_no_job_through_a_fail_over() {
+fn queue_loses_no_job_across_a_failover() {
     const JOBS: usize = 150;
     let mut nodes = Nodes::start();
     let finished = Mutex::new(Vec::new());
@@ -223,12 +224,12 @@ fn queue_loses_no_job_through_a_fail_over() {
         eventually("jobs are pushed", 60 * SECOND, || {
             (pushed.load(Ordering::Relaxed) > JOBS / 3).then_some(())
         });
-        exchange_leader(&mut nodes);
+        replace_leader(&mut nodes);
     });
     let finished = finished.into_inner().unwrap();
     let expected: BTreeSet<String> = (0..JOBS).map(|job| format!("job {job}")).collect();
     assert_eq!(finished.iter().cloned().collect::<BTreeSet<_>>(), expected);
-    // Twice only around the fail-over.
+    // Jobs run twice only around the failover.
     assert!(finished.len() < JOBS + 20, "{} were worked on", finished.len());
     let mut client = nodes.client(0);
     eventually("nothing is left", 20 * SECOND, || {
@@ -248,7 +249,7 @@ fn rate_limit_holds_over_all_nodes() {
         let cluster = rate_limit::cluster::Cluster::new(&endpoints(&nodes, first));
         rate_limit::RateLimit::new(cluster, 10, window)
     };
-    // 1. Of thirty requests to all nodes ten pass, while a node dies.
+    // 1. Ten of thirty requests across all nodes pass, while one node dies.
     let mut limits = [0, 1, 2].map(|first| limit(first, 600 * SECOND));
     let mut short = limit(0, Duration::from_millis(400));
     let mut allowed = 0;
@@ -259,16 +260,16 @@ fn rate_limit_holds_over_all_nodes() {
         }
         allowed += usize::from(limits[number % 3].allow("door").unwrap());
     }
-    // What was asked when the node died may be counted twice, and never not at all.
+    // A request in flight when the node died may be counted twice, but is never missed.
     assert!((8..=10).contains(&allowed), "{allowed}");
-    // 2. In the next window as many again.
+    // 2. Each new window allows the limit again.
     let passed = (0..20).filter(|_| short.allow("gate").unwrap()).count();
     assert!((10..=20).contains(&passed), "{passed}: one window, or two");
     eventually("another window begins", 10 * SECOND, || short.allow("gate").unwrap().then_some(()));
 }
 
 #[test]
-fn config_watch_follows_every_change_through_a_fail_over() {
+fn config_watch_sees_every_change_across_a_failover() {
     const CHANGES: usize = 300;
     let mut nodes = Nodes::start();
     let addresses = endpoints(&nodes, 0);
@@ -278,22 +279,22 @@ fn config_watch_follows_every_change_through_a_fail_over() {
     let seen = AtomicUsize::new(0);
     thread::scope(|scope| {
         let follower = scope.spawn(|| {
-            let mut heard = Instant::now();
+            let mut changed_at = Instant::now();
             let mut values = Vec::new();
             while values.len() < CHANGES {
-                assert!(heard.elapsed() < 60 * SECOND, "after {} changes", values.len());
+                assert!(changed_at.elapsed() < 60 * SECOND, "after {} changes", values.len());
                 let before = config.entries.get("config:n").cloned();
                 config.follow().unwrap();
                 let now = config.entries.get("config:n").cloned();
                 if now != before {
-                    heard = Instant::now();
+                    changed_at = Instant::now();
                     values.extend(now);
                     seen.store(values.len(), Ordering::Relaxed);
                 }
             }
             values
         });
-        // The writer is somebody else's client: on a node that lives on.
+        // The writer is a separate client, connected to a node that survives.
         let leader = nodes.wait_for_leader();
         // The watched node is the first one.
         let writer = if leader == 0 { nodes.others(0)[0] } else { leader };

@@ -1,4 +1,4 @@
-//! A stock client's load through a fail-over: what the programs beside this file say of it.
+//! Runs a stock client's load program across a failover.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Stdio};
@@ -6,9 +6,8 @@ use std::process::{Command, Stdio};
 use crate::common::cluster::PATIENCE;
 use crate::common::{Client, Cluster, eventually};
 
-/// Runs a client's load (`command load HOST:PORT ...`) on two nodes while the third one, which
-/// leads, is killed: it says `ready`, goes on until its input ends, and then says `ok` if it has met
-/// no error.
+/// Runs `command load HOST:PORT ...` against two followers while the leader is killed. The program
+/// prints `ready`, runs until its stdin closes, and prints `ok` if it saw no error.
 pub fn load_through_a_fail_over(mut command: Command) {
     let mut cluster = Cluster::start();
     cluster.wait_until_even();
@@ -24,7 +23,7 @@ pub fn load_through_a_fail_over(mut command: Command) {
     if is_ready {
         cluster.kill(leader);
         cluster.wait_for_leader();
-        // Under the new leader for a while, too.
+        // Keep the load running under the new leader for a while.
         let mut client = cluster.client(survivors[0]);
         let index = |client: &mut Client| {
             let info = client.must(&["INFO", "raft"]).text();
@@ -32,7 +31,7 @@ pub fn load_through_a_fail_over(mut command: Command) {
             line.and_then(|text| text.trim().parse::<u64>().ok()).unwrap()
         };
         let goal = index(&mut client) + 200;
-        eventually("the load goes on", PATIENCE, || (index(&mut client) >= goal).then_some(()));
+        eventually("the load continues", PATIENCE, || (index(&mut client) >= goal).then_some(()));
     }
     drop(child.stdin.take());
     let mut rest = String::new();

@@ -1,7 +1,7 @@
 //! hiredis, against every node of a real cluster, and on surviving nodes while the leader dies.
 //!
-//! The program is tests/clients/hiredis.c, made with the system's compiler. The tests are
-//! `#[ignore]`d because they need it and the library (Debian: libhiredis-dev).
+//! The program is tests/clients/hiredis.c, built with the system's C compiler. The tests are
+//! `#[ignore]`d because they need the compiler and the library (Debian: libhiredis-dev).
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use crate::clients::fail_over::load_through_a_fail_over;
 use crate::common::Cluster;
 use tempfile::TempDir;
 
-/// The program, in a directory that it goes with; `None`: it can't be made here.
+/// Compiles the program into a temporary directory, which must outlive the command.
 fn program() -> (TempDir, Command) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("hiredis");

@@ -1,5 +1,5 @@
-//! Who speaks with the nodes: the Rust client and the tools, against scripted servers and real
-//! nodes; stock Redis clients; the recipes of `examples/`.
+//! Client tests: the Rust client and the tools against scripted servers and real nodes, stock Redis
+//! clients, and the programs in `examples/`.
 
 mod client;
 mod client_blocks;

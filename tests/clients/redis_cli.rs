@@ -40,7 +40,7 @@ fn redis_cli_prints_replies_on_every_node() {
             assert_eq!(run(&["ECHO", "x"]), "x\n");
             assert!(run(&["INFO", "raft"]).contains("raft_leader_id:"));
         }
-        // A session on standard input, with what redis-cli asks for when it begins one.
+        // A session on stdin, including the commands that redis-cli sends at startup.
         let mut child = command("redis-cli", &cluster, position)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -67,7 +67,7 @@ fn redis_cli_prints_replies_on_every_node() {
 
 #[test]
 #[ignore = "needs redis-cli"]
-fn redis_cli_stat_reads_our_figures() {
+fn redis_cli_stat_parses_info() {
     let cluster = Cluster::start();
     cluster.client(0).must(&["SET", "a", "1"]);
     let mut child = command("redis-cli", &cluster, 0)
@@ -75,9 +75,9 @@ fn redis_cli_stat_reads_our_figures() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    // It never ends by itself, and hands its lines to a pipe by the block: hence the short interval.
-    // Two lines of headings, then a line of figures each interval:
-    // keys, memory, clients, blocked, requests (+difference), connections.
+    // It never exits, and its piped output is block-buffered, hence the short interval. After two
+    // heading lines it prints one line per interval: keys, memory, clients, blocked, requests
+    // (+difference), connections.
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     let figures: Vec<String> = lines.skip(2).take(2).collect();
     child.kill().unwrap();
@@ -105,7 +105,7 @@ fn redis_benchmark_runs_set_and_get_without_an_error() {
                 .unwrap();
             let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
             assert!(output.status.success() && stderr.is_empty(), "{output:?}");
-            // Progress is written over itself with carriage returns; results end in a newline.
+            // Progress lines end in a carriage return, and results in a newline.
             let answer = text(&output);
             assert!(!answer.contains("WARNING") && !answer.contains("rror"), "{answer}");
             for name in ["SET: ", "GET: "] {

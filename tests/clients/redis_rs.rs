@@ -31,12 +31,12 @@ fn session(connection: &mut redis::Connection, name: &str) {
     assert!((98..=100).contains(&ttl), "{ttl}");
     assert_eq!(connection.del::<_, i64>(&[key("t"), key("none")]).unwrap(), 1);
 
-    // Binary values come back as they went.
+    // Binary values round-trip unchanged.
     let bytes: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     let () = connection.set(key("bytes"), &bytes).unwrap();
     assert_eq!(connection.get::<_, Vec<u8>>(key("bytes")).unwrap(), bytes);
 
-    // Our own commands, and an error as Redis words it.
+    // raftkv's own commands, and an error with Redis's wording.
     let swapped: i64 = redis::cmd("CAS").arg(key("a")).arg("1").arg("2").query(connection).unwrap();
     assert_eq!(swapped, 1);
     let (value, revision): (String, u64) =

@@ -1,5 +1,5 @@
-//! rkv-cli as people use it, against real nodes: watching through a node's death, bulk loads, the
-//! looking-on modes, tables, colour, the prompt, exit codes.
+//! rkv-cli against real nodes: watches across node failures, bulk loads, monitoring modes, tables,
+//! colour, the prompt and exit codes.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 
 use crate::common::{Cluster, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn cli(cluster: &Cluster, first: usize) -> Command {
     let mut all: Vec<&str> = cluster.nodes.iter().map(|node| node.client.as_str()).collect();
@@ -24,10 +24,10 @@ fn cli(cluster: &Cluster, first: usize) -> Command {
 }
 
 fn run(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String, String) {
-    told(cli(cluster, 0).args(args).output().unwrap())
+    decode_output(cli(cluster, 0).args(args).output().unwrap())
 }
 
-fn told(output: Output) -> (Option<i32>, String, String) {
+fn decode_output(output: Output) -> (Option<i32>, String, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
@@ -41,7 +41,7 @@ struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -59,16 +59,16 @@ fn pipe(cluster: &Cluster, args: &[&str], input: Vec<u8>) -> (Option<i32>, Strin
     let mut child = command.arg("--pipe").args(args).stdin(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let writer = std::thread::spawn(move || {
-        // It ends early where the input is none.
+        // rkv-cli exits early on invalid input.
         let _ = stdin.write_all(&input);
     });
     let output = child.wait_with_output().unwrap();
     writer.join().unwrap();
-    told(output)
+    decode_output(output)
 }
 
 #[test]
-fn watch_misses_and_repeats_nothing_through_the_death_of_its_node() {
+fn watch_delivers_each_change_once_when_its_node_dies() {
     const CHANGES: usize = 200;
     let mut cluster = Cluster::start();
     let watched = cluster.wait_for_leader();
@@ -81,13 +81,13 @@ fn watch_misses_and_repeats_nothing_through_the_death_of_its_node() {
     let mut last = 0;
     let mut take = |count: usize, seen: &mut Vec<String>| {
         while seen.len() < count {
-            let change = json(&lines.next().expect("the watch goes on"));
+            let change = json(&lines.next().expect("the watch continues"));
             let revision = change["revision"].as_u64().unwrap();
             if change["event"] == "progress" {
                 assert!(revision >= last, "{change}");
                 continue;
             }
-            assert!(revision > last, "{change} behind {last}");
+            assert!(revision > last, "{change} after {last}");
             last = revision;
             assert_eq!(change["event"], "set");
             assert_eq!(change["key"], format!("user:{}", change["value"].as_str().unwrap()));
@@ -96,7 +96,7 @@ fn watch_misses_and_repeats_nothing_through_the_death_of_its_node() {
     };
     for number in 0..CHANGES {
         if number == CHANGES / 2 {
-            // Some were shown already; the others come from elsewhere.
+            // Some changes come from this node, and the rest from another.
             take(CHANGES / 4, &mut seen);
             cluster.kill(watched);
         }
@@ -118,14 +118,14 @@ fn watch_leaves_a_node_that_has_no_majority() {
     let mut command = cli(&cluster, watched);
     let args = ["--watch", "k", "-n", "2", "--timeout", "1", "--from", "0"];
     let mut watching = Running(command.args(args).spawn().unwrap());
-    let mut said = BufReader::new(watching.0.stderr.take().unwrap()).lines();
+    let mut stderr_lines = BufReader::new(watching.0.stderr.take().unwrap()).lines();
     let mut lines = watching.lines();
     cluster.client(leader).must(&["SET", "k", "1"]);
     assert!(lines.next().unwrap().ends_with(r#"set "k" "1""#));
-    // It goes on to say how far it is, and would do so for ever.
+    // Without a quorum, the node would keep sending progress events forever.
     let others = cluster.others(watched);
     others.iter().for_each(|other| cluster.pause(*other));
-    let line = said.next().unwrap().unwrap();
+    let line = stderr_lines.next().unwrap().unwrap();
     let endpoint = &cluster.nodes[watched].client;
     assert!(line.starts_with(&format!("rkv-cli: {endpoint}: ")), "{line}");
     assert!(line.ends_with("; resuming from 1"), "{line}");
@@ -137,12 +137,12 @@ fn watch_leaves_a_node_that_has_no_majority() {
 }
 
 #[test]
-fn watch_says_why_it_cannot_go_on() {
+fn watch_reports_errors_and_formats_changes() {
     let cluster = Cluster::start();
     let (code, out, err) = run(&cluster, &["--watch", &"k".repeat(70_000)]);
     assert_eq!((code, out.as_str()), (Some(1), ""));
     assert!(err.contains("key exceeds maximum allowed size"), "{err}");
-    // Each form of a change.
+    // Each output format.
     let mut client = cluster.client(0);
     client.must(&["SET", "k 1", "a\"b"]);
     client.must(&["SET", "k2", "x", "PX", "1000000"]);
@@ -163,9 +163,9 @@ fn watch_says_why_it_cannot_go_on() {
 }
 
 #[test]
-fn pipe_loads_what_the_client_port_takes_and_counts() {
+fn pipe_loads_resp_and_inline_commands_and_counts_replies() {
     let cluster = Cluster::start();
-    // 1. RESP and lines by turns, more than goes ahead of replies at once.
+    // 1. Alternating RESP and inline commands, more than fit in one pipeline window.
     let mut input = Vec::new();
     for number in 0..10_000 {
         let value = "v".repeat(50);
@@ -188,7 +188,7 @@ fn pipe_loads_what_the_client_port_takes_and_counts() {
     let (code, out, _) = pipe(&cluster, &["--json"], b"PING\nPING\n".to_vec());
     let expected = r#"{"errors":0,"in_doubt":0,"not_sent":0,"replies":2}"#;
     assert_eq!((code, out.trim_end()), (Some(0), expected));
-    // 2. What is no list of commands: what came before it is carried out.
+    // 2. On malformed input, the commands before it are still executed.
     let broken: [(&[u8], &str); 3] = [
         (b"SET a 1\n*1\r\nGET\r\n", "expected '$'"),
         (b"SET a 2\n*2\r\n$3\r\nGET\r\n$1\r\n", "the input ends within a command"),
@@ -203,14 +203,14 @@ fn pipe_loads_what_the_client_port_takes_and_counts() {
 }
 
 #[test]
-fn pipe_sends_what_there_is_while_its_producer_rests() {
+fn pipe_flushes_while_its_input_is_idle() {
     let cluster = Cluster::start();
     let mut command = cli(&cluster, 0);
     let mut child = Running(command.arg("--pipe").stdin(Stdio::piped()).spawn().unwrap());
     let mut stdin = child.0.stdin.take().unwrap();
     stdin.write_all(b"SET a 1\n").unwrap();
     let mut client = cluster.client(0);
-    eventually("it is there", PATIENCE, || {
+    eventually("the key is set", TIMEOUT, || {
         (client.must(&["GET", "a"]).text() == "1").then_some(())
     });
     drop(stdin);
@@ -218,7 +218,7 @@ fn pipe_sends_what_there_is_while_its_producer_rests() {
 }
 
 #[test]
-fn pipe_goes_on_when_its_node_dies_and_tells_what_is_in_doubt() {
+fn pipe_fails_over_and_reports_commands_in_doubt() {
     let mut cluster = Cluster::start();
     let victim = cluster.wait_for_leader();
     let mut command = cli(&cluster, victim);
@@ -231,15 +231,15 @@ fn pipe_goes_on_when_its_node_dies_and_tells_what_is_in_doubt() {
         }
     });
     let mut client = cluster.client(cluster.others(victim)[0]);
-    eventually("some were loaded", PATIENCE, || {
+    eventually("some were loaded", TIMEOUT, || {
         client.must(&["DBSIZE"]).number().filter(|count| *count > 1000)
     });
     cluster.kill(victim);
-    let (code, out, err) = told(child.wait_with_output().unwrap());
+    let (code, out, err) = decode_output(child.wait_with_output().unwrap());
     writer.join().unwrap();
     let tally = json(&out);
     let count = |name: &str| tally[name].as_u64().unwrap();
-    // Each command is accounted for, and what was answered was done.
+    // Every command is accounted for, and every acknowledged one was applied.
     assert_eq!(count("replies") + count("in_doubt") + count("not_sent"), commands, "{tally} {err}");
     assert_eq!((count("errors"), count("not_sent")), (0, 0), "{tally} {err}");
     assert_eq!(code, Some(i32::from(count("in_doubt") > 0)), "{tally} {err}");
@@ -248,7 +248,7 @@ fn pipe_goes_on_when_its_node_dies_and_tells_what_is_in_doubt() {
 }
 
 #[test]
-fn stat_latency_and_bigkeys_tell_what_is_so() {
+fn stat_latency_and_bigkeys_report_correct_values() {
     let cluster = Cluster::start();
     let mut client = cluster.client(0);
     for (key, length) in [("small", 1), ("middle", 1000), ("large", 100_000)] {
@@ -259,7 +259,7 @@ fn stat_latency_and_bigkeys_tell_what_is_so() {
     let lines: Vec<Json> = out.lines().map(json).collect();
     assert_eq!((code, lines.len()), (Some(0), 3));
     assert_eq!(lines[2]["keys"], 4);
-    assert!(lines[0]["commands_per_second"].is_null(), "a rate needs two looks");
+    assert!(lines[0]["commands_per_second"].is_null(), "a rate needs two samples");
     assert!(lines[1]["commands_per_second"].is_number());
     assert!(["leader", "follower"].contains(&lines[0]["role"].as_str().unwrap()));
     let (_, out, _) = run(&cluster, &["--stat", "-n", "1"]);
@@ -284,7 +284,7 @@ fn stat_latency_and_bigkeys_tell_what_is_so() {
 }
 
 #[test]
-fn administration_is_a_table_for_people_and_objects_for_programs() {
+fn cluster_status_prints_as_a_table_or_json() {
     let cluster = Cluster::start();
     cluster.wait_for_leader();
     let (code, out, _) = run(&cluster, &["--no-raw", "RAFT", "NODES"]);
@@ -297,9 +297,9 @@ fn administration_is_a_table_for_people_and_objects_for_programs() {
     }
     let (_, painted, _) = run(&cluster, &["--no-raw", "--color", "always", "RAFT", "NODES"]);
     assert!(painted.contains("\x1b[32mleader\x1b[0m"), "{painted}");
-    assert!(!out.contains('\x1b'), "no colour but at a terminal");
+    assert!(!out.contains('\x1b'), "colour is only for terminals");
     let (_, bare, _) = run(&cluster, &["RAFT", "NODES"]);
-    assert!(bare.starts_with("id=1 role="), "a pipe gets what the node says: {bare}");
+    assert!(bare.starts_with("id=1 role="), "a pipe gets the raw reply: {bare}");
     let (_, out, _) = run(&cluster, &["--json", "RAFT", "NODES"]);
     assert_eq!(json(&out)[2]["client"], cluster.nodes[2].client);
     let (_, out, _) = run(&cluster, &["--json", "RAFT", "INFO"]);
@@ -307,7 +307,7 @@ fn administration_is_a_table_for_people_and_objects_for_programs() {
 }
 
 #[test]
-fn exit_codes_and_forms_are_what_the_help_says() {
+fn exit_codes_and_formats_match_the_help() {
     let cluster = Cluster::start();
     let (code, out, _) = run(&cluster, &["--csv", "MSET", "a", "1,\"2\"", "b", ""]);
     assert_eq!((code, out.as_str()), (Some(0), "\"OK\"\r\n"));
@@ -340,17 +340,17 @@ fn exit_codes_and_forms_are_what_the_help_says() {
 }
 
 #[test]
-fn shutdown_is_done_when_the_node_is_gone() {
+fn shutdown_succeeds_when_the_node_exits() {
     let mut cluster = Cluster::start();
     cluster.wait_for_leader();
     assert_eq!(run(&cluster, &["SHUTDOWN"]), (Some(0), String::new(), String::new()));
-    assert!(cluster.nodes[0].wait(PATIENCE).success());
+    assert!(cluster.nodes[0].wait(TIMEOUT).success());
     let (code, out, _) = run(&cluster, &["SHUTDOWN", "perhaps"]);
     assert_eq!((code, out.starts_with("ERR")), (Some(1), true), "{out}");
 }
 
 #[test]
-fn monitor_streams_until_it_is_ended() {
+fn monitor_streams_commands() {
     let cluster = Cluster::start();
     let mut monitoring = Running(cli(&cluster, 0).arg("MONITOR").spawn().unwrap());
     let mut lines = monitoring.lines();
@@ -365,7 +365,7 @@ struct Terminal {
     child: Running,
     shown: Arc<Mutex<Vec<u8>>>,
     reader: JoinHandle<()>,
-    /// Up to here what is shown was looked at.
+    /// The length of the output that has already been matched.
     seen: usize,
 }
 
@@ -373,7 +373,7 @@ impl Terminal {
     fn open(cluster: &Cluster, history: &Path, color: &str) -> Terminal {
         let (program, endpoint) = (env!("CARGO_BIN_EXE_rkv-cli"), &cluster.nodes[0].client);
         let history = history.display();
-        // A shell that stays between would, after a Ctrl-C, end with 130 whatever the program said.
+        // Without `exec`, the shell would exit with 130 after Ctrl-C, hiding rkv-cli's exit code.
         let line = format!("exec {program} -c {endpoint} --history {history} --color {color}");
         let mut child = Command::new("script")
             .args(["-qec", &line, "/dev/null"])
@@ -401,11 +401,11 @@ impl Terminal {
         String::from_utf8_lossy(&self.shown.lock().unwrap()).into_owned()
     }
 
-    /// Waits until this is shown, behind what was waited for before.
+    /// Waits until `wanted` appears after the previous match.
     fn wait_for(&mut self, wanted: &str) {
-        let found = eventually(&format!("{wanted:?} is shown"), PATIENCE, || {
+        let found = eventually(&format!("{wanted:?} is shown"), TIMEOUT, || {
             let text = self.text();
-            text[self.seen..].find(wanted).map(|place| self.seen + place + wanted.len())
+            text[self.seen..].find(wanted).map(|offset| self.seen + offset + wanted.len())
         });
         self.seen = found;
     }
@@ -416,7 +416,7 @@ impl Terminal {
         stdin.flush().unwrap();
     }
 
-    /// Ends by `quit`; returns the exit code and all that was shown.
+    /// Types `quit`, and returns the exit code and all output.
     fn quit(mut self) -> (Option<i32>, String) {
         self.type_in("quit\r");
         let code = self.child.0.wait().unwrap().code();
@@ -433,7 +433,7 @@ fn prompt_keeps_history_and_helps() {
     let cluster = Cluster::start();
     let directory = tempfile::tempdir().unwrap();
     let history = directory.path().join("history");
-    // 1. Completed by Tab, carried out, explained; a password is not kept.
+    // 1. Tab completion, execution and help. A password is not saved in the history.
     let mut terminal = Terminal::open(&cluster, &history, "never");
     for (keys, shown) in [
         ("SET a 17\r", "OK"),
@@ -452,16 +452,16 @@ fn prompt_keeps_history_and_helps() {
     let kept = std::fs::read_to_string(&history).unwrap();
     assert!(kept.contains("SET a 17\n") && kept.contains("help slowlog\n"), "{kept}");
     assert!(!kept.contains("secret"), "{kept}");
-    // 2. The next time it is still there, three lines up. What a command takes is shown dim.
+    // 2. The next session has the history (three lines up), and argument hints are dimmed.
     let mut terminal = Terminal::open(&cluster, &history, "auto");
     terminal.type_in("\x1b[A\x1b[A\x1b[A\r");
     terminal.wait_for("SLOWLOG RESET");
     terminal.wait_for("> ");
     terminal.type_in("SET b");
     terminal.wait_for("\x1b[2m value [NX");
-    // Ctrl-U takes the line back.
+    // Ctrl-U clears the line.
     terminal.type_in("\x15");
-    // 3. A stream of messages ends by Ctrl-C, and the prompt goes on.
+    // 3. Ctrl-C ends a stream and returns to the prompt.
     terminal.type_in("MONITOR\r");
     terminal.wait_for("OK");
     cluster.client(0).must(&["SET", "seen", "1"]);

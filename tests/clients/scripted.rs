@@ -1,5 +1,5 @@
-//! A server for tests of the client and of rkv-cli: framed or plain, it answers each request as a
-//! script says, and remembers what it was asked.
+//! A mock server for client and tool tests. It replies to framed or plain requests according to a
+//! script, and records them.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -13,11 +13,11 @@ use raftkv::proto::frame::{
 use raftkv::proto::hello::{Hello, Role};
 use raftkv::proto::reply_decoder::{ReplyDecoder, Value};
 
-/// Where requests go, and the tokens of sessions that are opened.
-type Asked = (Sender<String>, Sender<String>);
+/// The channels that record requests and session tokens.
+type Recorders = (Sender<String>, Sender<String>);
 
 /// What a scripted server does with a request.
-pub enum Act {
+pub enum Action {
     Reply(Vec<u8>),
     /// Replies, and closes the connection.
     Last(Vec<u8>),
@@ -27,34 +27,34 @@ pub enum Act {
     Silence,
 }
 
-/// A server that answers each request, framed or plain, as `script` says of its words. What it
-/// was asked comes out of the channel, in order.
+/// A server that passes each request, as a space-separated line, to a script that chooses the
+/// response. It records the requests in order.
 pub struct Server {
     pub endpoint: String,
-    asked: Receiver<String>,
+    received: Receiver<String>,
     tokens: Receiver<String>,
 }
 
 impl Server {
-    /// One that knows no sessions.
-    pub fn start(script: impl Fn(&str) -> Act + Send + Clone + 'static) -> Server {
+    /// Starts a server that does not support sessions.
+    pub fn start(script: impl Fn(&str) -> Action + Send + Clone + 'static) -> Server {
         Server::listen(move |line| match line {
             "SESSION OPEN" => None,
             line => Some(script(line)),
         })
     }
 
-    /// One that is asked for sessions too. Of a command of a session the script sees the numbers
-    /// first: `session/number/awaited SET a 1`.
-    pub fn start_with_sessions(script: impl Fn(&str) -> Act + Send + Clone + 'static) -> Server {
+    /// Starts a server that supports sessions. A session command reaches the script as
+    /// `session/number/awaited SET a 1`.
+    pub fn start_with_sessions(script: impl Fn(&str) -> Action + Send + Clone + 'static) -> Server {
         Server::listen(move |line| Some(script(line)))
     }
 
-    /// What the script doesn't know is an unknown command, and nobody asked for it.
-    fn listen(script: impl Fn(&str) -> Option<Act> + Send + Clone + 'static) -> Server {
+    /// If the script returns `None`, the request gets an unknown-command error and is not recorded.
+    fn listen(script: impl Fn(&str) -> Option<Action> + Send + Clone + 'static) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = listener.local_addr().unwrap().to_string();
-        let (sender, asked) = channel();
+        let (sender, received) = channel();
         let (token_sender, tokens) = channel();
         thread::spawn(move || {
             for stream in listener.incoming() {
@@ -63,21 +63,21 @@ impl Server {
                 thread::spawn(move || serve(stream.unwrap(), &script, &sender));
             }
         });
-        Server { endpoint, asked, tokens }
+        Server { endpoint, received, tokens }
     }
 
-    /// Under which tokens sessions were opened; the requests themselves are shown without.
+    /// The tokens of `SESSION OPEN` requests, which are recorded without them.
     #[allow(dead_code)] // Not every test that has a scripted server looks at them.
     pub fn tokens(&self) -> Vec<String> {
         self.tokens.try_iter().collect()
     }
 
-    pub fn asked(&self) -> Vec<String> {
-        self.asked.try_iter().collect()
+    pub fn received(&self) -> Vec<String> {
+        self.received.try_iter().collect()
     }
 }
 
-fn serve(mut stream: TcpStream, script: &impl Fn(&str) -> Option<Act>, asked: &Asked) {
+fn serve(mut stream: TcpStream, script: &impl Fn(&str) -> Option<Action>, received: &Recorders) {
     let mut buffer = vec![0; 1 << 16];
     let mut first = [0];
     if stream.peek(&mut first).unwrap_or(0) == 0 {
@@ -93,11 +93,11 @@ fn serve(mut stream: TcpStream, script: &impl Fn(&str) -> Option<Act>, asked: &A
         let mut input = &buffer[..count];
         if !framed {
             while let Some(command) = commands.decode(&mut input).unwrap() {
-                match run("", &command, script, asked) {
-                    Act::Reply(resp) => stream.write_all(&resp).unwrap(),
-                    Act::Last(resp) => return stream.write_all(&resp).unwrap(),
-                    Act::Close => return,
-                    Act::Silence => {}
+                match run("", &command, script, received) {
+                    Action::Reply(resp) => stream.write_all(&resp).unwrap(),
+                    Action::Last(resp) => return stream.write_all(&resp).unwrap(),
+                    Action::Close => return,
+                    Action::Silence => {}
                 }
             }
             continue;
@@ -120,16 +120,16 @@ fn serve(mut stream: TcpStream, script: &impl Fn(&str) -> Option<Act>, asked: &A
                 resp = rest;
             }
             let command = commands.decode(&mut resp).unwrap().unwrap();
-            match run(&numbers, &command, script, asked) {
-                Act::Reply(resp) => {
+            match run(&numbers, &command, script, received) {
+                Action::Reply(resp) => {
                     encode_client_reply(tag, &mut out, |out| out.extend_from_slice(&resp))
                 }
-                Act::Last(resp) => {
+                Action::Last(resp) => {
                     encode_client_reply(tag, &mut out, |out| out.extend_from_slice(&resp));
                     return stream.write_all(&out).unwrap();
                 }
-                Act::Close => return,
-                Act::Silence => {}
+                Action::Close => return,
+                Action::Silence => {}
             }
             stream.write_all(&out).unwrap();
         }
@@ -139,27 +139,27 @@ fn serve(mut stream: TcpStream, script: &impl Fn(&str) -> Option<Act>, asked: &A
 fn run(
     numbers: &str,
     command: &Value,
-    script: &impl Fn(&str) -> Option<Act>,
-    asked: &Asked,
-) -> Act {
-    let Value::Array(words) = command else { panic!("not a command: {command:?}") };
-    let words: Vec<_> = words
+    script: &impl Fn(&str) -> Option<Action>,
+    received: &Recorders,
+) -> Action {
+    let Value::Array(args) = command else { panic!("not a command: {command:?}") };
+    let args: Vec<_> = args
         .iter()
-        .map(|word| match word {
+        .map(|arg| match arg {
             Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
             other => panic!("not a bulk: {other:?}"),
         })
         .collect();
-    let mut line = numbers.to_owned() + &words.join(" ");
+    let mut line = numbers.to_owned() + &args.join(" ");
     if let Some(token) = line.strip_prefix("SESSION OPEN ") {
-        let _ = asked.1.send(token.to_owned());
+        let _ = received.1.send(token.to_owned());
         line = "SESSION OPEN".to_owned();
     }
     match script(&line) {
-        None => Act::Reply(b"-ERR unknown command 'SESSION'\r\n".to_vec()),
-        Some(act) => {
-            let _ = asked.0.send(line);
-            act
+        None => Action::Reply(b"-ERR unknown command 'SESSION'\r\n".to_vec()),
+        Some(action) => {
+            let _ = received.0.send(line);
+            action
         }
     }
 }
