@@ -1,45 +1,45 @@
-//! What one connection knows and no other does: the block that MULTI began, and what WATCH watches.
+//! The MULTI and WATCH state of a connection.
 //!
-//! Both are gone with their connection. On another one a command of the block would be carried out
-//! at once, and EXEC whatever became of the watched keys: so nothing that was said behind them is
-//! sent until the caller has ended them. Called by the fail-over and the pipeline beside it.
+//! Both are lost with the connection. On a new one, a queued command would run immediately and EXEC
+//! would ignore the watched keys. After a loss, no command is therefore sent until the caller ends
+//! the transaction or the watch.
 
 use super::error::ClientError;
 use crate::proto::reply_decoder::Value;
 
-/// See the file's head.
+/// The client's view of its connection's MULTI and WATCH state.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Block {
-    /// Between MULTI and EXEC: commands are queued by the connection, not carried out.
+    /// Between MULTI and EXEC, where the server queues commands instead of executing them.
     pub(super) is_open: bool,
-    /// Behind a WATCH: what EXEC does depends on the connection that it was sent on.
+    /// After a WATCH, which ties EXEC to this connection.
     pub(super) is_watching: bool,
-    /// The connection that has the block, or watches, is gone.
+    /// The connection was lost while a transaction or watch was active.
     pub(super) is_lost: bool,
 }
 
-/// What is about the connection alone, so that nothing is left of it where that is gone.
+/// Commands that only affect their connection, so nothing of them survives it.
 const OF_CONNECTION: [&str; 5] = ["MULTI", "DISCARD", "WATCH", "UNWATCH", "RESET"];
 
-/// Whether these are the words of the command of this name.
+/// Whether `args` is the command `name`.
 pub(super) fn is_command(args: &[impl AsRef<[u8]>], name: &str) -> bool {
     args.first().is_some_and(|word| word.as_ref().eq_ignore_ascii_case(name.as_bytes()))
 }
 
 impl Block {
-    /// Whether its commands may go to any node.
+    /// Whether commands may go to any node.
     pub(super) fn is_plain(self) -> bool {
         !(self.is_open || self.is_watching || self.is_lost)
     }
 
-    /// The connection is gone.
+    /// Records that the connection was lost.
     pub(super) fn lose(&mut self) {
         self.is_lost = self.is_open || self.is_watching;
     }
 
-    /// A command was sent and is over, well if `is_done`.
+    /// Updates the state after a command has finished, successfully if `is_done`.
     pub(super) fn note(&mut self, args: &[impl AsRef<[u8]>], is_done: bool) {
-        // An EXEC ends its block whatever becomes of it.
+        // EXEC ends the transaction even if it fails.
         if is_command(args, "EXEC")
             || is_done && (is_command(args, "DISCARD") || is_command(args, "RESET"))
         {
@@ -53,16 +53,16 @@ impl Block {
         }
     }
 
-    /// Whether a command surely did nothing if its connection broke before it was answered.
+    /// Whether a command definitely had no effect if its connection broke before the reply.
     pub(super) fn dies_with_connection(self, args: &[impl AsRef<[u8]>]) -> bool {
         let is_queued = self.is_open && !is_command(args, "EXEC");
         is_queued || OF_CONNECTION.iter().any(|name| is_command(args, name))
     }
 
-    /// What is answered in the server's place to a command behind a lost block.
+    /// Answers a command locally after the transaction state was lost.
     ///
     /// # Errors
-    /// [`ClientError::BlockLost`], but for what gives up what is lost anyway.
+    /// [`ClientError::BlockLost`], unless the command only discards the lost state.
     pub(super) fn answer(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, ClientError> {
         assert!(self.is_lost, "the server answers where the connection stands");
         let text = match () {
@@ -98,7 +98,7 @@ mod tests {
         }
         assert!(!behind(&["WATCH", "UNWATCH"]).is_watching);
         assert!(behind(&["WATCH", "MULTI", "UNWATCH"]).is_watching, "it is queued");
-        // A refusal ends nothing, but for that of an EXEC.
+        // A failed command ends nothing, except for EXEC.
         let mut block = behind(&["MULTI"]);
         block.note(&["DISCARD"], false);
         assert!(block.is_open);
@@ -111,17 +111,17 @@ mod tests {
         let refused = |block: &mut Block, name: &str| {
             matches!(block.answer(&[name]), Err(ClientError::BlockLost))
         };
-        // 1. An UNWATCH behind MULTI would only have been queued.
+        // 1. An UNWATCH after MULTI would only have been queued.
         let mut block = behind(&["WATCH", "MULTI"]);
         block.lose();
         assert!(["SET", "MULTI", "UNWATCH", "WATCH"].iter().all(|name| refused(&mut block, name)));
         assert_eq!(block.answer(&["DISCARD"]).unwrap(), Value::Simple("OK".to_owned()));
         assert!(!block.is_lost);
-        // 2. An EXEC is refused too, and ends it.
+        // 2. EXEC is refused too, and ends the transaction.
         let mut block = behind(&["WATCH"]);
         block.lose();
         assert!(refused(&mut block, "EXEC") && !block.is_lost);
-        // 3. Where there was none, none is lost.
+        // 3. Without a transaction there is nothing to lose.
         block.lose();
         assert!(!block.is_lost);
     }

@@ -59,8 +59,8 @@ impl Client {
 }
 
 impl Builder {
-    /// Adds a node: `host`, `host:port` or `redis[s]://[user:password@]host[:port][/database]`.
-    /// The default port is 7101. What a URL says applies to all nodes, and its credentials win.
+    /// Adds a node: `host`, `host:port` or `redis[s]://[user:password@]host[:port][/database]`. The
+    /// default port is 7101. A URL's settings apply to all nodes, and its credentials win.
     pub fn endpoint(mut self, endpoint: impl Into<String>) -> Builder {
         self.endpoints.push(endpoint.into());
         self

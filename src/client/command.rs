@@ -1,6 +1,4 @@
-//! Commands as a client sees them: their encoding, and which of them may be sent twice.
-//!
-//! Called by the connection and the fail-over beside it, and by `rkv-bench`.
+//! Encodes commands, and classifies which of them are safe to resend.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,13 +9,13 @@ use crate::proto::args::{Args, push_arg};
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{push_bulk, push_count};
 
-/// Appends one command in RESP: an array of bulks.
+/// Appends one command to `out` as a RESP array of bulk strings.
 pub fn encode_command(args: &[impl AsRef<[u8]>], out: &mut Vec<u8>) {
     push_count(out, b'*', args.len());
     args.iter().for_each(|arg| push_bulk(out, arg.as_ref()));
 }
 
-/// The command's row in the table, where there is one and its arguments are right.
+/// Looks up the command. Returns `None` if it is unknown or its arguments are invalid.
 pub(super) fn resolve(args: &[impl AsRef<[u8]>]) -> Option<&'static Command> {
     resolve_with(args, |row, _| row)
 }
@@ -32,12 +30,12 @@ fn resolve_with<T>(
     commands::resolve(args).ok().map(|row| look(row, args))
 }
 
-/// What of the store a command reads or writes.
+/// The keys that a command reads or writes.
 #[derive(PartialEq, Eq, Debug)]
 enum Touched {
     Nothing,
     Keys(Vec<Vec<u8>>),
-    /// Whatever there is, or nobody knows what.
+    /// All keys, or an unknown set.
     All,
 }
 
@@ -48,7 +46,7 @@ fn touched(args: &[impl AsRef<[u8]>]) -> Touched {
         Handler::Read { .. } | Handler::Write { .. } => {
             Touched::Keys(row.keys.of(args).map(<[u8]>::to_vec).collect())
         }
-        // These carry out others.
+        // These execute other commands.
         Handler::Connection { .. } if row.name == "exec" || row.name == "session|do" => {
             Touched::All
         }
@@ -57,8 +55,8 @@ fn touched(args: &[impl AsRef<[u8]>]) -> Touched {
     resolve_with(args, of_row).unwrap_or(Touched::All)
 }
 
-/// Which of the reads among `sent` can't be asked for again once all of these may have been done: they
-/// would tell what was written behind them.
+/// For each command in `sent`, whether it is a read that cannot be retried because it could see a
+/// later write of the same pipeline.
 pub(super) fn overtaken(sent: &[Vec<impl AsRef<[u8]>>]) -> Vec<bool> {
     let (mut written, mut has_written, mut has_written_all) = (BTreeSet::new(), false, false);
     let mut overtaken = vec![false; sent.len()];
@@ -84,8 +82,8 @@ pub(super) fn overtaken(sent: &[Vec<impl AsRef<[u8]>>]) -> Vec<bool> {
     overtaken
 }
 
-/// Commands beside the reads of the store that change nothing but their own connection, so that
-/// sending them twice does no harm.
+/// Commands other than data reads that change at most their own connection, and so are safe to
+/// resend.
 const REPEATABLE: [&str; 12] = [
     "COMMAND",
     "ECHO",
@@ -101,7 +99,7 @@ const REPEATABLE: [&str; 12] = [
     "AUTH",
 ];
 
-/// The same, told apart by their second word.
+/// Subcommands that are safe to resend.
 const REPEATABLE_PAIRS: [(&str, &str); 11] = [
     ("CLIENT", "GETNAME"),
     ("CLIENT", "ID"),
@@ -116,8 +114,7 @@ const REPEATABLE_PAIRS: [(&str, &str); 11] = [
     ("RAFT", "NODES"),
 ];
 
-/// Whether a command may be sent again when it is not known whether it was done. An unknown
-/// command may not.
+/// Whether a command is safe to resend when its outcome is unknown. An unknown command is not.
 pub fn is_repeatable(args: &[impl AsRef<[u8]>]) -> bool {
     let word = |place: usize, expected: &str| {
         args.get(place).is_some_and(|arg| arg.as_ref().eq_ignore_ascii_case(expected.as_bytes()))
@@ -127,8 +124,8 @@ pub fn is_repeatable(args: &[impl AsRef<[u8]>]) -> bool {
         || resolve(args).is_some_and(|row| matches!(row.handler, Handler::Read { .. }))
 }
 
-/// How much longer than others a command may take by what it says itself: WAIT with a time-out, and
-/// SAVE, which answers once a snapshot is durable.
+/// The extra reply timeout that a command needs: WAIT waits for its own timeout, and SAVE until a
+/// snapshot is durable.
 pub(super) fn takes_longer(args: &[impl AsRef<[u8]>]) -> Duration {
     const HOUR: Duration = Duration::from_secs(3600);
     let is = |name: &str| {
@@ -180,7 +177,7 @@ mod tests {
         };
         assert_eq!(told(&["GET a", "SET a 1", "GET a", "GET b"]), [true, false, false, false]);
         assert_eq!(told(&["GET b", "MGET b a", "DEL a c", "PING"]), [false, true, false, false]);
-        // What names no keys reads or writes them all.
+        // A command without keys may access any key.
         assert_eq!(told(&["KEYS *", "PING", "SET a 1"]), [true, false, false]);
         assert_eq!(told(&["GET b", "CLIENT ID", "FLUSHALL"]), [true, false, false]);
         assert!(told(&["GET b", "MULTI", "SET a 1", "EXEC"])[0]);

@@ -1,7 +1,6 @@
-//! One connection to one node: commands out, replies in, each with a deadline.
+//! A blocking connection to one node, using frames or plain RESP.
 //!
-//! Speaks frames or plain RESP. Called by the fail-over beside it, and by `rkv-bench failover`,
-//! which must see each broken connection. Never retries and never reconnects.
+//! Every operation has a deadline. A connection never retries or reconnects.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -18,13 +17,13 @@ use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::types::{Lineage, RequestSeq, SessionId};
 
-/// What a connection speaks.
+/// The wire protocol of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Wire {
     /// Length-prefixed, checksummed frames.
     #[default]
     Frames,
-    /// RESP as any Redis client, to any Redis server.
+    /// Plain RESP, which works with any Redis server.
     Text,
 }
 
@@ -36,10 +35,10 @@ pub fn is_endpoint(text: &str) -> bool {
     !host.is_empty() && port.parse().is_ok_and(|port: u16| port > 0)
 }
 
-/// Bytes asked of the socket at once.
+/// The size of one socket read.
 const READ_BYTES: usize = 64 * 1024;
 
-/// A connection that is open, as far as is known. After an error it is of no further use.
+/// A connection to one node. It must not be used after an error.
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
@@ -47,13 +46,13 @@ pub struct Connection {
     wire: Wire,
     frames: FrameDecoder,
     replies: ReplyDecoder,
-    /// What was read; the bytes up to `input_used` are decoded.
+    /// Received bytes. Those before `input_used` are decoded.
     input: Vec<u8>,
     input_used: usize,
-    /// What waits to be sent.
+    /// Unsent bytes.
     output: Vec<u8>,
     last_sent: RequestSeq,
-    /// What the replies bear that are to come, the next one first; of frames only.
+    /// The tags of the outstanding replies, oldest first. Frames only.
     expected: VecDeque<ClientTag>,
     /// From the server's hello; zero if unknown.
     pub(super) lineage: Lineage,
@@ -66,8 +65,8 @@ impl Connection {
         Some(self.lineage.0).filter(|lineage| *lineage != 0)
     }
 
-    /// Connects to `host:port`, and greets and is greeted where frames are spoken, all within
-    /// `timeout` from when the name was looked up.
+    /// Connects to `host:port` and, with [`Wire::Frames`], performs the handshake. `timeout` covers
+    /// both and starts after name resolution.
     pub fn open(endpoint: &str, wire: Wire, timeout: Duration) -> Result<Connection, LinkError> {
         Connection::open_with(endpoint, wire, timeout, None)
     }
@@ -87,7 +86,7 @@ impl Connection {
         let addresses: Vec<_> = endpoint.to_socket_addrs().map_err(LinkError::Resolve)?.collect();
         let deadline = after(timeout);
         for (place, address) in addresses.iter().enumerate() {
-            // A host that is silent must not use up the time of those behind it.
+            // An unresponsive address must not use up the time of the remaining ones.
             let share = remaining(deadline)? / (addresses.len() - place) as u32;
             match TcpStream::connect_timeout(address, share.max(Duration::from_millis(1))) {
                 Ok(stream) => return Connection::greet(stream, tls, wire, deadline),
@@ -131,7 +130,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Sends one command and waits for its reply, `timeout` at most.
+    /// Sends one command and waits up to `timeout` for its reply.
     pub fn call(
         &mut self,
         args: &[impl AsRef<[u8]>],
@@ -143,8 +142,8 @@ impl Connection {
         self.receive(deadline)
     }
 
-    /// Adds one command to what [`flush`](Connection::flush) sends. Its caller has checked that
-    /// it is within [`COMMAND_BYTES`](crate::limits::COMMAND_BYTES).
+    /// Buffers one command for [`flush`](Connection::flush). The caller must check that it fits in
+    /// [`COMMAND_BYTES`](crate::limits::COMMAND_BYTES).
     pub fn queue(&mut self, args: &[impl AsRef<[u8]>]) {
         match self.wire {
             Wire::Text => encode_command(args, &mut self.output),
@@ -160,10 +159,10 @@ impl Connection {
         }
     }
 
-    /// The same for a command of a client session. Frames only.
+    /// Like [`queue`](Connection::queue), for a command in a client session.
     ///
     /// # Panics
-    /// The connection speaks [`Wire::Text`].
+    /// If the connection uses [`Wire::Text`].
     pub fn queue_in_session(&mut self, mark: SessionMark, args: &[impl AsRef<[u8]>]) {
         assert_eq!(self.wire, Wire::Frames, "the text protocol has no marks");
         self.expected.push_back(mark.tag());
@@ -173,12 +172,12 @@ impl Connection {
         });
     }
 
-    /// Bytes that are queued and not sent.
+    /// The number of buffered, unsent bytes.
     pub fn queued_bytes(&self) -> usize {
         self.output.len()
     }
 
-    /// Sends all that is queued. After an error an unknown part of it was sent.
+    /// Sends all buffered commands. After an error, an unknown part of them has been sent.
     pub fn flush(&mut self, deadline: Instant) -> Result<(), LinkError> {
         if let Some(tls) = &mut self.tls {
             tls.set_buffer_limit(None);
@@ -201,11 +200,11 @@ impl Connection {
         Ok(())
     }
 
-    /// The reply to the earliest command that has none yet.
+    /// Waits for the reply to the oldest unanswered command.
     pub fn receive(&mut self, deadline: Instant) -> Result<Value, LinkError> {
         loop {
             match self.decode_reply()? {
-                // A push is nobody's reply.
+                // A push is not a reply.
                 Some(Value::Push(_)) => {}
                 Some(value) => {
                     self.expected.pop_front();
@@ -216,8 +215,9 @@ impl Connection {
         }
     }
 
-    /// Whether the server has surely closed the connection, or sent what it was not asked for. What
-    /// is sent on such a connection could not be answered; what is not sent is surely not done.
+    /// Whether the server has closed the connection or sent unsolicited data. Check this before
+    /// sending: a command sent on such a connection gets no reply, whereas an unsent one has
+    /// definitely not been executed.
     pub fn is_stale(&self) -> bool {
         if self.stream.set_nonblocking(true).is_err() {
             return true;
@@ -268,7 +268,7 @@ impl Connection {
         }
     }
 
-    /// Waits for more bytes. All that came before has been decoded.
+    /// Waits for more bytes. All earlier input must have been decoded.
     fn fill(&mut self, deadline: Instant) -> Result<(), LinkError> {
         assert_eq!(self.input_used, self.input.len(), "decoders take all before they want more");
         self.input_used = 0;
@@ -297,7 +297,7 @@ impl Connection {
     }
 }
 
-/// The next reply, whose pieces may be spread over several frames.
+/// Decodes the next reply, which may span several frames.
 fn decode_framed(
     frames: &mut FrameDecoder,
     replies: &mut ReplyDecoder,
@@ -310,14 +310,14 @@ fn decode_framed(
         }
         let (tag, mut resp) = ClientTag::decode(frame.payload)?;
         if tag.sequence == RequestSeq::ZERO {
-            // What no request asked for; whoever wants that reads the text protocol.
+            // Skip pushes. A caller that wants them uses the text protocol.
             continue;
         }
         if Some(tag) != expected {
             return Err(LinkError::UnexpectedTag);
         }
         let value = replies.decode(&mut resp)?;
-        // A reply ends where its last frame ends, or the two don't speak of the same thing.
+        // A reply must end exactly with its last frame, or the stream is out of sync.
         let goes_on = frame.flags & FLAG_MORE != 0;
         if value.is_none() != goes_on || !resp.is_empty() {
             return Err(LinkError::UnexpectedTag);
@@ -329,7 +329,7 @@ fn decode_framed(
     Ok(None)
 }
 
-/// So long from now. Who says [`Duration::MAX`] means for ever.
+/// The deadline `timeout` from now. [`Duration::MAX`] means no timeout.
 pub(super) fn after(timeout: Duration) -> Instant {
     const EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
     Instant::now() + timeout.min(EVER)
@@ -340,7 +340,7 @@ fn remaining(deadline: Instant) -> Result<Duration, LinkError> {
     if left.is_zero() { Err(LinkError::TimedOut) } else { Ok(left) }
 }
 
-/// A time-out is told by the deadline, which is looked at before each attempt.
+/// Ignores socket timeouts, because the caller checks the deadline before each attempt.
 fn retry_or_fail(error: io::Error) -> Result<(), LinkError> {
     match error.kind() {
         io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Ok(()),

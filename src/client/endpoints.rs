@@ -1,7 +1,6 @@
-//! Which node the client talks to, and where it goes when that one is gone or sends it away.
+//! Chooses the node to connect to after a failure or a redirection.
 //!
-//! All endpoints have their turn, one behind the other; the one that a refusal names comes first.
-//! Called by the fail-over and the pipeline beside it.
+//! Endpoints are tried in round-robin order. The target of a redirection comes first.
 
 use std::time::Instant;
 
@@ -15,12 +14,12 @@ use crate::proto::reply_decoder::Value;
 use crate::types::Lineage;
 
 impl Client {
-    /// The endpoint that is connected to, or tried next; empty if there is none.
+    /// The current endpoint, or the next to try; empty if there is none.
     pub fn endpoint(&self) -> &str {
         self.options.endpoints.get(self.current).map_or("", String::as_str)
     }
 
-    /// All endpoints that are known.
+    /// All known endpoints.
     pub fn endpoints(&self) -> &[String] {
         &self.options.endpoints
     }
@@ -35,9 +34,8 @@ impl Client {
         self.connect_until(Instant::now())
     }
 
-    /// Asks the node for the other members (`RAFT NODES`) and adds their addresses to the
-    /// endpoints, so that one given endpoint is enough to survive its end. Returns how many are
-    /// new.
+    /// Adds the other members' addresses from `RAFT NODES` to the endpoints, so that a client with
+    /// one configured endpoint survives that node's failure. Returns the number of new endpoints.
     pub fn discover(&mut self) -> Result<usize, ClientError> {
         let nodes = match self.command(&["RAFT", "NODES"])? {
             Value::Bulk(text) | Value::Text(text) => String::from_utf8_lossy(&text).into_owned(),
@@ -56,8 +54,8 @@ impl Client {
         Ok(self.options.endpoints.len() - known)
     }
 
-    /// Lets go of a connection that the server has closed, and of one that the leader is not at,
-    /// once nothing ties the client to it.
+    /// Drops a connection that the server has closed. After a redirection it also drops the current
+    /// one, once no MULTI or WATCH depends on it.
     pub(super) fn drop_closed(&mut self) {
         if self.leader.is_some() && self.connection.is_some() && self.block.is_plain() {
             self.abandon();
@@ -67,7 +65,7 @@ impl Client {
         }
     }
 
-    /// Connects if not connected, going round the endpoints until `give_up`, once at the least.
+    /// Connects if not connected. Tries every endpoint at least once, and repeats until `give_up`.
     pub(super) fn connect_until(&mut self, give_up: Instant) -> Result<(), ClientError> {
         if self.connection.is_some() {
             return Ok(());
@@ -97,13 +95,13 @@ impl Client {
                 }
                 return Err(ClientError::Unreachable { attempts });
             }
-            // Likewise blocking: asking all servers again at once would only burden them.
+            // Back off: retrying all nodes immediately would only add load.
             std::thread::sleep(pause);
             pause = (pause * 2).min(PAUSE_LONGEST);
         }
     }
 
-    /// Leaves the current endpoint for the next one, and says which one was left.
+    /// Drops the connection and moves to the next endpoint. Returns the previous endpoint.
     pub(super) fn abandon(&mut self) -> String {
         self.connection = None;
         self.block.lose();
@@ -112,7 +110,7 @@ impl Client {
         left
     }
 
-    /// Connects to the endpoint at this place.
+    /// Connects to the endpoint with index `place`.
     fn open(&mut self, place: usize) -> Result<(), LinkError> {
         let Options { endpoints, wire, connect_timeout, .. } = &self.options;
         let mut connection = self.connector.open(&endpoints[place], *wire, *connect_timeout)?;
@@ -140,7 +138,7 @@ impl Client {
         Ok(())
     }
 
-    /// What was said in another database must not be done in this one when the connection is another.
+    /// Remembers SELECT and AUTH, so that a new connection uses the same database and user.
     pub(super) fn note_database(&mut self, args: &[impl AsRef<[u8]>], is_done: bool) {
         if is_done && is_command(args, "SELECT") {
             let chosen = args.get(1).map(|database| database.as_ref().to_vec());
@@ -155,8 +153,8 @@ impl Client {
         }
     }
 
-    /// Connects to an endpoint that may not be known yet. Whether it is reached: a node's address
-    /// among its peers need not be one for its clients.
+    /// Connects to a possibly new endpoint, and returns whether that succeeded. The address that a
+    /// node advertises may be unreachable for this client.
     fn turn_to(&mut self, endpoint: String) -> bool {
         let endpoints = &mut self.options.endpoints;
         let known = endpoints.iter().position(|known| *known == endpoint);
@@ -175,7 +173,7 @@ impl Client {
     }
 }
 
-/// Where a refusal sends the client.
+/// The target of a redirection error.
 pub(super) fn leader_of(error: &ClientError) -> Option<String> {
     match error {
         ClientError::Reply(reply) => reply.leader().map(|leader| match leader.rsplit_once(':') {

@@ -1,7 +1,6 @@
-//! What can go wrong for a client, parted by what it may do next.
+//! Client errors.
 //!
-//! The line that matters: *surely not done*, or *maybe*. Called by the connection and the fail-over
-//! beside it.
+//! The key distinction is whether a command was *definitely not executed* or is *in doubt*.
 
 use std::error::Error;
 use std::fmt;
@@ -14,7 +13,7 @@ use crate::proto::reply_decoder::ReplyError;
 /// Why a connection could not be made, or broke.
 #[derive(Debug)]
 pub enum LinkError {
-    /// The endpoint's name has no address.
+    /// The endpoint's name could not be resolved.
     Resolve(io::Error),
     /// Connecting failed.
     Connect(io::Error),
@@ -22,19 +21,19 @@ pub enum LinkError {
     Io(io::Error),
     /// The server closed the connection.
     Closed,
-    /// No answer in time.
+    /// The operation timed out.
     TimedOut,
-    /// The server refused the hello.
+    /// The server refused the handshake.
     Refused(HelloRefused),
-    /// The server sent no hello that this version reads.
+    /// The server's handshake is invalid or unsupported.
     Hello(HelloError),
-    /// The server sent what is no frame.
+    /// The server sent an invalid frame.
     Frame(FrameError),
-    /// The server sent a frame of a kind that has no business here.
+    /// The server sent a frame of an unexpected kind.
     UnexpectedFrame(FrameKind),
-    /// The server answered another request than the one that is next.
+    /// The reply does not match the oldest outstanding request.
     UnexpectedTag,
-    /// The server sent what is no reply.
+    /// The server sent an invalid reply.
     Reply(ReplyError),
 }
 
@@ -76,7 +75,7 @@ impl From<ReplyError> for LinkError {
     }
 }
 
-/// An error reply: the server understood, and says no.
+/// An error reply from the server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ErrorReply {
     /// The whole line, without the leading `-`.
@@ -84,18 +83,17 @@ pub struct ErrorReply {
 }
 
 impl ErrorReply {
-    /// The first word: `ERR`, `WRONGTYPE`, `CLUSTERDOWN` ...
+    /// The error code, such as `ERR`, `WRONGTYPE` or `CLUSTERDOWN`.
     pub fn code(&self) -> &str {
         self.text.split(' ').next().unwrap_or_default()
     }
 
-    /// Whether another node, or this one a little later, may well say yes: the command was surely
-    /// not done.
+    /// Whether the command was not executed and may succeed later or on another node.
     pub fn is_passing(&self) -> bool {
         matches!(self.code(), "CLUSTERDOWN" | "LOADING") || self.leader().is_some()
     }
 
-    /// Where the node sends its clients instead: `MOVED slot host:port` or `REDIRECT host:port`.
+    /// The redirection target of `MOVED slot host:port` or `REDIRECT host:port`.
     pub fn leader(&self) -> Option<&str> {
         let mut words = self.text.split(' ');
         match words.next()? {
@@ -106,7 +104,7 @@ impl ErrorReply {
     }
 }
 
-/// Why it is not known whether a command was done.
+/// Why a command's outcome is unknown.
 #[derive(Debug)]
 pub enum Doubt {
     /// The connection broke after the command was sent and before its reply came.
@@ -116,41 +114,40 @@ pub enum Doubt {
         /// How it broke.
         error: LinkError,
     },
-    /// The server says so itself: the text of its `-INDOUBT`.
+    /// The server replied `-INDOUBT`, with this text.
     Server(String),
 }
 
-/// What a command came to, when it was not a reply.
+/// Why a command failed. Only after [`InDoubt`](ClientError::InDoubt) may it have been executed.
 #[derive(Debug)]
 pub enum ClientError {
-    /// No node could be reached. Surely not done.
+    /// No node could be reached. The command was not executed.
     Unreachable {
-        /// Each endpoint that was tried, and what came of the last attempt.
+        /// Each endpoint that was tried, with its last error.
         attempts: Vec<(String, LinkError)>,
     },
-    /// There is no endpoint to connect to. Surely not done.
+    /// No endpoint is configured. The command was not executed.
     NoEndpoint,
-    /// A command without a word. Surely not done.
+    /// The command is empty, and was not sent.
     NoCommand,
-    /// A command over [`COMMAND_BYTES`](crate::limits::COMMAND_BYTES). Surely not done.
+    /// The command exceeds [`COMMAND_BYTES`](crate::limits::COMMAND_BYTES), and was not sent.
     TooLarge {
         /// Its length when encoded.
         bytes: usize,
     },
-    /// Part of a pipeline that was not sent, or had no effect, because an earlier part was refused
-    /// or lost. Surely not done.
+    /// A pipelined command was not executed because an earlier one was refused or lost.
     NotSent,
-    /// Behind a MULTI or a WATCH whose connection is gone, and what it queued and watched with it.
-    /// Surely not done, and nor is what follows, until EXEC, DISCARD or UNWATCH has ended them.
+    /// The connection was lost after MULTI or WATCH, along with its queued commands and watches.
+    /// The command was not executed, and later ones fail too until EXEC, DISCARD or UNWATCH.
     BlockLost,
-    /// The server's refusal. Surely not done.
+    /// The server refused the command, which was not executed.
     Reply(ErrorReply),
-    /// It may have been done, or not, or may still be.
+    /// The command may have been executed, or may still be.
     InDoubt(Doubt),
 }
 
 impl ClientError {
-    /// Whether the command is surely not done, now and later.
+    /// Whether the command was definitely not executed and never will be.
     pub fn is_surely_not_done(&self) -> bool {
         !matches!(self, ClientError::InDoubt(_))
     }

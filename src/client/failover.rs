@@ -1,8 +1,8 @@
-//! One client over several nodes: goes to the next when one fails, and knows what it may repeat.
+//! Failover and retries across the nodes of a cluster.
 //!
-//! What was surely not done may be sent again, a read too; and a write whose reply was lost, where
-//! it is one of a client session: the state machine carries it out once. Any other is returned as
-//! in doubt. Called by `rkv-cli` and by programs.
+//! Reads, and commands that were definitely not executed, are resent. A write whose reply was lost
+//! is resent only within a client session, where the state machine executes it once. Any other such
+//! write is returned as in doubt.
 
 use std::time::{Duration, Instant};
 
@@ -26,24 +26,24 @@ use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
 use crate::types::{Lineage, SessionId};
 
-/// How a client behaves.
+/// A client's endpoints, protocol and timeouts.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// `host:port` of the nodes, in the order in which they are tried.
     pub endpoints: Vec<String>,
-    /// What to speak.
+    /// The wire protocol.
     pub wire: Wire,
-    /// How long connecting and greeting may take, for each endpoint.
+    /// The timeout for connecting and the handshake, per endpoint.
     pub connect_timeout: Duration,
-    /// How long to wait for one reply. Longer than the server's own time-out, so that its verdict
-    /// comes first.
+    /// The timeout for one reply. It should exceed the server's request timeout, so that the
+    /// server's error arrives first.
     pub reply_timeout: Duration,
-    /// How long to go on trying what was surely not done. Until a first node was reached, one
-    /// round over all endpoints is enough: more likely they are wrong than all down.
+    /// How long to keep retrying. Until a node has been reached once, each endpoint is tried only
+    /// once, because wrong endpoints are more likely than a full outage.
     pub retry_timeout: Duration,
-    /// Whether writes are those of a client session, so that one whose reply is lost is repeated
-    /// until it is known what became of it. Costs a command when the first write is sent. Of no
-    /// meaning with [`Wire::Text`].
+    /// Whether writes use a client session, so that a write whose reply is lost is retried until
+    /// its outcome is known. Costs one extra command before the first write. Ignored with
+    /// [`Wire::Text`].
     pub sessions: bool,
 }
 
@@ -65,7 +65,7 @@ impl Options {
 pub(super) const PAUSE_FIRST: Duration = Duration::from_millis(10);
 pub(super) const PAUSE_LONGEST: Duration = Duration::from_millis(200);
 
-/// How long the end of a session may take to be sent.
+/// The timeout for sending `SESSION CLOSE`.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A client of a cluster. Connects when it is first used.
@@ -73,42 +73,42 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct Client {
     pub(super) options: Options,
     pub(super) connection: Option<Connection>,
-    /// Opened when the first command is one of it; stays through changes of the connection.
+    /// Opened for the first write, and kept across reconnections.
     pub(super) session: Option<Session>,
-    /// The server that is connected to knows no sessions.
+    /// The connected server does not support sessions.
     pub(super) lacks_sessions: bool,
-    /// What MULTI and WATCH made of the connection.
+    /// The connection's MULTI and WATCH state.
     pub(super) block: Block,
-    /// The database that SELECT has chosen, where that isn't 0: a plain Redis has more than one.
+    /// The database chosen with SELECT, unless it is the default.
     pub(super) database: Option<Vec<u8>>,
-    /// Under what the next session is opened: an open whose answer is lost is repeated with it.
+    /// The token for the next `SESSION OPEN`. It is reused if the reply is lost.
     token: Option<String>,
-    /// How often a command was sent once more.
+    /// The number of resends.
     retries: u64,
     /// Whether any node was ever reached.
     pub(super) was_connected: bool,
     /// The cluster that the session belongs to; zero if unknown.
     pub(super) lineage: Lineage,
-    /// Which endpoint the connection leads to, or is tried next.
+    /// The index of the current endpoint, or of the next to try.
     pub(super) current: usize,
-    /// Where a node has sent this client: tried before the next one.
+    /// The target of the last redirection, which is tried first.
     pub(super) leader: Option<String>,
     pub(super) connector: super::Connector,
 }
 
-/// What came of sending one command once.
+/// The result of sending a command once.
 enum Attempt {
     Answered(Value),
     Lost(LinkError),
 }
 
-/// What is to be done after an attempt.
+/// What to do after an attempt.
 enum Step {
-    /// Nothing more.
+    /// Return this result.
     Done(Result<Value, ClientError>),
-    /// The same node is asked again: the command was surely not done.
+    /// Retry on the same node. The command was definitely not executed.
     Again,
-    /// Another node is asked, a little later; this is what came of it if there is no time left.
+    /// Retry on another node after a pause, or return this error if no time is left.
     Elsewhere(ClientError),
 }
 
@@ -132,23 +132,23 @@ impl Client {
         }
     }
 
-    /// How often a command was sent once more: it was surely not done, or is done once however often
-    /// it is sent.
+    /// The number of times that a command was resent. The client only resends a command that was
+    /// not executed or is safe to repeat.
     pub fn retries(&self) -> u64 {
         self.retries
     }
 
-    /// Sends one command and returns its reply, through as many nodes as it takes.
+    /// Sends one command and returns its reply, failing over to other nodes as needed.
     ///
-    /// MULTI and WATCH hold for one connection. Behind them a refusal is not taken to another node,
-    /// and where the connection is gone every command fails ([`ClientError::BlockLost`]) until
-    /// EXEC, which fails too, DISCARD or UNWATCH has ended them. A
-    /// [`transaction`](Client::transaction) is sent again instead.
+    /// MULTI and WATCH belong to one connection, so after them a refused command is not retried on
+    /// another node. If that connection is lost, every command fails with
+    /// [`ClientError::BlockLost`] until DISCARD, UNWATCH or EXEC (which fails too). Use
+    /// [`transaction`](Client::transaction) for a transaction that is retried.
     ///
     /// # Errors
     ///
-    /// Error replies come back as [`ClientError::Reply`], except `-INDOUBT`. For what each error
-    /// says of the command see [`ClientError`].
+    /// Error replies other than `-INDOUBT` are returned as [`ClientError::Reply`]. [`ClientError`]
+    /// documents whether the command may have been executed.
     pub fn command(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, ClientError> {
         check_size(args)?;
         let timeout = self.options.reply_timeout;
@@ -159,8 +159,8 @@ impl Client {
         result
     }
 
-    /// The same for a command that was perhaps sent before: `doubt` is what it was in its session
-    /// then, and why nobody knows what became of it.
+    /// Sends a command that may have been sent before. `doubt` holds its session mark from that
+    /// attempt, and the reason why the outcome is unknown.
     pub(super) fn command_after(
         &mut self,
         args: &[impl AsRef<[u8]>],
@@ -169,7 +169,7 @@ impl Client {
         self.request(Request::Command(args), doubt)
     }
 
-    /// One request, through as many nodes as it takes.
+    /// Sends one request, failing over to other nodes as needed.
     pub(super) fn request<A: AsRef<[u8]>>(
         &mut self,
         request: Request<'_, A>,
@@ -179,7 +179,8 @@ impl Client {
         let mut pause = PAUSE_FIRST;
         let error = loop {
             self.drop_closed();
-            // What is in doubt was sent before the block was lost, and is no part of it.
+            // A command in doubt was sent before the transaction state was lost, and is not part of
+            // it.
             if let (true, None, Request::Command(args)) = (self.block.is_lost, &doubt, request) {
                 return self.block.answer(args);
             }
@@ -194,12 +195,13 @@ impl Client {
                 }
                 Step::Again => break ClientError::NotSent,
                 Step::Elsewhere(error) => {
-                    // Only this connection knows of its MULTI and WATCH: kept while it stands.
+                    // Only this connection has the MULTI and WATCH state, so keep it while it
+                    // works.
                     let is_refused = !matches!(error, ClientError::Unreachable { .. });
                     let is_kept = is_refused && doubt.is_none();
                     self.leader = leader_of(&error);
-                    // What is refused within a block breaks it, and a refused EXEC ends it. And what
-                    // is watched here can't be taken to the leader.
+                    // A refusal inside MULTI aborts the transaction, and a refused EXEC ends it.
+                    // Watches cannot move to the leader.
                     let is_tied = self.block.is_watching && self.leader.is_some();
                     if is_kept && (self.block.is_open || is_tied) {
                         break error;
@@ -212,7 +214,7 @@ impl Client {
                     }
                 }
             }
-            // This client blocks by contract: its caller has nothing else to wait for.
+            // This client is blocking by contract, so it may sleep.
             std::thread::sleep(pause);
             pause = (pause * 2).min(PAUSE_LONGEST);
             self.retries += 1;
@@ -220,7 +222,7 @@ impl Client {
         self.done(request, doubt, Err(error))
     }
 
-    /// One attempt, over the connection that stands.
+    /// Makes one attempt on the current connection.
     fn step<A: AsRef<[u8]>>(
         &mut self,
         request: Request<'_, A>,
@@ -238,8 +240,8 @@ impl Client {
         self.judge(request, mark, doubt, answer)
     }
 
-    /// What the answer to one attempt means, and what is to be done next. `doubt` is set where the
-    /// command may have been done, and taken where it surely was or wasn't.
+    /// Decides what follows an attempt. Sets `doubt` if the command may have been executed, and
+    /// clears it once the outcome is known.
     fn judge<A: AsRef<[u8]>>(
         &mut self,
         request: Request<'_, A>,
@@ -292,7 +294,7 @@ impl Client {
         }
     }
 
-    /// The server doesn't know what became of a session's command.
+    /// Handles `-INDOUBT` for a command in a session.
     fn judge_doubt(
         &mut self,
         text: String,
@@ -301,7 +303,7 @@ impl Client {
     ) -> Step {
         if is_over(&text) {
             self.forget(mark);
-            // Sent once, it was surely not done.
+            // If this was the only copy, the command was definitely not executed.
             return match doubt.take() {
                 None => Step::Again,
                 Some((_, earlier)) => Step::Done(Err(ClientError::InDoubt(earlier))),
@@ -316,7 +318,7 @@ impl Client {
         Step::Elsewhere(ClientError::InDoubt(Doubt::Server(text)))
     }
 
-    /// An error reply to a session's command.
+    /// Handles an error reply to a command in a session.
     fn judge_refusal(
         &mut self,
         reply: ErrorReply,
@@ -328,15 +330,15 @@ impl Client {
             match (doubt.take(), &mut self.session) {
                 // This copy was the only one: the number is free again.
                 (None, Some(session)) if session.id == mark.session => session.go_to(next),
-                // An earlier copy may be on its way yet. In a session that nobody goes on with,
-                // it stays behind a gap for ever.
+                // An earlier copy may still be in flight. Abandoning the session leaves it after a
+                // gap forever.
                 _ => self.forget(mark),
             }
             return Step::Again;
         }
-        // What a transaction is refused for before its EXEC is a matter of the node that refuses.
+        // An error before a transaction's EXEC comes from the node, not from the log.
         if is_of_node(&reply) || (is_block && doubt.is_some()) {
-            // It says nothing of earlier copies.
+            // This error reveals nothing about earlier copies.
             if doubt.is_some() || reply.is_passing() {
                 return Step::Elsewhere(ClientError::Reply(reply));
             }
@@ -348,8 +350,8 @@ impl Client {
         Step::Done(Err(ClientError::Reply(reply)))
     }
 
-    /// What the caller is told. What is in doubt at the end may be done yet: its number can't be
-    /// another command's.
+    /// Produces the caller's result. A command that is still in doubt may yet be executed, so its
+    /// session is abandoned to keep its number from being reused.
     fn done<A: AsRef<[u8]>>(
         &mut self,
         request: Request<'_, A>,
@@ -369,8 +371,8 @@ impl Client {
         }
     }
 
-    /// Whether the command is to be one of the session: it goes through the log, and what it does
-    /// depends on nothing but itself.
+    /// Whether the command gets a session number: it goes through the log, and does not depend on
+    /// its connection.
     pub(super) fn takes_number(&self, args: &[impl AsRef<[u8]>]) -> bool {
         self.has_sessions() && !self.block.is_open && has_number(args)
     }
@@ -380,7 +382,7 @@ impl Client {
         is_wanted && !self.lacks_sessions
     }
 
-    /// A transaction is one command of the log where it has a write in it, and else a read.
+    /// Whether the request gets a session number. A transaction does if it contains a write.
     fn numbers<A: AsRef<[u8]>>(&self, request: Request<'_, A>) -> bool {
         match request {
             Request::Command(args) => self.takes_number(args),
@@ -390,11 +392,11 @@ impl Client {
         }
     }
 
-    /// The session's next number; opens one where there is none. `None` where the server knows no
-    /// sessions: then the command is sent without one, once.
+    /// Returns the session's next mark, and opens a session if needed. Returns `None` if the server
+    /// does not support sessions; the command is then sent once, without a mark.
     ///
     /// # Errors
-    /// Another node may open one, or this one later. Nothing was done.
+    /// Opening failed, but may succeed later or on another node. The command was not sent.
     pub(super) fn next_mark(&mut self) -> Result<Option<SessionMark>, ClientError> {
         if self.session.is_none() {
             let token = self.token.get_or_insert_with(new_token).clone();
@@ -408,7 +410,7 @@ impl Client {
                     Err(ClientError::Reply(reply)) if is_of_node(&reply) => {
                         return Err(ClientError::Reply(reply));
                     }
-                    // Perhaps one was opened: the token finds it.
+                    // A session may have been opened. A retry with the same token finds it.
                     Err(ClientError::InDoubt(_)) => return Err(ClientError::NotSent),
                     _ => None,
                 },
@@ -421,7 +423,7 @@ impl Client {
         Ok(self.session.as_ref().map(Session::next))
     }
 
-    /// A number was used, or where `is_unsure` perhaps not.
+    /// Records that a number was used or, if `is_unsure`, may have been.
     pub(super) fn pass(&mut self, mark: SessionMark, is_unsure: bool) {
         if let Some(session) = self.session.as_mut().filter(|it| it.id == mark.session) {
             session.pass(mark.number);
@@ -429,7 +431,7 @@ impl Client {
         }
     }
 
-    /// The session is not used any more.
+    /// Abandons the session of `mark`.
     pub(super) fn forget(&mut self, mark: SessionMark) {
         self.session.take_if(|session| session.id == mark.session);
     }
@@ -451,19 +453,18 @@ impl Client {
 }
 
 impl Drop for Client {
-    /// A session that is not ended takes its place for an hour. Whether this arrives is not waited
-    /// for.
+    /// Closes the session without waiting for the reply. Otherwise it would linger for an hour.
     fn drop(&mut self) {
         if let (Some(session), Some(connection)) = (&self.session, &mut self.connection) {
             connection.queue(&["SESSION", "CLOSE", &session.id.0.to_string()]);
-            // Where it fails, the hour ends the session.
+            // If this fails, the session expires instead.
             let _ = connection.flush(Instant::now() + CLOSE_TIMEOUT);
         }
     }
 }
 
-/// A word that no other client says. Where the system has no randomness it is that of the time, which
-/// is enough for clients that are not opened in the same nanosecond.
+/// A unique token. Without system randomness it is the current time, which suffices unless two
+/// clients open a session in the same nanosecond.
 fn new_token() -> String {
     let time = || std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_nanos() as u64);
     format!("{:016x}", SysRng.try_next_u64().unwrap_or_else(|_| time()))
@@ -484,7 +485,7 @@ pub(super) fn result_of(value: Value) -> Result<Value, ClientError> {
 }
 
 pub(super) fn encoded_bytes(args: &[impl AsRef<[u8]>]) -> usize {
-    // A bulk's header and ends take 25 bytes at the most; the array's header likewise.
+    // The framing of a bulk string, and the array header, each take at most 25 bytes.
     25 + args.iter().map(|arg| arg.as_ref().len() + 25).sum::<usize>()
 }
 

@@ -1,11 +1,12 @@
-//! The blocking Rust client: one [`Client`] that stays usable while nodes come and go.
+//! A blocking Rust client that fails over between the nodes of a cluster.
 //!
-//! Called by `tools/` and by programs that embed it; stands on `proto/` and std's sockets. Any node
-//! serves any client, so it stays with the node that answers and goes to the next when that one
-//! fails. Its writes are those of a client session, opened when the first one is sent: one whose
-//! reply was lost is sent again and is done once. Where there is no session (the text protocol, a
-//! server that knows none, [`Options::sessions`]) it never sends a write a second time unless the
-//! first was surely not done: what it cannot know it returns as [`ClientError::InDoubt`].
+//! Any node serves any client, so a [`Client`] stays with one node and moves to the next when that
+//! one fails. The first write opens a client session. A write whose reply is lost is then resent,
+//! and executed exactly once.
+//!
+//! There is no session with the text protocol, with a server that lacks sessions, or if
+//! [`Options::sessions`] is off. A write is then resent only if it was definitely not executed, and
+//! an unknown outcome is returned as [`ClientError::InDoubt`].
 
 mod block;
 mod builder;

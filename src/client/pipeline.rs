@@ -1,7 +1,6 @@
-//! Many commands ahead of their replies.
+//! Pipelining: sending many commands before reading their replies.
 //!
-//! Called through [`Client::pipeline`]. What the fail-over beside it does for one command it does
-//! here for those whose replies were lost, one by one and in order.
+//! Commands whose replies were lost are retried one at a time and in order.
 
 use super::block::is_command;
 use super::command::{is_repeatable, overtaken, takes_longer};
@@ -16,29 +15,30 @@ use crate::proto::reply_decoder::Value;
 
 type Outcome = Result<Value, ClientError>;
 
-/// Why nothing more is done behind a command of a pipeline.
+/// Why a pipeline stops after a command.
 #[derive(Clone, Copy)]
 enum Stop {
-    /// It was surely not done: its session has not counted it.
+    /// The command was definitely not executed, and its session has not counted it.
     Refused,
-    /// Nobody knows what became of it, or no node can be reached.
+    /// The command's outcome is unknown, or no node is reachable.
     InDoubt,
 }
 
 impl Client {
-    /// Sends many commands without waiting for each reply; returns one result a command, in
-    /// order. What a node refuses for a while ([`is_passing`](super::ErrorReply::is_passing)) is
-    /// taken to another where nothing behind it was done either: else the order would change.
+    /// Sends many commands without waiting for each reply, and returns one result per command, in
+    /// order.
     ///
-    /// Where the connection breaks, what has no reply yet is sent again one by one: reads, and
-    /// writes of the session, which are done once. Other writes are in doubt, and so is what a read
-    /// would have told whose keys were written behind it.
+    /// A command with a [retryable](super::ErrorReply::is_retryable) error moves to another node
+    /// only if no later write was executed, so that the order is preserved.
     ///
-    /// Behind a write that stays in doubt no other is sent: those that were already and have no
-    /// reply are in doubt as well, and the rest is [`ClientError::NotSent`]. So is every write of
-    /// the session behind one that a node refused: surely not done. Without a session a refusal
-    /// holds up nothing, nor does that of an EXEC, which is none of the session's. For MULTI and
-    /// WATCH see [`command`](Client::command).
+    /// If the connection breaks, unanswered reads and session writes are resent one at a time, and
+    /// each write is executed once. Other writes are in doubt, and so is a read whose keys a later
+    /// command writes.
+    ///
+    /// No write is sent after one that stays in doubt. Those already sent and unanswered are in
+    /// doubt too, and the rest fail with [`ClientError::NotSent`]. So does every session write
+    /// after one that a node refused. A refusal outside a session, which includes that of an EXEC,
+    /// does not stop the pipeline. For MULTI and WATCH see [`command`](Client::command).
     pub fn pipeline(&mut self, commands: &[Vec<impl AsRef<[u8]>>]) -> Vec<Outcome> {
         let mut results = Vec::with_capacity(commands.len());
         let (mut is_stopped, mut is_patient) = (false, true);
@@ -60,9 +60,9 @@ impl Client {
         results
     }
 
-    /// Sends as many of `commands` as may go ahead of their replies, and adds their results.
-    /// Returns whether, and why, nothing may follow. A refusal is taken to other nodes while
-    /// `is_patient`, which ends where all of them refused.
+    /// Sends one window of `commands` and appends their results. Returns why the pipeline must
+    /// stop, if it must. Refused commands move to other nodes while `may_fail_over`, which is
+    /// cleared once all nodes have refused.
     fn window(
         &mut self,
         commands: &[Vec<impl AsRef<[u8]>>],
@@ -73,7 +73,7 @@ impl Client {
             results.push(Err(error));
             return Some(Stop::InDoubt);
         }
-        // Which number is the next one is found out with the first command alone.
+        // Send the first command alone, to find out the session's next number.
         if !self.is_sure() && self.takes_number(&commands[0]) {
             let result = self.command(&commands[0]);
             let stop = stop_behind(&result, self.has_sessions());
@@ -93,7 +93,7 @@ impl Client {
         let (mut stop, mut is_cut_off) = (None, false);
         for (place, (args, mark)) in commands.iter().zip(marks).enumerate() {
             if refused == Some(place) && stop.is_none() {
-                // This node has just said no.
+                // This node has just refused the command.
                 self.abandon();
                 let result = self.command(args);
                 let stop = stop_behind(&result, self.takes_number(args));
@@ -108,7 +108,7 @@ impl Client {
             let result = match (answer, mark) {
                 (None, None) if is_repeatable(args) && !is_queued && !is_past => match is_cut_off {
                     false => self.command(args),
-                    // It would go on trying for as long as the one before it did.
+                    // It would retry for as long as the previous command did.
                     true => Err(ClientError::NotSent),
                 },
                 (answer, mark) => {
@@ -123,7 +123,7 @@ impl Client {
                 }
             };
             self.note_database(args, result.is_ok());
-            // To a read that can't be answered any more the rest owes nothing.
+            // A read that cannot be retried does not stop the pipeline.
             stop = stop.or(stop_behind(&result, mark.is_some()).filter(|_| !is_past));
             is_cut_off |= matches!(result, Err(ClientError::Unreachable { .. }));
             results.push(result);
@@ -136,7 +136,7 @@ impl Client {
         self.session.as_ref().is_some_and(|session| !session.is_unsure)
     }
 
-    /// Queues what may go ahead of its replies; what each is in the session, if it is of it.
+    /// Queues one window of commands. Returns each one's session mark, if it has one.
     fn queue_window(&mut self, commands: &[Vec<impl AsRef<[u8]>>]) -> Vec<Option<SessionMark>> {
         let mut marks: Vec<Option<SessionMark>> = Vec::new();
         let mut next = self.session.as_ref().filter(|_| self.is_sure()).map(Session::next);
@@ -145,7 +145,7 @@ impl Client {
             let bytes = connection.queued_bytes() + encoded_bytes(args);
             let is_full =
                 bytes > limits::CLIENT_PIPELINE_BYTES || marks.len() >= limits::SESSION_REPLIES;
-            // One that is too large ends the window here; it is the next one's first.
+            // An oversized command ends this window and starts the next one.
             if !marks.is_empty() && (is_full || check_size(args).is_err()) {
                 break;
             }
@@ -153,8 +153,8 @@ impl Client {
             if takes_number && next.is_none() {
                 break;
             }
-            // A block has no number that would hold it up behind a write that is refused; and what
-            // is sent again must not come into it.
+            // A transaction has no number that would hold it back after a refused write, and resent
+            // commands must not land inside it.
             if is_command(args, "MULTI") && marks.iter().any(Option::is_some) {
                 break;
             }
@@ -175,7 +175,7 @@ impl Client {
         marks
     }
 
-    /// The replies to `queued`, as far as they come.
+    /// Receives the replies to `queued`, until the connection fails.
     fn receive_window(
         &mut self,
         queued: &[Vec<impl AsRef<[u8]>>],
@@ -195,7 +195,7 @@ impl Client {
         (answers, None)
     }
 
-    /// What the answer to a session's command comes to. It was sent once, behind what made `stop`.
+    /// Resolves the reply to a session command that was sent once. `stop` comes from earlier ones.
     fn settle(
         &mut self,
         args: &[impl AsRef<[u8]>],
@@ -210,7 +210,7 @@ impl Client {
             }
             Err(ClientError::InDoubt(doubt)) => self.settle_doubt(args, mark, doubt, stop),
             Err(ClientError::Reply(reply)) if gap(&reply).is_some() => {
-                // Behind a refusal the number that comes next is the refused one's.
+                // After a refusal, the refused command's number is the next one.
                 if !matches!(stop, Some(Stop::Refused)) {
                     self.pass(mark, true);
                 }
@@ -229,7 +229,7 @@ impl Client {
         }
     }
 
-    /// The same where there is no answer, or one that doesn't know.
+    /// Resolves a session command whose reply is missing or `-INDOUBT`.
     fn settle_doubt(
         &mut self,
         args: &[impl AsRef<[u8]>],
@@ -237,13 +237,13 @@ impl Client {
         doubt: Doubt,
         stop: Option<Stop>,
     ) -> Outcome {
-        // None of the session's commands was done, so those behind it weren't either.
+        // If the session has ended, neither this command nor the later ones were executed.
         let is_over = matches!(&doubt, Doubt::Server(text) if is_over(text));
         if stop.is_none() && !is_over {
             return self.command_after(args, Some((mark, doubt)));
         }
-        // It may be on its way yet. In a session that nobody goes on with, it stays behind the
-        // number that was refused, and is never done.
+        // It may still be in flight. Abandoning the session leaves it after the refused number, so
+        // it is never executed.
         self.forget(mark);
         match stop {
             None => self.command_after(args, None),
@@ -253,8 +253,9 @@ impl Client {
     }
 }
 
-/// From which command on a node refused all that was sent, for now, but for reads: those can be done
-/// again. `None` where it answered something else, or less, or where MULTI or WATCH is among them.
+/// The index from which the node temporarily refused every command, except reads, which can be
+/// repeated. `None` if it executed a later write, replies are missing, or `sent` has MULTI or
+/// WATCH.
 fn refused_from(sent: &[Vec<impl AsRef<[u8]>>], answers: &[Outcome]) -> Option<usize> {
     let ties = |args: &Vec<_>| is_command(args, "MULTI") || is_command(args, "WATCH");
     if answers.len() < sent.len() || sent.iter().any(ties) {
@@ -272,7 +273,7 @@ fn is_passing(result: &Outcome) -> bool {
     matches!(result, Err(ClientError::Reply(reply)) if reply.is_passing())
 }
 
-/// Whether, and why, what follows would be done behind something that perhaps was not.
+/// Whether the pipeline must stop because this command may not have been executed.
 fn stop_behind(result: &Outcome, is_in_session: bool) -> Option<Stop> {
     match result {
         Err(ClientError::InDoubt(_) | ClientError::Unreachable { .. }) => Some(Stop::InDoubt),

@@ -1,8 +1,7 @@
-//! What is sent and answered as one: a command, or a transaction from MULTI to EXEC.
+//! The unit of retry: a command, or a transaction from MULTI to EXEC.
 //!
-//! In a session the EXEC alone has a number; MULTI and what it queues are sent with it on whichever
-//! connection it is tried, and are nothing without it. Called by the fail-over beside it, which
-//! decides whether something is sent again.
+//! In a session only the EXEC has a number. MULTI and the queued commands are resent with it on
+//! each connection, and have no effect without it.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +14,14 @@ use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
 
-/// See the file's head.
+/// A command or a whole transaction.
 #[derive(Debug)]
 pub(super) enum Request<'a, A> {
     Command(&'a [A]),
     Transaction(&'a [Vec<A>]),
 }
 
-// Not derived: the words themselves need not be copied.
+// Not derived, because that would require `A: Clone`.
 impl<A> Clone for Request<'_, A> {
     fn clone(&self) -> Self {
         *self
@@ -32,7 +31,7 @@ impl<A> Clone for Request<'_, A> {
 impl<A> Copy for Request<'_, A> {}
 
 impl<A: AsRef<[u8]>> Request<'_, A> {
-    /// Whether it does no harm when it is done twice.
+    /// Whether it is safe to execute twice.
     pub(super) fn is_repeatable(self) -> bool {
         match self {
             Request::Command(args) => is_repeatable(args),
@@ -40,16 +39,16 @@ impl<A: AsRef<[u8]>> Request<'_, A> {
         }
     }
 
-    /// How much longer than others it may take.
+    /// The extra reply timeout that it needs.
     pub(super) fn takes_longer(self) -> Duration {
         match self {
             Request::Command(args) => takes_longer(args),
-            // Nothing waits in a transaction.
+            // No command blocks inside a transaction.
             Request::Transaction(_) => Duration::ZERO,
         }
     }
 
-    /// Adds it to what the connection sends next.
+    /// Buffers it on the connection.
     pub(super) fn queue(self, mark: Option<SessionMark>, connection: &mut Connection) {
         match (self, mark) {
             (Request::Command(args), None) => connection.queue(args),
@@ -65,11 +64,11 @@ impl<A: AsRef<[u8]>> Request<'_, A> {
         }
     }
 
-    /// Its answer. Where a command could not be queued, that is the answer of the transaction: EXEC
-    /// says only that there was such a one.
+    /// Receives its reply. If a command could not be queued, that error is the transaction's reply,
+    /// because EXEC's own error does not name the cause.
     ///
     /// # Errors
-    /// The connection's.
+    /// The connection failed.
     pub(super) fn receive(
         self,
         connection: &mut Connection,
@@ -88,15 +87,14 @@ impl<A: AsRef<[u8]>> Request<'_, A> {
     }
 }
 
-/// The command's name, if what follows it would not be of the transaction any more, or if it would
-/// only break it.
+/// The command's name, if it would end or abort the transaction.
 fn ends_a_block(args: &[impl AsRef<[u8]>]) -> Option<&'static str> {
     let names = ["MULTI", "EXEC", "DISCARD", "RESET", "WATCH", "UNWATCH", "QUIT"];
     let word = args.first()?.as_ref();
     names.into_iter().find(|name| word.eq_ignore_ascii_case(name.as_bytes()))
 }
 
-/// Why a transaction is not begun.
+/// The error if the connection's state does not allow a transaction to start.
 fn misplaced(block: Block) -> Option<ClientError> {
     let text = match block {
         Block { is_lost: true, .. } => return Some(ClientError::BlockLost),
@@ -110,14 +108,14 @@ fn misplaced(block: Block) -> Option<ClientError> {
 }
 
 impl Client {
-    /// Carries out all `commands` as one transaction (MULTI, the commands, EXEC): all of them at one
-    /// place of the log, or none. Returns EXEC's reply, an array of each command's, errors among
-    /// them. In a session it is sent again until it is answered, and done once, as one command is.
+    /// Executes `commands` atomically as one transaction (MULTI, the commands, EXEC). Returns
+    /// EXEC's reply: an array of each command's reply, which may include errors. In a session the
+    /// transaction is retried until it is answered, and executed once, like a single command.
     ///
     /// # Errors
-    /// As [`command`](Client::command). A command that is refused before it is queued is returned as
-    /// that refusal; nothing was done. So is a transaction behind a WATCH or a MULTI that was sent as
-    /// a command of its own: those depend on one connection.
+    /// As for [`command`](Client::command). If a command cannot be queued, its error is returned
+    /// and nothing is executed. A transaction is also refused after a separately sent WATCH or
+    /// MULTI, because those depend on one connection.
     pub fn transaction(
         &mut self,
         commands: &[Vec<impl AsRef<[u8]>>],

@@ -1,8 +1,7 @@
-//! The client's end of its session: which commands it numbers, and what their replies say.
+//! The client's side of a session: numbering commands and interpreting replies, without I/O.
 //!
-//! A command that goes through the log is sent as one of a session; when its reply is lost it is
-//! sent again under the same number, to another node, and takes effect once. Called by the
-//! fail-over beside it. Opens no connection and waits for nothing.
+//! A command that goes through the log gets a number. If its reply is lost, it is resent to another
+//! node with the same number and takes effect once.
 
 use super::command::resolve;
 use super::error::ErrorReply;
@@ -22,35 +21,35 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// One in which nothing was done.
+    /// A session with no commands yet.
     pub(super) fn new(id: SessionId) -> Session {
         Session { id, next: RequestSeq(1), is_unsure: false }
     }
 
-    /// What the next command is; nothing before it is awaited.
+    /// The mark for the next command, with no earlier reply outstanding.
     pub(super) fn next(&self) -> SessionMark {
         SessionMark { session: self.id, number: self.next, awaited: self.next }
     }
 
-    /// A command of this number was sent: the one behind it is next.
+    /// Advances past a number that was sent.
     pub(super) fn pass(&mut self, number: RequestSeq) {
         self.next = self.next.max(number.next());
     }
 
-    /// The server says which number is the next.
+    /// Adopts the next number that the server expects.
     pub(super) fn go_to(&mut self, next: RequestSeq) {
         self.next = next;
         self.is_unsure = false;
     }
 }
 
-/// Whether a command goes through the log, and is not refused before: those have numbers.
+/// Whether a command gets a session number: it is a valid, non-blocking write.
 pub(super) fn has_number(args: &[impl AsRef<[u8]>]) -> bool {
     resolve(args)
         .is_some_and(|command| command.is_write() && !command.flags.contains(Flags::BLOCKING))
 }
 
-/// The number that a server names as the next one, where a command came too early.
+/// The number that the server expects next, if it reports a gap.
 pub(super) fn gap(reply: &ErrorReply) -> Option<RequestSeq> {
     if reply.code() != SESSION_GAP {
         return None;
@@ -58,7 +57,7 @@ pub(super) fn gap(reply: &ErrorReply) -> Option<RequestSeq> {
     reply.text.split(' ').nth(1)?.parse().ok().map(RequestSeq)
 }
 
-/// Whether it was a node that refused the command: then its session has not counted it.
+/// Whether a node refused the command before the log, so that the session has not counted it.
 pub(super) fn is_of_node(reply: &ErrorReply) -> bool {
     let codes = ["CLUSTERDOWN", "LOADING", "OOM", "MISCONF", "REDIRECT", "MOVED", "NOAUTH"];
     codes.contains(&reply.code())
@@ -70,12 +69,12 @@ pub(super) fn may_be_of_script(args: &[impl AsRef<[u8]>], reply: &ErrorReply) ->
         && resolve(args).is_some_and(|command| command.group == Group::Scripting)
 }
 
-/// Whether an `-INDOUBT` says that the session is over.
+/// Whether an `-INDOUBT` reports that the session has ended.
 pub(super) fn is_over(text: &str) -> bool {
     text == SESSION_OVER
 }
 
-/// Whether an `-INDOUBT` says that asking again is of no use.
+/// Whether an `-INDOUBT` reports that the reply is no longer stored, so a retry is pointless.
 pub(super) fn is_forgotten(text: &str) -> bool {
     text == REPLY_FORGOTTEN
 }

@@ -22,7 +22,7 @@ use crate::raft::Raft;
 use crate::types::{ClientId, Instant, Lineage, LogIndex, ServerId, WallClock};
 
 impl Node {
-    /// Lines for the log since the last call.
+    /// Returns the log lines produced since the last call.
     pub fn take_notices(&mut self) -> Vec<String> {
         self.backend.notices.take()
     }
@@ -40,15 +40,15 @@ impl Node {
         }
     }
 
-    /// The same node as of another build; for simulations of an upgrade.
+    /// Makes this node behave like another build, to simulate an upgrade.
     #[must_use]
     pub fn of_build(mut self, build: Build) -> Node {
         self.backend.replica.set_build(build);
         self
     }
 
-    /// How many clients there may be, and how long one may be idle, zero being for ever: what the
-    /// driver goes by, and CONFIG SET changes.
+    /// The client limit and the idle timeout (zero means none) that the driver must enforce.
+    /// `CONFIG SET` can change both.
     pub fn client_bounds(&self) -> (usize, Duration) {
         (self.backend.config.limits.max_clients, self.backend.config.client.idle_timeout)
     }
@@ -201,19 +201,19 @@ impl Node {
         self.backend.telemetry.set_dropped_log_lines(count);
     }
 
-    /// Whether a client has asked this node to end: the driver is to give it
+    /// Whether a client has sent `SHUTDOWN`. The driver must then pass
     /// [`Input::Stop`](super::Input::Stop), as it does for a signal.
     pub fn is_asked_to_stop(&self) -> bool {
         self.frontend.is_asked_to_stop()
     }
 
-    /// Whether the disk has been at one write for longer than an election timeout. A leader hands
-    /// over then, and a follower is not waited for.
+    /// Whether one disk write has taken longer than an election timeout. A stalled leader transfers
+    /// leadership, and a leader does not wait for a stalled follower.
     pub fn is_disk_stalled(&self, now: Instant) -> bool {
         self.backend.replica.raft().is_disk_stalled(now)
     }
 
-    /// All queues that have a bound; for tests and checkers.
+    /// All bounded queues, for tests and checkers.
     pub fn queues(&self) -> impl Iterator<Item = Queue> {
         let backend = &self.backend;
         self.frontend
@@ -225,7 +225,7 @@ impl Node {
             .chain(backend.subscriptions.queues())
     }
 
-    /// Whether a node that was asked to stop has handed over, and owes nobody an answer.
+    /// Whether a stopping node has transferred leadership and answered every client.
     pub fn may_exit(&self) -> bool {
         let backend = &self.backend;
         let has_successor =
@@ -240,34 +240,34 @@ impl Node {
         self.stopping.is_abandoned() || (self.stopping.has_begun() && is_done && has_handed_over)
     }
 
-    /// Whether a client waits for what it is told, and has no reason to say anything.
+    /// Whether the client waits for pushes, and is therefore expected to be idle.
     pub fn listens(&self, client: ClientId) -> bool {
         self.backend.subscriptions.has(client)
     }
 
-    /// Whether clients' sockets are to be read: not while the gateway's window is full, or the
-    /// process is about to end.
+    /// Whether the driver should read client sockets. False while the gateway's window is full or
+    /// the node is stopping.
     pub fn accepts_requests(&self) -> bool {
         self.frontend.has_room() && !self.stopping.has_begun()
     }
 
-    /// What consensus knows; for tests and checkers.
+    /// The Raft state, for tests and checkers.
     pub fn raft(&self) -> &Raft {
         self.backend.replica.raft()
     }
 
-    /// What the log has made; for tests and checkers.
+    /// The state machine, for tests and checkers.
     pub fn machine(&self) -> &StateMachine {
         self.backend.replica.machine()
     }
 
-    /// Whether this node holds a request about the membership, of its own clients or, as the leader,
-    /// of anybody's: it may be carried out yet, also where nobody awaits the answer any more.
+    /// Whether this node holds a membership request, from its own clients or as the leader. Such a
+    /// request may still take effect even if no client waits for the reply.
     pub fn has_admin_requests(&self) -> bool {
         self.backend.members.has_admin_requests()
     }
 
-    /// The servers that this node wants connections with.
+    /// The peers that this node wants connections to.
     pub fn peers(&self) -> Vec<Peer> {
         let backend = &self.backend;
         backend.members.peers(&backend.config, &backend.replica)
@@ -278,24 +278,24 @@ impl Node {
         self.backend.members.peers_stamp(&self.backend.replica)
     }
 
-    /// Where this node asks to be let into a cluster; empty where it doesn't.
+    /// The addresses at which this node asks to join a cluster; empty if it is not joining.
     pub fn asks_to_join(&self) -> &[String] {
         let backend = &self.backend;
         backend.members.asks_to_join(&backend.config, &backend.replica)
     }
 
-    /// The addresses that the driver dials without knowing who answers.
+    /// The addresses that the driver dials without knowing which node answers.
     pub(crate) fn addresses_to_probe(&self) -> Vec<String> {
         self.backend.members.addresses_to_probe(&self.backend.config, &self.backend.replica)
     }
 
-    /// What this node says to `peer` first.
+    /// The handshake message to send to `peer`.
     pub fn hello_to(&self, peer: ServerId) -> Hello {
         let backend = &self.backend;
         backend.members.hello_to(&backend.config, &backend.replica, peer)
     }
 
-    /// Decides about a peer's hello.
+    /// Accepts or refuses a peer's handshake.
     pub fn judge_hello(&mut self, now: Instant, hello: &Hello) -> Result<Verdict, HelloRefused> {
         let backend = &mut self.backend;
         backend.health.check_soon();
@@ -308,21 +308,22 @@ impl Node {
         )
     }
 
-    /// What a hello asks to be remembered can't be: the disk is full. It doesn't count, and its
-    /// sender will say it again.
+    /// Revokes an accepted handshake that could not be recorded because the disk is full. The peer
+    /// will retry.
     pub fn take_back(&mut self, verdict: &Verdict) -> HelloRefused {
         self.backend.members.take_back(verdict)
     }
 
-    /// Whether a connection with `peer` may stand: it is a member, on the directory that was
-    /// admitted, or this node can't tell, because it waits to be let in or lost its disk, and takes
-    /// part in nothing before that.
+    /// Whether a connection to `peer` may stay open. Either the peer is a member on its admitted
+    /// data directory, or this node cannot tell because it is joining or has lost its disk, and is
+    /// inactive until it is admitted.
     pub fn knows(&self, peer: ServerId) -> bool {
         let backend = &self.backend;
         backend.members.knows(&backend.config, &backend.replica, peer)
     }
 
-    /// `peer` refused this node's hello; nobody, where it was dialled without knowing who it is.
+    /// Handles a refusal of this node's handshake. `peer` is `None` if the address was dialled
+    /// without knowing the node's ID.
     pub fn hello_refused(&mut self, now: Instant, peer: Option<ServerId>, refused: &HelloRefused) {
         let backend = &mut self.backend;
         backend.members.hello_refused(
@@ -336,22 +337,22 @@ impl Node {
         backend.health.check_soon();
     }
 
-    /// Why this node takes part in nothing, if it doesn't.
+    /// Why this node is inactive, if it is.
     pub fn recovering_reason(&self) -> Option<&str> {
         self.backend.members.recovering_reason()
     }
 
-    /// Whether this leader has raised the version by an entry that is not applied yet.
+    /// Whether this leader has appended a command set upgrade that is not applied yet.
     pub fn is_raising_command_set(&self) -> bool {
         self.backend.members.is_raising_command_set(&self.backend.replica)
     }
 
-    /// `lastApplied` (figure 3.1): entries up to here have taken effect, each as a whole.
+    /// `lastApplied` (figure 3.1): the last entry that has been applied completely.
     pub fn last_applied(&self) -> LogIndex {
         self.backend.replica.last_applied()
     }
 
-    /// This node at a glance.
+    /// A summary of this node's state.
     pub fn status(&self) -> Status {
         self.backend.status()
     }

@@ -15,7 +15,7 @@ use crate::raft::membership::Membership;
 use crate::types::{Instant, ServerId};
 
 impl Node {
-    /// Applies what is committed, within this turn's bound.
+    /// Applies committed entries within this turn's budget.
     pub(super) fn apply_committed(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let Some(mut budget) =
             self.backend.replica.open_budget(self.backend.config.limits.turn_work)
@@ -112,8 +112,9 @@ impl Node {
         self.frontend.overtaken_by(&mut self.backend, header, effects);
     }
 
-    /// Tells of missing keys that have come. Also before a parked WATCH or EXEC is taken: what was applied
-    /// until then is before the one, and may have been read before the other.
+    /// Invalidates the watches on missing keys that have been created. It also runs before a parked
+    /// WATCH or EXEC: the changes applied so far precede that WATCH, and may have been read before
+    /// that EXEC.
     pub(super) fn feed_absent(&mut self) {
         let backend = &mut self.backend;
         if !backend.snapshots.is_loading() {

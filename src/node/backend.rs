@@ -37,7 +37,8 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// Why this node is not one that is told what the cluster does, if it isn't.
+    /// The error to reply with if this node is inactive, removed or loading, and so does not follow
+    /// the cluster's changes.
     pub fn outsider(&self) -> Option<Reply> {
         let refused = |text: String| Some(Reply::Error(text.into()));
         if let Some(reason) = self.members.recovering_reason() {

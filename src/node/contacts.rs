@@ -1,8 +1,8 @@
-//! Which peers are reachable. An open connection does not tell: the peer may be paused, or its link
-//! may work in one direction only.
+//! Tracks which peers are reachable. An open connection is no proof: the peer may be paused, or its
+//! link may work in one direction only.
 //!
-//! Every node therefore sends each peer an `alive` note several times a second, which says whether
-//! it hears that peer.
+//! Every node therefore sends each peer an `alive` note several times a second, which reports
+//! whether it receives that peer's messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +46,7 @@ struct Contact {
     is_silent: bool,
     /// The peer's last note on this connection. Older releases send none.
     note: Option<Alive>,
-    /// Whether the last note to the peer said that it is heard.
+    /// Whether the last note to the peer reported that its messages arrive.
     is_told_heard: bool,
     next_note: Instant,
 }
@@ -81,7 +81,7 @@ impl Contacts {
         self.connected.remove(&peer);
     }
 
-    /// Returns whether the peer must be told that it is heard again.
+    /// Records a message from `peer`. Returns whether to notify it that its messages arrive again.
     #[inline]
     pub fn heard(&mut self, now: Instant, peer: ServerId) -> bool {
         self.connected.get_mut(&peer).is_some_and(|contact| {
@@ -101,7 +101,7 @@ impl Contacts {
         self.connected.get(&peer).is_some_and(|contact| !contact.is_silent) && !self.is_deaf(peer)
     }
 
-    /// Whether `peer` has reported that it does not hear this node.
+    /// Whether `peer` has reported that it does not receive this node's messages.
     pub fn is_deaf(&self, peer: ServerId) -> bool {
         let note = self.connected.get(&peer).and_then(|contact| contact.note);
         note.is_some_and(|note| !note.hears_receiver)

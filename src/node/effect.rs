@@ -1,7 +1,7 @@
-//! Everything that a node can want done.
+//! The I/O that a node asks its driver to perform.
 //!
-//! Effects are carried out in list order and none is conditional: what must wait for the disk is
-//! withheld by the core until `Persisted` says so.
+//! The driver executes effects unconditionally and in order. The core withholds anything that must
+//! wait for the disk until it receives `Persisted`.
 
 use bytes::Bytes;
 
@@ -12,17 +12,17 @@ use crate::types::{
     ClientId, CommandSet, Divergence, LogIndex, SnapshotId, SnapshotKind, SnapshotReader, WalSeq,
 };
 
-/// One effect.
+/// An action for the driver to perform.
 #[derive(Debug)]
 pub enum Effect {
     /// Write this to the log; report `Persisted` once it is durable.
     Persist {
-        /// 1, 2, 3 ... in this process.
+        /// The write's sequence number, from 1 in each process.
         seq: WalSeq,
         /// What to write.
         write: LogWrite,
     },
-    /// Send a message to the peer that its envelope names, if its connection stands; else drop it.
+    /// Send a message to the peer in its envelope, or drop it if that peer is not connected.
     Send {
         /// The message in its envelope.
         packet: Packet,
@@ -31,13 +31,13 @@ pub enum Effect {
     Reply {
         /// The client.
         client: ClientId,
-        /// The protocol version to write it in.
+        /// The protocol version to encode the reply in.
         protocol: Protocol,
-        /// The answer.
+        /// The reply.
         reply: Reply,
     },
-    /// Tell a client something that it didn't ask for: a change, a message. Report `Drained` as
-    /// its socket takes that.
+    /// Push a notification or message to a client; report `Drained` as its socket accepts the
+    /// bytes.
     Push {
         /// The client.
         client: ClientId,
@@ -49,58 +49,58 @@ pub enum Effect {
         /// The client.
         client: ClientId,
     },
-    /// Write this to a snapshot that is being made; report `SnapshotWritten`, or `SnapshotFull`.
+    /// Write a chunk of an unfinished snapshot; report `SnapshotWritten` or `SnapshotFull`.
     WriteSnapshot {
-        /// Whose work it is.
+        /// Whether the snapshot is this node's own or a received one.
         kind: SnapshotKind,
-        /// Which one.
+        /// The snapshot.
         id: SnapshotId,
-        /// Where the bytes belong: behind those before, or 0, which begins a new one and gives up
-        /// an unfinished one of the same kind.
+        /// The end of the previous chunk. Offset 0 starts a new snapshot and abandons an unfinished
+        /// one of the same kind.
         offset: u64,
         /// What to write.
         bytes: Bytes,
     },
-    /// All of it was handed over: make it durable under its name; report `SnapshotDurable`, or
+    /// Make a completely written snapshot durable under its final name; report `SnapshotDurable` or
     /// `SnapshotFull`.
     FinishSnapshot {
-        /// Whose work it is.
+        /// Whether the snapshot is this node's own or a received one.
         kind: SnapshotKind,
-        /// Which one.
+        /// The snapshot.
         id: SnapshotId,
         /// Its length in bytes.
         length: u64,
     },
-    /// Give up the unfinished snapshot of this kind, if there is one.
+    /// Abandon the unfinished snapshot of this kind, if there is one.
     AbandonSnapshot {
-        /// Whose work it is.
+        /// Whether the snapshot is this node's own or a received one.
         kind: SnapshotKind,
     },
     /// Read from a durable snapshot; report `SnapshotRead`.
     ReadSnapshot {
-        /// Which one.
+        /// The snapshot.
         id: SnapshotId,
-        /// From where.
+        /// The offset in the file.
         offset: u64,
-        /// How many bytes: the file has them, if it is there. May be 0.
+        /// The number of bytes, which may be 0. The range never extends past the end of the file.
         length: usize,
-        /// For whom.
+        /// The consumer of the chunk.
         reader: SnapshotReader,
     },
-    /// A majority contradicts this node: nothing it says can be trusted. Note that durably, so that
-    /// the directory doesn't serve again, and end the process; nothing of this turn leaves it.
+    /// This node's state differs from a majority's and cannot be trusted. Record that durably, so
+    /// that the data directory never serves again, and exit without sending this turn's output.
     Diverged(Divergence),
-    /// The log has commands in force that this build doesn't know: end the process; nothing of this
-    /// turn leaves it.
+    /// The log requires a command set that this build does not support. Exit without sending this
+    /// turn's output.
     Outdated {
         /// The version in force.
         in_force: CommandSet,
-        /// The newest that this build knows.
+        /// The newest version that this build supports.
         known: CommandSet,
     },
-    /// The log up to here is in a durable snapshot, and may go.
+    /// Discard a prefix of the log that a durable snapshot covers.
     CompactLog {
-        /// The last entry that isn't needed.
+        /// The last entry that may be discarded.
         through: LogIndex,
     },
 }

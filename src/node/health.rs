@@ -23,7 +23,7 @@ pub enum Impairment {
     ForeignPeers,
     NoLeader,
     NoQuorum(ServerId),
-    /// It hears this leader, which does not hear it.
+    /// It receives this leader's messages, but the leader does not receive this node's.
     Unheard(ServerId),
     DiskFull,
     DiskStalled,
@@ -126,7 +126,7 @@ impl Backend {
         limits::STALL.max(2 * self.config.raft.election_timeout.1)
     }
 
-    /// Whether this node leads a majority, or hears a leader.
+    /// Whether this node leads a majority, or is in contact with a leader.
     pub fn has_quorum(&self, now: Instant) -> bool {
         let raft = self.replica.raft();
         let is_connected = |id| id == raft.id() || raft.has_link(id);
@@ -137,7 +137,7 @@ impl Backend {
         member == self.replica.id() || self.contacts.is_reachable(member)
     }
 
-    /// Renews the diagnosis. Returns whether to disconnect the clients that wait for news.
+    /// Renews the diagnosis. Returns whether to disconnect blocked and subscribed clients.
     ///
     /// It needs no deadline: a heartbeat or an election timeout starts a turn often enough.
     pub fn check_health(&mut self, now: Instant, effects: &mut Vec<Effect>) -> bool {

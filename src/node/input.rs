@@ -1,7 +1,7 @@
-//! Everything that can happen to a node.
+//! The events that a driver passes to a node.
 //!
-//! Called by the drivers. A disk error is not among them: it ends the process and never reaches
-//! the core. Malformed bytes are not either: the decoders reject them.
+//! There is no input for a disk error, which ends the process, or for malformed bytes, which the
+//! decoders reject.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,24 +15,24 @@ use crate::types::{
     WallClock,
 };
 
-/// One input. What it means is written at each; the order of the inputs of one turn is the
-/// driver's: peers' messages, completions, then the tick, then the requests.
+/// An event for a node. Within a turn the driver passes peer messages, I/O completions, the tick
+/// and client requests, in that order.
 #[derive(Debug)]
 pub enum Input {
-    /// Time has passed. Handled after all readable sockets were drained, so that this process's own
-    /// pause is never taken for a dead leader.
+    /// Time has passed. It follows the draining of all readable sockets, so that a pause of this
+    /// process is never mistaken for a dead leader.
     Tick {
         /// This machine's wall clock.
         wall: WallClock,
     },
-    /// A connection to a peer stands, and both hellos were accepted.
+    /// A peer is connected, and both sides have accepted the handshake.
     PeerUp {
         /// The peer.
         peer: ServerId,
-        /// Its data directory, by its hello.
+        /// Its data directory, from its handshake.
         incarnation: Incarnation,
     },
-    /// The connection to a peer is gone. News: see the failure detector in `raft/election.rs`.
+    /// The connection to a peer has closed. The failure detector in `raft/election.rs` uses this.
     PeerDown {
         /// The peer.
         peer: ServerId,
@@ -42,35 +42,35 @@ pub enum Input {
         /// The message in its envelope.
         packet: Packet,
     },
-    /// More of a message from a peer has come, and not yet all of it.
+    /// Part of a message from a peer has arrived.
     ReceivePart {
         /// The peer.
         peer: ServerId,
     },
     /// A client connected.
     ClientArrived {
-        /// Its place with the driver.
+        /// The driver's ID for the connection.
         client: ClientId,
-        /// What is known of it.
+        /// The connection's number and addresses.
         info: ClientInfo,
     },
-    /// All client commands of this turn, in arrival order; those of one connection stand together.
+    /// All client commands of this turn, in arrival order. A connection's commands are contiguous.
     Requests {
         /// The commands.
         batch: Requests,
     },
-    /// A client's socket has taken some of what the client was told without asking.
+    /// A client's socket has accepted pushed data.
     Drained {
         /// The client.
         client: ClientId,
-        /// So many bytes, since the last time that this was said.
+        /// The bytes accepted since the last report.
         bytes: usize,
     },
-    /// A client has so much to take that nothing more should be read for it; or no longer.
+    /// A client's unread output has crossed the backpressure threshold, in either direction.
     Behind {
         /// The client.
         client: ClientId,
-        /// Whether it has.
+        /// Whether it is now above the threshold, so that its reads must wait.
         is_behind: bool,
     },
     /// A client's connection is gone; nothing more is sent to it.
@@ -78,65 +78,65 @@ pub enum Input {
         /// The client.
         client: ClientId,
     },
-    /// Everything up to this number is durable.
+    /// Log writes have become durable.
     Persisted {
         /// The number of the newest durable [`Persist`](super::Effect::Persist).
         through: WalSeq,
     },
     /// Bytes of a snapshot were written, not durably.
     SnapshotWritten {
-        /// Whose work it is.
+        /// Whether the snapshot is this node's own or a received one.
         kind: SnapshotKind,
-        /// Which one.
+        /// The snapshot.
         id: SnapshotId,
-        /// The offset behind the last byte.
+        /// The offset after the last byte.
         through: u64,
     },
     /// A snapshot is durable under its name.
     SnapshotDurable {
-        /// Whose work it was.
+        /// Whether the snapshot is this node's own or a received one.
         kind: SnapshotKind,
-        /// Which one.
+        /// The snapshot.
         id: SnapshotId,
     },
-    /// The disk is full: a snapshot was given up.
+    /// A snapshot was abandoned because the disk is full.
     SnapshotFull {
-        /// Whose work it was.
+        /// Whether the snapshot is this node's own or a received one.
         kind: SnapshotKind,
-        /// Which one.
+        /// The snapshot.
         id: SnapshotId,
     },
-    /// A piece of a snapshot was read.
+    /// A chunk of a snapshot was read.
     SnapshotRead {
-        /// Which one.
+        /// The snapshot.
         id: SnapshotId,
-        /// From where.
+        /// The offset in the file.
         offset: u64,
-        /// As many bytes as were asked for, or `None` where there is no such snapshot any more.
+        /// The requested bytes, or `None` if the snapshot no longer exists.
         bytes: Option<Bytes>,
-        /// For whom.
+        /// The consumer of the chunk.
         reader: SnapshotReader,
     },
-    /// How much the log can still grow has changed.
+    /// The disk space available to the log has changed.
     LogRoom {
         /// The new state.
         room: LogRoom,
     },
-    /// What the driver knows of the process, for `INFO`; about once a second.
+    /// Process statistics for `INFO`, about once a second.
     Observed {
-        /// The figures.
+        /// The statistics.
         facts: Facts,
     },
-    /// Everything of this turn was given: apply, answer, write and send what follows from it.
+    /// The turn has no more inputs: apply entries, reply, persist and send.
     EndOfTurn,
-    /// The process is asked to end: hand over leadership, take no new commands, and be done soon.
+    /// Start a clean shutdown: transfer leadership, accept no new commands and finish pending ones.
     Stop,
 }
 
 /// A client's connection, for `CLIENT LIST`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClientInfo {
-    /// The number that `CLIENT ID` answers: 1, 2, 3 ... in this process.
+    /// The number that `CLIENT ID` returns, from 1 in each process.
     pub id: u64,
     /// The client's address.
     pub address: SocketAddr,
@@ -144,7 +144,7 @@ pub struct ClientInfo {
     pub local_address: SocketAddr,
 }
 
-/// The process's own figures, for `INFO`.
+/// Process statistics that the driver measures, for `INFO`.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Facts {
     /// `uring` or `thread`.
@@ -157,7 +157,7 @@ pub struct Facts {
     pub client_port: u16,
     /// User time that the process has used, in microseconds.
     pub cpu_user_us: u64,
-    /// System time, likewise.
+    /// System time that the process has used, in microseconds.
     pub cpu_system_us: u64,
     /// Connections accepted since the start.
     pub connections_accepted: u64,
@@ -169,6 +169,6 @@ pub struct Facts {
     pub client_output_bytes: u64,
     /// Frames, hellos and messages from peers that were refused.
     pub peer_rejects: u64,
-    /// How long the longest turn of the loop took since this was last told.
+    /// The longest turn of the event loop since the last report.
     pub longest_turn: Duration,
 }

@@ -36,7 +36,7 @@ impl Backend {
         limit > 0 && self.snapshots.used_bytes(&self.replica).max(1) >= limit
     }
 
-    /// Why this node's clients may not grow the store: by the leader's word, or by its own limit.
+    /// Why this node's clients may not grow the store, according to the leader or the local limit.
     pub fn growth_refusal(&self) -> Option<GrowthRefusal> {
         let own = || self.is_over_quota().then_some(GrowthRefusal::Memory);
         self.replica.raft().growth_refusal().or_else(own)

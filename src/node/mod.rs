@@ -103,8 +103,8 @@ impl Node {
             client: node.client.clone(),
             http: node.http.clone().unwrap_or_default(),
         };
-        // Who is to join a cluster founds none; nor does who has forgotten what it promised: else
-        // all nodes of a cluster, each with a damaged disk, would found an empty one.
+        // Don't bootstrap when joining a cluster or after losing persistent state. Otherwise a
+        // cluster whose disks are all corrupt would bootstrap an empty one.
         let may_found = config.join.is_empty() && recovered.recovering.is_none();
         let founders = config.cluster.nodes.iter().filter(|_| may_found);
         let identity = recovered.identity;
@@ -159,7 +159,7 @@ impl Node {
         }
     }
 
-    /// A piece of a durable snapshot was read; `None` where the file is gone.
+    /// Passes a snapshot chunk to its reader. `bytes` is `None` if the file no longer exists.
     fn snapshot_read(
         &mut self,
         now: Instant,
@@ -190,9 +190,8 @@ impl Node {
         }
     }
 
-    /// Handles one input. It cannot fail: decoders reject malformed input before it gets here, and
-    /// a disk error ends the process. What has to be done about it is appended to `effects`, most
-    /// of it at [`Input::EndOfTurn`].
+    /// Handles one input and appends the resulting effects, most of them at [`Input::EndOfTurn`].
+    /// It cannot fail: decoders reject malformed input earlier, and a disk error ends the process.
     pub fn handle(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
         match input {
             Input::Tick { wall } => {

@@ -22,7 +22,7 @@ pub fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<
     );
 }
 
-/// A leader tells its followers every member's lag, so that any node can report it.
+/// Sends every member's lag from the leader to its followers, so that any node can report it.
 pub fn share_progress(backend: &Backend, effects: &mut Vec<Effect>) {
     let raft = backend.replica.raft();
     let matches = raft.match_indexes();

@@ -1,22 +1,21 @@
-//! How full every queue of a node is, beside what it may hold.
+//! The size and bound of each queue in a node, which the simulator checks after every turn.
 //!
-//! The bounds are those of `limits.rs`; what happens at each is written there. Read by the
-//! simulator's checker *bounded* after every turn. Changes nothing.
+//! `limits.rs` defines the bounds and what happens when each is reached.
 
 use crate::limits;
 
-/// Bytes of commands that one turn takes in at most: the turn's own bound is looked at before each
-/// command, and a command may be large.
+/// The most command bytes that one turn accepts. The turn's limit is checked before each command,
+/// so it can be exceeded by one command.
 pub(super) const TURN_AT_MOST: usize = limits::TURN_BYTES + limits::COMMAND_BYTES;
 
-/// A queue.
+/// The size and bound of one queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Queue {
     /// Its bound's name in `limits.rs`.
     pub name: &'static str,
-    /// What it holds, in items or bytes.
+    /// Its current size, in items or bytes.
     pub held: usize,
-    /// What it may hold.
+    /// Its maximum size.
     pub most: usize,
 }
 

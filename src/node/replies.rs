@@ -9,23 +9,23 @@ use crate::kv::error::OUT_OF_MEMORY;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 
-/// No answer at all.
+/// A reply that writes nothing.
 pub const SILENCE: Reply = Reply::Encoded(Bytes::new());
 
 /// The health check's error while a node drains.
 pub const DRAINING: &str = "CLUSTERDOWN this node is draining before it stops";
 
-/// The command was surely not done.
+/// The error for a command that timed out and was definitely not executed.
 pub fn not_done(timeout: Duration) -> Reply {
     not_executed(within(timeout, "no leader could be reached"))
 }
 
-/// The command was not run, for this reason.
+/// The error for a command that was not executed because of `cause`.
 pub fn not_executed(cause: impl Display) -> Reply {
     Reply::Error(format!("CLUSTERDOWN {cause}; the command was not executed").into())
 }
 
-/// What didn't happen in the time that was left for it. A node that stops leaves none.
+/// Describes a timeout. A zero timeout means that the node is stopping.
 pub fn within(timeout: Duration, what: &str) -> String {
     match timeout.as_millis() {
         0 => "this node is stopping".to_owned(),
@@ -33,19 +33,19 @@ pub fn within(timeout: Duration, what: &str) -> String {
     }
 }
 
-/// The state machine is being made from a snapshot: nothing was done.
+/// The error for a command that was refused while a snapshot is loading.
 pub fn loading(percent: u64) -> Reply {
     let text = format!("LOADING raftkv is loading the dataset in memory ({percent}%)");
     Reply::Error(text.into())
 }
 
-/// This node's disk is full, and the cluster goes on without it: nothing was done.
+/// The error for a command that was refused because this node's disk is too full to replicate.
 pub fn left_behind() -> Reply {
     let text = "CLUSTERDOWN this node's disk is full and it can't replicate: try another node";
     Reply::Error(text.into())
 }
 
-/// Growth is refused: nothing was done.
+/// The error for a command that was refused because the store may not grow.
 pub fn refusal(refused: GrowthRefusal) -> Reply {
     Reply::Error(match refused {
         GrowthRefusal::Disk => {
@@ -57,7 +57,7 @@ pub fn refusal(refused: GrowthRefusal) -> Reply {
     })
 }
 
-/// Host and port of `host:port`; the configuration checked the form.
+/// Splits `host:port`. The configuration has already validated the format.
 pub fn split_address(address: &str) -> (String, u16) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
     (host.trim_matches(['[', ']']).to_owned(), port.parse().unwrap_or(0))

@@ -1,8 +1,7 @@
-//! All client commands of one turn, in one piece of memory.
+//! All client commands of one turn, in one buffer.
 //!
-//! The driver's decoders append each command's arguments to [`Requests::arena`] and then name it
-//! with [`Requests::push_command`]; the gateway walks them once. No command has an allocation of
-//! its own.
+//! A decoder appends a command's arguments to [`Requests::arena`] and then registers it with
+//! [`Requests::push_command`]. No command needs an allocation of its own.
 
 use super::TraceParent;
 use crate::limits;
@@ -15,12 +14,12 @@ use crate::types::ClientId;
 pub struct Requests {
     arena: Vec<u8>,
     heads: Vec<Head>,
-    /// Of all commands together.
+    /// The total number of arguments.
     args: usize,
     http: Vec<(ClientId, HttpContext)>,
 }
 
-/// What an HTTP request says about itself, and a RESP client would set on its connection.
+/// The settings of an HTTP request that a RESP client would set on its connection.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct HttpContext {
     pub is_stale: bool,
@@ -55,27 +54,26 @@ impl Kind {
     }
 }
 
-/// What one client sent.
+/// One request from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Request<'a> {
     /// A command and its arguments.
     Command(Args<'a>),
     /// A command of a client session.
     InSession(SessionMark, Args<'a>),
-    /// Something that was skipped, with the error line that answers it; the connection stays.
+    /// A skipped request, with its error reply. The connection stays open.
     Refused(&'a str),
-    /// Something after which the stream makes no sense: the error line that answers it (nothing
-    /// where it is empty), then the connection is closed.
+    /// A protocol error. The error line is sent unless it is empty, then the connection is closed.
     Malformed(&'a str),
 }
 
 impl Requests {
-    /// Where a decoder appends a command's encoded arguments before it is named.
+    /// The buffer to which a decoder appends a command's encoded arguments before registering it.
     pub fn arena(&mut self) -> &mut Vec<u8> {
         &mut self.arena
     }
 
-    /// Names what was appended to the arena since the last call: a command of `count` arguments.
+    /// Registers the bytes appended since the last request as a command of `count` arguments.
     pub fn push_command(&mut self, client: ClientId, count: u32) {
         self.push_kind(client, Kind::Command { count });
     }
@@ -90,7 +88,7 @@ impl Requests {
         &self.http
     }
 
-    /// The same for a command of a client session.
+    /// Like [`push_command`](Requests::push_command), for a command in a client session.
     pub fn push_in_session(&mut self, client: ClientId, mark: SessionMark, count: u32) {
         self.push_kind(client, Kind::InSession { mark, count });
     }
@@ -102,18 +100,17 @@ impl Requests {
         self.heads.push(Head { client, kind, start, end });
     }
 
-    /// Adds something that is answered with `error` (without the leading `-`) and skipped.
+    /// Adds a skipped request that is answered with `error` (without the leading `-`).
     pub fn push_refused(&mut self, client: ClientId, error: &str) {
         self.push_text(client, Kind::Refused, error);
     }
 
-    /// Adds the end of a stream that makes no sense: `error` is answered unless it is empty, then
-    /// the connection is closed.
+    /// Adds a protocol error. `error` is sent unless it is empty, then the connection is closed.
     pub fn push_malformed(&mut self, client: ClientId, error: &str) {
         self.push_text(client, Kind::Malformed, error);
     }
 
-    /// Whether nothing arrived.
+    /// Whether there are no requests.
     pub fn is_empty(&self) -> bool {
         self.heads.is_empty()
     }
@@ -128,13 +125,13 @@ impl Requests {
         self.arena.len()
     }
 
-    /// The same, and what the arguments count beside their bytes: by it a turn is bounded.
+    /// The argument bytes plus a fixed cost per argument. This is what bounds a turn.
     pub fn cost(&self) -> usize {
         self.arena.len() + self.args * limits::ARG_COST_BYTES
     }
 
-    /// Takes off what would make the [`cost`](Requests::cost) of the others more than `most`, but for
-    /// the first request.
+    /// Keeps requests until their [`cost`](Requests::cost) reaches `most`, and returns the rest.
+    /// The first request is always kept.
     pub fn split_behind(&mut self, most: usize) -> Requests {
         let mut rest = Requests::default();
         if self.cost() <= most {
@@ -164,7 +161,7 @@ impl Requests {
         Some((head.client, request))
     }
 
-    /// Copies the request at `position` of `other` behind the ones here.
+    /// Appends a copy of the request at `position` of `other`.
     pub fn push_from(&mut self, other: &Requests, position: usize) {
         let head = other.heads[position];
         let start = self.end();

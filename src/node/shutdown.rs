@@ -6,33 +6,31 @@ use std::time::Duration;
 
 use crate::types::Instant;
 
-/// How long what is undecided is waited for.
+/// How long a stopping node waits for pending commands.
 const PATIENCE: Duration = Duration::from_millis(1500);
 
 /// The part of it in which long reads continue. Their replies can be large, and must still be sent.
 const LONG_READS: Duration = Duration::from_millis(500);
 
-/// How far a node is on its way out.
+/// The progress of a shutdown.
 #[derive(Default, Debug)]
 pub(super) struct Stopping {
-    /// It was asked to stop: when everybody is answered, decided or not.
+    /// When all pending commands are answered, decided or not. `None` until the shutdown starts.
     deadline: Option<Instant>,
-    /// That has passed.
     is_abandoned: bool,
 }
 
 impl Stopping {
-    /// The driver asks for it.
+    /// Starts the grace period.
     pub fn begin(&mut self, now: Instant) {
         self.deadline = Some(now.after(PATIENCE));
     }
 
-    /// Whether it was asked for.
     pub fn has_begun(&self) -> bool {
         self.deadline.is_some()
     }
 
-    /// Whether everybody is to be answered now, decided or not.
+    /// Whether the grace period has ended, so that all pending commands must be answered now.
     pub fn is_over(&self, now: Instant) -> bool {
         self.deadline.is_some_and(|deadline| now >= deadline)
     }
@@ -42,7 +40,6 @@ impl Stopping {
         self.deadline.is_some_and(|deadline| now.after(PATIENCE - LONG_READS) >= deadline)
     }
 
-    /// Everybody was.
     pub fn abandon(&mut self) {
         self.is_abandoned = true;
     }
@@ -52,7 +49,7 @@ impl Stopping {
         self.is_abandoned
     }
 
-    /// When that is due.
+    /// The end of the grace period, until it has been handled.
     pub fn deadline(&self) -> Instant {
         self.deadline.filter(|_| !self.is_abandoned).unwrap_or(Instant::NEVER)
     }

@@ -1,8 +1,8 @@
-//! What a node shows of itself: the source of `INFO raft`, the loop's log lines and the tests.
+//! A node's status, as shown by `INFO raft` and the log.
 
 use crate::types::{Incarnation, LogIndex, ServerId, SnapshotId, Term};
 
-/// What a node is, by the dissertation's names and two of our own.
+/// A node's role: those of the dissertation, plus `Removed` and `Recovering`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
     /// Follows a leader, or waits for one.
@@ -11,13 +11,13 @@ pub enum Role {
     PreCandidate,
     /// Campaigns (§3.4).
     Candidate,
-    /// Leads.
+    /// Leads the cluster.
     Leader,
     /// Follows without a vote.
     Learner,
-    /// Was a member, and is none any more.
+    /// Is no longer a member.
     Removed,
-    /// Runs on a disk that the cluster does not know: takes part in nothing.
+    /// Runs on a data directory that the cluster has not admitted, and is inactive.
     Recovering,
 }
 
@@ -36,7 +36,7 @@ impl Role {
     }
 }
 
-/// What tells that the node may want connections with others than before.
+/// Changes whenever the set of peers that a node wants to connect to may have changed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct PeersStamp {
     pub(super) membership: LogIndex,
@@ -45,32 +45,32 @@ pub struct PeersStamp {
     pub(super) concerned: usize,
 }
 
-/// A node's state at a glance.
+/// A summary of a node's state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
     /// Its id.
     pub server: ServerId,
     /// Its data directory.
     pub incarnation: Incarnation,
-    /// What it is.
+    /// Its role.
     pub role: Role,
     /// Its term.
     pub current_term: Term,
-    /// Who leads, as far as it knows.
+    /// The leader, if known.
     pub leader: Option<ServerId>,
     /// Entries up to here are committed.
     pub commit_index: LogIndex,
     /// Entries up to here are in the store.
     pub last_applied: LogIndex,
-    /// The log's end.
+    /// The index of the last log entry.
     pub last_log_index: LogIndex,
-    /// The log's beginning, as it is in memory.
+    /// The index of the first log entry in memory.
     pub first_log_index: LogIndex,
     /// The newest durable snapshot, and its file's length in bytes.
     pub snapshot: Option<(SnapshotId, u64)>,
-    /// The snapshot that is being received, how many of its bytes came, and how many there are.
+    /// The snapshot being received, with the bytes received and the total.
     pub receiving: Option<(SnapshotId, u64, u64)>,
-    /// How much of a snapshot was loaded, while one is.
+    /// The progress of loading a snapshot, if one is loading.
     pub loading_percent: Option<u64>,
 }
 
@@ -81,7 +81,7 @@ pub struct Peer {
     pub id: ServerId,
     /// Its peer address, `host:port`.
     pub address: String,
-    /// Whether this node is to dial it. As a rule the smaller id of two dials; who can't know whom to
-    /// dial is dialled, and everybody is by whoever leads, or while nobody does.
+    /// Whether this node dials the peer. Normally the node with the smaller ID dials. A peer that
+    /// has never connected is always dialled, and a node that leads or knows no leader dials all.
     pub dial: bool,
 }

@@ -38,7 +38,7 @@ impl Node {
         deadlines.into_iter().fold(subscriptions, Instant::min)
     }
 
-    /// A tick found something undecided for too long, or the process is about to end.
+    /// Answers the commands that have timed out, or all of them at the end of a shutdown.
     pub(super) fn time_out(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let backend = &mut self.backend;
         let is_exiting = self.stopping.is_over(now);
@@ -46,14 +46,13 @@ impl Node {
         let timeout =
             if is_exiting { Duration::ZERO } else { backend.config.client.request_timeout };
         backend.members.time_out(&mut backend.clients, now, timeout, effects);
-        // These verdicts may have released parked commands, which get theirs in the next turns.
+        // These replies may have released parked commands, which are answered in the next turns.
         if is_exiting && !backend.clients.has_unparked() && !self.frontend.has_long_read() {
             self.stopping.abandon();
         }
     }
 
-    /// The end of a turn: what is committed takes effect, what is confirmed is answered, and what
-    /// came in is sent.
+    /// Applies committed entries, answers confirmed reads, and sends this turn's requests.
     pub(super) fn end_turn(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.note_leadership(effects);
         self.backend.replica.check_held();
@@ -117,7 +116,8 @@ impl Node {
         }
         self.flush_raft(now, effects);
         self.backend.snapshots.compact_covered(effects);
-        // Where this node is its own majority, the round that was just begun is confirmed already.
+        // If this node is a majority by itself, the read round that just started is already
+        // confirmed.
         self.frontend.release_reads(&mut self.backend, now, effects);
         if self.stopping.ends_long_reads(now) {
             self.frontend.refuse_long_reads(&mut self.backend, effects);
@@ -134,7 +134,7 @@ impl Node {
         !self.frontend.has_long_read() && !self.backend.snapshots.is_loading()
     }
 
-    /// Under a new leader, or in a new term, everything pending is sent and asked again.
+    /// Resends all pending requests when the leader or the term has changed.
     fn note_leadership(&mut self, effects: &mut Vec<Effect>) {
         let backend = &mut self.backend;
         let follows = (backend.replica.raft().current_term(), backend.replica.raft().leader());

@@ -10,26 +10,24 @@ use super::Clients;
 use crate::kv::state::history::{ChangeKind, History, Position};
 use crate::types::ClientId;
 
-/// Who watches which of them.
+/// The clients that watch each missing key.
 #[derive(Default, Debug)]
 pub struct AbsentKeys {
     watchers: BTreeMap<Box<[u8]>, BTreeSet<ClientId>>,
-    /// What is in front of this was told.
+    /// The changes before this position have been checked.
     position: Position,
 }
 
 impl AbsentKeys {
-    /// Whether nobody watches one.
     pub fn is_empty(&self) -> bool {
         self.watchers.is_empty()
     }
 
-    /// A client watches a key that is not there.
     pub fn watch(&mut self, key: &[u8], client: ClientId) {
         self.watchers.entry(key.into()).or_default().insert(client);
     }
 
-    /// It watches it no more.
+    /// Removes a client's watch on `key`.
     pub fn end(&mut self, key: &[u8], client: ClientId) {
         if let Some(watchers) = self.watchers.get_mut(key) {
             watchers.remove(&client);
@@ -44,15 +42,15 @@ impl AbsentKeys {
         self.position = history.end();
     }
 
-    /// Finds those that have come since it was last called.
+    /// Invalidates the watches on keys that were created since the last call.
     pub fn feed(&mut self, history: &History, clients: &mut Clients) {
         let mut position = std::mem::replace(&mut self.position, history.end());
         if !history.has(position) {
-            // So much has changed at once that nobody can say what.
+            // The history has dropped changes, so any key may have been created.
             return self.change_all(clients);
         }
         while let Some((change, detail)) = history.next_detailed(&mut position) {
-            // What is deleted, or expires, was there: or it was dead already when it was watched.
+            // A deleted or expired key either existed, or had already expired when it was watched.
             let comes = matches!(change.kind, ChangeKind::Set | ChangeKind::Appended);
             if comes
                 && let Some(watchers) = self
@@ -64,7 +62,7 @@ impl AbsentKeys {
         }
     }
 
-    /// The state is another one: each of them may have come and gone.
+    /// Invalidates all watches after the state was replaced: any key may have existed meanwhile.
     pub fn begin_anew(&mut self, history: &History, clients: &mut Clients) {
         self.position = history.end();
         self.change_all(clients);

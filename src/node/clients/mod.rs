@@ -32,23 +32,22 @@ use crate::proto::frame::SessionMark;
 use crate::proto::reply::{Protocol, Reply};
 use crate::types::{ClientId, Instant, LogIndex};
 
-/// Whose command it is, and which: an answer finds its way by this.
+/// Identifies a command by its client and slot, so that the reply can be routed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Origin {
-    /// The client.
     pub client: ClientId,
-    /// The number of its command on that connection.
+    /// The command's sequence number on its connection.
     slot: u64,
     pub scope: Scope,
 }
 
 impl Origin {
-    /// Commands of one connection have growing numbers.
+    /// Increases with each command of a connection.
     pub fn number(self) -> u64 {
         self.slot
     }
 
-    /// An origin whose client isn't there.
+    /// An origin whose client does not exist.
     #[cfg(test)]
     pub fn nobody() -> Origin {
         Origin { client: ClientId { slot: 0, generation: 0 }, slot: 0, scope: Scope::default() }
@@ -58,7 +57,6 @@ impl Origin {
 /// One connection.
 #[derive(Debug)]
 pub struct Client {
-    /// What the driver knows of it.
     pub info: ClientInfo,
     /// The protocol that its next reply is written in.
     pub protocol: Protocol,
@@ -68,19 +66,19 @@ pub struct Client {
     pub library_name: String,
     /// `CLIENT SETINFO LIB-VER`
     pub library_version: String,
-    /// How it reads.
+    /// `CLIENT READMODE`
     pub read_mode: ReadMode,
     /// `CLIENT REPLY OFF`: its commands are not answered.
     pub is_silent: bool,
-    /// `CLIENT REPLY SKIP`: nor is its next one.
+    /// `CLIENT REPLY SKIP`: its next command is not answered.
     pub skips_next: bool,
-    /// `CLIENT CAPA redirect`: it goes to the leader where it is told to.
+    /// `CLIENT CAPA redirect`: it follows redirections to the leader.
     pub takes_redirects: bool,
-    /// It waits in WAIT or DEBUG SLEEP: what it sends is parked.
+    /// It is blocked, as in WAIT or DEBUG SLEEP, so its further commands are parked.
     pub is_held: bool,
-    /// The log entry of the newest of its writes that was applied.
+    /// The log index of its last applied write.
     pub last_write: LogIndex,
-    /// Its last command, as the table names it.
+    /// The name of its last command.
     pub last_command: &'static str,
     /// When it connected.
     pub since: Instant,
@@ -88,26 +86,25 @@ pub struct Client {
     pub active: Instant,
     /// Reads that wait for their read index.
     pub reading: usize,
-    /// Commands in batches that are not yet applied: writes, and reads behind them.
+    /// Commands in unapplied batches: writes, and the reads that follow them.
     pub writing: usize,
-    /// Commands that wait until no read before them is held; for a WATCH, until nothing before it
-    /// is unanswered.
+    /// Commands that wait for earlier reads to finish. A WATCH waits for all earlier commands.
     pub parked: Requests,
-    /// Whether a WATCH is the first of these.
+    /// Whether the first parked command waits for all earlier commands, as WATCH does.
     pub parks_watch: bool,
-    /// Whether they wait for as long as the client itself asked to (`is_held`).
+    /// Whether the client itself causes its parked commands to wait (see `is_held`).
     pub parks_held: bool,
     /// This burst has a write outside a session, which may be among the parked commands.
     pub parks_write: bool,
     /// Writes of this burst that ran or may still run.
     burst_writes: usize,
-    /// Whether it is among those whose parked commands may go on: once, however often it is let go.
+    /// Whether it is in `Clients::unparked`, which must list it only once.
     pub is_unparked: bool,
-    /// What it has queued between MULTI and EXEC, and what it watches.
+    /// Its MULTI queue and watched keys.
     pub block: Block,
-    /// What the command that is being taken is in its session, until that goes into the batch.
+    /// The session mark of the current command, until that command joins a batch.
     pub mark: Option<SessionMark>,
-    /// Nothing more is taken from it; it is closed behind its last reply.
+    /// No more commands are accepted, and the connection closes after its last reply.
     pub closing: bool,
     generation: u32,
     slots: VecDeque<Slot>,
@@ -115,14 +112,14 @@ pub struct Client {
     first_slot: u64,
     /// Bytes of replies that wait in their slots.
     held_bytes: usize,
-    /// Bytes of replies that left in the turn of that number.
+    /// Bytes of replies that were released in turn `left_in`.
     left_bytes: usize,
     left_in: u64,
-    /// It asked for more at once than may wait for one client: nothing more is answered.
+    /// It was disconnected, for example for exceeding its output limit, and gets no more replies.
     is_cut_off: bool,
-    /// Bytes of pushes that its socket is not known to have taken.
+    /// Bytes of pushes that its socket has not accepted yet.
     pushed_bytes: usize,
-    /// It has so much to take that its reads wait.
+    /// Its unread output is over the backpressure threshold, so its reads wait.
     pub is_behind: bool,
     pub is_http: bool,
     pub database: u8,
@@ -149,15 +146,14 @@ enum Slot {
         protocol: Protocol,
         reply: Option<Reply>,
         is_silent: bool,
-        /// It lists keys, perhaps for several turns: until it is answered no later write of its
-        /// connection takes effect.
+        /// It lists keys, possibly over several turns. Later writes of its connection wait for it.
         is_listing: bool,
         /// Counted in `burst_writes`.
         is_write: bool,
         command: Option<&'static Command>,
     },
-    /// What no command asked for: it leaves behind the replies to all commands before it, so that
-    /// nobody is told of a change to what it has yet to be told.
+    /// A push. It follows the replies to all earlier commands, so that an invalidation never
+    /// precedes the reply that it invalidates.
     Push(Bytes),
 }
 
@@ -165,20 +161,20 @@ enum Slot {
 #[derive(Default, Debug)]
 pub struct Clients {
     connections: Vec<Option<Client>>,
-    /// By the numbers that `CLIENT ID` answers.
+    /// Indexed by `CLIENT ID`.
     numbers: BTreeMap<u64, ClientId>,
     count: usize,
     /// Keys under WATCH that did not exist when they were watched.
     absent: AbsentKeys,
-    /// Bytes of pushes to all clients that no socket is known to have taken.
+    /// Bytes of pushes that the sockets of all clients have not accepted yet.
     pushed_bytes: usize,
-    /// How many have so much to take that their reads wait.
+    /// The number of clients over the backpressure threshold.
     behind: usize,
     /// Turns so far.
     turn: u64,
-    /// Those whose parked commands may go on.
+    /// The clients whose parked commands may run.
     unparked: Vec<ClientId>,
-    /// What all of them have queued and watch.
+    /// Bytes of queued commands and watched keys, over all clients.
     block_bytes: usize,
     pub stats: stats::CommandStats,
     /// The results of attempts by blocking commands.
@@ -196,12 +192,10 @@ impl Clients {
         self.reports_loading = config.reports_loading;
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// A client connected.
     pub fn arrive(&mut self, now: Instant, id: ClientId, info: ClientInfo) {
         self.numbers.insert(info.id, id);
         let place = id.slot as usize;
@@ -255,7 +249,6 @@ impl Clients {
         self.count += 1;
     }
 
-    /// A client's connection is gone.
     pub fn leave(&mut self, id: ClientId) {
         let Some(client) = self.find(id) else {
             return;
@@ -270,13 +263,13 @@ impl Clients {
         self.count -= 1;
     }
 
-    /// The client, if it is still there.
+    /// The client, if it is still connected.
     pub fn find(&mut self, id: ClientId) -> Option<&mut Client> {
         let client = self.connections.get_mut(id.slot as usize)?.as_mut()?;
         (client.generation == id.generation).then_some(client)
     }
 
-    /// A client in this slot comes.
+    /// Connects a test client in `slot`.
     #[cfg(test)]
     pub fn arrive_at(&mut self, slot: u32) -> ClientId {
         let id = ClientId { slot, generation: 1 };
@@ -286,18 +279,18 @@ impl Clients {
         id
     }
 
-    /// The client to look at, if it is still there.
+    /// The client, if it is still connected.
     pub fn get(&self, id: ClientId) -> Option<&Client> {
         let client = self.connections.get(id.slot as usize)?.as_ref()?;
         (client.generation == id.generation).then_some(client)
     }
 
-    /// The client that `CLIENT ID` answers this number to.
+    /// Looks a client up by its `CLIENT ID`.
     pub fn find_by_number(&self, number: u64) -> Option<ClientId> {
         self.numbers.get(&number).copied()
     }
 
-    /// All clients, by slot, with what names them.
+    /// All clients with their IDs, in slot order.
     pub fn iter_with_ids(&self) -> impl Iterator<Item = (ClientId, &Client)> {
         self.connections.iter().enumerate().filter_map(|(slot, client)| {
             let client = client.as_ref()?;
@@ -306,7 +299,7 @@ impl Clients {
         })
     }
 
-    /// Takes the next place in the client's order of replies.
+    /// Reserves the next slot in the client's reply order.
     pub fn open_slot(&mut self, id: ClientId) -> Option<Origin> {
         self.open_command(id, None)
     }
@@ -336,8 +329,7 @@ impl Clients {
         Some(Origin { client: id, slot, scope: client.scope() })
     }
 
-    /// A command that lists keys was taken: unless it is answered already, it counts as a held read
-    /// until it is.
+    /// Marks a command that lists keys. It counts as a pending read until it is answered.
     pub fn note_listing(&mut self, origin: Origin) {
         let Some(client) = self.find(origin.client) else { return };
         let place = origin.slot.checked_sub(client.first_slot);
@@ -348,12 +340,12 @@ impl Clients {
         }
     }
 
-    /// The turn is over: its replies are the driver's now.
+    /// Ends the turn. Its replies now belong to the driver.
     pub fn end_turn(&mut self) {
         self.turn += 1;
     }
 
-    /// The driver says whether the client has so much to take that its reads should wait.
+    /// Records whether the client's unread output is over the backpressure threshold.
     pub fn note_behind(&mut self, id: ClientId, is_behind: bool) {
         if let Some(client) = self.find(id)
             && std::mem::replace(&mut client.is_behind, is_behind) != is_behind
@@ -362,7 +354,8 @@ impl Clients {
         }
     }
 
-    /// Whether the client's next read waits until it has taken more; if so, it counts as held anew.
+    /// Whether the client's next read must wait for its output to drain. If so, the read is counted
+    /// as pending again.
     pub fn sets_aside(&mut self, id: ClientId) -> bool {
         if self.behind == 0 {
             return false;
@@ -374,14 +367,16 @@ impl Clients {
         true
     }
 
-    /// Whether anybody is left to be answered. Who is not costs no evaluation.
+    /// Whether the client still waits for this reply. If not, the read need not be evaluated.
     pub fn awaits(&mut self, origin: Origin) -> bool {
         self.find(origin.client).is_some_and(|client| !client.is_cut_off)
     }
 
-    /// Answers a command; whatever may leave now does. Nothing happens if the client is gone. One
-    /// that is owed more than may wait for a client is closed: a packet of short reads can ask for
-    /// more memory than there is, and the driver sees replies only when all of them are made.
+    /// Answers a command, unless its client is gone, and releases the replies that are now in
+    /// order.
+    ///
+    /// A client that exceeds its output limit is closed here: one packet of short reads can ask for
+    /// more memory than exists, and the driver only sees replies after all have been built.
     pub fn answer(&mut self, origin: Origin, mut reply: Reply, effects: &mut Vec<Effect>) {
         let turn = self.turn;
         if let Reply::Error(error) = &mut reply {
@@ -438,21 +433,20 @@ impl Clients {
         }
     }
 
-    /// The protocol in which a client can be told more of what it didn't ask for; `None` while it
-    /// has not taken what it was told before, or all clients together haven't.
+    /// The protocol to encode a push in, or `None` if this client, or all clients together, have
+    /// too many unsent pushes.
     pub fn pushes_in(&mut self, id: ClientId) -> Option<Protocol> {
         let has_room = self.has_push_room();
         let client = self.find(id).filter(|client| !client.closing)?;
         (has_room && client.pushed_bytes < limits::PUSH_WINDOW_BYTES).then_some(client.protocol)
     }
 
-    /// Whether all clients together have taken enough to be told more.
+    /// Whether the unsent pushes of all clients are below their limit.
     pub fn has_push_room(&self) -> bool {
         self.pushed_bytes < limits::PUSHED_BYTES
     }
 
-    /// Whether a client has yet to take something that it didn't ask for: it will be said to have
-    /// [drained](Clients::drained).
+    /// Whether the client has unsent pushes, so that a call to [`Clients::drained`] will follow.
     pub fn has_untaken(&mut self, id: ClientId) -> bool {
         self.find(id).is_some_and(|client| client.pushed_bytes > 0)
     }
@@ -462,7 +456,7 @@ impl Clients {
         self.find(id).filter(|client| !client.closing).map(|client| client.protocol)
     }
 
-    /// Tells a client something that can't be told later. One that doesn't take it is closed.
+    /// Sends a push that cannot be postponed, or closes a client that is too far behind.
     pub fn push_or_cut(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
         let is_full = self.pushed_bytes >= limits::PUSHED_BYTES;
         let Some(client) = self.find(id) else { return };
@@ -473,7 +467,7 @@ impl Clients {
         }
     }
 
-    /// Tells a client something that no command asked for, encoded in its protocol.
+    /// Sends a push that is already encoded in the client's protocol.
     pub fn push(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
         let length = bytes.len();
         let Some(client) = self.find(id).filter(|client| !client.closing) else {
@@ -489,12 +483,12 @@ impl Clients {
         self.pushed_bytes += length;
     }
 
-    /// Bytes of pushes that no socket is known to have taken.
+    /// Bytes of pushes that no socket has accepted yet.
     pub fn pushed_bytes(&self) -> usize {
         self.pushed_bytes
     }
 
-    /// A client's socket has taken so many bytes of what it was told.
+    /// Records that a client's socket has accepted `bytes` of pushes.
     pub fn drained(&mut self, id: ClientId, bytes: usize) {
         let Some(client) = self.find(id) else { return };
         let held = client.slots.iter().map(|slot| match slot {
@@ -506,7 +500,7 @@ impl Clients {
         self.pushed_bytes -= taken;
     }
 
-    /// Closes the client at once: what it awaits is not answered.
+    /// Closes the client immediately, without answering its pending commands.
     pub fn cut_off(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
         let Some(client) = self.find(id).filter(|client| !client.is_cut_off) else {
             return;
@@ -517,7 +511,7 @@ impl Clients {
         effects.push(Effect::Close { client: id });
     }
 
-    /// Closes the client behind its last reply; nothing more is taken from it.
+    /// Closes the client after its last reply, and accepts no more commands from it.
     pub fn close(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
         let Some(client) = self.find(id) else { return };
         if client.closing {
@@ -560,7 +554,7 @@ impl Clients {
         }
     }
 
-    /// The client's WAIT is over.
+    /// Ends the client's blocking command.
     pub fn released(&mut self, id: ClientId) {
         if let Some(client) = self.find(id) {
             client.is_held = false;
@@ -568,7 +562,7 @@ impl Clients {
         }
     }
 
-    /// Lets everybody's parked commands go on who waits for nothing else.
+    /// Calls [`Clients::unpark`] for every client with parked commands.
     pub fn unpark_all(&mut self) {
         let parked = |(_, client): &(ClientId, &Client)| !client.parked.is_empty();
         let ids: Vec<ClientId> = self.iter_with_ids().filter(parked).map(|(id, _)| id).collect();
@@ -577,7 +571,7 @@ impl Clients {
         }
     }
 
-    /// Lets the client's parked commands go on if what they waited for has come.
+    /// Schedules the client's parked commands if they have nothing left to wait for.
     pub fn unpark(&mut self, id: ClientId) {
         let Some(client) = self.find(id) else { return };
         let is_free =
@@ -588,12 +582,12 @@ impl Clients {
         }
     }
 
-    /// Bytes of what all clients have queued and watch.
+    /// Bytes of queued commands and watched keys, over all clients.
     pub fn block_bytes(&self) -> usize {
         self.block_bytes
     }
 
-    /// Whether clients may queue and watch so many bytes more; they are counted if so.
+    /// Reserves `bytes` for queued commands or watched keys. Returns `false` at the limit.
     pub fn reserve_block(&mut self, bytes: usize) -> bool {
         let fits = self.block_bytes + bytes <= limits::TRANSACTIONS_BYTES;
         if fits {
@@ -602,7 +596,7 @@ impl Clients {
         fits
     }
 
-    /// Ends what a client has queued and watches.
+    /// Removes and returns a client's MULTI queue and watched keys.
     pub fn take_block(&mut self, id: ClientId) -> Block {
         let block = self.find(id).map(|client| std::mem::take(&mut client.block));
         let block = block.unwrap_or_default();
@@ -637,24 +631,24 @@ impl Clients {
         self.absent = absent;
     }
 
-    /// A key that a client watches, and that was not there, has come.
+    /// Records that a missing key that the client watches has been created.
     pub fn watched_key_changed(&mut self, id: ClientId) {
         if let Some(client) = self.find(id) {
             client.block.watched_key_changed();
         }
     }
 
-    /// Whether parked commands of somebody may go on.
+    /// Whether any client has parked commands that may run.
     pub fn has_unparked(&self) -> bool {
         !self.unparked.is_empty()
     }
 
-    /// Those whose parked commands may go on, now told.
+    /// Takes the clients whose parked commands may run.
     pub fn take_unparked(&mut self) -> Vec<ClientId> {
         std::mem::take(&mut self.unparked)
     }
 
-    /// They were told, and have to wait for the next turn all the same: before all others.
+    /// Puts back clients that this turn had no time for. They come first in the next turn.
     pub fn put_off_unparked(&mut self, ids: impl Iterator<Item = ClientId>) {
         self.unparked.splice(..0, ids);
     }
@@ -674,12 +668,12 @@ impl Client {
         if let Login::User(name) = &self.login { name } else { crate::kv::acl::DEFAULT }
     }
 
-    /// Whether it is as good as gone: nothing more is answered to it.
+    /// Whether it is being disconnected and gets no more replies.
     pub fn is_cut_off(&self) -> bool {
         self.is_cut_off
     }
 
-    /// The number of the oldest command that is not answered yet; all before it are.
+    /// The number of its oldest unanswered command.
     pub fn oldest(&self) -> u64 {
         self.first_slot
     }
@@ -690,7 +684,7 @@ impl Client {
         behind.checked_sub(1)
     }
 
-    /// Commands are answered again, the one just opened among them.
+    /// Turns replies back on, starting with the current command.
     pub fn speak_again(&mut self) {
         self.is_silent = false;
         self.skips_next = false;
@@ -706,15 +700,15 @@ impl Client {
         }
     }
 
-    /// The protocol of the command just opened follows a change of the connection's: `HELLO` is
-    /// answered in the version that it asks for.
+    /// Applies a protocol change to the current command, so that `HELLO` is answered in the version
+    /// that it requests.
     pub fn retag_last_slot(&mut self) {
         if let Some(Slot::Command { protocol, .. }) = self.slots.back_mut() {
             *protocol = self.protocol;
         }
     }
 
-    /// Lets everything leave that waits for nothing.
+    /// Releases the completed slots at the front.
     fn release(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
         while let Some(Slot::Command { reply: Some(_), .. } | Slot::Push(_)) = self.slots.front() {
             self.first_slot += 1;

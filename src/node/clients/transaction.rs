@@ -9,14 +9,14 @@ use crate::limits;
 use crate::proto::args::Args;
 use crate::types::Revision;
 
-/// What a connection has queued, and what it watches.
+/// A connection's MULTI queue and watched keys.
 #[derive(Default, Debug)]
 pub struct Block {
-    /// Since MULTI.
+    /// The open transaction, if MULTI was sent.
     pub transaction: Option<Box<Transaction>>,
-    /// The keys that it watches, with the revisions that they had; 0 for one that was not there.
+    /// The watched keys with their revisions at that time; 0 for a missing key.
     pub watched: BTreeMap<Box<[u8]>, Revision>,
-    /// One of those that were not there has come since, whatever became of it.
+    /// A watched key that was missing has been created, even if it was deleted again.
     pub has_changed: bool,
 }
 
@@ -24,17 +24,17 @@ pub struct Block {
 pub struct Transaction {
     pub queued: Vec<Queued>,
     pub arena: Vec<u8>,
-    /// Arguments of all that is queued.
+    /// The total number of queued arguments.
     pub args: usize,
-    /// What it will do, once EXEC comes.
+    /// The strongest effect of the queued commands.
     pub effect: transaction::Effect,
-    /// A command was refused: EXEC does nothing.
+    /// A command was refused, so EXEC will fail.
     pub is_aborted: bool,
 }
 
 #[derive(Debug)]
 pub struct Queued {
-    /// What is wrong by itself is an error in its place.
+    /// An invalid command keeps its position and yields its error in EXEC's reply.
     pub command: Result<&'static Command, CommandError>,
     pub count: u32,
     pub start: usize,
@@ -47,14 +47,14 @@ impl Block {
         self.transaction.as_ref().map(|transaction| transaction.queued.len())
     }
 
-    /// A command was refused: EXEC will do nothing, if a transaction is open.
+    /// Makes EXEC fail, if a transaction is open.
     pub fn abort(&mut self) {
         if let Some(transaction) = &mut self.transaction {
             transaction.is_aborted = true;
         }
     }
 
-    /// The watched keys that were not there.
+    /// The watched keys that did not exist.
     pub fn absent_keys(&self) -> impl Iterator<Item = &[u8]> {
         let absent = self.watched.iter().filter(|(_, revision)| **revision == Revision::ZERO);
         absent.map(|(key, _)| &**key)
@@ -65,7 +65,7 @@ impl Block {
         self.has_changed = true;
     }
 
-    /// What it counts towards [`limits::TRANSACTIONS_BYTES`].
+    /// The size that counts towards [`limits::TRANSACTIONS_BYTES`].
     pub fn bytes(&self) -> usize {
         let queued = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes());
         queued + self.watched.keys().map(|key| watched_bytes(key)).sum::<usize>()
@@ -81,7 +81,7 @@ impl Transaction {
         self.arena.len() + self.queued.len() * size_of::<Queued>()
     }
 
-    /// Whether it looks at the store.
+    /// Whether any queued command accesses the store.
     pub fn is_of_store(&self) -> bool {
         let mut rows = self.queued.iter().filter_map(|queued| queued.command.as_ref().ok());
         rows.any(|row| !matches!(row.handler, Handler::Connection { .. }))

@@ -17,7 +17,7 @@ use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, LogIndex};
 
-/// One WAIT, SAVE or DEBUG SLEEP that goes on.
+/// A pending WAIT, SAVE or DEBUG SLEEP.
 #[derive(Clone, Copy, Debug)]
 struct Held {
     origin: Origin,
@@ -28,7 +28,7 @@ struct Held {
 const UNBLOCKED: Reply =
     Reply::Error(std::borrow::Cow::Borrowed("UNBLOCKED client unblocked via CLIENT UNBLOCK"));
 
-/// What is waited for, the time that is the most for it apart.
+/// What a blocked client waits for, apart from its timeout.
 #[derive(Clone, Copy, Debug)]
 enum For {
     Replicas { wanted: usize, index: LogIndex },
@@ -36,7 +36,7 @@ enum For {
     Time,
 }
 
-/// All that are held.
+/// The blocked clients and the current CLIENT PAUSE.
 #[derive(Default, Debug)]
 pub struct Holding {
     held: Vec<Held>,
@@ -49,25 +49,25 @@ impl Holding {
         self.held.len()
     }
 
-    /// By which command a client is held.
+    /// The command that blocks a client.
     pub fn command_of(&self, client: ClientId) -> &'static str {
         let held = self.held.iter().find(|held| held.origin.client == client);
         match held.map(|held| held.what) {
             Some(For::Snapshot { .. }) => "SAVE",
             Some(For::Time) => "DEBUG SLEEP",
-            // Who has just been let go was answered, and parks nothing more.
+            // A client that was just released has its reply, and parks no more commands.
             None if self.pause.is_some() => "CLIENT PAUSE",
             Some(For::Replicas { .. }) | None => "WAIT",
         }
     }
 
-    /// When somebody is to be let go whatever comes.
+    /// The earliest timeout.
     pub fn deadline(&self) -> Instant {
         let pause = self.pause.map_or(Instant::NEVER, |(until, _)| until);
         self.held.iter().map(|held| held.until).fold(pause, Instant::min)
     }
 
-    /// Holds clients for so many milliseconds. A pause that is longer, or holds more, stays so.
+    /// Pauses clients for `ms` milliseconds. It never shortens or narrows a current pause.
     pub fn pause(&mut self, now: Instant, ms: u64, whom: Paused) {
         let until = now.after(Duration::from_millis(ms.min(limits::PAUSE_MS_MAX)));
         self.pause = Some(match self.pause {
@@ -76,14 +76,14 @@ impl Holding {
         });
     }
 
-    /// The node stops: what a pause holds back now is never let go.
+    /// Makes a current pause permanent, because the node is stopping.
     pub fn keep_paused(&mut self, now: Instant) {
         if let Some((until, _)) = self.pause.as_mut().filter(|(until, _)| *until > now) {
             *until = Instant::NEVER;
         }
     }
 
-    /// Whether a run of commands, with a write or without, has to wait.
+    /// Whether a run of commands must wait for the pause to end.
     pub fn is_paused(&self, now: Instant, has_write: bool) -> bool {
         match self.pause {
             Some((until, whom)) => now < until && (whom == Paused::All || has_write),
@@ -93,14 +93,14 @@ impl Holding {
 }
 
 impl Frontend {
-    /// Lets everybody go whom CLIENT PAUSE holds.
+    /// Ends CLIENT PAUSE.
     pub(super) fn unpause(&mut self, backend: &mut Backend) {
         self.holding.pause = None;
         pass_clients(backend);
         backend.clients.unpark_all();
     }
 
-    /// `WAIT`: the pipeline has seen to it that nothing before it on its connection is unanswered.
+    /// `WAIT`. The pipeline guarantees that all earlier commands of the connection are answered.
     pub(super) fn take_wait(
         &mut self,
         backend: &mut Backend,
@@ -126,8 +126,8 @@ impl Frontend {
         self.hold_client(backend, Held { origin, until, what: For::Replicas { wanted, index } });
     }
 
-    /// `DEBUG SLEEP`: this node's clients are held, all of them. Consensus goes on: a node that
-    /// really slept would be one that is suspended, which is what SIGSTOP is there for.
+    /// `DEBUG SLEEP` pauses all clients of this node, but Raft continues. Use SIGSTOP to suspend
+    /// the whole node.
     pub(super) fn take_sleep(
         &mut self,
         backend: &mut Backend,
@@ -165,7 +165,7 @@ impl Frontend {
         }
     }
 
-    /// The end of a turn: who has waited long enough is answered and goes on.
+    /// Answers and releases the blocked clients whose wait is over.
     pub fn release_held(
         &mut self,
         backend: &mut Backend,
@@ -207,7 +207,7 @@ impl Frontend {
         }
     }
 
-    /// `CLIENT UNBLOCK`: whether there was somebody with this number in WAIT.
+    /// `CLIENT UNBLOCK`. Returns whether the client with this number was blocked.
     pub(super) fn unblock(
         &mut self,
         backend: &mut Backend,
@@ -242,13 +242,13 @@ impl Frontend {
     }
 }
 
-/// What WAIT answers in a transaction: the count as it is.
+/// WAIT's reply inside a transaction: the current count.
 pub(super) fn replicas_now(backend: &mut Backend, client: ClientId) -> Reply {
     let index = last_write_of(backend, client);
     Reply::count(replicas_with(backend, index))
 }
 
-/// What SAVE answers, once its snapshot is durable or was given up.
+/// SAVE's reply, once its snapshot is durable or abandoned.
 fn saved(backend: &Backend, through: LogIndex) -> Option<Reply> {
     if backend.snapshots.is_snapshot_wanted() {
         return None;
@@ -263,26 +263,26 @@ fn let_go(backend: &mut Backend, origin: Origin, reply: Reply, effects: &mut Vec
     backend.clients.released(origin.client);
 }
 
-/// What a WAIT is about. Behind a connection that has written nothing may be a client that has
-/// written on another one, to a node that has gone since: all that there is. (A new leader doesn't
-/// know at once how much of it is committed.)
+/// The index that a WAIT waits for. If the connection has not written, the client may have written
+/// through a node that has since failed, so this is the end of the log. (A new leader does not know
+/// at once how much of its log is committed.)
 fn last_write_of(backend: &mut Backend, id: ClientId) -> LogIndex {
     let last = backend.clients.find(id).map_or(LogIndex::ZERO, |client| client.last_write);
     if last == LogIndex::ZERO { backend.replica.raft().log().last_index() } else { last }
 }
 
-/// How many nodes besides the leader surely have everything up to `index` on disk.
+/// How many nodes besides the leader are known to have the log up to `index` on disk.
 fn replicas_with(backend: &Backend, index: LogIndex) -> usize {
     replicated_indexes(backend).into_iter().filter(|known| *known >= index).count()
 }
 
-/// Up to where the log is surely on disk, of each node besides the leader of which that is known.
+/// The known durable log index of each node besides the leader.
 fn replicated_indexes(backend: &Backend) -> Vec<LogIndex> {
     if backend.replica.raft().is_leader() {
         return backend.replica.raft().match_indexes().into_values().collect();
     }
-    // What is asked for is applied here, and so committed: a majority has it, this one of the voters
-    // or not. Of which voters, if they are about to change, only the leader knows.
+    // The entry is applied here, so it is committed and on a majority, whether or not this node
+    // votes. During a membership change only the leader knows of which voters.
     let newest = backend.replica.raft().membership().voters().count();
     let committed = backend.replica.raft().membership_at(backend.replica.last_applied());
     let voters = committed.map_or(newest, |(_, known)| known.voters().count().min(newest));

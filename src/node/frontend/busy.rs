@@ -1,8 +1,9 @@
-//! Tells a cluster that is busy from one that has failed.
+//! Distinguishes a busy cluster from a failed one.
 //!
 //! A command that waits for long work, on this node or on the leader, is slow but does not time out
-//! while a majority is reachable. During a long script new writes stay on their own node, where they
-//! can still be dropped: a client that gives up and sends them again would otherwise run them twice.
+//! while a majority is reachable. During a long script new writes stay on their own node, where
+//! they can still be dropped: a client that gives up and sends them again would otherwise run them
+//! twice.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -123,7 +124,7 @@ impl Frontend {
         if holds != held || is_long && now.since(sent) >= backend.config.raft.heartbeat {
             busy.announced = (now, holds);
             let timeout = backend.config.raft.election_timeout.1;
-            // A follower that this leader cannot hear must let its commands time out.
+            // A follower whose messages do not reach this leader must let its commands time out.
             let is_heard =
                 |id: &ServerId| raft.last_contact(now, *id).is_some_and(|ago| ago < timeout);
             for id in raft.match_indexes().into_keys().filter(is_heard) {

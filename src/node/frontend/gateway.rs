@@ -28,26 +28,25 @@ struct Gathered {
     origins: Vec<Origin>,
     reads: HeldReads,
     since: Instant,
-    /// The log's last entry when it was first asked whether to gather on.
+    /// The last log index when this batch was first considered for sealing.
     behind: Option<LogIndex>,
     /// It has one command, which contains a script.
     is_script: bool,
 }
 
-/// A batch that has its number and was not yet seen applied.
+/// A numbered batch that this node has not applied yet.
 #[derive(Debug)]
 pub struct Pending {
-    /// Its number.
     pub seq: BatchSeq,
-    /// What is sent.
+    /// The encoded batch.
     pub payload: Bytes,
-    /// Whose its commands are, in order; empty once they were answered.
+    /// The origins of its commands, in order; empty once they are answered.
     pub origins: Vec<Origin>,
-    /// Reads that keep their place in it.
+    /// The reads that are interleaved with its commands.
     pub reads: HeldReads,
-    /// When the first of its commands came.
+    /// When its first command arrived.
     pub since: Instant,
-    /// Whether its clients were told that nobody knows what became of it.
+    /// Whether it timed out, and its clients were told that the outcome is unknown.
     pub is_given_up: bool,
     pub is_script: bool,
 }
@@ -65,18 +64,18 @@ pub struct Gateway {
     next_seq: BatchSeq,
     /// Whether everything pending has to be sent again.
     must_resend: bool,
-    /// Since when batches are skipped as gaps: since none took effect, nor was everything sent.
+    /// When a batch was first skipped as a gap. Reset when a batch is applied or all are resent.
     gap_since: Option<Instant>,
-    /// When something pending was last sent.
+    /// When a pending batch was last sent.
     sent: Instant,
-    /// How often that was in vain since something took effect.
+    /// The resends since a batch was last applied.
     in_vain: u32,
-    /// How long the last batch took from its first command until it took effect.
+    /// The last batch's latency, from its first command until it was applied.
     took: Duration,
 }
 
 impl Gateway {
-    /// A gateway that was not admitted yet, in its boot.
+    /// Creates the gateway of this boot. It has no ID until the node is admitted.
     pub fn new(boot: Boot) -> Gateway {
         Gateway {
             boot,
@@ -95,14 +94,15 @@ impl Gateway {
         }
     }
 
-    /// Its name, once this node applied the entry that admitted it.
+    /// Its ID, once this node has applied the entry that admitted it.
     pub fn id(&self) -> Option<GatewayId> {
         self.id
     }
 
-    /// A membership was applied, or came in a snapshot: by it this node's gateway has this name, or
-    /// none. What was sent under another name is over, because a name isn't used again: surely not
-    /// done where `has_applied_all` before, in doubt where a snapshot leaves that open.
+    /// Adopts the ID, if any, that an applied membership or a snapshot gives this gateway.
+    ///
+    /// IDs are never reused, so batches sent under the old one can no longer take effect. They were
+    /// definitely not executed if `has_applied_all`, and are in doubt after a snapshot.
     pub fn rename(
         &mut self,
         id: Option<GatewayId>,
@@ -124,23 +124,23 @@ impl Gateway {
         }
     }
 
-    /// Whether this batch was sent by this very process.
+    /// Whether this process sent the batch.
     pub fn is_own(&self, id: BatchId) -> bool {
         self.id == Some(id.gateway) && id.epoch == self.boot
     }
 
-    /// Whether more commands may be taken: see `limits.rs` for what happens where not.
+    /// Whether more commands may be accepted. `limits.rs` describes what happens otherwise.
     pub fn has_room(&self) -> bool {
         self.waiting_bytes < limits::GATEWAY_WAITING_BYTES
             && self.waiting.len() < limits::GATEWAY_WINDOW_BATCHES
     }
 
-    /// Numbered batches that are kept, and their bytes.
+    /// The count and bytes of the numbered batches.
     pub fn pending_held(&self) -> (usize, usize) {
         (self.pending.len(), self.pending_bytes)
     }
 
-    /// Batches that wait for a number, and their bytes.
+    /// The count and bytes of the batches that wait for a number.
     pub fn waiting_held(&self) -> (usize, usize) {
         (self.waiting.len(), self.waiting_bytes)
     }
@@ -204,8 +204,8 @@ impl Gateway {
         }
     }
 
-    /// Gives a read its place behind the writes of the gathering batch so far. The batch has not been
-    /// sent, so it will be appended behind everything that was acknowledged before the read came.
+    /// Places a read after the writes now in the open batch. That batch is unsent, so it will be
+    /// appended after every write that was acknowledged before the read arrived.
     pub fn push_read(
         &mut self,
         now: Instant,
@@ -229,15 +229,15 @@ impl Gateway {
         })
     }
 
-    /// What gathers may gather on behind this entry: that of index `last`, the log's last one, where
-    /// nothing was asked of it before. `None` where it is enough, or nothing.
+    /// The entry whose durability the open batch may wait for: the `last` of the first call.
+    /// Returns `None` if no batch is open or it may not grow.
     pub fn gathers_behind(&mut self, last: LogIndex) -> Option<LogIndex> {
         let gathered = self.gathering.as_mut()?;
         let may_grow = gathered.bytes() < limits::GATHER_BYTES && !gathered.is_script;
         may_grow.then(|| *gathered.behind.get_or_insert(last))
     }
 
-    /// What has gathered is a batch: it waits for its number.
+    /// Seals the open batch, which then waits for a number.
     pub fn end_batch(&mut self) {
         if let Some(gathered) = self.gathering.take() {
             self.waiting_bytes += gathered.bytes();
@@ -245,8 +245,8 @@ impl Gateway {
         }
     }
 
-    /// Gives the oldest waiting batch its number, to be sent now, if the window has room. `None`
-    /// also before this node was admitted.
+    /// Numbers the oldest waiting batch and returns its payload for sending. Returns `None` if the
+    /// window is full or this node is not admitted yet.
     pub fn number_next(&mut self, now: Instant) -> Option<Bytes> {
         let gateway = self.id?;
         let next_bytes = self.waiting.front()?.bytes();
@@ -281,33 +281,33 @@ impl Gateway {
         self.pending.back().map_or(&[], |pending| &pending.origins)
     }
 
-    /// Everything pending must be sent again: who leads has changed, or the link to it is new.
+    /// Schedules a resend of all pending batches, after a leader change or a reconnection.
     pub fn resend(&mut self) {
         self.must_resend = true;
         self.in_vain = 0;
     }
 
-    /// The same because nothing of it took effect for long. It may be on a slow way still: the next time is
-    /// put off longer, or the copies would fill the link faster than it empties.
+    /// Schedules a resend after a timeout. The batches may still be in flight on a slow link, so
+    /// the timeout backs off; otherwise copies would fill the link faster than it drains.
     pub fn resend_unanswered(&mut self) {
         self.must_resend = true;
         self.in_vain += 1;
     }
 
-    /// A batch of ours was skipped because one before it was lost: everything pending must be sent
-    /// again, but not for every such batch. What was sent last may be on its way still, so the next
-    /// sending waits until [`resend_deadline`](Gateway::resend_deadline).
+    /// Records that a batch was skipped because an earlier one was lost. All pending batches must
+    /// be resent, but not once per skipped batch. The last copies may still be in flight, so the
+    /// resend waits until [`resend_deadline`](Gateway::resend_deadline).
     pub fn note_gap(&mut self, now: Instant) {
         reached(Mark::GapSeen);
         self.gap_since.get_or_insert(now);
     }
 
-    /// Whether that happened since everything was last sent.
+    /// Whether a gap was seen since the last resend.
     pub fn has_seen_gap(&self) -> bool {
         self.gap_since.is_some()
     }
 
-    /// What has to be sent again now, in order.
+    /// Returns the batches to resend now, in order.
     pub fn take_resend(&mut self, now: Instant) -> Vec<Bytes> {
         if !std::mem::take(&mut self.must_resend) {
             return Vec::new();
@@ -325,7 +325,7 @@ impl Gateway {
         self.pending.iter().map(|pending| pending.payload.clone()).collect()
     }
 
-    /// Only ever as a mutation: everything pending gets numbers that were not used yet.
+    /// A deliberate bug for mutation testing: gives all pending batches new numbers.
     fn renumber(&mut self) {
         for pending in &mut self.pending {
             let batch = Batch::decode(&pending.payload).expect("the gateway built it");
@@ -337,7 +337,7 @@ impl Gateway {
         }
     }
 
-    /// A batch of ours took effect: it is the oldest pending one.
+    /// Removes the oldest pending batch, which is being applied.
     pub fn applied(&mut self, now: Instant, seq: BatchSeq) -> Pending {
         let pending = self.pending.pop_front().expect("exactly-once: what is applied was pending");
         assert_eq!(pending.seq, seq, "exactly-once: batches take effect in order");
@@ -348,8 +348,8 @@ impl Gateway {
         pending
     }
 
-    /// The state up to an installed snapshot came without the answers: what it covers of our
-    /// batches took effect, and nobody knows what came of it.
+    /// Answers the pending batches that an installed snapshot covers. They took effect, but the
+    /// snapshot lacks their replies.
     pub fn overtaken(
         &mut self,
         epoch: Boot,
@@ -377,16 +377,16 @@ impl Gateway {
         oldest.map_or(Instant::NEVER, |since| since.after(timeout))
     }
 
-    /// When what is pending has been on its way for `resend_after`, or for `gap_patience` where a
+    /// When to resend the pending batches: after at least `resend_after`, or `gap_timeout` after a
     /// gap was seen.
     pub fn resend_deadline(&self, resend_after: Duration, gap_patience: Duration) -> Instant {
         if self.pending.is_empty() || self.must_resend {
             return Instant::NEVER;
         }
         match self.gap_since {
-            // Whatever was sent since: it stands behind the gap too.
+            // Batches sent since then also follow the gap.
             Some(since) => since.after(gap_patience),
-            // Where each takes long, the link is narrow, and copies would fill it.
+            // High latency suggests a slow link, which copies would saturate.
             None => {
                 let usual = (2 * self.took).min(limits::RESEND_SHARE * resend_after);
                 self.sent.after(usual.max(resend_after * (1 << self.in_vain.min(2))))
@@ -419,9 +419,9 @@ impl Gateway {
         }
     }
 
-    /// Answers what could not be decided since `timeout`: a batch without a number was surely not
-    /// done and is dropped; one with a number may have been, and is emptied under its own number,
-    /// so that what was given up is not sent again and nothing behind it is a gap.
+    /// Answers the batches that are undecided after `timeout`. An unnumbered batch was definitely
+    /// not executed and is dropped. A numbered one is in doubt. It is emptied but keeps its number,
+    /// so its commands are not resent and later batches see no gap.
     pub fn time_out(
         &mut self,
         now: Instant,
@@ -463,11 +463,11 @@ impl Pending {
         self.payload = batch.emptied(Standing::GivenUp);
         let is_failure = is_on(Mutation::MaybeReportedAsFailure);
         let write = if is_failure { not_done(timeout) } else { in_doubt(timeout) };
-        // A read has no effect, so it was surely not done.
+        // A read has no effect, so it is never in doubt.
         self.answer_all(&not_done(timeout), &write, clients, effects);
     }
 
-    /// Answers everybody who waits for this batch.
+    /// Answers all reads and writes of this batch.
     fn answer_all(
         &mut self,
         read: &Reply,
@@ -487,7 +487,7 @@ impl Pending {
     }
 }
 
-/// The command was surely not done: this node left the cluster, or was let in anew.
+/// The error for a command that was not executed because this node left or rejoined the cluster.
 fn left() -> Reply {
     let text = "CLUSTERDOWN this node left or rejoined the cluster; the command was not executed";
     Reply::Error(text.into())
@@ -499,21 +499,21 @@ fn withdrawn() -> Reply {
     Reply::Error(text.into())
 }
 
-/// The state came in a snapshot in which the command's batch is counted already.
+/// The error for a write whose batch an installed snapshot covers.
 fn overtaken_write() -> Reply {
     let text = "INDOUBT this node was brought up to date by a snapshot; the command may or may not \
                 have been executed";
     Reply::Error(text.into())
 }
 
-/// The same for a read that travelled with such a batch.
+/// The error for a read in such a batch.
 fn overtaken_read() -> Reply {
     let text = "CLUSTERDOWN this node was brought up to date by a snapshot; the command was not \
                 executed";
     Reply::Error(text.into())
 }
 
-/// The command may have been done, or be done yet.
+/// The error for a write that may have been executed, or may still be.
 fn in_doubt(timeout: Duration) -> Reply {
     let why = within(timeout, "no majority confirmed the command");
     Reply::Error(format!("INDOUBT {why}; it may or may not have been executed").into())

@@ -17,7 +17,7 @@ use crate::node::replies::loading;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 
-/// One KEYS that goes on.
+/// A KEYS command in progress.
 #[derive(Debug)]
 struct Listing {
     origin: Origin,
@@ -28,19 +28,18 @@ struct Listing {
     encoded: Vec<u8>,
 }
 
-/// All of them, the next one first.
+/// All KEYS commands in progress, in round-robin order.
 #[derive(Default, Debug)]
 pub struct Listings {
     running: VecDeque<Listing>,
 }
 
 impl Listings {
-    /// Whether none goes on.
     pub fn is_empty(&self) -> bool {
         self.running.is_empty()
     }
 
-    /// A read was released that is a KEYS over many keys. At the bound it is refused.
+    /// Starts a KEYS command. Returns an error if too many are in progress.
     pub fn begin(&mut self, origin: Origin, args: Args<'_>) -> Option<Reply> {
         if self.running.len() >= limits::LISTINGS {
             let text = "ERR too many large KEYS commands are in progress";
@@ -52,12 +51,12 @@ impl Listings {
         None
     }
 
-    /// Drops all of them, and returns whose they were.
+    /// Drops all listings and returns their origins.
     pub fn abandon(&mut self) -> impl Iterator<Item = Origin> {
         self.running.drain(..).map(|listing| listing.origin)
     }
 
-    /// Goes on with one of them, by one slice.
+    /// Advances the next listing by one slice.
     fn advance(&mut self, store: &Store, clients: &mut Clients, effects: &mut Vec<Effect>) {
         let Some(mut listing) = self.running.pop_front() else {
             return;
@@ -91,14 +90,14 @@ impl Listings {
 }
 
 impl Frontend {
-    /// The end of a turn: one slice, of one KEYS.
+    /// Runs one slice of one KEYS command per turn.
     pub fn advance_listings(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
         if self.listings.is_empty() || self.is_store_busy(backend) {
             return;
         }
         let listings = &mut self.listings;
         if let Some(percent) = backend.snapshots.loading_percent() {
-            // What the state machine holds meanwhile is no state.
+            // The state machine is incomplete while a snapshot is loading.
             for origin in listings.abandon() {
                 backend.clients.answer(origin, loading(percent), effects);
             }
@@ -140,13 +139,13 @@ mod tests {
         listings.begin(origin, Args::new(2, &bytes))
     }
 
-    /// Turns until the answer is there.
+    /// Runs turns until all listings finish. Returns the number of turns and the replies.
     fn run(listings: &mut Listings, store: &mut Store, clients: &mut Clients) -> (usize, Vec<u8>) {
         let (mut turns, mut effects) = (0, Vec::new());
         while !listings.is_empty() {
             listings.advance(store, clients, &mut effects);
             turns += 1;
-            // What has been passed already may change meanwhile.
+            // A key that was already listed may change meanwhile.
             store.set(b"key:000000", b"another value", None);
         }
         let mut encoded = Vec::new();

@@ -160,7 +160,7 @@ impl Frontend {
         let timeout = if is_exiting { Duration::ZERO } else { decision_timeout(backend) };
         if is_exiting || now >= self.busy.grace_until(&backend.config, timeout) {
             let cause = backend.health.holds_writes().filter(|_| !is_exiting);
-            // Without a majority the usual text is as exact.
+            // When the cause is a lost majority, the default error is just as precise.
             if let Some(cause) = cause.filter(|cause| cause.is_local()) {
                 let reply = not_executed(cause);
                 self.gateway.refuse_unsent(now, timeout, &reply, &mut backend.clients, effects);
@@ -203,7 +203,7 @@ impl Frontend {
         }
     }
 
-    /// Disconnects the clients that wait for news, because this node cannot deliver any.
+    /// Disconnects blocked, subscribed and tracking clients, because this node sees no changes.
     pub fn disconnect_listeners(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
         self.disconnect_waiters(backend, |_| true, effects);
         backend.subscriptions.invalidate_caches(&mut backend.clients, effects);
@@ -265,8 +265,7 @@ impl Frontend {
     }
 }
 
-/// How long a command of the store may stay undecided. What this node can't learn is not waited
-/// for long.
+/// How long a data command may stay undecided. It is short on a node that cannot learn the outcome.
 fn decision_timeout(backend: &Backend) -> Duration {
     let timeout = backend.config.client.request_timeout;
     match backend.replica.raft().is_left_behind()

@@ -25,7 +25,7 @@ use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, Revision};
 
-/// Whether a command is carried out at once although a transaction is open.
+/// Whether a command runs immediately even inside MULTI.
 fn is_never_queued(command: &Command) -> bool {
     use ConnectionCommand as C;
     let Handler::Connection { command, .. } = command.handler else {
@@ -35,8 +35,8 @@ fn is_never_queued(command: &Command) -> bool {
     resets || matches!(command, C::Multi | C::Exec | C::Discard | C::Watch | C::Quit)
 }
 
-/// Whether a command can't be part of a transaction: its answer takes a while and comes from
-/// elsewhere, or more than an answer follows.
+/// Whether a command is forbidden in a transaction, because its reply is deferred or pushes follow
+/// it.
 fn is_never_part(command: &Command) -> bool {
     use ConnectionCommand as C;
     use ServerCommand as S;
@@ -44,7 +44,7 @@ fn is_never_part(command: &Command) -> bool {
         return false;
     };
     let ends = matches!(command, C::Server(S::Debug | S::Save | S::Shutdown));
-    // An answer that is none has no place in EXEC's array.
+    // A suppressed reply cannot be an element of EXEC's array.
     let is_silent = command == C::Client(ClientCommand::Reply);
     let tells_more = matches!(
         command,
@@ -54,7 +54,7 @@ fn is_never_part(command: &Command) -> bool {
 }
 
 impl Frontend {
-    /// EXEC, whose place among the connection's replies is `origin`.
+    /// Handles EXEC. `origin` is its reply slot.
     pub(super) fn take_exec(
         &mut self,
         backend: &mut Backend,
@@ -77,7 +77,7 @@ impl Frontend {
         let transaction = block.transaction.expect("just seen");
         let grows = transaction.effect == transaction::Effect::Grows;
         let writes = transaction.effect != transaction::Effect::Reads;
-        // What the state machine holds while a snapshot is loaded is no state.
+        // The state machine is incomplete while a snapshot is loading.
         let loads = loading_percent.filter(|_| transaction.is_of_store()).map(loading);
         let unable = loads
             .or_else(|| backend.replica.is_out_of_reach(read_mode, writes).then(left_behind))
@@ -106,8 +106,8 @@ impl Frontend {
                 let id = origin.client;
                 let mut watched = block.watched;
                 if block.has_changed {
-                    // No key has this one. That nothing is done is decided in its place of the log, as
-                    // always: a session's EXEC that is said again may have been done before.
+                    // No key has this revision, so EXEC aborts. The abort must still be decided in
+                    // the log, because a retried EXEC in a session may already have been executed.
                     watched.values_mut().for_each(|revision| *revision = Revision(u64::MAX));
                 }
                 let composite =
@@ -124,7 +124,7 @@ impl Frontend {
         backend.clients.answer(origin, problem, effects);
     }
 
-    /// The transaction as one command. What the node answers by itself is answered now.
+    /// Encodes the transaction as one command. Local commands in it are executed now.
     fn build_composite(
         &mut self,
         backend: &mut Backend,
@@ -180,7 +180,7 @@ impl Frontend {
             backend.replica.store().work().add(encoded.len());
             composite.push_reply(&encoded);
             if composite.args().encoded().len() > limits::COMMAND_BYTES {
-                // It is too long already: what else there is to be said would only take memory.
+                // It is already too long, and further replies would only use memory.
                 break;
             }
         }
@@ -188,7 +188,7 @@ impl Frontend {
     }
 }
 
-/// Queues a command of a client with an open transaction. `None`: there is none, or this
+/// Queues a command if the client has an open transaction. Returns `None` if it has none, or if the
 /// command is never queued.
 #[inline]
 pub(super) fn queue_command(
@@ -212,7 +212,7 @@ fn queue_in_transaction(
     let loading_percent = backend.snapshots.loading_percent();
     let queued = backend.clients.find(id)?.block.transaction.as_ref()?;
     let queued_bytes = queued.arena.len();
-    // EXEC looks at each watched key as it does at an argument.
+    // A watched key costs EXEC as much as an argument.
     let queued_args = queued.args + backend.clients.get(id)?.block.watched.len();
     if is_never_queued(command) {
         return None;
@@ -251,7 +251,7 @@ fn queue_in_transaction(
     }
 }
 
-/// Takes room for one more queued command with so many bytes of arguments.
+/// Reserves memory for one more queued command with `args_bytes` of arguments.
 fn reserve(backend: &mut Backend, args_bytes: usize) -> Result<(), CommandError> {
     match backend.clients.reserve_block(args_bytes + size_of::<Queued>()) {
         true => Ok(()),
@@ -259,14 +259,14 @@ fn reserve(backend: &mut Backend, args_bytes: usize) -> Result<(), CommandError>
     }
 }
 
-/// A command of a client is wrong by itself.
+/// Handles an invalid command, which is queued or aborts the transaction if one is open.
 pub(super) fn queue_wrong(
     backend: &mut Backend,
     id: ClientId,
     error: CommandError,
     args: Args<'_>,
 ) -> Reply {
-    // As in Redis an EXEC that is wrong ends the transaction, even one that there isn't.
+    // As in Redis, an invalid EXEC aborts the transaction, even if none is open.
     if error == CommandError::WrongArity("exec") {
         backend.clients.take_block(id);
         return abort_because(&error.reply());
@@ -296,7 +296,7 @@ pub(super) fn queue_wrong(
     }
 }
 
-/// Carries out MULTI, DISCARD, WATCH and UNWATCH.
+/// Executes MULTI, DISCARD, WATCH and UNWATCH.
 pub(super) fn transaction_command(
     backend: &mut Backend,
     id: ClientId,
@@ -350,7 +350,7 @@ fn watch(backend: &mut Backend, id: ClientId, args: Args<'_>) -> Reply {
     Reply::OK
 }
 
-/// Redis's words for a transaction that EXEC refuses as a whole.
+/// Redis's error for a transaction that EXEC refuses as a whole.
 fn abort_because(refused: &Reply) -> Reply {
     let Reply::Error(reason) = refused else {
         return CommandError::Aborted.reply();
@@ -359,7 +359,7 @@ fn abort_because(refused: &Reply) -> Reply {
     Reply::Error(format!("EXECABORT Transaction discarded because of: {reason}").into())
 }
 
-/// Whether a run of commands sends something through the log: a write, or an EXEC of one.
+/// Whether a run of commands uses the log: it has a write, or the EXEC of a transaction with one.
 pub fn has_write<'a>(client: &Client, commands: impl Iterator<Item = &'a Command>) -> bool {
     let mut open = client.block.transaction.as_ref().map(|t| t.effect > transaction::Effect::Reads);
     for command in commands {

@@ -16,24 +16,24 @@ use crate::types::{ClientId, Instant};
 /// Bytes of parked commands.
 #[derive(Default, Debug)]
 pub struct ParkedBytes {
-    /// Of connections that this node makes wait.
+    /// Bytes whose wait this node causes.
     behind_node: usize,
-    /// Of connections that wait because a client asked for it.
+    /// Bytes whose wait a client causes.
     behind_clients: usize,
 }
 
 impl ParkedBytes {
-    /// Whether clients' sockets may be read on.
+    /// Whether more may be read from client sockets.
     pub fn has_room(&self) -> bool {
         self.behind_node < limits::GATEWAY_WAITING_BYTES
     }
 
-    /// Bytes of connections that this node makes wait.
+    /// Bytes whose wait this node causes.
     pub fn behind_node(&self) -> usize {
         self.behind_node
     }
 
-    /// Bytes of connections that wait because a client asked for it.
+    /// Bytes whose wait a client causes.
     pub fn behind_clients(&self) -> usize {
         self.behind_clients
     }
@@ -68,7 +68,7 @@ impl Frontend {
         }
         let before = client.parked.bytes();
         if client.is_unparked && client.parks_held {
-            // It has waited as long as was asked: what keeps it now is that others come first.
+            // The requested wait is over. The commands now wait only for other clients' turns.
             client.parks_held = false;
             *self.parked_bytes.of(true) -= before;
             *self.parked_bytes.of(false) += before;
@@ -93,8 +93,8 @@ impl Frontend {
         }
     }
 
-    /// A client has come to have so much to take that its reads wait: what is parked behind them waits
-    /// for the client from now on, and must not keep others from being read. Or it has taken enough.
+    /// Reassigns a client's parked bytes when it crosses the backpressure threshold. Commands that
+    /// wait for a slow client must not stop the node from reading other sockets.
     pub(super) fn blame_for_parked(
         &mut self,
         backend: &mut Backend,
@@ -114,9 +114,9 @@ impl Frontend {
         *self.parked_bytes.of(parks_held) += bytes;
     }
 
-    /// What held connections' commands up is over: as many go on as a turn takes in anyway.
+    /// Runs the parked commands that are no longer blocked, up to one turn's input limit.
     pub fn take_parked(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
-        // Anew: whatever this turn has done already, the first of them gets on.
+        // A fresh budget guarantees progress, whatever this turn has already done.
         self.take_until = backend.replica.store().work().until(backend.config.limits.turn_work);
         let mut unparked = backend.clients.take_unparked().into_iter();
         let mut cost = 0;
@@ -130,8 +130,8 @@ impl Frontend {
             self.take_requests(backend, now, &parked, effects);
             if !rest.is_empty() {
                 reached(Mark::ParkedInParts);
-                // What is held up anew lets the rest go on too, when its time has come; and whoever asked
-                // to wait is to blame for what waits behind that.
+                // If a command was parked again, its release also releases the rest. If the client
+                // is blocked, the rest counts against that client.
                 let client = backend.clients.find(id);
                 let (is_held_up, is_held) = client
                     .map_or((false, false), |client| (!client.parked.is_empty(), client.is_held));
@@ -144,7 +144,7 @@ impl Frontend {
         backend.clients.put_off_unparked(unparked);
     }
 
-    /// Takes a connection's parked commands from it.
+    /// Removes and returns a connection's parked commands.
     pub(super) fn drop_parked(&mut self, backend: &mut Backend, id: ClientId) -> Requests {
         let Some(client) = backend.clients.find(id) else {
             return Requests::default();

@@ -22,10 +22,10 @@ use crate::node::telemetry::slowlog::Slowlog;
 use crate::proto::args::Args;
 use crate::types::{ClientId, ClusterTime};
 
-/// Reads that wait until their client has taken more.
+/// Reads that wait for their client's output to drain.
 pub type Aside = BTreeMap<ClientId, HeldReads>;
 
-/// Reads in arrival order, their arguments in one piece of memory.
+/// Reads in arrival order, with their arguments in one buffer.
 #[derive(Default, Debug)]
 pub struct HeldReads {
     arena: Vec<u8>,
@@ -44,7 +44,7 @@ struct HeldRead {
 }
 
 impl HeldReads {
-    /// Holds a read that comes behind `position` commands of its batch.
+    /// Adds a read that follows `position` commands of its batch.
     pub fn push(
         &mut self,
         origin: Origin,
@@ -74,13 +74,12 @@ impl HeldReads {
         self.arena.len()
     }
 
-    /// Whose they are, in order.
+    /// The origins of the reads, in order.
     pub fn origins(&self) -> impl Iterator<Item = Origin> {
         self.reads.iter().map(|read| read.origin)
     }
 
-    /// Counts how long it took until they were answered, and notes all of them in the slow log, if
-    /// that was long.
+    /// Records the latency of all reads, and adds them to the slow log if it was high.
     pub fn note_time(
         &self,
         took: Duration,
@@ -101,14 +100,14 @@ impl HeldReads {
         }
     }
 
-    /// Whether there is a read at the place `next`, and it comes behind at most `position` commands.
+    /// Whether read number `next` exists and follows at most `position` commands.
     pub fn is_due(&self, next: usize, position: usize) -> bool {
         self.reads.get(next).is_some_and(|read| read.position <= position)
     }
 
-    /// Evaluates and answers the reads from `next` on that come behind at most `position` commands,
-    /// as far as a turn goes. Returns the place of the first one that is left. Those of clients that
-    /// have much to take are put `aside` where there is such a place.
+    /// Answers the reads from `next` on that follow at most `position` commands, within the turn's
+    /// budget. Returns the index of the first remaining read. Reads of clients under backpressure
+    /// move to `throttled`, if that is given.
     pub fn release(
         &self,
         next: usize,

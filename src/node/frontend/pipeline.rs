@@ -41,7 +41,7 @@ const SAVE: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Save);
 const BGSAVE: ConnectionCommand = ConnectionCommand::Server(ServerCommand::BackgroundSave);
 const DEBUG: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Debug);
 
-/// A request, looked up.
+/// A request after the command lookup.
 enum Resolved<'a> {
     Command(&'static Command, Args<'a>),
     InSession(SessionMark, &'static Command, Args<'a>),
@@ -68,8 +68,7 @@ impl Resolved<'_> {
         }
     }
 
-    /// Whether it looks at what the commands before it on its connection have left: they have to be
-    /// answered first.
+    /// Whether it depends on the earlier commands of its connection, which must be answered first.
     fn looks_back(&self) -> bool {
         use ConnectionCommand::{RaftSnapshot, Server, Watch};
         matches!(
@@ -96,7 +95,7 @@ impl Resolved<'_> {
         }
     }
 
-    /// Whether this node answers it by itself, and may take long to: not in a turn without time.
+    /// Whether it is a local command that may be slow, and so needs some of the turn's budget.
     fn may_take_long(&self) -> bool {
         // WATCH must not see the revisions of a trial run.
         let is_fast =
@@ -123,8 +122,8 @@ impl Resolved<'_> {
         }
     }
 
-    /// Whether it may hold what comes behind it, or change what that is: an EXEC that is wrong ends a
-    /// transaction too.
+    /// Whether it may block the commands after it, or change their meaning, as an invalid EXEC does
+    /// by ending a transaction.
     fn holds(&self) -> bool {
         let command = self.connection_command();
         let ends = matches!(self, Resolved::Wrong(CommandError::WrongArity("exec"), _));
@@ -141,7 +140,7 @@ impl Resolved<'_> {
 }
 
 impl Frontend {
-    /// Takes all commands of a turn.
+    /// Handles all client requests of a turn.
     pub fn take_turn(
         &mut self,
         backend: &mut Backend,
@@ -163,7 +162,7 @@ impl Frontend {
         self.take_requests(backend, now, batch, effects);
     }
 
-    /// Whether what is answered at once has taken all the time that it may.
+    /// Whether immediate commands have used up this turn's budget, or the store is busy.
     pub(super) fn has_taken_long(&self, backend: &Backend) -> bool {
         backend.replica.store().work().is_over(self.take_until) || self.is_store_busy(backend)
     }
@@ -176,7 +175,7 @@ impl Frontend {
         }
     }
 
-    /// Takes commands, each connection's in one piece.
+    /// Splits a batch of requests into runs and routes each.
     pub(super) fn take_requests(
         &mut self,
         backend: &mut Backend,
@@ -196,8 +195,8 @@ impl Frontend {
         }
     }
 
-    /// Takes what one connection sent in this turn: in one piece, unless a command in it looks back
-    /// or holds what follows.
+    /// Routes one connection's run. It is split into segments before a command that depends on
+    /// earlier ones, and after one that may block.
     fn take_run(
         &mut self,
         backend: &mut Backend,
@@ -227,7 +226,7 @@ impl Frontend {
         }
     }
 
-    /// Takes a piece of a run, or parks it.
+    /// Routes or parks one segment of a run.
     fn take_piece(
         &mut self,
         backend: &mut Backend,
@@ -237,7 +236,7 @@ impl Frontend {
         (batch, places): (&Requests, Range<usize>),
         effects: &mut Vec<Effect>,
     ) {
-        // A write that is refused needs no log, which may have no space; nor do the reads beside it.
+        // A refused write must avoid the log, which may be full, and so must the reads beside it.
         let is_disk_full = backend.growth_refusal() == Some(GrowthRefusal::Disk);
         let taken = resolved.iter().filter(|request| !(is_disk_full && request.grows()));
         let Some(client) = backend.clients.find(id) else {
@@ -263,7 +262,7 @@ impl Frontend {
         for (position, request) in places.clone().zip(resolved) {
             if request.may_take_long() && self.must_wait(backend, request) {
                 self.park(backend, id, (batch, position..places.end), false, false, effects);
-                // It waits for a turn alone; or for the reads before it, which let it go on.
+                // It waits for the next turn, or for earlier reads, which will unpark it.
                 return backend.clients.unpark(id);
             }
             self.take_request(backend, now, id, request, in_batch, effects);
@@ -320,7 +319,7 @@ impl Frontend {
                 }
             }
             Resolved::Refused(error) => {
-                // As whatever else is found when it is queued.
+                // Like any other error at queueing time, this aborts the transaction.
                 if let Some(client) = backend.clients.find(id) {
                     client.block.abort();
                 }
@@ -466,11 +465,11 @@ impl Frontend {
             }
             Handler::Container => unreachable!("resolve returns no container"),
         }
-        // Behind it, so that who has just ended to monitor is not shown by which command.
+        // Last, so that a client does not see the command that ended its own MONITOR.
         show_monitors(backend, now, id, command, args, effects);
     }
 
-    /// Sends a command of the store where it belongs: into the batch, beside it, or to the reads.
+    /// Routes a data command: into the write batch, beside it, or to the read group.
     pub(super) fn take_store_command(
         &mut self,
         backend: &mut Backend,
@@ -505,7 +504,7 @@ impl Frontend {
         }
     }
 
-    /// A read with nothing unapplied before it on its connection.
+    /// Routes a read that follows no unapplied write on its connection.
     fn take_read(
         &mut self,
         backend: &mut Backend,
@@ -515,7 +514,7 @@ impl Frontend {
 
         effects: &mut Vec<Effect>,
     ) {
-        // A read of this connection that waits will show the state of a later moment.
+        // An earlier pending read will see a later state, so this one must not overtake it.
         let Some(client) = backend.clients.get(origin.client) else { return };
         let (follows_read, read_mode) = (client.reading > 0, client.read_mode);
         let is_at_once = match read_mode {
@@ -530,7 +529,7 @@ impl Frontend {
         if is_at_once && read_mode == ReadMode::Lease {
             reached(Mark::LeaseRead);
         }
-        // What was put off goes first on its connection.
+        // The connection's deferred reads go first.
         let has_time = !follows_read && !self.has_taken_long(backend);
         if is_at_once && has_time {
             let context = backend.replica.read_context(now, &self.luck);
@@ -568,8 +567,8 @@ fn answer_now(backend: &mut Backend, id: ClientId, reply: Reply, effects: &mut V
     }
 }
 
-/// The same of a command that its own check refuses. One that is no command, or has too few
-/// words, is not shown, as in Redis.
+/// Shows monitors a command that failed validation. As in Redis, unknown commands and wrong arities
+/// are not shown.
 pub(super) fn show_wrong(
     backend: &mut Backend,
     now: Instant,
@@ -586,7 +585,7 @@ pub(super) fn show_wrong(
     }
 }
 
-/// Shows all monitors a command that this node has taken from a client.
+/// Shows all monitors a command that this node has accepted.
 pub(super) fn show_monitors(
     backend: &mut Backend,
     now: Instant,

@@ -29,29 +29,29 @@ struct Group {
     /// When the timeout starts. A group that is being answered does not time out.
     progressed: Instant,
     state: State,
-    /// The first one that is not answered.
+    /// The index of the first unanswered read.
     next: usize,
-    /// The first question that was asked for it, of those whose answer counts. Where answers take
-    /// longer than the patience for one, a later question's may be the first to come, or none in time.
+    /// The first read index request whose response is valid for this group. If responses take
+    /// longer than the resend timeout, the first to arrive may be for this or any later request.
     asked_from: Option<ReadId>,
-    /// Some of its reads were put aside: how long they took is not known by its end.
+    /// Some of its reads were throttled, so the group's latency does not apply to all of them.
     is_in_part: bool,
 }
 
 /// What a group waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    /// Somebody to ask.
+    /// No read index has been requested yet.
     Fresh,
-    /// This node leads: for its round.
+    /// This node is the leader, and waits for a heartbeat round.
     Local { round: ReadRound, index: LogIndex },
-    /// The leader's answer.
+    /// The leader's response.
     Asked { id: ReadId, at: Instant },
-    /// Applying up to here; its time, where that is 0.
+    /// This index to be applied. Index 0 only waits for a turn with budget left.
     Confirmed(LogIndex),
 }
 
-/// A follower's question, waiting on the leader for its round.
+/// A follower's read index request that waits on the leader for its round.
 #[derive(Clone, Copy, Debug)]
 struct RemoteRead {
     from: ServerId,
@@ -60,7 +60,7 @@ struct RemoteRead {
     index: LogIndex,
 }
 
-/// Of a group that waits for its turn alone: there is no entry 0.
+/// The state of a group that only waits for a turn. No entry has index 0.
 const DUE: State = State::Confirmed(LogIndex::ZERO);
 
 impl Group {
@@ -76,13 +76,13 @@ impl Group {
         }
     }
 
-    /// Whether it waits for nothing but its turn.
+    /// Whether it can be answered now.
     fn is_ready(&self, last_applied: LogIndex) -> bool {
         matches!(self.state, State::Confirmed(index) if index <= last_applied)
     }
 }
 
-/// All reads that wait.
+/// All pending reads.
 #[derive(Debug)]
 pub struct Reads {
     boot: Boot,
@@ -90,21 +90,22 @@ pub struct Reads {
     turn_work: u64,
     next_number: u64,
     gathering: Option<Group>,
-    /// Reads that need no confirmation, and came when a turn had no time left.
+    /// Reads that need no confirmation, but arrived after the turn's budget was spent.
     put_off: Option<Group>,
-    /// Whether a turn has left what it could have answered.
+    /// Whether a turn has left reads that were ready.
     is_cut_short: bool,
     groups: VecDeque<Group>,
     bytes: usize,
-    /// Of clients that have much to take: what a pipeline asks for can be more than there is memory.
+    /// The reads of clients under backpressure. A pipeline can ask for more data than fits in
+    /// memory.
     aside: Aside,
-    /// Followers' questions that came before this leader could know what is committed.
+    /// Followers' requests that have no round yet, as when the leader does not know its commit
+    /// index.
     early: Vec<(ServerId, ReadId)>,
     remote: VecDeque<RemoteRead>,
 }
 
 impl Reads {
-    /// None yet, in this boot.
     pub fn new(boot: Boot, turn_work: u64) -> Reads {
         Reads {
             boot,
@@ -121,13 +122,13 @@ impl Reads {
         }
     }
 
-    /// Whether more reads may be taken.
+    /// Whether more reads may be accepted.
     pub fn has_room(&self) -> bool {
         self.groups.len() < limits::GATEWAY_READ_GROUPS
             && self.bytes < limits::GATEWAY_WAITING_BYTES
     }
 
-    /// Groups that wait, their bytes, and followers' questions.
+    /// The number of pending groups, their bytes, and the number of followers' requests.
     pub fn held(&self) -> (usize, usize, usize) {
         (self.groups.len(), self.bytes, self.early.len() + self.remote.len())
     }
@@ -138,7 +139,7 @@ impl Reads {
         self.gathering.is_none() && self.put_off.is_none() && has_none
     }
 
-    /// Whether there is something left to be answered that waits for nothing but a turn.
+    /// Whether reads are ready and only wait for the next turn.
     pub fn is_cut_short(&self) -> bool {
         self.is_cut_short
     }
@@ -155,7 +156,7 @@ impl Reads {
         group.reads.push(origin, command, args, 0);
     }
 
-    /// Adds a read that could be answered at once, if the turn had time left.
+    /// Defers a read that only lacks budget in this turn.
     pub fn put_off(
         &mut self,
         now: Instant,
@@ -168,9 +169,8 @@ impl Reads {
         group.reads.push(origin, command, args, 0);
     }
 
-    /// The turn is over: its group begins to wait. What needs no confirmation passes those groups
-    /// that have none yet; but not what could be answered: else reads that take long would keep all
-    /// others from being answered for as long as more of them come.
+    /// Queues this turn's groups. Deferred reads overtake unconfirmed groups, but not ready ones:
+    /// otherwise a stream of slow reads could starve all others.
     pub fn end_turn(&mut self, last_applied: LogIndex) {
         if let Some(group) = self.put_off.take() {
             self.bytes += group.reads.bytes();
@@ -185,7 +185,7 @@ impl Reads {
         }
     }
 
-    /// The client has taken much of what it was owed: its reads go on, before whatever came later.
+    /// Resumes a client's throttled reads, ahead of later ones, after its output has drained.
     pub fn resume(&mut self, now: Instant, client: ClientId) {
         if let Some(reads) = self.aside.remove(&client) {
             self.bytes += reads.bytes();
@@ -194,24 +194,23 @@ impl Reads {
         }
     }
 
-    /// The client is gone.
     pub fn forget(&mut self, client: ClientId) {
         self.aside.remove(&client);
     }
 
-    /// Whether a group has nobody asked for it yet.
+    /// Whether a group still needs a read index request.
     pub fn has_fresh(&self) -> bool {
         self.groups.iter().any(|group| group.state == State::Fresh)
     }
 
-    /// This node leads, and a round was requested for everything fresh.
+    /// On the leader, assigns a heartbeat round to all fresh groups.
     pub fn wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
         for group in self.groups.iter_mut().filter(|group| group.state == State::Fresh) {
             group.state = State::Local { round, index };
         }
     }
 
-    /// Another leads: the question to ask it for everything fresh.
+    /// On a follower, returns the ID of one read index request for all fresh groups.
     pub fn ask(&mut self, now: Instant) -> ReadId {
         let id = ReadId { boot: self.boot, number: self.next_number };
         self.next_number += 1;
@@ -222,8 +221,8 @@ impl Reads {
         id
     }
 
-    /// Who leads has changed, or the link to it is new: what is not confirmed is asked again, and
-    /// what waits for an entry that is not known to be committed, because it may never be.
+    /// Restarts the unconfirmed groups after a leader change or a reconnection. A group whose index
+    /// is not known to be committed restarts too, because that entry may never commit.
     pub fn start_over(&mut self, commit_index: LogIndex) {
         for group in &mut self.groups {
             if matches!(group.state, State::Local { .. }) {
@@ -236,7 +235,7 @@ impl Reads {
         }
     }
 
-    /// Asks again what was not answered for `resend_after`.
+    /// Restarts the groups whose request has had no response for `resend_after`.
     pub fn ask_overdue_again(&mut self, now: Instant, resend_after: Duration) {
         for group in &mut self.groups {
             if let State::Asked { at, .. } = group.state
@@ -248,10 +247,10 @@ impl Reads {
         }
     }
 
-    /// The leader's answer to one of our questions. Older groups arrived before it, so what holds
-    /// for the question holds for them too.
+    /// Handles the leader's response. Older groups arrived before the request was sent, so the
+    /// index is valid for them too.
     pub fn answered(&mut self, id: ReadId, index: LogIndex) {
-        // What was asked behind the first question for a group was asked behind its reads.
+        // Every request from a group's first one on was sent after its reads arrived.
         let serves = |first: ReadId| first <= id || is_on(Mutation::AnswerServesLaterQuestion);
         let is_asked = |group: &Group| {
             let waits = matches!(group.state, State::Asked { .. } | State::Fresh);
@@ -268,7 +267,7 @@ impl Reads {
         }
     }
 
-    /// Rounds up to `round` are confirmed: this node still led when they began.
+    /// Confirms the rounds up to `round`: this node was still the leader when they began.
     pub fn round_confirmed(&mut self, round: ReadRound) {
         for group in &mut self.groups {
             match group.state {
@@ -281,8 +280,7 @@ impl Reads {
         }
     }
 
-    /// Evaluates and answers, oldest first, what is confirmed and covered by what was applied, as far
-    /// as a turn goes.
+    /// Answers the confirmed groups whose index is applied, oldest first, within the turn's budget.
     pub fn release(
         &mut self,
         now: Instant,
@@ -336,7 +334,7 @@ impl Reads {
         asks.min().unwrap_or(Instant::NEVER)
     }
 
-    /// Answers reads that nobody confirmed since `timeout`.
+    /// Fails the groups that have made no progress for `timeout`.
     pub fn time_out(
         &mut self,
         now: Instant,
@@ -363,35 +361,35 @@ impl Reads {
 
     /// A follower asks for a read index.
     pub fn remote_asks(&mut self, from: ServerId, id: ReadId) {
-        // At the bound the question is dropped: the follower asks again on its timer.
+        // At the limit the request is dropped, and the follower's timer resends it.
         if self.early.len() + self.remote.len() < limits::LEADER_READ_REQUESTS {
             self.early.push((from, id));
         }
     }
 
-    /// Takes the followers' new questions that this holds for.
+    /// Removes and returns the new requests of the followers that `holds` selects.
     fn take_early(&mut self, holds: impl Fn(ServerId) -> bool) -> Vec<(ServerId, ReadId)> {
         self.early.extract_if(.., |(from, _)| holds(*from)).collect()
     }
 
-    /// Whether a follower's question has no round yet.
+    /// Whether a follower's request has no round yet.
     pub fn has_early(&self) -> bool {
         !self.early.is_empty()
     }
 
-    /// A round was requested for the followers' new questions.
+    /// Assigns a round to the followers' new requests.
     pub fn remote_wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
         let early = self.early.drain(..);
         self.remote.extend(early.map(|(from, id)| RemoteRead { from, id, round, index }));
     }
 
-    /// The followers' questions that rounds up to `round` answer.
+    /// Removes and returns the followers' requests that the rounds up to `round` confirm.
     pub fn remote_confirmed(&mut self, round: ReadRound) -> Vec<(ServerId, ReadId, LogIndex)> {
         let count = self.remote.iter().take_while(|read| read.round <= round).count();
         self.remote.drain(..count).map(|read| (read.from, read.id, read.index)).collect()
     }
 
-    /// This node does not lead, or leads in another term: the followers ask someone else.
+    /// Drops the followers' requests after a change of leader or term. The followers ask again.
     pub fn forget_remote(&mut self) {
         if !self.early.is_empty() || !self.remote.is_empty() {
             reached(Mark::RemoteReadsForgotten);
@@ -402,7 +400,7 @@ impl Reads {
 }
 
 impl Frontend {
-    /// Answers what is confirmed: this node's own reads, and on the leader the followers' questions.
+    /// Answers confirmed reads: this node's own and, on the leader, the followers' requests.
     pub fn release_reads(
         &mut self,
         backend: &mut Backend,
@@ -426,7 +424,7 @@ impl Frontend {
             }
         }
         if backend.snapshots.is_loading() || self.is_store_busy(backend) {
-            // What the state machine holds meanwhile is no state.
+            // The state machine is not in a consistent state.
             return;
         }
         let context = backend.replica.read_context(now, &self.luck);
@@ -443,7 +441,7 @@ impl Frontend {
         self.reads.release(now, last_applied, &context, &mut responder, slowlog);
     }
 
-    /// Asks the leader, or begins a round of its own, for what has not been asked yet.
+    /// Requests a read index for the fresh groups. The leader starts a round instead.
     pub fn ask_for_reads(
         &mut self,
         backend: &mut Backend,
@@ -479,7 +477,7 @@ impl Frontend {
         }
     }
 
-    /// Answers followers' questions that need no round.
+    /// Answers the followers' requests that need no round.
     fn answer_at_once(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
         let raft = backend.replica.raft();
         let asked = self.reads.take_early(|from| raft.read_index_for(from).is_some());

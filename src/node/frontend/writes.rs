@@ -158,8 +158,8 @@ impl Frontend {
         is_finished
     }
 
-    /// When pending batches are sent again. What a leader has appended is in its log, unless a gap
-    /// shows that it isn't.
+    /// When to resend the pending batches. A leader's own batches are already in its log, unless a
+    /// gap shows otherwise.
     pub(super) fn resend_deadline(&self, backend: &Backend) -> Instant {
         if backend.replica.raft().is_leader() && !self.gateway.has_seen_gap() {
             return Instant::NEVER;
@@ -167,10 +167,12 @@ impl Frontend {
         self.gateway.resend_deadline(backend.config.resend_after(), backend.config.raft.heartbeat)
     }
 
-    /// Whether the commands of the turns to come join this turn's batch. While a leader's last entry
-    /// is on its way to the disk, another one would wait behind it on every disk, and cost each node
-    /// a turn: what comes meanwhile makes one entry. A leader whose disk is slower than those of a
-    /// majority doesn't keep it back; nor do entries that others forward behind that last one.
+    /// Whether the open batch stays open for later turns.
+    ///
+    /// While the leader's last entry is being synced, another entry would queue after it on every
+    /// disk and cost each node a turn, so the commands that arrive meanwhile share one entry. The
+    /// wait ends when that entry is durable or committed, so neither a slow leader disk nor later
+    /// forwarded entries extend it.
     pub(super) fn gathers_on(&mut self, backend: &Backend) -> bool {
         let arrived =
             backend.replica.raft().durable_index().max(backend.replica.raft().commit_index());
@@ -189,7 +191,7 @@ impl Frontend {
             return;
         };
         for payload in self.gateway.take_resend(now) {
-            // Our own log may have been filled by the one before.
+            // The previous batch may have filled this node's log.
             if backend.replica.leader_in_reach().is_none() {
                 return self.gateway.resend();
             }
@@ -258,8 +260,8 @@ impl Frontend {
     }
 }
 
-/// A batch of this node's own clients takes effect: each command, and each read in its place
-/// between them, is answered; at once, where the leader has emptied it.
+/// Starts applying one of this node's batches. If the leader emptied it, its writes are refused
+/// now. Otherwise commands and interleaved reads are answered as the batch runs.
 fn begin_own(
     backend: &mut Backend,
     batch: Batch<'_>,
@@ -282,7 +284,7 @@ fn begin_own(
     }
 }
 
-/// All of it is answered.
+/// Records the latency of a fully answered batch, and updates its clients.
 fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: Pending) {
     let Pending { origins, reads, since, is_script, .. } = own;
     if is_script
@@ -299,7 +301,7 @@ fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_
     }
 }
 
-/// Notes a batch's commands in the slow log, if it took so long until they were answered.
+/// Adds a batch's commands to the slow log if the batch was slow.
 fn note_slow_batch(
     backend: &mut Backend,
     took: Duration,

@@ -30,12 +30,12 @@ struct OwnRequest {
     id: AdminId,
     origin: Origin,
     words: Bytes,
-    /// Whether it asks for another leader, and for whom: that shows by itself.
+    /// For a leadership transfer, its optional target. Completion shows as a leader change.
     transfer: Option<Option<ServerId>>,
     since: Instant,
-    /// The leader that was asked last: from then on it may be carried out.
+    /// The leader that it was last sent to. Once set, the request may take effect.
     asked: Option<ServerId>,
-    /// What is on its way to a leader that can be reached.
+    /// The copy that is in flight to a reachable leader.
     sent: Option<Sent>,
 }
 
@@ -47,7 +47,7 @@ struct Sent {
     leader: ServerId,
 }
 
-/// A request that this leader is at.
+/// A request that this leader is executing.
 #[derive(Debug)]
 struct Held {
     from: ServerId,
@@ -57,20 +57,20 @@ struct Held {
     stage: Stage,
 }
 
-/// How far it is.
+/// The progress of a request.
 #[derive(Debug)]
 enum Stage {
-    /// It has not begun: something else is under way.
+    /// It has not started, possibly because another change is in progress.
     Waiting,
     /// Its first entry is at this index.
     Begun(LogIndex),
-    /// Leadership is on its way to somebody else.
+    /// A leadership transfer is in progress.
     HandingOver,
-    /// It is over.
+    /// It has finished.
     Over(Answer),
 }
 
-/// All that is asked.
+/// All membership requests in progress.
 #[derive(Debug)]
 pub struct Requested {
     boot: Boot,
@@ -78,13 +78,11 @@ pub struct Requested {
     own: Vec<OwnRequest>,
     held: Vec<Held>,
     answered: VecDeque<(ServerId, AdminId, Answer)>,
-    /// Members that run on another data directory than the one that was admitted, and when that
-    /// was last seen.
+    /// Members seen on a data directory other than the admitted one, and when each was last seen.
     strays: BTreeMap<ServerId, (Refusal, Instant)>,
 }
 
 impl Requested {
-    /// Nothing yet, in this boot.
     pub fn new(boot: Boot) -> Requested {
         Requested {
             boot,
@@ -96,8 +94,7 @@ impl Requested {
         }
     }
 
-    /// How many requests of its own clients this node awaits the answers of, how many it is at as the
-    /// leader, and how many answers it keeps.
+    /// The numbers of own requests, of requests being executed as leader, and of cached answers.
     pub fn held(&self) -> (usize, usize, usize) {
         (self.own.len(), self.held.len(), self.answered.len())
     }
@@ -107,13 +104,13 @@ impl Requested {
         self.own.is_empty()
     }
 
-    /// A member runs on another data directory than the one that was admitted.
+    /// Records that a member runs on a data directory other than the admitted one.
     pub fn note_stray(&mut self, now: Instant, peer: ServerId, why: Refusal) {
         self.strays.insert(peer, (why, now));
     }
 
-    /// Why a member is out, if it still is: who runs on another directory is dialled, or dials,
-    /// over and over. One that was merely down since may have its own disk back.
+    /// Why a member was refused, if that was recent. A node on the wrong directory keeps
+    /// reconnecting, whereas one that has been down since may have its own disk back.
     fn stray(&self, now: Instant, peer: ServerId) -> Option<Refusal> {
         let (why, seen) = self.strays.get(&peer)?;
         (now < seen.after(limits::STRAY_LAPSE)).then_some(*why)
@@ -124,12 +121,12 @@ impl Requested {
         self.stray(now, peer).is_some()
     }
 
-    /// It runs on the right one.
+    /// Records that a member is back on its admitted data directory.
     pub fn forget_stray(&mut self, peer: ServerId) {
         self.strays.remove(&peer);
     }
 
-    /// When a time-out or sending again is due.
+    /// The next timeout or resend.
     pub fn deadline(&self, timeout: Duration, resend_after: Duration) -> Instant {
         let times_out = self.own.iter().map(|own| own.since.after(timeout));
         let resends = self.own.iter().filter_map(|own| own.sent);
@@ -137,7 +134,7 @@ impl Requested {
         times_out.chain(resends).min().unwrap_or(Instant::NEVER)
     }
 
-    /// Answers what was not concluded within `timeout`.
+    /// Fails the requests that did not finish within `timeout`.
     pub fn time_out(
         &mut self,
         now: Instant,
@@ -180,7 +177,7 @@ impl Members {
         !(self.requested.own.is_empty() && self.requested.held.is_empty())
     }
 
-    /// Takes a request of a client; its check has passed.
+    /// Accepts a client's request, whose arguments are already validated.
     pub fn take_admin(
         &mut self,
         clients: &mut Clients,
@@ -206,7 +203,7 @@ impl Members {
         requested.own.push(own);
     }
 
-    /// The leader's answer to a request of ours.
+    /// Handles the leader's response to one of this node's requests.
     pub fn receive_admin_response(
         &mut self,
         clients: &mut Clients,
@@ -217,7 +214,7 @@ impl Members {
         self.requested.answer_own(id, answer, clients, effects);
     }
 
-    /// The end of a turn: requests are sent where they can be carried out, and carried on.
+    /// Sends requests to the leader and, on the leader, advances them.
     pub fn progress_admin(
         &mut self,
         config: &Settings,
@@ -227,7 +224,7 @@ impl Members {
         effects: &mut Vec<Effect>,
     ) {
         if !replica.raft().is_leader() {
-            // Whoever asked asks the next leader.
+            // The requesting nodes resend to the next leader.
             self.requested.held.clear();
             self.requested.answered.clear();
         }
@@ -249,7 +246,7 @@ impl Members {
         self.readmit_strays(config, replica, now);
     }
 
-    /// A transfer is over once another leads: the old leader can't tell.
+    /// Completes the transfers that a new leader proves done, which the old leader cannot report.
     fn note_transfers(
         &mut self,
         replica: &Replica,
@@ -273,7 +270,7 @@ impl Members {
         }
     }
 
-    /// Sends what the leader of this term has not been sent, or has not answered for long.
+    /// Sends the requests that this term's leader has not received, or has not answered in time.
     fn send_requests(
         &mut self,
         config: &Settings,
@@ -314,7 +311,7 @@ impl Members {
         }
     }
 
-    /// Takes a request in, unless it is here already or was answered before.
+    /// Queues a request on the leader, unless it is already queued or answered.
     pub fn enqueue_admin(
         &mut self,
         replica: &Replica,
@@ -380,7 +377,7 @@ impl Members {
         self.send(replica, from, Message::AdminResponse { id, answer }, effects);
     }
 
-    /// Begins a request, or looks whether it is concluded.
+    /// Starts a request, or checks whether it has finished.
     fn carry_on(
         &mut self,
         config: &Settings,
@@ -435,10 +432,10 @@ impl Members {
         Ok(begun.map_or(Stage::Over(Answer::Done), Stage::Begun))
     }
 
-    /// What a request means for the membership in force.
+    /// Translates a request into a change of the current membership.
     ///
     /// # Errors
-    /// The error line, where it makes no sense.
+    /// The error reply for an invalid request.
     pub(super) fn change_of(
         &self,
         replica: &Replica,
@@ -501,7 +498,7 @@ impl Members {
         }
     }
 
-    /// Where the configuration says so, whoever lost its disk is let in again without a word.
+    /// Readmits the members that lost their disk, if automatic readmission is configured.
     fn readmit_strays(&mut self, config: &Settings, replica: &mut Replica, now: Instant) {
         if config.cluster.readmit == Readmit::Manual || !replica.raft().is_ready() {
             return;
@@ -520,13 +517,13 @@ impl Members {
     }
 }
 
-/// The change may have been made, or be made yet.
+/// The error for a change that may have been made, or may still be.
 fn in_doubt(timeout: Duration) -> Reply {
     let why = within(timeout, "the request did not complete");
     Reply::Error(format!("INDOUBT {why}; it may still take effect: see RAFT NODES").into())
 }
 
-/// The error line of a refused change: what is wrong, and what would be right.
+/// The error reply for a refused change: the cause and the remedy.
 pub fn refusal(refused: &ChangeRefused) -> String {
     use ChangeRefused as R;
     match refused {
@@ -574,7 +571,7 @@ pub fn refusal(refused: &ChangeRefused) -> String {
     }
 }
 
-/// Ids, for people.
+/// Formats IDs as a comma-separated list.
 pub fn list(ids: &[ServerId]) -> String {
     let ids: Vec<String> = ids.iter().map(ServerId::to_string).collect();
     ids.join(", ")

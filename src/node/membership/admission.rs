@@ -13,34 +13,35 @@ use crate::raft::membership::Member;
 use crate::testing::{Mutation, is_on};
 use crate::types::{Incarnation, Instant, LogIndex, ServerId};
 
-/// What this node has found out about its place among the others, and who they are.
+/// What this node has learned from handshakes about its own admission and about its peers.
 #[derive(Default, Debug)]
 pub struct Admission {
-    /// Why it takes part in nothing.
+    /// Why this node is inactive.
     pub recovering_reason: Option<String>,
-    /// Whether its directory was found out as an old copy while it runs: no admission helps until
-    /// its files were set aside.
+    /// Whether its data directory turned out to be an old copy. It cannot be readmitted until its
+    /// files are quarantined.
     pub is_old_copy: bool,
-    /// Since when its hellos are refused because another process runs on its directory.
+    /// Since when its handshakes are refused because another process runs on its data directory.
     pub in_use_since: Option<Instant>,
-    /// Whether the log says already that somebody doesn't let it in; until somebody does.
+    /// Whether a refusal of this node has been logged. Reset when a peer accepts it.
     pub is_outcast: bool,
-    /// The newest membership, by its index, of a server that knows this node on its directory.
+    /// The newest membership index of a peer that lists this node on its current data directory.
     pub named_as_of: LogIndex,
-    /// The newest one of a member that this node knows, and that knows it on no directory.
+    /// The newest membership index of a known member that does not list this node.
     pub unnamed_as_of: LogIndex,
-    /// Whether somebody knows this node on another directory, though its own log names this one.
+    /// Whether a peer lists this node on another data directory, although its own log has this one.
     pub is_doubted: bool,
-    /// Who knew a later membership than this node, and its index.
+    /// Guests: peers that knew a later membership than this node, with that membership's index.
     pub guests: BTreeMap<ServerId, LogIndex>,
-    /// Peers that are to show that they live, as their directory's next process has come, and since when.
+    /// Peers that were sent a liveness probe because a newer process claims their data directory,
+    /// and when.
     pub asked_for_life: BTreeMap<ServerId, Instant>,
-    /// Whether its own addresses were compared with those that the cluster knows.
+    /// Whether its configured addresses have been compared with those in the membership.
     is_located: bool,
 }
 
 impl Admission {
-    /// A connection with a peer stands.
+    /// Records a completed handshake with `peer`.
     pub fn is_let_in(&mut self, peer: ServerId) {
         self.asked_for_life.remove(&peer);
         self.is_outcast = false;
@@ -54,9 +55,9 @@ impl Members {
         let own = self.identity.server;
         let membership = replica.raft().membership();
         if membership.is_empty() {
-            // Whoever is to join knows nobody's id: it is dialled, or asks at the addresses that
-            // it was given. Whoever is to found dials everyone: it may be a member that lost its
-            // disk and runs on another machine, whom nobody would look for there.
+            // A joining node knows no IDs: it is dialled, or probes its join addresses. A
+            // bootstrapping node dials all peers, because it may be a member that lost its disk and
+            // moved to a machine where they would not look for it.
             let nodes = config.cluster.nodes.iter().filter(|_| config.join.is_empty());
             let others = nodes.filter(|node| node.id != own);
             let peer =
@@ -71,7 +72,7 @@ impl Members {
         };
         let concerned = replica.raft().concerned().into_iter().filter(|member| member.id != own);
         let mut peers: Vec<Peer> = concerned.map(peer).collect();
-        // Who has left is told so over the connection that it has.
+        // A removed member is notified over its existing connection.
         let leaving = replica.raft().farewells().into_iter();
         let leaving =
             leaving.filter(|id| !replica.raft().concerned().iter().any(|one| one.id == *id));
@@ -84,10 +85,13 @@ impl Members {
         peers
     }
 
-    /// A member that was away may know nobody who is there, or not where or on which directory: it
-    /// can't dial whom it has to hear. So whoever leads dials everyone, and as long as nobody does,
-    /// everyone does: a candidate may need the vote of a member that has never heard of it. So may
-    /// one that has left, and doesn't know that this is committed: nobody else may hold that entry.
+    /// Whether this node dials all members, regardless of their IDs.
+    ///
+    /// A member that was away may not know the current members, their addresses or their
+    /// incarnations, so it cannot dial them. The leader therefore dials all members, and without a
+    /// leader every node does: a candidate may need the vote of a member that does not know it.
+    /// That includes a removed node that does not know its removal to be committed, because it may
+    /// hold the only copy of that entry.
     fn dials_everyone(&self, replica: &Replica) -> bool {
         let may_lead = replica.raft().leader().is_none_or(|leader| leader == self.identity.server);
         may_lead && (!replica.was_removed() || replica.raft().may_campaign())
@@ -108,15 +112,15 @@ impl Members {
         if replica.raft().membership().is_empty() { &config.join } else { &[] }
     }
 
-    /// Whether it has left by a membership that it lacks, as a member has said; and no leader is there
-    /// that would bring it up to date. Where another entry was committed in that one's place, it hasn't.
+    /// Whether a member has reported a membership that this node lacks and that removes it, and no
+    /// leader is updating this node. False once another entry has been committed at that index.
     pub(super) fn was_removed_while_away(&self, replica: &Replica) -> bool {
         let known = replica.raft().membership_index().max(replica.raft().commit_index());
         self.admission.unnamed_as_of > known && replica.raft().leader().is_none()
     }
 
-    /// Says so where the cluster knows this server at other addresses than its file has: then nobody
-    /// finds it there.
+    /// Logs a warning if the membership has other addresses for this node than its configuration,
+    /// because peers would not find it.
     fn compare_addresses(&mut self, config: &Settings, replica: &Replica, notices: &mut Notices) {
         let id = self.identity.server;
         let own = config.cluster.nodes.iter().find(|node| node.id == id);
@@ -134,20 +138,20 @@ impl Members {
         }
     }
 
-    /// Whether it is no member, and nobody has told it of one that leads.
+    /// Whether this node is not a member and knows no leader.
     pub fn is_outside(&self, config: &Settings, replica: &Replica) -> bool {
         let is_none = replica.raft().leader().is_none();
         is_none && (replica.was_removed() || !self.asks_to_join(config, replica).is_empty())
     }
 
-    /// Whether it is no member by its log only because that has not come to the entry by which
-    /// somebody knows it: a newcomer reads the log of the time before it.
+    /// Whether this node looks removed only because its log has not reached the entry that adds it.
+    /// A new member first replays the log from before its admission.
     pub fn is_brought_up(&self, replica: &Replica) -> bool {
         replica.was_removed() && self.admission.named_as_of > replica.raft().membership_index()
     }
 
-    /// A leader replicates to a data directory only once it is admitted: a message of that kind,
-    /// meant for ours, is how a server that lost its disk learns that it may take part again.
+    /// A leader replicates only to an admitted data directory, so a replication message tells a
+    /// node that lost its disk that it has been readmitted.
     pub fn note_admission(
         &mut self,
         replica: &mut Replica,
@@ -163,7 +167,7 @@ impl Members {
         }
     }
 
-    /// Somebody knows this server on this data directory.
+    /// Reactivates this node, because a peer lists it on its current data directory.
     pub(super) fn admitted_again(&mut self, replica: &mut Replica, notices: &mut Notices) {
         if replica.raft().is_recovering() && !self.admission.is_old_copy {
             replica.raft_mut().take_part_again();
@@ -172,7 +176,8 @@ impl Members {
         }
     }
 
-    /// Mail for someone else: another cluster, another server, another data directory.
+    /// Whether a packet has this cluster, this node and the expected data directories in its
+    /// envelope.
     pub fn is_for_us(&self, replica: &Replica, envelope: Envelope, message: &Message) -> bool {
         let identity = &self.identity;
         let is_sound = envelope.cluster == identity.cluster
@@ -184,15 +189,16 @@ impl Members {
         is_sound && (is_of_these_directories || is_on(Mutation::LostDiskTakesPart))
     }
 
-    /// The data directory that a message of `peer` has to come from. A guest may lead us to the
-    /// membership that we lack, and may be voted for: a server takes entries from a leader, and
-    /// votes for a candidate, that its own membership doesn't name (§4.1); it is the candidate's
-    /// membership that says whose votes count. A guest gives no vote, and nothing else that we
-    /// would count as a member's.
+    /// The data directory that a message from `peer` must come from.
     ///
-    /// Two directories of one id can't both be elected, even in a term in which we vote for both:
-    /// the newer one is a voter only after the older one's demotion was committed, and of any
-    /// majority that could elect the older one somebody has that entry, which the older one lacks.
+    /// A guest may replicate to this node and request its vote: a node accepts entries from a
+    /// leader, and votes for a candidate, outside its own membership (§4.1), and the candidate's
+    /// membership decides whose votes count. A guest's votes and other responses never count.
+    ///
+    /// Two data directories with one ID cannot both be elected, even if this node votes for both in
+    /// one term. The newer one votes only after the older one's demotion is committed, so every
+    /// majority that could elect the older one has a node with that entry, which the older one
+    /// lacks.
     fn incarnation_of_sender(
         &self,
         replica: &Replica,
@@ -208,7 +214,7 @@ impl Members {
         guest.or_else(|| replica.raft().incarnation_of(peer))
     }
 
-    /// The data directory that what is sent to `peer` is meant for.
+    /// The data directory to address messages for `peer` to.
     pub(super) fn incarnation_of_receiver(
         &self,
         replica: &Replica,
@@ -218,11 +224,12 @@ impl Members {
         guest.or_else(|| replica.raft().incarnation_of(peer))
     }
 
-    /// Whether this node is a member on this data directory, by its own log or by what a server has
-    /// said, and neither is older than the membership at `index`, by which it isn't. A member that
-    /// lags may know an older directory, and whoever was just admitted has not got so far in the
-    /// log; a directory that is used again after another one took its place has an older log. Who
-    /// leads, has a leader, or is linked with a majority is admitted whatever anybody says.
+    /// Whether this node is a member on its current data directory, according to its own log or to
+    /// a peer, by evidence no older than the membership at `index` that denies it.
+    ///
+    /// A lagging member may know an older directory, and a newly admitted node has not reached its
+    /// admission in the log, whereas a directory that is reused after being replaced has an older
+    /// log. A node that leads, has a leader or is connected to a majority is always admitted.
     pub(super) fn is_admitted_as_of(&self, replica: &Replica, index: LogIndex) -> bool {
         let member = replica.raft().membership().member(self.identity.server);
         let is_own = member.is_some_and(|one| one.incarnation == self.identity.incarnation);
@@ -234,9 +241,9 @@ impl Members {
         is_named || (is_own && is_up_to_date)
     }
 
-    /// Whether this node is a majority of its membership together with those that it is linked with
-    /// on their directories. Had another directory taken the place of this one, a majority without
-    /// this node would know, and somebody of any such group would not have let it in.
+    /// Whether this node forms a majority with the members connected on their admitted directories.
+    /// If its directory had been replaced, a majority without this node would know, and one of
+    /// these members would have refused the connection.
     fn is_linked_with_majority(&self, replica: &Replica) -> bool {
         let (own, membership) = (self.identity.server, replica.raft().membership());
         let is_linked = |id: ServerId| {

@@ -14,7 +14,7 @@ use crate::raft::membership::Membership;
 use crate::types::{Instant, ServerId};
 
 impl Members {
-    /// What `request` would do.
+    /// Describes what `request` would do.
     pub(super) fn dry_run(
         &self,
         replica: &Replica,
@@ -153,7 +153,7 @@ fn is_loopback(address: &str) -> bool {
         || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// Who votes once everyone who is to be promoted was.
+/// The voters after all pending promotions.
 fn voters_in_the_end(target: &Membership) -> Vec<ServerId> {
     let members = target.members();
     let replaced: Vec<ServerId> = members.iter().filter_map(|member| member.replaces).collect();

@@ -13,19 +13,19 @@ use crate::proto::hello::{Hello, HelloRefused, Refusal, Role};
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{Identity, Incarnation, Instant, Lineage, LogIndex, ServerId};
 
-/// A hello that is in order.
+/// The result of an accepted handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Verdict {
-    /// Who says hello.
+    /// The sender.
     pub peer: ServerId,
     /// Its data directory.
     pub incarnation: Incarnation,
-    /// A process that this directory has not met: to be recorded durably before the hello counts.
+    /// The peer's process, if it is new to this node. It must be recorded durably before the
+    /// handshake counts.
     pub record: Option<Identity>,
-    /// The newest process of it before this one.
+    /// The peer's previously recorded process.
     pub known: Option<Identity>,
-    /// This blank server belongs to the peer's lineage from now on: to be made durable before
-    /// anything else.
+    /// The peer's lineage, if this empty node adopts it. It must be made durable first.
     pub adopt: Option<Lineage>,
 }
 
@@ -122,8 +122,8 @@ impl Members {
         Ok(Verdict { peer, incarnation, record, known, adopt })
     }
 
-    /// A hello says whether its sender's membership has this data directory. That it hasn't is believed
-    /// of a member alone: any server of another cluster could say so.
+    /// Records whether the sender's membership lists this data directory. Only a member is believed
+    /// that it does not, because any node of another cluster could claim that.
     fn note_naming(&mut self, replica: &mut Replica, notices: &mut Notices, hello: &Hello) {
         let (admission, index) = (&mut self.admission, hello.membership_index);
         let sender =
@@ -146,7 +146,7 @@ impl Members {
         HelloRefused { code: Refusal::DiskFull, text }
     }
 
-    /// Whether the hello is for this node, from someone it knows.
+    /// Checks that the handshake is addressed to this node and comes from a known peer.
     fn check_address(
         &mut self,
         config: &Settings,
@@ -167,7 +167,7 @@ impl Members {
             return refused(Refusal::Cluster, text);
         }
         self.check_lineage(config, replica, notices, now, hello)?;
-        // Who asks to be let in does not know whom it has reached.
+        // A joining node does not know the ID of the node that it dialled.
         if hello.receiver != own.server && hello.receiver != ServerId::ZERO {
             let text = format!("this is server {}, not {}", own.server, hello.receiver);
             return refused(Refusal::Receiver, text);
@@ -176,8 +176,8 @@ impl Members {
             let text = format!("server ID {} is invalid or is this node's own", hello.sender);
             return refused(Refusal::Sender, text);
         }
-        // Before anything else that could be wrong: a server that was wiped may have founded a
-        // cluster of its own, which knows nobody.
+        // Check this before the sender's membership: a wiped node may have bootstrapped its own
+        // cluster, which knows no other node.
         let expected = hello.receiver_incarnation;
         let is_other = expected != Incarnation::ZERO && expected != own.incarnation;
         if is_other && !is_on(Mutation::LostDiskTakesPart) {
@@ -202,11 +202,12 @@ impl Members {
         Ok(())
     }
 
-    /// Somebody may have started a copy of a directory whose server still runs: if the copy's hello
-    /// counted, the other one would pass for the old copy from then on, and give up what it has. So
-    /// where a connection with it stands it is asked for a sign of life. Who gives none in
-    /// [`limits::PEER_SILENCE`] is no more, whatever keeps the connection open. A node that lost its
-    /// disk says nothing, so it can't ask: it goes by the connection alone.
+    /// Refuses a copy of a data directory whose original still runs. If the copy were accepted, the
+    /// original would look like an old copy from then on and discard its data.
+    ///
+    /// A connected original is therefore sent a liveness probe. If it stays silent for
+    /// [`limits::PEER_SILENCE`] it counts as dead, even if the connection is open. A node that lost
+    /// its disk sends no messages, so it relies on the connection alone.
     fn check_not_in_use(
         &mut self,
         replica: &mut Replica,
@@ -241,18 +242,19 @@ impl Members {
         self.peers(config, replica).iter().any(|known| known.id == peer)
     }
 
-    /// Whether `peer` was let in because it knows a later membership than this node knows to be
-    /// committed: what is behind that may be replaced, by a leader that this node can't know.
+    /// Whether `peer` was accepted because it knows a later membership than this node's committed
+    /// one. Uncommitted entries may be replaced by a leader that this node does not know yet.
     pub(super) fn is_guest(&self, replica: &Replica, peer: ServerId) -> bool {
         let committed = replica.raft().committed_membership_index();
         self.admission.guests.get(&peer).is_some_and(|named| *named > committed)
     }
 
-    /// Whether the hello is from a member that this node can't know yet, or not on its directory:
-    /// it was away while members came and went, and the sender, which knows a later membership,
-    /// knows it on its own directory; or awaits it, where this node knows that it has left, or that
-    /// its directory is not the one that was admitted. A server that lost its disk knows no
-    /// membership at all.
+    /// Whether the sender is a member that this node cannot know yet, or not on that directory,
+    /// because this node missed membership changes.
+    ///
+    /// The sender must know a later membership. It must also list this node on its current
+    /// directory or, if this node knows that it is removed or not admitted, expect it as a new
+    /// member. A sender that lost its disk knows no membership, so it never qualifies.
     fn is_called_back(&self, replica: &Replica, hello: &Hello) -> bool {
         let is_ahead = hello.membership_index > replica.raft().membership_index();
         let has_left = replica.was_removed() || (is_ahead && self.was_removed_while_away(replica));
@@ -262,7 +264,7 @@ impl Members {
             && hello.membership_index > replica.raft().committed_membership_index()
     }
 
-    /// Takes note of a guest, or that the sender is none any more.
+    /// Records whether the sender is a guest.
     fn receive_guest(&mut self, replica: &Replica, hello: &Hello) {
         if self.is_called_back(replica, hello) || knows_nobody(replica) {
             self.admission.guests.insert(hello.sender, hello.membership_index);
@@ -271,8 +273,8 @@ impl Members {
         }
     }
 
-    /// Whoever can say hello could fill what a server remembers, and its meta file. So servers that
-    /// it doesn't know as members are few at a time, and leave room for those that are.
+    /// Limits the non-members that this node records, and reserves capacity for members. Otherwise
+    /// anyone who can send a handshake could fill its memory and its meta file.
     fn check_room_for(
         &mut self,
         config: &Settings,
@@ -330,14 +332,15 @@ impl Members {
                 self.admission.is_old_copy = true;
                 self.lost_disk(replica, now, refused.text.clone());
             }
-            // A member that lags may know an older directory than the one we are a member on.
+            // A lagging member may still list this node on an older data directory.
             (Refusal::LostDisk, _) if !self.is_admitted_as_of(replica, LogIndex::ZERO) => {
                 self.lost_disk(replica, now, refused.text.clone());
             }
             (Refusal::ReceiverIncarnation, Some(peer)) => {
                 self.requested.note_stray(now, peer, Refusal::LostDisk);
             }
-            // Said only if it goes on: the connection of this server's last process may still stand.
+            // Log this only if it persists: the connection of this node's previous process may
+            // still be open.
             (Refusal::InUse, _) => {
                 let since = *self.admission.in_use_since.get_or_insert(now);
                 if now > since.after(2 * limits::PEER_SILENCE) {
@@ -354,7 +357,7 @@ impl Members {
         }
     }
 
-    /// Somebody doesn't know this node as a member: said once in the log.
+    /// Logs, once, that a peer does not accept this node as a member.
     fn cast_out(
         &mut self,
         config: &Settings,
@@ -380,8 +383,8 @@ impl Members {
         notices.push(format!("not admitted{by}: {}{hint}", refused.text));
     }
 
-    /// Somebody takes this server, which is a member by its own log, for one of another cluster:
-    /// said once in the log.
+    /// Logs, once, that a peer lists this node on another data directory, although this node is a
+    /// member by its own log.
     fn doubt(&mut self, notices: &mut Notices, text: &str) {
         if !std::mem::replace(&mut self.admission.is_doubted, true) {
             notices.push(format!(
@@ -398,13 +401,13 @@ impl Members {
 
     pub fn lost_disk(&mut self, replica: &mut Replica, now: Instant, reason: String) {
         replica.raft_mut().lost_disk(now);
-        // What it has not sent yet, it never will.
+        // Liveness probes that are still unsent will never be sent.
         self.admission.asked_for_life.clear();
         self.admission.recovering_reason.get_or_insert(reason);
     }
 }
 
-/// Whether this node knows no membership: it founds one with others, or is to be let in.
+/// Whether this node knows no membership, because it is bootstrapping or joining.
 fn knows_nobody(replica: &Replica) -> bool {
     replica.raft().membership().is_empty()
 }

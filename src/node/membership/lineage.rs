@@ -17,25 +17,25 @@ use crate::types::{ClusterId, Instant, Lineage, ServerId};
 /// Starts the text of a refusal between two nodes that both have no data.
 const BOTH_BLANK: &str = "neither server";
 
-/// Which cluster of its name a server belongs to.
+/// This node's lineage, and the mismatches that it has seen.
 #[derive(Debug)]
 pub struct Descent {
     pub lineage: Lineage,
-    /// Servers with data of another one, that were told of in the log.
+    /// The nodes of another lineage that have been logged.
     strangers: BTreeSet<ServerId>,
     /// When a configured peer or a dialled node last turned out to belong to another cluster.
     mismatch_seen: Option<Instant>,
 }
 
 impl Descent {
-    /// As the data directory has it.
+    /// Starts with the lineage stored in the data directory.
     pub fn new(lineage: Lineage) -> Descent {
         Descent { lineage, strangers: BTreeSet::new(), mismatch_seen: None }
     }
 }
 
 impl Members {
-    /// Whether the sender's data, and ours, can be of one cluster.
+    /// Checks that the sender's data and this node's can belong to one cluster.
     pub(super) fn check_lineage(
         &mut self,
         config: &Settings,
@@ -166,14 +166,14 @@ impl Members {
         }
     }
 
-    /// Said once of each server in the log.
+    /// Logs a mismatch once per node.
     pub(super) fn tell_stranger(&mut self, notices: &mut Notices, server: ServerId, text: String) {
         if self.descent.strangers.len() < limits::MEMBERS && self.descent.strangers.insert(server) {
             notices.push(text);
         }
     }
 
-    /// The cluster that this server and one of that lineage are in together, once the hello is
+    /// The cluster ID that this node shares with a peer of `lineage` once the handshake is
     /// accepted.
     pub(super) fn cluster_of(
         &self,
@@ -187,8 +187,8 @@ impl Members {
         }
     }
 
-    /// A hello was accepted: if this server is blank, and the sender isn't, it belongs to the
-    /// sender's cluster from now on. Returns the lineage if it is another one than before.
+    /// After an accepted handshake, an empty node adopts the cluster of a sender that has data.
+    /// Returns the lineage if it has changed.
     pub(super) fn adopt(
         &mut self,
         replica: &Replica,
@@ -218,7 +218,7 @@ impl Members {
     }
 }
 
-/// What is said where two lineages meet; it fits [`limits::REFUSAL_BYTES`].
+/// Describes a lineage mismatch, within [`limits::REFUSAL_BYTES`].
 fn lineage_text(hello: &Hello, own: ServerId, lineage: Lineage) -> String {
     let (peer, theirs) = (hello.sender, hello.lineage);
     if hello.is_blank {

@@ -114,7 +114,7 @@ impl Members {
         effects: &mut Vec<Effect>,
     ) {
         assert_ne!(to, self.identity.server, "the node never sends to itself");
-        // A peer whose data directory nobody knows yet has never said hello: nothing reaches it.
+        // A peer with no known data directory has never connected, so it is unreachable.
         let Some(to_incarnation) = self.incarnation_of_receiver(replica, to) else {
             return;
         };

@@ -15,17 +15,17 @@ use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::testing::{Mutation, is_on};
 use crate::types::{CommandSet, Incarnation, Instant, LogIndex, ServerId, Term};
 
-/// What a node knows of versions.
+/// The state of the version negotiation.
 #[derive(Default, Debug)]
 pub struct Versions {
-    /// The newest that other servers know, each on its data directory, by its last hello.
+    /// Each peer's data directory and newest supported version, from its last handshake.
     announced: BTreeMap<ServerId, (Incarnation, CommandSet)>,
-    /// The entry that this node, as the leader of that term, has raised the version with.
+    /// The term and index of the entry with which this node, as leader, raised the version.
     raised: Option<(Term, LogIndex)>,
 }
 
 impl Members {
-    /// A peer has said hello: what it knows.
+    /// Records the version in a peer's handshake.
     pub(super) fn note_version(&mut self, hello: &Hello) {
         let known_peers = &self.known_peers;
         self.versions.announced.retain(|peer, _| known_peers.contains_key(peer));
@@ -33,7 +33,7 @@ impl Members {
         self.versions.announced.insert(hello.sender, announced);
     }
 
-    /// The members that this node has not heard to know the newest version that it knows itself.
+    /// The members that have not announced support for this node's newest version.
     pub fn awaited_for_upgrade(&self, replica: &Replica) -> Vec<ServerId> {
         let members = replica.raft().membership().members().iter();
         let behind = members.filter(|member| {
@@ -48,8 +48,8 @@ impl Members {
         behind.map(|member| member.id).collect()
     }
 
-    /// The leader raises the version in force, once every member knows the leader's own. A member
-    /// that is added meanwhile and doesn't is refused like every server that was left behind.
+    /// On the leader, raises the version in force once every member supports the leader's. A member
+    /// that is added meanwhile without that support is refused like any outdated node.
     pub fn raise_command_set(&mut self, replica: &mut Replica, now: Instant) {
         let known = replica.known_command_set();
         if replica.machine().command_set() >= known {
@@ -89,7 +89,7 @@ impl Members {
     }
 }
 
-/// Whether a peer knows what is in force; else why it is refused.
+/// Refuses a peer that does not support the version in force.
 pub(super) fn check_version(replica: &Replica, hello: &Hello) -> Result<(), HelloRefused> {
     let in_force = replica.machine().command_set();
     if hello.command_set >= in_force {

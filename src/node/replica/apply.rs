@@ -151,8 +151,8 @@ impl Replica {
             && (self.is_mid_entry() || !self.raft.log().needs_fetch(self.last_applied().next()))
     }
 
-    /// Takes the next commands of a batch, and brings near what they will look up. Whether there
-    /// are any.
+    /// Moves the next commands of a batch into `chunk` and prefetches their keys. Returns whether
+    /// there are any.
     fn bring_near<'a>(
         &self,
         rest: &mut impl Iterator<Item = BatchCommand<'a>>,

@@ -26,8 +26,8 @@ struct Track {
 }
 
 impl Track {
-    /// Keeps one more; the oldest goes at [`limits::CHECKPOINTS`]. A peer that starts anew applies
-    /// its log again, from an earlier index on: what it says then replaces what it said before.
+    /// Adds a checkpoint, and drops the oldest at [`limits::CHECKPOINTS`]. A restarted peer replays
+    /// its log from an earlier index, so its new checkpoints replace the old ones.
     fn push(&mut self, checkpoint: Checkpoint) {
         while self.kept.back().is_some_and(|last| last.index >= checkpoint.index) {
             self.kept.pop_back();
@@ -44,33 +44,33 @@ impl Track {
     }
 }
 
-/// What this node and its peers have come to.
+/// The recent checkpoints of this node and its peers.
 #[derive(Default, Debug)]
 pub struct Checkpoints {
     own: Track,
     peers: BTreeMap<ServerId, Track>,
-    /// Peers whose difference was said already.
+    /// Peers whose divergence has been logged.
     differing: BTreeSet<ServerId>,
 }
 
 impl Checkpoints {
-    /// How many peers have come to something else.
+    /// The number of peers whose digest differs.
     pub fn differing(&self) -> usize {
         self.differing.len()
     }
 }
 
-/// Whether a node that has applied `index`, by which its clock went from `before` to `after`, tells
-/// the others its digest: at every so many entries, and at the first entry of every second of the
-/// cluster's clock. It follows from the log alone, so that all nodes do it at the same indexes.
+/// Whether entry `index`, which moved the cluster clock from `before` to `after`, is a checkpoint.
+/// Checkpoints fall at a fixed entry interval and on the first entry of each second. They depend
+/// only on the log, so all nodes choose the same indexes.
 fn is_checkpoint(index: LogIndex, before: ClusterTime, after: ClusterTime) -> bool {
     let period = |time: ClusterTime| time.0 / limits::CHECKPOINT_MS;
     index.0.is_multiple_of(limits::CHECKPOINT_ENTRIES) || period(before) != period(after)
 }
 
 impl Replica {
-    /// An entry was applied; before it, the state machine's clock showed `before`. Returns whether
-    /// the entry is a checkpoint.
+    /// Records a checkpoint if the entry just applied is one, and returns whether it is. `before`
+    /// is the state machine's clock before that entry.
     pub fn note_checkpoint(&mut self, before: ClusterTime) -> bool {
         let index = self.machine.last_applied();
         if !is_checkpoint(index, before, self.machine.store().clock()) {
@@ -84,7 +84,7 @@ impl Replica {
         true
     }
 
-    /// A peer says what it has come to.
+    /// Records and compares a peer's checkpoint.
     pub fn receive_checkpoint(
         &mut self,
         notices: &mut Notices,
@@ -101,7 +101,7 @@ impl Replica {
         self.compare_checkpoint(notices, index, effects);
     }
 
-    /// Compares what is known of `index`, once this node has been there.
+    /// Compares the known digests at `index`, once this node has applied it.
     pub fn compare_checkpoint(
         &mut self,
         notices: &mut Notices,
@@ -116,7 +116,7 @@ impl Replica {
             tracks.filter_map(|(id, track)| Some((*id, track.digest_at(index)?))).collect();
         let others: BTreeSet<u64> =
             told.values().copied().filter(|digest| *digest != own).collect();
-        // This server's own digest isn't among them, so it counts for itself.
+        // This node has no entry in the map, so it never counts towards a majority against itself.
         let has_majority = |digest: &u64| {
             self.raft.membership().is_quorum(|voter| told.get(&voter) == Some(digest))
         };

@@ -12,9 +12,9 @@ use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, CommandSet, Instant, LogIndex};
 
 impl Replica {
-    /// Whether this node has to let keys expire: it leads, and no entry is on its way that would
-    /// move the clock anyway. A leader that can append nothing (its log is full, it hands over)
-    /// must not want a tick for it: a deadline that stays in the past has the driver spin.
+    /// Whether this node must append entries to expire keys: it leads, and no unapplied entry will
+    /// advance the clock anyway. A leader that cannot append (full log, leadership transfer) must
+    /// not request a tick, because a deadline that stays in the past would spin the driver.
     pub(super) fn is_timekeeper(&self) -> bool {
         let may_append = self.raft.is_ready() && self.raft.accepts_proposals();
         may_append && self.raft.log().last_index() == self.last_applied()
@@ -33,7 +33,7 @@ impl Replica {
         Some(self.next_lease_tick().map_or(deadline, |tick| tick.min(deadline)))
     }
 
-    /// When the next key's deadline comes, for the timekeeper.
+    /// When the timekeeper must append the next entry.
     pub fn expiry_deadline(&self, now: Instant) -> Instant {
         match self.next_time_to_log() {
             Some(deadline) if self.is_timekeeper() && !self.holds_batches() => {
@@ -43,8 +43,7 @@ impl Replica {
         }
     }
 
-    /// The next key's deadline has come: the timekeeper appends an empty entry, whose time shows
-    /// it to every node.
+    /// Appends an empty entry when a deadline is due. Its timestamp expires the keys on every node.
     pub fn expire_keys(&mut self, now: Instant) {
         self.raft.logs_leader_seen = self.next_lease_tick().is_some();
         // Held batches will carry the time themselves.
@@ -62,9 +61,8 @@ impl Replica {
         }
     }
 
-    /// Applying one entry removes only some of the dead keys, and one entry may carry more writes
-    /// that give a key its time to live: so entries are appended for those that are left, however
-    /// many others are on their way.
+    /// Appends extra entries for a backlog of expired keys, even while other entries are in flight.
+    /// Applying an entry removes a bounded number of expired keys, but can set more TTLs than that.
     pub(super) fn remove_dead_keys(&mut self, now: Instant) {
         let dead = self.machine.store().dead(limits::EXPIRE_KEYS * limits::EXPIRY_ENTRIES);
         let last = self.raft.log().last_index().0;
@@ -77,7 +75,7 @@ impl Replica {
         }
     }
 
-    /// The next key's deadline, where it is long past and no entry that was applied has said so.
+    /// The next key deadline, if it is long past and no applied entry has reached it.
     pub fn overdue(&self, now: Instant) -> Option<ClusterTime> {
         let store = self.machine.store();
         let (deadline, clock) = match store.has_savepoint() {
@@ -97,10 +95,11 @@ impl Replica {
             && self.overdue(now).is_some_and(|deadline| self.raft.log().last_time() < deadline)
     }
 
-    /// For reads that are about to be given an index: where a key's deadline is long past and no
-    /// entry has said so, the leader has stood still (its machine slept, say), and what it has
-    /// applied is a state of before. They wait for an entry with the time of now: the last one,
-    /// which is appended if need be. 0 where nothing is overdue.
+    /// The index that new reads must wait for so that overdue keys expire first, or 0 if none is.
+    ///
+    /// An overdue deadline means that the leader has stalled (its machine slept, for example), so
+    /// its applied state is out of date. Reads then wait for the last entry, and one with the
+    /// current time is appended if needed.
     pub fn expire_overdue(&mut self, now: Instant) -> LogIndex {
         let Some(deadline) = self.overdue(now).filter(|_| self.raft.accepts_proposals()) else {
             return LogIndex::ZERO;

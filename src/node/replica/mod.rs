@@ -179,19 +179,19 @@ impl Replica {
         ]
     }
 
-    /// Whether this node is no member by the newest membership in its log.
+    /// Whether the newest membership in the log excludes this node.
     pub fn was_removed(&self) -> bool {
         let membership = self.raft.membership();
         !membership.is_empty() && membership.member(self.id).is_none()
     }
 
-    /// Whether it is one without a vote.
+    /// Whether this node is a non-voting member.
     pub fn is_learner(&self) -> bool {
         let member = self.raft.membership().member(self.id);
         member.is_some_and(Member::is_learner)
     }
 
-    /// Whether this server has no data: neither log nor snapshot.
+    /// Whether this node has neither a log nor a snapshot.
     pub fn is_blank(&self) -> bool {
         let log = self.raft.log();
         log.last_index() == log.base().last.index && self.raft.membership().is_empty()
@@ -205,12 +205,12 @@ impl Replica {
         self.member(self.raft.leader()?)
     }
 
-    /// Whether this node can't follow its leader, and the command needs that.
+    /// Whether the command needs the leader's log, which this node cannot follow.
     pub fn is_out_of_reach(&self, read_mode: ReadMode, is_write: bool) -> bool {
         self.raft.is_left_behind() && (is_write || read_mode != ReadMode::Stale)
     }
 
-    /// The cluster clock as far as this node knows it, not behind the state machine's.
+    /// This node's estimate of the cluster clock, never earlier than the state machine's clock.
     pub fn estimate(&self, now: Instant) -> ClusterTime {
         let clock = self.machine.store().clock();
         self.raft.cluster_time(now).map_or(clock, |estimate| estimate.max(clock))
@@ -221,8 +221,8 @@ impl Replica {
         ClusterTime(self.store().unix_time(self.estimate(now)))
     }
 
-    /// A gateway's batch, to be appended if this node leads; if it doesn't, the gateway sends it
-    /// again to whoever does.
+    /// Appends a forwarded batch if this node leads. Otherwise the gateway resends it to the
+    /// leader.
     pub fn receive_forward(&mut self, now: Instant, from: ServerId, payload: Bytes) {
         // A larger entry would fit no AppendEntries: once appended, it would wedge replication.
         let fits = payload.len() <= limits::BATCH_BYTES;
@@ -295,7 +295,7 @@ impl Replica {
         is_in_reach.then_some(leader)
     }
 
-    /// The invariants `hard-state` and `monotone`, in release too.
+    /// Asserts the `hard-state` and `monotone` invariants, also in release builds.
     pub fn check_monotone(&mut self) {
         let before = self.monotone;
         let after = Monotone {

@@ -15,20 +15,20 @@ use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::CommandSet;
 
 impl Replica {
-    /// The newest version that this build knows.
+    /// The newest version that this build supports.
     pub fn known_command_set(&self) -> CommandSet {
         self.build.known
     }
 
-    /// Whether every member is known to understand what came with command set 4.
+    /// Whether every member is known to support command set 4.
     pub fn has_fourth_set(&self) -> bool {
         self.machine.command_set() >= CommandSet::FOURTH
     }
 
-    /// An entry raises the version in force.
+    /// Applies an entry that raises the version in force.
     pub fn apply_command_set(&mut self, notices: &mut Notices, entry: &Entry) {
         let Some(set) = versions::decode(&entry.payload) else {
-            // No leader of this version appends what it can't read; it has no effect on any node.
+            // No leader of this version appends an undecodable entry. It has no effect on any node.
             return;
         };
         let is_news = set > self.machine.command_set();
@@ -45,27 +45,27 @@ impl Replica {
         }
     }
 
-    /// The log or a snapshot has this version in force.
+    /// Records the version that the log or a snapshot has in force.
     pub fn note_in_force(&mut self, set: CommandSet) {
         if set > self.build.known {
             self.beyond = Some(set);
         }
     }
 
-    /// Whether the log holds, or may hold, what this build doesn't know: nothing more is applied,
-    /// and the process ends.
+    /// Whether the log may hold commands that this build does not support. If so, nothing more is
+    /// applied and the process exits.
     pub(super) fn is_outdated(&self) -> bool {
         self.beyond.is_some()
     }
 
-    /// Ends the process, where this build is too old for the log.
+    /// Makes the process exit if this build is too old for the log.
     pub fn stop_if_outdated(&self, effects: &mut Vec<Effect>) {
         if let Some(in_force) = self.beyond {
             effects.push(Effect::Outdated { in_force, known: self.build.known });
         }
     }
 
-    /// Why a command cannot be taken before all nodes know it.
+    /// The error for a command that not all nodes support yet.
     #[inline]
     pub fn not_yet(&self, command: &Command, args: Args<'_>) -> Option<CommandError> {
         if args.len() > limits::COMMAND_ARGS

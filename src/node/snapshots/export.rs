@@ -14,29 +14,29 @@ use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{Instant, SnapshotId, SnapshotReader};
 
-/// What clients have asked for and not got.
+/// The chunks that clients have requested and not yet received.
 #[derive(Default, Debug)]
 pub struct Exports {
     asked: Vec<(Origin, ExportedPiece)>,
-    /// When a piece was last asked for.
+    /// When a chunk was last requested.
     last_asked: Option<Instant>,
 }
 
 impl Exports {
-    /// Pieces that are being read.
+    /// The number of chunks being read.
     pub fn held(&self) -> usize {
         self.asked.len()
     }
 
-    /// Whether somebody is at it: then the next snapshot, which would push out what is being
-    /// exported sooner or later, can wait a little.
+    /// Whether an export is in progress. The next snapshot is then postponed, because it would
+    /// eventually remove the exported one.
     pub fn is_at_work(&self, now: Instant) -> bool {
         self.last_asked.is_some_and(|last| now.since(last) < limits::EXPORT_PATIENCE)
     }
 }
 
 impl Snapshots {
-    /// `RAFT EXPORT`: asks the driver for the piece.
+    /// `RAFT EXPORT`: asks the driver to read the chunk.
     pub fn take_export(
         &mut self,
         clients: &mut Clients,
@@ -59,8 +59,7 @@ impl Snapshots {
         effects.push(Effect::ReadSnapshot { id, offset, length, reader: SnapshotReader::Client });
     }
 
-    /// The driver has read a piece: everybody who asked for it gets it. (The same question by two
-    /// is read once.)
+    /// Sends a chunk to every client that requested it. Identical requests share one read.
     pub fn export_read(
         &mut self,
         clients: &mut Clients,

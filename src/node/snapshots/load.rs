@@ -14,8 +14,8 @@ use crate::testing::{Mark, reached};
 use crate::types::{SnapshotId, SnapshotKind, SnapshotReader};
 
 impl Snapshots {
-    /// The memory that the state takes, or will once it is loaded and what the log holds behind it
-    /// is applied; an estimate.
+    /// Estimates the memory that the state uses, or will use once the snapshot is loaded and the
+    /// log after it is applied.
     pub fn used_bytes(&self, replica: &Replica) -> u64 {
         match &self.loading {
             None => replica.store().committed_bytes() as u64,
@@ -25,7 +25,7 @@ impl Snapshots {
         }
     }
 
-    /// Whether the log has grown by as much as may be while none of it can be applied.
+    /// Whether the log has reached its size limit for the time that a snapshot is loading.
     pub fn is_loading_full(&self, replica: &Replica) -> bool {
         let Some(loading) = &self.loading else {
             return false;
@@ -34,8 +34,8 @@ impl Snapshots {
         replica.raft().log().total_bytes() as u64 >= most_bytes
     }
 
-    /// A piece of a snapshot came from the leader: it is checked before it is written, and the
-    /// whole before it is made durable.
+    /// Handles a snapshot chunk from the leader. Each chunk is verified before it is written, and
+    /// the whole file before it is made durable.
     pub fn receive_piece(
         &mut self,
         replica: &mut Replica,
@@ -74,13 +74,13 @@ impl Snapshots {
         }
     }
 
-    /// Entries came that make the snapshot that is being received useless.
+    /// Abandons the snapshot being received, because new entries have made it unnecessary.
     pub fn abandon_received(&mut self, effects: &mut Vec<Effect>) {
         self.verifying = None;
         effects.push(Effect::AbandonSnapshot { kind: SnapshotKind::Received });
     }
 
-    /// Asks for the next piece of what is being loaded, once what was there before is gone.
+    /// Requests the next chunk to load, once the old state has been freed.
     pub(super) fn load_next(&mut self, replica: &Replica, effects: &mut Vec<Effect>) {
         if replica.machine().has_graveyard() {
             return;
@@ -105,7 +105,7 @@ impl Snapshots {
         bytes: Option<Bytes>,
     ) -> Option<SnapshotHeader> {
         let loading = self.loading.as_mut();
-        // A newer one may have been installed since that was asked for.
+        // A newer snapshot may have been installed since this chunk was requested.
         let loading = loading.filter(|loading| loading.id == id)?;
         let bytes = bytes.expect("the newest snapshot is kept");
         assert_eq!(offset, loading.loader.bytes(), "one piece is asked for at a time");
@@ -116,7 +116,7 @@ impl Snapshots {
         (loading.loader.bytes() == loading.total).then(|| self.finish_loading(replica))
     }
 
-    /// The state machine is made: everything goes on behind the snapshot.
+    /// Replaces the state machine with the loaded one. Applying resumes after the snapshot.
     fn finish_loading(&mut self, replica: &mut Replica) -> SnapshotHeader {
         let Loading { id, loader, .. } = self.loading.take().expect("it is being loaded");
         let (header, machine) = match loader.finish() {

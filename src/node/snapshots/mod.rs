@@ -32,10 +32,10 @@ use crate::raft::membership::Membership;
 use crate::testing::{Mutation, is_on};
 use crate::types::{ClusterTime, Instant, LogIndex, SnapshotId, SnapshotKind};
 
-/// What an entry takes in the log beside its payload, in bytes.
+/// The log bytes that an entry needs in addition to its payload.
 const ENTRY_BYTES: u64 = 64;
 
-/// What a node knows of its snapshots.
+/// The state of the snapshots being taken, received, loaded and exported.
 #[derive(Default, Debug)]
 pub struct Snapshots {
     taking: Option<Taking>,
@@ -43,11 +43,11 @@ pub struct Snapshots {
     loading: Option<Loading>,
     /// Bytes of the log that were applied since the newest snapshot was begun.
     logged_bytes: u64,
-    /// Whether somebody asked for one.
+    /// Whether a client has requested a snapshot.
     is_asked: bool,
-    /// After the disk was full: not before this.
+    /// The earliest next attempt after the disk was full.
     retry_at: Instant,
-    /// What came to be covered by a durable one in this turn.
+    /// The log index that a snapshot made durable in this turn covers.
     covered: Option<LogIndex>,
     exports: Exports,
     /// When this process last completed a snapshot.
@@ -68,7 +68,7 @@ pub struct Snapshots {
 #[derive(Debug)]
 struct Taking {
     id: SnapshotId,
-    /// What is made and not yet handed to the driver.
+    /// Encoded bytes that have not been passed to the driver.
     made: Vec<u8>,
     handed: u64,
     written: u64,
@@ -77,14 +77,14 @@ struct Taking {
     pace: Pace,
 }
 
-/// A snapshot that the state machine is made from.
+/// A snapshot that is being loaded into the state machine.
 #[derive(Debug)]
 struct Loading {
     id: SnapshotId,
     total: u64,
-    /// The memory that it will take, as its header says.
+    /// The memory that it will need, according to its header.
     used_bytes: u64,
-    /// Bytes of the log when this began.
+    /// The log's size when loading began.
     log_bytes: u64,
     loader: Loader,
     is_reading: bool,
@@ -95,8 +95,8 @@ impl Taking {
         self.handed - self.written < limits::SNAPSHOT_WRITE_AHEAD_BYTES
     }
 
-    /// Hands over what is made, as far as there is room: in large writes of whole blocks, but at
-    /// the end.
+    /// Passes encoded bytes to the driver, up to the write-ahead limit. All writes but the last are
+    /// large, whole blocks.
     fn hand_over(&mut self, effects: &mut Vec<Effect>) {
         let least = if self.end.is_some() { 1 } else { limits::SNAPSHOT_WRITE_BYTES };
         while self.made.len() >= least && self.has_room() {
@@ -108,27 +108,27 @@ impl Taking {
         }
     }
 
-    /// Whether there is nothing in the way of the next slice but its time.
+    /// Whether only the pacing delays the next slice.
     fn is_ready(&self) -> bool {
         self.end.is_none() && self.made.len() < limits::SNAPSHOT_WRITE_BYTES
     }
 }
 
 impl Snapshots {
-    /// A node that starts from this snapshot, if there is one.
+    /// Starts by loading the `newest` snapshot, if there is one.
     pub fn new(newest: Option<&(SnapshotHeader, u64)>) -> Snapshots {
         let loading = newest.map(|(header, total)| Loading::new(header, *total));
         Snapshots { loading, ..Snapshots::default() }
     }
 
-    /// What the log holds as loading begins: what comes on top of it is bounded.
+    /// Records the log's size when loading begins. Its further growth is bounded.
     pub fn note_log_bytes(&mut self, log_bytes: u64) {
         if let Some(loading) = &mut self.loading {
             loading.log_bytes = log_bytes;
         }
     }
 
-    /// Whether the state machine is being made: it has nothing to show, and applies nothing.
+    /// Whether a snapshot is loading. The state machine then serves and applies nothing.
     pub fn is_loading(&self) -> bool {
         self.loading.is_some()
     }
@@ -143,7 +143,7 @@ impl Snapshots {
         self.loading_index().unwrap_or(replica.last_applied())
     }
 
-    /// How much of the snapshot that is being loaded was, in percent.
+    /// The progress of loading, in percent.
     pub fn loading_percent(&self) -> Option<u64> {
         let loading = self.loading.as_ref()?;
         Some(loading.loader.bytes() * 100 / loading.total.max(1))
@@ -176,7 +176,7 @@ impl Snapshots {
         ]
     }
 
-    /// An entry was applied.
+    /// Counts an applied entry towards the next snapshot.
     pub fn note_applied(&mut self, entry: &Entry) {
         let bytes = entry.payload.len() as u64 + ENTRY_BYTES;
         self.logged_bytes += bytes;
@@ -205,8 +205,8 @@ impl Loading {
 }
 
 impl Snapshots {
-    /// Whether committed entries can be applied: not while the state machine is being loaded, and
-    /// not while the old values that a snapshot in the making still needs fill their memory.
+    /// Whether committed entries can be applied. They wait while a snapshot is loading, and while
+    /// the old values retained for a snapshot in progress are at their memory limit.
     pub fn may_apply(&self, replica: &Replica) -> bool {
         let progress = replica.machine().snapshot_progress();
         let outruns_snapshot =
@@ -217,7 +217,7 @@ impl Snapshots {
         !self.is_loading() && !outruns_snapshot && !replica.machine().is_crowded()
     }
 
-    /// The end of a turn: the next slice of what is being taken or loaded.
+    /// Advances the snapshot being taken or loaded by one slice.
     pub fn advance(
         &mut self,
         config: &Settings,
@@ -237,7 +237,7 @@ impl Snapshots {
         self.take_slice(replica, now, effects);
     }
 
-    /// What earlier turns have applied leaves the log in memory, but for its tail.
+    /// Evicts the entries that earlier turns applied from memory, except for the log's tail.
     pub fn compact_log(&mut self, replica: &mut Replica, now: Instant) {
         let taking = self.taking().map(|taking| taking.index);
         let applied = self.consumed_index(replica);
@@ -266,8 +266,8 @@ impl Snapshots {
         let mut made = Vec::new();
         let id = replica.machine_mut().begin_snapshot(context, &mut made);
         let log_bytes = match replica.raft().wants_snapshot() {
-            // A follower waits for it, and will need all of the log that comes while it is taken and
-            // sent: most of what is kept in memory is for the second.
+            // A follower waits for this snapshot, and will need every entry appended while it is
+            // taken and sent. Most of the in-memory log is reserved for the sending.
             _ if self.is_disk_tight => schedule::tight_threshold(config, replica),
             true => replica.raft().most_log_bytes() as u64 / 2,
             false => snapshot_threshold(config, replica).max(last_doubled(replica)),
@@ -287,7 +287,7 @@ impl Snapshots {
         });
     }
 
-    /// One slice in a turn, in its time, while the driver keeps up with writing.
+    /// Encodes at most one slice per turn, when the pacing allows and the driver keeps up.
     fn take_slice(&mut self, replica: &mut Replica, now: Instant, effects: &mut Vec<Effect>) {
         let logged_bytes = self.logged_bytes;
         let progress = replica.machine().snapshot_progress();
@@ -318,7 +318,7 @@ impl Snapshots {
         }
     }
 
-    /// Gives up the snapshot that is being taken.
+    /// Abandons the snapshot that is being taken.
     fn abandon_own(&mut self, replica: &mut Replica) {
         replica.machine_mut().abandon_snapshot();
         self.taking = None;
@@ -343,7 +343,7 @@ impl Snapshots {
         }
     }
 
-    /// The disk is full: the driver has given the snapshot up.
+    /// Handles a snapshot that the driver abandoned because the disk is full.
     pub fn snapshot_full(
         &mut self,
         config: &Settings,
@@ -357,7 +357,7 @@ impl Snapshots {
                 self.abandon_own(replica);
                 self.lacks_space = true;
                 self.retry_at = now.after(limits::SNAPSHOT_RETRY);
-                // What this one would have replaced is still there.
+                // The log that this snapshot would have replaced still exists.
                 self.logged_bytes = snapshot_threshold(config, replica);
             }
             SnapshotKind::Own => {}
@@ -379,7 +379,8 @@ impl Snapshots {
         let received = match kind {
             SnapshotKind::Own => {
                 let taken = self.taking.take_if(|taking| taking.id == id);
-                // One that was given up at the last moment has been overtaken by a later one.
+                // A snapshot that was abandoned at the last moment has been superseded by a later
+                // one.
                 let end = taken?.end?;
                 replica.raft_mut().snapshot_taken(id, end.bytes);
                 self.lacks_space = false;
@@ -395,8 +396,8 @@ impl Snapshots {
         received
     }
 
-    /// What snapshots have come to cover is the log's to give up, once it knows what the turn has changed
-    /// of it: a truncation may go back behind a snapshot that was received meanwhile.
+    /// Compacts the log that new snapshots cover. This must follow the turn's log writes, because a
+    /// truncation may reach back before a snapshot that was received meanwhile.
     pub fn compact_covered(&mut self, effects: &mut Vec<Effect>) {
         let covered = self.covered.take();
         effects.extend(covered.map(|through| Effect::CompactLog { through }));
@@ -417,13 +418,13 @@ impl Snapshots {
     }
 }
 
-/// How much of the log stays in memory at least once it was applied.
+/// The minimum bytes of applied log that stay in memory.
 pub fn log_tail_bytes(config: &Config) -> usize {
     let share = config.storage.snapshot_log_bytes / limits::LOG_TAIL_SHARE;
     share.min(limits::LOG_TAIL_BYTES) as usize
 }
 
-/// What consensus has to know of a snapshot.
+/// The snapshot metadata that Raft needs.
 pub fn snapshot_of(header: &SnapshotHeader, bytes: u64) -> Snapshot {
     let membership = Membership::decode(&header.membership)
         .expect("a member took the snapshot, and checksums have guarded it since");

@@ -12,18 +12,18 @@ use crate::types::Instant;
 /// The pace of one snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Bytes of log that may come while it is taken.
+    /// How much the log may grow while the snapshot is taken.
     log_budget_bytes: u64,
     /// The memory that old records may take while they wait to be written.
     backlog_bytes: usize,
     /// When the next slice may be made.
     next_at: Instant,
-    /// The log that had come at the last slice.
+    /// The log's growth at the last slice.
     logged_bytes: u64,
 }
 
 impl Pace {
-    /// Of a snapshot that begins now, where `threshold_bytes` of log make the next one due.
+    /// Paces a snapshot that starts now. The next one is due after `threshold_bytes` of log.
     pub fn new(now: Instant, threshold_bytes: u64) -> Pace {
         let log_budget_bytes = (threshold_bytes / limits::SNAPSHOT_PACE_SHARE).max(1);
         let backlog_bytes = limits::SNAPSHOT_BACKLOG_BYTES;
@@ -40,8 +40,8 @@ impl Pace {
         progress.backlog_bytes >= self.backlog_bytes
     }
 
-    /// A slice of so many bytes was made, when `logged_bytes` of log had been applied since the
-    /// beginning; `is_waiting` where more is on its way to the disk, be it ever so slow.
+    /// Records a slice of `bytes`. `logged_bytes` of log were applied since the snapshot started,
+    /// and `is_waiting` means that more entries wait for the disk, however slow it is.
     pub fn note_slice(&mut self, now: Instant, bytes: usize, logged_bytes: u64, is_waiting: bool) {
         let is_idle = logged_bytes == self.logged_bytes && !is_waiting;
         let rate = match is_idle {
@@ -49,13 +49,13 @@ impl Pace {
             false => limits::SNAPSHOT_BYTES_PER_S,
         };
         let pause = Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate);
-        // What a late wake-up has cost is made good, but not what a disk that hung has.
+        // Make up for a late wake-up, but not for a disk stall.
         let earliest = Instant(now.0.saturating_sub(limits::SNAPSHOT_PACE_SLACK.as_nanos() as u64));
         self.next_at = self.next_at.max(earliest).after(pause);
         self.logged_bytes = logged_bytes;
     }
 
-    /// When the next slice may be made; at once where it is in a hurry.
+    /// When the next slice may be encoded; immediately if the snapshot is behind schedule.
     pub fn next_at(&self, progress: SnapshotProgress, logged_bytes: u64) -> Instant {
         match self.is_in_a_hurry(progress, logged_bytes) {
             true => Instant::ZERO,
@@ -63,8 +63,8 @@ impl Pace {
         }
     }
 
-    /// Whether a larger part of the log's budget is used up than is written of the records; or half
-    /// of the memory that old ones may take.
+    /// Whether the used share of the log budget exceeds the written share of the records, or old
+    /// records fill half of their memory limit.
     pub fn is_in_a_hurry(&self, progress: SnapshotProgress, logged_bytes: u64) -> bool {
         let SnapshotProgress { records, total_records, backlog_bytes, .. } = progress;
         let used = u128::from(logged_bytes) * u128::from(total_records);
@@ -86,8 +86,8 @@ mod tests {
         SnapshotProgress { id, records, total_records: 1000, bytes: 0, backlog_bytes }
     }
 
-    /// Slices in the first second, where each is followed by so many bytes of log, and the loop
-    /// wakes up late by a millisecond.
+    /// Counts the slices in the first second, if `logged_each` bytes of log follow each and the
+    /// loop wakes up a millisecond late.
     fn slices_in_a_second(logged_each: u64) -> u64 {
         let start = Instant(7_000_000_000);
         let mut pace = Pace::new(start, THRESHOLD);
@@ -137,7 +137,7 @@ mod tests {
         // 1. Half of the records are written: half of the budget may be used.
         assert!(pace.next_at(progress(500, 0), budget / 2) > now);
         assert_eq!(pace.next_at(progress(500, 0), budget / 2 + budget / 100), Instant::ZERO);
-        // 2. All of it is, and the last record is not yet written.
+        // 2. The whole budget is used, and the last record is not yet written.
         assert_eq!(pace.next_at(progress(999, 0), budget), Instant::ZERO);
         // 3. The backlog.
         let most = limits::SNAPSHOT_BACKLOG_BYTES;

@@ -22,29 +22,29 @@ use crate::types::{
     SnapshotId, WallClock,
 };
 
-/// The cluster that is to be, and its one voter.
+/// The new cluster and its only voter.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewCluster {
     /// Name and lineage.
     pub cluster: ClusterId,
-    /// The server.
+    /// The voter's ID.
     pub server: ServerId,
     /// Its data directory.
     pub incarnation: Incarnation,
-    /// Where peers reach it.
+    /// Its peer address.
     pub peer: String,
-    /// Where clients reach it.
+    /// Its client address.
     pub client: String,
-    /// Where it serves HTTP, or empty.
+    /// Its HTTP address, or empty.
     pub http: String,
-    /// When it is founded.
+    /// When the cluster is created.
     pub founded: WallClock,
 }
 
-/// Why no cluster can be made of a snapshot.
+/// Why a snapshot cannot be restored as a new cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RefoundError {
-    /// It is damaged.
+    /// It is corrupt.
     Damaged(SnapshotError),
     /// It needs a command set that this version does not know.
     CommandSet(CommandSet),
@@ -67,8 +67,8 @@ impl std::fmt::Display for RefoundError {
 
 impl std::error::Error for RefoundError {}
 
-/// The header that the new cluster begins with. Its state is that of an entry behind the last one,
-/// in a term of its own, which made this server the only member.
+/// Returns the new cluster's first snapshot header. It represents one more entry, in a new term,
+/// that makes this node the only member.
 ///
 /// # Errors
 /// [`RefoundError::CommandSet`], [`RefoundError::Exhausted`].
@@ -98,7 +98,7 @@ pub fn refounded(old: &SnapshotHeader, new: &NewCluster) -> Result<SnapshotHeade
         http: new.http.clone(),
     };
     let membership = Membership::new(vec![member]);
-    // Gateways of the old cluster cannot speak any more; the new one has sent nothing.
+    // The old cluster's gateways are dropped, and the new gateway has sent nothing.
     let rows =
         gateways(&membership).map(|gateway: GatewayId| (gateway, Boot::ZERO, BatchSeq::ZERO));
     let record = ClusterRecord { identity: Lineage::ZERO, ..old.cluster_record() };
@@ -116,7 +116,7 @@ pub fn refounded(old: &SnapshotHeader, new: &NewCluster) -> Result<SnapshotHeade
     })
 }
 
-/// A snapshot on its way into a new cluster.
+/// Rewrites a snapshot for a new cluster, as a stream.
 #[derive(Debug)]
 pub struct Refounding {
     new: NewCluster,
@@ -127,7 +127,7 @@ pub struct Refounding {
 }
 
 impl Refounding {
-    /// Nothing has come yet.
+    /// Creates a rewriter that expects the start of the old snapshot.
     pub fn new(new: NewCluster) -> Refounding {
         let decoder = SnapshotDecoder::new();
         Refounding { new, learners: Vec::new(), decoder, encoder: None, id: SnapshotId::default() }
@@ -153,10 +153,10 @@ impl Refounding {
         self
     }
 
-    /// Takes the old snapshot's next bytes; appends what they make of the new one.
+    /// Consumes the next bytes of the old snapshot, and appends the rewritten bytes to `out`.
     ///
     /// # Errors
-    /// They are not a snapshot's, or not one that a cluster can begin with.
+    /// The snapshot is corrupt, or cannot start a cluster.
     pub fn feed(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> Result<(), RefoundError> {
         while let Some(item) = self.decoder.decode(&mut bytes).map_err(RefoundError::Damaged)? {
             match item {
@@ -168,7 +168,8 @@ impl Refounding {
                     self.id = header.id;
                     self.encoder = Some(SnapshotEncoder::new(&header, out));
                 }
-                // What was begun in the old cluster is over: nobody knows whether it was done.
+                // Sessions end with the old cluster: the outcome of their pending commands is
+                // unknown.
                 SnapshotItem::Section(Section::Sessions, _) => {}
                 SnapshotItem::Section(section, bytes) => {
                     let encoder = self.encoder.as_mut();
@@ -185,10 +186,10 @@ impl Refounding {
         Ok(())
     }
 
-    /// To be called where the old snapshot ends: which snapshot the new one is, and what it counts.
+    /// Finishes at the end of the old snapshot. Returns the new snapshot's ID and totals.
     ///
     /// # Errors
-    /// The old one is not whole.
+    /// The old snapshot is incomplete.
     pub fn finish(self, out: &mut Vec<u8>) -> Result<(SnapshotId, SnapshotEnd), RefoundError> {
         self.decoder.finish().map_err(RefoundError::Damaged)?;
         let encoder = self.encoder.expect("the decoder saw a whole file, its header included");
@@ -196,7 +197,7 @@ impl Refounding {
     }
 }
 
-/// Applies an entry as every node does, where nobody waits for an answer.
+/// Applies an entry as a node would, and discards the replies.
 pub fn replay(machine: &mut StateMachine, entry: &Entry) {
     machine.begin(entry);
     match entry.kind {
@@ -221,8 +222,8 @@ pub fn replay(machine: &mut StateMachine, entry: &Entry) {
     }
 }
 
-/// Begins a snapshot of a state that no node serves: its bytes are for [`Refounding`] only, so the
-/// membership in it is nobody's.
+/// Starts a snapshot of an offline state machine. It is only input for [`SnapshotRewriter`], so its
+/// membership is empty.
 pub fn begin_snapshot_of(machine: &mut StateMachine, cluster: ClusterId, out: &mut Vec<u8>) {
     let context = SnapshotContext {
         cluster,
@@ -347,7 +348,7 @@ mod tests {
         assert_eq!(refounded(&newer, &new_cluster()), Err(refused));
     }
 
-    /// What a client's commands become in the log: entry `index`, with batch `seq` of the one gateway.
+    /// Builds entry `index`, which holds `lines` as batch `seq` of the only gateway.
     fn entry(index: u64, term: u64, time_ms: u64, seq: u64, lines: &[&str]) -> Entry {
         let mut builder = BatchBuilder::default();
         for line in lines {
@@ -388,7 +389,7 @@ mod tests {
         machine.set_members([GATEWAY].into_iter());
         let lines = ["LEASE GRANT 1000 7", "SET held 1 LEASE 7"];
         replay(&mut machine, &entry(1, 1, 1000, 1, &lines));
-        // The next leader's first entry; then one of its own that comes too late.
+        // The next leader's first entry, then a later one after the lease has run out.
         for (index, term, time_ms, is_alive) in [(2, 2, 6000, true), (3, 2, 12_000, false)] {
             replay(&mut machine, &entry(index, term, time_ms, index, &["SET other 1"]));
             assert_eq!(machine.store().get(b"held").is_some(), is_alive, "entry {index}");

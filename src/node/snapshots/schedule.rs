@@ -12,8 +12,8 @@ use crate::proto::reply::Reply;
 use crate::types::{Instant, LogIndex, Room, SnapshotId};
 
 impl Snapshots {
-    /// `RAFT SNAPSHOT`: one is begun at the end of this turn, unless everything is in one already.
-    /// Returns which one is being taken in its place.
+    /// Requests a snapshot at the end of this turn, unless the last one is up to date. If one is
+    /// already being taken, returns its ID instead.
     fn ask_for_snapshot(&mut self) -> Option<SnapshotId> {
         let taking = self.taking();
         self.is_asked |= taking.is_none();
@@ -35,7 +35,7 @@ impl Snapshots {
         let is_amid_entry = replica.is_mid_entry();
         let is_busy = is_amid_entry || snapshots.taking.is_some() || snapshots.loading.is_some();
         let pinned = replica.raft().pinned_snapshot(now);
-        // Another one would leave its file in place, this one the last to do so.
+        // While an older snapshot is pinned, another one would only add a file to the disk.
         let is_newest = pinned.is_none() || pinned == replica.raft().snapshot().map(|(id, _)| id);
         // Once writes have resumed, they could fill the disk again within the retry delay.
         let is_delayed =
@@ -46,13 +46,14 @@ impl Snapshots {
         let is_urgent =
             snapshots.is_asked || replica.raft().wants_snapshot() || self.lacks_room(replica, now);
         if is_urgent && !has_news(replica) {
-            // A follower may wait for another snapshot than the last: that takes another entry.
+            // A follower may need a newer snapshot than the last, which requires a new entry.
             let is_idle = replica.raft().log().last_index() == replica.last_applied();
             if replica.raft().wants_snapshot() && is_idle {
                 replica.raft_mut().propose(now, EntryKind::Empty, Bytes::new());
             }
             if std::mem::take(&mut self.is_asked) && replica.raft().snapshot().is_some() {
-                // The last one holds everything: who waits for LASTSAVE to move has what he wants.
+                // The last snapshot is up to date, but a client may be waiting for LASTSAVE to
+                // advance.
                 self.last_save = replica.unix_time(now);
             }
             return false;
@@ -70,8 +71,8 @@ impl Snapshots {
         is_urgent || (is_grown && pinned.is_none() && has_news(replica))
     }
 
-    /// Whether a snapshot is the way to get space: the log behind the last one goes with the next. It
-    /// takes some itself, so it isn't tried all the time; nor before the log has reached the disk.
+    /// Whether a snapshot is needed to free disk space by compacting the log. A snapshot needs
+    /// space itself, so attempts are rate-limited and wait until the applied log is durable.
     fn lacks_room(&mut self, replica: &Replica, now: Instant) -> bool {
         let is_durable = replica.raft().durable_index() >= replica.last_applied();
         let lacks_room = replica.room().state != Room::Ample && has_news(replica) && is_durable;
@@ -106,13 +107,13 @@ impl Snapshots {
 fn has_news(replica: &Replica) -> bool {
     let newest = replica.raft().snapshot().map_or(LogIndex::ZERO, |(newest, _)| newest.index);
     let applied = replica.machine().snapshot_point().0.index;
-    // No log of ours begins without a membership, and no snapshot can do without one.
+    // Every log starts with a membership, and every snapshot needs one.
     applied > newest && replica.raft().membership_at(applied).is_some()
 }
 
-/// So many bytes of log make a snapshot due: twice as many as the last one has at least, so that
-/// of what is written snapshots are no more than a third. But for very large ones: a start has to
-/// replay the log after the newest.
+/// The log bytes after which a snapshot is due. It is at least twice the last snapshot's size, so
+/// snapshots are at most a third of all writes. That factor is capped for very large snapshots,
+/// because a restart must replay the log after the newest one.
 pub(super) fn snapshot_threshold(config: &Settings, replica: &Replica) -> u64 {
     let by_size = last_doubled(replica).min(limits::SNAPSHOT_LOG_BYTES_DOUBLED);
     config.storage.snapshot_log_bytes.max(by_size)

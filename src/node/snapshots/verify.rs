@@ -5,16 +5,16 @@ use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use crate::raft::membership::Membership;
 use crate::types::{ClusterId, CommandSet, SnapshotId};
 
-/// Why a snapshot is not taken.
+/// Why a received snapshot is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unfit {
-    /// Its bytes are not those of a snapshot, or not all of them.
+    /// It is corrupt or incomplete.
     Damaged(SnapshotError),
-    /// It is another cluster's, or another snapshot than it was called.
+    /// It belongs to another cluster, or its ID is not the announced one.
     Misnamed,
-    /// Its membership is none.
+    /// Its membership is invalid.
     NotUnderstood,
-    /// It has a version of the command set in force that this build doesn't know.
+    /// It requires a command set that this build does not support.
     Outdated(CommandSet),
 }
 
@@ -31,19 +31,18 @@ pub struct Verifying {
 }
 
 impl Verifying {
-    /// Of the snapshot `id` of `cluster`, whose file is `total` bytes long, nothing has come yet.
-    /// This build knows the command set up to `known`.
+    /// Expects snapshot `id` of `cluster`, in a file of `total` bytes. `known` is the newest
+    /// command set that this build supports.
     pub fn new(cluster: ClusterId, known: CommandSet, id: SnapshotId, total: u64) -> Verifying {
         let decoder = SnapshotDecoder::new();
         Verifying { cluster, known, id, total, decoder, header: None, is_whole: false }
     }
 
-    /// Which snapshot.
     pub fn id(&self) -> SnapshotId {
         self.id
     }
 
-    /// Checks the file's next bytes; whether it is whole with them.
+    /// Verifies the file's next bytes. Returns whether the file is now complete.
     pub fn check(&mut self, bytes: &[u8]) -> Result<bool, Unfit> {
         let mut rest = bytes;
         while let Some(item) = self.decoder.decode(&mut rest).map_err(Unfit::Damaged)? {
@@ -63,7 +62,7 @@ impl Verifying {
         Ok(true)
     }
 
-    /// The header and the length, once it is whole.
+    /// The header and the length, if the file is complete.
     pub fn finished(self) -> Option<(SnapshotHeader, u64)> {
         let header = self.header.filter(|_| self.is_whole)?;
         Some((header, self.total))

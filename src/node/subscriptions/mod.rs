@@ -28,7 +28,7 @@ use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, Revision};
 
-/// Everyone who is told, and how far that has come.
+/// All clients that receive pushes, and the progress of delivery.
 #[derive(Default, Debug)]
 pub struct Subscriptions {
     /// Watches of prefixes.
@@ -36,30 +36,30 @@ pub struct Subscriptions {
     /// Subscriptions to channels.
     subscribers: Subscribers,
     shard_subscribers: Subscribers,
-    /// What clients keep that they have read.
+    /// Client-side caching.
     trackers: Trackers,
 
     /// Clients that are shown all commands.
     monitors: Monitors,
-    /// What is in front of this was told.
+    /// The changes before this position have been delivered.
     position: Position,
-    /// It was told up to this revision.
+    /// The last delivered revision.
     fed: Revision,
     /// The address of the last leader that this node knew.
     leader: String,
-    /// Whether this node knew then that it had all that was committed a moment ago.
+    /// Whether this node was known to be up to date at the last delivery.
     was_up_to_date: bool,
 }
 
 impl Subscriptions {
-    /// Whether a client waits for what it is told, and has no reason to say anything.
+    /// Whether the client waits for pushes, and is therefore expected to be idle.
     pub fn has(&self, client: ClientId) -> bool {
         self.subscribers.count(client) + self.shard_subscribers.count(client) > 0
             || self.watches.of_client(client) > 0
             || self.monitors.has(client)
     }
 
-    /// A client is gone.
+    /// Ends all subscriptions of a client.
     pub fn leave(&mut self, client: ClientId) {
         self.watches.end_all(client);
         self.subscribers.end_all(client);
@@ -138,7 +138,7 @@ impl Subscriptions {
         ]
     }
 
-    /// Whether nobody is told of anything.
+    /// Whether no client receives changes.
     pub fn is_empty(&self) -> bool {
         let listens = !self.watches.is_empty()
             || !self.subscribers.is_empty()
@@ -148,7 +148,7 @@ impl Subscriptions {
 }
 
 impl Subscriptions {
-    /// Another node leads: who asked SENTINEL may listen for that, as it does to Redis's.
+    /// Publishes Sentinel's `+switch-master` message when the leader has changed.
     pub fn announce_leader(
         &mut self,
         config: &Settings,
@@ -170,7 +170,7 @@ impl Subscriptions {
         self.subscribers.announce(b"+switch-master", &text, clients, effects);
     }
 
-    /// Tells everyone what has changed since it was last called.
+    /// Delivers the changes since the last call.
     pub fn deliver(
         &mut self,
         config: &Settings,
@@ -212,7 +212,7 @@ impl Subscriptions {
             let is_up_to_date = replica.raft().staleness(now) < limits::WATCH_MARK_INTERVAL;
             watches.mark(now, is_up_to_date.then_some(revision), clients, effects);
             if std::mem::replace(&mut self.was_up_to_date, is_up_to_date) && !is_up_to_date {
-                // Whatever clients keep may have changed, and this node would not hear of it.
+                // Cached keys may change without this node noticing.
                 self.invalidate_caches(clients, effects);
             }
         }
@@ -225,7 +225,7 @@ impl Subscriptions {
         self.trackers.invalidate_all(&self.subscribers, clients, effects);
     }
 
-    /// The state machine is another one, made from a snapshot.
+    /// Restarts delivery after a snapshot has replaced the state machine.
     pub fn reset(&mut self, replica: &Replica, clients: &mut Clients, effects: &mut Vec<Effect>) {
         let store = replica.store();
 
@@ -238,7 +238,7 @@ impl Subscriptions {
         self.fed = store.revision();
     }
 
-    /// Carries out KWATCH and KUNWATCH.
+    /// Executes KWATCH and KUNWATCH.
     pub fn watch_command(
         &mut self,
         replica: &Replica,
@@ -261,7 +261,7 @@ impl Subscriptions {
         }
     }
 
-    /// KWATCH: answers the revision behind which the changes follow.
+    /// KWATCH. Replies with the revision after which changes are delivered.
     fn begin_watch(
         &mut self,
         replica: &Replica,

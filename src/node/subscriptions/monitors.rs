@@ -14,19 +14,17 @@ use crate::node::replies::SILENCE;
 use crate::proto::reply::Reply;
 use crate::types::ClientId;
 
-/// Who monitors.
 #[derive(Default, Debug)]
 pub struct Monitors {
     clients: BTreeSet<ClientId>,
 }
 
 impl Monitors {
-    /// Whether this client monitors.
     pub fn has(&self, client: ClientId) -> bool {
         self.clients.contains(&client)
     }
 
-    /// A client is gone, or was reset.
+    /// Removes a client that has disconnected or sent RESET.
     pub fn end(&mut self, client: ClientId) {
         self.clients.remove(&client);
     }
@@ -38,14 +36,13 @@ impl Monitors {
         }
     }
 
-    /// Whether nobody monitors.
     pub fn is_empty(&self) -> bool {
         self.clients.is_empty()
     }
 }
 
 impl Subscriptions {
-    /// MONITOR. Said a second time it has no answer, as in Redis.
+    /// MONITOR. As in Redis, a repeated MONITOR gets no reply.
     pub fn begin_monitor(&mut self, id: ClientId) -> Reply {
         let monitors = &mut self.monitors.clients;
         if monitors.len() >= limits::MONITORS && !monitors.contains(&id) {

@@ -27,26 +27,26 @@ use crate::types::ClientId;
 
 type Name = Box<[u8]>;
 
-/// Who listens, each with the end of the history when it began: what is in front of that, and has yet
-/// to be told, was said before it came.
+/// The subscribers, each with the end of the history when it subscribed. Undelivered messages
+/// before that position are not for it.
 type Audience = BTreeMap<ClientId, Position>;
 
-/// Who listens to what.
+/// Channel and pattern subscriptions.
 #[derive(Default, Debug)]
 pub struct Subscribers {
     channels: BTreeMap<Name, Audience>,
     patterns: BTreeMap<Name, Audience>,
-    /// How many patterns have their first wildcard at each place.
+    /// The number of patterns whose first wildcard is at each offset.
     wildcards_at: BTreeMap<usize, usize>,
     of_clients: BTreeMap<ClientId, ClientChannels>,
     bytes: usize,
-    /// Where to go on, if the last turn had no time for all.
+    /// Where to resume, if the last turn ran out of budget.
     left_at: Option<Position>,
     /// These are shard channels, whose messages and confirmations start with `s`.
     is_sharded: bool,
 }
 
-/// What one client listens to.
+/// One client's subscriptions.
 #[derive(Default, Debug)]
 struct ClientChannels {
     channels: BTreeSet<Name>,
@@ -76,10 +76,10 @@ impl Kind {
     }
 }
 
-/// What a pattern is literal up to.
+/// The bytes that end a pattern's literal prefix.
 const WILDCARDS: [u8; 4] = *b"*?[\\";
 
-/// Where that is; behind its end for one that has none.
+/// The offset of the first wildcard, or the pattern's length if it has none.
 fn wildcard_at(pattern: &[u8]) -> usize {
     pattern.iter().position(|byte| WILDCARDS.contains(byte)).unwrap_or(pattern.len())
 }
@@ -93,7 +93,7 @@ fn begin(out: &mut Vec<u8>, protocol: Protocol, count: usize) {
     push_count(out, marker, count);
 }
 
-/// A message to who listens to this channel, by its name or by a pattern.
+/// Encodes a message for the subscribers of a channel or of a matching pattern.
 fn message(
     protocol: Protocol,
     name: &[u8],
@@ -116,7 +116,6 @@ fn message(
 }
 
 impl Subscribers {
-    /// Whether nobody listens.
     pub fn is_empty(&self) -> bool {
         self.of_clients.is_empty()
     }
@@ -143,7 +142,7 @@ impl Subscribers {
         kinds.flat_map(|(command, names)| names.iter().map(move |name| (command, &**name)))
     }
 
-    /// How many channels and patterns somebody listens to.
+    /// The numbers of channels and patterns with a subscriber.
     pub fn heard(&self) -> (usize, usize) {
         (self.channels.len(), self.patterns.len())
     }
@@ -169,13 +168,13 @@ impl Subscribers {
         names
     }
 
-    /// What all subscriptions count, in bytes.
+    /// The accounted size of all subscriptions, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// How many times a message to this channel is told on this node. Adds to `steps` what it took to
-    /// compare patterns with it.
+    /// How many deliveries a message to `channel` makes on this node. Adds the cost of pattern
+    /// matching to `steps`.
     pub fn receivers(&self, channel: &[u8], steps: &mut usize) -> usize {
         let by_name = self.channels.get(channel).map_or(0, Audience::len);
         let likely = self.likely_patterns(channel).into_iter();
@@ -183,8 +182,8 @@ impl Subscribers {
         by_name + matching.map(|(_, listeners)| listeners.len()).sum::<usize>()
     }
 
-    /// The patterns that begin as the channel does, up to their first wildcard, in their order: a
-    /// thousand PUBLISH in a turn can't be compared with thousands of patterns each.
+    /// The patterns whose literal prefix matches `channel`, in sorted order. A turn with a thousand
+    /// PUBLISH commands cannot compare each with thousands of patterns.
     fn likely_patterns(&self, channel: &[u8]) -> Vec<(&[u8], &Audience)> {
         let mut likely = Vec::new();
         for at in self.wildcards_at.keys().take_while(|at| **at <= channel.len()) {
@@ -205,7 +204,7 @@ impl Subscribers {
         likely
     }
 
-    /// A client is gone, or wants to hear nothing any more.
+    /// Ends all subscriptions of a client.
     pub fn end_all(&mut self, client: ClientId) {
         let Some(subscriptions) = self.of_clients.remove(&client) else {
             return;
@@ -238,12 +237,12 @@ impl Subscribers {
         }
         self.bytes -= name_bytes(name);
         if self.of_clients.is_empty() {
-            // Nobody is there to be told the rest.
+            // No subscriber is left for the undelivered messages.
             self.left_at = None;
         }
     }
 
-    /// `end` is where the history ends now. False: at a bound, nothing was done.
+    /// Subscribes from `end`, the current end of the history. Returns `false` at a limit.
     fn begin(&mut self, kind: Kind, client: ClientId, name: &[u8], end: Position) -> bool {
         let is_full = self.patterns.len() >= limits::PATTERNS;
         if self.bytes + name_bytes(name) > limits::WATCHES_BYTES
@@ -293,9 +292,9 @@ impl Subscribers {
         names.into_iter().flatten().cloned().collect()
     }
 
-    /// Tells everyone who listens to this channel since before `behind`, the place behind what is
-    /// told. The message comes in parts, so that it is only put together where somebody listens.
-    /// Returns what it counts towards [`limits::SUBSCRIBERS_TOLD_BYTES`].
+    /// Sends a message to the clients that subscribed before `after`, the position that follows the
+    /// message. `parts` are only joined if there is a subscriber. Returns the cost that counts
+    /// towards [`limits::SUBSCRIBERS_TOLD_BYTES`].
     fn tell(
         &self,
         behind: Position,
@@ -329,7 +328,7 @@ impl Subscribers {
         cost + steps
     }
 
-    /// Tells everyone who listens to this channel of what is in no history.
+    /// Sends a channel's subscribers a message that is not in the history.
     pub fn announce(
         &self,
         channel: &[u8],
@@ -340,13 +339,13 @@ impl Subscribers {
         self.tell(Position::END, channel, &[text.as_bytes()], clients, effects);
     }
 
-    /// Whether the next turn has more to tell without anything happening.
+    /// Whether messages are left for the next turn.
     pub fn has_more(&self) -> bool {
         self.left_at.is_some()
     }
 
-    /// The history is another one, behind an installed snapshot, which has no messages. Who is closed
-    /// knows that it has missed something; who is told nothing does not.
+    /// Disconnects all subscribers after a snapshot was installed, because snapshots contain no
+    /// messages. A disconnection is the only way for a subscriber to learn that it missed some.
     pub fn begin_anew(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         self.left_at = None;
         self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
@@ -354,8 +353,8 @@ impl Subscribers {
         audiences.flat_map(Audience::values_mut).for_each(|since| *since = Position::default());
     }
 
-    /// Tells what was published, and what has changed as far as `flags` want it told, behind `from`
-    /// or what an earlier turn has left: as much as a turn may.
+    /// Delivers messages, and the keyspace events that `flags` select, within the turn's budget. It
+    /// starts at `from`, or where an earlier turn stopped.
     pub fn feed(
         &mut self,
         history: &History,
@@ -366,7 +365,7 @@ impl Subscribers {
     ) {
         let mut position = self.left_at.take().unwrap_or(from);
         if !history.has(position) {
-            // So much has changed since that it is gone.
+            // The history has dropped undelivered changes.
             self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
             return;
         }
@@ -380,7 +379,7 @@ impl Subscribers {
         }
     }
 
-    /// The same of one change, which `behind` is the place behind.
+    /// Delivers one change. `after` is the position that follows it.
     fn tell_change(
         &self,
         behind: Position,
@@ -427,8 +426,7 @@ impl Subscribers {
         cost
     }
 
-    /// The names of channels that somebody listens to, those that match the pattern. Adds to `steps`
-    /// what it took to find them.
+    /// The channels that have a subscriber and match `pattern`. Adds the cost to `steps`.
     fn active(&self, pattern: Option<&[u8]>, steps: &mut usize) -> Reply {
         *steps += self.channels.len() * limits::PASSED_WORK;
         let wanted = |name: &&Name| {
@@ -439,7 +437,7 @@ impl Subscribers {
 }
 
 impl Subscriptions {
-    /// Carries out SUBSCRIBE and its family, and PUBSUB.
+    /// Executes SUBSCRIBE and its family, and PUBSUB.
     pub fn subscription_command(
         &mut self,
         replica: &Replica,
@@ -470,8 +468,8 @@ impl Subscriptions {
         }
     }
 
-    /// Whether this client's connection takes only what concerns its subscriptions: in RESP2 a reply
-    /// and a message look alike.
+    /// Whether the command is refused because the client is subscribed in RESP2, where replies and
+    /// messages look alike.
     pub fn is_restricted(
         &mut self,
         clients: &mut Clients,
@@ -496,7 +494,7 @@ impl Subscriptions {
         !is_allowed && self.listens_in_resp2(clients, id)
     }
 
-    /// Whether messages come to this client as arrays, which replies could be taken for.
+    /// Whether this client receives messages as arrays, which it could mistake for replies.
     pub fn listens_in_resp2(&mut self, clients: &mut Clients, id: ClientId) -> bool {
         let listens = self.subscribers.count(id)
             + self.shard_subscribers.count(id)
@@ -506,7 +504,7 @@ impl Subscriptions {
     }
 }
 
-/// What each name is answered with: all of it is one command's reply.
+/// Subscribes to each name. All confirmations together form the command's reply.
 fn subscribe(
     subscribers: &mut Subscribers,
     kind: Kind,
@@ -579,10 +577,10 @@ mod tests {
     use crate::kv::state::store::Store;
     const CHANNEL: &[u8] = b"__keyspace@0__:news";
 
-    /// 300 messages to 3,000 subscribers held the loop for 160 ms.
+    /// Without a budget, 300 messages to 3,000 subscribers block the loop for 160 ms.
     #[test]
     fn feed_tells_so_much_in_a_turn_and_all_in_the_end() {
-        // 1. Two thousand listen; more is published than one turn may tell.
+        // 1. Two thousand clients subscribe, and more is published than one turn may deliver.
         const LISTENERS: usize = 2000;
         const MESSAGES: usize = 50;
         let (mut clients, mut subscribers) = (Clients::default(), Subscribers::default());
@@ -602,7 +600,7 @@ mod tests {
         assert!(effects.len() <= most, "{} pushes in one turn", effects.len());
         assert!(subscribers.has_more());
 
-        // 2. Who comes now hears nothing of what was published before.
+        // 2. A late subscriber receives none of the earlier messages.
         let end = store.history().end();
         let late = clients.arrive_at(LISTENERS as u32);
         assert!(subscribers.begin(Kind::Channel, late, CHANNEL, end));
@@ -611,7 +609,7 @@ mod tests {
         }
         assert_eq!(effects.len(), LISTENERS * MESSAGES);
 
-        // 3. And all of what is published behind that.
+        // 3. It receives all later messages.
         store.set(b"news", b"text", None);
         subscribers.feed(store.history(), end, flags, &mut clients, &mut effects);
         assert_eq!(effects.len(), LISTENERS * MESSAGES + LISTENERS + 1);
@@ -658,7 +656,7 @@ mod tests {
         assert!(subscribers.wildcards_at.is_empty());
     }
 
-    /// Each PUBLISH was compared with all of them: 200 past 100,000 held the loop for 1.9 s.
+    /// Without a limit, 200 PUBLISH commands against 100,000 patterns block the loop for 1.9 s.
     #[test]
     fn begin_refuses_one_pattern_too_many() {
         let mut subscribers = Subscribers::default();

@@ -26,41 +26,41 @@ type Key = Box<[u8]>;
 /// The channel that a redirected invalidation comes over.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
-/// What all tracking clients of a node have read, or want told without having read it.
+/// The tracking clients of this node, and the keys that they have read.
 #[derive(Default, Debug)]
 pub struct Trackers {
     of_clients: BTreeMap<ClientId, Tracker>,
-    /// Who has read a key since that was last invalidated.
+    /// The clients that have read each key since its last invalidation.
     readers: BTreeMap<Key, BTreeSet<ClientId>>,
     bytes: usize,
-    /// Which client made the changes behind one revision up to another, in this turn; only kept
-    /// where somebody wants to hear nothing of its own.
+    /// The client that made each range of revisions `(from, to]` in this turn. Only recorded while
+    /// some client uses NOLOOP.
     authors: Vec<(Revision, Revision, ClientId)>,
     loopless: usize,
-    /// They have read something for which the table had no room.
+    /// Clients that read a key while the table was full.
     flooded: BTreeSet<ClientId>,
-    /// Those in broadcasting mode.
+    /// Clients in BCAST mode.
     broadcasters: BTreeSet<ClientId>,
 }
 
 #[derive(Debug)]
 struct Tracker {
     switch: Tracking,
-    /// Who is told, and by which number it was named; `None`: it is told itself.
+    /// The REDIRECT target's `CLIENT ID` and connection; `None` if the client itself is notified.
     redirect: Option<(u64, ClientId)>,
-    /// CLIENT CACHING has said something of the next command.
+    /// CLIENT CACHING applies to the next command.
     is_pending: bool,
-    /// The commands that it was said of, by their places among the connection's, oldest first.
+    /// The slot numbers of the commands that CLIENT CACHING applies to, oldest first.
     marked: VecDeque<u64>,
 }
 
-/// What was invalidated for whom, in this turn.
+/// This turn's invalidations, by client.
 #[derive(Default)]
 struct Told<'a> {
     keys: BTreeMap<ClientId, BTreeSet<&'a [u8]>>,
-    /// They are to forget everything.
+    /// Clients that must drop their whole cache.
     all: BTreeSet<ClientId>,
-    /// How many keys broadcasters are told, each counted for each of them.
+    /// The number of keys sent to BCAST clients, counted once per client.
     broadcast: usize,
 }
 
@@ -68,25 +68,22 @@ fn reader_bytes(key: &[u8]) -> usize {
     limits::WATCH_BYTES + key.len()
 }
 
-/// Whose command made a change. They are in the order of their revisions, and a turn may have
-/// thousands of them.
+/// The client that made `revision`. `authors` is sorted, and may have thousands of entries.
 fn author(authors: &[(Revision, Revision, ClientId)], revision: Revision) -> Option<ClientId> {
     let place = authors.partition_point(|(_, to, _)| *to < revision);
     authors.get(place).filter(|(from, ..)| *from < revision).map(|(.., client)| *client)
 }
 
 impl Trackers {
-    /// Whether nobody tracks.
     pub fn is_empty(&self) -> bool {
         self.of_clients.is_empty()
     }
 
-    /// Whether this client tracks.
     pub fn has(&self, client: ClientId) -> bool {
         self.of_clients.contains_key(&client)
     }
 
-    /// Whether it is told of every change.
+    /// Whether the client is in BCAST mode.
     pub fn broadcasts(&self, client: ClientId) -> bool {
         self.broadcasters.contains(&client)
     }
@@ -104,20 +101,19 @@ impl Trackers {
         }
     }
 
-    /// CLIENT GETREDIR: the number of the client that is told in its place, 0 where it is told
-    /// itself, -1 where it doesn't track.
+    /// CLIENT GETREDIR: the target's ID, 0 without a redirection, or -1 if tracking is off.
     pub fn redirection(&self, client: ClientId) -> i64 {
         self.of_clients.get(&client).map_or(-1, |tracker| {
             tracker.redirect.map_or(0, |(named, _)| i64::try_from(named).unwrap_or(i64::MAX))
         })
     }
 
-    /// What the table of readers counts, in bytes.
+    /// The accounted size of the readers table, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// A client is gone, or tracks no more. What it has read stays in the table until it changes.
+    /// Stops tracking for a client. Its keys stay in the table until they change.
     pub fn end(&mut self, client: ClientId) {
         if let Some(tracker) = self.of_clients.remove(&client) {
             self.loopless -= usize::from(tracker.switch.noloop);
@@ -125,8 +121,8 @@ impl Trackers {
         }
     }
 
-    /// A client's command came: what CLIENT CACHING has said before it is said of this one. All before
-    /// `oldest` have been answered.
+    /// Attaches a preceding CLIENT CACHING to this command. All commands before `oldest` are
+    /// answered.
     pub fn note_command(&mut self, origin: Origin, oldest: u64) {
         if let Some(tracker) = self.of_clients.get_mut(&origin.client)
             && std::mem::take(&mut tracker.is_pending)
@@ -138,8 +134,8 @@ impl Trackers {
         }
     }
 
-    /// An EXEC came, and what was queued for it is known: CLIENT CACHING within it is said of its reads.
-    /// One that says not to keep them is not heeded: reads before it may be kept.
+    /// Applies a CLIENT CACHING inside a transaction to the reads of its EXEC. `CACHING NO` is
+    /// ignored, because the client may cache the reads queued before it.
     pub fn note_exec(&mut self, origin: Origin) {
         if let Some(tracker) = self.of_clients.get_mut(&origin.client)
             && std::mem::take(&mut tracker.is_pending)
@@ -149,12 +145,12 @@ impl Trackers {
         }
     }
 
-    /// A client's read was evaluated: an EXEC or a TXN with reads in it is one.
+    /// Records the keys of an evaluated read, which may be an EXEC or TXN that contains reads.
     pub fn note_read(&mut self, origin: Origin, command: &Command, args: Args<'_>) {
         let Some(tracker) = self.of_clients.get_mut(&origin.client) else {
             return;
         };
-        // Commands of a connection are evaluated in order, so what is in front of this one is over.
+        // A connection's commands are evaluated in order, so earlier marks are obsolete.
         while tracker.marked.front().is_some_and(|number| *number < origin.number()) {
             tracker.marked.pop_front();
         }
@@ -180,7 +176,7 @@ impl Trackers {
         }
     }
 
-    /// A client's own commands made the changes behind `from` up to `to`.
+    /// Records that `client` made the revisions `(from, to]`.
     pub fn note_author(&mut self, from: Revision, to: Revision, client: ClientId) {
         if self.loopless > 0 && from < to {
             let is_in_order = self.authors.last().is_none_or(|(_, last, _)| *last <= from);
@@ -189,7 +185,7 @@ impl Trackers {
         }
     }
 
-    /// Tells what was read, or is broadcast, and has changed behind `from`.
+    /// Sends invalidations for the tracked and broadcast keys that changed after `from`.
     pub fn feed(
         &mut self,
         history: &History,
@@ -200,7 +196,7 @@ impl Trackers {
     ) {
         let authors = std::mem::take(&mut self.authors);
         if !history.has(from) {
-            // So much has changed in one turn that nobody can say what.
+            // The history has dropped changes of this turn, so any key may have changed.
             self.invalidate_all(subscribers, clients, effects);
             return;
         }
@@ -241,10 +237,11 @@ impl Trackers {
 
     fn note_change<'a>(&mut self, key: &'a [u8], by: Option<ClientId>, told: &mut Told<'a>) {
         if let Some((stored, mut readers)) = self.readers.remove_entry(key) {
-            // Who changes it may have read it again behind that: it stays in the table.
+            // A NOLOOP author may have read the key again after its write, so it stays in the
+            // table.
             let own = by.filter(|client| self.is_loopless(*client) && readers.remove(client));
             self.bytes -= readers.len() * reader_bytes(key);
-            // Those who have left are in the table still.
+            // The table still lists clients that have disconnected.
             for client in readers.into_iter().filter(|one| self.of_clients.contains_key(one)) {
                 told.keys.entry(client).or_default().insert(key);
             }
@@ -266,7 +263,7 @@ impl Trackers {
             }
         }
         if told.broadcast > limits::BROADCASTS {
-            // So many keys have changed that to name them would hold the loop.
+            // Listing this many keys would block the loop.
             told.keys.retain(|client, _| !self.broadcasters.contains(client));
             told.all.extend(&self.broadcasters);
         }
@@ -276,7 +273,7 @@ impl Trackers {
         self.of_clients.get(&client).is_some_and(|tracker| tracker.switch.noloop)
     }
 
-    /// Takes keys out of a table that is too large; their readers are told, as if they had changed.
+    /// Evicts keys from a full table. Their readers are notified as if the keys had changed.
     fn evict(&mut self) -> Vec<(Key, BTreeSet<ClientId>)> {
         let mut evicted = Vec::new();
         if self.bytes < limits::TRACKED_BYTES {
@@ -291,7 +288,7 @@ impl Trackers {
         evicted
     }
 
-    /// Everybody is to forget everything: the state is another one.
+    /// Makes every tracking client drop its whole cache.
     pub fn invalidate_all(
         &mut self,
         subscribers: &Subscribers,
@@ -306,7 +303,7 @@ impl Trackers {
         }
     }
 
-    /// Tells a client, or whom it has named, that these keys have changed; `None`: any.
+    /// Sends an invalidation to a client or its redirect target. `None` invalidates all keys.
     fn tell(
         &self,
         client: ClientId,
@@ -325,7 +322,7 @@ impl Trackers {
             return;
         };
         match clients.protocol(target) {
-            // In RESP2 it would be taken for the reply to a command, but by who subscribes.
+            // In RESP2 only a subscribed client can distinguish it from a reply.
             Some(Protocol::Resp2) if subscribers.count(target) == 0 => {}
             Some(protocol) => clients.push_or_cut(target, invalidation(protocol, keys), effects),
             None if clients.protocol(client) == Some(Protocol::Resp3) => {
@@ -351,7 +348,7 @@ impl Trackers {
 }
 
 impl Trackers {
-    /// Whether a client tracks for another one that is gone.
+    /// Whether the client's redirect target has disconnected.
     pub fn is_redirect_broken(&self, clients: &Clients, client: ClientId) -> bool {
         let tracker = self.of_clients.get(&client);
         let target = tracker.and_then(|tracker| tracker.redirect).map(|(_, target)| target);
@@ -364,7 +361,7 @@ impl Trackers {
         let mut prefixes = Vec::new();
         if let Some(tracker) = self.of_clients.get(&client) {
             let mode = tracker.switch.mode;
-            // Said of the command that asks, or of the next one.
+            // CLIENT CACHING applies to this command or to the next one.
             let newest = clients.get(client).and_then(Client::newest_slot);
             let is_said =
                 tracker.is_pending || newest.is_some() && tracker.marked.back().copied() == newest;
@@ -390,7 +387,7 @@ impl Trackers {
     }
 }
 
-/// In RESP2 it is a message on a channel of its own, as Redis sends it to whom was named.
+/// Encodes an invalidation. As in Redis, RESP2 uses a message on a dedicated channel.
 fn invalidation(protocol: Protocol, keys: Option<&BTreeSet<&[u8]>>) -> Bytes {
     let mut out = Vec::new();
     match protocol {
@@ -415,7 +412,7 @@ fn invalidation(protocol: Protocol, keys: Option<&BTreeSet<&[u8]>>) -> Bytes {
 }
 
 impl Subscriptions {
-    /// Carries out CLIENT TRACKING and CLIENT CACHING.
+    /// Executes CLIENT TRACKING and CLIENT CACHING.
     pub fn tracking_command(
         &mut self,
         clients: &Clients,

@@ -27,27 +27,27 @@ type Prefix = Box<[u8]>;
 #[derive(Default, Debug)]
 struct Group {
     members: BTreeMap<ClientId, Pace>,
-    /// Whether anything was told since the last marks.
+    /// Whether anything was sent since the last progress marks.
     was_told: bool,
 }
 
-/// How far a watcher is.
+/// A watcher's progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Pace {
-    /// It was told all that the node has told anyone.
+    /// It has received every change that this node has delivered.
     Live,
     Lagging {
-        /// It was told, or doesn't want, what happened up to this.
+        /// It has received, or does not want, the changes up to this revision.
         after: Revision,
-        /// The place behind that in the history, if that was looked up already.
+        /// The history position after that revision, once it has been looked up.
         position: Option<Position>,
-        /// Where it stands in the queue; else it waits for its socket.
+        /// Its key in the catch-up queue; `None` while it waits for its socket.
         place: Option<u64>,
     },
 }
 
-/// Lagging watchers that can be told more, by their places: the longest waiting first. A client that
-/// closes may have thousands of them, so each is found without a look at the others.
+/// Lagging watchers that can receive more, longest waiting first. It is keyed so that removal needs
+/// no scan, because a closing client may have thousands of watches.
 #[derive(Default, Debug)]
 struct Queue {
     waiting: BTreeMap<u64, (ClientId, Prefix)>,
@@ -71,16 +71,16 @@ pub struct Watches {
     lengths: BTreeMap<usize, usize>,
     of_clients: BTreeMap<ClientId, BTreeSet<Prefix>>,
     queue: Queue,
-    /// Whether the next turn has more to tell without anything happening.
+    /// Whether changes are left for the next turn.
     has_more: bool,
     bytes: usize,
-    /// When idle watchers are told how far they are.
+    /// When idle watchers next get a progress mark.
     marks_at: Option<Instant>,
-    /// The prefix that the marks go on with, if the last turn had no time for all.
+    /// The prefix at which marks resume, if the last turn ran out of budget.
     marks_from: Option<Prefix>,
 }
 
-/// Messages of one prefix, one behind the other.
+/// The encoded messages for one prefix, concatenated.
 #[derive(Default, Debug)]
 struct Told {
     bytes: Vec<u8>,
@@ -107,7 +107,7 @@ impl Told {
     }
 }
 
-/// What both protocols' clients are told, each made once and when it is first needed.
+/// The messages in each protocol, encoded once on first use.
 #[derive(Default)]
 struct Shared {
     resp2: Option<Bytes>,
@@ -124,13 +124,12 @@ impl Shared {
     }
 }
 
-/// What a prefix counts towards the bound on watches.
+/// The size that a prefix counts towards the limit on watches.
 fn watch_bytes(prefix: &[u8]) -> usize {
     limits::WATCH_BYTES + prefix.len() - 1
 }
 
 impl Watches {
-    /// Whether nobody watches.
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
@@ -148,13 +147,13 @@ impl Watches {
         self.of_clients.values().map(BTreeSet::len).sum()
     }
 
-    /// What all of them count, in bytes.
+    /// The accounted size of all watches, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Begins a watch behind `after`, or begins the client's watch of that prefix anew. `false`, and
-    /// nothing done, at the bound.
+    /// Starts or restarts a watch from after revision `after`. At the limit it changes nothing and
+    /// returns `false`.
     pub fn begin(
         &mut self,
         now: Instant,
@@ -174,7 +173,7 @@ impl Watches {
             true => after.next(),
             false => after,
         };
-        // It becomes a live one at the end of the turn, if it has nothing to catch up on.
+        // It becomes live at the end of the turn if it has nothing to catch up on.
         let place = Some(self.queue.push(client, prefix.into()));
         group.members.insert(client, Pace::Lagging { after, position: None, place });
         self.of_clients.entry(client).or_default().insert(prefix.into());
@@ -183,7 +182,7 @@ impl Watches {
         true
     }
 
-    /// Ends a watch. `false`: there was none.
+    /// Ends a watch. Returns whether it existed.
     pub fn end(&mut self, client: ClientId, prefix: &[u8]) -> bool {
         let Some(prefixes) = self.of_clients.get_mut(&client) else {
             return false;
@@ -209,7 +208,7 @@ impl Watches {
         }
         self.bytes -= watch_bytes(prefix);
         if self.groups.is_empty() {
-            // Nobody is there to be told the rest.
+            // No watcher is left for the undelivered changes.
             self.has_more = false;
             self.marks_at = None;
             self.marks_from = None;
@@ -217,7 +216,7 @@ impl Watches {
         true
     }
 
-    /// Ends all watches of a client; returns how many those were.
+    /// Ends all watches of a client, and returns their number.
     pub fn end_all(&mut self, client: ClientId) -> usize {
         let prefixes = self.of_clients.get(&client).cloned().unwrap_or_default();
         for prefix in &prefixes {
@@ -226,7 +225,7 @@ impl Watches {
         prefixes.len()
     }
 
-    /// The client's socket has taken what it was told: it can be told more.
+    /// Requeues a client's lagging watches after its socket has accepted data.
     pub fn drained(&mut self, client: ClientId) {
         for prefix in self.of_clients.get(&client).into_iter().flatten() {
             let group = self.groups.get_mut(prefix).expect("each watch is in its prefix's group");
@@ -238,7 +237,7 @@ impl Watches {
         }
     }
 
-    /// When there is something to be told without anything happening before.
+    /// When there is something to deliver even if nothing else happens.
     pub fn deadline(&self) -> Instant {
         match self.has_more || self.marks_from.is_some() {
             true => Instant::ZERO,
@@ -246,8 +245,8 @@ impl Watches {
         }
     }
 
-    /// Tells live watchers the changes behind `from`, and lagging ones as much as a turn may. Live
-    /// ones were told everything up to `fed`; the newest change may be up to `revision`.
+    /// Sends live watchers the changes after `from`, and lagging ones as much as the budget allows.
+    /// Live watchers have everything up to `fed`, and `revision` is the store's current revision.
     pub fn feed(
         &mut self,
         history: &History,
@@ -259,7 +258,7 @@ impl Watches {
     ) {
         match history.has(from) {
             true => self.tell_live(history, from, fed, clients, effects),
-            // So much has changed in one turn that its beginning may be gone already.
+            // The history may have dropped this turn's first changes.
             false => self.begin_anew(fed),
         }
         self.tell_lagging(history, revision, clients, effects);
@@ -298,7 +297,7 @@ impl Watches {
                     continue;
                 };
                 let told = told.entry(prefix).or_default();
-                // What is more than a watcher may be told at once is told in slices.
+                // Changes that exceed one slice are delivered by the catch-up path.
                 if told.bytes.len() <= limits::WATCH_SLICE_BYTES {
                     told.add(prefix, &change, detail);
                 }
@@ -335,7 +334,8 @@ impl Watches {
                     clients.push(*client, shared.of(told, protocol), effects);
                 }
                 takes => {
-                    // Who has taken everything is kept back by what others haven't: no socket calls it.
+                    // A client with nothing unsent is blocked only by other clients, so no drain
+                    // event will requeue it.
                     let waits = takes.is_none() && clients.has_untaken(*client);
                     let place = (!waits).then(|| self.queue.push(*client, prefix.into()));
                     *pace = Pace::Lagging { after: fed, position: None, place };
@@ -359,7 +359,7 @@ impl Watches {
                 return;
             }
             if !clients.has_push_room() {
-                // Somebody's socket begins the turn in which there is some.
+                // A drain event starts the turn in which there is space again.
                 return;
             }
             let Some((_, (client, prefix))) = self.queue.waiting.pop_first() else {
@@ -394,15 +394,14 @@ impl Watches {
             } else if *after <= revision {
                 *pace = Pace::Live;
             } else {
-                // It has seen more than this node, which will get there.
+                // It has seen a later revision than this node, which will catch up.
                 *place = Some(self.queue.push(client, prefix));
             }
         }
     }
 
-    /// Tells idle watchers how far they are, if it is time: some thousand of them in a turn. Without a
-    /// revision this node doesn't know whether it lags: then they are told nothing, and can look for
-    /// another one.
+    /// Sends idle watchers a progress mark when one is due, a few thousand per turn. `revision` is
+    /// `None` if this node may be lagging. Watchers then get no mark, and can move to another node.
     pub fn mark(
         &mut self,
         now: Instant,
@@ -444,8 +443,8 @@ impl Watches {
         }
     }
 
-    /// Places in the history mean nothing any more, because it is another one, behind an installed
-    /// snapshot: each watcher goes on behind what it was told, or ends, if that is gone.
+    /// Discards all history positions, for example after a snapshot was installed. Each watcher
+    /// resumes after its last revision, or ends if the history no longer reaches back to it.
     pub fn begin_anew(&mut self, fed: Revision) {
         for (prefix, group) in &mut self.groups {
             for (client, pace) in &mut group.members {
@@ -462,8 +461,7 @@ impl Watches {
     }
 }
 
-/// The next changes of a prefix, as many as may be told at once, and no further than `budget` goes.
-/// Moves `position` and `after` behind them.
+/// Reads one slice of a prefix's changes within `budget`, and advances `position` and `after`.
 fn read_slice(
     history: &History,
     prefix: &[u8],
@@ -496,7 +494,7 @@ mod tests {
     use super::*;
     use crate::kv::state::store::Store;
 
-    /// 100,000 marks at once held the loop for 79 ms.
+    /// Without a budget, 100,000 marks block the loop for 79 ms.
     #[test]
     fn mark_tells_each_idle_watcher_once_and_some_in_a_turn() {
         let (mut clients, mut effects) = (Clients::default(), Vec::new());
@@ -517,14 +515,14 @@ mod tests {
         while watches.deadline() <= now {
             watches.mark(now, Some(revision), &mut clients, &mut effects);
             told.push(effects.len());
-            // Its socket takes everything.
+            // The socket accepts everything.
             effects.clear();
             clients.drained(client, usize::MAX);
         }
         assert_eq!(told, [limits::WATCH_MARKS, limits::WATCH_MARKS, 1]);
     }
 
-    /// Each that ended once looked through all that waited: 20,000 of one client took 2.8 s.
+    /// With a scan of the queue per watch, ending 20,000 watches takes 2.8 s.
     #[test]
     fn end_takes_a_lagging_watch_out_of_its_place_and_no_other() {
         let mut clients = Clients::default();
@@ -543,7 +541,7 @@ mod tests {
         assert_eq!(waiting(&watches), b"");
     }
 
-    /// Found by seed 9308: the process went on waking up for nobody.
+    /// A leftover deadline would keep waking the process.
     #[test]
     fn the_last_watch_that_ends_leaves_nothing_to_be_told() {
         let (mut clients, mut effects) = (Clients::default(), Vec::new());
@@ -565,13 +563,13 @@ mod tests {
 
     #[test]
     fn who_others_have_kept_back_is_told_once_they_take_theirs() {
-        // 1. One client leaves as much as all together may.
+        // 1. One client's unsent pushes reach the limit for all clients.
         let (mut clients, mut effects) = (Clients::default(), Vec::new());
         let (watcher, other) = (clients.arrive_at(0), clients.arrive_at(1));
         let message = Bytes::from(vec![0; limits::PUSHED_BYTES / 64]);
         (0..64).for_each(|_| clients.push(other, message.clone(), &mut effects));
 
-        // 2. Another watches meanwhile, and is owed nothing that its socket could take.
+        // 2. Another client watches. It has nothing unsent, so it gets no drain event.
         let (mut watches, mut store) = (Watches::default(), Store::new());
         assert!(watches.begin(Instant::ZERO, watcher, b"\0k", store.revision()));
         let mut feed = |clients: &mut Clients| {
@@ -584,7 +582,7 @@ mod tests {
         };
         assert_eq!([feed(&mut clients), feed(&mut clients)], [0, 0]);
 
-        // 3. The first one has taken its own: both changes follow, and then each as it comes.
+        // 3. The first client drains. Both changes are delivered, and later ones as they occur.
         clients.drained(other, usize::MAX);
         assert_eq!([feed(&mut clients), feed(&mut clients)], [1, 1]);
     }

@@ -107,7 +107,7 @@ impl Events {
         std::mem::take(&mut self.outage_lines)
     }
 
-    /// This turn's membership change. The loop logs the other events in its own words.
+    /// This turn's membership change. The event loop logs the other events itself.
     pub fn take_log_line(&mut self) -> Option<String> {
         self.log_line.take()
     }

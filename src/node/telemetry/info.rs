@@ -30,7 +30,7 @@ const SECTIONS: [&str; 13] = [
     "keyspace",
 ];
 
-/// Shown where it is asked for by name, or all is: it grows with the commands that are used.
+/// Shown only on request, or with `all`, because it grows with the commands in use.
 const LATENCIES: &str = "latencystats";
 
 /// The version of Redis that this server answers like.
@@ -186,7 +186,7 @@ fn replication_section(metrics: &Metrics<'_>) -> String {
         let mut followers: Vec<_> = metrics.followers().collect();
         let connected = followers.iter().filter(|(peer, _)| peer.is_reachable).count();
         text += &lines(&[("connected_slaves", connected.to_string())]);
-        // Who is connected comes first: a script may look at as many as were counted.
+        // Connected followers come first, because a script may read only `connected_slaves` lines.
         followers.sort_by_key(|(peer, _)| !peer.is_reachable);
         for (place, (peer, match_index)) in followers.into_iter().enumerate() {
             let member = peer.member;
@@ -266,7 +266,7 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
     ])
 }
 
-/// What is being done with a snapshot now.
+/// The current snapshot activity.
 fn snapshot_state(metrics: &Metrics<'_>) -> String {
     if let Some(percent) = metrics.status.loading_percent {
         return format!("loading,{percent}%");
@@ -345,7 +345,7 @@ fn leader_client_address(metrics: &Metrics<'_>) -> Option<(String, u16)> {
     Some(split_address(&member.client))
 }
 
-/// Forty hexadecimal digits, as tools expect of a run id: the process's names.
+/// A run ID of 40 hex digits, as tools expect: the incarnation, boot and nonce.
 fn run_id(metrics: &Metrics<'_>) -> String {
     let Incarnation(incarnation) = metrics.identity.incarnation;
     let (boot, nonce) = (metrics.identity.boot.0, metrics.identity.nonce.0);
@@ -369,7 +369,7 @@ fn seconds(microseconds: u64) -> String {
     format!("{}.{:06}", microseconds / 1_000_000, microseconds % 1_000_000)
 }
 
-/// Bytes as Redis shows them to people.
+/// Formats bytes like Redis's `_human` fields.
 fn human(bytes: u64) -> String {
     let bytes = bytes as f64;
     let units = [("G", 1024.0 * 1024.0 * 1024.0), ("M", 1024.0 * 1024.0), ("K", 1024.0)];

@@ -7,12 +7,11 @@ use crate::kv::commands::server::latency::{BUCKETS, bucket, bucket_end_us};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 
-/// The bucket of a batch, or of a group of reads.
+/// A latency's bucket and microseconds, computed once per batch or read group.
 #[derive(Clone, Copy, Debug)]
 pub struct Took(usize, u64);
 
 impl Took {
-    /// That of what took so long.
     pub fn of(took: Duration) -> Took {
         Took(bucket(took), took.as_micros() as u64)
     }
@@ -45,14 +44,13 @@ impl Histogram {
     }
 }
 
-/// Counts by a command's code in the log, then by the bucket.
+/// Histograms indexed by command code.
 #[derive(Debug, Default)]
 pub struct Latencies {
     counts: Vec<Histogram>,
 }
 
 impl Latencies {
-    /// Counts a command.
     pub fn count(&mut self, code: u16, took: Took) {
         let code = usize::from(code);
         if code >= self.counts.len() {
@@ -61,13 +59,12 @@ impl Latencies {
         self.counts[code].add(took);
     }
 
-    /// Forgets everything: CONFIG RESETSTAT.
+    /// `CONFIG RESETSTAT`
     pub fn reset(&mut self) {
         self.counts.clear();
     }
 
-    /// The section of INFO: what half, 99 % and 99.9 % of each command's calls took at most, in
-    /// microseconds, as one line each.
+    /// The INFO lines with each command's p50, p99 and p99.9 latency, in microseconds.
     pub fn percentiles(&self) -> Vec<(String, String)> {
         let line = |(name, counts): (&str, [u64; BUCKETS])| {
             let [half, most, nearly_all] = [500, 990, 999].map(|mille| quantile_us(&counts, mille));
@@ -88,7 +85,7 @@ impl Latencies {
             let Some(row) = u16::try_from(code).ok().and_then(by_code) else {
                 continue;
             };
-            // What stands for a transaction in the log is the client's EXEC.
+            // Report the log's transaction commands as the client's EXEC.
             let name = if row.name.starts_with("exec|") { "exec" } else { row.name };
             match shown.iter_mut().find(|(known, _)| *known == name) {
                 Some((_, sums)) => sums.merge(counts),
@@ -98,8 +95,8 @@ impl Latencies {
         shown.into_iter().filter(|(_, counts)| counts.count() > 0)
     }
 
-    /// `LATENCY HISTOGRAM [command ...]`: of each command that was used, how many calls took at most
-    /// so many microseconds. A container stands for its subcommands.
+    /// `LATENCY HISTOGRAM [command ...]`: cumulative call counts by microseconds, for each command
+    /// that was used. A container name selects all its subcommands.
     pub fn histogram(&self, args: Args<'_>) -> Reply {
         let is_asked = |name: &str| {
             let container = name.split('|').next().unwrap_or(name);
@@ -114,7 +111,7 @@ impl Latencies {
     }
 }
 
-/// The end of the bucket within which so many of a thousand calls were answered.
+/// The upper bound of the bucket that contains the `mille`/1000 quantile.
 fn quantile_us(counts: &[u64; BUCKETS], mille: u64) -> u64 {
     let wanted = (counts.iter().sum::<u64>() * mille).div_ceil(1000);
     let mut calls = 0;
@@ -125,7 +122,7 @@ fn quantile_us(counts: &[u64; BUCKETS], mille: u64) -> u64 {
     bucket_end_us(reaches.expect("all calls are enough for any share of them"))
 }
 
-/// Buckets that nothing fell into are left out, as in Redis.
+/// Empty buckets are omitted, as in Redis.
 fn distribution(counts: &[u64; BUCKETS]) -> Reply {
     let number = |number: u64| Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX));
     let mut calls = 0;

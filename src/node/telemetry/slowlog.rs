@@ -34,12 +34,12 @@ struct Sample {
     took_ms: u64,
 }
 
-/// What was slow on this node.
+/// This node's slow log and latency monitor.
 #[derive(Debug)]
 pub struct Slowlog {
     entries: VecDeque<Entry>,
     next_id: i64,
-    /// In microseconds; below 0: nothing is slow.
+    /// In microseconds; a negative value disables the slow log.
     pub slower_than_us: i64,
     /// How many entries are kept.
     pub max_len: usize,
@@ -51,7 +51,7 @@ pub struct Slowlog {
     pub latencies: Latencies,
 }
 
-/// The only event there is, in Redis's name for it.
+/// The only latency event, under its Redis name.
 const EVENT: &str = "command";
 
 impl Default for Slowlog {
@@ -70,7 +70,7 @@ impl Default for Slowlog {
 }
 
 impl Slowlog {
-    /// Whether what took so long is to be noted.
+    /// Whether a command of this duration must be recorded.
     pub fn is_slow(&self, took: Duration) -> bool {
         let is_slow = |threshold: i64| took.as_micros() as i64 >= threshold;
         let is_sampled =
@@ -78,8 +78,8 @@ impl Slowlog {
         is_sampled || (self.slower_than_us >= 0 && is_slow(self.slower_than_us))
     }
 
-    /// Notes that `count` commands took so long. How many of them, the first ones, need not be noted
-    /// each: those behind them would drive them out again, or nobody wants any.
+    /// Records that `count` commands took `took`. Returns how many of the first ones need no entry,
+    /// because the later ones would evict them or the slow log does not want them.
     pub fn note_all(&mut self, at: ClusterTime, took: Duration, count: usize) -> usize {
         self.sample(at, took);
         if self.slower_than_us < 0 || (took.as_micros() as i64) < self.slower_than_us {
@@ -90,7 +90,7 @@ impl Slowlog {
         passed
     }
 
-    /// Notes one of the commands that [`note_all`](Slowlog::note_all) has left.
+    /// Adds an entry for a command that [`note_all`](Slowlog::note_all) did not skip.
     pub fn note(
         &mut self,
         at: ClusterTime,
@@ -152,7 +152,7 @@ impl Slowlog {
         self.entries.clear();
     }
 
-    /// Keeps at most so many entries from now on.
+    /// Sets the maximum number of entries, and drops the excess.
     pub fn set_max_len(&mut self, max_len: usize) {
         self.max_len = max_len;
         self.entries.truncate(max_len);
@@ -181,7 +181,7 @@ impl Slowlog {
         Reply::Array(samples.map(pair).collect())
     }
 
-    /// `LATENCY RESET [event ...]`: how many events were forgotten.
+    /// `LATENCY RESET [event ...]`: replies with the number of events that were reset.
     pub fn reset_latency<'a>(&mut self, mut events: impl Iterator<Item = &'a [u8]>) -> Reply {
         let first = events.next();
         let is_meant = first.is_none_or(|event| event == EVENT.as_bytes())
@@ -216,8 +216,8 @@ impl Slowlog {
     }
 }
 
-/// A command as an entry keeps it: Redis's bounds, and Redis's words for what was cut. Of a
-/// transaction, the name: its arguments are the log's own.
+/// Truncates a command for the slow log, with Redis's limits and wording. A transaction keeps only
+/// its name, because its arguments are an internal encoding.
 fn shortened(command: &Command, args: Args<'_>) -> Vec<Bytes> {
     if command.name.starts_with("exec|") {
         return vec![Bytes::from_static(b"EXEC")];

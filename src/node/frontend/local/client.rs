@@ -19,7 +19,7 @@ use crate::proto::reply::{Protocol, Reply, escape_echo};
 use crate::types::{ClientId, Instant};
 
 impl Frontend {
-    /// Carries out a command whose arguments the table's check has passed.
+    /// Executes a command whose arguments are already validated.
     pub(super) fn client_admin_command(
         &mut self,
         backend: &mut Backend,
@@ -63,7 +63,7 @@ impl Frontend {
     }
 }
 
-/// Counts that all connections are passed.
+/// Charges the work of scanning all connections.
 pub(in crate::node::frontend) fn pass_clients(backend: &Backend) {
     backend.replica.store().work().add(backend.clients.len() * limits::PASSED_WORK);
 }
@@ -88,14 +88,14 @@ fn client_list(backend: &Backend, now: Instant, list: &List) -> Reply {
     Reply::Text(Bytes::from(lines))
 }
 
-/// `CLIENT INFO`: the sender's own line.
+/// `CLIENT INFO`: the caller's own line.
 pub(super) fn client_info(backend: &Backend, now: Instant, id: ClientId) -> Reply {
     let own = backend.clients.get(id);
     let line = own.map(|client| client_line(backend, id, client, now)).unwrap_or_default();
     Reply::Text(Bytes::from(line))
 }
 
-/// Redis's kind of a client.
+/// The client's type, as Redis defines it.
 fn kind_of(backend: &Backend, id: ClientId) -> ClientKind {
     match backend.subscriptions.subscribers().count(id)
         + backend.subscriptions.audience(true).count(id)
@@ -105,8 +105,7 @@ fn kind_of(backend: &Backend, id: ClientId) -> ClientKind {
     }
 }
 
-/// One line of `CLIENT LIST`: Redis's fields in Redis's order, as far as they mean something
-/// here.
+/// One line of `CLIENT LIST`: those of Redis's fields that apply here, in Redis's order.
 pub(in crate::node::frontend) fn client_line(
     backend: &Backend,
     id: ClientId,
@@ -151,8 +150,8 @@ pub(in crate::node::frontend) fn client_line(
     )
 }
 
-/// `CLIENT KILL`: whoever fits is cut off, and what it still awaits is not answered. Who asks
-/// is answered first.
+/// `CLIENT KILL`: disconnects the matching clients without answering their pending commands. The
+/// caller gets its reply before it is closed.
 fn kill_clients(
     backend: &mut Backend,
     own: ClientId,
@@ -177,7 +176,7 @@ fn kill_clients(
             && address.is_none_or(|address| address == Some(client.info.address))
             && local.is_none_or(|address| address == Some(client.info.local_address))
     };
-    // Thousands may be named, each by its number in a command of its own.
+    // Avoid a scan: thousands of clients may be killed by ID, one command each.
     let named = |number| {
         let id = backend.clients.find_by_number(number)?;
         Some((id, backend.clients.get(id)?))
@@ -222,7 +221,7 @@ fn set_reply_mode(backend: &mut Backend, id: ClientId, mode: ReplyMode) -> Reply
     }
 }
 
-/// The address that CLIENT LIST shows as these bytes, if there is one.
+/// Parses an address only if it is spelled as CLIENT LIST shows it.
 fn shown(bytes: &[u8]) -> Option<SocketAddr> {
     let text = std::str::from_utf8(bytes).ok()?;
     text.parse().ok().filter(|address: &SocketAddr| address.to_string() == text)

@@ -19,8 +19,8 @@ use crate::proto::reply::Reply;
 use crate::raft::membership::Member;
 use crate::types::{ClientId, Incarnation, ServerId};
 
-/// Where a command is to be sent instead, if this node is not the leader and the client wants
-/// to know. What has no key is carried out here.
+/// The redirection to the leader, if this node is not the leader and the client wants one. Commands
+/// without a key run locally.
 pub(in crate::node::frontend) fn redirection(
     backend: &mut Backend,
     id: ClientId,
@@ -40,7 +40,7 @@ pub(in crate::node::frontend) fn redirection(
     let key = command.keys.of(args).next()?;
     // Without a leader the command waits for one here.
     let (host, port) = split_address(&backend.replica.leader_member()?.client);
-    // As Redis writes it: also an IPv6 address has no brackets.
+    // As in Redis, an IPv6 address has no brackets.
     let leader = format!("{host}:{port}");
     Some(match is_moved {
         true => CommandError::Moved(key_slot(key), leader),
@@ -78,7 +78,7 @@ pub(super) fn cluster_command(backend: &Backend, command: ClusterCommand, args: 
     }
 }
 
-/// Whether SENTINEL is asked for this cluster.
+/// Whether a SENTINEL command names this cluster.
 fn is_named(backend: &Backend, args: Args<'_>) -> bool {
     args.get(2).is_some_and(|name| name == backend.config.cluster.name.as_bytes())
 }
@@ -87,8 +87,8 @@ fn all_members(backend: &Backend) -> &[Member] {
     backend.replica.raft().membership().members()
 }
 
-/// Whom CLUSTER names as the master of all slots: the leader; while nobody leads this node, where
-/// commands wait for the next one. A client that is told of no master at all gives up.
+/// The node that CLUSTER reports as the master of all slots: the leader, or else this node, where
+/// commands wait for the next leader. Clients give up if no master is reported.
 fn slots_master(backend: &Backend) -> Option<&Member> {
     backend.replica.leader_member().or_else(|| backend.replica.member(backend.replica.id()))
 }
@@ -179,7 +179,7 @@ fn cluster_shards(backend: &Backend) -> Reply {
     ])])
 }
 
-/// What Sentinel says of a master, as far as its clients read it.
+/// The fields of Sentinel's master description that clients use.
 fn sentinel_master(backend: &Backend) -> Reply {
     let Some(leader) = backend.replica.leader_member() else {
         return Reply::Error("ERR this node knows no leader".into());
@@ -195,7 +195,7 @@ fn sentinel_master(backend: &Backend) -> Reply {
     Reply::Map(fields)
 }
 
-/// All members but one, as Sentinel lists them.
+/// All members except `but`, as Sentinel lists them.
 fn other_members(backend: &Backend, but: Option<ServerId>, kind: &'static str) -> Reply {
     let fields = |member: &Member| {
         let (down, link) = if is_up(backend, member) { ("", "ok") } else { (",s_down", "err") };
@@ -225,7 +225,7 @@ fn sentinel_fields(title: String, member: &Member, flags: &str) -> Vec<(Reply, R
     ]
 }
 
-/// Forty hexadecimal digits, as clients expect of a node's name: its directory's number, its id.
+/// A node name of 40 hex digits, as clients expect: the incarnation followed by the ID.
 fn name(member: &Member) -> String {
     let Incarnation(incarnation) = member.incarnation;
     format!("{incarnation:016x}{:024x}", member.id.0)

@@ -12,7 +12,7 @@ use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 
 impl Frontend {
-    /// `CONFIG SET parameter value ...`: all of them, or none.
+    /// `CONFIG SET parameter value ...`: sets all parameters or none.
     pub(super) fn config_set(
         &mut self,
         backend: &mut Backend,

@@ -25,7 +25,7 @@ use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant};
 
 impl Frontend {
-    /// Carries out a command whose arguments the table's check has passed.
+    /// Executes a command whose arguments are already validated.
     pub(in crate::node::frontend) fn connection_command(
         &mut self,
         backend: &mut Backend,
@@ -54,7 +54,7 @@ impl Frontend {
                 Reply::OK
             }
             C::Command => introspection::commands(),
-            // The pipeline takes what it carries; this one is carried itself.
+            // The pipeline unwraps the outer SESSION DO, so this one is nested.
             C::SessionDo => CommandError::Syntax.reply(),
             C::Help => introspection::help(args),
             C::CommandCount => introspection::count(),
@@ -186,7 +186,7 @@ fn client_command(
     Reply::OK
 }
 
-/// `HELLO`: answered in the version that it asks for.
+/// `HELLO`, answered in the version that it requests.
 fn say_hello(client: &mut Client, leads: bool, mode: &'static str, args: Args<'_>) -> Reply {
     let wanted = match hello(args) {
         Ok(wanted) => wanted,
@@ -210,7 +210,7 @@ fn say_hello(client: &mut Client, leads: bool, mode: &'static str, args: Args<'_
     ])
 }
 
-/// The table's check let only printable characters through.
+/// Validation has only let printable characters through.
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -20,7 +20,7 @@ use crate::proto::reply::{Protocol, Reply, escape_echo};
 use crate::types::{ClientId, Instant};
 
 impl Frontend {
-    /// Carries out what may take a while.
+    /// Starts a server command that may block its client.
     pub(in crate::node::frontend) fn take_server_command(
         &mut self,
         backend: &mut Backend,
@@ -44,7 +44,7 @@ impl Frontend {
         backend.clients.answer(origin, reply, effects);
     }
 
-    /// Carries out what is answered at once.
+    /// Executes a server command that replies immediately.
     pub(super) fn server_command(
         &mut self,
         backend: &mut Backend,
@@ -147,8 +147,8 @@ impl Frontend {
     }
 }
 
-/// `RESET`: the connection is as it was when it began: its name and its transaction are gone,
-/// and it is told of nothing any more.
+/// `RESET`: restores the connection's initial state, including its name, transaction and
+/// subscriptions.
 fn reset(backend: &mut Backend, id: ClientId) -> Reply {
     backend.clients.take_block(id);
     backend.subscriptions.leave(id);
@@ -201,7 +201,7 @@ fn memory_stats(backend: &Backend) -> Reply {
     Reply::Map(fields.map(pair).into())
 }
 
-/// `DEBUG PROTOCOL type`: Redis's sample of each type of reply, for those who test their parsers.
+/// `DEBUG PROTOCOL type`: Redis's sample of each reply type, for testing parsers.
 fn sample(name: &[u8], protocol: Protocol) -> Reply {
     let is_3 = protocol == Protocol::Resp3;
     let encoded = |new: &'static [u8], old: &'static [u8]| {
