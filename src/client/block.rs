@@ -19,11 +19,11 @@ pub(super) struct Block {
 }
 
 /// Commands that only affect their connection, so nothing of them survives it.
-const OF_CONNECTION: [&str; 5] = ["MULTI", "DISCARD", "WATCH", "UNWATCH", "RESET"];
+const CONNECTION_ONLY: [&str; 5] = ["MULTI", "DISCARD", "WATCH", "UNWATCH", "RESET"];
 
 /// Whether `args` is the command `name`.
 pub(super) fn is_command(args: &[impl AsRef<[u8]>], name: &str) -> bool {
-    args.first().is_some_and(|word| word.as_ref().eq_ignore_ascii_case(name.as_bytes()))
+    args.first().is_some_and(|arg| arg.as_ref().eq_ignore_ascii_case(name.as_bytes()))
 }
 
 impl Block {
@@ -56,7 +56,7 @@ impl Block {
     /// Whether a command definitely had no effect if its connection broke before the reply.
     pub(super) fn dies_with_connection(self, args: &[impl AsRef<[u8]>]) -> bool {
         let is_queued = self.is_open && !is_command(args, "EXEC");
-        is_queued || OF_CONNECTION.iter().any(|name| is_command(args, name))
+        is_queued || CONNECTION_ONLY.iter().any(|name| is_command(args, name))
     }
 
     /// Answers a command locally after the transaction state was lost.
@@ -64,7 +64,7 @@ impl Block {
     /// # Errors
     /// [`ClientError::BlockLost`], unless the command only discards the lost state.
     pub(super) fn answer(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, ClientError> {
-        assert!(self.is_lost, "the server answers where the connection stands");
+        assert!(self.is_lost, "only a lost transaction is answered locally");
         let text = match () {
             () if is_command(args, "RESET") => "RESET",
             () if is_command(args, "DISCARD") || is_command(args, "UNWATCH") && !self.is_open => {
@@ -84,7 +84,7 @@ impl Block {
 mod tests {
     use super::*;
 
-    fn behind(lines: &[&str]) -> Block {
+    fn block_after(lines: &[&str]) -> Block {
         let mut block = Block::default();
         lines.iter().for_each(|line| block.note(&[line], true));
         block
@@ -93,13 +93,13 @@ mod tests {
     #[test]
     fn note_knows_what_ends_a_block() {
         for end in ["EXEC", "discard", "RESET"] {
-            let block = behind(&["watch", "multi", end]);
+            let block = block_after(&["watch", "multi", end]);
             assert!(!block.is_open && !block.is_watching, "{end}");
         }
-        assert!(!behind(&["WATCH", "UNWATCH"]).is_watching);
-        assert!(behind(&["WATCH", "MULTI", "UNWATCH"]).is_watching, "it is queued");
+        assert!(!block_after(&["WATCH", "UNWATCH"]).is_watching);
+        assert!(block_after(&["WATCH", "MULTI", "UNWATCH"]).is_watching, "it is queued");
         // A failed command ends nothing, except for EXEC.
-        let mut block = behind(&["MULTI"]);
+        let mut block = block_after(&["MULTI"]);
         block.note(&["DISCARD"], false);
         assert!(block.is_open);
         block.note(&["EXEC"], false);
@@ -107,18 +107,18 @@ mod tests {
     }
 
     #[test]
-    fn answer_refuses_all_until_the_lost_block_is_given_up() {
+    fn answer_refuses_commands_until_the_lost_block_ends() {
         let refused = |block: &mut Block, name: &str| {
             matches!(block.answer(&[name]), Err(ClientError::BlockLost))
         };
         // 1. An UNWATCH after MULTI would only have been queued.
-        let mut block = behind(&["WATCH", "MULTI"]);
+        let mut block = block_after(&["WATCH", "MULTI"]);
         block.lose();
         assert!(["SET", "MULTI", "UNWATCH", "WATCH"].iter().all(|name| refused(&mut block, name)));
         assert_eq!(block.answer(&["DISCARD"]).unwrap(), Value::Simple("OK".to_owned()));
         assert!(!block.is_lost);
         // 2. EXEC is refused too, and ends the transaction.
-        let mut block = behind(&["WATCH"]);
+        let mut block = block_after(&["WATCH"]);
         block.lose();
         assert!(refused(&mut block, "EXEC") && !block.is_lost);
         // 3. Without a transaction there is nothing to lose.

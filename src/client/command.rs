@@ -17,7 +17,7 @@ pub fn encode_command(args: &[impl AsRef<[u8]>], out: &mut Vec<u8>) {
 
 /// Looks up the command. Returns `None` if it is unknown or its arguments are invalid.
 pub(super) fn resolve(args: &[impl AsRef<[u8]>]) -> Option<&'static Command> {
-    resolve_with(args, |row, _| row)
+    resolve_with(args, |spec, _| spec)
 }
 
 fn resolve_with<T>(
@@ -27,7 +27,7 @@ fn resolve_with<T>(
     let mut encoded = Vec::new();
     args.iter().for_each(|arg| push_arg(&mut encoded, arg.as_ref()));
     let args = Args::new(u32::try_from(args.len()).ok()?, &encoded);
-    commands::resolve(args).ok().map(|row| look(row, args))
+    commands::resolve(args).ok().map(|spec| look(spec, args))
 }
 
 /// The keys that a command reads or writes.
@@ -40,19 +40,19 @@ enum Touched {
 }
 
 fn touched(args: &[impl AsRef<[u8]>]) -> Touched {
-    let of_row = |row: &'static Command, args: Args<'_>| match row.handler {
-        Handler::Write { .. } if row.group == Group::PubSub => Touched::Nothing,
-        Handler::Read { .. } | Handler::Write { .. } if row.keys.first == 0 => Touched::All,
+    let of_spec = |spec: &'static Command, args: Args<'_>| match spec.handler {
+        Handler::Write { .. } if spec.group == Group::PubSub => Touched::Nothing,
+        Handler::Read { .. } | Handler::Write { .. } if spec.keys.first == 0 => Touched::All,
         Handler::Read { .. } | Handler::Write { .. } => {
-            Touched::Keys(row.keys.of(args).map(<[u8]>::to_vec).collect())
+            Touched::Keys(spec.keys.of(args).map(<[u8]>::to_vec).collect())
         }
         // These execute other commands.
-        Handler::Connection { .. } if row.name == "exec" || row.name == "session|do" => {
+        Handler::Connection { .. } if spec.name == "exec" || spec.name == "session|do" => {
             Touched::All
         }
         Handler::Connection { .. } | Handler::Container => Touched::Nothing,
     };
-    resolve_with(args, of_row).unwrap_or(Touched::All)
+    resolve_with(args, of_spec).unwrap_or(Touched::All)
 }
 
 /// For each command in `sent`, whether it is a read that cannot be retried because it could see a
@@ -116,17 +116,17 @@ const REPEATABLE_PAIRS: [(&str, &str); 11] = [
 
 /// Whether a command is safe to resend when its outcome is unknown. An unknown command is not.
 pub fn is_repeatable(args: &[impl AsRef<[u8]>]) -> bool {
-    let word = |place: usize, expected: &str| {
+    let arg_is = |place: usize, expected: &str| {
         args.get(place).is_some_and(|arg| arg.as_ref().eq_ignore_ascii_case(expected.as_bytes()))
     };
-    REPEATABLE.iter().any(|name| word(0, name))
-        || REPEATABLE_PAIRS.iter().any(|(name, second)| word(0, name) && word(1, second))
-        || resolve(args).is_some_and(|row| matches!(row.handler, Handler::Read { .. }))
+    REPEATABLE.iter().any(|name| arg_is(0, name))
+        || REPEATABLE_PAIRS.iter().any(|(name, second)| arg_is(0, name) && arg_is(1, second))
+        || resolve(args).is_some_and(|spec| matches!(spec.handler, Handler::Read { .. }))
 }
 
 /// The extra reply timeout that a command needs: WAIT waits for its own timeout, and SAVE until a
 /// snapshot is durable.
-pub(super) fn takes_longer(args: &[impl AsRef<[u8]>]) -> Duration {
+pub(super) fn extra_timeout(args: &[impl AsRef<[u8]>]) -> Duration {
     const HOUR: Duration = Duration::from_secs(3600);
     let is = |name: &str| {
         args.first().is_some_and(|arg| arg.as_ref().eq_ignore_ascii_case(name.as_bytes()))
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn is_repeatable_tells_reads_from_all_else() {
+    fn is_repeatable_accepts_only_reads() {
         assert!(is_repeatable(&["get", "a"]));
         assert!(is_repeatable(&["Raft", "nodes"]));
         assert!(!is_repeatable(&["SET", "a", "1"]));
@@ -170,25 +170,31 @@ mod tests {
     }
 
     #[test]
-    fn overtaken_is_a_read_of_what_was_written_behind_it() {
-        let told = |lines: &[&str]| {
+    fn overtaken_marks_reads_of_keys_written_later() {
+        let unretryable = |lines: &[&str]| {
             let sent: Vec<Vec<&str>> = lines.iter().map(|line| line.split(' ').collect()).collect();
             overtaken(&sent)
         };
-        assert_eq!(told(&["GET a", "SET a 1", "GET a", "GET b"]), [true, false, false, false]);
-        assert_eq!(told(&["GET b", "MGET b a", "DEL a c", "PING"]), [false, true, false, false]);
+        assert_eq!(
+            unretryable(&["GET a", "SET a 1", "GET a", "GET b"]),
+            [true, false, false, false]
+        );
+        assert_eq!(
+            unretryable(&["GET b", "MGET b a", "DEL a c", "PING"]),
+            [false, true, false, false]
+        );
         // A command without keys may access any key.
-        assert_eq!(told(&["KEYS *", "PING", "SET a 1"]), [true, false, false]);
-        assert_eq!(told(&["GET b", "CLIENT ID", "FLUSHALL"]), [true, false, false]);
-        assert!(told(&["GET b", "MULTI", "SET a 1", "EXEC"])[0]);
-        assert_eq!(told(&["KEYS *", "WAIT 1 1", "PUBLISH a 1", "GET a"]), [false; 4]);
+        assert_eq!(unretryable(&["KEYS *", "PING", "SET a 1"]), [true, false, false]);
+        assert_eq!(unretryable(&["GET b", "CLIENT ID", "FLUSHALL"]), [true, false, false]);
+        assert!(unretryable(&["GET b", "MULTI", "SET a 1", "EXEC"])[0]);
+        assert_eq!(unretryable(&["KEYS *", "WAIT 1 1", "PUBLISH a 1", "GET a"]), [false; 4]);
     }
 
     #[test]
-    fn takes_longer_is_what_the_command_says() {
-        assert_eq!(takes_longer(&["wait", "1", "9000"]), Duration::from_secs(9));
-        assert!(takes_longer(&["WAIT", "1", "0"]) > Duration::from_secs(60));
-        assert!(takes_longer(&["SAVE"]) > Duration::from_secs(60));
-        assert_eq!(takes_longer(&["SET", "a", "1"]), Duration::ZERO);
+    fn extra_timeout_follows_the_command() {
+        assert_eq!(extra_timeout(&["wait", "1", "9000"]), Duration::from_secs(9));
+        assert!(extra_timeout(&["WAIT", "1", "0"]) > Duration::from_secs(60));
+        assert!(extra_timeout(&["SAVE"]) > Duration::from_secs(60));
+        assert_eq!(extra_timeout(&["SET", "a", "1"]), Duration::ZERO);
     }
 }

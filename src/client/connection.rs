@@ -270,7 +270,7 @@ impl Connection {
 
     /// Waits for more bytes. All earlier input must have been decoded.
     fn fill(&mut self, deadline: Instant) -> Result<(), LinkError> {
-        assert_eq!(self.input_used, self.input.len(), "decoders take all before they want more");
+        assert_eq!(self.input_used, self.input.len(), "decoders consume all input first");
         self.input_used = 0;
         self.input.resize(READ_BYTES, 0);
         loop {
@@ -318,8 +318,8 @@ fn decode_framed(
         }
         let value = replies.decode(&mut resp)?;
         // A reply must end exactly with its last frame, or the stream is out of sync.
-        let goes_on = frame.flags & FLAG_MORE != 0;
-        if value.is_none() != goes_on || !resp.is_empty() {
+        let has_more = frame.flags & FLAG_MORE != 0;
+        if value.is_none() != has_more || !resp.is_empty() {
             return Err(LinkError::UnexpectedTag);
         }
         if value.is_some() {
@@ -331,8 +331,8 @@ fn decode_framed(
 
 /// The deadline `timeout` from now. [`Duration::MAX`] means no timeout.
 pub(super) fn after(timeout: Duration) -> Instant {
-    const EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-    Instant::now() + timeout.min(EVER)
+    const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+    Instant::now() + timeout.min(FOREVER)
 }
 
 fn remaining(deadline: Instant) -> Result<Duration, LinkError> {

@@ -75,7 +75,7 @@ impl Client {
             return Err(ClientError::NoEndpoint);
         }
         if let Some(leader) = self.leader.take()
-            && self.turn_to(leader)
+            && self.redirect_to(leader)
         {
             return Ok(());
         }
@@ -89,7 +89,8 @@ impl Client {
                 }
             }
             if !self.was_connected || Instant::now() + pause >= give_up {
-                // The cluster was replaced. This request fails, and the next one opens a new session.
+                // The cluster was replaced. This request fails, and the next one opens a new
+                // session.
                 if attempts.iter().all(|(_, error)| is_foreign_cluster(error)) {
                     self.session = None;
                 }
@@ -155,7 +156,7 @@ impl Client {
 
     /// Connects to a possibly new endpoint, and returns whether that succeeded. The address that a
     /// node advertises may be unreachable for this client.
-    fn turn_to(&mut self, endpoint: String) -> bool {
+    fn redirect_to(&mut self, endpoint: String) -> bool {
         let endpoints = &mut self.options.endpoints;
         let known = endpoints.iter().position(|known| *known == endpoint);
         if known.is_none() && (!is_endpoint(&endpoint) || endpoints.len() >= limits::MEMBERS) {

@@ -89,16 +89,22 @@ impl ErrorReply {
     }
 
     /// Whether the command was not executed and may succeed later or on another node.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         matches!(self.code(), "CLUSTERDOWN" | "LOADING") || self.leader().is_some()
+    }
+
+    /// The released name of [`is_retryable`](ErrorReply::is_retryable).
+    #[doc(hidden)]
+    pub fn is_passing(&self) -> bool {
+        self.is_retryable()
     }
 
     /// The redirection target of `MOVED slot host:port` or `REDIRECT host:port`.
     pub fn leader(&self) -> Option<&str> {
-        let mut words = self.text.split(' ');
-        match words.next()? {
-            "MOVED" => words.nth(1),
-            "REDIRECT" => words.next(),
+        let mut fields = self.text.split(' ');
+        match fields.next()? {
+            "MOVED" => fields.nth(1),
+            "REDIRECT" => fields.next(),
             _ => None,
         }
     }

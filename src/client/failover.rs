@@ -16,7 +16,8 @@ use super::endpoints::leader_of;
 use super::error::{ClientError, Doubt, ErrorReply, LinkError};
 use super::request::Request;
 use super::session::{
-    Session, gap, has_number, is_forgotten, is_of_node, is_over, may_be_of_script,
+    Session, gap, has_number, is_node_refusal, is_reply_forgotten, is_session_over,
+    may_be_script_error,
 };
 use crate::kv::commands;
 use crate::kv::commands::Flags;
@@ -230,19 +231,19 @@ impl Client {
     ) -> Step {
         let mark = match &doubt {
             Some((mark, _)) => Some(*mark),
-            None if self.numbers(request) => match self.next_mark() {
+            None if self.needs_number(request) => match self.next_mark() {
                 Ok(mark) => mark,
                 Err(error) => return Step::Elsewhere(error),
             },
             None => None,
         };
         let answer = self.attempt(request, mark);
-        self.judge(request, mark, doubt, answer)
+        self.handle_attempt(request, mark, doubt, answer)
     }
 
     /// Decides what follows an attempt. Sets `doubt` if the command may have been executed, and
     /// clears it once the outcome is known.
-    fn judge<A: AsRef<[u8]>>(
+    fn handle_attempt<A: AsRef<[u8]>>(
         &mut self,
         request: Request<'_, A>,
         mark: Option<SessionMark>,
@@ -270,23 +271,23 @@ impl Client {
         };
         match (result_of(value), mark) {
             (Err(ClientError::InDoubt(Doubt::Server(text))), Some(mark)) => {
-                self.judge_doubt(text, mark, doubt)
+                self.handle_doubt(text, mark, doubt)
             }
             (Err(ClientError::Reply(reply)), Some(mark)) => {
                 let is_block = matches!(request, Request::Transaction(_));
-                if matches!(request, Request::Command(args) if may_be_of_script(args, &reply))
+                if matches!(request, Request::Command(args) if may_be_script_error(args, &reply))
                     && doubt.is_none()
                 {
-                    self.pass(mark, true);
+                    self.advance_past(mark, true);
                 }
-                self.judge_refusal(reply, mark, is_block, doubt)
+                self.handle_refusal(reply, mark, is_block, doubt)
             }
-            (Err(ClientError::Reply(reply)), None) if reply.is_passing() => {
+            (Err(ClientError::Reply(reply)), None) if reply.is_retryable() => {
                 Step::Elsewhere(ClientError::Reply(reply))
             }
             (result, mark) => {
                 if let Some(mark) = mark {
-                    self.pass(mark, false);
+                    self.advance_past(mark, false);
                     *doubt = None;
                 }
                 Step::Done(result)
@@ -295,13 +296,13 @@ impl Client {
     }
 
     /// Handles `-INDOUBT` for a command in a session.
-    fn judge_doubt(
+    fn handle_doubt(
         &mut self,
         text: String,
         mark: SessionMark,
         doubt: &mut Option<(SessionMark, Doubt)>,
     ) -> Step {
-        if is_over(&text) {
+        if is_session_over(&text) {
             self.forget(mark);
             // If this was the only copy, the command was definitely not executed.
             return match doubt.take() {
@@ -309,8 +310,8 @@ impl Client {
                 Some((_, earlier)) => Step::Done(Err(ClientError::InDoubt(earlier))),
             };
         }
-        if is_forgotten(&text) {
-            self.pass(mark, false);
+        if is_reply_forgotten(&text) {
+            self.advance_past(mark, false);
             *doubt = None;
             return Step::Done(Err(ClientError::InDoubt(Doubt::Server(text))));
         }
@@ -319,7 +320,7 @@ impl Client {
     }
 
     /// Handles an error reply to a command in a session.
-    fn judge_refusal(
+    fn handle_refusal(
         &mut self,
         reply: ErrorReply,
         mark: SessionMark,
@@ -329,7 +330,7 @@ impl Client {
         if let Some(next) = gap(&reply) {
             match (doubt.take(), &mut self.session) {
                 // This copy was the only one: the number is free again.
-                (None, Some(session)) if session.id == mark.session => session.go_to(next),
+                (None, Some(session)) if session.id == mark.session => session.reset_to(next),
                 // An earlier copy may still be in flight. Abandoning the session leaves it after a
                 // gap forever.
                 _ => self.forget(mark),
@@ -337,15 +338,15 @@ impl Client {
             return Step::Again;
         }
         // An error before a transaction's EXEC comes from the node, not from the log.
-        if is_of_node(&reply) || (is_block && doubt.is_some()) {
+        if is_node_refusal(&reply) || (is_block && doubt.is_some()) {
             // This error reveals nothing about earlier copies.
-            if doubt.is_some() || reply.is_passing() {
+            if doubt.is_some() || reply.is_retryable() {
                 return Step::Elsewhere(ClientError::Reply(reply));
             }
             return Step::Done(Err(ClientError::Reply(reply)));
         }
         // An older node may have refused it without counting it.
-        self.pass(mark, true);
+        self.advance_past(mark, true);
         *doubt = None;
         Step::Done(Err(ClientError::Reply(reply)))
     }
@@ -383,7 +384,7 @@ impl Client {
     }
 
     /// Whether the request gets a session number. A transaction does if it contains a write.
-    fn numbers<A: AsRef<[u8]>>(&self, request: Request<'_, A>) -> bool {
+    fn needs_number<A: AsRef<[u8]>>(&self, request: Request<'_, A>) -> bool {
         match request {
             Request::Command(args) => self.takes_number(args),
             Request::Transaction(commands) => {
@@ -407,7 +408,7 @@ impl Client {
                 }
                 Attempt::Answered(value) => match result_of(value) {
                     // It may have shared its batch with a write that grows the store.
-                    Err(ClientError::Reply(reply)) if is_of_node(&reply) => {
+                    Err(ClientError::Reply(reply)) if is_node_refusal(&reply) => {
                         return Err(ClientError::Reply(reply));
                     }
                     // A session may have been opened. A retry with the same token finds it.
@@ -424,9 +425,9 @@ impl Client {
     }
 
     /// Records that a number was used or, if `is_unsure`, may have been.
-    pub(super) fn pass(&mut self, mark: SessionMark, is_unsure: bool) {
+    pub(super) fn advance_past(&mut self, mark: SessionMark, is_unsure: bool) {
         if let Some(session) = self.session.as_mut().filter(|it| it.id == mark.session) {
-            session.pass(mark.number);
+            session.advance_past(mark.number);
             session.is_unsure = is_unsure;
         }
     }
@@ -443,8 +444,8 @@ impl Client {
     ) -> Attempt {
         let connection = self.connection.as_mut().expect("callers connect first");
         request.queue(mark, connection);
-        let patience = self.options.reply_timeout.saturating_add(request.takes_longer());
-        let deadline = after(patience);
+        let reply_timeout = self.options.reply_timeout.saturating_add(request.extra_timeout());
+        let deadline = after(reply_timeout);
         match connection.flush(deadline).and_then(|()| request.receive(connection, deadline)) {
             Ok(value) => Attempt::Answered(value),
             Err(error) => Attempt::Lost(error),

@@ -3,12 +3,14 @@
 //! Commands whose replies were lost are retried one at a time and in order.
 
 use super::block::is_command;
-use super::command::{is_repeatable, overtaken, takes_longer};
+use super::command::{extra_timeout, is_repeatable, overtaken};
 use super::connection::after;
 use super::endpoints::leader_of;
 use super::error::{ClientError, Doubt, LinkError};
 use super::failover::{Client, check_size, encoded_bytes, result_of};
-use super::session::{Session, gap, is_forgotten, is_of_node, is_over, may_be_of_script};
+use super::session::{
+    Session, gap, is_node_refusal, is_reply_forgotten, is_session_over, may_be_script_error,
+};
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
@@ -41,7 +43,7 @@ impl Client {
     /// does not stop the pipeline. For MULTI and WATCH see [`command`](Client::command).
     pub fn pipeline(&mut self, commands: &[Vec<impl AsRef<[u8]>>]) -> Vec<Outcome> {
         let mut results = Vec::with_capacity(commands.len());
-        let (mut is_stopped, mut is_patient) = (false, true);
+        let (mut is_stopped, mut may_fail_over) = (false, true);
         while results.len() < commands.len() {
             let rest = &commands[results.len()..];
             if !is_stopped {
@@ -54,7 +56,7 @@ impl Client {
             } else if let Err(error) = check_size(&rest[0]) {
                 results.push(Err(error));
             } else {
-                is_stopped = self.window(rest, &mut results, &mut is_patient).is_some();
+                is_stopped = self.window(rest, &mut results, &mut may_fail_over).is_some();
             }
         }
         results
@@ -67,7 +69,7 @@ impl Client {
         &mut self,
         commands: &[Vec<impl AsRef<[u8]>>],
         results: &mut Vec<Outcome>,
-        is_patient: &mut bool,
+        may_fail_over: &mut bool,
     ) -> Option<Stop> {
         if let Err(error) = self.connect_until(after(self.options.retry_timeout)) {
             results.push(Err(error));
@@ -76,7 +78,7 @@ impl Client {
         // Send the first command alone, to find out the session's next number.
         if !self.is_sure() && self.takes_number(&commands[0]) {
             let result = self.command(&commands[0]);
-            let stop = stop_behind(&result, self.has_sessions());
+            let stop = stop_after(&result, self.has_sessions());
             results.push(result);
             return stop;
         }
@@ -85,7 +87,7 @@ impl Client {
         let (answers, mut lost) = self.receive_window(&commands[..marks.len()]);
         self.leader = answers.iter().find_map(|answer| leader_of(answer.as_ref().err()?));
         let refused = refused_from(&commands[..marks.len()], &answers);
-        let refused = refused.filter(|_| *is_patient && block.is_plain());
+        let refused = refused.filter(|_| *may_fail_over && block.is_plain());
         let endpoint = if lost.is_some() { self.abandon() } else { self.endpoint().to_owned() };
         let overtaken =
             if lost.is_some() { overtaken(&commands[..marks.len()]) } else { Vec::new() };
@@ -96,8 +98,8 @@ impl Client {
                 // This node has just refused the command.
                 self.abandon();
                 let result = self.command(args);
-                let stop = stop_behind(&result, self.takes_number(args));
-                *is_patient = !is_passing(&result);
+                let stop = stop_after(&result, self.takes_number(args));
+                *may_fail_over = !is_retryable(&result);
                 results.push(result);
                 return stop;
             }
@@ -124,7 +126,7 @@ impl Client {
             };
             self.note_database(args, result.is_ok());
             // A read that cannot be retried does not stop the pipeline.
-            stop = stop.or(stop_behind(&result, mark.is_some()).filter(|_| !is_past));
+            stop = stop.or(stop_after(&result, mark.is_some()).filter(|_| !is_past));
             is_cut_off |= matches!(result, Err(ClientError::Unreachable { .. }));
             results.push(result);
         }
@@ -180,14 +182,14 @@ impl Client {
         &mut self,
         queued: &[Vec<impl AsRef<[u8]>>],
     ) -> (Vec<Outcome>, Option<LinkError>) {
-        let patience = self.options.reply_timeout;
+        let reply_timeout = self.options.reply_timeout;
         let connection = self.connection.as_mut().expect("its commands were just queued");
         let mut answers = Vec::with_capacity(queued.len());
-        if let Err(error) = connection.flush(after(patience)) {
+        if let Err(error) = connection.flush(after(reply_timeout)) {
             return (answers, Some(error));
         }
         for args in queued {
-            match connection.receive(after(patience.saturating_add(takes_longer(args)))) {
+            match connection.receive(after(reply_timeout.saturating_add(extra_timeout(args)))) {
                 Ok(value) => answers.push(result_of(value)),
                 Err(error) => return (answers, Some(error)),
             }
@@ -204,26 +206,26 @@ impl Client {
         stop: Option<Stop>,
     ) -> Outcome {
         match answer {
-            Err(ClientError::InDoubt(Doubt::Server(text))) if is_forgotten(&text) => {
-                self.pass(mark, false);
+            Err(ClientError::InDoubt(Doubt::Server(text))) if is_reply_forgotten(&text) => {
+                self.advance_past(mark, false);
                 Err(ClientError::InDoubt(Doubt::Server(text)))
             }
             Err(ClientError::InDoubt(doubt)) => self.settle_doubt(args, mark, doubt, stop),
             Err(ClientError::Reply(reply)) if gap(&reply).is_some() => {
                 // After a refusal, the refused command's number is the next one.
                 if !matches!(stop, Some(Stop::Refused)) {
-                    self.pass(mark, true);
+                    self.advance_past(mark, true);
                 }
                 Err(ClientError::NotSent)
             }
-            Err(ClientError::Reply(reply)) if is_of_node(&reply) => {
-                if may_be_of_script(args, &reply) {
-                    self.pass(mark, true);
+            Err(ClientError::Reply(reply)) if is_node_refusal(&reply) => {
+                if may_be_script_error(args, &reply) {
+                    self.advance_past(mark, true);
                 }
                 Err(ClientError::Reply(reply))
             }
             answer => {
-                self.pass(mark, false);
+                self.advance_past(mark, false);
                 answer
             }
         }
@@ -238,8 +240,8 @@ impl Client {
         stop: Option<Stop>,
     ) -> Outcome {
         // If the session has ended, neither this command nor the later ones were executed.
-        let is_over = matches!(&doubt, Doubt::Server(text) if is_over(text));
-        if stop.is_none() && !is_over {
+        let is_session_over = matches!(&doubt, Doubt::Server(text) if is_session_over(text));
+        if stop.is_none() && !is_session_over {
             return self.command_after(args, Some((mark, doubt)));
         }
         // It may still be in flight. Abandoning the session leaves it after the refused number, so
@@ -247,7 +249,7 @@ impl Client {
         self.forget(mark);
         match stop {
             None => self.command_after(args, None),
-            Some(Stop::InDoubt) if !is_over => Err(ClientError::InDoubt(doubt)),
+            Some(Stop::InDoubt) if !is_session_over => Err(ClientError::InDoubt(doubt)),
             Some(_) => Err(ClientError::NotSent),
         }
     }
@@ -261,24 +263,26 @@ fn refused_from(sent: &[Vec<impl AsRef<[u8]>>], answers: &[Outcome]) -> Option<u
     if answers.len() < sent.len() || sent.iter().any(ties) {
         return None;
     }
-    let first = answers.iter().position(is_passing)?;
+    let first = answers.iter().position(is_retryable)?;
     let is_undone = |(args, answer): (&Vec<_>, &Outcome)| match answer {
-        Err(ClientError::Reply(reply)) if is_of_node(reply) || gap(reply).is_some() => true,
+        Err(ClientError::Reply(reply)) if is_node_refusal(reply) || gap(reply).is_some() => true,
         _ => is_repeatable(args),
     };
     sent.iter().zip(answers).skip(first).all(is_undone).then_some(first)
 }
 
-fn is_passing(result: &Outcome) -> bool {
-    matches!(result, Err(ClientError::Reply(reply)) if reply.is_passing())
+fn is_retryable(result: &Outcome) -> bool {
+    matches!(result, Err(ClientError::Reply(reply)) if reply.is_retryable())
 }
 
 /// Whether the pipeline must stop because this command may not have been executed.
-fn stop_behind(result: &Outcome, is_in_session: bool) -> Option<Stop> {
+fn stop_after(result: &Outcome, is_in_session: bool) -> Option<Stop> {
     match result {
         Err(ClientError::InDoubt(_) | ClientError::Unreachable { .. }) => Some(Stop::InDoubt),
         Err(ClientError::NotSent) => Some(Stop::Refused),
-        Err(ClientError::Reply(reply)) if is_in_session && is_of_node(reply) => Some(Stop::Refused),
+        Err(ClientError::Reply(reply)) if is_in_session && is_node_refusal(reply) => {
+            Some(Stop::Refused)
+        }
         _ => None,
     }
 }

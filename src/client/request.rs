@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use super::block::Block;
-use super::command::{is_repeatable, takes_longer};
+use super::command::{extra_timeout, is_repeatable};
 use super::connection::Connection;
 use super::error::{ClientError, ErrorReply, LinkError};
 use super::failover::{Client, check_size, encoded_bytes};
@@ -40,9 +40,9 @@ impl<A: AsRef<[u8]>> Request<'_, A> {
     }
 
     /// The extra reply timeout that it needs.
-    pub(super) fn takes_longer(self) -> Duration {
+    pub(super) fn extra_timeout(self) -> Duration {
         match self {
-            Request::Command(args) => takes_longer(args),
+            Request::Command(args) => extra_timeout(args),
             // No command blocks inside a transaction.
             Request::Transaction(_) => Duration::ZERO,
         }
@@ -90,12 +90,12 @@ impl<A: AsRef<[u8]>> Request<'_, A> {
 /// The command's name, if it would end or abort the transaction.
 fn ends_a_block(args: &[impl AsRef<[u8]>]) -> Option<&'static str> {
     let names = ["MULTI", "EXEC", "DISCARD", "RESET", "WATCH", "UNWATCH", "QUIT"];
-    let word = args.first()?.as_ref();
-    names.into_iter().find(|name| word.eq_ignore_ascii_case(name.as_bytes()))
+    let first = args.first()?.as_ref();
+    names.into_iter().find(|name| first.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 /// The error if the connection's state does not allow a transaction to start.
-fn misplaced(block: Block) -> Option<ClientError> {
+fn state_error(block: Block) -> Option<ClientError> {
     let text = match block {
         Block { is_lost: true, .. } => return Some(ClientError::BlockLost),
         Block { is_open: true, .. } => "ERR MULTI calls can not be nested",
@@ -120,14 +120,14 @@ impl Client {
         &mut self,
         commands: &[Vec<impl AsRef<[u8]>>],
     ) -> Result<Value, ClientError> {
-        if let Some(error) = misplaced(self.block) {
+        if let Some(error) = state_error(self.block) {
             return Err(error);
         }
         if commands.is_empty() {
             return Err(ClientError::NoCommand);
         }
-        if let Some(word) = commands.iter().find_map(|args| ends_a_block(args)) {
-            let text = format!("ERR {word} is not allowed in a transaction");
+        if let Some(command) = commands.iter().find_map(|args| ends_a_block(args)) {
+            let text = format!("ERR {command} is not allowed in a transaction");
             return Err(ClientError::Reply(ErrorReply { text }));
         }
         commands.iter().try_for_each(|args| check_size(args))?;

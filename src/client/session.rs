@@ -32,12 +32,12 @@ impl Session {
     }
 
     /// Advances past a number that was sent.
-    pub(super) fn pass(&mut self, number: RequestSeq) {
+    pub(super) fn advance_past(&mut self, number: RequestSeq) {
         self.next = self.next.max(number.next());
     }
 
     /// Adopts the next number that the server expects.
-    pub(super) fn go_to(&mut self, next: RequestSeq) {
+    pub(super) fn reset_to(&mut self, next: RequestSeq) {
         self.next = next;
         self.is_unsure = false;
     }
@@ -58,24 +58,24 @@ pub(super) fn gap(reply: &ErrorReply) -> Option<RequestSeq> {
 }
 
 /// Whether a node refused the command before the log, so that the session has not counted it.
-pub(super) fn is_of_node(reply: &ErrorReply) -> bool {
+pub(super) fn is_node_refusal(reply: &ErrorReply) -> bool {
     let codes = ["CLUSTERDOWN", "LOADING", "OOM", "MISCONF", "REDIRECT", "MOVED", "NOAUTH"];
     codes.contains(&reply.code())
 }
 
 /// Whether the error may be the result of a script instead, which its session has counted.
-pub(super) fn may_be_of_script(args: &[impl AsRef<[u8]>], reply: &ErrorReply) -> bool {
+pub(super) fn may_be_script_error(args: &[impl AsRef<[u8]>], reply: &ErrorReply) -> bool {
     matches!(reply.code(), "OOM" | "MISCONF")
         && resolve(args).is_some_and(|command| command.group == Group::Scripting)
 }
 
 /// Whether an `-INDOUBT` reports that the session has ended.
-pub(super) fn is_over(text: &str) -> bool {
+pub(super) fn is_session_over(text: &str) -> bool {
     text == SESSION_OVER
 }
 
 /// Whether an `-INDOUBT` reports that the reply is no longer stored, so a retry is pointless.
-pub(super) fn is_forgotten(text: &str) -> bool {
+pub(super) fn is_reply_forgotten(text: &str) -> bool {
     text == REPLY_FORGOTTEN
 }
 
@@ -84,33 +84,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn has_number_is_what_the_log_carries() {
+    fn has_number_accepts_only_logged_writes() {
         assert!(has_number(&["set", "a", "1"]));
         assert!(has_number(&["SESSION", "close", "4"]));
         assert!(!has_number(&["GET", "a"]));
-        assert!(!has_number(&["SET", "a"]), "it is refused by itself");
-        assert!(!has_number(&["EXEC"]), "what it does depends on its connection");
+        assert!(!has_number(&["SET", "a"]), "its arity is wrong");
+        assert!(!has_number(&["EXEC"]), "it depends on its connection");
         assert!(!has_number(&["RAFT", "REMOVE", "1"]));
         assert!(!has_number(&[] as &[&str]));
     }
 
     #[test]
-    fn replies_are_told_apart() {
+    fn error_replies_are_classified() {
         let reply = |text: &str| ErrorReply { text: text.to_owned() };
         assert_eq!(gap(&reply("SESSIONGAP 5 is the next")), Some(RequestSeq(5)));
         assert_eq!(gap(&reply("ERR 5")), None);
-        assert!(is_of_node(&reply("OOM command not allowed")));
-        assert!(!is_of_node(&reply("ERR value is not an integer or out of range")));
-        assert!(is_over(SESSION_OVER) && !is_over(REPLY_FORGOTTEN));
+        assert!(is_node_refusal(&reply("OOM command not allowed")));
+        assert!(!is_node_refusal(&reply("ERR value is not an integer or out of range")));
+        assert!(is_session_over(SESSION_OVER) && !is_session_over(REPLY_FORGOTTEN));
     }
 
     #[test]
-    fn pass_goes_on_and_a_gap_goes_back() {
+    fn number_advances_and_rewinds_after_a_gap() {
         let mut session = Session::new(SessionId(3));
-        session.pass(RequestSeq(4));
-        session.pass(RequestSeq(2));
+        session.advance_past(RequestSeq(4));
+        session.advance_past(RequestSeq(2));
         assert_eq!(session.next().number, RequestSeq(5));
-        session.go_to(RequestSeq(3));
+        session.reset_to(RequestSeq(3));
         assert_eq!(session.next().number, RequestSeq(3));
     }
 }

@@ -119,7 +119,7 @@ impl Watch {
                     return Ok(());
                 }
                 Ok((_, Value::Error(text))) => match (ErrorReply { text }) {
-                    reply if reply.is_passing() => ClientError::Reply(reply),
+                    reply if reply.is_retryable() => ClientError::Reply(reply),
                     reply => return Err(ClientError::Reply(reply)),
                 },
                 Ok(_) => ClientError::Reply(ErrorReply {

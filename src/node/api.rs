@@ -100,7 +100,7 @@ impl Node {
     }
 
     /// Whether commands wait for a long script, on this node or on the leader.
-    pub(crate) fn is_behind_script(&self) -> bool {
+    pub(crate) fn is_blocked_by_script(&self) -> bool {
         self.frontend.holds_writes() && !self.stopping.has_begun()
     }
 
@@ -124,8 +124,9 @@ impl Node {
         self.frontend.end_waits(&mut self.backend, effects);
     }
 
-    /// Whether the client could send its next command on another connection. A library does not look
-    /// for a closed connection during its set-up or a transaction. `is_urgent` ignores the set-up.
+    /// Whether the client could send its next command on another connection. A library does not
+    /// look for a closed connection during its set-up or a transaction. `is_urgent` ignores the
+    /// set-up.
     pub(crate) fn can_reconnect(&self, id: ClientId, is_urgent: bool) -> bool {
         self.backend.clients.get(id).is_some_and(|client| {
             let last = introspection::find(client.last_command.as_bytes());
@@ -183,7 +184,8 @@ impl Node {
         changes
     }
 
-    /// Takes the result of the last log read, if it has completed, and returns where the next starts.
+    /// Takes the result of the last log read, if it has completed, and returns where the next
+    /// starts.
     pub(crate) fn exchange_log_read(&mut self, read: Option<Vec<Entry>>) -> Option<LogIndex> {
         let consumed = self.backend.snapshots.consumed_index(&self.backend.replica);
         let raft = self.backend.replica.raft_mut();
@@ -248,7 +250,7 @@ impl Node {
     /// Whether the driver should read client sockets. False while the gateway's window is full or
     /// the node is stopping.
     pub fn accepts_requests(&self) -> bool {
-        self.frontend.has_room() && !self.stopping.has_begun()
+        self.frontend.has_capacity() && !self.stopping.has_begun()
     }
 
     /// The Raft state, for tests and checkers.

@@ -115,7 +115,7 @@ impl Node {
     /// Invalidates the watches on missing keys that have been created. It also runs before a parked
     /// WATCH or EXEC: the changes applied so far precede that WATCH, and may have been read before
     /// that EXEC.
-    pub(super) fn feed_absent(&mut self) {
+    pub(super) fn check_absent_watches(&mut self) {
         let backend = &mut self.backend;
         if !backend.snapshots.is_loading() {
             backend.clients.check_absent_keys(backend.replica.store().history());
@@ -176,7 +176,7 @@ impl Node {
     pub(super) fn publish_changes(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         if self.backend.has_visible_state() {
             self.frontend.follow_users(&mut self.backend, now, effects);
-            self.feed_absent();
+            self.check_absent_watches();
             self.backend.subscriptions.deliver(
                 &self.backend.config,
                 &self.backend.replica,

@@ -39,7 +39,7 @@ pub struct Backend {
 impl Backend {
     /// The error to reply with if this node is inactive, removed or loading, and so does not follow
     /// the cluster's changes.
-    pub fn outsider(&self) -> Option<Reply> {
+    pub fn unavailable_error(&self) -> Option<Reply> {
         let refused = |text: String| Some(Reply::Error(text.into()));
         if let Some(reason) = self.members.recovering_reason() {
             return refused(format!("CLUSTERDOWN this node is inactive: {reason}"));
@@ -53,7 +53,9 @@ impl Backend {
     pub fn role(&self) -> Role {
         match self.replica.raft().role() {
             _ if self.replica.raft().is_recovering() => Role::Recovering,
-            RoleName::Follower if self.members.is_brought_up(&self.replica) => Role::Learner,
+            RoleName::Follower if self.members.is_replaying_to_admission(&self.replica) => {
+                Role::Learner
+            }
             RoleName::Follower | RoleName::PreCandidate if self.replica.was_removed() => {
                 Role::Removed
             }
@@ -96,7 +98,8 @@ impl Backend {
         self.telemetry.tracer.collect(&self.clients, effects);
     }
 
-    /// Collects the metrics of all components. `blocked` is the frontend's count of blocked clients.
+    /// Collects the metrics of all components. `blocked` is the frontend's count of blocked
+    /// clients.
     pub fn metrics(&self, now: Instant, blocked: usize) -> Metrics<'_> {
         let (raft, store) = (self.replica.raft(), self.replica.store());
         let totals = store.totals();
@@ -109,7 +112,7 @@ impl Backend {
                 }
             })
             .collect();
-        let (channels, patterns) = self.subscriptions.subscribers().heard();
+        let (channels, patterns) = self.subscriptions.subscribers().totals();
         Metrics {
             config: &self.config,
             commands: &self.clients.stats,

@@ -47,7 +47,7 @@ struct Contact {
     /// The peer's last note on this connection. Older releases send none.
     note: Option<Alive>,
     /// Whether the last note to the peer reported that its messages arrive.
-    is_told_heard: bool,
+    reported_heard: bool,
     next_note: Instant,
 }
 
@@ -71,7 +71,7 @@ impl Contacts {
             heard: now,
             is_silent: false,
             note: None,
-            is_told_heard: true,
+            reported_heard: true,
             next_note: now,
         };
         self.connected.insert(peer, contact);
@@ -86,7 +86,7 @@ impl Contacts {
     pub fn heard(&mut self, now: Instant, peer: ServerId) -> bool {
         self.connected.get_mut(&peer).is_some_and(|contact| {
             (contact.heard, contact.is_silent) = (now, false);
-            !contact.is_told_heard
+            !contact.reported_heard
         })
     }
 
@@ -145,13 +145,14 @@ impl Contacts {
                 contact.heard = now;
             }
             contact.is_silent = expects_traffic && now.since(contact.heard) >= silence(config);
-            // Followers answer every heartbeat, and must soon stop sending writes that do not arrive.
+            // Followers answer every heartbeat, and must soon stop sending writes that do not
+            // arrive.
             let is_overdue =
                 raft.is_leader() && now.since(contact.heard) >= config.raft.election_timeout.1;
             let hears_receiver = !contact.is_silent && !is_overdue;
-            let is_news =
-                std::mem::replace(&mut contact.is_told_heard, hears_receiver) != hears_receiver;
-            if (is_news || now >= contact.next_note) && !raft.is_recovering() {
+            let has_changed =
+                std::mem::replace(&mut contact.reported_heard, hears_receiver) != hears_receiver;
+            if (has_changed || now >= contact.next_note) && !raft.is_recovering() {
                 contact.next_note = now.after(silence(config) / 5);
                 due.push((*id, Alive { hears_receiver, memory }));
             }

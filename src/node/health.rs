@@ -69,8 +69,8 @@ pub struct Health {
     impaired: Option<(Impairment, Instant)>,
     /// Why no new batch is sent, if none is.
     holds_writes: Option<Impairment>,
-    /// A commit index that the leader announced, and by when this node should reach it. It is renewed
-    /// once it has.
+    /// A commit index that the leader announced, and by when this node should reach it. It is
+    /// renewed once it has.
     lag_marker: (LogIndex, Instant),
     next_disconnect: Instant,
     pub is_draining: bool,

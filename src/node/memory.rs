@@ -1,7 +1,7 @@
 //! The memory limit in force.
 //!
-//! Every node stores all data, so the limit is the lowest of this node's own and the defaults of all
-//! voters. A limit that is set explicitly on a follower affects only that node's clients.
+//! Every node stores all data, so the limit is the lowest of this node's own and the defaults of
+//! all voters. A limit that is set explicitly on a follower affects only that node's clients.
 
 use super::backend::Backend;
 use crate::proto::message::GrowthRefusal;

@@ -49,6 +49,8 @@ pub(crate) use requests::HttpContext;
 pub use requests::{Request, Requests};
 use shutdown::Stopping;
 #[doc(hidden)]
+pub use snapshots::restore;
+#[doc(hidden)]
 pub use snapshots::restore as refound;
 use snapshots::{Snapshots, log_tail_bytes, snapshot_of};
 pub use status::{Peer, PeersStamp, Role, Status};
@@ -97,7 +99,7 @@ impl Node {
         seed: u64,
         now: Instant,
     ) -> Node {
-        let founder = |node: &crate::config::NodeConfig| Founder {
+        let initial_member = |node: &crate::config::NodeConfig| Founder {
             id: node.id,
             peer: node.peer.clone(),
             client: node.client.clone(),
@@ -105,8 +107,8 @@ impl Node {
         };
         // Don't bootstrap when joining a cluster or after losing persistent state. Otherwise a
         // cluster whose disks are all corrupt would bootstrap an empty one.
-        let may_found = config.join.is_empty() && recovered.recovering.is_none();
-        let founders = config.cluster.nodes.iter().filter(|_| may_found);
+        let may_bootstrap = config.join.is_empty() && recovered.recovering.is_none();
+        let initial_members = config.cluster.nodes.iter().filter(|_| may_bootstrap);
         let identity = recovered.identity;
         let mut snapshots = Snapshots::new(recovered.snapshot.as_ref());
         let wall_offset = recovered_wall_offset(
@@ -120,7 +122,7 @@ impl Node {
             id: identity.server,
             incarnation: identity.incarnation,
             config: config.raft.clone(),
-            founders: founders.map(founder).collect(),
+            founders: initial_members.map(initial_member).collect(),
             hard_state: recovered.hard_state,
             snapshot,
             log_tail_bytes: log_tail_bytes(config),
@@ -182,7 +184,7 @@ impl Node {
             ),
             SnapshotReader::Load => {
                 if let Some(header) =
-                    self.backend.snapshots.load_piece(&mut self.backend.replica, id, offset, bytes)
+                    self.backend.snapshots.load_chunk(&mut self.backend.replica, id, offset, bytes)
                 {
                     self.snapshot_loaded(now, &header, effects);
                 }
@@ -217,7 +219,7 @@ impl Node {
             }
             Input::ClientArrived { client, info } => self.backend.clients.arrive(now, client, info),
             Input::Requests { batch } => {
-                self.frontend.take_turn(&mut self.backend, now, &batch, effects)
+                self.frontend.handle_requests(&mut self.backend, now, &batch, effects)
             }
             Input::Drained { client, bytes } => {
                 self.backend.clients.drained(client, bytes);

@@ -1,6 +1,7 @@
 //! Unreplicated, best-effort messages between members.
 //!
-//! A note travels as an admin request of term 0, which every release ignores if it does not know it.
+//! A note travels as an admin request of term 0, which every release ignores if it does not know
+//! it.
 
 use super::Effect;
 use super::backend::Backend;

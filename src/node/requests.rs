@@ -132,7 +132,7 @@ impl Requests {
 
     /// Keeps requests until their [`cost`](Requests::cost) reaches `most`, and returns the rest.
     /// The first request is always kept.
-    pub fn split_behind(&mut self, most: usize) -> Requests {
+    pub fn split_off_excess(&mut self, most: usize) -> Requests {
         let mut rest = Requests::default();
         if self.cost() <= most {
             return rest;
@@ -144,6 +144,12 @@ impl Requests {
         }
         *self = first;
         rest
+    }
+
+    /// The released name of [`split_off_excess`](Requests::split_off_excess).
+    #[doc(hidden)]
+    pub fn split_behind(&mut self, most: usize) -> Requests {
+        self.split_off_excess(most)
     }
 
     /// The client and the request at `position`.
@@ -172,7 +178,7 @@ impl Requests {
 
     fn push_text(&mut self, client: ClientId, kind: Kind, text: &str) {
         let start = self.end();
-        assert_eq!(start, self.arena.len(), "a command was left without its name");
+        assert_eq!(start, self.arena.len(), "the arena has an unregistered command");
         self.arena.extend_from_slice(text.as_bytes());
         self.heads.push(Head { client, kind, start, end: self.arena.len() });
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::types::Instant;
 
 /// How long a stopping node waits for pending commands.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const GRACE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// The part of it in which long reads continue. Their replies can be large, and must still be sent.
 const LONG_READS: Duration = Duration::from_millis(500);
@@ -23,7 +23,7 @@ pub(super) struct Stopping {
 impl Stopping {
     /// Starts the grace period.
     pub fn begin(&mut self, now: Instant) {
-        self.deadline = Some(now.after(PATIENCE));
+        self.deadline = Some(now.after(GRACE_PERIOD));
     }
 
     pub fn has_begun(&self) -> bool {
@@ -37,7 +37,7 @@ impl Stopping {
 
     #[inline]
     pub fn ends_long_reads(&self, now: Instant) -> bool {
-        self.deadline.is_some_and(|deadline| now.after(PATIENCE - LONG_READS) >= deadline)
+        self.deadline.is_some_and(|deadline| now.after(GRACE_PERIOD - LONG_READS) >= deadline)
     }
 
     pub fn abandon(&mut self) {

@@ -63,13 +63,13 @@ impl Node {
         self.backend.replica.stop_if_outdated(effects);
         self.frontend.release_reads(&mut self.backend, now, effects);
         self.frontend.release_held(&mut self.backend, now, self.stopping.has_begun(), effects);
-        self.feed_absent();
+        self.check_absent_watches();
         super::census::finish(&mut self.backend, now, effects);
         if self.backend.health.is_due(now) && self.backend.check_health(now, effects) {
             self.frontend.disconnect_listeners(&mut self.backend, effects);
         }
         self.frontend.serve_waiters(&mut self.backend, now, self.stopping.has_begun(), effects);
-        self.frontend.take_parked(&mut self.backend, now, effects);
+        self.frontend.run_parked(&mut self.backend, now, effects);
         self.frontend.advance_listings(&mut self.backend, effects);
         self.frontend.observe_work(&mut self.backend, now, effects);
         self.frontend.seal_turn(&self.backend);
@@ -165,10 +165,10 @@ impl Node {
                     let reader = SnapshotReader::Peer(to);
                     effects.push(Effect::ReadSnapshot { id, offset, length, reader });
                 }
-                Action::WriteSnapshot(piece) => backend.snapshots.receive_piece(
+                Action::WriteSnapshot(chunk) => backend.snapshots.receive_chunk(
                     &mut backend.replica,
                     &backend.members,
-                    piece,
+                    chunk,
                     effects,
                 ),
                 Action::AbandonSnapshot => backend.snapshots.abandon_received(effects),

@@ -63,7 +63,7 @@ impl AbsentKeys {
     }
 
     /// Invalidates all watches after the state was replaced: any key may have existed meanwhile.
-    pub fn begin_anew(&mut self, history: &History, clients: &mut Clients) {
+    pub fn reset(&mut self, history: &History, clients: &mut Clients) {
         self.position = history.end();
         self.change_all(clients);
     }

@@ -245,7 +245,7 @@ impl Clients {
             login: Login::Anonymous,
         };
         let before = self.connections[place].replace(client);
-        assert!(before.is_none(), "the driver says that a client is gone before it reuses a slot");
+        assert!(before.is_none(), "the driver sends ClientGone before it reuses a slot");
         self.count += 1;
     }
 
@@ -356,7 +356,7 @@ impl Clients {
 
     /// Whether the client's next read must wait for its output to drain. If so, the read is counted
     /// as pending again.
-    pub fn sets_aside(&mut self, id: ClientId) -> bool {
+    pub fn throttles_read(&mut self, id: ClientId) -> bool {
         if self.behind == 0 {
             return false;
         }
@@ -436,18 +436,18 @@ impl Clients {
     /// The protocol to encode a push in, or `None` if this client, or all clients together, have
     /// too many unsent pushes.
     pub fn pushes_in(&mut self, id: ClientId) -> Option<Protocol> {
-        let has_room = self.has_push_room();
+        let has_capacity = self.has_push_capacity();
         let client = self.find(id).filter(|client| !client.closing)?;
-        (has_room && client.pushed_bytes < limits::PUSH_WINDOW_BYTES).then_some(client.protocol)
+        (has_capacity && client.pushed_bytes < limits::PUSH_WINDOW_BYTES).then_some(client.protocol)
     }
 
     /// Whether the unsent pushes of all clients are below their limit.
-    pub fn has_push_room(&self) -> bool {
+    pub fn has_push_capacity(&self) -> bool {
         self.pushed_bytes < limits::PUSHED_BYTES
     }
 
     /// Whether the client has unsent pushes, so that a call to [`Clients::drained`] will follow.
-    pub fn has_untaken(&mut self, id: ClientId) -> bool {
+    pub fn has_unsent_pushes(&mut self, id: ClientId) -> bool {
         self.find(id).is_some_and(|client| client.pushed_bytes > 0)
     }
 
@@ -627,7 +627,7 @@ impl Clients {
     /// Invalidates all watches on missing keys, because a snapshot replaced the state.
     pub fn reset_absent_keys(&mut self, history: &History) {
         let mut absent = std::mem::take(&mut self.absent);
-        absent.begin_anew(history, self);
+        absent.reset(history, self);
         self.absent = absent;
     }
 
@@ -649,7 +649,7 @@ impl Clients {
     }
 
     /// Puts back clients that this turn had no time for. They come first in the next turn.
-    pub fn put_off_unparked(&mut self, ids: impl Iterator<Item = ClientId>) {
+    pub fn requeue_unparked(&mut self, ids: impl Iterator<Item = ClientId>) {
         self.unparked.splice(..0, ids);
     }
 }
@@ -680,12 +680,12 @@ impl Client {
 
     /// The number of the slot that was opened last.
     pub fn newest_slot(&self) -> Option<u64> {
-        let behind = self.first_slot + self.slots.len() as u64;
-        behind.checked_sub(1)
+        let end = self.first_slot + self.slots.len() as u64;
+        end.checked_sub(1)
     }
 
     /// Turns replies back on, starting with the current command.
-    pub fn speak_again(&mut self) {
+    pub fn enable_replies(&mut self) {
         self.is_silent = false;
         self.skips_next = false;
         if let Some(Slot::Command { is_silent, .. }) = self.slots.back_mut() {

@@ -59,8 +59,9 @@ impl CommandStats {
 
     pub fn count_error(&mut self, command: Option<&'static Command>, error: &str) {
         let prefix = error.split(' ').next().filter(|prefix| {
-            let has_room = self.errors.len() < ERROR_PREFIXES || self.errors.contains_key(*prefix);
-            has_room
+            let has_capacity =
+                self.errors.len() < ERROR_PREFIXES || self.errors.contains_key(*prefix);
+            has_capacity
                 && (1..=32).contains(&prefix.len())
                 && prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         });

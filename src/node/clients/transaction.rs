@@ -82,9 +82,9 @@ impl Transaction {
     }
 
     /// Whether any queued command accesses the store.
-    pub fn is_of_store(&self) -> bool {
-        let mut rows = self.queued.iter().filter_map(|queued| queued.command.as_ref().ok());
-        rows.any(|row| !matches!(row.handler, Handler::Connection { .. }))
+    pub fn uses_store(&self) -> bool {
+        let mut specs = self.queued.iter().filter_map(|queued| queued.command.as_ref().ok());
+        specs.any(|spec| !matches!(spec.handler, Handler::Connection { .. }))
     }
 
     pub fn push(&mut self, command: Result<&'static Command, CommandError>, args: Args<'_>) {

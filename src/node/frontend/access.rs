@@ -210,7 +210,7 @@ impl Frontend {
             && !self.was_admitted
             && self.is_refused_while_joining(backend, call, read_mode)
         {
-            result = Err(backend.outsider().unwrap_or(Reply::Error(
+            result = Err(backend.unavailable_error().unwrap_or(Reply::Error(
                 "CLUSTERDOWN this node is still joining the cluster".into(),
             )));
         }

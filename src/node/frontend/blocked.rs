@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::Frontend;
-use super::local::client::pass_clients;
+use super::local::client::charge_client_scan;
 use crate::kv::commands::server::clients::Paused;
 use crate::kv::commands::server::general;
 use crate::limits;
@@ -22,7 +22,7 @@ use crate::types::{ClientId, Instant, LogIndex};
 struct Held {
     origin: Origin,
     until: Instant,
-    what: For,
+    what: WaitKind,
 }
 
 const UNBLOCKED: Reply =
@@ -30,7 +30,7 @@ const UNBLOCKED: Reply =
 
 /// What a blocked client waits for, apart from its timeout.
 #[derive(Clone, Copy, Debug)]
-enum For {
+enum WaitKind {
     Replicas { wanted: usize, index: LogIndex },
     Snapshot { through: LogIndex },
     Time,
@@ -53,11 +53,11 @@ impl Holding {
     pub fn command_of(&self, client: ClientId) -> &'static str {
         let held = self.held.iter().find(|held| held.origin.client == client);
         match held.map(|held| held.what) {
-            Some(For::Snapshot { .. }) => "SAVE",
-            Some(For::Time) => "DEBUG SLEEP",
+            Some(WaitKind::Snapshot { .. }) => "SAVE",
+            Some(WaitKind::Time) => "DEBUG SLEEP",
             // A client that was just released has its reply, and parks no more commands.
             None if self.pause.is_some() => "CLIENT PAUSE",
-            Some(For::Replicas { .. }) | None => "WAIT",
+            Some(WaitKind::Replicas { .. }) | None => "WAIT",
         }
     }
 
@@ -68,11 +68,11 @@ impl Holding {
     }
 
     /// Pauses clients for `ms` milliseconds. It never shortens or narrows a current pause.
-    pub fn pause(&mut self, now: Instant, ms: u64, whom: Paused) {
+    pub fn pause(&mut self, now: Instant, ms: u64, paused: Paused) {
         let until = now.after(Duration::from_millis(ms.min(limits::PAUSE_MS_MAX)));
         self.pause = Some(match self.pause {
-            Some((before, of)) if before > now => (until.max(before), whom.max(of)),
-            _ => (until, whom),
+            Some((before, of)) if before > now => (until.max(before), paused.max(of)),
+            _ => (until, paused),
         });
     }
 
@@ -86,7 +86,7 @@ impl Holding {
     /// Whether a run of commands must wait for the pause to end.
     pub fn is_paused(&self, now: Instant, has_write: bool) -> bool {
         match self.pause {
-            Some((until, whom)) => now < until && (whom == Paused::All || has_write),
+            Some((until, paused)) => now < until && (paused == Paused::All || has_write),
             None => false,
         }
     }
@@ -96,12 +96,12 @@ impl Frontend {
     /// Ends CLIENT PAUSE.
     pub(super) fn unpause(&mut self, backend: &mut Backend) {
         self.holding.pause = None;
-        pass_clients(backend);
+        charge_client_scan(backend);
         backend.clients.unpark_all();
     }
 
     /// `WAIT`. The pipeline guarantees that all earlier commands of the connection are answered.
-    pub(super) fn take_wait(
+    pub(super) fn begin_wait(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -110,7 +110,7 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) {
         let Ok((wanted, timeout_ms)) = general::wait(args) else {
-            unreachable!("the table's check has read it")
+            unreachable!("the arguments were validated")
         };
         let index = last_write_of(backend, origin.client);
         let count = replicas_with(backend, index);
@@ -123,12 +123,15 @@ impl Frontend {
             0 => Instant::NEVER,
             ms => now.after(Duration::from_millis(ms)),
         };
-        self.hold_client(backend, Held { origin, until, what: For::Replicas { wanted, index } });
+        self.hold_client(
+            backend,
+            Held { origin, until, what: WaitKind::Replicas { wanted, index } },
+        );
     }
 
     /// `DEBUG SLEEP` pauses all clients of this node, but Raft continues. Use SIGSTOP to suspend
     /// the whole node.
-    pub(super) fn take_sleep(
+    pub(super) fn begin_sleep(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -138,12 +141,12 @@ impl Frontend {
         self.holding.pause(now, ms, Paused::All);
         self.hold_client(
             backend,
-            Held { origin, until: now.after(Duration::from_millis(ms)), what: For::Time },
+            Held { origin, until: now.after(Duration::from_millis(ms)), what: WaitKind::Time },
         );
     }
 
     /// `SAVE`: the connection waits until the snapshot is durable.
-    pub(super) fn take_save(
+    pub(super) fn begin_save(
         &mut self,
         backend: &mut Backend,
         origin: Origin,
@@ -154,7 +157,7 @@ impl Frontend {
             return backend.clients.answer(origin, refused, effects);
         }
         let through = backend.replica.machine().snapshot_point().0.index;
-        let what = For::Snapshot { through };
+        let what = WaitKind::Snapshot { through };
         self.hold_client(backend, Held { origin, until: Instant::NEVER, what });
     }
 
@@ -185,12 +188,12 @@ impl Frontend {
         for held in held {
             let is_due = held.until <= now || is_stopping;
             let reply = match held.what {
-                For::Time => is_due.then_some(Reply::OK),
-                For::Snapshot { through } => saved(backend, through).or_else(|| {
+                WaitKind::Time => is_due.then_some(Reply::OK),
+                WaitKind::Snapshot { through } => saved(backend, through).or_else(|| {
                     let stops = "MISCONF this node is stopping; the snapshot was not completed";
                     is_stopping.then(|| Reply::Error(stops.into()))
                 }),
-                For::Replicas { wanted, index } => {
+                WaitKind::Replicas { wanted, index } => {
                     let count = replicated.iter().filter(|known| **known >= index).count();
                     let is_endless =
                         held.until == Instant::NEVER && !backend.replica.raft().is_leader();
@@ -198,7 +201,7 @@ impl Frontend {
                 }
             };
             match reply {
-                Some(reply) => let_go(backend, held.origin, reply, effects),
+                Some(reply) => release_client(backend, held.origin, reply, effects),
                 None if backend.clients.find(held.origin.client).is_some() => {
                     self.holding.held.push(held);
                 }
@@ -222,22 +225,22 @@ impl Frontend {
             return true;
         }
         let clients = &mut backend.clients;
-        let mut is_meant = |held: &Held| {
+        let mut is_selected = |held: &Held| {
             let client = clients.find(held.origin.client);
-            let is_waiting = matches!(held.what, For::Replicas { .. });
+            let is_waiting = matches!(held.what, WaitKind::Replicas { .. });
             is_waiting && client.is_some_and(|client| client.info.id as i64 == number)
         };
         let holding = &mut self.holding;
-        let Some(place) = holding.held.iter().position(&mut is_meant) else {
+        let Some(place) = holding.held.iter().position(&mut is_selected) else {
             return false;
         };
         let held = holding.held.swap_remove(place);
         let reply = match held.what {
             _ if is_error => UNBLOCKED,
-            For::Replicas { index, .. } => Reply::count(replicas_with(backend, index)),
-            For::Time | For::Snapshot { .. } => unreachable!("only a WAIT is meant"),
+            WaitKind::Replicas { index, .. } => Reply::count(replicas_with(backend, index)),
+            WaitKind::Time | WaitKind::Snapshot { .. } => unreachable!("only a WAIT is selected"),
         };
-        let_go(backend, held.origin, reply, effects);
+        release_client(backend, held.origin, reply, effects);
         true
     }
 }
@@ -258,7 +261,7 @@ fn saved(backend: &Backend, through: LogIndex) -> Option<Reply> {
     Some(if has { Reply::OK } else { Reply::Error(given_up.into()) })
 }
 
-fn let_go(backend: &mut Backend, origin: Origin, reply: Reply, effects: &mut Vec<Effect>) {
+fn release_client(backend: &mut Backend, origin: Origin, reply: Reply, effects: &mut Vec<Effect>) {
     backend.clients.answer(origin, reply, effects);
     backend.clients.released(origin.client);
 }
@@ -294,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_stays_as_long_and_as_wide_as_it_was() {
+    fn pause_is_never_shortened_or_narrowed() {
         let now = Instant::ZERO;
         let later = |ms| now.after(Duration::from_millis(ms));
         let mut holding = Holding::default();

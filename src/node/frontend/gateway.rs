@@ -23,13 +23,13 @@ use crate::types::{BatchSeq, Boot, ClientId, Instant, LogIndex};
 
 /// A batch that has no number yet.
 #[derive(Debug)]
-struct Gathered {
+struct UnsentBatch {
     builder: BatchBuilder,
     origins: Vec<Origin>,
     reads: HeldReads,
     since: Instant,
     /// The last log index when this batch was first considered for sealing.
-    behind: Option<LogIndex>,
+    open_until: Option<LogIndex>,
     /// It has one command, which contains a script.
     is_script: bool,
 }
@@ -56,8 +56,8 @@ pub struct Pending {
 pub struct Gateway {
     boot: Boot,
     id: Option<GatewayId>,
-    gathering: Option<Gathered>,
-    waiting: VecDeque<Gathered>,
+    open: Option<UnsentBatch>,
+    waiting: VecDeque<UnsentBatch>,
     waiting_bytes: usize,
     pending: VecDeque<Pending>,
     pending_bytes: usize,
@@ -69,7 +69,7 @@ pub struct Gateway {
     /// When a pending batch was last sent.
     sent: Instant,
     /// The resends since a batch was last applied.
-    in_vain: u32,
+    resends: u32,
     /// The last batch's latency, from its first command until it was applied.
     took: Duration,
 }
@@ -80,7 +80,7 @@ impl Gateway {
         Gateway {
             boot,
             id: None,
-            gathering: None,
+            open: None,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             pending: VecDeque::new(),
@@ -89,7 +89,7 @@ impl Gateway {
             must_resend: false,
             gap_since: None,
             sent: Instant::ZERO,
-            in_vain: 0,
+            resends: 0,
             took: Duration::ZERO,
         }
     }
@@ -113,14 +113,14 @@ impl Gateway {
         if self.id == id {
             return;
         }
-        let write = if has_applied_all { left() } else { overtaken_write() };
+        let write = if has_applied_all { left_cluster() } else { overtaken_write() };
         self.id = id;
         self.next_seq = BatchSeq(1);
         self.must_resend = false;
         self.gap_since = None;
         self.pending_bytes = 0;
         for mut pending in std::mem::take(&mut self.pending) {
-            pending.answer_all(&left(), &write, clients, effects);
+            pending.answer_all(&left_cluster(), &write, clients, effects);
         }
     }
 
@@ -130,7 +130,7 @@ impl Gateway {
     }
 
     /// Whether more commands may be accepted. `limits.rs` describes what happens otherwise.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.waiting_bytes < limits::GATEWAY_WAITING_BYTES
             && self.waiting.len() < limits::GATEWAY_WINDOW_BATCHES
     }
@@ -148,7 +148,7 @@ impl Gateway {
     /// Whether no client awaits an answer.
     pub fn is_idle(&self) -> bool {
         let is_decided = self.pending.iter().all(|pending| pending.is_given_up);
-        self.gathering.is_none() && self.waiting.is_empty() && is_decided
+        self.open.is_none() && self.waiting.is_empty() && is_decided
     }
 
     /// Adds a write to the open batch, and returns whether it contains a script. Such a command has
@@ -161,15 +161,17 @@ impl Gateway {
         args: Args<'_>,
     ) -> bool {
         let is_script = has_script(BatchCommand { code: command.code, args });
-        if self.gathering.as_ref().is_some_and(|gathered| {
-            is_script || gathered.is_script || !gathered.builder.fits(&args)
-        }) {
+        if self
+            .open
+            .as_ref()
+            .is_some_and(|unsent| is_script || unsent.is_script || !unsent.builder.fits(&args))
+        {
             self.end_batch();
         }
-        let gathered = self.gathered(now);
-        gathered.builder.push(command.code, &args);
-        gathered.origins.push(origin);
-        gathered.is_script = is_script;
+        let unsent = self.open_batch(now);
+        unsent.builder.push(command.code, &args);
+        unsent.origins.push(origin);
+        unsent.is_script = is_script;
         is_script
     }
 
@@ -181,13 +183,13 @@ impl Gateway {
         effects: &mut Vec<Effect>,
     ) {
         self.end_batch();
-        for gathered in &mut self.waiting {
-            if !gathered.origins.iter().any(|origin| is_withdrawn(origin.client)) {
+        for unsent in &mut self.waiting {
+            if !unsent.origins.iter().any(|origin| is_withdrawn(origin.client)) {
                 continue;
             }
-            self.waiting_bytes -= gathered.bytes();
-            let old = std::mem::take(&mut gathered.builder);
-            let commands = old.commands().zip(std::mem::take(&mut gathered.origins));
+            self.waiting_bytes -= unsent.bytes();
+            let old = std::mem::take(&mut unsent.builder);
+            let commands = old.commands().zip(std::mem::take(&mut unsent.origins));
             let mut removed = Vec::new();
             for (position, (command, origin)) in commands.enumerate() {
                 if is_withdrawn(origin.client) {
@@ -195,12 +197,12 @@ impl Gateway {
                     clients.write_done(origin.client);
                     clients.answer(origin, withdrawn(), effects);
                 } else {
-                    gathered.builder.push(command.code, &command.args);
-                    gathered.origins.push(origin);
+                    unsent.builder.push(command.code, &command.args);
+                    unsent.origins.push(origin);
                 }
             }
-            gathered.reads.close_gaps(&removed);
-            self.waiting_bytes += gathered.bytes();
+            unsent.reads.close_gaps(&removed);
+            self.waiting_bytes += unsent.bytes();
         }
     }
 
@@ -213,35 +215,35 @@ impl Gateway {
         command: &'static Command,
         args: Args<'_>,
     ) {
-        let gathered = self.gathered(now);
-        let position = gathered.builder.len();
-        gathered.reads.push(origin, command, args, position);
+        let unsent = self.open_batch(now);
+        let position = unsent.builder.len();
+        unsent.reads.push(origin, command, args, position);
     }
 
-    fn gathered(&mut self, now: Instant) -> &mut Gathered {
-        self.gathering.get_or_insert_with(|| Gathered {
+    fn open_batch(&mut self, now: Instant) -> &mut UnsentBatch {
+        self.open.get_or_insert_with(|| UnsentBatch {
             builder: BatchBuilder::default(),
             origins: Vec::new(),
             reads: HeldReads::default(),
             since: now,
-            behind: None,
+            open_until: None,
             is_script: false,
         })
     }
 
     /// The entry whose durability the open batch may wait for: the `last` of the first call.
     /// Returns `None` if no batch is open or it may not grow.
-    pub fn gathers_behind(&mut self, last: LogIndex) -> Option<LogIndex> {
-        let gathered = self.gathering.as_mut()?;
-        let may_grow = gathered.bytes() < limits::GATHER_BYTES && !gathered.is_script;
-        may_grow.then(|| *gathered.behind.get_or_insert(last))
+    pub fn keep_open_until(&mut self, last: LogIndex) -> Option<LogIndex> {
+        let unsent = self.open.as_mut()?;
+        let may_grow = unsent.bytes() < limits::GATHER_BYTES && !unsent.is_script;
+        may_grow.then(|| *unsent.open_until.get_or_insert(last))
     }
 
     /// Seals the open batch, which then waits for a number.
     pub fn end_batch(&mut self) {
-        if let Some(gathered) = self.gathering.take() {
-            self.waiting_bytes += gathered.bytes();
-            self.waiting.push_back(gathered);
+        if let Some(unsent) = self.open.take() {
+            self.waiting_bytes += unsent.bytes();
+            self.waiting.push_back(unsent);
         }
     }
 
@@ -250,12 +252,12 @@ impl Gateway {
     pub fn number_next(&mut self, now: Instant) -> Option<Bytes> {
         let gateway = self.id?;
         let next_bytes = self.waiting.front()?.bytes();
-        let has_room = self.pending_bytes + next_bytes <= limits::GATEWAY_WINDOW_BYTES
+        let has_capacity = self.pending_bytes + next_bytes <= limits::GATEWAY_WINDOW_BYTES
             && self.pending.len() < limits::GATEWAY_WINDOW_BATCHES;
-        if !has_room && !self.pending.is_empty() {
+        if !has_capacity && !self.pending.is_empty() {
             return None;
         }
-        let Gathered { builder, origins, reads, since, is_script, .. } =
+        let UnsentBatch { builder, origins, reads, since, is_script, .. } =
             self.waiting.pop_front()?;
         self.waiting_bytes -= next_bytes;
         let seq = self.next_seq;
@@ -284,14 +286,14 @@ impl Gateway {
     /// Schedules a resend of all pending batches, after a leader change or a reconnection.
     pub fn resend(&mut self) {
         self.must_resend = true;
-        self.in_vain = 0;
+        self.resends = 0;
     }
 
     /// Schedules a resend after a timeout. The batches may still be in flight on a slow link, so
     /// the timeout backs off; otherwise copies would fill the link faster than it drains.
     pub fn resend_unanswered(&mut self) {
         self.must_resend = true;
-        self.in_vain += 1;
+        self.resends += 1;
     }
 
     /// Records that a batch was skipped because an earlier one was lost. All pending batches must
@@ -343,7 +345,7 @@ impl Gateway {
         assert_eq!(pending.seq, seq, "exactly-once: batches take effect in order");
         self.pending_bytes -= pending.bytes();
         self.gap_since = None;
-        self.in_vain = 0;
+        self.resends = 0;
         self.took = now.since(pending.since);
         pending
     }
@@ -371,25 +373,25 @@ impl Gateway {
     pub fn deadline(&self, timeout: Duration) -> Instant {
         let undecided = self.pending.iter().find(|pending| !pending.is_given_up);
         let oldest_pending = undecided.map(|pending| pending.since);
-        let waiting = self.waiting.front().or(self.gathering.as_ref());
-        let oldest_waiting = waiting.map(|gathered| gathered.since);
+        let waiting = self.waiting.front().or(self.open.as_ref());
+        let oldest_waiting = waiting.map(|unsent| unsent.since);
         let oldest = [oldest_pending, oldest_waiting].into_iter().flatten().min();
         oldest.map_or(Instant::NEVER, |since| since.after(timeout))
     }
 
     /// When to resend the pending batches: after at least `resend_after`, or `gap_timeout` after a
     /// gap was seen.
-    pub fn resend_deadline(&self, resend_after: Duration, gap_patience: Duration) -> Instant {
+    pub fn resend_deadline(&self, resend_after: Duration, gap_timeout: Duration) -> Instant {
         if self.pending.is_empty() || self.must_resend {
             return Instant::NEVER;
         }
         match self.gap_since {
             // Batches sent since then also follow the gap.
-            Some(since) => since.after(gap_patience),
+            Some(since) => since.after(gap_timeout),
             // High latency suggests a slow link, which copies would saturate.
             None => {
                 let usual = (2 * self.took).min(limits::RESEND_SHARE * resend_after);
-                self.sent.after(usual.max(resend_after * (1 << self.in_vain.min(2))))
+                self.sent.after(usual.max(resend_after * (1 << self.resends.min(2))))
             }
         }
     }
@@ -403,16 +405,16 @@ impl Gateway {
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        if self.gathering.as_ref().is_some_and(|gathered| now >= gathered.since.after(timeout)) {
+        if self.open.as_ref().is_some_and(|unsent| now >= unsent.since.after(timeout)) {
             self.end_batch();
         }
         while let Some(front) = self.waiting.front()
             && now >= front.since.after(timeout)
         {
             reached(Mark::UnnumberedTimedOut);
-            let gathered = self.waiting.pop_front().expect("just seen");
-            self.waiting_bytes -= gathered.bytes();
-            for origin in gathered.origins.iter().copied().chain(gathered.reads.origins()) {
+            let unsent = self.waiting.pop_front().expect("just seen");
+            self.waiting_bytes -= unsent.bytes();
+            for origin in unsent.origins.iter().copied().chain(unsent.reads.origins()) {
                 clients.write_done(origin.client);
                 clients.answer(origin, reply.clone(), effects);
             }
@@ -445,7 +447,7 @@ impl Gateway {
     }
 }
 
-impl Gathered {
+impl UnsentBatch {
     fn bytes(&self) -> usize {
         self.builder.bytes() + self.reads.bytes()
     }
@@ -488,7 +490,7 @@ impl Pending {
 }
 
 /// The error for a command that was not executed because this node left or rejoined the cluster.
-fn left() -> Reply {
+fn left_cluster() -> Reply {
     let text = "CLUSTERDOWN this node left or rejoined the cluster; the command was not executed";
     Reply::Error(text.into())
 }

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_one_beginning_looks_at_no_others() {
+    fn keys_with_a_literal_prefix_skips_other_keys() {
         let (mut store, mut clients, mut listings) =
             (store(), Clients::default(), Listings::default());
         let origin = client(&mut clients);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn begin_refuses_at_the_bound_and_who_left_is_forgotten() {
+    fn listings_are_bounded_and_dropped_when_the_client_leaves() {
         let (mut store, mut clients, mut listings) =
             (store(), Clients::default(), Listings::default());
         let origin = client(&mut clients);

@@ -74,7 +74,7 @@ impl Frontend {
                 false => return,
             }
         }
-        let context = backend.replica.read_context(now, &self.luck);
+        let context = backend.replica.read_context(now, &self.rng);
         let until = context.store.work().until(backend.config.limits.turn_work);
         let args = Args::new(read.count, &read.encoded_args);
         let mut executor = Executor::for_read(&context, until);

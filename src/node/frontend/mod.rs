@@ -51,10 +51,10 @@ pub struct Frontend {
     holding: Holding,
     parked_bytes: ParkedBytes,
     /// This turn's work budget for commands that are answered immediately.
-    take_until: Until,
+    immediate_until: Until,
     /// The same for those that are answered while the store is hidden.
     busy_until: Until,
-    luck: Luck,
+    rng: Luck,
     /// The ceiling for `CONFIG SET maxclients`: descriptors were reserved for this many.
     most_clients: usize,
     /// Whether a client has sent SHUTDOWN.
@@ -86,17 +86,17 @@ impl Frontend {
             listings: Listings::default(),
             holding: Holding::default(),
             parked_bytes: ParkedBytes::default(),
-            take_until: Until::default(),
+            immediate_until: Until::default(),
             busy_until: Until::default(),
-            luck: Luck::new(seed),
+            rng: Luck::new(seed),
             most_clients: config.limits.max_clients,
             is_asked_to_stop: false,
         }
     }
 
     /// Whether more commands may be read from sockets.
-    pub fn has_room(&self) -> bool {
-        self.gateway.has_room() && self.reads.has_room() && self.parked_bytes.has_room()
+    pub fn has_capacity(&self) -> bool {
+        self.gateway.has_capacity() && self.reads.has_capacity() && self.parked_bytes.has_capacity()
     }
 
     /// Whether no client is waiting for a reply.
@@ -197,7 +197,7 @@ impl Frontend {
         is_behind: bool,
     ) {
         backend.clients.note_behind(client, is_behind);
-        self.blame_for_parked(backend, now, client, is_behind);
+        self.reassign_parked(backend, now, client, is_behind);
         if !is_behind {
             self.reads.resume(now, client);
         }
@@ -226,7 +226,7 @@ impl Frontend {
 
     /// Closes this turn's write batch and read group.
     pub fn seal_turn(&mut self, backend: &Backend) {
-        if !self.gathers_on(backend) {
+        if !self.keeps_batch_open(backend) {
             self.gateway.end_batch();
         }
         self.reads.end_turn(backend.replica.last_applied());
@@ -247,8 +247,8 @@ impl Frontend {
             queue("GATEWAY_WINDOW_BATCHES", batches, limits::GATEWAY_WINDOW_BATCHES),
             queue("GATEWAY_WINDOW_BYTES", batch_bytes, window_most),
             queue("GATEWAY_WINDOW_BATCHES (waiting)", waiting, waiting_batches_most),
-            queue("GATEWAY_WAITING_BYTES", waiting_bytes + parked.behind_node(), waiting_most),
-            queue("HELD_BYTES", parked.behind_clients(), limits::HELD_BYTES),
+            queue("GATEWAY_WAITING_BYTES", waiting_bytes + parked.by_node(), waiting_most),
+            queue("HELD_BYTES", parked.by_clients(), limits::HELD_BYTES),
             queue("GATEWAY_READ_GROUPS", groups, limits::GATEWAY_READ_GROUPS),
             queue("GATEWAY_WAITING_BYTES (reads)", group_bytes, waiting_most),
             queue("LEADER_READ_REQUESTS", remote, limits::LEADER_READ_REQUESTS),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::Frontend;
 use super::access;
 use super::local::acl;
-use super::pipeline::{show_monitors, show_wrong};
+use super::pipeline::{show_invalid, show_monitors};
 use crate::kv::commands::data::transaction::Composite;
 use crate::kv::commands::data::{scoped, transaction};
 use crate::kv::commands::server::clients::ClientCommand;
@@ -37,7 +37,7 @@ fn is_never_queued(command: &Command) -> bool {
 
 /// Whether a command is forbidden in a transaction, because its reply is deferred or pushes follow
 /// it.
-fn is_never_part(command: &Command) -> bool {
+fn is_forbidden_in_multi(command: &Command) -> bool {
     use ConnectionCommand as C;
     use ServerCommand as S;
     let Handler::Connection { command, .. } = command.handler else {
@@ -46,16 +46,16 @@ fn is_never_part(command: &Command) -> bool {
     let ends = matches!(command, C::Server(S::Debug | S::Save | S::Shutdown));
     // A suppressed reply cannot be an element of EXEC's array.
     let is_silent = command == C::Client(ClientCommand::Reply);
-    let tells_more = matches!(
+    let has_pushes = matches!(
         command,
         C::KWatch | C::KUnwatch | C::Subscribe | C::PSubscribe | C::Unsubscribe | C::PUnsubscribe
     );
-    ends || is_silent || tells_more || matches!(command, C::RaftAdmin | C::RaftExport)
+    ends || is_silent || has_pushes || matches!(command, C::RaftAdmin | C::RaftExport)
 }
 
 impl Frontend {
     /// Handles EXEC. `origin` is its reply slot.
-    pub(super) fn take_exec(
+    pub(super) fn handle_exec(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -78,7 +78,7 @@ impl Frontend {
         let grows = transaction.effect == transaction::Effect::Grows;
         let writes = transaction.effect != transaction::Effect::Reads;
         // The state machine is incomplete while a snapshot is loading.
-        let loads = loading_percent.filter(|_| transaction.is_of_store()).map(loading);
+        let loads = loading_percent.filter(|_| transaction.uses_store()).map(loading);
         let unable = loads
             .or_else(|| backend.replica.is_out_of_reach(read_mode, writes).then(left_behind))
             .or_else(|| refused.filter(|_| grows).map(refusal));
@@ -113,9 +113,9 @@ impl Frontend {
                 let composite =
                     self.build_composite(backend, now, id, &transaction, &watched, effects);
                 backend.subscriptions.trackers_mut().note_exec(origin);
-                let (row, args) = (transaction.effect.row(), composite.args());
+                let (spec, args) = (transaction.effect.row(), composite.args());
                 if args.encoded().len() <= limits::COMMAND_BYTES {
-                    self.take_store_command(backend, now, origin, (row, args), in_batch, effects);
+                    self.route_store_command(backend, now, origin, (spec, args), in_batch, effects);
                     return;
                 }
                 CommandError::TransactionTooLong.reply()
@@ -144,12 +144,12 @@ impl Frontend {
             let args = Args::new(*count, &transaction.arena[*start..*end]);
             let reply = match command {
                 Err(error) => {
-                    show_wrong(backend, now, id, error, args, effects);
+                    show_invalid(backend, now, id, error, args, effects);
                     error.reply()
                 }
-                Ok(row) => {
-                    show_monitors(backend, now, id, row, args, effects);
-                    match row.handler {
+                Ok(spec) => {
+                    show_monitors(backend, now, id, spec, args, effects);
+                    match spec.handler {
                         Handler::Connection { command: ConnectionCommand::Monitor, .. } => {
                             CommandError::MonitorInMulti.reply()
                         }
@@ -162,12 +162,12 @@ impl Frontend {
                             self.connection_command(backend, now, id, command, args, effects)
                         }
                         _ if scope_of(backend).database != database => {
-                            let wrapped = scoped::wrap(scope_of(backend), "", row, args);
+                            let wrapped = scoped::wrap(scope_of(backend), "", spec, args);
                             composite.push_command(wrapped.command, wrapped.args());
                             continue;
                         }
                         _ => {
-                            composite.push_command(row, args);
+                            composite.push_command(spec, args);
                             continue;
                         }
                     }
@@ -219,11 +219,11 @@ fn queue_in_transaction(
     }
     let is_wide = queued_args + args.len() > limits::COMMAND_ARGS;
     let too_early = backend.replica.refuses_many_args("multi").filter(|_| is_wide);
-    let of_store = !matches!(command.handler, Handler::Connection { .. });
+    let uses_store = !matches!(command.handler, Handler::Connection { .. });
     let problem = match (loading_percent, refused) {
-        (Some(percent), _) if of_store => Some(loading(percent)),
+        (Some(percent), _) if uses_store => Some(loading(percent)),
         (_, Some(refused)) => Some(refusal(refused)),
-        _ if is_never_part(command)
+        _ if is_forbidden_in_multi(command)
             || matches!(command.name, "ssubscribe" | "sunsubscribe")
             || acl::is_change((command, args)) =>
         {
@@ -260,7 +260,7 @@ fn reserve(backend: &mut Backend, args_bytes: usize) -> Result<(), CommandError>
 }
 
 /// Handles an invalid command, which is queued or aborts the transaction if one is open.
-pub(super) fn queue_wrong(
+pub(super) fn queue_invalid(
     backend: &mut Backend,
     id: ClientId,
     error: CommandError,

@@ -17,31 +17,31 @@ use crate::types::{ClientId, Instant};
 #[derive(Default, Debug)]
 pub struct ParkedBytes {
     /// Bytes whose wait this node causes.
-    behind_node: usize,
+    by_node: usize,
     /// Bytes whose wait a client causes.
-    behind_clients: usize,
+    by_clients: usize,
 }
 
 impl ParkedBytes {
     /// Whether more may be read from client sockets.
-    pub fn has_room(&self) -> bool {
-        self.behind_node < limits::GATEWAY_WAITING_BYTES
+    pub fn has_capacity(&self) -> bool {
+        self.by_node < limits::GATEWAY_WAITING_BYTES
     }
 
     /// Bytes whose wait this node causes.
-    pub fn behind_node(&self) -> usize {
-        self.behind_node
+    pub fn by_node(&self) -> usize {
+        self.by_node
     }
 
     /// Bytes whose wait a client causes.
-    pub fn behind_clients(&self) -> usize {
-        self.behind_clients
+    pub fn by_clients(&self) -> usize {
+        self.by_clients
     }
 
     fn of(&mut self, parks_held: bool) -> &mut usize {
         match parks_held {
-            true => &mut self.behind_clients,
-            false => &mut self.behind_node,
+            true => &mut self.by_clients,
+            false => &mut self.by_node,
         }
     }
 }
@@ -53,7 +53,7 @@ impl Frontend {
         backend: &mut Backend,
         id: ClientId,
         (batch, places): (&Requests, Range<usize>),
-        looks_back: bool,
+        depends_on_earlier: bool,
         is_held: bool,
         effects: &mut Vec<Effect>,
     ) {
@@ -63,7 +63,7 @@ impl Frontend {
         reached(Mark::CommandParked);
         let is_held = is_held || client.is_behind;
         if client.parked.is_empty() {
-            client.parks_watch = looks_back;
+            client.parks_watch = depends_on_earlier;
             client.parks_held = is_held;
         }
         let before = client.parked.bytes();
@@ -95,7 +95,7 @@ impl Frontend {
 
     /// Reassigns a client's parked bytes when it crosses the backpressure threshold. Commands that
     /// wait for a slow client must not stop the node from reading other sockets.
-    pub(super) fn blame_for_parked(
+    pub(super) fn reassign_parked(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -115,19 +115,20 @@ impl Frontend {
     }
 
     /// Runs the parked commands that are no longer blocked, up to one turn's input limit.
-    pub fn take_parked(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+    pub fn run_parked(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
         // A fresh budget guarantees progress, whatever this turn has already done.
-        self.take_until = backend.replica.store().work().until(backend.config.limits.turn_work);
+        self.immediate_until =
+            backend.replica.store().work().until(backend.config.limits.turn_work);
         let mut unparked = backend.clients.take_unparked().into_iter();
         let mut cost = 0;
         while cost < limits::TURN_BYTES
-            && !self.has_taken_long(backend)
+            && !self.is_budget_spent(backend)
             && let Some(id) = unparked.next()
         {
             let mut parked = self.drop_parked(backend, id);
-            let rest = parked.split_behind(limits::TURN_BYTES - cost);
+            let rest = parked.split_off_excess(limits::TURN_BYTES - cost);
             cost += parked.cost();
-            self.take_requests(backend, now, &parked, effects);
+            self.route_requests(backend, now, &parked, effects);
             if !rest.is_empty() {
                 reached(Mark::ParkedInParts);
                 // If a command was parked again, its release also releases the rest. If the client
@@ -141,7 +142,7 @@ impl Frontend {
                 }
             }
         }
-        backend.clients.put_off_unparked(unparked);
+        backend.clients.requeue_unparked(unparked);
     }
 
     /// Removes and returns a connection's parked commands.

@@ -23,7 +23,7 @@ use crate::proto::args::Args;
 use crate::types::{ClientId, ClusterTime};
 
 /// Reads that wait for their client's output to drain.
-pub type Aside = BTreeMap<ClientId, HeldReads>;
+pub type ThrottledReads = BTreeMap<ClientId, HeldReads>;
 
 /// Reads in arrival order, with their arguments in one buffer.
 #[derive(Default, Debug)]
@@ -115,7 +115,7 @@ impl HeldReads {
         until: Until,
         context: &ReadContext<'_>,
         responder: &mut Responder<'_>,
-        mut aside: Option<&mut Aside>,
+        mut throttled: Option<&mut ThrottledReads>,
     ) -> usize {
         let mut next = next;
         while self.is_due(next, position) && !context.store.work().is_over(until) {
@@ -126,10 +126,10 @@ impl HeldReads {
             }
             let read = self.reads[next];
             let args = self.args(&read);
-            if let Some(aside) = &mut aside
-                && responder.clients.sets_aside(read.origin.client)
+            if let Some(throttled) = &mut throttled
+                && responder.clients.throttles_read(read.origin.client)
             {
-                let held = aside.entry(read.origin.client).or_default();
+                let held = throttled.entry(read.origin.client).or_default();
                 held.push(read.origin, read.command, args, 0);
             } else if responder.clients.awaits(read.origin) {
                 responder.answer(read.origin, read.command, context, args);

@@ -11,7 +11,7 @@ use super::Frontend;
 use super::access;
 use super::local::acl;
 use super::local::cluster::redirection;
-use super::multi::{has_write, queue_command, queue_wrong};
+use super::multi::{has_write, queue_command, queue_invalid};
 use super::pending_reads::Responder;
 use crate::kv::commands;
 use crate::kv::commands::data::session::InSession;
@@ -45,7 +45,7 @@ const DEBUG: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Debug)
 enum Resolved<'a> {
     Command(&'static Command, Args<'a>),
     InSession(SessionMark, &'static Command, Args<'a>),
-    Wrong(CommandError, Args<'a>),
+    Invalid(CommandError, Args<'a>),
     Refused(&'a str),
     Malformed(&'a str),
 }
@@ -69,7 +69,7 @@ impl Resolved<'_> {
     }
 
     /// Whether it depends on the earlier commands of its connection, which must be answered first.
-    fn looks_back(&self) -> bool {
+    fn depends_on_earlier(&self) -> bool {
         use ConnectionCommand::{RaftSnapshot, Server, Watch};
         matches!(
             self.connection_command(),
@@ -103,8 +103,8 @@ impl Resolved<'_> {
         self.connection_command().is_some() && !self.command().is_some_and(is_fast)
     }
 
-    /// Whether it can be answered while the store is hidden: health checks, and what a client needs to
-    /// connect, to find the leader and to kill a script.
+    /// Whether it can be answered while the store is hidden: health checks, and what a client needs
+    /// to connect, to find the leader and to kill a script.
     fn ignores_store(&self, backend: &Backend) -> bool {
         use ConnectionCommand as C;
         match self.connection_command() {
@@ -126,7 +126,7 @@ impl Resolved<'_> {
     /// by ending a transaction.
     fn holds(&self) -> bool {
         let command = self.connection_command();
-        let ends = matches!(self, Resolved::Wrong(CommandError::WrongArity("exec"), _));
+        let ends = matches!(self, Resolved::Invalid(CommandError::WrongArity("exec"), _));
         let may_hold = matches!(
             command,
             Some(WAIT | SAVE | DEBUG | ConnectionCommand::Client(ClientCommand::Pause))
@@ -141,14 +141,15 @@ impl Resolved<'_> {
 
 impl Frontend {
     /// Handles all client requests of a turn.
-    pub fn take_turn(
+    pub fn handle_requests(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         batch: &Requests,
         effects: &mut Vec<Effect>,
     ) {
-        self.take_until = backend.replica.store().work().until(backend.config.limits.turn_work);
+        self.immediate_until =
+            backend.replica.store().work().until(backend.config.limits.turn_work);
         self.busy_until = backend.replica.store().work().until(limits::TURN_WORK * 4);
         for (id, context) in batch.http_contexts() {
             let Some(client) = backend.clients.find(*id) else { continue };
@@ -159,24 +160,24 @@ impl Frontend {
             backend.telemetry.tracer.set_parent(*id, context.trace_parent);
             access::log_in_http(backend, now, *id, context.credentials.as_deref());
         }
-        self.take_requests(backend, now, batch, effects);
+        self.route_requests(backend, now, batch, effects);
     }
 
     /// Whether immediate commands have used up this turn's budget, or the store is busy.
-    pub(super) fn has_taken_long(&self, backend: &Backend) -> bool {
-        backend.replica.store().work().is_over(self.take_until) || self.is_store_busy(backend)
+    pub(super) fn is_budget_spent(&self, backend: &Backend) -> bool {
+        backend.replica.store().work().is_over(self.immediate_until) || self.is_store_busy(backend)
     }
 
     fn must_wait(&self, backend: &Backend, request: &Resolved<'_>) -> bool {
         match self.is_store_busy(backend) && request.ignores_store(backend) {
             // A parked command would wait for the store. An unfinished read has used up one budget.
             true => backend.replica.store().work().is_over(self.busy_until),
-            false => self.has_taken_long(backend),
+            false => self.is_budget_spent(backend),
         }
     }
 
     /// Splits a batch of requests into runs and routes each.
-    pub(super) fn take_requests(
+    pub(super) fn route_requests(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -190,14 +191,14 @@ impl Frontend {
                 end += 1;
             }
             backend.clients.note_arrival(client);
-            self.take_run(backend, now, client, batch, start..end, effects);
+            self.route_run(backend, now, client, batch, start..end, effects);
             start = end;
         }
     }
 
     /// Routes one connection's run. It is split into segments before a command that depends on
     /// earlier ones, and after one that may block.
-    fn take_run(
+    fn route_run(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -218,16 +219,16 @@ impl Frontend {
         let mut begin = 0;
         while begin < resolved.len() {
             let rest = &resolved[begin..];
-            let cuts = |pair: &[Resolved<'_>]| pair[0].holds() || pair[1].looks_back();
+            let cuts = |pair: &[Resolved<'_>]| pair[0].holds() || pair[1].depends_on_earlier();
             let count = rest.windows(2).position(cuts).map_or(rest.len(), |last| last + 1);
             let places = run.start + begin..run.start + begin + count;
-            self.take_piece(backend, now, id, &rest[..count], (batch, places), effects);
+            self.route_segment(backend, now, id, &rest[..count], (batch, places), effects);
             begin += count;
         }
     }
 
     /// Routes or parks one segment of a run.
-    fn take_piece(
+    fn route_segment(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -246,13 +247,13 @@ impl Frontend {
         client.parks_write |=
             has_write && !resolved.iter().any(|request| matches!(request, Resolved::InSession(..)));
         let follows_read = client.reading > 0 && has_write;
-        let looks_back =
-            resolved.first().is_some_and(Resolved::looks_back) || client.scripts.is_full();
-        let looks_early = looks_back && (client.reading > 0 || client.writing > 0);
-        let must_park = follows_read && !is_on(Mutation::WriteOvertakesRead) || looks_early;
+        let depends_on_earlier =
+            resolved.first().is_some_and(Resolved::depends_on_earlier) || client.scripts.is_full();
+        let has_earlier_pending = depends_on_earlier && (client.reading > 0 || client.writing > 0);
+        let must_park = follows_read && !is_on(Mutation::WriteOvertakesRead) || has_earlier_pending;
         let is_held = client.is_held || self.holding.is_paused(now, has_write);
         if !client.parked.is_empty() || must_park || is_held {
-            return self.park(backend, id, (batch, places), looks_back, is_held, effects);
+            return self.park(backend, id, (batch, places), depends_on_earlier, is_held, effects);
         }
         let follows_write = client.writing > 0 && !is_on(Mutation::ReadOvertakesWrite);
         if follows_write && !has_write {
@@ -265,7 +266,7 @@ impl Frontend {
                 // It waits for the next turn, or for earlier reads, which will unpark it.
                 return backend.clients.unpark(id);
             }
-            self.take_request(backend, now, id, request, in_batch, effects);
+            self.route_request(backend, now, id, request, in_batch, effects);
             if self.has_filled_window {
                 self.has_filled_window = false;
                 let rest = position + 1..places.end;
@@ -277,7 +278,7 @@ impl Frontend {
         }
     }
 
-    fn take_request(
+    fn route_request(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -289,18 +290,18 @@ impl Frontend {
         backend.telemetry.count_command();
         match request {
             Resolved::Command(command, args) => {
-                self.take_command(backend, now, id, (command, *args), in_batch, effects);
+                self.route_command(backend, now, id, (command, *args), in_batch, effects);
             }
             Resolved::InSession(mark, command, args) => {
                 if let Some(client) = backend.clients.find(id) {
                     client.mark = Some(*mark);
                 }
-                self.take_command(backend, now, id, (command, *args), in_batch, effects);
+                self.route_command(backend, now, id, (command, *args), in_batch, effects);
                 if let Some(client) = backend.clients.find(id) {
                     client.mark = None;
                 }
             }
-            Resolved::Wrong(error, args) => {
+            Resolved::Invalid(error, args) => {
                 if !access::is_unprotected(backend)
                     && let Ok(command) = commands::named(*args)
                     && command.takes(args.len())
@@ -312,10 +313,10 @@ impl Frontend {
                 backend.clients.stats.count_invalid(*args, error.is_found_early());
                 let is_queued =
                     backend.clients.find(id).is_some_and(|c| c.block.queued().is_some());
-                let reply = queue_wrong(backend, id, error.clone(), *args);
+                let reply = queue_invalid(backend, id, error.clone(), *args);
                 answer_now(backend, id, reply, effects);
                 if !is_queued {
-                    show_wrong(backend, now, id, error, *args, effects);
+                    show_invalid(backend, now, id, error, *args, effects);
                 }
             }
             Resolved::Refused(error) => {
@@ -334,7 +335,7 @@ impl Frontend {
         }
     }
 
-    fn take_command(
+    fn route_command(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -372,15 +373,15 @@ impl Frontend {
         }
         if backend.subscriptions.is_restricted(&mut backend.clients, id, own) {
             let error = CommandError::WhileSubscribed(command.name);
-            let reply = queue_wrong(backend, id, error, args);
+            let reply = queue_invalid(backend, id, error, args);
             return backend.clients.answer(origin, reply, effects);
         }
         if own.is_none() && backend.subscriptions.monitors().has(id) {
-            let reply = queue_wrong(backend, id, CommandError::WhileMonitoring, args);
+            let reply = queue_invalid(backend, id, CommandError::WhileMonitoring, args);
             return backend.clients.answer(origin, reply, effects);
         }
         if let Some(elsewhere) = redirection(backend, id, command, args) {
-            let reply = queue_wrong(backend, id, elsewhere, args);
+            let reply = queue_invalid(backend, id, elsewhere, args);
             return backend.clients.answer(origin, reply, effects);
         }
         // An HTTP read never enters the log.
@@ -389,7 +390,7 @@ impl Frontend {
         {
             let reply = match swap::local_equivalent(command, args) {
                 Some(local) => queue_command(backend, id, local, args).unwrap_or(Reply::OK),
-                None => queue_wrong(backend, id, early, args),
+                None => queue_invalid(backend, id, early, args),
             };
             return backend.clients.answer(origin, reply, effects);
         }
@@ -422,32 +423,32 @@ impl Frontend {
         }
         match command.handler {
             _ if command.flags.contains(Flags::BLOCKING) => {
-                self.take_blocking(backend, now, origin, (command, args), in_batch, effects)
+                self.begin_blocking(backend, now, origin, (command, args), in_batch, effects)
             }
             Handler::Write { .. } | Handler::Read { .. } => {
-                self.take_store_command(backend, now, origin, (command, args), in_batch, effects);
+                self.route_store_command(backend, now, origin, (command, args), in_batch, effects);
             }
             _ if census::kind(command).is_some() => {
                 census::begin(backend, now, origin, args, effects)
             }
             _ if acl::is_change((command, args)) => {
-                self.take_acl_change(backend, now, origin, (command, args), effects)
+                self.handle_acl_change(backend, now, origin, (command, args), effects)
             }
             Handler::Connection { command: ConnectionCommand::RaftAdmin, .. } => {
-                backend.members.take_admin(&mut backend.clients, now, origin, args, effects);
+                backend.members.submit_admin(&mut backend.clients, now, origin, args, effects);
             }
             Handler::Connection { command: ConnectionCommand::RaftExport, .. } => {
-                backend.snapshots.take_export(&mut backend.clients, now, origin, args, effects);
+                backend.snapshots.begin_export(&mut backend.clients, now, origin, args, effects);
             }
             Handler::Connection { command: ConnectionCommand::Exec, .. } => {
-                self.take_exec(backend, now, origin, in_batch, effects);
+                self.handle_exec(backend, now, origin, in_batch, effects);
             }
             Handler::Connection { command: ConnectionCommand::Server(server), .. } => {
                 match commands::extension(command) {
                     Some(extension) => {
-                        self.take_extension(backend, now, origin, (extension, args), effects)
+                        self.handle_extension(backend, now, origin, (extension, args), effects)
                     }
-                    None => self.take_server_command(backend, now, origin, server, args, effects),
+                    None => self.handle_server_command(backend, now, origin, server, args, effects),
                 }
             }
             Handler::Connection { command, .. } => {
@@ -470,7 +471,7 @@ impl Frontend {
     }
 
     /// Routes a data command: into the write batch, beside it, or to the read group.
-    pub(super) fn take_store_command(
+    pub(super) fn route_store_command(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -497,7 +498,7 @@ impl Frontend {
             count_in_batch(backend, origin.client);
             self.gateway.push_read(now, origin, command, args);
         } else {
-            self.take_read(backend, now, origin, (command, args), effects);
+            self.route_read(backend, now, origin, (command, args), effects);
         }
         if scan::is_listing(command) {
             backend.clients.note_listing(origin);
@@ -505,7 +506,7 @@ impl Frontend {
     }
 
     /// Routes a read that follows no unapplied write on its connection.
-    fn take_read(
+    fn route_read(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -530,9 +531,9 @@ impl Frontend {
             reached(Mark::LeaseRead);
         }
         // The connection's deferred reads go first.
-        let has_time = !follows_read && !self.has_taken_long(backend);
+        let has_time = !follows_read && !self.is_budget_spent(backend);
         if is_at_once && has_time {
-            let context = backend.replica.read_context(now, &self.luck);
+            let context = backend.replica.read_context(now, &self.rng);
             let mut responder = Responder {
                 clients: &mut backend.clients,
                 subscriptions: &mut backend.subscriptions,
@@ -547,7 +548,7 @@ impl Frontend {
                 client.reading += 1;
             }
             match is_at_once {
-                true => self.reads.put_off(now, origin, command, args),
+                true => self.reads.defer(now, origin, command, args),
                 false => self.reads.push(now, origin, command, args),
             }
         }
@@ -569,7 +570,7 @@ fn answer_now(backend: &mut Backend, id: ClientId, reply: Reply, effects: &mut V
 
 /// Shows monitors a command that failed validation. As in Redis, unknown commands and wrong arities
 /// are not shown.
-pub(super) fn show_wrong(
+pub(super) fn show_invalid(
     backend: &mut Backend,
     now: Instant,
     id: ClientId,
@@ -617,7 +618,7 @@ fn resolve(batch: &Requests, position: usize) -> Resolved<'_> {
     let found = |mark: Option<SessionMark>, args| match (commands::resolve(args), mark) {
         (Ok(command), Some(mark)) => Resolved::InSession(mark, command, args),
         (Ok(command), None) => Resolved::Command(command, args),
-        (Err(error), _) => Resolved::Wrong(error, args),
+        (Err(error), _) => Resolved::Invalid(error, args),
     };
     match request {
         Request::InSession(mark, args) => found(Some(mark), args),

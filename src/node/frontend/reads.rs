@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::Frontend;
-use super::pending_reads::{Aside, HeldReads, Responder};
+use super::pending_reads::{HeldReads, Responder, ThrottledReads};
 use crate::kv::commands::{Command, ReadContext};
 use crate::limits;
 use crate::node::backend::Backend;
@@ -89,16 +89,16 @@ pub struct Reads {
     /// See [`limits::TURN_WORK`].
     turn_work: u64,
     next_number: u64,
-    gathering: Option<Group>,
+    open_group: Option<Group>,
     /// Reads that need no confirmation, but arrived after the turn's budget was spent.
-    put_off: Option<Group>,
+    deferred: Option<Group>,
     /// Whether a turn has left reads that were ready.
     is_cut_short: bool,
     groups: VecDeque<Group>,
     bytes: usize,
     /// The reads of clients under backpressure. A pipeline can ask for more data than fits in
     /// memory.
-    aside: Aside,
+    throttled: ThrottledReads,
     /// Followers' requests that have no round yet, as when the leader does not know its commit
     /// index.
     early: Vec<(ServerId, ReadId)>,
@@ -111,19 +111,19 @@ impl Reads {
             boot,
             turn_work,
             next_number: 1,
-            gathering: None,
-            put_off: None,
+            open_group: None,
+            deferred: None,
             is_cut_short: false,
             groups: VecDeque::new(),
             bytes: 0,
-            aside: Aside::new(),
+            throttled: ThrottledReads::new(),
             early: Vec::new(),
             remote: VecDeque::new(),
         }
     }
 
     /// Whether more reads may be accepted.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.groups.len() < limits::GATEWAY_READ_GROUPS
             && self.bytes < limits::GATEWAY_WAITING_BYTES
     }
@@ -135,8 +135,8 @@ impl Reads {
 
     /// Whether no client's read waits.
     pub fn is_idle(&self) -> bool {
-        let has_none = self.groups.is_empty() && self.aside.is_empty();
-        self.gathering.is_none() && self.put_off.is_none() && has_none
+        let has_none = self.groups.is_empty() && self.throttled.is_empty();
+        self.open_group.is_none() && self.deferred.is_none() && has_none
     }
 
     /// Whether reads are ready and only wait for the next turn.
@@ -152,12 +152,12 @@ impl Reads {
         command: &'static Command,
         args: Args<'_>,
     ) {
-        let group = self.gathering.get_or_insert_with(|| Group::new(now, State::Fresh));
+        let group = self.open_group.get_or_insert_with(|| Group::new(now, State::Fresh));
         group.reads.push(origin, command, args, 0);
     }
 
     /// Defers a read that only lacks budget in this turn.
-    pub fn put_off(
+    pub fn defer(
         &mut self,
         now: Instant,
         origin: Origin,
@@ -165,21 +165,21 @@ impl Reads {
         args: Args<'_>,
     ) {
         reached(Mark::ReadPutOff);
-        let group = self.put_off.get_or_insert_with(|| Group::new(now, DUE));
+        let group = self.deferred.get_or_insert_with(|| Group::new(now, DUE));
         group.reads.push(origin, command, args, 0);
     }
 
     /// Queues this turn's groups. Deferred reads overtake unconfirmed groups, but not ready ones:
     /// otherwise a stream of slow reads could starve all others.
     pub fn end_turn(&mut self, last_applied: LogIndex) {
-        if let Some(group) = self.put_off.take() {
+        if let Some(group) = self.deferred.take() {
             self.bytes += group.reads.bytes();
             let is_ready = |group: &&Group| group.is_ready(last_applied);
-            let behind = self.groups.iter().take_while(is_ready).count();
-            self.groups.insert(behind, group);
+            let ready_count = self.groups.iter().take_while(is_ready).count();
+            self.groups.insert(ready_count, group);
             self.is_cut_short = true;
         }
-        if let Some(group) = self.gathering.take() {
+        if let Some(group) = self.open_group.take() {
             self.bytes += group.reads.bytes();
             self.groups.push_back(group);
         }
@@ -187,7 +187,7 @@ impl Reads {
 
     /// Resumes a client's throttled reads, ahead of later ones, after its output has drained.
     pub fn resume(&mut self, now: Instant, client: ClientId) {
-        if let Some(reads) = self.aside.remove(&client) {
+        if let Some(reads) = self.throttled.remove(&client) {
             self.bytes += reads.bytes();
             self.groups.push_front(Group { reads, ..Group::new(now, DUE) });
             self.is_cut_short = true;
@@ -195,7 +195,7 @@ impl Reads {
     }
 
     pub fn forget(&mut self, client: ClientId) {
-        self.aside.remove(&client);
+        self.throttled.remove(&client);
     }
 
     /// Whether a group still needs a read index request.
@@ -298,10 +298,10 @@ impl Reads {
                 }
                 break;
             }
-            let before = aside_bytes(&self.aside);
-            let (reads, aside) = (&front.reads, Some(&mut self.aside));
-            front.next = reads.release(front.next, 0, until, context, responder, aside);
-            front.is_in_part |= aside_bytes(&self.aside) > before;
+            let before = throttled_bytes(&self.throttled);
+            let (reads, throttled) = (&front.reads, Some(&mut self.throttled));
+            front.next = reads.release(front.next, 0, until, context, responder, throttled);
+            front.is_in_part |= throttled_bytes(&self.throttled) > before;
             if front.reads.is_due(front.next, 0) {
                 reached(Mark::ReadsCutShort);
                 front.progressed = now;
@@ -427,7 +427,7 @@ impl Frontend {
             // The state machine is not in a consistent state.
             return;
         }
-        let context = backend.replica.read_context(now, &self.luck);
+        let context = backend.replica.read_context(now, &self.rng);
         let last_applied = self.waiters.readable_through(backend.replica.last_applied());
         let mut responder = Responder {
             clients: &mut backend.clients,
@@ -494,8 +494,8 @@ impl Frontend {
     }
 }
 
-fn aside_bytes(aside: &Aside) -> usize {
-    aside.values().map(HeldReads::bytes).sum()
+fn throttled_bytes(throttled: &ThrottledReads) -> usize {
+    throttled.values().map(HeldReads::bytes).sum()
 }
 
 fn note_done(reads: &HeldReads, clients: &mut Clients) {

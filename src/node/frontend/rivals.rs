@@ -1,9 +1,9 @@
 //! The order of blocked clients across nodes.
 //!
-//! Each node announces its oldest waiter for each queue, and leaves an element to every older waiter
-//! elsewhere. Otherwise the leader's waiters, whose pops take the shortest path, would get every job.
-//! This is only advice: pops are still made by a waiter's own node, and a rival that does not pop is
-//! soon ignored.
+//! Each node announces its oldest waiter for each queue, and leaves an element to every older
+//! waiter elsewhere. Otherwise the leader's waiters, whose pops take the shortest path, would get
+//! every job. This is only advice: pops are still made by a waiter's own node, and a rival that
+//! does not pop is soon ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 

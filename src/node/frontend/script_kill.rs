@@ -51,7 +51,7 @@ impl Frontend {
         runs_script
     }
 
-    pub(super) fn take_script_kill(
+    pub(super) fn handle_script_kill(
         &mut self,
         backend: &mut Backend,
         now: Instant,

@@ -174,7 +174,8 @@ impl Waiters {
         self.touched.extend(self.queues.keys().cloned());
     }
 
-    /// The first idle waiters that the key has elements for, and whether one was left to another node.
+    /// The first idle waiters that the key has elements for, and whether one was left to another
+    /// node.
     fn servable(&self, store: &Store, key: &Key, own: ServerId) -> (Vec<ClientId>, bool) {
         let (mut served, mut is_deferred) = (Vec::new(), false);
         let Some(queue) = self.queues.get(key) else { return (served, false) };
@@ -284,7 +285,7 @@ impl Frontend {
     }
 
     /// In a session, a command has one sequence number and therefore one attempt.
-    pub(super) fn take_blocking(
+    pub(super) fn begin_blocking(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -300,7 +301,7 @@ impl Frontend {
             .filter(|client| client.mark.is_none() && !client.is_half_closed);
         let Some((client, (keys, timeout_ms))) = client.zip(blocking::awaited(command, args))
         else {
-            return self.take_store_command(backend, now, origin, call, in_batch, effects);
+            return self.route_store_command(backend, now, origin, call, in_batch, effects);
         };
         (client.is_held, client.blocking_slot, origin.scope.may_block) =
             (true, Some(origin.number()), true);
@@ -340,7 +341,7 @@ impl Frontend {
             waiters.idle.insert((until, id));
             waiters.joined.push(id);
         } else if !self.begin_probe(backend, now, origin, call) {
-            self.take_store_command(backend, now, origin, call, in_batch, effects);
+            self.route_store_command(backend, now, origin, call, in_batch, effects);
         }
     }
 
@@ -497,7 +498,7 @@ impl Frontend {
         if !backend.clients.awaits(origin) {
             self.waiters.remove(id);
         } else if !(may_probe && self.begin_probe(backend, now, origin, call)) {
-            self.take_store_command(backend, now, origin, call, false, effects);
+            self.route_store_command(backend, now, origin, call, false, effects);
         }
     }
 

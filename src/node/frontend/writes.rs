@@ -42,7 +42,7 @@ struct Answering<'a> {
     own: &'a mut OwnBatch,
     responder: Responder<'a>,
     latencies: &'a mut Latencies,
-    luck: &'a Luck,
+    rng: &'a Luck,
     now: Instant,
     took: Took,
     until: Until,
@@ -54,7 +54,7 @@ impl BatchObserver for Answering<'_> {
         if !reads.is_due(*next_read, position) {
             return true;
         }
-        let context = replica.read_context(self.now, self.luck);
+        let context = replica.read_context(self.now, self.rng);
         *next_read =
             reads.release(*next_read, position, self.until, &context, &mut self.responder, None);
         !reads.is_due(*next_read, position) && self.responder.long_read.is_none()
@@ -78,8 +78,8 @@ impl BatchObserver for Answering<'_> {
         let trackers = subscriptions.trackers_mut();
         if !trackers.is_empty() {
             trackers.note_author(before, replica.store().revision(), origin.client);
-            if let Some(row) = by_code(sent.code) {
-                trackers.note_read(origin, row, sent.args);
+            if let Some(spec) = by_code(sent.code) {
+                trackers.note_read(origin, spec, sent.args);
             }
         }
         self.latencies.count(sent.code, self.took);
@@ -146,7 +146,7 @@ impl Frontend {
                 effects,
             },
             latencies: &mut backend.telemetry.slowlog().latencies,
-            luck: &self.luck,
+            rng: &self.rng,
             now,
             until,
         };
@@ -173,12 +173,12 @@ impl Frontend {
     /// disk and cost each node a turn, so the commands that arrive meanwhile share one entry. The
     /// wait ends when that entry is durable or committed, so neither a slow leader disk nor later
     /// forwarded entries extend it.
-    pub(super) fn gathers_on(&mut self, backend: &Backend) -> bool {
+    pub(super) fn keeps_batch_open(&mut self, backend: &Backend) -> bool {
         let arrived =
             backend.replica.raft().durable_index().max(backend.replica.raft().commit_index());
-        let behind = self.gateway.gathers_behind(backend.replica.raft().log().last_index());
+        let open_until = self.gateway.keep_open_until(backend.replica.raft().log().last_index());
         let is_leader = backend.replica.raft().is_leader();
-        behind.is_some_and(|last| is_leader && arrived < last || self.busy.holds_writes())
+        open_until.is_some_and(|last| is_leader && arrived < last || self.busy.holds_writes())
     }
 
     pub fn send_batches(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
@@ -233,7 +233,8 @@ impl Frontend {
         }
     }
 
-    /// Adopts this node's gateway id from a membership; see [`Gateway::rename`](super::Gateway::rename).
+    /// Adopts this node's gateway id from a membership; see
+    /// [`Gateway::rename`](super::Gateway::rename).
     pub fn rename_gateway(
         &mut self,
         backend: &mut Backend,

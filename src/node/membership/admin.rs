@@ -63,11 +63,11 @@ enum Stage {
     /// It has not started, possibly because another change is in progress.
     Waiting,
     /// Its first entry is at this index.
-    Begun(LogIndex),
+    Started(LogIndex),
     /// A leadership transfer is in progress.
     HandingOver,
     /// It has finished.
-    Over(Answer),
+    Finished(Answer),
 }
 
 /// All membership requests in progress.
@@ -178,7 +178,7 @@ impl Members {
     }
 
     /// Accepts a client's request, whose arguments are already validated.
-    pub fn take_admin(
+    pub fn submit_admin(
         &mut self,
         clients: &mut Clients,
         now: Instant,
@@ -187,7 +187,7 @@ impl Members {
         effects: &mut Vec<Effect>,
     ) {
         let requested = &mut self.requested;
-        let Ok(admin) = parse(args) else { unreachable!("the table's check has read it") };
+        let Ok(admin) = parse(args) else { unreachable!("the arguments were validated") };
         if requested.own.len() >= limits::ADMIN_REQUESTS {
             let text = "ERR too many membership change requests are pending";
             return clients.answer(origin, Reply::Error(text.into()), effects);
@@ -235,10 +235,10 @@ impl Members {
         self.send_requests(config, replica, clients, now, effects);
         let mut held = std::mem::take(&mut self.requested.held);
         for request in &mut held {
-            self.carry_on(config, replica, now, request);
+            self.advance_request(config, replica, now, request);
         }
-        for request in held.extract_if(.., |request| matches!(request.stage, Stage::Over(_))) {
-            if let Stage::Over(answer) = request.stage {
+        for request in held.extract_if(.., |request| matches!(request.stage, Stage::Finished(_))) {
+            if let Stage::Finished(answer) = request.stage {
                 self.respond(replica, clients, request.from, request.id, answer, effects);
             }
         }
@@ -378,7 +378,7 @@ impl Members {
     }
 
     /// Starts a request, or checks whether it has finished.
-    fn carry_on(
+    fn advance_request(
         &mut self,
         config: &Settings,
         replica: &mut Replica,
@@ -387,21 +387,21 @@ impl Members {
     ) {
         let next = match &request.stage {
             Stage::Waiting => self.begin(replica, now, &request.admin),
-            Stage::Begun(index) if replica.raft().change_concluded(*index) => {
-                Ok(Stage::Over(Answer::Done))
+            Stage::Started(index) if replica.raft().change_concluded(*index) => {
+                Ok(Stage::Finished(Answer::Done))
             }
             Stage::HandingOver if !replica.raft().is_handing_over() => {
                 let text = "ERR leadership transfer timed out; the leader is unchanged";
-                Ok(Stage::Over(Answer::Refused(text.to_owned())))
+                Ok(Stage::Finished(Answer::Refused(text.to_owned())))
             }
-            Stage::Begun(_) | Stage::HandingOver | Stage::Over(_) => return,
+            Stage::Started(_) | Stage::HandingOver | Stage::Finished(_) => return,
         };
         match next {
             Ok(stage) => request.stage = stage,
             Err(refused) => {
-                let patience = config.client.request_timeout / 2;
-                if !refused.is_passing() || now >= request.since.after(patience) {
-                    request.stage = Stage::Over(Answer::Refused(refusal(&refused)));
+                let retry_timeout = config.client.request_timeout / 2;
+                if !refused.is_passing() || now >= request.since.after(retry_timeout) {
+                    request.stage = Stage::Finished(Answer::Refused(refusal(&refused)));
                 }
             }
         }
@@ -414,22 +414,22 @@ impl Members {
         admin: &Admin,
     ) -> Result<Stage, ChangeRefused> {
         if admin.dry_run {
-            return Ok(Stage::Over(self.dry_run(replica, now, &admin.request)));
+            return Ok(Stage::Finished(self.dry_run(replica, now, &admin.request)));
         }
         if let AdminRequest::Transfer { to } = admin.request {
             if to == Some(self.identity.server) {
-                return Ok(Stage::Over(Answer::Done));
+                return Ok(Stage::Finished(Answer::Done));
             }
             replica.raft_mut().hand_over_to(now, to)?;
             return Ok(Stage::HandingOver);
         }
         let change = match self.change_of(replica, now, &admin.request) {
             Ok(change) => change,
-            Err(text) => return Ok(Stage::Over(Answer::Refused(text))),
+            Err(text) => return Ok(Stage::Finished(Answer::Refused(text))),
         };
         let force = matches!(admin.request, AdminRequest::Remove { force: true, .. });
         let begun = replica.raft_mut().propose_change(now, &change, force)?;
-        Ok(begun.map_or(Stage::Over(Answer::Done), Stage::Begun))
+        Ok(begun.map_or(Stage::Finished(Answer::Done), Stage::Started))
     }
 
     /// Translates a request into a change of the current membership.

@@ -24,27 +24,27 @@ pub struct Admission {
     /// Since when its handshakes are refused because another process runs on its data directory.
     pub in_use_since: Option<Instant>,
     /// Whether a refusal of this node has been logged. Reset when a peer accepts it.
-    pub is_outcast: bool,
+    pub has_logged_refusal: bool,
     /// The newest membership index of a peer that lists this node on its current data directory.
-    pub named_as_of: LogIndex,
+    pub listed_as_of: LogIndex,
     /// The newest membership index of a known member that does not list this node.
-    pub unnamed_as_of: LogIndex,
+    pub unlisted_as_of: LogIndex,
     /// Whether a peer lists this node on another data directory, although its own log has this one.
-    pub is_doubted: bool,
+    pub has_logged_conflict: bool,
     /// Guests: peers that knew a later membership than this node, with that membership's index.
     pub guests: BTreeMap<ServerId, LogIndex>,
     /// Peers that were sent a liveness probe because a newer process claims their data directory,
     /// and when.
-    pub asked_for_life: BTreeMap<ServerId, Instant>,
+    pub liveness_probes: BTreeMap<ServerId, Instant>,
     /// Whether its configured addresses have been compared with those in the membership.
-    is_located: bool,
+    has_checked_addresses: bool,
 }
 
 impl Admission {
     /// Records a completed handshake with `peer`.
-    pub fn is_let_in(&mut self, peer: ServerId) {
-        self.asked_for_life.remove(&peer);
-        self.is_outcast = false;
+    pub fn note_connected(&mut self, peer: ServerId) {
+        self.liveness_probes.remove(&peer);
+        self.has_logged_refusal = false;
         self.in_use_since = None;
     }
 }
@@ -116,7 +116,7 @@ impl Members {
     /// leader is updating this node. False once another entry has been committed at that index.
     pub(super) fn was_removed_while_away(&self, replica: &Replica) -> bool {
         let known = replica.raft().membership_index().max(replica.raft().commit_index());
-        self.admission.unnamed_as_of > known && replica.raft().leader().is_none()
+        self.admission.unlisted_as_of > known && replica.raft().leader().is_none()
     }
 
     /// Logs a warning if the membership has other addresses for this node than its configuration,
@@ -146,8 +146,8 @@ impl Members {
 
     /// Whether this node looks removed only because its log has not reached the entry that adds it.
     /// A new member first replays the log from before its admission.
-    pub fn is_brought_up(&self, replica: &Replica) -> bool {
-        replica.was_removed() && self.admission.named_as_of > replica.raft().membership_index()
+    pub fn is_replaying_to_admission(&self, replica: &Replica) -> bool {
+        replica.was_removed() && self.admission.listed_as_of > replica.raft().membership_index()
     }
 
     /// A leader replicates only to an admitted data directory, so a replication message tells a
@@ -159,10 +159,10 @@ impl Members {
         from: ServerId,
         message: &Message,
     ) {
-        self.admission.asked_for_life.remove(&from);
+        self.admission.liveness_probes.remove(&from);
         if matches!(message, Message::AppendEntries(_) | Message::InstallSnapshot(_)) {
             let named = self.admission.guests.get(&from).copied().unwrap_or_default();
-            self.admission.named_as_of = self.admission.named_as_of.max(named);
+            self.admission.listed_as_of = self.admission.listed_as_of.max(named);
             self.admitted_again(replica, notices);
         }
     }
@@ -205,12 +205,14 @@ impl Members {
         peer: ServerId,
         message: &Message,
     ) -> Option<Incarnation> {
-        let is_a_guests = matches!(
+        let is_allowed_from_guest = matches!(
             message,
             Message::AppendEntries(_) | Message::InstallSnapshot(_) | Message::RequestVote(_)
         );
-        let guest =
-            replica.raft().link(peer).filter(|_| is_a_guests && self.is_guest(replica, peer));
+        let guest = replica
+            .raft()
+            .link(peer)
+            .filter(|_| is_allowed_from_guest && self.is_guest(replica, peer));
         guest.or_else(|| replica.raft().incarnation_of(peer))
     }
 
@@ -236,8 +238,8 @@ impl Members {
         let is_up_to_date = replica.raft().membership_index() >= index
             || replica.raft().leader().is_some()
             || self.is_linked_with_majority(replica);
-        let named_as_of = self.admission.named_as_of;
-        let is_named = named_as_of > LogIndex::ZERO && named_as_of >= index;
+        let listed_as_of = self.admission.listed_as_of;
+        let is_named = listed_as_of > LogIndex::ZERO && listed_as_of >= index;
         is_named || (is_own && is_up_to_date)
     }
 
@@ -262,8 +264,9 @@ impl Members {
         now: Instant,
     ) {
         let is_current = replica.raft().staleness(now) < config.raft.election_timeout.0;
-        if is_current && replica.raft().leader().is_some() && !self.admission.is_located {
-            self.admission.is_located = true;
+        if is_current && replica.raft().leader().is_some() && !self.admission.has_checked_addresses
+        {
+            self.admission.has_checked_addresses = true;
             self.compare_addresses(config, replica, notices);
         }
     }

@@ -169,5 +169,5 @@ fn described(voters: &[ServerId], heard: &[ServerId]) -> String {
 }
 
 fn line(text: &mut String, name: &str, value: &str) {
-    write!(text, "{name}: {value}\r\n").expect("a String takes all that is written");
+    write!(text, "{name}: {value}\r\n").expect("writing to a String cannot fail");
 }

@@ -48,7 +48,7 @@ impl Members {
             boot: identity.boot,
             nonce: identity.nonce,
             membership_index: replica.raft().membership_index(),
-            lineage: self.descent.lineage,
+            lineage: self.lineage_state.lineage,
             is_blank: replica.is_blank(),
             command_set: replica.known_command_set(),
         }
@@ -69,7 +69,7 @@ impl Members {
         let member = membership.member(peer).filter(|member| member.is_met());
         if let Some(known) = member.map(|member| member.incarnation)
             && known != incarnation
-            && !self.is_called_back(replica, hello)
+            && !self.is_from_newer_membership(replica, hello)
             && !is_on(Mutation::LostDiskTakesPart)
         {
             self.requested.note_stray(now, peer, Refusal::LostDisk);
@@ -109,12 +109,12 @@ impl Members {
         }
         self.check_not_in_use(replica, now, hello, known)?;
         check_version(replica, hello)?;
-        self.check_room_for(config, replica, peer)?;
-        self.receive_guest(replica, hello);
+        self.check_peer_limits(config, replica, peer)?;
+        self.update_guest(replica, hello);
         if hello.membership_index > LogIndex::ZERO {
             replica.raft_mut().founds_not_alone(now);
         }
-        self.note_naming(replica, notices, hello);
+        self.note_own_listing(replica, notices, hello);
         let adopt = self.adopt(replica, notices, cluster, hello);
         let record = (known != Some(identity)).then_some(identity);
         let known = self.known_peers.insert(peer, identity);
@@ -124,15 +124,15 @@ impl Members {
 
     /// Records whether the sender's membership lists this data directory. Only a member is believed
     /// that it does not, because any node of another cluster could claim that.
-    fn note_naming(&mut self, replica: &mut Replica, notices: &mut Notices, hello: &Hello) {
+    fn note_own_listing(&mut self, replica: &mut Replica, notices: &mut Notices, hello: &Hello) {
         let (admission, index) = (&mut self.admission, hello.membership_index);
         let sender =
             replica.raft().membership().member(hello.sender).filter(|member| member.is_met());
         if hello.receiver_incarnation == self.identity.incarnation {
-            admission.named_as_of = admission.named_as_of.max(index);
+            admission.listed_as_of = admission.listed_as_of.max(index);
             self.admitted_again(replica, notices);
         } else if sender.is_some_and(|member| member.incarnation == hello.sender_incarnation) {
-            admission.unnamed_as_of = admission.unnamed_as_of.max(index);
+            admission.unlisted_as_of = admission.unlisted_as_of.max(index);
         }
     }
 
@@ -188,13 +188,13 @@ impl Members {
             if !self.is_admitted_as_of(replica, hello.membership_index) {
                 self.lost_disk(replica, now, text.clone());
             } else if hello.membership_index > replica.raft().membership_index() {
-                self.doubt(notices, &text);
+                self.log_directory_conflict(notices, &text);
             }
             return refused(Refusal::ReceiverIncarnation, text);
         }
-        if !self.is_called_back(replica, hello)
-            && !knows_nobody(replica)
-            && !self.is_concerned(config, replica, hello.sender)
+        if !self.is_from_newer_membership(replica, hello)
+            && !has_no_membership(replica)
+            && !self.wants_peer(config, replica, hello.sender)
         {
             let text = format!("server {} is not a member", hello.sender);
             return refused(Refusal::Sender, text);
@@ -220,13 +220,13 @@ impl Members {
         if !is_newer || replica.raft().link(peer) != Some(incarnation) {
             return Ok(());
         }
-        let asked = self.admission.asked_for_life.get(&peer).copied();
+        let asked = self.admission.liveness_probes.get(&peer).copied();
         if asked.is_some_and(|asked| now >= asked.after(limits::PEER_SILENCE)) {
-            self.admission.asked_for_life.remove(&peer);
+            self.admission.liveness_probes.remove(&peer);
             return Ok(());
         }
         if asked.is_none() && !replica.raft().is_recovering() {
-            self.admission.asked_for_life.insert(peer, now);
+            self.admission.liveness_probes.insert(peer, now);
             replica.raft_mut().ask_for_life(peer);
         }
         reached(Mark::DirectoryInUse);
@@ -238,7 +238,7 @@ impl Members {
     }
 
     /// Whether this node wants a connection with `peer`.
-    fn is_concerned(&self, config: &Settings, replica: &Replica, peer: ServerId) -> bool {
+    fn wants_peer(&self, config: &Settings, replica: &Replica, peer: ServerId) -> bool {
         self.peers(config, replica).iter().any(|known| known.id == peer)
     }
 
@@ -255,7 +255,7 @@ impl Members {
     /// The sender must know a later membership. It must also list this node on its current
     /// directory or, if this node knows that it is removed or not admitted, expect it as a new
     /// member. A sender that lost its disk knows no membership, so it never qualifies.
-    fn is_called_back(&self, replica: &Replica, hello: &Hello) -> bool {
+    fn is_from_newer_membership(&self, replica: &Replica, hello: &Hello) -> bool {
         let is_ahead = hello.membership_index > replica.raft().membership_index();
         let has_left = replica.was_removed() || (is_ahead && self.was_removed_while_away(replica));
         let is_out = has_left || replica.raft().is_recovering();
@@ -265,8 +265,8 @@ impl Members {
     }
 
     /// Records whether the sender is a guest.
-    fn receive_guest(&mut self, replica: &Replica, hello: &Hello) {
-        if self.is_called_back(replica, hello) || knows_nobody(replica) {
+    fn update_guest(&mut self, replica: &Replica, hello: &Hello) {
+        if self.is_from_newer_membership(replica, hello) || has_no_membership(replica) {
             self.admission.guests.insert(hello.sender, hello.membership_index);
         } else {
             self.admission.guests.remove(&hello.sender);
@@ -275,7 +275,7 @@ impl Members {
 
     /// Limits the non-members that this node records, and reserves capacity for members. Otherwise
     /// anyone who can send a handshake could fill its memory and its meta file.
-    fn check_room_for(
+    fn check_peer_limits(
         &mut self,
         config: &Settings,
         replica: &Replica,
@@ -285,15 +285,15 @@ impl Members {
             self.peers(config, replica).iter().map(|known| known.id).collect();
         let raft = replica.raft();
         self.admission.guests.retain(|id, _| concerned.contains(id) || raft.link(*id).is_some());
-        let is_stranger = !concerned.contains(&peer);
-        let strangers =
+        let is_non_member = !concerned.contains(&peer);
+        let non_members =
             self.admission.guests.keys().filter(|id| **id != peer && !concerned.contains(id));
-        let bound = match is_stranger {
+        let bound = match is_non_member {
             true => limits::KNOWN_STRANGERS,
             false => limits::KNOWN_PEERS,
         };
         let is_new = !self.known_peers.contains_key(&peer);
-        let text = if is_stranger && strangers.count() >= limits::GUESTS {
+        let text = if is_non_member && non_members.count() >= limits::GUESTS {
             format!("too many non-members are connected; refusing server {peer}")
         } else if is_new && self.known_peers.len() >= bound {
             let count = self.known_peers.len();
@@ -311,10 +311,10 @@ impl Members {
             (Some(member), Some(link)) => member.incarnation != link,
             _ => false,
         };
-        let may_stand = !is_on_another || is_on(Mutation::LostDiskTakesPart);
-        let is_in = self.is_concerned(config, replica, peer) && may_stand;
+        let may_stay_open = !is_on_another || is_on(Mutation::LostDiskTakesPart);
+        let is_in = self.wants_peer(config, replica, peer) && may_stay_open;
         !replica.raft().is_dismissed(peer)
-            && (self.is_guest(replica, peer) || knows_nobody(replica) || is_in)
+            && (self.is_guest(replica, peer) || has_no_membership(replica) || is_in)
     }
 
     /// See [`Node::hello_refused`](crate::node::Node::hello_refused).
@@ -344,21 +344,21 @@ impl Members {
             (Refusal::InUse, _) => {
                 let since = *self.admission.in_use_since.get_or_insert(now);
                 if now > since.after(2 * limits::PEER_SILENCE) {
-                    self.cast_out(config, replica, notices, peer, refused);
+                    self.log_refusal(config, replica, notices, peer, refused);
                 }
             }
             (Refusal::Lineage, _) => self.note_mismatch(notices, now, peer, &refused.text),
             // A probe for foreign clusters has found none.
             (_, None) if !replica.is_blank() => {}
             (Refusal::LostDisk | Refusal::Sender | Refusal::CommandSet, _) | (_, None) => {
-                self.cast_out(config, replica, notices, peer, refused)
+                self.log_refusal(config, replica, notices, peer, refused)
             }
             _ => {}
         }
     }
 
     /// Logs, once, that a peer does not accept this node as a member.
-    fn cast_out(
+    fn log_refusal(
         &mut self,
         config: &Settings,
         replica: &Replica,
@@ -366,7 +366,7 @@ impl Members {
         peer: Option<ServerId>,
         refused: &HelloRefused,
     ) {
-        if std::mem::replace(&mut self.admission.is_outcast, true) {
+        if std::mem::replace(&mut self.admission.has_logged_refusal, true) {
             return;
         }
         let is_asking = !self.asks_to_join(config, replica).is_empty();
@@ -385,8 +385,8 @@ impl Members {
 
     /// Logs, once, that a peer lists this node on another data directory, although this node is a
     /// member by its own log.
-    fn doubt(&mut self, notices: &mut Notices, text: &str) {
-        if !std::mem::replace(&mut self.admission.is_doubted, true) {
+    fn log_directory_conflict(&mut self, notices: &mut Notices, text: &str) {
+        if !std::mem::replace(&mut self.admission.has_logged_conflict, true) {
             notices.push(format!(
                 "{text}: if this server lost its disk, it has bootstrapped a separate cluster; in \
                  that case stop it, move its data directory away, and start it with --join"
@@ -402,12 +402,12 @@ impl Members {
     pub fn lost_disk(&mut self, replica: &mut Replica, now: Instant, reason: String) {
         replica.raft_mut().lost_disk(now);
         // Liveness probes that are still unsent will never be sent.
-        self.admission.asked_for_life.clear();
+        self.admission.liveness_probes.clear();
         self.admission.recovering_reason.get_or_insert(reason);
     }
 }
 
 /// Whether this node knows no membership, because it is bootstrapping or joining.
-fn knows_nobody(replica: &Replica) -> bool {
+fn has_no_membership(replica: &Replica) -> bool {
     replica.raft().membership().is_empty()
 }

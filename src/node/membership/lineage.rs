@@ -19,18 +19,18 @@ const BOTH_BLANK: &str = "neither server";
 
 /// This node's lineage, and the mismatches that it has seen.
 #[derive(Debug)]
-pub struct Descent {
+pub struct LineageState {
     pub lineage: Lineage,
     /// The nodes of another lineage that have been logged.
-    strangers: BTreeSet<ServerId>,
+    foreign_nodes: BTreeSet<ServerId>,
     /// When a configured peer or a dialled node last turned out to belong to another cluster.
     mismatch_seen: Option<Instant>,
 }
 
-impl Descent {
+impl LineageState {
     /// Starts with the lineage stored in the data directory.
-    pub fn new(lineage: Lineage) -> Descent {
-        Descent { lineage, strangers: BTreeSet::new(), mismatch_seen: None }
+    pub fn new(lineage: Lineage) -> LineageState {
+        LineageState { lineage, foreign_nodes: BTreeSet::new(), mismatch_seen: None }
     }
 }
 
@@ -47,15 +47,15 @@ impl Members {
         if self.may_share_history(replica, hello) {
             return Ok(());
         }
-        let text = lineage_text(hello, self.identity.server, self.descent.lineage);
+        let text = lineage_text(hello, self.identity.server, self.lineage_state.lineage);
         if !hello.is_blank {
             // A lone node would otherwise accept writes until its own next probe.
             if replica.raft().membership().members().len() == 1
                 && config.cluster.nodes.iter().any(|node| node.id == hello.sender)
             {
-                self.descent.mismatch_seen = Some(now);
+                self.lineage_state.mismatch_seen = Some(now);
             }
-            self.tell_stranger(
+            self.log_mismatch(
                 notices,
                 hello.sender,
                 format!("{CLUSTER_MISMATCH}: refused a server: {text}"),
@@ -65,7 +65,7 @@ impl Members {
     }
 
     fn may_share_history(&self, replica: &Replica, hello: &Hello) -> bool {
-        let (own, theirs) = (self.descent.lineage, hello.lineage);
+        let (own, theirs) = (self.lineage_state.lineage, hello.lineage);
         let raft = replica.raft();
         let is_restored = own.is_restored() || theirs.is_restored();
         let is_undecided = !is_restored && (own == Lineage::ZERO || theirs == Lineage::ZERO);
@@ -75,7 +75,8 @@ impl Members {
             (true, true) => !is_restored,
             // An empty node must not be fed by two clusters at once.
             (true, false) if hello.receiver == ServerId::ZERO && own.is_restored() => {
-                // A lone node that only probes must not take it from the cluster that it is joining.
+                // A lone node that only probes must not take it from the cluster that it is
+                // joining.
                 !self.known_peers.keys().any(|id| *id != hello.sender && raft.has_link(*id))
             }
             (true, false) => {
@@ -101,8 +102,8 @@ impl Members {
 
     /// Adopts the identity that the log or a snapshot gives a bootstrapped cluster.
     pub fn adopt_identity(&mut self, identity: Lineage) {
-        if identity.is_bootstrapped() && !self.descent.lineage.is_restored() {
-            self.descent.lineage = identity;
+        if identity.is_bootstrapped() && !self.lineage_state.lineage.is_restored() {
+            self.lineage_state.lineage = identity;
         }
     }
 
@@ -119,23 +120,23 @@ impl Members {
         if text.starts_with(BOTH_BLANK) {
             return;
         }
-        self.descent.mismatch_seen = Some(now);
-        self.tell_stranger(
+        self.lineage_state.mismatch_seen = Some(now);
+        self.log_mismatch(
             notices,
             peer.unwrap_or(ServerId::ZERO),
             format!("{CLUSTER_MISMATCH}: refused by a peer: {text}"),
         );
     }
 
-    /// Whether configured peers belong to another cluster, and this node is not with the majority of
-    /// them. One foreign node at a dead member's address leaves the other members healthy.
+    /// Whether configured peers belong to another cluster, and this node is not with the majority
+    /// of them. One foreign node at a dead member's address leaves the other members healthy.
     pub fn is_among_foreign_peers(
         &self,
         config: &Settings,
         replica: &Replica,
         now: Instant,
     ) -> bool {
-        if self.descent.mismatch_seen.is_none_or(|at| now.since(at) >= limits::STRAY_LAPSE) {
+        if self.lineage_state.mismatch_seen.is_none_or(|at| now.since(at) >= limits::STRAY_LAPSE) {
             return false;
         }
         let is_ours = |id: ServerId| id == replica.id() || replica.raft().has_link(id);
@@ -145,14 +146,15 @@ impl Members {
         // one without their consent.
         let is_consented = match membership.voters().count() {
             0 => false,
-            1 => !self.descent.lineage.is_restored(),
+            1 => !self.lineage_state.lineage.is_restored(),
             _ => true,
         };
         !(has_majority || is_consented && membership.is_quorum(is_ours))
     }
 
-    /// The addresses to dial without knowing who answers. A joining node asks there for admission. A
-    /// node that is its cluster's only member checks there whether its configured peers run another.
+    /// The addresses to dial without knowing their node IDs. A joining node asks there for
+    /// admission. A node that is its cluster's only member checks there whether its configured
+    /// peers run another.
     pub fn addresses_to_probe(&self, config: &Settings, replica: &Replica) -> Vec<String> {
         match replica.raft().membership().members() {
             [only] if only.id == replica.id() => config
@@ -167,8 +169,10 @@ impl Members {
     }
 
     /// Logs a mismatch once per node.
-    pub(super) fn tell_stranger(&mut self, notices: &mut Notices, server: ServerId, text: String) {
-        if self.descent.strangers.len() < limits::MEMBERS && self.descent.strangers.insert(server) {
+    pub(super) fn log_mismatch(&mut self, notices: &mut Notices, server: ServerId, text: String) {
+        if self.lineage_state.foreign_nodes.len() < limits::MEMBERS
+            && self.lineage_state.foreign_nodes.insert(server)
+        {
             notices.push(text);
         }
     }
@@ -181,7 +185,7 @@ impl Members {
         lineage: Lineage,
         is_blank: bool,
     ) -> ClusterId {
-        match is_blank || lineage == self.descent.lineage {
+        match is_blank || lineage == self.lineage_state.lineage {
             true => self.identity.cluster,
             false => ClusterId::from_name(&config.cluster.name).of_lineage(lineage),
         }
@@ -199,14 +203,14 @@ impl Members {
         let (lineage, is_sender_blank) = (hello.lineage, hello.is_blank);
         let takes_identity = replica.is_blank()
             && lineage.is_bootstrapped()
-            && lineage != self.descent.lineage
+            && lineage != self.lineage_state.lineage
             && !is_sender_blank;
         if cluster == self.identity.cluster && !takes_identity {
             return None;
         }
         assert!(replica.is_blank(), "a server with data keeps its lineage");
         self.identity.cluster = cluster;
-        self.descent.lineage = lineage;
+        self.lineage_state.lineage = lineage;
         for peer in self.known_peers.values_mut() {
             peer.cluster = cluster;
         }

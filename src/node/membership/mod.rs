@@ -14,7 +14,7 @@ use admin::Requested;
 use admission::Admission;
 pub(crate) use dry_run::loopback_warnings;
 pub use handshake::Verdict;
-use lineage::Descent;
+use lineage::LineageState;
 use versions::Versions;
 
 use super::clients::Clients;
@@ -29,7 +29,7 @@ use crate::types::{Identity, Instant, Lineage, ServerId};
 #[derive(Debug)]
 pub struct Members {
     identity: Identity,
-    descent: Descent,
+    lineage_state: LineageState,
     /// The newest process of every peer that this data directory has met.
     known_peers: BTreeMap<ServerId, Identity>,
     admission: Admission,
@@ -44,7 +44,7 @@ impl Members {
     pub fn new(identity: Identity, lineage: Lineage, known_peers: Vec<Identity>) -> Members {
         Members {
             identity,
-            descent: Descent::new(lineage),
+            lineage_state: LineageState::new(lineage),
             known_peers: known_peers.into_iter().map(|peer| (peer.server, peer)).collect(),
             admission: Admission::default(),
             versions: Versions::default(),
@@ -58,7 +58,7 @@ impl Members {
     }
 
     pub fn lineage(&self) -> Lineage {
-        self.descent.lineage
+        self.lineage_state.lineage
     }
 
     pub fn malformed_requests(&self) -> u64 {
@@ -78,7 +78,7 @@ impl Members {
     /// A handshake with `peer` has completed.
     pub fn peer_up(&mut self, peer: ServerId) {
         self.requested.forget_stray(peer);
-        self.admission.is_let_in(peer);
+        self.admission.note_connected(peer);
     }
 
     /// When a membership command times out or must be resent.

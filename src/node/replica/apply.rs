@@ -101,9 +101,9 @@ impl Replica {
         observer: &mut impl BatchObserver,
     ) -> bool {
         let mut rest = batch.commands().skip(*position);
-        let mut near = Vec::with_capacity(batch.len().min(limits::WARMED_KEYS));
-        while self.bring_near(&mut rest, &mut near) {
-            for command in near.iter().copied() {
+        let mut chunk = Vec::with_capacity(batch.len().min(limits::WARMED_KEYS));
+        while self.prefetch(&mut rest, &mut chunk) {
+            for command in chunk.iter().copied() {
                 if self.store().work().is_over(until) || !observer.before(self, *position) {
                     return false;
                 }
@@ -153,16 +153,16 @@ impl Replica {
 
     /// Moves the next commands of a batch into `chunk` and prefetches their keys. Returns whether
     /// there are any.
-    fn bring_near<'a>(
+    fn prefetch<'a>(
         &self,
         rest: &mut impl Iterator<Item = BatchCommand<'a>>,
-        near: &mut Vec<BatchCommand<'a>>,
+        chunk: &mut Vec<BatchCommand<'a>>,
     ) -> bool {
-        near.clear();
-        near.extend(rest.take(limits::WARMED_KEYS));
-        if near.len() > 1 {
-            self.machine.warm(near);
+        chunk.clear();
+        chunk.extend(rest.take(limits::WARMED_KEYS));
+        if chunk.len() > 1 {
+            self.machine.warm(chunk);
         }
-        !near.is_empty()
+        !chunk.is_empty()
     }
 }

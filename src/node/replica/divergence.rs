@@ -112,19 +112,19 @@ impl Replica {
             return;
         };
         let tracks = self.checkpoints.peers.iter();
-        let told: BTreeMap<ServerId, u64> =
+        let digests: BTreeMap<ServerId, u64> =
             tracks.filter_map(|(id, track)| Some((*id, track.digest_at(index)?))).collect();
         let others: BTreeSet<u64> =
-            told.values().copied().filter(|digest| *digest != own).collect();
+            digests.values().copied().filter(|digest| *digest != own).collect();
         // This node has no entry in the map, so it never counts towards a majority against itself.
         let has_majority = |digest: &u64| {
-            self.raft.membership().is_quorum(|voter| told.get(&voter) == Some(digest))
+            self.raft.membership().is_quorum(|voter| digests.get(&voter) == Some(digest))
         };
         if let Some(majority) = others.into_iter().find(has_majority) {
             effects.push(Effect::Diverged(Divergence { index, own, majority }));
             return;
         }
-        for (peer, digest) in told {
+        for (peer, digest) in digests {
             if digest == own {
                 self.checkpoints.differing.remove(&peer);
             } else if self.checkpoints.differing.insert(peer) {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn track_keeps_the_last_ones_and_begins_again_with_a_peer_that_does() {
+    fn track_is_bounded_and_rewinds_when_a_peer_restarts() {
         let mut track = Track::default();
         let most = limits::CHECKPOINTS as u64;
         for index in 1..=most + 2 {

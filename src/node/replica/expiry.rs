@@ -66,8 +66,8 @@ impl Replica {
     pub(super) fn remove_dead_keys(&mut self, now: Instant) {
         let dead = self.machine.store().dead(limits::EXPIRE_KEYS * limits::EXPIRY_ENTRIES);
         let last = self.raft.log().last_index().0;
-        let under_way = last.saturating_sub(self.last_applied().0);
-        for _ in under_way..(dead / limits::EXPIRE_KEYS) as u64 {
+        let in_flight = last.saturating_sub(self.last_applied().0);
+        for _ in in_flight..(dead / limits::EXPIRE_KEYS) as u64 {
             if !self.raft.is_ready() || !self.raft.accepts_proposals() {
                 return;
             }

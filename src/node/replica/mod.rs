@@ -261,8 +261,8 @@ impl Replica {
         own.map_or(self.store().memory_limit, |(_, limit)| limit)
     }
 
-    /// Sets the limit that this node logs as leader. The first one waits for the first batch, so that
-    /// a new cluster's log is at rest once it is ready.
+    /// Sets the limit that this node logs as leader. The first one waits for the first batch, so
+    /// that a new cluster's log is at rest once it is ready.
     #[inline]
     pub fn set_memory_limit(&mut self, now: Instant, limit: u64) {
         self.memory_limit = limit;
@@ -328,7 +328,7 @@ fn without_growth(payload: &[u8], refused: Option<GrowthRefusal>) -> Option<Byte
     let batch = Batch::decode(payload)?;
     let grows = batch
         .commands()
-        .any(|command| commands::by_code(command.code).is_none_or(|row| row.grows(command.args)));
+        .any(|command| commands::by_code(command.code).is_none_or(|spec| spec.grows(command.args)));
     grows.then(|| {
         reached(Mark::GrowthEmptied);
         batch.emptied(standing)

@@ -1,8 +1,8 @@
 //! Orders batches that contain scripts into a leader's log.
 //!
-//! Such a batch, and every later one, is held until it has run in a [`Trial`] on the state at the end
-//! of the log. It is then appended with its outcomes, and with the time at which it started to run.
-//! Log matching guarantees that every replica applies it to the state that it was tried on.
+//! Such a batch, and every later one, is held until it has run in a [`Trial`] on the state at the
+//! end of the log. It is then appended with its outcomes, and with the time at which it started to
+//! run. Log matching guarantees that every replica applies it to the state that it was tried on.
 //!
 //! A batch that might not fit the memory limit takes the same path; see [`Growth`].
 
@@ -73,8 +73,8 @@ pub(super) struct Sequencer {
     spill: Option<Spill>,
     /// No trial begins before this entry is applied.
     awaits_applied: LogIndex,
-    /// Nor before this one is synced. A later entry would wait for that anyway, and the scripts that
-    /// arrive meanwhile share one replay.
+    /// Nor before this one is synced. A later entry would wait for that anyway, and the scripts
+    /// that arrive meanwhile share one replay.
     awaits_synced: LogIndex,
     /// The last entry that may have grown the store by much more than its own size.
     last_large_growth: LogIndex,
@@ -250,7 +250,8 @@ impl Replica {
         }
     }
 
-    /// Appends what needs no trial. Returns whether a batch with scripts is next, and can be appended.
+    /// Appends what needs no trial. Returns whether a batch with scripts is next, and can be
+    /// appended.
     fn append_held(&mut self, now: Instant) -> bool {
         let mut parts = 0;
         while self.raft.accepts_proposals() {
@@ -296,7 +297,8 @@ impl Replica {
         }
     }
 
-    /// Brings a trial to the end of the log and starts the first held batch, if that is possible now.
+    /// Brings a trial to the end of the log and starts the first held batch, if that is possible
+    /// now.
     fn start_batch(&mut self, now: Instant, turn_work: u64) -> bool {
         if self.scripts.trial.as_ref().map_or(!self.may_begin_trial(), |open| open.is_ending) {
             return false;
@@ -357,7 +359,8 @@ impl Replica {
         self.scripts.progressed = now;
         let open = self.scripts.trial.as_mut().expect("a batch is running");
         let (time, is_long) = (open.time, now.since(open.since) >= limits::LONG_WORK);
-        // Entries that a long script has overtaken could not be applied, or answered, until it ends.
+        // Entries that a long script has overtaken could not be applied, or answered, until it
+        // ends.
         if is_long && applied < open.through && !self.machine.store().scripts.is_stopped() {
             self.scripts.awaits_applied = open.through;
             self.end_trial();

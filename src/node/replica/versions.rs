@@ -31,10 +31,10 @@ impl Replica {
             // No leader of this version appends an undecodable entry. It has no effect on any node.
             return;
         };
-        let is_news = set > self.machine.command_set();
+        let is_upgrade = set > self.machine.command_set();
         self.machine.raise(set);
         self.note_in_force(set);
-        if is_news && set <= self.build.known {
+        if is_upgrade && set <= self.build.known {
             reached(Mark::CommandSetRaised);
             // A new cluster sets it in its second entry, which is no upgrade to report.
             if entry.index.0 > 2 {

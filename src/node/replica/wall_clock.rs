@@ -96,8 +96,8 @@ impl Replica {
         }
     }
 
-    /// Passes the store's offset at `index` to Raft. This also corrects an offset that was recovered
-    /// from an entry that never committed.
+    /// Passes the store's offset at `index` to Raft. This also corrects an offset that was
+    /// recovered from an entry that never committed.
     pub fn note_offset(&mut self, index: LogIndex) {
         self.raft.clock.set_offset(index, self.machine.store().wall_offset_ms);
     }

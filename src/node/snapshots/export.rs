@@ -30,14 +30,14 @@ impl Exports {
 
     /// Whether an export is in progress. The next snapshot is then postponed, because it would
     /// eventually remove the exported one.
-    pub fn is_at_work(&self, now: Instant) -> bool {
+    pub fn is_active(&self, now: Instant) -> bool {
         self.last_asked.is_some_and(|last| now.since(last) < limits::EXPORT_PATIENCE)
     }
 }
 
 impl Snapshots {
     /// `RAFT EXPORT`: asks the driver to read the chunk.
-    pub fn take_export(
+    pub fn begin_export(
         &mut self,
         clients: &mut Clients,
         now: Instant,
@@ -45,8 +45,8 @@ impl Snapshots {
         args: Args<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        let piece = match parse(args) {
-            Ok(piece) => piece,
+        let chunk = match parse(args) {
+            Ok(chunk) => chunk,
             Err(error) => return clients.answer(origin, error.reply(), effects),
         };
         if self.exports.asked.len() >= limits::EXPORT_PIECES {
@@ -54,8 +54,8 @@ impl Snapshots {
             return clients.answer(origin, Reply::Error(text.into()), effects);
         }
         self.exports.last_asked = Some(now);
-        self.exports.asked.push((origin, piece));
-        let ExportedPiece { snapshot: id, offset, length } = piece;
+        self.exports.asked.push((origin, chunk));
+        let ExportedPiece { snapshot: id, offset, length } = chunk;
         effects.push(Effect::ReadSnapshot { id, offset, length, reader: SnapshotReader::Client });
     }
 
@@ -69,8 +69,8 @@ impl Snapshots {
         effects: &mut Vec<Effect>,
     ) {
         let fits = |length: usize| bytes.as_ref().is_none_or(|bytes| bytes.len() == length);
-        let is_it = |(_, piece): &mut (Origin, ExportedPiece)| {
-            piece.snapshot == id && piece.offset == offset && fits(piece.length)
+        let is_it = |(_, chunk): &mut (Origin, ExportedPiece)| {
+            chunk.snapshot == id && chunk.offset == offset && fits(chunk.length)
         };
         let done: Vec<_> = self.exports.asked.extract_if(.., is_it).collect();
         for (origin, _) in done {

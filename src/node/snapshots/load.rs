@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::verify::{Unfit, Verifying};
+use super::verify::{VerifyError, Verifying};
 use super::{Loading, Snapshots};
 use crate::limits;
 use crate::node::effect::Effect;
@@ -36,14 +36,14 @@ impl Snapshots {
 
     /// Handles a snapshot chunk from the leader. Each chunk is verified before it is written, and
     /// the whole file before it is made durable.
-    pub fn receive_piece(
+    pub fn receive_chunk(
         &mut self,
         replica: &mut Replica,
         members: &Members,
-        piece: Piece,
+        chunk: Piece,
         effects: &mut Vec<Effect>,
     ) {
-        let Piece { snapshot: id, total, offset, bytes } = piece;
+        let Piece { snapshot: id, total, offset, bytes } = chunk;
         if offset == 0 {
             self.verifying = Some(Verifying::new(
                 members.identity().cluster,
@@ -63,7 +63,7 @@ impl Snapshots {
                     effects.push(Effect::FinishSnapshot { kind, id, length: total });
                 }
             }
-            Err(Unfit::Outdated(in_force)) => replica.note_in_force(in_force),
+            Err(VerifyError::Outdated(in_force)) => replica.note_in_force(in_force),
             Err(_) => {
                 self.bad_snapshots += 1;
                 reached(Mark::SnapshotDoubted);
@@ -97,7 +97,7 @@ impl Snapshots {
     }
 
     /// Loads one chunk. Returns the header once the state machine is complete.
-    pub fn load_piece(
+    pub fn load_chunk(
         &mut self,
         replica: &mut Replica,
         id: SnapshotId,
@@ -108,10 +108,10 @@ impl Snapshots {
         // A newer snapshot may have been installed since this chunk was requested.
         let loading = loading.filter(|loading| loading.id == id)?;
         let bytes = bytes.expect("the newest snapshot is kept");
-        assert_eq!(offset, loading.loader.bytes(), "one piece is asked for at a time");
+        assert_eq!(offset, loading.loader.bytes(), "one chunk is requested at a time");
         loading.is_reading = false;
         if let Err(error) = loading.loader.feed(&bytes) {
-            panic!("snapshot {id:?} is damaged, and was whole when it was checked: {error}");
+            panic!("snapshot {id:?} became corrupt after it was verified: {error}");
         }
         (loading.loader.bytes() == loading.total).then(|| self.finish_loading(replica))
     }
@@ -121,11 +121,11 @@ impl Snapshots {
         let Loading { id, loader, .. } = self.loading.take().expect("it is being loaded");
         let (header, machine) = match loader.finish() {
             Ok(finished) => finished,
-            Err(error) => panic!("snapshot {id:?} was whole when it was checked: {error}"),
+            Err(error) => panic!("snapshot {id:?} became corrupt after it was verified: {error}"),
         };
-        assert_eq!(header.id, id, "a snapshot is what its name says");
+        assert_eq!(header.id, id, "a snapshot's header matches its file name");
         replica.note_in_force(header.command_set);
-        assert!(!replica.machine().has_graveyard(), "it was empty before the first piece was read");
+        assert!(!replica.machine().has_graveyard(), "the old state is freed before loading");
         *replica.machine_mut() = machine;
         self.used_at_attempt = header.used_bytes;
         header

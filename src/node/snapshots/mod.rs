@@ -69,8 +69,8 @@ pub struct Snapshots {
 struct Taking {
     id: SnapshotId,
     /// Encoded bytes that have not been passed to the driver.
-    made: Vec<u8>,
-    handed: u64,
+    encoded: Vec<u8>,
+    submitted: u64,
     written: u64,
     end: Option<SnapshotEnd>,
     is_finishing: bool,
@@ -91,26 +91,26 @@ struct Loading {
 }
 
 impl Taking {
-    fn has_room(&self) -> bool {
-        self.handed - self.written < limits::SNAPSHOT_WRITE_AHEAD_BYTES
+    fn has_capacity(&self) -> bool {
+        self.submitted - self.written < limits::SNAPSHOT_WRITE_AHEAD_BYTES
     }
 
     /// Passes encoded bytes to the driver, up to the write-ahead limit. All writes but the last are
     /// large, whole blocks.
-    fn hand_over(&mut self, effects: &mut Vec<Effect>) {
+    fn submit_writes(&mut self, effects: &mut Vec<Effect>) {
         let least = if self.end.is_some() { 1 } else { limits::SNAPSHOT_WRITE_BYTES };
-        while self.made.len() >= least && self.has_room() {
-            let rest = self.made.split_off(self.made.len().min(limits::SNAPSHOT_WRITE_BYTES));
-            let bytes = Bytes::from(std::mem::replace(&mut self.made, rest));
-            let (kind, id, offset) = (SnapshotKind::Own, self.id, self.handed);
-            self.handed += bytes.len() as u64;
+        while self.encoded.len() >= least && self.has_capacity() {
+            let rest = self.encoded.split_off(self.encoded.len().min(limits::SNAPSHOT_WRITE_BYTES));
+            let bytes = Bytes::from(std::mem::replace(&mut self.encoded, rest));
+            let (kind, id, offset) = (SnapshotKind::Own, self.id, self.submitted);
+            self.submitted += bytes.len() as u64;
             effects.push(Effect::WriteSnapshot { kind, id, offset, bytes });
         }
     }
 
     /// Whether only the pacing delays the next slice.
     fn is_ready(&self) -> bool {
-        self.end.is_none() && self.made.len() < limits::SNAPSHOT_WRITE_BYTES
+        self.end.is_none() && self.encoded.len() < limits::SNAPSHOT_WRITE_BYTES
     }
 }
 
@@ -168,7 +168,7 @@ impl Snapshots {
     }
 
     pub fn queues(&self) -> [Queue; 2] {
-        let unwritten = self.taking.as_ref().map_or(0, |taking| taking.handed - taking.written);
+        let unwritten = self.taking.as_ref().map_or(0, |taking| taking.submitted - taking.written);
         let most = limits::SNAPSHOT_WRITE_AHEAD_BYTES as usize + limits::SNAPSHOT_WRITE_BYTES;
         [
             queue("SNAPSHOT_WRITE_AHEAD_BYTES", unwritten as usize, most),
@@ -212,7 +212,8 @@ impl Snapshots {
         let outruns_snapshot =
             self.taking.as_ref().zip(progress).is_some_and(|(taking, progress)| {
                 taking.pace.is_backlog_full(progress)
-                    || self.is_disk_tight && taking.pace.is_in_a_hurry(progress, self.logged_bytes)
+                    || self.is_disk_tight
+                        && taking.pace.is_behind_schedule(progress, self.logged_bytes)
             });
         !self.is_loading() && !outruns_snapshot && !replica.machine().is_crowded()
     }
@@ -234,7 +235,7 @@ impl Snapshots {
         if self.is_snapshot_due(config, replica, now) {
             self.begin_snapshot(config, replica, members, now);
         }
-        self.take_slice(replica, now, effects);
+        self.encode_slice(replica, now, effects);
     }
 
     /// Evicts the entries that earlier turns applied from memory, except for the log's tail.
@@ -263,8 +264,8 @@ impl Snapshots {
             membership_index,
             membership: membership.encode(),
         };
-        let mut made = Vec::new();
-        let id = replica.machine_mut().begin_snapshot(context, &mut made);
+        let mut encoded = Vec::new();
+        let id = replica.machine_mut().begin_snapshot(context, &mut encoded);
         let log_bytes = match replica.raft().wants_snapshot() {
             // A follower waits for this snapshot, and will need every entry appended while it is
             // taken and sent. Most of the in-memory log is reserved for the sending.
@@ -278,8 +279,8 @@ impl Snapshots {
         self.is_asked = false;
         self.taking = Some(Taking {
             id,
-            made,
-            handed: 0,
+            encoded,
+            submitted: 0,
             written: 0,
             end: None,
             is_finishing: false,
@@ -288,32 +289,32 @@ impl Snapshots {
     }
 
     /// Encodes at most one slice per turn, when the pacing allows and the driver keeps up.
-    fn take_slice(&mut self, replica: &mut Replica, now: Instant, effects: &mut Vec<Effect>) {
+    fn encode_slice(&mut self, replica: &mut Replica, now: Instant, effects: &mut Vec<Effect>) {
         let logged_bytes = self.logged_bytes;
         let progress = replica.machine().snapshot_progress();
         let is_waiting = replica.raft().log().last_index() > replica.machine().last_applied();
         let Some(taking) = &mut self.taking else {
             return;
         };
-        taking.hand_over(effects);
+        taking.submit_writes(effects);
         let next_at = progress.map(|progress| taking.pace.next_at(progress, logged_bytes));
         if taking.is_ready() && next_at.is_some_and(|next_at| next_at <= now) {
-            let made = taking.made.len();
-            let room = limits::SNAPSHOT_WRITE_BYTES + 2 * limits::SNAPSHOT_SLICE_BYTES;
-            taking.made.reserve_exact(room.saturating_sub(made));
+            let encoded = taking.encoded.len();
+            let capacity = limits::SNAPSHOT_WRITE_BYTES + 2 * limits::SNAPSHOT_SLICE_BYTES;
+            taking.encoded.reserve_exact(capacity.saturating_sub(encoded));
             taking.end = replica
                 .machine_mut()
-                .snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut taking.made);
-            taking.pace.note_slice(now, taking.made.len() - made, logged_bytes, is_waiting);
-            taking.hand_over(effects);
+                .snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut taking.encoded);
+            taking.pace.note_slice(now, taking.encoded.len() - encoded, logged_bytes, is_waiting);
+            taking.submit_writes(effects);
         }
         if let Some(end) = taking.end
-            && taking.made.is_empty()
+            && taking.encoded.is_empty()
             && !taking.is_finishing
         {
             taking.is_finishing = true;
-            assert_eq!(taking.handed, end.bytes, "all that was made was handed over");
-            let (kind, id, length) = (SnapshotKind::Own, taking.id, taking.handed);
+            assert_eq!(taking.submitted, end.bytes, "all encoded bytes were submitted");
+            let (kind, id, length) = (SnapshotKind::Own, taking.id, taking.submitted);
             effects.push(Effect::FinishSnapshot { kind, id, length });
         }
     }

@@ -57,7 +57,7 @@ impl Pace {
 
     /// When the next slice may be encoded; immediately if the snapshot is behind schedule.
     pub fn next_at(&self, progress: SnapshotProgress, logged_bytes: u64) -> Instant {
-        match self.is_in_a_hurry(progress, logged_bytes) {
+        match self.is_behind_schedule(progress, logged_bytes) {
             true => Instant::ZERO,
             false => self.next_at,
         }
@@ -65,7 +65,7 @@ impl Pace {
 
     /// Whether the used share of the log budget exceeds the written share of the records, or old
     /// records fill half of their memory limit.
-    pub fn is_in_a_hurry(&self, progress: SnapshotProgress, logged_bytes: u64) -> bool {
+    pub fn is_behind_schedule(&self, progress: SnapshotProgress, logged_bytes: u64) -> bool {
         let SnapshotProgress { records, total_records, backlog_bytes, .. } = progress;
         let used = u128::from(logged_bytes) * u128::from(total_records);
         let written = u128::from(records) * u128::from(self.log_budget_bytes);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn note_slice_makes_no_hang_good() {
+    fn note_slice_does_not_burst_after_a_stall() {
         let mut pace = Pace::new(Instant(0), THRESHOLD);
         pace.note_slice(Instant(0), SLICE, 1, false);
         let later = Instant(0).after(Duration::from_secs(60));

@@ -22,6 +22,12 @@ use crate::types::{
     SnapshotId, WallClock,
 };
 
+// Released names, kept so that existing programs still compile.
+#[doc(hidden)]
+pub use self::{
+    RestoreError as RefoundError, SnapshotRewriter as Refounding, restored_header as refounded,
+};
+
 /// The new cluster and its only voter.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewCluster {
@@ -43,7 +49,7 @@ pub struct NewCluster {
 
 /// Why a snapshot cannot be restored as a new cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum RefoundError {
+pub enum RestoreError {
     /// It is corrupt.
     Damaged(SnapshotError),
     /// It needs a command set that this version does not know.
@@ -52,38 +58,41 @@ pub enum RefoundError {
     Exhausted,
 }
 
-impl std::fmt::Display for RefoundError {
+impl std::fmt::Display for RestoreError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            RefoundError::Damaged(error) => error.fmt(f),
-            RefoundError::CommandSet(version) => {
+            RestoreError::Damaged(error) => error.fmt(f),
+            RestoreError::CommandSet(version) => {
                 let known = THIS.known;
                 write!(f, "it needs command set {version}, this version supports {known}")
             }
-            RefoundError::Exhausted => f.write_str("its counters are too close to overflow"),
+            RestoreError::Exhausted => f.write_str("its counters are too close to overflow"),
         }
     }
 }
 
-impl std::error::Error for RefoundError {}
+impl std::error::Error for RestoreError {}
 
 /// Returns the new cluster's first snapshot header. It represents one more entry, in a new term,
 /// that makes this node the only member.
 ///
 /// # Errors
-/// [`RefoundError::CommandSet`], [`RefoundError::Exhausted`].
-pub fn refounded(old: &SnapshotHeader, new: &NewCluster) -> Result<SnapshotHeader, RefoundError> {
+/// [`RestoreError::CommandSet`], [`RestoreError::Exhausted`].
+pub fn restored_header(
+    old: &SnapshotHeader,
+    new: &NewCluster,
+) -> Result<SnapshotHeader, RestoreError> {
     if old.command_set > THIS.known {
-        return Err(RefoundError::CommandSet(old.command_set));
+        return Err(RestoreError::CommandSet(old.command_set));
     }
     let id = SnapshotId { index: old.id.index.next(), term: old.id.term.next() };
     let by_clock = new.founded.0.checked_mul(limits::RESTORE_REVISIONS_A_MS);
     let revision = by_clock
         .filter(|by_clock| *by_clock > old.revision.0)
         .or_else(|| old.revision.0.checked_add(limits::RESTORE_REVISIONS));
-    let revision = revision.map(Revision).ok_or(RefoundError::Exhausted)?;
+    let revision = revision.map(Revision).ok_or(RestoreError::Exhausted)?;
     if id.index == old.id.index || id.term == old.id.term {
-        return Err(RefoundError::Exhausted);
+        return Err(RestoreError::Exhausted);
     }
     let member = Member {
         id: new.server,
@@ -118,7 +127,7 @@ pub fn refounded(old: &SnapshotHeader, new: &NewCluster) -> Result<SnapshotHeade
 
 /// Rewrites a snapshot for a new cluster, as a stream.
 #[derive(Debug)]
-pub struct Refounding {
+pub struct SnapshotRewriter {
     new: NewCluster,
     learners: Vec<Member>,
     decoder: SnapshotDecoder,
@@ -126,16 +135,22 @@ pub struct Refounding {
     id: SnapshotId,
 }
 
-impl Refounding {
+impl SnapshotRewriter {
     /// Creates a rewriter that expects the start of the old snapshot.
-    pub fn new(new: NewCluster) -> Refounding {
+    pub fn new(new: NewCluster) -> SnapshotRewriter {
         let decoder = SnapshotDecoder::new();
-        Refounding { new, learners: Vec::new(), decoder, encoder: None, id: SnapshotId::default() }
+        SnapshotRewriter {
+            new,
+            learners: Vec::new(),
+            decoder,
+            encoder: None,
+            id: SnapshotId::default(),
+        }
     }
 
     /// Also makes the other `nodes` members: learners that are promoted once they have caught up.
     #[must_use]
-    pub fn with_members(mut self, nodes: &[NodeConfig]) -> Refounding {
+    pub fn with_members(mut self, nodes: &[NodeConfig]) -> SnapshotRewriter {
         let learner = |node: &NodeConfig| Member {
             id: node.id,
             incarnation: Incarnation::ZERO,
@@ -157,11 +172,11 @@ impl Refounding {
     ///
     /// # Errors
     /// The snapshot is corrupt, or cannot start a cluster.
-    pub fn feed(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> Result<(), RefoundError> {
-        while let Some(item) = self.decoder.decode(&mut bytes).map_err(RefoundError::Damaged)? {
+    pub fn feed(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> Result<(), RestoreError> {
+        while let Some(item) = self.decoder.decode(&mut bytes).map_err(RestoreError::Damaged)? {
             match item {
                 SnapshotItem::Header(header) => {
-                    let mut header = refounded(&header, &self.new)?;
+                    let mut header = restored_header(&header, &self.new)?;
                     let founded = Membership::decode(&header.membership).expect("just encoded");
                     header.membership =
                         Membership::new([founded.members(), &self.learners].concat()).encode();
@@ -190,8 +205,8 @@ impl Refounding {
     ///
     /// # Errors
     /// The old snapshot is incomplete.
-    pub fn finish(self, out: &mut Vec<u8>) -> Result<(SnapshotId, SnapshotEnd), RefoundError> {
-        self.decoder.finish().map_err(RefoundError::Damaged)?;
+    pub fn finish(self, out: &mut Vec<u8>) -> Result<(SnapshotId, SnapshotEnd), RestoreError> {
+        self.decoder.finish().map_err(RestoreError::Damaged)?;
         let encoder = self.encoder.expect("the decoder saw a whole file, its header included");
         Ok((self.id, encoder.finish(out)))
     }
@@ -285,12 +300,12 @@ mod tests {
     }
 
     #[test]
-    fn refounding_never_gives_a_revision_twice() {
+    fn restore_never_reuses_a_revision() {
         let (header, _) = old();
         let at = |ms: u64, revision: u64| {
             let new = NewCluster { founded: WallClock(ms), ..new_cluster() };
             let old = SnapshotHeader { revision: Revision(revision), ..header.clone() };
-            refounded(&old, &new).unwrap().revision.0
+            restored_header(&old, &new).unwrap().revision.0
         };
         // 1. The same backup again, when the first cluster has written for a second.
         let (first, second) = (at(1_800_000_000_000, 17), at(1_800_000_001_000, 17));
@@ -301,12 +316,12 @@ mod tests {
     }
 
     #[test]
-    fn refounding_keeps_the_records_and_their_leases_and_begins_all_else_anew() {
+    fn restore_keeps_records_and_leases_and_resets_the_rest() {
         let (header, file) = old();
-        let mut refounding = Refounding::new(new_cluster());
+        let mut rewriter = SnapshotRewriter::new(new_cluster());
         let mut made = Vec::new();
-        file.chunks(7).for_each(|piece| refounding.feed(piece, &mut made).unwrap());
-        let (id, end) = refounding.finish(&mut made).unwrap();
+        file.chunks(7).for_each(|chunk| rewriter.feed(chunk, &mut made).unwrap());
+        let (id, end) = rewriter.finish(&mut made).unwrap();
         assert_eq!(id, SnapshotId { index: LogIndex(41), term: Term(4) });
         assert_eq!((end.records, end.bytes), (2, made.len() as u64));
 
@@ -336,16 +351,16 @@ mod tests {
     }
 
     #[test]
-    fn refounding_refuses_a_cut_file_and_numbers_at_their_end() {
+    fn restore_rejects_truncation_overflow_and_newer_command_sets() {
         let (header, file) = old();
-        let mut refounding = Refounding::new(new_cluster());
-        refounding.feed(&file[..file.len() - 1], &mut Vec::new()).unwrap();
-        assert!(matches!(refounding.finish(&mut Vec::new()), Err(RefoundError::Damaged(_))));
+        let mut rewriter = SnapshotRewriter::new(new_cluster());
+        rewriter.feed(&file[..file.len() - 1], &mut Vec::new()).unwrap();
+        assert!(matches!(rewriter.finish(&mut Vec::new()), Err(RestoreError::Damaged(_))));
         let exhausted = SnapshotHeader { revision: Revision(u64::MAX - 5), ..header.clone() };
-        assert_eq!(refounded(&exhausted, &new_cluster()), Err(RefoundError::Exhausted));
+        assert_eq!(restored_header(&exhausted, &new_cluster()), Err(RestoreError::Exhausted));
         let newer = SnapshotHeader { command_set: CommandSet(THIS.known.0 + 1), ..header };
-        let refused = RefoundError::CommandSet(CommandSet(THIS.known.0 + 1));
-        assert_eq!(refounded(&newer, &new_cluster()), Err(refused));
+        let refused = RestoreError::CommandSet(CommandSet(THIS.known.0 + 1));
+        assert_eq!(restored_header(&newer, &new_cluster()), Err(refused));
     }
 
     /// Builds entry `index`, which holds `lines` as batch `seq` of the only gateway.
@@ -356,7 +371,7 @@ mod tests {
             line.split(' ').for_each(|word| push_arg(&mut encoded, word.as_bytes()));
             let args = Args::new(line.split(' ').count() as u32, &encoded);
             let Handler::Write { .. } = commands::resolve(args).unwrap().handler else {
-                panic!("'{line}' is no write");
+                panic!("'{line}' is not a write");
             };
             builder.push(commands::resolve(args).unwrap().code, &args);
         }
@@ -384,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn replay_gives_leases_the_time_back_in_which_nobody_led() {
+    fn replay_extends_leases_by_the_time_without_a_leader() {
         let mut machine = StateMachine::default();
         machine.set_members([GATEWAY].into_iter());
         let lines = ["LEASE GRANT 1000 7", "SET held 1 LEASE 7"];

@@ -43,9 +43,10 @@ impl Snapshots {
         if is_busy || !is_newest || is_delayed {
             return false;
         }
-        let is_urgent =
-            snapshots.is_asked || replica.raft().wants_snapshot() || self.lacks_room(replica, now);
-        if is_urgent && !has_news(replica) {
+        let is_urgent = snapshots.is_asked
+            || replica.raft().wants_snapshot()
+            || self.needs_disk_space(replica, now);
+        if is_urgent && !has_new_entries(replica) {
             // A follower may need a newer snapshot than the last, which requires a new entry.
             let is_idle = replica.raft().log().last_index() == replica.last_applied();
             if replica.raft().wants_snapshot() && is_idle {
@@ -59,27 +60,28 @@ impl Snapshots {
             return false;
         }
         let mut threshold = snapshot_threshold(config, replica);
-        if self.exports.is_at_work(now) {
+        if self.exports.is_active(now) {
             threshold = threshold.saturating_mul(limits::EXPORT_DEFERS);
         }
-        if self.is_disk_tight && !self.exports.is_at_work(now) {
+        if self.is_disk_tight && !self.exports.is_active(now) {
             // A snapshot frees only the part of the log that did not add data.
             let growth = (replica.store().used_bytes() as u64).saturating_sub(self.used_at_attempt);
             threshold = threshold.min(tight_threshold(config, replica) + growth);
         }
         let is_grown = self.logged_bytes >= threshold;
-        is_urgent || (is_grown && pinned.is_none() && has_news(replica))
+        is_urgent || (is_grown && pinned.is_none() && has_new_entries(replica))
     }
 
     /// Whether a snapshot is needed to free disk space by compacting the log. A snapshot needs
     /// space itself, so attempts are rate-limited and wait until the applied log is durable.
-    fn lacks_room(&mut self, replica: &Replica, now: Instant) -> bool {
+    fn needs_disk_space(&mut self, replica: &Replica, now: Instant) -> bool {
         let is_durable = replica.raft().durable_index() >= replica.last_applied();
-        let lacks_room = replica.room().state != Room::Ample && has_news(replica) && is_durable;
-        if lacks_room {
+        let needs_disk_space =
+            replica.room().state != Room::Ample && has_new_entries(replica) && is_durable;
+        if needs_disk_space {
             self.retry_at = now.after(limits::SNAPSHOT_RETRY);
         }
-        lacks_room
+        needs_disk_space
     }
 
     /// How much more log makes the next snapshot due.
@@ -104,7 +106,7 @@ impl Snapshots {
 }
 
 /// Whether something was applied that the newest snapshot doesn't include.
-fn has_news(replica: &Replica) -> bool {
+fn has_new_entries(replica: &Replica) -> bool {
     let newest = replica.raft().snapshot().map_or(LogIndex::ZERO, |(newest, _)| newest.index);
     let applied = replica.machine().snapshot_point().0.index;
     // Every log starts with a membership, and every snapshot needs one.
@@ -123,7 +125,8 @@ pub(super) fn last_doubled(replica: &Replica) -> u64 {
     replica.raft().snapshot().map_or(0, |(_, bytes)| bytes.saturating_mul(2))
 }
 
-/// The log bytes between snapshots while disk space is tight. Less than a segment would free nothing.
+/// The log bytes between snapshots while disk space is tight. Less than a segment would free
+/// nothing.
 pub(super) fn tight_threshold(config: &Settings, replica: &Replica) -> u64 {
     config.storage.segment_bytes.max(replica.store().used_bytes() as u64 / 4)
 }

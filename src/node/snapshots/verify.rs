@@ -7,7 +7,7 @@ use crate::types::{ClusterId, CommandSet, SnapshotId};
 
 /// Why a received snapshot is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Unfit {
+pub enum VerifyError {
     /// It is corrupt or incomplete.
     Damaged(SnapshotError),
     /// It belongs to another cluster, or its ID is not the announced one.
@@ -43,13 +43,13 @@ impl Verifying {
     }
 
     /// Verifies the file's next bytes. Returns whether the file is now complete.
-    pub fn check(&mut self, bytes: &[u8]) -> Result<bool, Unfit> {
+    pub fn check(&mut self, bytes: &[u8]) -> Result<bool, VerifyError> {
         let mut rest = bytes;
-        while let Some(item) = self.decoder.decode(&mut rest).map_err(Unfit::Damaged)? {
+        while let Some(item) = self.decoder.decode(&mut rest).map_err(VerifyError::Damaged)? {
             if let SnapshotItem::Header(header) = item {
                 check_header(&header, self.cluster, self.id)?;
                 if header.command_set > self.known {
-                    return Err(Unfit::Outdated(header.command_set));
+                    return Err(VerifyError::Outdated(header.command_set));
                 }
                 self.header = Some(header);
             }
@@ -57,7 +57,7 @@ impl Verifying {
         if self.decoder.bytes() < self.total {
             return Ok(false);
         }
-        self.decoder.finish().map_err(Unfit::Damaged)?;
+        self.decoder.finish().map_err(VerifyError::Damaged)?;
         self.is_whole = true;
         Ok(true)
     }
@@ -69,14 +69,18 @@ impl Verifying {
     }
 }
 
-fn check_header(header: &SnapshotHeader, cluster: ClusterId, id: SnapshotId) -> Result<(), Unfit> {
+fn check_header(
+    header: &SnapshotHeader,
+    cluster: ClusterId,
+    id: SnapshotId,
+) -> Result<(), VerifyError> {
     if header.cluster != cluster || header.id != id {
-        return Err(Unfit::Misnamed);
+        return Err(VerifyError::Misnamed);
     }
     let membership = Membership::decode(&header.membership);
-    let is_founded = membership.is_some_and(|membership| !membership.is_empty());
-    if !is_founded || header.membership_index > id.index {
-        return Err(Unfit::NotUnderstood);
+    let has_members = membership.is_some_and(|membership| !membership.is_empty());
+    if !has_members || header.membership_index > id.index {
+        return Err(VerifyError::NotUnderstood);
     }
     Ok(())
 }

@@ -44,7 +44,7 @@ pub struct Subscriptions {
     /// The changes before this position have been delivered.
     position: Position,
     /// The last delivered revision.
-    fed: Revision,
+    delivered: Revision,
     /// The address of the last leader that this node knew.
     leader: String,
     /// Whether this node was known to be up to date at the last delivery.
@@ -189,7 +189,7 @@ impl Subscriptions {
                 subscribers,
                 trackers,
                 position,
-                fed,
+                delivered,
                 ..
             } = self;
             let flags = config.client.notify_keyspace_events;
@@ -208,7 +208,7 @@ impl Subscriptions {
             if !trackers.is_empty() {
                 trackers.feed(history, *position, subscribers, clients, effects);
             }
-            watches.feed(history, *position, *fed, revision, clients, effects);
+            watches.feed(history, *position, *delivered, revision, clients, effects);
             let is_up_to_date = replica.raft().staleness(now) < limits::WATCH_MARK_INTERVAL;
             watches.mark(now, is_up_to_date.then_some(revision), clients, effects);
             if std::mem::replace(&mut self.was_up_to_date, is_up_to_date) && !is_up_to_date {
@@ -217,7 +217,7 @@ impl Subscriptions {
             }
         }
         self.position = history.end();
-        self.fed = revision;
+        self.delivered = revision;
     }
 
     /// Tells every tracking client to drop its cache.
@@ -229,13 +229,13 @@ impl Subscriptions {
     pub fn reset(&mut self, replica: &Replica, clients: &mut Clients, effects: &mut Vec<Effect>) {
         let store = replica.store();
 
-        self.watches.begin_anew(self.fed);
-        self.subscribers.begin_anew(clients, effects);
-        self.shard_subscribers.begin_anew(clients, effects);
+        self.watches.reset(self.delivered);
+        self.subscribers.reset(clients, effects);
+        self.shard_subscribers.reset(clients, effects);
         self.invalidate_caches(clients, effects);
 
         self.position = store.history().end();
-        self.fed = store.revision();
+        self.delivered = store.revision();
     }
 
     /// Executes KWATCH and KUNWATCH.

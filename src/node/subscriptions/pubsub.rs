@@ -143,11 +143,11 @@ impl Subscribers {
     }
 
     /// The numbers of channels and patterns with a subscriber.
-    pub fn heard(&self) -> (usize, usize) {
+    pub fn totals(&self) -> (usize, usize) {
         (self.channels.len(), self.patterns.len())
     }
 
-    fn word(&self, plain: &[u8]) -> Vec<u8> {
+    fn label(&self, plain: &[u8]) -> Vec<u8> {
         [&b"s"[..usize::from(self.is_sharded)], plain].concat()
     }
 
@@ -190,8 +190,8 @@ impl Subscribers {
             for wildcard in WILDCARDS {
                 let start = [&channel[..*at], &[wildcard]].concat();
                 let from = (Bound::Included(&start[..]), Bound::Unbounded);
-                let behind = self.patterns.range::<[u8], _>(from);
-                let same = behind.take_while(|(pattern, _)| pattern.starts_with(&start));
+                let after = self.patterns.range::<[u8], _>(from);
+                let same = after.take_while(|(pattern, _)| pattern.starts_with(&start));
                 likely.extend(same.map(|(pattern, listeners)| (&**pattern, listeners)));
             }
         }
@@ -295,9 +295,9 @@ impl Subscribers {
     /// Sends a message to the clients that subscribed before `after`, the position that follows the
     /// message. `parts` are only joined if there is a subscriber. Returns the cost that counts
     /// towards [`limits::SUBSCRIBERS_TOLD_BYTES`].
-    fn tell(
+    fn send_message(
         &self,
-        behind: Position,
+        after: Position,
         channel: &[u8],
         parts: &[&[u8]],
         clients: &mut Clients,
@@ -312,13 +312,13 @@ impl Subscribers {
             .filter(|(pattern, _)| glob::matches_counted(pattern, channel, &mut steps));
         let by_pattern = matching.map(|(pattern, listeners)| (Some(pattern), listeners));
         for (pattern, listeners) in by_name.into_iter().chain(by_pattern) {
-            let mut made: [Option<Bytes>; 2] = [None, None];
-            for (client, _) in listeners.iter().filter(|(_, since)| **since < behind) {
+            let mut encoded: [Option<Bytes>; 2] = [None, None];
+            for (client, _) in listeners.iter().filter(|(_, since)| **since < after) {
                 let Some(protocol) = clients.protocol(*client) else { continue };
-                let made = &mut made[protocol as usize];
-                let bytes = made
+                let encoded = &mut encoded[protocol as usize];
+                let bytes = encoded
                     .get_or_insert_with(|| {
-                        message(protocol, &self.word(b"message"), pattern, channel, parts)
+                        message(protocol, &self.label(b"message"), pattern, channel, parts)
                     })
                     .clone();
                 cost += limits::WATCH_BYTES + bytes.len();
@@ -336,7 +336,7 @@ impl Subscribers {
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        self.tell(Position::END, channel, &[text.as_bytes()], clients, effects);
+        self.send_message(Position::END, channel, &[text.as_bytes()], clients, effects);
     }
 
     /// Whether messages are left for the next turn.
@@ -346,7 +346,7 @@ impl Subscribers {
 
     /// Disconnects all subscribers after a snapshot was installed, because snapshots contain no
     /// messages. A disconnection is the only way for a subscriber to learn that it missed some.
-    pub fn begin_anew(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
+    pub fn reset(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         self.left_at = None;
         self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
         let audiences = self.channels.values_mut().chain(self.patterns.values_mut());
@@ -371,7 +371,7 @@ impl Subscribers {
         }
         let mut cost = 0;
         while let Some((change, detail)) = history.next_detailed(&mut position) {
-            cost += self.tell_change(position, (&change, detail), flags, clients, effects);
+            cost += self.deliver_change(position, (&change, detail), flags, clients, effects);
             if cost >= limits::SUBSCRIBERS_TOLD_BYTES {
                 self.left_at = (position < history.end()).then_some(position);
                 return;
@@ -380,16 +380,16 @@ impl Subscribers {
     }
 
     /// Delivers one change. `after` is the position that follows it.
-    fn tell_change(
+    fn deliver_change(
         &self,
-        behind: Position,
+        after: Position,
         (change, detail): (&Change<'_>, Detail),
         flags: NotifyFlags,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) -> usize {
         if change.kind == ChangeKind::Message && detail.is_special == self.is_sharded {
-            return self.tell(behind, change.key, &[change.value], clients, effects);
+            return self.send_message(after, change.key, &[change.value], clients, effects);
         }
         // As in Redis, swapping databases emits no events.
         if change.command == swap::CODE {
@@ -414,13 +414,13 @@ impl Subscribers {
             if flags.contains(NotifyFlags::KEYSPACE) {
                 let channel =
                     [format!("__keyspace@{}__:", detail.database).as_bytes(), change.key].concat();
-                cost += self.tell(behind, &channel, &[event.as_bytes()], clients, effects);
+                cost += self.send_message(after, &channel, &[event.as_bytes()], clients, effects);
             }
             if flags.contains(NotifyFlags::KEYEVENT) {
                 let channel =
                     [format!("__keyevent@{}__:", detail.database).as_bytes(), event.as_bytes()]
                         .concat();
-                cost += self.tell(behind, &channel, &[change.key], clients, effects);
+                cost += self.send_message(after, &channel, &[change.key], clients, effects);
             }
         }
         cost
@@ -525,7 +525,7 @@ fn subscribe(
         confirm(
             &mut out,
             protocol,
-            &subscribers.word(kind.begun()),
+            &subscribers.label(kind.begun()),
             Some(name),
             subscribers.count(id),
         );
@@ -550,20 +550,20 @@ fn unsubscribe(
         confirm(
             &mut out,
             protocol,
-            &subscribers.word(kind.ended()),
+            &subscribers.label(kind.ended()),
             Some(name),
             subscribers.count(id),
         );
     }
     if names.is_empty() {
-        confirm(&mut out, protocol, &subscribers.word(kind.ended()), None, subscribers.count(id));
+        confirm(&mut out, protocol, &subscribers.label(kind.ended()), None, subscribers.count(id));
     }
     Reply::Encoded(Bytes::from(out))
 }
 
-fn confirm(out: &mut Vec<u8>, protocol: Protocol, word: &[u8], name: Option<&[u8]>, count: usize) {
+fn confirm(out: &mut Vec<u8>, protocol: Protocol, label: &[u8], name: Option<&[u8]>, count: usize) {
     begin(out, protocol, 3);
-    push_bulk(out, word);
+    push_bulk(out, label);
     match name {
         Some(name) => push_bulk(out, name),
         None => push_nil(out, protocol, b"$-1\r\n"),
@@ -579,7 +579,7 @@ mod tests {
 
     /// Without a budget, 300 messages to 3,000 subscribers block the loop for 160 ms.
     #[test]
-    fn feed_tells_so_much_in_a_turn_and_all_in_the_end() {
+    fn feed_delivers_everything_within_a_budget_per_turn() {
         // 1. Two thousand clients subscribe, and more is published than one turn may deliver.
         const LISTENERS: usize = 2000;
         const MESSAGES: usize = 50;
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn feed_closes_who_would_miss_something() {
+    fn feed_closes_a_subscriber_that_would_miss_messages() {
         let (mut clients, mut subscribers) = (Clients::default(), Subscribers::default());
         let (mut store, flags) = (Store::new(), NotifyFlags::parse(b"KA").unwrap());
         let start = store.history().end();
@@ -651,7 +651,7 @@ mod tests {
             assert!(all.eq(likely.filter(is_match)), "{channel:?}");
         }
         let likely = subscribers.likely_patterns(b"other");
-        assert_eq!(likely.len(), 6, "those that begin with a wildcard, and one: {likely:?}");
+        assert_eq!(likely.len(), 6, "five with a leading wildcard, and other*: {likely:?}");
         subscribers.end_all(client);
         assert!(subscribers.wildcards_at.is_empty());
     }
@@ -668,6 +668,6 @@ mod tests {
         };
         assert!((0..limits::PATTERNS).all(|number| begin(one, number)));
         assert!(!begin(one, limits::PATTERNS));
-        assert!(begin(other, 0), "it is compared with that one already");
+        assert!(begin(other, 0), "an existing pattern adds no cost");
     }
 }

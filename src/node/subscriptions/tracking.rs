@@ -36,7 +36,7 @@ pub struct Trackers {
     /// The client that made each range of revisions `(from, to]` in this turn. Only recorded while
     /// some client uses NOLOOP.
     authors: Vec<(Revision, Revision, ClientId)>,
-    loopless: usize,
+    noloop_count: usize,
     /// Clients that read a key while the table was full.
     flooded: BTreeSet<ClientId>,
     /// Clients in BCAST mode.
@@ -56,7 +56,7 @@ struct Tracker {
 
 /// This turn's invalidations, by client.
 #[derive(Default)]
-struct Told<'a> {
+struct Invalidations<'a> {
     keys: BTreeMap<ClientId, BTreeSet<&'a [u8]>>,
     /// Clients that must drop their whole cache.
     all: BTreeSet<ClientId>,
@@ -116,7 +116,7 @@ impl Trackers {
     /// Stops tracking for a client. Its keys stay in the table until they change.
     pub fn end(&mut self, client: ClientId) {
         if let Some(tracker) = self.of_clients.remove(&client) {
-            self.loopless -= usize::from(tracker.switch.noloop);
+            self.noloop_count -= usize::from(tracker.switch.noloop);
             self.broadcasters.remove(&client);
         }
     }
@@ -178,7 +178,7 @@ impl Trackers {
 
     /// Records that `client` made the revisions `(from, to]`.
     pub fn note_author(&mut self, from: Revision, to: Revision, client: ClientId) {
-        if self.loopless > 0 && from < to {
+        if self.noloop_count > 0 && from < to {
             let is_in_order = self.authors.last().is_none_or(|(_, last, _)| *last <= from);
             assert!(is_in_order, "revisions only grow");
             self.authors.push((from, to, client));
@@ -200,56 +200,61 @@ impl Trackers {
             self.invalidate_all(subscribers, clients, effects);
             return;
         }
-        let mut told = Told::default();
+        let mut invalidations = Invalidations::default();
         let mut position = from;
         while let Some(change) = history.next(&mut position) {
             match change.kind {
                 ChangeKind::Message => {}
                 ChangeKind::Cleared => {
-                    told = Told {
+                    invalidations = Invalidations {
                         keys: BTreeMap::new(),
                         all: self.of_clients.keys().copied().collect(),
-                        broadcast: told.broadcast,
+                        broadcast: invalidations.broadcast,
                     };
                     self.readers.clear();
                     self.bytes = 0;
                 }
                 _ => {
                     let by = author(&authors, change.revision);
-                    self.note_change(change.key, by, &mut told);
+                    self.note_change(change.key, by, &mut invalidations);
                 }
             }
         }
         let evicted = self.evict();
         for (key, readers) in &evicted {
             for client in readers.iter().filter(|client| self.of_clients.contains_key(client)) {
-                told.keys.entry(*client).or_default().insert(key);
+                invalidations.keys.entry(*client).or_default().insert(key);
             }
         }
-        told.all.append(&mut self.flooded);
-        for client in told.all {
-            self.tell(client, None, subscribers, clients, effects);
+        invalidations.all.append(&mut self.flooded);
+        for client in invalidations.all {
+            self.invalidate(client, None, subscribers, clients, effects);
         }
-        for (client, keys) in told.keys {
-            self.tell(client, Some(&keys), subscribers, clients, effects);
+        for (client, keys) in invalidations.keys {
+            self.invalidate(client, Some(&keys), subscribers, clients, effects);
         }
     }
 
-    fn note_change<'a>(&mut self, key: &'a [u8], by: Option<ClientId>, told: &mut Told<'a>) {
+    fn note_change<'a>(
+        &mut self,
+        key: &'a [u8],
+        by: Option<ClientId>,
+        invalidations: &mut Invalidations<'a>,
+    ) {
         if let Some((stored, mut readers)) = self.readers.remove_entry(key) {
             // A NOLOOP author may have read the key again after its write, so it stays in the
             // table.
-            let own = by.filter(|client| self.is_loopless(*client) && readers.remove(client));
+            let own = by.filter(|client| self.is_noloop(*client) && readers.remove(client));
             self.bytes -= readers.len() * reader_bytes(key);
             // The table still lists clients that have disconnected.
             for client in readers.into_iter().filter(|one| self.of_clients.contains_key(one)) {
-                told.keys.entry(client).or_default().insert(key);
+                invalidations.keys.entry(client).or_default().insert(key);
             }
             if let Some(own) = own {
                 self.readers.insert(stored, BTreeSet::from([own]));
             }
         }
-        if told.broadcast > limits::BROADCASTS {
+        if invalidations.broadcast > limits::BROADCASTS {
             return;
         }
         for client in &self.broadcasters {
@@ -258,18 +263,18 @@ impl Trackers {
             let concerns = prefixes.iter().any(|prefix| key.starts_with(prefix));
             let is_own = by == Some(*client) && tracker.switch.noloop;
             if concerns && !is_own {
-                told.keys.entry(*client).or_default().insert(key);
-                told.broadcast += 1;
+                invalidations.keys.entry(*client).or_default().insert(key);
+                invalidations.broadcast += 1;
             }
         }
-        if told.broadcast > limits::BROADCASTS {
+        if invalidations.broadcast > limits::BROADCASTS {
             // Listing this many keys would block the loop.
-            told.keys.retain(|client, _| !self.broadcasters.contains(client));
-            told.all.extend(&self.broadcasters);
+            invalidations.keys.retain(|client, _| !self.broadcasters.contains(client));
+            invalidations.all.extend(&self.broadcasters);
         }
     }
 
-    fn is_loopless(&self, client: ClientId) -> bool {
+    fn is_noloop(&self, client: ClientId) -> bool {
         self.of_clients.get(&client).is_some_and(|tracker| tracker.switch.noloop)
     }
 
@@ -299,12 +304,12 @@ impl Trackers {
         self.bytes = 0;
         let all: Vec<ClientId> = self.of_clients.keys().copied().collect();
         for client in all {
-            self.tell(client, None, subscribers, clients, effects);
+            self.invalidate(client, None, subscribers, clients, effects);
         }
     }
 
     /// Sends an invalidation to a client or its redirect target. `None` invalidates all keys.
-    fn tell(
+    fn invalidate(
         &self,
         client: ClientId,
         keys: Option<&BTreeSet<&[u8]>>,
@@ -338,7 +343,7 @@ impl Trackers {
 
     fn begin(&mut self, client: ClientId, switch: Tracking, redirect: Option<(u64, ClientId)>) {
         self.end(client);
-        self.loopless += usize::from(switch.noloop);
+        self.noloop_count += usize::from(switch.noloop);
         if switch.mode == Mode::Broadcast {
             self.broadcasters.insert(client);
         }
@@ -363,20 +368,20 @@ impl Trackers {
             let mode = tracker.switch.mode;
             // CLIENT CACHING applies to this command or to the next one.
             let newest = clients.get(client).and_then(Client::newest_slot);
-            let is_said =
+            let has_caching =
                 tracker.is_pending || newest.is_some() && tracker.marked.back().copied() == newest;
             let words = [
                 ("on", true),
                 ("bcast", mode == Mode::Broadcast),
                 ("optin", mode == Mode::OptIn),
-                ("caching-yes", mode == Mode::OptIn && is_said),
+                ("caching-yes", mode == Mode::OptIn && has_caching),
                 ("optout", mode == Mode::OptOut),
-                ("caching-no", mode == Mode::OptOut && is_said),
+                ("caching-no", mode == Mode::OptOut && has_caching),
                 ("noloop", tracker.switch.noloop),
                 ("broken_redirect", self.is_redirect_broken(clients, client)),
             ];
-            let told = words.into_iter().filter(|(_, is_so)| *is_so);
-            flags = told.map(|(word, _)| Reply::Word(word)).collect();
+            let enabled = words.into_iter().filter(|(_, is_so)| *is_so);
+            flags = enabled.map(|(word, _)| Reply::Word(word)).collect();
             prefixes = tracker.switch.prefixes.iter().map(|prefix| Reply::bulk(prefix)).collect();
         }
         Reply::Map(vec![
@@ -483,7 +488,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn author_is_who_made_the_change_and_nobody_between() {
+    fn author_matches_only_recorded_revision_ranges() {
         let client = |slot| ClientId { slot, generation: 1 };
         let run = |from, to, slot| (Revision(from), Revision(to), client(slot));
         // Another node's commands made the changes 6 and 7.

@@ -28,7 +28,7 @@ type Prefix = Box<[u8]>;
 struct Group {
     members: BTreeMap<ClientId, Pace>,
     /// Whether anything was sent since the last progress marks.
-    was_told: bool,
+    was_notified: bool,
 }
 
 /// A watcher's progress.
@@ -82,12 +82,12 @@ pub struct Watches {
 
 /// The encoded messages for one prefix, concatenated.
 #[derive(Default, Debug)]
-struct Told {
+struct Messages {
     bytes: Vec<u8>,
     starts: Vec<usize>,
 }
 
-impl Told {
+impl Messages {
     fn add(&mut self, prefix: &[u8], change: &Change<'_>, detail: Detail) {
         self.starts.push(self.bytes.len());
         let push = if detail.is_special && change.kind == ChangeKind::Set {
@@ -115,12 +115,12 @@ struct Shared {
 }
 
 impl Shared {
-    fn of(&mut self, told: &Told, protocol: Protocol) -> Bytes {
+    fn of(&mut self, messages: &Messages, protocol: Protocol) -> Bytes {
         let slot = match protocol {
             Protocol::Resp2 => &mut self.resp2,
             Protocol::Resp3 => &mut self.resp3,
         };
-        slot.get_or_insert_with(|| told.in_protocol(protocol)).clone()
+        slot.get_or_insert_with(|| messages.in_protocol(protocol)).clone()
     }
 }
 
@@ -246,33 +246,34 @@ impl Watches {
     }
 
     /// Sends live watchers the changes after `from`, and lagging ones as much as the budget allows.
-    /// Live watchers have everything up to `fed`, and `revision` is the store's current revision.
+    /// Live watchers have everything up to `delivered`, and `revision` is the store's current
+    /// revision.
     pub fn feed(
         &mut self,
         history: &History,
         from: Position,
-        fed: Revision,
+        delivered: Revision,
         revision: Revision,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
         match history.has(from) {
-            true => self.tell_live(history, from, fed, clients, effects),
+            true => self.deliver_live(history, from, delivered, clients, effects),
             // The history may have dropped this turn's first changes.
-            false => self.begin_anew(fed),
+            false => self.reset(delivered),
         }
-        self.tell_lagging(history, revision, clients, effects);
+        self.deliver_lagging(history, revision, clients, effects);
     }
 
-    fn tell_live(
+    fn deliver_live(
         &mut self,
         history: &History,
         from: Position,
-        fed: Revision,
+        delivered: Revision,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        let mut told: BTreeMap<&[u8], Told> = BTreeMap::new();
+        let mut messages: BTreeMap<&[u8], Messages> = BTreeMap::new();
         let mut position = from;
         let mut key = Vec::new();
         while let Some((change, detail)) = history.next_detailed(&mut position) {
@@ -285,7 +286,7 @@ impl Watches {
                     .keys()
                     .filter(|prefix| !detail.is_special || prefix[0] == detail.database)
                 {
-                    told.entry(prefix).or_default().add(prefix, &change, detail);
+                    messages.entry(prefix).or_default().add(prefix, &change, detail);
                 }
                 continue;
             }
@@ -296,33 +297,33 @@ impl Watches {
                 let Some((prefix, _)) = self.groups.get_key_value(&key[..*length]) else {
                     continue;
                 };
-                let told = told.entry(prefix).or_default();
+                let messages = messages.entry(prefix).or_default();
                 // Changes that exceed one slice are delivered by the catch-up path.
-                if told.bytes.len() <= limits::WATCH_SLICE_BYTES {
-                    told.add(prefix, &change, detail);
+                if messages.bytes.len() <= limits::WATCH_SLICE_BYTES {
+                    messages.add(prefix, &change, detail);
                 }
             }
         }
-        let said: Vec<(Prefix, Told)> =
-            told.into_iter().map(|(prefix, told)| (prefix.into(), told)).collect();
+        let outgoing: Vec<(Prefix, Messages)> =
+            messages.into_iter().map(|(prefix, messages)| (prefix.into(), messages)).collect();
         let mut budget = limits::SUBSCRIBERS_TOLD_BYTES;
-        for (prefix, told) in said {
-            self.tell_group(&prefix, &told, fed, &mut budget, clients, effects);
+        for (prefix, messages) in outgoing {
+            self.deliver_group(&prefix, &messages, delivered, &mut budget, clients, effects);
         }
     }
 
-    fn tell_group(
+    fn deliver_group(
         &mut self,
         prefix: &[u8],
-        told: &Told,
-        fed: Revision,
+        messages: &Messages,
+        delivered: Revision,
         budget: &mut usize,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        let group = self.groups.get_mut(prefix).expect("only what is watched is told");
-        group.was_told = true;
-        let is_slice = told.bytes.len() <= limits::WATCH_SLICE_BYTES;
+        let group = self.groups.get_mut(prefix).expect("only watched prefixes have messages");
+        group.was_notified = true;
+        let is_slice = messages.bytes.len() <= limits::WATCH_SLICE_BYTES;
         let mut shared = Shared::default();
         for (client, pace) in &mut group.members {
             if *pace != Pace::Live {
@@ -330,21 +331,21 @@ impl Watches {
             }
             match clients.pushes_in(*client) {
                 Some(protocol) if is_slice && *budget > 0 => {
-                    *budget = budget.saturating_sub(limits::WATCH_BYTES + told.bytes.len());
-                    clients.push(*client, shared.of(told, protocol), effects);
+                    *budget = budget.saturating_sub(limits::WATCH_BYTES + messages.bytes.len());
+                    clients.push(*client, shared.of(messages, protocol), effects);
                 }
                 takes => {
                     // A client with nothing unsent is blocked only by other clients, so no drain
                     // event will requeue it.
-                    let waits = takes.is_none() && clients.has_untaken(*client);
+                    let waits = takes.is_none() && clients.has_unsent_pushes(*client);
                     let place = (!waits).then(|| self.queue.push(*client, prefix.into()));
-                    *pace = Pace::Lagging { after: fed, position: None, place };
+                    *pace = Pace::Lagging { after: delivered, position: None, place };
                 }
             }
         }
     }
 
-    fn tell_lagging(
+    fn deliver_lagging(
         &mut self,
         history: &History,
         revision: Revision,
@@ -358,7 +359,7 @@ impl Watches {
                 self.has_more = true;
                 return;
             }
-            if !clients.has_push_room() {
+            if !clients.has_push_capacity() {
                 // A drain event starts the turn in which there is space again.
                 return;
             }
@@ -376,17 +377,17 @@ impl Watches {
             };
             let known = position.filter(|position| history.has(*position));
             let Some(mut next) = known.or_else(|| history.behind_revision(*after)) else {
-                let mut said = Told { bytes: Vec::new(), starts: vec![0] };
-                push_compacted(&mut said.bytes, &prefix[1..], history.floor());
-                clients.push(client, said.in_protocol(protocol), effects);
+                let mut outgoing = Messages { bytes: Vec::new(), starts: vec![0] };
+                push_compacted(&mut outgoing.bytes, &prefix[1..], history.floor());
+                clients.push(client, outgoing.in_protocol(protocol), effects);
                 self.end(client, &prefix);
                 continue;
             };
-            let said = read_slice(history, &prefix, &mut next, after, &mut budget);
+            let outgoing = read_slice(history, &prefix, &mut next, after, &mut budget);
             *position = Some(next);
-            if !said.bytes.is_empty() {
-                group.was_told = true;
-                clients.push(client, said.in_protocol(protocol), effects);
+            if !outgoing.bytes.is_empty() {
+                group.was_notified = true;
+                clients.push(client, outgoing.in_protocol(protocol), effects);
             }
             if next < history.end() {
                 self.has_more = true;
@@ -427,17 +428,17 @@ impl Watches {
                 return;
             }
             looked_at += group.members.len();
-            if std::mem::take(&mut group.was_told) {
+            if std::mem::take(&mut group.was_notified) {
                 continue;
             }
-            let mut said = Told { bytes: Vec::new(), starts: vec![0] };
-            push_progress(&mut said.bytes, &prefix[1..], revision);
+            let mut outgoing = Messages { bytes: Vec::new(), starts: vec![0] };
+            push_progress(&mut outgoing.bytes, &prefix[1..], revision);
             let mut shared = Shared::default();
             for (client, pace) in &group.members {
                 if *pace == Pace::Live
                     && let Some(protocol) = clients.pushes_in(*client)
                 {
-                    clients.push(*client, shared.of(&said, protocol), effects);
+                    clients.push(*client, shared.of(&outgoing, protocol), effects);
                 }
             }
         }
@@ -445,14 +446,14 @@ impl Watches {
 
     /// Discards all history positions, for example after a snapshot was installed. Each watcher
     /// resumes after its last revision, or ends if the history no longer reaches back to it.
-    pub fn begin_anew(&mut self, fed: Revision) {
+    pub fn reset(&mut self, delivered: Revision) {
         for (prefix, group) in &mut self.groups {
             for (client, pace) in &mut group.members {
                 match pace {
                     Pace::Live if is_on(Mutation::WatchOutlivesInstall) => {}
                     Pace::Live => {
                         let place = Some(self.queue.push(*client, prefix.clone()));
-                        *pace = Pace::Lagging { after: fed, position: None, place };
+                        *pace = Pace::Lagging { after: delivered, position: None, place };
                     }
                     Pace::Lagging { position, .. } => *position = None,
                 }
@@ -468,9 +469,9 @@ fn read_slice(
     position: &mut Position,
     after: &mut Revision,
     budget: &mut usize,
-) -> Told {
-    let mut told = Told::default();
-    while *budget > 0 && told.bytes.len() < limits::WATCH_SLICE_BYTES {
+) -> Messages {
+    let mut messages = Messages::default();
+    while *budget > 0 && messages.bytes.len() < limits::WATCH_SLICE_BYTES {
         let Some((change, detail)) = history.next_detailed(position) else {
             break;
         };
@@ -482,11 +483,11 @@ fn read_slice(
             _ => prefix[0] == detail.database && change.key.starts_with(&prefix[1..]),
         };
         if concerns && change.revision > *after {
-            told.add(prefix, &change, detail);
+            messages.add(prefix, &change, detail);
         }
         *after = (*after).max(change.revision);
     }
-    told
+    messages
 }
 
 #[cfg(test)]
@@ -496,7 +497,7 @@ mod tests {
 
     /// Without a budget, 100,000 marks block the loop for 79 ms.
     #[test]
-    fn mark_tells_each_idle_watcher_once_and_some_in_a_turn() {
+    fn mark_reaches_each_idle_watcher_once_over_several_turns() {
         let (mut clients, mut effects) = (Clients::default(), Vec::new());
         let client = clients.arrive_at(0);
         let store = Store::new();
@@ -511,20 +512,20 @@ mod tests {
         assert_eq!(watches.deadline(), Instant::ZERO.after(limits::WATCH_MARK_INTERVAL));
 
         let now = watches.deadline();
-        let mut told = Vec::new();
+        let mut messages = Vec::new();
         while watches.deadline() <= now {
             watches.mark(now, Some(revision), &mut clients, &mut effects);
-            told.push(effects.len());
+            messages.push(effects.len());
             // The socket accepts everything.
             effects.clear();
             clients.drained(client, usize::MAX);
         }
-        assert_eq!(told, [limits::WATCH_MARKS, limits::WATCH_MARKS, 1]);
+        assert_eq!(messages, [limits::WATCH_MARKS, limits::WATCH_MARKS, 1]);
     }
 
     /// With a scan of the queue per watch, ending 20,000 watches takes 2.8 s.
     #[test]
-    fn end_takes_a_lagging_watch_out_of_its_place_and_no_other() {
+    fn end_dequeues_only_its_own_watch() {
         let mut clients = Clients::default();
         let client = clients.arrive_at(0);
         let mut watches = Watches::default();
@@ -534,7 +535,7 @@ mod tests {
         let waiting = |watches: &Watches| -> Vec<u8> {
             watches.queue.waiting.values().map(|(_, prefix)| prefix[0]).collect()
         };
-        assert_eq!(waiting(&watches), b"acb", "a watch that begins anew waits once");
+        assert_eq!(waiting(&watches), b"acb", "a restarted watch is queued once");
         assert!(watches.end(client, b"c"));
         assert_eq!(waiting(&watches), b"ab");
         assert_eq!(watches.end_all(client), 2);
@@ -543,7 +544,7 @@ mod tests {
 
     /// A leftover deadline would keep waking the process.
     #[test]
-    fn the_last_watch_that_ends_leaves_nothing_to_be_told() {
+    fn ending_the_last_watch_clears_the_deadline() {
         let (mut clients, mut effects) = (Clients::default(), Vec::new());
         let client = clients.arrive_at(0);
         let mut store = Store::new();
@@ -556,13 +557,13 @@ mod tests {
         assert!(watches.begin(Instant::ZERO, client, b"\0k", Revision::ZERO));
         let end = history.end();
         watches.feed(history, end, revision, revision, &mut clients, &mut effects);
-        assert_eq!(watches.deadline(), Instant::ZERO, "the past takes more than a turn");
+        assert_eq!(watches.deadline(), Instant::ZERO, "catching up takes several turns");
         assert_eq!(watches.end_all(client), 1);
         assert_eq!(watches.deadline(), Instant::NEVER);
     }
 
     #[test]
-    fn who_others_have_kept_back_is_told_once_they_take_theirs() {
+    fn watcher_blocked_by_other_clients_resumes_when_they_drain() {
         // 1. One client's unsent pushes reach the limit for all clients.
         let (mut clients, mut effects) = (Clients::default(), Vec::new());
         let (watcher, other) = (clients.arrive_at(0), clients.arrive_at(1));
@@ -573,11 +574,11 @@ mod tests {
         let (mut watches, mut store) = (Watches::default(), Store::new());
         assert!(watches.begin(Instant::ZERO, watcher, b"\0k", store.revision()));
         let mut feed = |clients: &mut Clients| {
-            let (position, fed) = (store.history().end(), store.revision());
+            let (position, delivered) = (store.history().end(), store.revision());
             store.set(b"key", b"value", None);
             effects.clear();
             let revision = store.revision();
-            watches.feed(store.history(), position, fed, revision, clients, &mut effects);
+            watches.feed(store.history(), position, delivered, revision, clients, &mut effects);
             effects.len()
         };
         assert_eq!([feed(&mut clients), feed(&mut clients)], [0, 0]);

@@ -41,8 +41,8 @@ pub fn render(metrics: &Metrics<'_>, args: Args<'_>) -> Reply {
     let asked = |section: &str| {
         let is_default = section != LATENCIES && section != "commandstats";
         args.len() == 1 && is_default
-            || args.iter().skip(1).any(|word| {
-                let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+            || args.iter().skip(1).any(|arg| {
+                let is = |name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
                 is("all") || is("everything") || is("default") && is_default || is(section)
             })
     };

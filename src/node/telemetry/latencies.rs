@@ -82,11 +82,11 @@ impl Latencies {
     pub fn by_name(&self) -> impl Iterator<Item = (&'static str, Histogram)> {
         let mut shown: Vec<(&'static str, Histogram)> = Vec::new();
         for (code, counts) in self.counts.iter().enumerate() {
-            let Some(row) = u16::try_from(code).ok().and_then(by_code) else {
+            let Some(spec) = u16::try_from(code).ok().and_then(by_code) else {
                 continue;
             };
             // Report the log's transaction commands as the client's EXEC.
-            let name = if row.name.starts_with("exec|") { "exec" } else { row.name };
+            let name = if spec.name.starts_with("exec|") { "exec" } else { spec.name };
             match shown.iter_mut().find(|(known, _)| *known == name) {
                 Some((_, sums)) => sums.merge(counts),
                 None => shown.push((name, *counts)),
@@ -100,9 +100,9 @@ impl Latencies {
     pub fn histogram(&self, args: Args<'_>) -> Reply {
         let is_asked = |name: &str| {
             let container = name.split('|').next().unwrap_or(name);
-            let asks = |word: &[u8]| {
-                word.eq_ignore_ascii_case(name.as_bytes())
-                    || word.eq_ignore_ascii_case(container.as_bytes())
+            let asks = |arg: &[u8]| {
+                arg.eq_ignore_ascii_case(name.as_bytes())
+                    || arg.eq_ignore_ascii_case(container.as_bytes())
             };
             args.len() <= 2 || args.iter().skip(2).any(asks)
         };
@@ -119,7 +119,7 @@ fn quantile_us(counts: &[u64; BUCKETS], mille: u64) -> u64 {
         calls += count;
         calls >= wanted
     });
-    bucket_end_us(reaches.expect("all calls are enough for any share of them"))
+    bucket_end_us(reaches.expect("the total reaches every quantile"))
 }
 
 /// Empty buckets are omitted, as in Redis.
@@ -146,7 +146,7 @@ mod tests {
     fn histogram(latencies: &Latencies, line: &str) -> String {
         let mut encoded = Vec::new();
         let words: Vec<&str> = line.split(' ').collect();
-        words.iter().for_each(|word| push_arg(&mut encoded, word.as_bytes()));
+        words.iter().for_each(|arg| push_arg(&mut encoded, arg.as_bytes()));
         let mut out = Vec::new();
         let reply = latencies.histogram(Args::new(words.len() as u32, &encoded));
         reply.encode(crate::proto::reply::Protocol::Resp3, &mut out);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn histogram_sums_up_what_took_at_most_so_long() {
+    fn histogram_reports_cumulative_counts() {
         let mut latencies = Latencies::default();
         let code = |name: &str| lookup(name.as_bytes()).expect("it is a command").code;
         for us in [3, 30, 31, 5000] {

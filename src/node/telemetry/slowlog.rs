@@ -22,7 +22,7 @@ struct Entry {
     id: i64,
     at: ClusterTime,
     took: Duration,
-    words: Vec<Bytes>,
+    arguments: Vec<Bytes>,
     address: String,
     name: String,
 }
@@ -104,8 +104,8 @@ impl Slowlog {
         let (address, name) = client.unwrap_or_default();
         let id = self.next_id;
         self.next_id += 1;
-        let words = shortened(command, args);
-        self.entries.push_front(Entry { id, at, took, words, address, name });
+        let arguments = shortened(command, args);
+        self.entries.push_front(Entry { id, at, took, arguments, address, name });
         self.entries.truncate(self.max_len);
     }
 
@@ -134,7 +134,7 @@ impl Slowlog {
                 Reply::Integer(entry.id),
                 Reply::Integer((entry.at.0 / 1000) as i64),
                 Reply::Integer(entry.took.as_micros() as i64),
-                Reply::Array(entry.words.iter().cloned().map(Reply::Bulk).collect()),
+                Reply::Array(entry.arguments.iter().cloned().map(Reply::Bulk).collect()),
                 Reply::bulk(entry.address.as_bytes()),
                 Reply::bulk(entry.name.as_bytes()),
             ])
@@ -184,9 +184,9 @@ impl Slowlog {
     /// `LATENCY RESET [event ...]`: replies with the number of events that were reset.
     pub fn reset_latency<'a>(&mut self, mut events: impl Iterator<Item = &'a [u8]>) -> Reply {
         let first = events.next();
-        let is_meant = first.is_none_or(|event| event == EVENT.as_bytes())
+        let is_selected = first.is_none_or(|event| event == EVENT.as_bytes())
             || events.any(|event| event == EVENT.as_bytes());
-        if !is_meant || self.samples.is_empty() {
+        if !is_selected || self.samples.is_empty() {
             return Reply::Integer(0);
         }
         self.samples.clear();
@@ -225,19 +225,19 @@ fn shortened(command: &Command, args: Args<'_>) -> Vec<Bytes> {
     let count = args.len();
     let shown =
         if count > limits::SLOWLOG_ARGUMENTS { limits::SLOWLOG_ARGUMENTS - 1 } else { count };
-    let word = |word: &[u8]| {
-        if word.len() <= limits::SLOWLOG_ARGUMENT_BYTES {
-            return Bytes::copy_from_slice(word);
+    let arg = |arg: &[u8]| {
+        if arg.len() <= limits::SLOWLOG_ARGUMENT_BYTES {
+            return Bytes::copy_from_slice(arg);
         }
-        let (kept, cut) = word.split_at(limits::SLOWLOG_ARGUMENT_BYTES);
+        let (kept, cut) = arg.split_at(limits::SLOWLOG_ARGUMENT_BYTES);
         let more = format!("... ({} more bytes)", cut.len());
         Bytes::from([kept, more.as_bytes()].concat())
     };
-    let mut words: Vec<Bytes> = args.iter().take(shown).map(word).collect();
+    let mut arguments: Vec<Bytes> = args.iter().take(shown).map(arg).collect();
     if shown < count {
-        words.push(Bytes::from(format!("... ({} more arguments)", count - shown)));
+        arguments.push(Bytes::from(format!("... ({} more arguments)", count - shown)));
     }
-    words
+    arguments
 }
 
 #[cfg(test)]
@@ -245,13 +245,13 @@ mod tests {
     use super::*;
     use crate::proto::args::push_arg;
 
-    fn noted(slowlog: &mut Slowlog, second: u64, took_ms: u64, words: &[&str]) {
+    fn noted(slowlog: &mut Slowlog, second: u64, took_ms: u64, arguments: &[&str]) {
         let (mut encoded, mut clients) = (Vec::new(), Clients::default());
-        for word in words {
-            push_arg(&mut encoded, word.as_bytes());
+        for arg in arguments {
+            push_arg(&mut encoded, arg.as_bytes());
         }
-        let args = Args::new(words.len() as u32, &encoded);
-        let command = crate::kv::commands::lookup(words[0].as_bytes()).unwrap();
+        let args = Args::new(arguments.len() as u32, &encoded);
+        let command = crate::kv::commands::lookup(arguments[0].as_bytes()).unwrap();
         let (at, took) = (ClusterTime(second * 1000), Duration::from_millis(took_ms));
         if slowlog.is_slow(took) && slowlog.note_all(at, took, 1) == 0 {
             slowlog.note(at, took, Origin::nobody(), (command, args), &mut clients);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn slowlog_keeps_the_newest_of_what_was_slow() {
+    fn slowlog_keeps_the_newest_slow_commands() {
         let mut slowlog = Slowlog { max_len: 2, ..Slowlog::default() };
         noted(&mut slowlog, 1, 9, &["GET", "fast"]);
         for (second, key) in [(2, "a"), (3, "b"), (4, "c")] {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn note_all_leaves_what_would_be_kept_and_numbers_go_on() {
+    fn note_all_skips_evicted_entries_but_advances_ids() {
         let (at, took) = (ClusterTime(1000), Duration::from_millis(10));
         let mut slowlog = Slowlog { max_len: 3, ..Slowlog::default() };
         assert_eq!(slowlog.note_all(at, took, 3), 0);
@@ -294,14 +294,14 @@ mod tests {
     #[test]
     fn shortened_keeps_redis_s_bounds() {
         let long = "x".repeat(130);
-        let mut words = vec!["MGET", long.as_str()];
-        words.resize(40, "k");
+        let mut arguments = vec!["MGET", long.as_str()];
+        arguments.resize(40, "k");
         let mut slowlog = Slowlog::default();
-        noted(&mut slowlog, 1, 50, &words);
-        let words = &slowlog.entries[0].words;
-        assert_eq!(words.len(), 32);
-        assert!(words[1].ends_with(b"x... (2 more bytes)"));
-        assert_eq!(&words[31][..], b"... (9 more arguments)");
+        noted(&mut slowlog, 1, 50, &arguments);
+        let arguments = &slowlog.entries[0].arguments;
+        assert_eq!(arguments.len(), 32);
+        assert!(arguments[1].ends_with(b"x... (2 more bytes)"));
+        assert_eq!(&arguments[31][..], b"... (9 more arguments)");
     }
 
     #[test]

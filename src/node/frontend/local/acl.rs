@@ -26,7 +26,7 @@ pub fn is_change((command, args): Call<'_>) -> bool {
 }
 
 impl Frontend {
-    pub(in crate::node::frontend) fn take_acl_change(
+    pub(in crate::node::frontend) fn handle_acl_change(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -102,7 +102,7 @@ pub(super) fn inspect(backend: &mut Backend, now: Instant, id: ClientId, args: A
         (b"cat", None) => list(CATEGORIES),
         (b"cat", Some(name)) => category(&escape_echo(name, limits::ECHO_BYTES)),
         (b"genpass", bits) => generate_password(backend, bits.map_or(Some(256), parse_integer)),
-        (b"log", Some(word)) if word.eq_ignore_ascii_case(b"reset") => {
+        (b"log", Some(arg)) if arg.eq_ignore_ascii_case(b"reset") => {
             backend.auth.denials.clear();
             Reply::OK
         }

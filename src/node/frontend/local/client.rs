@@ -35,8 +35,8 @@ impl Frontend {
             C::Kill => {
                 clients::kill(args).and_then(|kill| kill_clients(backend, id, &kill, args, effects))
             }
-            C::Pause => clients::pause(args).map(|(ms, whom)| {
-                self.holding.pause(now, ms, whom);
+            C::Pause => clients::pause(args).map(|(ms, paused)| {
+                self.holding.pause(now, ms, paused);
                 Reply::OK
             }),
             C::Unpause => {
@@ -64,13 +64,13 @@ impl Frontend {
 }
 
 /// Charges the work of scanning all connections.
-pub(in crate::node::frontend) fn pass_clients(backend: &Backend) {
+pub(in crate::node::frontend) fn charge_client_scan(backend: &Backend) {
     backend.replica.store().work().add(backend.clients.len() * limits::PASSED_WORK);
 }
 
 /// `CLIENT LIST`, in the order of arrival.
 fn client_list(backend: &Backend, now: Instant, list: &List) -> Reply {
-    pass_clients(backend);
+    charge_client_scan(backend);
     let wanted: BTreeSet<u64> = match list {
         List::Ids(ids) => ids.iter().copied().collect(),
         _ => BTreeSet::new(),
@@ -168,7 +168,7 @@ fn kill_clients(
     if let Some(user) = user.filter(|user| backend.replica.store().users().get(user).is_none()) {
         return Err(CommandError::NoSuchUser(escape_echo(user, limits::ECHO_BYTES)));
     }
-    let is_meant = |(id, client): &(ClientId, &Client)| {
+    let is_selected = |(id, client): &(ClientId, &Client)| {
         (kill.includes_self || *id != own)
             && !client.is_cut_off()
             && user.is_none_or(|user| user == client.user().as_bytes())
@@ -181,20 +181,20 @@ fn kill_clients(
         let id = backend.clients.find_by_number(number)?;
         Some((id, backend.clients.get(id)?))
     };
-    let meant: Vec<ClientId> = match kill.id {
-        Some(number) => named(number).filter(is_meant).map(|(id, _)| id).into_iter().collect(),
+    let selected: Vec<ClientId> = match kill.id {
+        Some(number) => named(number).filter(is_selected).map(|(id, _)| id).into_iter().collect(),
         None => {
-            pass_clients(backend);
-            backend.clients.iter_with_ids().filter(is_meant).map(|(id, _)| id).collect()
+            charge_client_scan(backend);
+            backend.clients.iter_with_ids().filter(is_selected).map(|(id, _)| id).collect()
         }
     };
-    for id in &meant {
+    for id in &selected {
         match *id == own {
             true => backend.clients.close(*id, effects),
             false => backend.clients.cut_off(*id, effects),
         }
     }
-    match (kill.is_old_form, meant.len()) {
+    match (kill.is_old_form, selected.len()) {
         (true, 0) => Err(CommandError::NoSuchClient),
         (true, _) => Ok(Reply::OK),
         (false, count) => Ok(Reply::count(count)),
@@ -207,7 +207,7 @@ fn set_reply_mode(backend: &mut Backend, id: ClientId, mode: ReplyMode) -> Reply
     };
     match mode {
         ReplyMode::On => {
-            client.speak_again();
+            client.enable_replies();
             Reply::OK
         }
         ReplyMode::Off => {

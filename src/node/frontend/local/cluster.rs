@@ -27,8 +27,8 @@ pub(in crate::node::frontend) fn redirection(
     command: &Command,
     args: Args<'_>,
 ) -> Option<CommandError> {
-    let is_of_store = matches!(command.handler, Handler::Write { .. } | Handler::Read { .. });
-    if !is_of_store || backend.replica.raft().is_leader() {
+    let uses_store = matches!(command.handler, Handler::Write { .. } | Handler::Read { .. });
+    if !uses_store || backend.replica.raft().is_leader() {
         return None;
     }
     let is_moved = backend.config.client.redirect == Redirect::Moved;

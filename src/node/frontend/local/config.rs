@@ -21,8 +21,8 @@ impl Frontend {
         let parameters = settings::parameters();
         let mut changed = backend.config.clone();
         let mut seen = Vec::new();
-        let mut words = args.iter().skip(2);
-        while let (Some(name), Some(value)) = (words.next(), words.next()) {
+        let mut rest = args.iter().skip(2);
+        while let (Some(name), Some(value)) = (rest.next(), rest.next()) {
             let found =
                 parameters.iter().find(|known| name.eq_ignore_ascii_case(known.name.as_bytes()));
             let Some(parameter) = found else {

@@ -79,7 +79,7 @@ impl Frontend {
             C::RaftHealth => self.raft_health(backend, now),
             C::RaftAdmin => unreachable!("the pipeline hands it to the leader"),
             C::RaftSnapshot => backend.snapshots.raft_snapshot(),
-            C::RaftExport => unreachable!("the pipeline has the disk read first"),
+            C::RaftExport => unreachable!("the pipeline starts the export"),
             C::Client(command) => {
                 self.client_admin_command(backend, now, id, command, args, effects)
             }
@@ -105,7 +105,7 @@ impl Frontend {
                 backend.subscriptions.tracking_command(&backend.clients, id, command, args)
             }
             C::Monitor => backend.subscriptions.begin_monitor(id),
-            C::KWatch => match backend.outsider() {
+            C::KWatch => match backend.unavailable_error() {
                 Some(refused) => refused,
                 None => backend.subscriptions.watch_command(
                     &backend.replica,
@@ -123,7 +123,7 @@ impl Frontend {
                 args,
             ),
             C::ClientInfo => client_info(backend, now, id),
-            C::Exec => unreachable!("the pipeline makes one command of it"),
+            C::Exec => unreachable!("the pipeline handles EXEC"),
             C::Hello => {
                 let credentials =
                     hello_with_credentials(args).ok().and_then(|(_, credentials)| credentials);
@@ -158,7 +158,7 @@ fn client_command(
         return Reply::OK;
     };
     match command {
-        C::Hello => return say_hello(client, leads, mode, args),
+        C::Hello => return hello_reply(client, leads, mode, args),
         C::ReadOnly => client.read_mode = ReadMode::Stale,
         C::ReadWrite => client.read_mode = ReadMode::Linearizable,
         C::ClientReadMode => match read_mode(args) {
@@ -187,7 +187,7 @@ fn client_command(
 }
 
 /// `HELLO`, answered in the version that it requests.
-fn say_hello(client: &mut Client, leads: bool, mode: &'static str, args: Args<'_>) -> Reply {
+fn hello_reply(client: &mut Client, leads: bool, mode: &'static str, args: Args<'_>) -> Reply {
     let wanted = match hello(args) {
         Ok(wanted) => wanted,
         Err(error) => return error.reply(),

@@ -13,7 +13,7 @@ use crate::types::{ClientId, Instant};
 
 impl Frontend {
     /// Starts a command outside a transaction, where its reply may come later.
-    pub(in crate::node::frontend) fn take_extension(
+    pub(in crate::node::frontend) fn handle_extension(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -25,7 +25,7 @@ impl Frontend {
             return waiting.push(origin);
         }
         if extension == Extension::ScriptKill {
-            return self.take_script_kill(backend, now, origin, effects);
+            return self.handle_script_kill(backend, now, origin, effects);
         }
         if let (Extension::Sharded(_), Some(client)) =
             (extension, backend.clients.find(origin.client))

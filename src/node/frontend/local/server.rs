@@ -21,7 +21,7 @@ use crate::types::{ClientId, Instant};
 
 impl Frontend {
     /// Starts a server command that may block its client.
-    pub(in crate::node::frontend) fn take_server_command(
+    pub(in crate::node::frontend) fn handle_server_command(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -32,11 +32,13 @@ impl Frontend {
     ) {
         let is_on = backend.config.client.debug_commands;
         let reply = match (command, general::debug(args)) {
-            (ServerCommand::Wait, _) => return self.take_wait(backend, now, origin, args, effects),
-            (ServerCommand::Save, _) => return self.take_save(backend, origin, effects),
+            (ServerCommand::Wait, _) => {
+                return self.begin_wait(backend, now, origin, args, effects);
+            }
+            (ServerCommand::Save, _) => return self.begin_save(backend, origin, effects),
             (ServerCommand::Debug, _) if !is_on => CommandError::DebugOff.reply(),
             (ServerCommand::Debug, Ok(Debug::Sleep(ms))) => {
-                return self.take_sleep(backend, now, origin, ms);
+                return self.begin_sleep(backend, now, origin, ms);
             }
             _ => self.server_command(backend, now, origin.client, command, args),
         };
@@ -85,7 +87,7 @@ impl Frontend {
                 Reply::OK => Reply::Simple("Background saving started"),
                 refused => refused,
             },
-            S::Save => unreachable!("take_server_command holds it, and no transaction takes it"),
+            S::Save => unreachable!("SAVE blocks its client and is never in a transaction"),
             S::NoFunctions => Reply::Array(Vec::new()),
             S::FunctionStats => Reply::Map(vec![
                 (Reply::Word("running_script"), Reply::Nil),
@@ -119,7 +121,7 @@ impl Frontend {
     /// `RAFT HEALTH`: whether this node can serve a linearizable write now.
     pub(super) fn raft_health(&self, backend: &Backend, now: Instant) -> Reply {
         let refused = |text: String| Reply::Error(text.into());
-        if let Some(why) = backend.outsider() {
+        if let Some(why) = backend.unavailable_error() {
             return why;
         }
         if backend.health.is_draining {
@@ -158,7 +160,7 @@ fn reset(backend: &mut Backend, id: ClientId) -> Reply {
         (client.database, client.login) = (0, Login::Anonymous);
         client.read_mode = ReadMode::Linearizable;
         client.takes_redirects = false;
-        client.speak_again();
+        client.enable_replies();
         client.retag_last_slot();
     }
     Reply::Simple("RESET")
