@@ -1,21 +1,21 @@
-//! What can go wrong with a data directory, and who is at fault.
+//! Errors of the data directory.
 //!
-//! Called by everything in `storage/`; main prints the error and exits with 1. None of these is
-//! ever retried: after a failed sync the kernel may have dropped the pages and would claim success.
+//! All are fatal and never retried: after a failed sync, the kernel may have dropped the dirty
+//! pages and would report success.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use crate::types::{CommandSet, Divergence};
 
-/// An operation on a file that the operating system refused.
+/// A file operation that failed.
 #[derive(Debug)]
 pub struct DiskError {
-    /// The system call, or the operation as the storage names it.
+    /// The system call, or a description of the operation.
     pub operation: &'static str,
-    /// The file it was for.
+    /// The affected file.
     pub file: PathBuf,
-    /// What the operating system said.
+    /// The operating system's error.
     pub source: io::Error,
 }
 
@@ -25,12 +25,12 @@ impl DiskError {
         DiskError { operation, file: file.to_path_buf(), source }
     }
 
-    /// Whether the disk, or this user's share of it, is full.
+    /// Whether the disk is full or the user's quota is exceeded.
     pub fn is_full(&self) -> bool {
         matches!(self.source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     }
 
-    /// Whether the filesystem cannot do this at all.
+    /// Whether the filesystem does not support the operation.
     pub fn is_unsupported(&self) -> bool {
         self.source.kind() == io::ErrorKind::Unsupported
     }
@@ -49,66 +49,65 @@ impl std::error::Error for DiskError {
     }
 }
 
-/// Why a data directory cannot be opened, or no longer be written. Every one is final.
+/// Why a data directory cannot be opened or written. Every error is fatal.
 #[derive(Debug)]
 pub enum StorageError {
-    /// The operating system refused an operation.
+    /// A file operation failed.
     Disk(DiskError),
-    /// The file is not what was written: it is never repaired, cut or skipped.
+    /// A file is corrupt. It is never repaired, truncated or skipped.
     Corrupt {
-        /// Which file.
+        /// The corrupt file.
         file: PathBuf,
-        /// The first byte of what is wrong.
+        /// The offset of the first bad byte.
         offset: u64,
-        /// What is wrong with it.
+        /// A description of the corruption.
         what: String,
     },
-    /// The file is sound, but not this node's: another cluster's, another server's, or of a newer
-    /// format.
+    /// A file is intact, but belongs to another cluster or node, or has a newer format.
     Foreign {
-        /// Which file.
+        /// The foreign file.
         file: PathBuf,
-        /// Where it says so.
+        /// The offset of the mismatching field.
         offset: u64,
-        /// What it says, and what was expected.
+        /// The value found and the value expected.
         what: String,
     },
-    /// A majority of the voters has come to another state than this directory's node.
+    /// This node's state differs from that of a majority of the voters.
     Diverged {
-        /// The meta file, which remembers it.
+        /// The meta file, which records the divergence.
         file: PathBuf,
-        /// Where, and what was compared.
+        /// The log index and the digests that were compared.
         divergence: Divergence,
     },
-    /// The log or a snapshot has a later version of the command set in force than this build knows.
+    /// The log or a snapshot uses a newer command set than this build supports.
     Outdated {
-        /// The version in force.
+        /// The active version.
         in_force: CommandSet,
-        /// The newest that this build knows.
+        /// The newest version that this build supports.
         known: CommandSet,
     },
-    /// The directory was to be made from a snapshot, and that did not come to its end.
+    /// A restore or quorum recovery was interrupted.
     Unfinished {
-        /// The meta file, which says so.
+        /// The meta file, which marks the directory as unfinished.
         file: PathBuf,
     },
-    /// A directory that was to be empty is not.
+    /// A directory that must be empty is not.
     NotEmpty {
-        /// Which directory.
+        /// The directory.
         directory: PathBuf,
-        /// What is in it, or some of it.
+        /// The name of one of its entries.
         name: String,
     },
-    /// There is no space for what is being made of a snapshot.
+    /// The disk has no space for the snapshot being restored.
     NoSpace {
-        /// Where.
+        /// The data directory.
         directory: PathBuf,
     },
     /// Another process uses the data directory.
     Locked {
         /// The lock file.
         file: PathBuf,
-        /// The process that wrote its number there, if any did.
+        /// The process ID recorded in the lock file, if any.
         pid: Option<u32>,
     },
     /// More than [`KNOWN_PEERS`](crate::limits::KNOWN_PEERS) peers.

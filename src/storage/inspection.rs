@@ -1,9 +1,9 @@
-//! What a stopped data directory holds, and what a start would do with it.
+//! Reports the contents of a stopped data directory, and what startup would do with it.
 //!
-//! Inspection reports the offset of the first bad byte. It runs the recovery of a start on a disk
-//! whose changes go nowhere ([`super::io::read_only`]), so it cannot say anything else than a start
-//! would; beyond that it reads what a start skips. Called by `raftkvd verify` and `inspect`. Never
-//! changes anything, and never looks at a directory that is in use.
+//! Inspection runs the real recovery code on a disk that discards writes
+//! ([`super::io::read_only`]), so it always agrees with startup. It also reads the files that
+//! startup skips, and reports the offset of the first bad byte. It never modifies a directory or
+//! reads one that is in use.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use super::io::disk::{Disk, FileKind, Open};
 use super::io::read_only::ReadOnly;
 use super::io::real::RealDisk;
 use super::meta::{self, Meta, Standing};
-use super::quarantine::Fate;
+use super::quarantine::RecoveryAction;
 use super::recovery::Torn;
 use super::snapshot::catalog;
 use super::wal::scan::{Records, Step};
@@ -26,74 +26,73 @@ use crate::proto::record::{Body, Record};
 use crate::proto::snapshot::SnapshotHeader;
 use crate::types::{Boot, LogIndex, SnapshotId};
 
-/// All that is to be said of a data directory.
+/// The result of inspecting a data directory.
 #[derive(Debug)]
 pub struct Report {
     /// The directory.
     pub dir: PathBuf,
-    /// Whose it is; nothing where the meta file is missing or damaged.
+    /// The meta file's contents, or `None` if it is missing or corrupt.
     pub meta: Option<Meta>,
-    /// Each file, in the order in which a start reads them.
+    /// Each file, in the order in which startup reads them.
     pub files: Vec<FileReport>,
     /// The snapshots, oldest first.
     pub snapshots: Vec<SnapshotReport>,
     /// The segments, oldest first.
     pub segments: Vec<SegmentReport>,
-    /// What a start would do.
+    /// What startup would do.
     pub start: Start,
 }
 
-/// A file.
+/// The state of one file.
 #[derive(Debug)]
 pub struct FileReport {
-    /// Where it is.
+    /// The file's path.
     pub path: PathBuf,
-    /// Its length; 0 where there is none.
+    /// Its length, or 0 if it is missing.
     pub bytes: u64,
-    /// Whether it is what was written.
+    /// Whether it is intact.
     pub verdict: Verdict,
 }
 
-/// Whether a file is what was written.
+/// Whether a file is intact.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It is.
+    /// The file is intact.
     Sound,
-    /// Its end is a write that a crash has torn, and that was never acknowledged: a start cuts it
-    /// off at `offset`.
+    /// The file ends with a torn write that was never acknowledged. Startup truncates it.
     Torn {
-        /// Where it is cut off.
+        /// The truncation point.
         offset: u64,
-        /// What is there.
+        /// What was found instead of a record.
         what: String,
     },
-    /// It is not.
+    /// The file is corrupt or foreign.
     Bad {
         /// The first bad byte.
         offset: u64,
-        /// What is wrong with it.
+        /// A description of the problem.
         what: String,
     },
-    /// A leftover, which a start removes.
+    /// A temporary file, which startup removes.
     Leftover,
-    /// It cannot be told, because the meta file doesn't say whose it is.
+    /// The file was not checked, because the meta file is unreadable and the owner is unknown.
     NotRead,
 }
 
-/// A snapshot's header, and whether the file is whole.
+/// A snapshot's header, and whether the file is intact.
 #[derive(Debug)]
 pub struct SnapshotReport {
     /// The file.
     pub path: PathBuf,
     /// Its length in bytes.
     pub bytes: u64,
-    /// What it begins with, if that can be read.
+    /// The header, if it is readable.
     pub header: Option<SnapshotHeader>,
-    /// What is wrong with it, if anything is.
+    /// The validation error, if any.
     pub error: Option<StorageError>,
 }
 
-/// What the readable records of a segment say.
+/// A summary of a segment's readable records.
 #[derive(Debug)]
 pub struct SegmentReport {
     /// Its number.
@@ -102,52 +101,52 @@ pub struct SegmentReport {
     pub path: PathBuf,
     /// Its length in bytes.
     pub bytes: u64,
-    /// Where its records stop.
+    /// The offset at which its records end.
     pub used: u64,
-    /// How many there are.
+    /// The number of records.
     pub records: u64,
-    /// The first and the last entry in it, by their places in the file.
+    /// Its first and last entries, in file order.
     pub entries: Option<(SnapshotId, SnapshotId)>,
     /// The last term and vote in it.
     pub hard_state: Option<HardState>,
-    /// The process that ended cleanly behind its last record.
+    /// The boot whose clean shutdown is its last record, if any.
     pub sealed: Option<Boot>,
-    /// Whether it says that the next segment follows.
+    /// Whether the log continues in the next segment.
     pub continues: bool,
 }
 
-/// What a start would do with the directory.
+/// What startup would do with the directory.
 #[derive(Debug)]
 pub enum Start {
-    /// It goes on with all that was acknowledged.
+    /// Startup recovers all acknowledged data.
     Recovers {
-        /// The snapshot that it begins with.
+        /// The snapshot that it loads.
         snapshot: Option<SnapshotId>,
         /// The log's last entry, or the snapshot's.
         last: LogIndex,
         /// Term and vote.
         hard_state: HardState,
-        /// The log was sealed by a clean stop.
+        /// Whether a clean shutdown sealed the log.
         is_sealed: bool,
     },
-    /// It sets the files aside, and the server must be admitted again.
+    /// Startup quarantines the files, and the node must be admitted again.
     SetsAside {
-        /// Where to.
+        /// The quarantine directory.
         kept: PathBuf,
-        /// Why.
+        /// The reason for the quarantine.
         why: String,
     },
-    /// It doesn't start.
+    /// Startup fails.
     Refuses {
-        /// Why not.
+        /// The error.
         error: StorageError,
-        /// What else it would say.
+        /// Additional advice for the operator.
         hint: String,
     },
 }
 
 impl Report {
-    /// The first bad byte, as a start names it.
+    /// The file, offset and description of the first bad byte, as startup reports them.
     pub fn first_bad(&self) -> Option<(&Path, u64, &str)> {
         if let Start::Refuses { error, .. } = &self.start
             && let Some(place) = place(error)
@@ -161,7 +160,7 @@ impl Report {
     }
 }
 
-/// The file, the offset and what is wrong there.
+/// The file, offset and description of a corrupt or foreign file.
 fn place(error: &StorageError) -> Option<(&Path, u64, &str)> {
     match error {
         StorageError::Corrupt { file, offset, what }
@@ -170,23 +169,23 @@ fn place(error: &StorageError) -> Option<(&Path, u64, &str)> {
     }
 }
 
-/// Looks at a directory that no process uses.
+/// Inspects a directory that no process is using.
 ///
 /// # Errors
-/// It is in use, cannot be read, or is no data directory.
+/// The directory is in use, is unreadable, or is not a data directory.
 pub fn inspect(dir: &Path) -> Result<Report, StorageError> {
     let _lock = lock::look(dir)?;
     inspect_on(&mut ReadOnly::new(RealDisk::blocking(dir)?), dir)
 }
 
-/// Calls `each` with the segment, the offset and the record for all records that can be read.
+/// Calls `each` with the segment number, offset and contents of every readable record.
 ///
 /// # Errors
-/// As [`inspect`]; the meta file's.
+/// As for [`inspect`], or the meta file is invalid.
 pub fn records(dir: &Path, mut each: impl FnMut(u64, u64, &Record)) -> Result<(), StorageError> {
     let _lock = lock::look(dir)?;
     let disk = &mut ReadOnly::new(RealDisk::blocking(dir)?);
-    let meta = Meta::read(disk, dir)?.ok_or_else(|| not_there(dir))?;
+    let meta = Meta::read(disk, dir)?.ok_or_else(|| missing_meta(dir))?;
     let log = dir.join("log");
     for number in segment::numbers(disk, &log)? {
         if let Ok(segment) = segment::open(disk, &log, number, Owner::of(&meta)) {
@@ -206,15 +205,15 @@ fn read_snapshot(disk: &mut dyn Disk, path: &Path) -> Result<SnapshotReport, Sto
     Ok(SnapshotReport { path: path.to_path_buf(), bytes: length(disk, path)?, header, error })
 }
 
-fn not_there(dir: &Path) -> StorageError {
+fn missing_meta(dir: &Path) -> StorageError {
     let source = std::io::Error::from(std::io::ErrorKind::NotFound);
     DiskError::new("open", &meta::path(dir), source).into()
 }
 
-/// The same as [`inspect`] on any disk that is not to be changed.
+/// Like [`inspect`], but on the given disk, which should discard writes.
 ///
 /// # Errors
-/// The disk's, or it is no data directory.
+/// A disk operation failed, or `dir` is not a data directory.
 pub fn inspect_on(disk: &mut dyn Disk, dir: &Path) -> Result<Report, StorageError> {
     let mut report = Report {
         dir: dir.to_path_buf(),
@@ -228,7 +227,7 @@ pub fn inspect_on(disk: &mut dyn Disk, dir: &Path) -> Result<Report, StorageErro
     let numbers = segment::numbers(disk, &log)?;
     let ids = catalog::ids(disk, &snap)?;
     let meta = match Meta::read(disk, dir) {
-        Ok(None) if numbers.is_empty() && ids.is_empty() => return Err(not_there(dir)),
+        Ok(None) if numbers.is_empty() && ids.is_empty() => return Err(missing_meta(dir)),
         Ok(None) => Err(StorageError::corrupt(&meta::path(dir), 0, "the file is missing")),
         Ok(Some(meta)) => Ok(meta),
         Err(error @ StorageError::Disk(_)) => return Err(error),
@@ -274,13 +273,13 @@ pub fn inspect_on(disk: &mut dyn Disk, dir: &Path) -> Result<Report, StorageErro
         let path = segment::path(&log, number);
         report.files.push(FileReport { bytes: length(disk, &path)?, path, verdict });
     }
-    settle(&mut report.files, outcome);
+    apply_recovery_result(&mut report.files, outcome);
     add_leftovers(disk, dir, &mut report.files)?;
     report.meta = Some(meta);
     Ok(report)
 }
 
-/// What a start's recovery says: what it would do into `start`, and what is wrong or torn where.
+/// Runs recovery and stores its decision in `start`. Returns the torn write or corruption it found.
 fn recover(
     disk: &mut dyn Disk,
     dir: &Path,
@@ -291,7 +290,7 @@ fn recover(
         dir: dir.to_path_buf(),
         cluster: meta.cluster_name.clone(),
         server: meta.server,
-        // The configuration isn't known: it can only say of fewer directories that all is lost.
+        // The configuration is unknown. It could only turn some refusals into quarantines.
         has_others: false,
         sync: SyncMode::Thread,
         segment_bytes: limits::SEGMENT_BYTES_MIN,
@@ -302,24 +301,25 @@ fn recover(
         return Ok(None);
     }
     let read = read_files(disk, &options, meta, super::Purpose::Stream)
-        .map(|(shelf, place, (log, ..))| (shelf, place, log));
-    if let Standing::SettingAside(aside) = &meta.standing {
-        let kept = quarantine::path(dir, aside.number);
-        *start = Start::SetsAside { kept, why: aside.why.clone() };
+        .map(|(catalog, place, (log, ..))| (catalog, place, log));
+    if let Standing::SettingAside(pending) = &meta.standing {
+        let kept = quarantine::path(dir, pending.number);
+        *start = Start::SetsAside { kept, why: pending.why.clone() };
         return read.map(|_| None);
     }
-    if let Some(why) = quarantine::told(meta) {
+    if let Some(why) = quarantine::rejection_reason(meta) {
         *start = match quarantine::free_number(disk, &options)? {
             Some(number) => Start::SetsAside { kept: quarantine::path(dir, number), why },
-            None => {
-                Start::Refuses { error: quarantine::no_room(&options, &why), hint: String::new() }
-            }
+            None => Start::Refuses {
+                error: quarantine::no_free_number(&options, &why),
+                hint: String::new(),
+            },
         };
         return read.map(|_| None);
     }
     match read {
-        Ok((shelf, _, found)) => {
-            let snapshot = shelf.newest_id();
+        Ok((catalog, _, found)) => {
+            let snapshot = catalog.newest_id();
             let ends = found.entries.last().map(|entry| entry.index);
             *start = Start::Recovers {
                 snapshot,
@@ -333,16 +333,18 @@ fn recover(
         Err(error) => {
             let again =
                 place(&error).map(|(file, offset, what)| StorageError::corrupt(file, offset, what));
-            let fate = match &error {
-                StorageError::Corrupt { .. } => Some(quarantine::fate(disk, &options, meta)?),
+            let action = match &error {
+                StorageError::Corrupt { .. } => {
+                    Some(quarantine::recovery_action(disk, &options, meta)?)
+                }
                 _ => None,
             };
-            *start = match fate {
-                Some(Fate::SetAside(number)) => {
+            *start = match action {
+                Some(RecoveryAction::SetAside(number)) => {
                     let why = error.to_string();
                     Start::SetsAside { kept: quarantine::path(dir, number), why }
                 }
-                Some(Fate::Refused(hint)) => Start::Refuses { error, hint },
+                Some(RecoveryAction::Refused(hint)) => Start::Refuses { error, hint },
                 None => Start::Refuses { error, hint: String::new() },
             };
             match again {
@@ -360,8 +362,11 @@ fn bad(error: &StorageError) -> Verdict {
     }
 }
 
-/// What recovery has found comes first: it alone can tell a torn write from a bad one.
-fn settle(files: &mut Vec<FileReport>, found: Result<Option<(PathBuf, Torn)>, StorageError>) {
+/// Recovery's result overrides the verdicts: only it can distinguish a torn write from corruption.
+fn apply_recovery_result(
+    files: &mut Vec<FileReport>,
+    found: Result<Option<(PathBuf, Torn)>, StorageError>,
+) {
     match found {
         Ok(None) => {}
         Ok(Some((path, torn))) => {
@@ -390,7 +395,7 @@ fn length(disk: &mut dyn Disk, path: &Path) -> Result<u64, StorageError> {
     Ok(length?)
 }
 
-/// Reads a segment as far as its records go. Whether its end is torn is recovery's to say.
+/// Reads a segment's valid records. Recovery decides whether its tail is torn.
 fn add_segment(
     disk: &mut dyn Disk,
     log: &Path,
@@ -447,7 +452,7 @@ fn read_segment(
     Ok(report)
 }
 
-/// Temporary files, which count for nothing.
+/// Lists temporary files, which startup discards.
 fn add_leftovers(
     disk: &mut dyn Disk,
     dir: &Path,

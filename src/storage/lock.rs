@@ -1,8 +1,8 @@
 //! The data directory's lock: two processes must never write one log.
 //!
-//! `flock` on the file LOCK, held by the running process and by its io_uring, and on the directory, for
-//! whoever empties that while a node runs. Called when a directory is opened. Never removes the file: a
-//! lock on a removed name would lock nothing.
+//! The process and its io_uring hold an `flock` on the file `LOCK`. The directory itself is locked
+//! too, in case it is emptied while a node runs. The file is never removed, because a lock on an
+//! unlinked file excludes no other process.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,19 +15,19 @@ use rustix::fs::{FlockOperation, OFlags, flock};
 use super::error::{DiskError, StorageError};
 use crate::limits;
 
-/// A directory that is this process's, until this is dropped.
+/// Exclusive ownership of a data directory, released on drop.
 #[derive(Debug)]
 pub struct Lock {
     /// The file LOCK.
     pub file: File,
-    /// Nothing where the filesystem locks no directories.
+    /// `None` if the filesystem cannot lock directories.
     _directory: Option<File>,
 }
 
-/// Takes the lock, and writes this process's id into it; it falls when the file is closed.
+/// Takes the lock and writes this process's ID to the file. Closing the file releases the lock.
 ///
 /// # Errors
-/// Another process holds it and goes on to, or the file cannot be had.
+/// Another process holds the lock past the timeout, or the file cannot be opened.
 pub fn acquire(directory: &Path) -> Result<Lock, StorageError> {
     let path = directory.join("LOCK");
     let failed = |operation| {
@@ -50,7 +50,7 @@ pub fn acquire(directory: &Path) -> Result<Lock, StorageError> {
     let _directory = acquire_directory(directory)?;
     check_mounts(directory)?;
     let pid = format!("{}\n", std::process::id());
-    // A full disk must not keep a node from starting: the number only makes an error clearer.
+    // A full disk must not prevent startup: the ID only improves an error message.
     let noted = file.set_len(0).and_then(|()| file.write_all_at(pid.as_bytes(), 0));
     match noted.map_err(failed("write")) {
         Err(error) if !error.is_full() => Err(error.into()),
@@ -58,8 +58,8 @@ pub fn acquire(directory: &Path) -> Result<Lock, StorageError> {
     }
 }
 
-/// Takes the lock without a trace, to look at the directory; nothing where it was never locked,
-/// such as a copy that was made without the file.
+/// Takes the lock for inspection, without writing anything. Returns `None` if there is no lock
+/// file, as in a copy made without it.
 ///
 /// # Errors
 /// As [`acquire`].
@@ -71,13 +71,13 @@ pub fn look(directory: &Path) -> Result<Option<File>, StorageError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(DiskError::new("open", &path, error).into()),
     };
-    // Shared is enough, and all that NFS gives who can't write.
+    // A shared lock is enough, and NFS grants no other without write access.
     wait_for(&file, FlockOperation::NonBlockingLockShared, &path)?;
     Ok(Some(file))
 }
 
-/// Who has emptied the directory has taken the file from the node that runs on it, and locks another one.
-/// Waited for like the file: a process that ends lets go of one behind the other.
+/// Locks the directory itself: after it is emptied, a second process would lock a new `LOCK` file.
+/// This waits too, because an exiting process releases the two locks one after the other.
 fn acquire_directory(directory: &Path) -> Result<Option<File>, StorageError> {
     let opened = File::open(directory).map_err(|error| DiskError::new("open", directory, error))?;
     match wait_for(&opened, FlockOperation::NonBlockingLockExclusive, directory) {
@@ -87,8 +87,7 @@ fn acquire_directory(directory: &Path) -> Result<Option<File>, StorageError> {
     }
 }
 
-/// What a damaged log is set aside by, renaming it, can't leave its filesystem; and by then it is too
-/// late to say so.
+/// Quarantine renames files, which cannot cross filesystems. Report that now, before it is needed.
 fn check_mounts(directory: &Path) -> Result<(), StorageError> {
     let device = |path: &Path| path.symlink_metadata().ok().map(|file| file.dev());
     for name in ["log", "snap"] {

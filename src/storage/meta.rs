@@ -1,8 +1,8 @@
-//! The meta file: whose data directory this is, how often it was started, whom it has met.
+//! The meta file: the data directory's owner, boot count and known peers.
 //!
-//! Text lines with a checksum, replaced atomically: temporary file, fdatasync, rename, fsync of the
-//! directory. Called when a directory is opened and when a peer is recorded. Never made anew while
-//! there is a log: a node that forgot its boots could be taken for another.
+//! It consists of text lines and a checksum, and is replaced atomically: write a temporary file,
+//! fdatasync, rename, fsync the directory. It is never recreated while a log exists, because a node
+//! that forgot its boot count could be mistaken for another.
 
 use std::fmt::{self, Write};
 use std::path::{Path, PathBuf};
@@ -16,80 +16,78 @@ use crate::types::{
     Boot, ClusterId, Divergence, Identity, Incarnation, Lineage, LogIndex, Nonce, ServerId,
 };
 
-/// The first line; a newer version's differs.
+/// The first line, which identifies the format version.
 const FORMAT: &str = "raftkv meta 1";
 
-/// The spare file's length is a multiple of this: one is enough for a meta file that knows fifty peers.
+/// The spare file's length is a multiple of this. One unit fits a meta file with fifty peers.
 const SPARE_BYTES: usize = 4096;
 
 /// The meta file's content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Meta {
-    /// The digest of the cluster's name alone, which is all that the log's segments bear: an
+    /// The digest of the cluster's name alone. Segment headers store only this, because an
     /// incarnation belongs to one lineage.
     pub named: ClusterId,
-    /// The digest of the cluster's name and lineage. Not in the file: it follows from them.
+    /// The digest of the cluster's name and lineage. It is derived, not stored.
     pub cluster: ClusterId,
-    /// Which of the clusters of that name: it changes when a blank server is admitted, never later.
+    /// The cluster's lineage. It changes when an empty node is admitted, never later.
     pub lineage: Lineage,
-    /// The name itself, escaped so that it is one line.
+    /// The cluster's name, escaped to fit on one line.
     pub cluster_name: String,
-    /// The server's id.
+    /// The node's ID.
     pub server: ServerId,
-    /// The directory's random number.
+    /// The directory's random ID.
     pub incarnation: Incarnation,
-    /// How often it was started. 0: its log was not yet made.
+    /// The number of starts. 0 means that the log has not been created yet.
     pub boot: Boot,
-    /// Whether it remembers all that its server has promised.
+    /// Whether the directory can be trusted.
     pub standing: Standing,
-    /// The newest process of each peer, by server.
+    /// The newest known process of each peer, sorted by node ID.
     pub peers: Vec<Identity>,
 }
 
-/// Whether a directory remembers what its server has promised, and what becomes of it if not.
+/// Whether a directory still holds its node's votes and acknowledgements, and what happens if not.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub enum Standing {
-    /// It does.
+    /// The directory can be trusted.
     #[default]
     Sound,
-    /// A peer has met a later process of this directory: it is an old copy. At the next start its
-    /// files are set aside.
+    /// A peer has seen a later boot, so this is an old copy. The next startup quarantines it.
     OldCopy,
-    /// A majority has come to another state than its node. At the next start its files are set
-    /// aside.
+    /// Its state diverged from the majority's. The next startup quarantines it.
     Contradicted(Divergence),
-    /// It is being made from a snapshot, and that has not come to its end: it doesn't serve.
+    /// A restore from a snapshot has not finished, so the directory cannot be used.
     Unfinished,
-    /// Its files are being set aside: whatever is still in its place moves, and is not looked at.
-    SettingAside(Aside),
-    /// Its files were set aside, and it was begun anew under another incarnation. That was not yet
-    /// admitted to the cluster.
-    Recovering(Aside),
+    /// A quarantine is in progress. The remaining files are moved without being read.
+    SettingAside(Quarantine),
+    /// The files were quarantined, and the new incarnation has not been admitted to the cluster
+    /// yet.
+    Recovering(Quarantine),
 }
 
-/// Where a directory's files were put, and why.
+/// Where a directory's files were quarantined, and why.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Aside {
-    /// The number of the directory that keeps them.
+pub struct Quarantine {
+    /// The number of the quarantine directory.
     pub number: u32,
-    /// What was found, on one line.
+    /// The reason, on one line.
     pub why: String,
 }
 
-impl Aside {
-    /// For what was found; what is longer than a line may be is cut.
-    pub fn new(number: u32, why: &str) -> Aside {
+impl Quarantine {
+    /// Creates a record, escaping `why` and truncating it to the limit.
+    pub fn new(number: u32, why: &str) -> Quarantine {
         let why: String = why.escape_debug().take(limits::ASIDE_REASON_CHARS).collect();
-        Aside { number, why }
+        Quarantine { number, why }
     }
 
-    fn parse(text: &str) -> Option<Aside> {
+    fn parse(text: &str) -> Option<Quarantine> {
         let (number, why) = text.split_once(' ')?;
-        Some(Aside { number: number.parse().ok()?, why: why.to_owned() })
+        Some(Quarantine { number: number.parse().ok()?, why: why.to_owned() })
     }
 }
 
-impl fmt::Display for Aside {
+impl fmt::Display for Quarantine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.number, self.why)
     }
@@ -104,8 +102,8 @@ impl fmt::Display for Standing {
                 write!(f, "contradicted {index} {own:016x} {majority:016x}")
             }
             Standing::Unfinished => f.write_str("unfinished"),
-            Standing::SettingAside(aside) => write!(f, "setting-aside {aside}"),
-            Standing::Recovering(aside) => write!(f, "recovering {aside}"),
+            Standing::SettingAside(quarantine) => write!(f, "setting-aside {quarantine}"),
+            Standing::Recovering(quarantine) => write!(f, "recovering {quarantine}"),
         }
     }
 }
@@ -127,14 +125,16 @@ impl Standing {
                 let (own, majority) = (hex(own)?, hex(majority)?);
                 Some(Standing::Contradicted(Divergence { index, own, majority }))
             }
-            ("setting-aside", aside) => Aside::parse(aside).map(Standing::SettingAside),
-            ("recovering", aside) => Aside::parse(aside).map(Standing::Recovering),
+            ("setting-aside", quarantine) => {
+                Quarantine::parse(quarantine).map(Standing::SettingAside)
+            }
+            ("recovering", quarantine) => Quarantine::parse(quarantine).map(Standing::Recovering),
             _ => None,
         }
     }
 }
 
-/// Where the file is.
+/// The meta file's path.
 pub fn path(directory: &Path) -> PathBuf {
     directory.join("meta")
 }
@@ -147,11 +147,11 @@ fn spare(directory: &Path) -> PathBuf {
     directory.join("meta.spare")
 }
 
-/// Makes a directory's names durable.
+/// Makes a directory's entries durable.
 ///
 /// # Errors
-/// The disk's.
-pub(super) fn sync_names(disk: &mut dyn Disk, directory: &Path) -> Result<(), StorageError> {
+/// A disk operation failed.
+pub(super) fn sync_directory(disk: &mut dyn Disk, directory: &Path) -> Result<(), StorageError> {
     let names = disk.open(directory, Open::Directory)?;
     let synced = disk.sync(names);
     disk.close(names);
@@ -159,10 +159,10 @@ pub(super) fn sync_names(disk: &mut dyn Disk, directory: &Path) -> Result<(), St
 }
 
 impl Meta {
-    /// Of a directory that begins, in a cluster of that lineage, and was never started.
+    /// The metadata of a new directory that has never been started.
     ///
     /// # Errors
-    /// The system gives no random number.
+    /// No random number is available.
     pub(super) fn new(
         disk: &mut dyn Disk,
         options: &Options,
@@ -206,12 +206,11 @@ impl Meta {
         text
     }
 
-    /// Sees to it that there is a file whose space the next start can use for the meta file, should the
-    /// disk be full by then: else a node that has stopped for want of space could not come back to have
-    /// keys deleted. Nothing where there is no space for it now.
+    /// Reserves space for the next meta file in a spare file. Without it, a node that stopped on a
+    /// full disk could not restart to let clients delete keys. Does nothing if the disk is full.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn keep_spare(&self, disk: &mut dyn Disk, directory: &Path) -> Result<(), DiskError> {
         let spare = spare(directory);
         let needed = self.render().len().next_multiple_of(SPARE_BYTES);
@@ -223,7 +222,7 @@ impl Meta {
                 return Ok(());
             }
         }
-        // It has its name once it has its space; and it is written in place, as a segment is.
+        // Rename the file only once it has its space. Like a segment, it is overwritten in place.
         let temporary = temporary(directory);
         let written = disk.open(&temporary, Open::NewSegment).and_then(|file| {
             let zeros = vec![0; needed];
@@ -241,10 +240,10 @@ impl Meta {
         }
     }
 
-    /// Puts this in place of what was there, durably.
+    /// Replaces the meta file durably.
     ///
     /// # Errors
-    /// The disk's. Final: what is there now is not known.
+    /// A disk operation failed. This is fatal, because the file's state is then unknown.
     pub fn replace(&self, disk: &mut dyn Disk, directory: &Path) -> Result<(), StorageError> {
         match self.put(disk, directory) {
             Err(error) if error.is_full() => {
@@ -253,10 +252,10 @@ impl Meta {
             }
             put => put?,
         }
-        sync_names(disk, directory)
+        sync_directory(disk, directory)
     }
 
-    /// The same on a full disk, in the space of the spare file if there is one.
+    /// Replaces the meta file on a full disk, using the spare file if there is one.
     fn put_into_spare(
         &self,
         disk: &mut dyn Disk,
@@ -281,11 +280,11 @@ impl Meta {
         disk.rename(&spare, &path(directory))
     }
 
-    /// The same for what can wait: false where the disk is full and the space that is kept for this
-    /// file is used, and what was there is there still.
+    /// Like [`Meta::replace`], for updates that can wait. Returns `false` and leaves the file
+    /// unchanged if the disk is full and the spare file is used up.
     ///
     /// # Errors
-    /// As [`Meta::replace`]; also where it is the name that cannot be made durable.
+    /// As for [`Meta::replace`], including a full disk while syncing the directory.
     pub fn replace_if_room(
         &self,
         disk: &mut dyn Disk,
@@ -293,7 +292,7 @@ impl Meta {
     ) -> Result<bool, StorageError> {
         match self.put(disk, directory) {
             Err(error) if error.is_full() => {
-                // What was written of it takes space that others need.
+                // Free the space of the partial file.
                 let temporary = temporary(directory);
                 if disk.kind(&temporary)?.is_some() {
                     disk.remove(&temporary)?;
@@ -302,21 +301,21 @@ impl Meta {
                     Err(error) if error.is_full() => return Ok(false),
                     put => put?,
                 }
-                sync_names(disk, directory)?;
-                // The file that was there has left its space.
+                sync_directory(disk, directory)?;
+                // The old meta file's space is now free.
                 self.keep_spare(disk, directory)?;
                 Ok(true)
             }
             put => {
                 put?;
-                sync_names(disk, directory)?;
+                sync_directory(disk, directory)?;
                 self.keep_spare(disk, directory)?;
                 Ok(true)
             }
         }
     }
 
-    /// Puts this in place of what was there; its name may not be durable.
+    /// Replaces the meta file without syncing the directory.
     fn put(&self, disk: &mut dyn Disk, directory: &Path) -> Result<(), DiskError> {
         let temporary = temporary(directory);
         let file = disk.open(&temporary, Open::New)?;
@@ -332,7 +331,7 @@ impl Meta {
     /// Reads the file; `None` if there is none.
     ///
     /// # Errors
-    /// The disk's, or what is there is not a sound meta file of this version.
+    /// A disk operation failed, or the file is corrupt or has another format version.
     pub fn read(disk: &mut dyn Disk, directory: &Path) -> Result<Option<Meta>, StorageError> {
         let path = path(directory);
         match disk.kind(&path)? {
@@ -348,7 +347,7 @@ impl Meta {
         parse(&path, &bytes).map(Some)
     }
 
-    /// The directory belongs to this lineage from now on, and so do the peers that it has met.
+    /// Moves the directory and its known peers to `lineage`.
     pub fn adopt(&mut self, lineage: Lineage) {
         self.lineage = lineage;
         self.cluster = self.named.of_lineage(lineage);
@@ -357,8 +356,8 @@ impl Meta {
         }
     }
 
-    /// Takes note of a peer's process, unless one with a higher boot of the same directory is
-    /// known. True if that changed anything.
+    /// Records a peer's process, unless a later boot of the same incarnation is known. Returns
+    /// whether anything changed.
     ///
     /// # Errors
     /// [`StorageError::TooManyPeers`].
@@ -387,7 +386,7 @@ impl Meta {
 
 fn parse(path: &Path, bytes: &[u8]) -> Result<Meta, StorageError> {
     let corrupt = |offset: usize, what| StorageError::corrupt(path, offset as u64, what);
-    // Behind it there is what it didn't need of a spare file.
+    // A former spare file is padded with zeros.
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let bytes = &bytes[..end];
     if bytes.len() > limits::META_BYTES {
@@ -427,7 +426,7 @@ fn parse_lines<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Option<Meta> {
     };
     for line in lines {
         if let Some(number) = line.strip_prefix("lineage ") {
-            // Its line comes before those of the peers, who are of the same one.
+            // This line precedes the peers, which share the lineage.
             meta.adopt(Lineage(hex(number)?));
             continue;
         }
@@ -442,3 +441,7 @@ fn parse_lines<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Option<Meta> {
     }
     Some(meta)
 }
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::Quarantine as Aside;

@@ -35,12 +35,12 @@ use io::disk::{Disk, Done, Open, Token};
 use io::real::RealDisk;
 use meta::{Meta, Standing};
 use recovery::Place;
-use snapshot::catalog::Shelf;
+use snapshot::catalog::SnapshotCatalog;
 pub use snapshot::files::SnapshotEvent;
 use snapshot::files::Snapshots;
-pub use snapshot::reader::PieceRead;
+pub use snapshot::reader::ChunkRead;
 use wal::compaction::Compaction;
-use wal::preallocate::Ahead;
+use wal::preallocate::Preallocator;
 use wal::segment::{FIRST_RECORD, Owner};
 use wal::writer::Writer;
 
@@ -54,17 +54,17 @@ use crate::types::{
     SnapshotKind, WalSeq,
 };
 
-/// Which directory to open, and as whose.
+/// The directory to open, and its expected owner.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The data directory; made if it isn't there.
+    /// The data directory, which is created if it is missing.
     pub dir: PathBuf,
     /// The cluster's name.
     pub cluster: String,
-    /// This server's id.
+    /// This node's ID.
     pub server: ServerId,
-    /// Whether the configuration names other servers, founders or such as are to let this one in:
-    /// they may hold what a damaged directory has lost.
+    /// Whether the configuration lists other nodes, as initial members or to join. They may hold
+    /// the data that a corrupt directory has lost.
     pub has_others: bool,
     /// How a write becomes durable.
     pub sync: SyncMode,
@@ -75,11 +75,11 @@ pub struct Options {
 /// What a directory is opened for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Purpose {
-    /// A node is to run on it.
+    /// Run a node.
     Serve,
-    /// It is being made from a snapshot.
-    Found,
-    /// What it holds is to be the whole of a new cluster.
+    /// Build the directory from a snapshot.
+    Restore,
+    /// Read its data to seed a new cluster.
     Rescue,
     /// Like `Serve`, but most of the log stays on disk.
     Stream,
@@ -94,21 +94,21 @@ pub struct Storage {
     snapshots: Snapshots,
     done: Vec<Done>,
     engine: (&'static str, String),
-    /// A fatal error that came up where none could be returned; the next call returns it.
+    /// A fatal error from a method that could not return it. The next call returns it.
     failed: Option<StorageError>,
     upkeep: upkeep::Upkeep,
     prefix: RecoveredPrefix,
-    /// Held until the process ends or the storage is closed. After `disk`, so that it falls last.
+    /// Held until the storage is closed or the process exits. Declared after `disk` to drop last.
     _lock: Option<lock::Lock>,
 }
 
 impl Storage {
-    /// Takes the directory's lock, reads its meta file (or makes it, where the directory is new),
-    /// finds the newest snapshot, recovers the log, and raises the boot counter, durably.
+    /// Locks the directory, reads or creates its meta file, finds the newest snapshot, recovers the
+    /// log, and durably increments the boot counter.
     ///
     /// # Errors
-    /// Whatever keeps the directory from being used as it is; nothing was changed then, but that a
-    /// write that was never acknowledged may have been cut off.
+    /// The directory cannot be used as it is. It is left unchanged, except that an unacknowledged
+    /// write may have been truncated.
     pub fn open(options: &Options) -> Result<(Storage, Recovered), StorageError> {
         Storage::open_for(options, Purpose::Serve)
     }
@@ -124,9 +124,9 @@ impl Storage {
         }
     }
 
-    /// The same, to go on with what the directory holds where no other one is left: nothing of it
-    /// is set aside, be it an old copy or contradicted ([`Recovered::recovering`] says so), and
-    /// corruption is an error.
+    /// Opens the last surviving directory of a cluster. Nothing is quarantined, even if it is an
+    /// old copy or has diverged ([`Recovered::recovering`] reports that), and corruption is an
+    /// error.
     ///
     /// # Errors
     /// As [`Storage::open`].
@@ -135,7 +135,7 @@ impl Storage {
     }
 
     fn open_for(options: &Options, purpose: Purpose) -> Result<(Storage, Recovered), StorageError> {
-        // The directory must be there before its lock can be.
+        // The directory must exist before it can be locked.
         io::real::make_directory(&options.dir)?;
         let lock = lock::acquire(&options.dir)?;
         let disk = RealDisk::open(options.sync, &options.dir, &lock.file)?;
@@ -146,7 +146,7 @@ impl Storage {
         Ok((storage, recovered))
     }
 
-    /// The same on any disk, without a lock.
+    /// Like [`Storage::open`], but on the given disk and without a lock.
     ///
     /// # Errors
     /// As [`Storage::open`].
@@ -167,18 +167,18 @@ impl Storage {
         disk_mut.create_directory(&options.dir)?;
         let mut meta = own_meta(disk_mut, options)
             .map_err(|error| quarantine::unknown_owner(options, error))?;
-        if purpose != Purpose::Found && meta.standing == Standing::Unfinished {
+        if purpose != Purpose::Restore && meta.standing == Standing::Unfinished {
             return Err(StorageError::Unfinished { file: meta::path(&options.dir) });
         }
-        let mut told = quarantine::told(&meta);
-        if let Some(why) = told.as_deref().filter(|_| serves) {
-            quarantine::begin_told(disk_mut, options, &mut meta, why)?;
+        let mut rejection = quarantine::rejection_reason(&meta);
+        if let Some(why) = rejection.as_deref().filter(|_| serves) {
+            quarantine::begin_rejected(disk_mut, options, &mut meta, why)?;
         }
-        match quarantine::decided(disk_mut, options, &meta)? {
-            Some(why) if purpose == Purpose::Rescue => told = Some(why),
+        match quarantine::pending_reason(disk_mut, options, &meta)? {
+            Some(why) if purpose == Purpose::Rescue => rejection = Some(why),
             _ => quarantine::finish(disk_mut, options, &mut meta)?,
         }
-        let (mut shelf, place, (mut found, prefix, reader)) =
+        let (mut catalog, place, (mut found, prefix, reader)) =
             match read_files(disk_mut, options, &meta, purpose) {
                 Err(error @ StorageError::Corrupt { .. }) if serves => {
                     quarantine::begin(disk_mut, options, &mut meta, error)?;
@@ -186,15 +186,15 @@ impl Storage {
                 }
                 read => read?,
             };
-        shelf.put_aside(disk_mut)?;
-        let newest = shelf.newest.as_ref().map(|(header, _)| &header.membership[..]);
+        catalog.put_aside(disk_mut)?;
+        let newest = catalog.newest.as_ref().map(|(header, _)| &header.membership[..]);
         let recovering = quarantine::recovering(
             &mut meta,
             options,
             newest,
             &[&prefix.markers[..], &found.entries].concat(),
         );
-        let recovering = recovering.or(told.filter(|_| purpose == Purpose::Rescue));
+        let recovering = recovering.or(rejection.filter(|_| purpose == Purpose::Rescue));
         meta.boot = meta.boot.next();
         if !is_on(Mutation::BootNotSaved) || meta.boot == Boot::ZERO.next() {
             meta.replace(disk_mut, &options.dir)?;
@@ -210,8 +210,8 @@ impl Storage {
         let recovered = Recovered {
             identity,
             lineage: meta.lineage,
-            hard_state: wal::replay::with_term(found.hard_state, shelf.newest_id()),
-            snapshot: shelf.newest.clone(),
+            hard_state: wal::replay::with_term(found.hard_state, catalog.newest_id()),
+            snapshot: catalog.newest.clone(),
             entries: std::mem::take(&mut found.entries),
             known_peers: meta.peers.clone(),
             recovering,
@@ -219,10 +219,10 @@ impl Storage {
         let Place { log, names, owner, segment_bytes, .. } = place;
         let mut compaction = Compaction::new(log.clone(), names, std::mem::take(&mut found.passed));
         compaction.reader = reader;
-        let ahead = Ahead::new(log, names, owner, segment_bytes, found.next.take());
+        let preallocator = Preallocator::new(log, names, owner, segment_bytes, found.next.take());
         let mut storage = Storage {
-            writer: Writer::new(found, ahead, compaction),
-            snapshots: Snapshots::new(shelf),
+            writer: Writer::new(found, preallocator, compaction),
+            snapshots: Snapshots::new(catalog),
             done: Vec::new(),
             disk,
             dir: options.dir.clone(),
@@ -237,10 +237,10 @@ impl Storage {
         Ok((storage, recovered))
     }
 
-    /// What is due before the first write: a reset that the last process didn't come to is durable
-    /// before anything can be acknowledged that rests on it, or else is the first thing that a full
-    /// disk takes. Files go that it didn't come to either: what is in them is in no node's memory
-    /// any more. The filling ahead begins, and goes on with each completion.
+    /// Finishes the previous process's work before the first write. A pending reset becomes durable
+    /// before anything that depends on it is acknowledged; on a full disk, it stays first in the
+    /// queue. Obsolete files are removed, because no node has their contents in memory any more.
+    /// Preallocation starts, and continues with each completion.
     fn begin(&mut self) -> Result<(), StorageError> {
         self.snapshots.go_on_sweeping(&mut *self.disk)?;
         self.compact(self.snapshots.covered())?;
@@ -253,50 +253,51 @@ impl Storage {
         Ok(())
     }
 
-    /// Gathers a write for the next disk write. Nothing is written yet. `seq` only grows.
+    /// Queues a write for the next disk write, without doing I/O. `seq` must increase.
     pub fn append(&mut self, seq: WalSeq, write: &LogWrite) {
         self.writer.append(seq, write);
     }
 
-    /// Starts a disk write with everything that was gathered, unless one is under way.
+    /// Starts a disk write of everything queued, unless one is in flight.
     ///
     /// # Errors
-    /// Final: see [`StorageError`].
+    /// Any error is fatal: see [`StorageError`].
     pub fn submit(&mut self) -> Result<(), StorageError> {
         self.check()?;
         self.writer.submit(&mut *self.disk)
     }
 
-    /// Whether something has failed where no error could be returned. Found behind the turn's
-    /// completions, that must still end the turn before anything is sent.
+    /// Returns a deferred error, if any. An error that occurs after the turn's completions must
+    /// still end the turn before anything is sent.
     ///
     /// # Errors
-    /// It has; final: see [`StorageError`].
+    /// Any error is fatal: see [`StorageError`].
     pub fn check(&mut self) -> Result<(), StorageError> {
         self.failed.take().map_or(Ok(()), Err)
     }
 
-    /// Readable when [`Storage::complete`] has something to do. The storage reads it.
+    /// Readable when [`Storage::complete`] has work to do. The caller must not read from it.
     pub fn completion_fd(&self) -> BorrowedFd<'_> {
         self.disk
             .completion_fd()
-            .expect("only a simulated disk has none, and its driver doesn't ask")
+            .expect("only a simulated disk has no descriptor, and the simulator does not use it")
     }
 
-    /// Whether there is something for [`complete`](Storage::complete), as far as the disk can tell:
-    /// its descriptor is also readable when a part of an operation has ended.
+    /// Whether [`complete`](Storage::complete) has work to do. The descriptor alone is not enough:
+    /// it is also readable when only a part of an operation has completed.
     ///
     /// # Errors
-    /// Final: see [`StorageError`].
+    /// Any error is fatal: see [`StorageError`].
     pub fn has_completion(&mut self) -> Result<bool, StorageError> {
         self.disk.reap(&mut self.done)?;
         Ok(self.failed.is_some() || !self.done.is_empty())
     }
 
-    /// Takes what has ended: the last write that is now durable, with all before it, if that moved.
+    /// Processes completions. If more writes became durable, returns the last of them; all earlier
+    /// ones are durable too.
     ///
     /// # Errors
-    /// Final: see [`StorageError`].
+    /// Any error is fatal: see [`StorageError`].
     pub fn complete(&mut self) -> Result<Option<WalSeq>, StorageError> {
         self.check()?;
         let mut through = None;
@@ -323,28 +324,27 @@ impl Storage {
         Ok(through)
     }
 
-    /// What happened to snapshots, oldest first, one at a time; to be asked in every turn behind
-    /// [`Storage::complete`], until nothing is left. (What asks for a snapshot that is gone is
-    /// answered with nothing under way, and then nothing wakes the caller but
-    /// [`has_snapshot_event`](Storage::has_snapshot_event).)
+    /// The oldest pending snapshot event. Drain these in every turn, after [`Storage::complete`]. A
+    /// read of a removed snapshot produces an event without any I/O, so only
+    /// [`has_snapshot_event`](Storage::has_snapshot_event) reveals it.
     pub fn next_snapshot_event(&mut self) -> Option<SnapshotEvent> {
         self.snapshots.next_event()
     }
 
-    /// Whether there is something to take at once.
+    /// Whether a snapshot event is pending.
     pub fn has_snapshot_event(&self) -> bool {
         self.snapshots.has_event()
     }
 
-    /// Takes bytes of a snapshot that is being made; they are written in the background, without a
-    /// promise. Offset 0 begins a new file, and gives up an unfinished one of the same kind; else
-    /// `offset` is where the last bytes ended. Bytes of a snapshot that was given up are ignored.
+    /// Queues snapshot bytes, which are written in the background but not yet made durable. Offset
+    /// 0 starts a new file and abandons an unfinished one of the same kind; any other `offset` must
+    /// continue the previous write. Bytes of an abandoned snapshot are ignored.
     ///
     /// # Errors
-    /// Final: see [`StorageError`]. A full disk is [`SnapshotEvent::Full`].
+    /// Any [`StorageError`] is fatal. A full disk is reported as [`SnapshotEvent::Full`] instead.
     ///
     /// # Panics
-    /// More than [`limits::SNAPSHOT_QUEUE_BYTES`] were handed over and not yet reported
+    /// More than [`limits::SNAPSHOT_QUEUE_BYTES`] are queued and not yet reported as
     /// [`SnapshotEvent::Written`].
     pub fn write_snapshot(
         &mut self,
@@ -356,12 +356,11 @@ impl Storage {
         self.snapshots.write(&mut *self.disk, kind, id, offset, bytes)
     }
 
-    /// All `length` bytes of the snapshot were handed over, and are one whole snapshot: makes it
-    /// durable under its name, which is [`SnapshotEvent::Durable`]. Snapshots before the newest two
-    /// are removed then.
+    /// Makes a complete snapshot of `length` bytes durable under its final name, then reports
+    /// [`SnapshotEvent::Durable`] and removes all but the newest two snapshots.
     ///
     /// # Errors
-    /// Final: see [`StorageError`]. A full disk is [`SnapshotEvent::Full`].
+    /// Any [`StorageError`] is fatal. A full disk is reported as [`SnapshotEvent::Full`] instead.
     pub fn finish_snapshot(
         &mut self,
         kind: SnapshotKind,
@@ -371,23 +370,22 @@ impl Storage {
         self.snapshots.finish(&mut *self.disk, kind, id, length)
     }
 
-    /// Gives up the unfinished snapshot of this kind, if there is one. No event follows, but that
-    /// one which was about to become durable may be.
+    /// Abandons the unfinished snapshot of this kind, if any. No event follows, except that a
+    /// snapshot that was about to become durable may still do so.
     ///
     /// # Errors
-    /// Final: see [`StorageError`].
+    /// Any error is fatal: see [`StorageError`].
     pub fn abandon_snapshot(&mut self, kind: SnapshotKind) -> Result<(), StorageError> {
         self.snapshots.abandon(&mut *self.disk, kind)
     }
 
-    /// Reads a piece of a durable snapshot in the background: what came is
-    /// [`SnapshotEvent::Read`]. What is asked for again before it was read is read once; beyond
-    /// [`limits::SNAPSHOT_READS`] nothing comes.
+    /// Reads a chunk of a durable snapshot in the background, and reports [`SnapshotEvent::Read`].
+    /// Duplicate requests are merged, and those beyond [`limits::SNAPSHOT_READS`] are dropped.
     ///
     /// # Errors
-    /// Final: see [`StorageError`].
-    pub fn read_snapshot(&mut self, piece: PieceRead) -> Result<(), StorageError> {
-        self.snapshots.read(&mut *self.disk, piece)
+    /// Any error is fatal: see [`StorageError`].
+    pub fn read_snapshot(&mut self, chunk: ChunkRead) -> Result<(), StorageError> {
+        self.snapshots.read(&mut *self.disk, chunk)
     }
 
     /// The durable snapshots, oldest first, at most two, with their lengths in bytes.
@@ -395,12 +393,12 @@ impl Storage {
         self.snapshots.kept()
     }
 
-    /// Lets the log's beginning go, in whole segments and in the background: what is at or below
-    /// `through`, but not what is above the second newest snapshot, so that it can stand in for a
-    /// damaged newest one. Where there is one snapshot, that is the bound.
+    /// Removes whole segments up to `through` in the background. The log after the second newest
+    /// snapshot is kept, so that this snapshot can replace a corrupt newest one. If there is only
+    /// one snapshot, it is the bound.
     ///
     /// # Errors
-    /// Final: see [`StorageError`].
+    /// Any error is fatal: see [`StorageError`].
     pub fn compact(&mut self, through: LogIndex) -> Result<(), StorageError> {
         let through = match is_on(Mutation::CompactsPastSnapshot) {
             true => LogIndex(u64::MAX),
@@ -409,29 +407,28 @@ impl Storage {
         self.writer.compact(&mut *self.disk, through)
     }
 
-    /// What the log still has room for.
+    /// The free space left for the log.
     pub fn room(&self) -> LogRoom {
         self.writer.room()
     }
 
-    /// Asks a full disk once more for space; for about once a second while the room is not ample.
+    /// Retries allocation on a full disk. Call it about once a second while space is not ample.
     pub fn retry_room(&mut self) {
         if let Err(error) = self.writer.retry_room(&mut *self.disk) {
             self.failed = Some(error);
         }
     }
 
-    /// How writes become durable here, `uring` or `thread`, and why.
+    /// The I/O engine, `uring` or `thread`, and why it was chosen.
     pub fn engine(&self) -> (&'static str, String) {
         self.engine.clone()
     }
 
-    /// Keeps the newest process of a peer in the meta file. Durable on return; blocks for as long
-    /// as that takes, but only if the peer's process is news. False where the disk is full: nothing
-    /// was kept.
+    /// Durably records a peer's newest process in the meta file, blocking only if it has changed.
+    /// Returns `false` if the disk is full and nothing was recorded.
     ///
     /// # Errors
-    /// Final: see [`StorageError`].
+    /// Any error is fatal: see [`StorageError`].
     pub fn record_peer(&mut self, peer: Identity) -> Result<bool, StorageError> {
         assert_eq!(peer.cluster, self.meta.cluster);
         let before = self.meta.peers.clone();
@@ -445,11 +442,11 @@ impl Storage {
         Ok(is_kept)
     }
 
-    /// The cluster of this lineage admits this blank directory: it belongs to it from now on.
-    /// Durable on return; blocks for as long as that takes, but only if that is news.
+    /// Durably records that the cluster of `lineage` has admitted this empty directory. Blocks only
+    /// if the lineage changes.
     ///
     /// # Errors
-    /// The disk's; final.
+    /// A disk operation failed. The error is fatal.
     pub fn adopt_lineage(&mut self, lineage: Lineage) -> Result<(), StorageError> {
         if self.meta.lineage == lineage {
             return Ok(());
@@ -458,13 +455,12 @@ impl Storage {
         self.meta.replace(&mut *self.disk, &self.dir)
     }
 
-    /// A peer has met a later process of this data directory: this is an old copy of it. That is
-    /// noted, durably, so that no number of restarts can raise its boot counter past what the peers
-    /// remember and pass it off as the one that it was copied from. The next opening sets its files
-    /// aside.
+    /// Durably marks the directory as an old copy, after a peer has seen a later boot of it.
+    /// Otherwise, repeated restarts could raise its boot counter past what the peers remember, and
+    /// it would pass for the original. The next open quarantines its files.
     ///
     /// # Errors
-    /// The disk's; final.
+    /// A disk operation failed. The error is fatal.
     pub fn note_old_copy(&mut self) -> Result<(), StorageError> {
         if self.meta.standing == Standing::OldCopy {
             return Ok(());
@@ -473,21 +469,21 @@ impl Storage {
         self.meta.replace(&mut *self.disk, &self.dir)
     }
 
-    /// A majority contradicts what this directory's node has made of its log: that is noted,
-    /// durably, so that it doesn't come back with the same state.
+    /// Durably records that this node's state diverged from the majority's, so that it does not
+    /// restart with the same state.
     ///
     /// # Errors
-    /// Always one: [`StorageError::Diverged`], or the disk's.
+    /// Always fails, with [`StorageError::Diverged`] or a disk error.
     pub fn note_divergence(&mut self, divergence: Divergence) -> Result<(), StorageError> {
         self.meta.standing = Standing::Contradicted(divergence);
         self.meta.replace(&mut *self.disk, &self.dir)?;
         Err(StorageError::Diverged { file: meta::path(&self.dir), divergence })
     }
 
-    /// A clean stop: writes what was gathered, waits for all that is under way, and seals the log.
+    /// Shuts down cleanly: writes the queue, waits for operations in flight, and seals the log.
     ///
     /// # Errors
-    /// The disk's; the log is then as after a crash.
+    /// A disk operation failed. The log is then in the same state as after a crash.
     pub fn close(mut self) -> Result<(), StorageError> {
         self.writer.stop();
         self.snapshots.stop();
@@ -513,35 +509,35 @@ fn segment_size(configured: u64) -> u64 {
     bounded.next_multiple_of(FIRST_RECORD)
 }
 
-/// Reads snapshots and log.
+/// Reads the snapshots and the log.
 fn read_files(
     disk: &mut dyn Disk,
     options: &Options,
     meta: &Meta,
     purpose: Purpose,
-) -> Result<(Shelf, Place, recovery::Found), StorageError> {
+) -> Result<(SnapshotCatalog, Place, recovery::Found), StorageError> {
     let log = options.dir.join("log");
     disk.create_directory(&log)?;
-    let shelf = Shelf::open(disk, &options.dir, meta.cluster)?;
+    let catalog = SnapshotCatalog::open(disk, &options.dir, meta.cluster)?;
     let names = disk.open(&log, Open::Directory)?;
     let segment_bytes = segment_size(options.segment_bytes);
     let place = Place { log, names, owner: Owner::of(meta), boot: meta.boot, segment_bytes };
     let kept_bytes = (purpose == Purpose::Stream)
         .then_some(limits::LOG_TAIL_BYTES.min(segment_bytes / 32) as usize);
-    match recovery::recover_keeping(disk, &place, &shelf, kept_bytes) {
-        Ok(found) => Ok((shelf, place, found)),
+    match recovery::recover_keeping(disk, &place, &catalog, kept_bytes) {
+        Ok(found) => Ok((catalog, place, found)),
         Err(error) => {
             disk.close(names);
-            disk.close(shelf.names);
+            disk.close(catalog.names);
             Err(error)
         }
     }
 }
 
-/// Whether a directory is the one of the server, and of the cluster, that a configuration names.
+/// Checks that a directory belongs to the configured node and cluster.
 ///
 /// # Errors
-/// [`StorageError::Foreign`]: it is another's.
+/// [`StorageError::Foreign`] if it does not.
 pub fn check_owner(meta: &Meta, options: &Options) -> Result<(), StorageError> {
     let path = meta::path(&options.dir);
     let named = ClusterId::from_name(&options.cluster);
@@ -557,15 +553,15 @@ pub fn check_owner(meta: &Meta, options: &Options) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Reads the meta file, or makes it where there is neither meta nor log.
+/// Reads the meta file, or creates it if the directory has no log or snapshot.
 fn own_meta(disk: &mut dyn Disk, options: &Options) -> Result<Meta, StorageError> {
     let path = meta::path(&options.dir);
     if let Some(meta) = Meta::read(disk, &options.dir)? {
         check_owner(&meta, options)?;
         if meta.boot == Boot::ZERO {
-            // The first start was killed, perhaps before this file's name was durable: the log that
-            // is made next must never be there without it.
-            meta::sync_names(disk, &options.dir)?;
+            // The first start was killed, perhaps before this file's name was durable. The log,
+            // which is created next, must never exist without it.
+            meta::sync_directory(disk, &options.dir)?;
         }
         return Ok(meta);
     }

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use super::Options;
 use super::error::{DiskError, StorageError};
 use super::io::disk::{Disk, FileKind, Open};
-use super::meta::{Aside, Meta, Standing, sync_names};
+use super::meta::{Meta, Quarantine, Standing, sync_directory};
 use super::snapshot::catalog;
 use super::wal::scan::{Records, Step};
 use super::wal::segment;
@@ -33,49 +33,53 @@ use crate::raft::membership::{Member, Membership};
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{Boot, Divergence, Incarnation, LogIndex, ServerId};
 
-/// What is moved.
+/// The subdirectories that a quarantine moves.
 const MOVED: [&str; 2] = ["log", "snap"];
 
 const COPY_BYTES: usize = 1024 * 1024;
 
-/// The directory that keeps what was set aside under a number.
+/// The path of quarantine directory `number`.
 pub fn path(data: &Path, number: u32) -> PathBuf {
     data.join(format!("damaged-{number}"))
 }
 
-/// What becomes of a directory that a start finds corrupt.
+/// What startup does with a corrupt directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Fate {
-    /// Its files are set aside under this number, and its server is admitted again.
+pub enum RecoveryAction {
+    /// Quarantine the files under this number. The node must be admitted again.
     SetAside(u32),
-    /// It is left as it is, for this reason; what can be done about it is said there too.
+    /// Leave the directory unchanged. The text gives the reason and the remedy.
     Refused(String),
 }
 
-/// Decides what becomes of a corrupt directory. Changes nothing.
+/// Decides what to do with a corrupt directory, without modifying it.
 ///
 /// # Errors
-/// The disk's.
-pub fn fate(disk: &mut dyn Disk, options: &Options, meta: &Meta) -> Result<Fate, StorageError> {
+/// A disk operation failed.
+pub fn recovery_action(
+    disk: &mut dyn Disk,
+    options: &Options,
+    meta: &Meta,
+) -> Result<RecoveryAction, StorageError> {
     let id = options.server;
     let others = match newest_membership(disk, &options.dir, meta)? {
         Some(membership) => membership.members().iter().any(|member| has_data(member, id)),
         None => options.has_others || !meta.peers.is_empty(),
     };
     if !others && !is_on(Mutation::SetsOnlyCopyAside) {
-        return Ok(Fate::Refused(format!(
+        return Ok(RecoveryAction::Refused(format!(
             "no other server is known to hold this data, so nothing was changed; restore a backup \
              or, if other members do hold it, move the directory away, restart, and run RAFT ADD \
              {id} on one of them"
         )));
     }
     Ok(match free_number(disk, options)? {
-        Some(number) => Fate::SetAside(number),
-        None => Fate::Refused(too_many(options)),
+        Some(number) => RecoveryAction::SetAside(number),
+        None => RecoveryAction::Refused(too_many(options)),
     })
 }
 
-/// The number of the next directory to be set aside, unless there are too many already.
+/// The first unused quarantine number, or `None` if all are in use.
 pub(super) fn free_number(
     disk: &mut dyn Disk,
     options: &Options,
@@ -97,15 +101,15 @@ pub(super) fn too_many(options: &Options) -> String {
     )
 }
 
-/// Whether that is another server which votes, and so has what was acknowledged.
+/// Whether `member` is another voter, and so holds acknowledged data.
 fn has_data(member: &Member, own: ServerId) -> bool {
     member.id != own && (member.voter || member.outgoing_voter)
 }
 
-/// Sets the files aside because of `error`, or says why that is not done.
+/// Quarantines the files because of `error`, if that is allowed.
 ///
 /// # Errors
-/// The disk's; `error` itself, with what can be done about it, where the directory is refused.
+/// A disk operation failed, or quarantine is refused; then `error` is returned with advice added.
 pub fn begin(
     disk: &mut dyn Disk,
     options: &Options,
@@ -115,21 +119,21 @@ pub fn begin(
     let StorageError::Corrupt { file, offset, what } = &error else {
         return Err(error);
     };
-    let number = match fate(disk, options, meta)? {
-        Fate::SetAside(number) => number,
-        Fate::Refused(why) => {
+    let number = match recovery_action(disk, options, meta)? {
+        RecoveryAction::SetAside(number) => number,
+        RecoveryAction::Refused(why) => {
             return Err(StorageError::corrupt(file, *offset, format!("{what}; {why}")));
         }
     };
     reached(Mark::DamageSetAside);
     log::error!("{error}");
-    meta.standing = Standing::SettingAside(Aside::new(number, &error.to_string()));
+    meta.standing = Standing::SettingAside(Quarantine::new(number, &error.to_string()));
     meta.replace(disk, &options.dir)?;
     finish(disk, options, meta)
 }
 
-/// What a start says of a meta file that is damaged or missing: whose directory it was, and what
-/// that has promised, cannot be told, so nothing is done.
+/// Adds advice to the error for a corrupt or missing meta file. The directory's owner and its state
+/// are unknown, so nothing is quarantined.
 pub fn unknown_owner(options: &Options, error: StorageError) -> StorageError {
     let StorageError::Corrupt { file, offset, what } = &error else {
         return error;
@@ -143,8 +147,8 @@ pub fn unknown_owner(options: &Options, error: StorageError) -> StorageError {
     StorageError::corrupt(file, *offset, what)
 }
 
-/// Why the others say that a directory is not to be used, if they did.
-pub(super) fn told(meta: &Meta) -> Option<String> {
+/// The reason why peers have rejected this directory, if they have.
+pub(super) fn rejection_reason(meta: &Meta) -> Option<String> {
     match meta.standing {
         Standing::OldCopy => {
             let why = "a peer has seen a later state of this data directory: it was an old copy";
@@ -158,63 +162,63 @@ pub(super) fn told(meta: &Meta) -> Option<String> {
     }
 }
 
-/// The files are not to be used, and nothing more can be set aside.
-pub(super) fn no_room(options: &Options, why: &str) -> StorageError {
+/// The error for an untrusted directory when all quarantine numbers are in use.
+pub(super) fn no_free_number(options: &Options, why: &str) -> StorageError {
     let what = format!("{why}; {}", too_many(options));
     StorageError::foreign(&super::meta::path(&options.dir), 0, what)
 }
 
-/// Sets a directory aside because the others said so: so there are others.
+/// Quarantines a directory that peers have rejected, which proves that other nodes exist.
 ///
 /// # Errors
 /// As [`begin`].
-pub(super) fn begin_told(
+pub(super) fn begin_rejected(
     disk: &mut dyn Disk,
     options: &Options,
     meta: &mut Meta,
     why: &str,
 ) -> Result<(), StorageError> {
     let Some(number) = free_number(disk, options)? else {
-        return Err(no_room(options, why));
+        return Err(no_free_number(options, why));
     };
     log::error!("{why}");
-    meta.standing = Standing::SettingAside(Aside::new(number, why));
+    meta.standing = Standing::SettingAside(Quarantine::new(number, why));
     meta.replace(disk, &options.dir)?;
     finish(disk, options, meta)
 }
 
-/// Why the files are to be set aside, where that was decided and nothing of them was moved yet: they
-/// can be read where they are. So it is with a directory that was set aside, too.
+/// The reason for a quarantine that is recorded but has moved nothing yet, so that the files can be
+/// read in place. A quarantine directory is itself in this state.
 ///
 /// # Errors
-/// The disk's.
-pub(super) fn decided(
+/// A disk operation failed.
+pub(super) fn pending_reason(
     disk: &mut dyn Disk,
     options: &Options,
     meta: &Meta,
 ) -> Result<Option<String>, StorageError> {
-    let Standing::SettingAside(aside) = &meta.standing else {
+    let Standing::SettingAside(quarantine) = &meta.standing else {
         return Ok(None);
     };
-    let is_begun = disk.kind(&path(&options.dir, aside.number))?.is_some();
-    Ok((!is_begun).then(|| aside.why.clone()))
+    let has_started = disk.kind(&path(&options.dir, quarantine.number))?.is_some();
+    Ok((!has_started).then(|| quarantine.why.clone()))
 }
 
-/// Goes on with what was begun, from wherever a crash has left it.
+/// Completes a recorded quarantine, resuming after a crash at any step.
 ///
 /// # Errors
-/// The disk's; the next start goes on.
+/// A disk operation failed. The next startup resumes the quarantine.
 pub fn finish(disk: &mut dyn Disk, options: &Options, meta: &mut Meta) -> Result<(), StorageError> {
     if matches!(meta.standing, Standing::SettingAside(_) | Standing::Recovering(_)) {
-        // The last process may have been killed before this name of the meta file was durable. What
-        // follows must never be there without it: a new log would be moved over the old one.
-        sync_names(disk, &options.dir)?;
+        // The previous process may have been killed before the meta file's rename was durable. The
+        // following steps depend on it: otherwise a new log could be moved over the old one.
+        sync_directory(disk, &options.dir)?;
     }
-    let Standing::SettingAside(aside) = &meta.standing else {
+    let Standing::SettingAside(quarantine) = &meta.standing else {
         return Ok(());
     };
-    let aside = aside.clone();
-    let kept = path(&options.dir, aside.number);
+    let quarantine = quarantine.clone();
+    let kept = path(&options.dir, quarantine.number);
     for name in MOVED {
         move_files(disk, &options.dir.join(name), &kept.join(name))?;
     }
@@ -223,7 +227,7 @@ pub fn finish(disk: &mut dyn Disk, options: &Options, meta: &mut Meta) -> Result
     let before = meta.incarnation;
     meta.incarnation = Incarnation(disk.random()?);
     meta.boot = Boot::ZERO;
-    meta.standing = Standing::Recovering(aside);
+    meta.standing = Standing::Recovering(quarantine);
     meta.replace(disk, &options.dir)?;
     let id = options.server;
     log::error!(
@@ -237,7 +241,7 @@ pub fn finish(disk: &mut dyn Disk, options: &Options, meta: &mut Meta) -> Result
     Ok(())
 }
 
-/// Moves all that is in a directory, durably. The directory itself may be a mount point.
+/// Durably moves a directory's contents. The directory itself may be a mount point.
 pub(super) fn move_files(disk: &mut dyn Disk, from: &Path, to: &Path) -> Result<(), StorageError> {
     if disk.kind(from)?.is_some() {
         disk.create_directory(to)?;
@@ -249,7 +253,7 @@ pub(super) fn move_files(disk: &mut dyn Disk, from: &Path, to: &Path) -> Result<
                     let what = format!("already quarantined, but {} exists", old.display());
                     return Err(StorageError::corrupt(&new, 0, what));
                 }
-                sync_names(disk, to)?;
+                sync_directory(disk, to)?;
                 disk.remove(&old)?;
                 continue;
             }
@@ -260,18 +264,18 @@ pub(super) fn move_files(disk: &mut dyn Disk, from: &Path, to: &Path) -> Result<
                     let partial = to.join("copying");
                     copy(disk, &old, &partial)?;
                     disk.rename(&partial, &new)?;
-                    sync_names(disk, to)?;
+                    sync_directory(disk, to)?;
                     disk.remove(&old)?;
                 }
                 _ => {}
             }
         }
     }
-    // The new names first: never is there a moment at which a file may have none. Also where nothing
-    // was left to move: whoever moved it may have been killed before this.
+    // Sync the destination first, so that every file always has a name. Sync even if nothing was
+    // left to move, because the process that moved the files may have been killed before syncing.
     for directory in [to, from] {
         if disk.kind(directory)?.is_some() {
-            sync_names(disk, directory)?;
+            sync_directory(disk, directory)?;
         }
     }
     Ok(())
@@ -313,15 +317,15 @@ fn are_equal(disk: &mut dyn Disk, first: &Path, second: &Path) -> Result<bool, D
     Ok(is_equal)
 }
 
-/// Why the server is recovering: nothing once it was admitted on this directory, as its own log or
-/// snapshot says.
+/// The reason why the node is recovering, or `None` once its own log or snapshot shows that this
+/// incarnation was admitted.
 pub fn recovering(
     meta: &mut Meta,
     options: &Options,
     snapshot: Option<&[u8]>,
     entries: &[Entry],
 ) -> Option<String> {
-    let Standing::Recovering(aside) = &meta.standing else {
+    let Standing::Recovering(quarantine) = &meta.standing else {
         return None;
     };
     let mut newest = entries.iter().rev().filter(|entry| entry.kind == EntryKind::Membership);
@@ -332,11 +336,11 @@ pub fn recovering(
         meta.standing = Standing::Sound;
         return None;
     }
-    let kept = path(&options.dir, aside.number);
-    Some(format!("{}; its files are kept in {}", aside.why, kept.display()))
+    let kept = path(&options.dir, quarantine.number);
+    Some(format!("{}; its files are kept in {}", quarantine.why, kept.display()))
 }
 
-/// The newest membership that can still be read, of the log and of all snapshots.
+/// The newest readable membership in the log and the snapshots.
 fn newest_membership(
     disk: &mut dyn Disk,
     data: &Path,
@@ -345,7 +349,7 @@ fn newest_membership(
     let mut in_snapshots = (LogIndex::ZERO, None);
     let snap = data.join("snap");
     for id in catalog::ids(disk, &snap)? {
-        // A header that cannot be read says nothing; the others may.
+        // Skip an unreadable header; another snapshot may have a valid one.
         let header = readable(catalog::read_header(disk, &catalog::path(&snap, id)))?;
         if let Some(header) = header
             && header.membership_index >= in_snapshots.0
@@ -372,8 +376,8 @@ fn newest_membership(
     Ok(if in_log.0 > in_snapshots.0 { in_log.1 } else { in_snapshots.1 })
 }
 
-/// What could be read of a damaged directory; nothing where that is what is damaged. A disk that
-/// fails says nothing about what it holds, and ends the start.
+/// Maps corruption to `None`. A disk error reveals nothing about the contents, so it aborts
+/// startup.
 fn readable<T>(read: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
     match read {
         Ok(read) => Ok(Some(read)),
@@ -381,3 +385,7 @@ fn readable<T>(read: Result<T, StorageError>) -> Result<Option<T>, StorageError>
         Err(_) => Ok(None),
     }
 }
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{RecoveryAction as Fate, recovery_action as fate};

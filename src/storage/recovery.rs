@@ -1,39 +1,35 @@
-//! Recovery: what a log says after a stop of any kind, or why it cannot be believed.
+//! Recovers the log after any kind of stop, or reports why it cannot be trusted.
 //!
-//! A write counts only as a whole. Bytes that are no record, with nothing valid of a later write
-//! behind them, are the last write, torn by a crash; it was never acknowledged, and is cut away.
-//! Anything else is corruption, named by file and offset. Called when a directory is opened, by
-//! [`super::Storage`]. Never skips a record.
+//! A write takes effect only if it is complete. Invalid bytes with no valid record of a later write
+//! after them are a torn last write, which was never acknowledged and is truncated. Anything else
+//! is corruption, reported by file and offset. No record is ever skipped.
 //!
-//! **With a snapshot**, the state is the snapshot and the log's entries behind it. These steps
-//! change the directory, and each begins only when the one before it is durable:
+//! **With a snapshot**, the state is the snapshot plus the entries after it. These steps change the
+//! directory, and each starts only after the previous one is durable:
 //!
-//! 1. A snapshot gets its name: its file was synced before, so a name stands for a whole file.
-//! 2. An installed one replaces the log: `Reset` is written, in the order of all log writes.
-//! 3. Segments are removed, the oldest first, each removal durable before the next: only such as
-//!    hold nothing above the older of the two kept snapshots (the only one, where there is one), or
-//!    that a durable `Reset` has made void, and whose successor says durably what came before it,
-//!    and term and vote.
-//! 4. Snapshots before the newest two are removed, in any order.
+//! 1. The snapshot is synced and then renamed, so a final name implies a complete file.
+//! 2. An installed snapshot replaces the log: `Reset` is written, in order with other log writes.
+//! 3. Segments are removed oldest first, each durably before the next. A segment must hold nothing
+//!    after the older of the two kept snapshots (or the only one), or be obsoleted by a durable
+//!    `Reset`. Its successor must durably record the preceding entry, the term and the vote.
+//! 4. All but the newest two snapshots are removed, in any order.
 //!
-//! So a crash leaves one of these, and each has one meaning:
+//! Each state that recovery can find therefore has one interpretation:
 //!
-//! - A temporary file: it never counted, and goes.
-//! - A snapshot whose last entry the log has, in the same term: what follows on it in the log
-//!   stays. The crash came before, between or after removals, which leave the log's end in one
-//!   piece; it begins at or before the snapshot's end, or something else than a crash took away
-//!   what was between: corruption.
-//! - A snapshot whose last entry the log doesn't have, because it ends before it or has another
-//!   entry there: the crash came before `Reset` was durable, or (an own snapshot) before the
-//!   entries were. Of the log behind it nothing was committed (§3.5: that would follow on the
-//!   snapshot's entry), and nothing else can become so. `Reset` is written now, as it would have
-//!   been (§7 of the paper on Raft), before anything is acknowledged.
-//! - A snapshot of a later term than the log's: the term had begun, and no vote was given in it, or
-//!   it would be in the log, durably, before it was sent.
-//! - `Reset` without its snapshot: not a crash, as it was written when that was durable.
-//! - A newest snapshot that is damaged, which is not a crash either: the one before it takes its
-//!   place if the log has all entries behind that, up to the damaged one's last entry, in its term.
-//!   Then nothing is lost that the damaged one vouched for. Else it is corruption.
+//! - A temporary file never took effect, and is removed.
+//! - If the log has the snapshot's last entry, with the same term, the later entries are kept.
+//!   Removals leave a contiguous suffix that starts at or before the snapshot's end, so a gap is
+//!   corruption.
+//! - If the log lacks that entry or has a different one, the crash came before `Reset` was durable
+//!   or, for a local snapshot, before the entries were. No later entry in the log was committed
+//!   (§3.5: it would follow the snapshot's entry), and none can be. `Reset` is written now (§7 of
+//!   the Raft paper), before anything is acknowledged.
+//! - If the snapshot's term is later than the log's, that term had started and this node cast no
+//!   vote in it, because a vote is logged durably before it is sent.
+//! - A crash cannot leave a `Reset` without its snapshot, which was durable first.
+//! - A crash cannot corrupt the newest snapshot either. The previous one replaces it if the log has
+//!   every entry from there to the corrupt snapshot's last entry, with the same term, so that
+//!   nothing is lost. Otherwise recovery reports corruption.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -42,11 +38,11 @@ use super::error::StorageError;
 use super::io::buffer::{BLOCK_BYTES, ZEROS};
 use super::io::disk::{Disk, FileId, FileKind};
 use super::snapshot::catalog;
-use super::snapshot::catalog::Shelf;
-use super::wal::compaction::Held;
+use super::snapshot::catalog::SnapshotCatalog;
+use super::wal::compaction::SegmentSummary;
 use super::wal::reader::Reader;
 use super::wal::replay::Replay;
-use super::wal::scan::Behind;
+use super::wal::scan::TailScan;
 use super::wal::segment::{FIRST_RECORD, Owner, Segment};
 use super::wal::terms::Terms;
 use super::wal::{scan, segment};
@@ -57,31 +53,31 @@ use crate::proto::stored_log::RecoveredPrefix;
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{Boot, LogIndex, SnapshotId};
 
-/// A recovered log: what it says, and where it goes on.
+/// A recovered log's contents and write position.
 pub struct RecoveredLog {
-    /// The entries behind the snapshot, or from index 1.
+    /// The entries after the snapshot, or from index 1.
     pub entries: Vec<Entry>,
-    /// What the log on the disk has, the reset that is due left out.
+    /// The range and terms of the log on disk, before any pending reset.
     pub terms: Terms,
-    /// The log on the disk doesn't follow on the snapshot: this reset is the next thing to write.
+    /// The reset to write first, if the log on disk does not continue the snapshot.
     pub reset_due: Option<SnapshotId>,
     /// The last term and vote, if any was ever written.
     pub hard_state: Option<HardState>,
-    /// The number of the last write that is whole.
+    /// The number of the last complete write.
     pub last_write: u64,
     /// The segment that the next write goes to.
     pub current: Segment,
-    /// Where in it.
+    /// The offset of the next write in that segment.
     pub position: u64,
-    /// The bytes of that place's block before it.
+    /// The bytes that precede that offset in its block.
     pub tail: Vec<u8>,
-    /// The segment after it, if it was made already.
+    /// The following segment, if it already exists.
     pub next: Option<Segment>,
-    /// What the segments before the current one hold, and what it does itself.
-    pub passed: VecDeque<Held>,
-    /// See there.
-    pub current_held: Held,
-    /// A clean stop has sealed it.
+    /// Summaries of the segments before the current one.
+    pub passed: VecDeque<SegmentSummary>,
+    /// The summary of the current segment.
+    pub current_held: SegmentSummary,
+    /// Whether a clean shutdown sealed the log.
     pub is_sealed: bool,
     /// The last write, if it was torn.
     pub torn: Option<Torn>,
@@ -92,24 +88,24 @@ pub struct RecoveredLog {
 pub struct Torn {
     /// Its number.
     pub write: u64,
-    /// Where it begins: the log is cut off there.
+    /// The offset at which it starts, where the log is truncated.
     pub cut: u64,
-    /// Where the records stop.
+    /// The offset at which the valid records end.
     pub at: u64,
-    /// Zeros are written up to here.
+    /// The end of the range to zero.
     end: u64,
-    /// What is there instead of a record.
+    /// What was found instead of a record.
     pub what: String,
 }
 
-/// A log's directory, and what is known of it before it is read.
+/// A log's directory, and what is known about it before recovery.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// Where it is.
+    /// The directory's path.
     pub log: PathBuf,
-    /// That directory, open.
+    /// The open directory.
     pub names: FileId,
-    /// Whose it is.
+    /// The expected owner of the segments.
     pub owner: Owner,
     /// The boot counter before this start.
     pub boot: Boot,
@@ -117,16 +113,16 @@ pub struct Place {
     pub segment_bytes: u64,
 }
 
-/// Reads the log's directory; `shelf` is what was found of snapshots.
+/// Recovers the log, given the snapshots in `catalog`.
 ///
 /// # Errors
-/// The disk's; [`StorageError::Corrupt`] and [`StorageError::Foreign`].
+/// A disk error, [`StorageError::Corrupt`] or [`StorageError::Foreign`].
 pub fn recover(
     disk: &mut dyn Disk,
     place: &Place,
-    shelf: &Shelf,
+    catalog: &SnapshotCatalog,
 ) -> Result<RecoveredLog, StorageError> {
-    recover_keeping(disk, place, shelf, None).map(|(log, ..)| log)
+    recover_keeping(disk, place, catalog, None).map(|(log, ..)| log)
 }
 
 /// The recovered log, the part of it that stayed on disk, and the index for reading that back.
@@ -136,13 +132,13 @@ pub(super) type Found = (RecoveredLog, RecoveredPrefix, Reader);
 pub(super) fn recover_keeping(
     disk: &mut dyn Disk,
     place: &Place,
-    shelf: &Shelf,
+    catalog: &SnapshotCatalog,
     kept_bytes: Option<usize>,
 ) -> Result<Found, StorageError> {
     let mut segments = Vec::new();
-    let read = read(disk, place, shelf, kept_bytes, &mut segments);
+    let read = read(disk, place, catalog, kept_bytes, &mut segments);
     if read.is_err() {
-        // The process may go on, with these files under other names.
+        // The process may continue after quarantining these files.
         segments.into_iter().for_each(|segment| disk.close(segment.file));
     }
     read
@@ -151,13 +147,13 @@ pub(super) fn recover_keeping(
 fn read(
     disk: &mut dyn Disk,
     place: &Place,
-    shelf: &Shelf,
+    catalog: &SnapshotCatalog,
     kept_bytes: Option<usize>,
     segments: &mut Vec<Segment>,
 ) -> Result<Found, StorageError> {
     let Place { log, names, owner, boot, segment_bytes } = place;
     let (names, owner, boot) = (*names, *owner, *boot);
-    let snapshot = shelf.newest_id();
+    let snapshot = catalog.newest_id();
     open_all(disk, log, owner, snapshot.is_some(), segments)?;
     if segments.is_empty() {
         if boot > Boot::ZERO {
@@ -186,7 +182,7 @@ fn read(
         }
     };
     if why == Some(RecordError::UnknownKind) {
-        // Its checksum matches: no damage, whatever follows on it.
+        // The checksum matches, so this is not corruption, whatever follows.
         let what = "written by a newer version";
         return Err(StorageError::foreign(&segments[current].path, at, what));
     }
@@ -195,9 +191,9 @@ fn read(
     if was_sealed {
         reached(Mark::SealFound);
     }
-    let reset_due = follow_on(log, &segments[0], &mut replay, shelf)?;
+    let reset_due = reconcile(log, &segments[0], &mut replay, catalog)?;
     let segment = &segments[current];
-    let torn = judge_tail(disk, segment, &mut replay, at, why, was_sealed)?;
+    let torn = classify_tail(disk, segment, &mut replay, at, why, was_sealed)?;
     let position = match &torn {
         Some(torn) => torn.cut_off(disk, segment)?,
         None => at,
@@ -216,9 +212,9 @@ fn read(
     for passed in segments.drain(..current) {
         disk.close(passed.file);
     }
-    let mut current = segments.pop().expect("the segment where the log stops is among them");
+    let mut current = segments.pop().expect("the current segment is in the list");
     current.filled = current.filled.max(position.next_multiple_of(BLOCK_BYTES as u64));
-    let current_held = replay.held.pop().expect("it was read");
+    let current_held = replay.held.pop().expect("the current segment was replayed");
     let log = RecoveredLog {
         entries: replay.entries,
         terms: replay.terms,
@@ -237,8 +233,8 @@ fn read(
     Ok((log, replay.prefix, replay.reader))
 }
 
-/// Removes temporary files and opens all segments, which must be numbered without a gap: from 1, if
-/// no snapshot covers what is gone.
+/// Removes temporary files and opens all segments. Their numbers must be consecutive, and start at
+/// 1 unless a snapshot covers the removed ones.
 fn open_all(
     disk: &mut dyn Disk,
     log: &Path,
@@ -266,7 +262,7 @@ fn open_all(
         let segment = segment::open(disk, log, number, owner)?;
         let (file, capacity) = (segment.file, segment.capacity);
         segments.push(segment);
-        // Where the filesystem makes no promise, this asks for one and changes nothing else.
+        // This only finds out whether the filesystem reserves the space.
         if !disk.allocate(file, capacity)? {
             let segment = segments.last_mut().expect("just pushed");
             segment.promised = segment.filled;
@@ -275,30 +271,31 @@ fn open_all(
     Ok(())
 }
 
-/// Brings snapshot and log together; the reset that is due, if the log doesn't follow on.
-fn follow_on(
+/// Reconciles the log with the snapshot. Returns the reset to write if the log does not continue
+/// it.
+fn reconcile(
     log: &Path,
     first: &Segment,
     replay: &mut Replay,
-    shelf: &Shelf,
+    catalog: &SnapshotCatalog,
 ) -> Result<Option<SnapshotId>, StorageError> {
     let number = first.key.number;
     if replay.last_write.is_none() {
         let what = "the log's first segment contains no complete write";
         return Err(StorageError::corrupt(&first.path, FIRST_RECORD, what));
     }
-    let snapshot = shelf.newest_id().unwrap_or_default();
+    let snapshot = catalog.newest_id().unwrap_or_default();
     let base = replay.terms.base();
-    // What a damaged snapshot vouched for must be in the log to the end.
-    for damaged in &shelf.damaged {
+    // The log must contain everything that a corrupt snapshot covered.
+    for damaged in &catalog.damaged {
         let id = damaged.id;
         if base > snapshot.index || replay.terms.term_at(id.index) != Some(id.term) {
-            return Err(shelf.refusal(damaged));
+            return Err(catalog.refusal(damaged));
         }
     }
     if base > snapshot.index {
         let (missing, what) = match replay.reset.filter(|reset| reset.index == base) {
-            Some(reset) => (catalog::path(&shelf.directory, reset), "the snapshot is missing"),
+            Some(reset) => (catalog::path(&catalog.directory, reset), "the snapshot is missing"),
             None => (segment::path(log, number - 1), "the segment is missing"),
         };
         let what = format!(
@@ -308,11 +305,11 @@ fn follow_on(
         );
         return Err(StorageError::corrupt(&missing, 0, what));
     }
-    if shelf.newest_id().is_none() {
+    if catalog.newest_id().is_none() {
         return Ok(None);
     }
-    // Also where the log begins right behind that entry, but one of another term: a crash came between the
-    // removal of what a received snapshot covers and the reset that gives up the rest.
+    // Compare terms even if the log starts right after this index: a crash may have come between
+    // compacting to a received snapshot and the reset that discards the rest.
     if replay.terms.term_at(snapshot.index) == Some(snapshot.term) {
         return Ok(None);
     }
@@ -329,10 +326,10 @@ fn follow_on(
     Ok(Some(snapshot))
 }
 
-/// Behind the end of a segment that says that the log continues elsewhere, there is nothing.
+/// Checks that only zeros follow a segment's `Continues` record.
 fn expect_blank(disk: &mut dyn Disk, segment: &Segment, from: u64) -> Result<(), StorageError> {
-    match scan::behind(disk, segment, from, u64::MAX)? {
-        Behind { written_to: None, .. } => Ok(()),
+    match scan::scan_tail(disk, segment, from, u64::MAX)? {
+        TailScan { written_to: None, .. } => Ok(()),
         _ => {
             let what = "non-zero bytes after the end of the segment";
             Err(StorageError::corrupt(&segment.path, from, what))
@@ -340,7 +337,7 @@ fn expect_blank(disk: &mut dyn Disk, segment: &Segment, from: u64) -> Result<(),
     }
 }
 
-/// Behind the segment where the log stops there is at most one more, made but not yet used.
+/// Checks that at most one segment follows the current one, and that it is unused.
 fn expect_unused(
     disk: &mut dyn Disk,
     segments: &[Segment],
@@ -348,7 +345,7 @@ fn expect_unused(
     at: u64,
 ) -> Result<(), StorageError> {
     for (later, segment) in segments.iter().enumerate().skip(current + 1) {
-        let used = scan::behind(disk, segment, FIRST_RECORD, 0)?;
+        let used = scan::scan_tail(disk, segment, FIRST_RECORD, 0)?;
         if used.later.is_some() || later > current + 1 {
             let stopped = &segments[current].path;
             let what = format!("the records stop here, but {} follows", segment.path.display());
@@ -362,8 +359,8 @@ fn expect_unused(
     Ok(())
 }
 
-/// Tells a torn last write from the log's end (`None`) and from corruption.
-fn judge_tail(
+/// Distinguishes a torn last write from a clean end (`None`) and from corruption.
+fn classify_tail(
     disk: &mut dyn Disk,
     segment: &Segment,
     replay: &mut Replay,
@@ -371,12 +368,12 @@ fn judge_tail(
     why: Option<RecordError>,
     was_sealed: bool,
 ) -> Result<Option<Torn>, StorageError> {
-    // One write is under way at a time: of the one after the last whole write a part may be there,
-    // but if a yet later one left a trace, this one had been acknowledged.
+    // Only one write is in flight at a time, so the write after the last complete one may be
+    // partial. Any trace of a still later write proves that it had been acknowledged.
     let write = replay.last_write.unwrap_or(0) + 1;
-    let behind = scan::behind(disk, segment, at, write)?;
+    let scanned = scan::scan_tail(disk, segment, at, write)?;
     let what = why.map_or("zeros in place of a record".to_owned(), |why| why.to_string());
-    if let Some(later) = behind.later
+    if let Some(later) = scanned.later
         && !is_on(Mutation::CutsCorruption)
     {
         reached(Mark::CorruptionRefused);
@@ -384,7 +381,7 @@ fn judge_tail(
         return Err(StorageError::corrupt(&segment.path, at, what));
     }
     let pending = replay.pending.take();
-    if behind.written_to.is_none() && pending.is_none() {
+    if scanned.written_to.is_none() && pending.is_none() {
         return Ok(None);
     }
     if was_sealed {
@@ -398,13 +395,13 @@ fn judge_tail(
         }
     }
     let cut = pending.map_or(at, |(start, _)| start);
-    let end = behind.written_to.unwrap_or(0);
+    let end = scanned.written_to.unwrap_or(0);
     let end = end.max(at.next_multiple_of(BLOCK_BYTES as u64)).min(segment.capacity);
     Ok(Some(Torn { write, cut, at, end, what }))
 }
 
 impl Torn {
-    /// Cuts it off, durably; returns where the next write goes.
+    /// Durably erases the torn write, and returns the offset of the next write.
     fn cut_off(&self, disk: &mut dyn Disk, segment: &Segment) -> Result<u64, StorageError> {
         let Torn { write, cut, at, end, what } = self;
         log::warn!(
@@ -426,8 +423,8 @@ impl Torn {
     }
 }
 
-/// Writes the last whole write once more and syncs it, before it counts: it may have been read from
-/// memory that a failed sync of the last process had left there, marked as written.
+/// Rewrites and syncs the last complete write before it is trusted. It may have been read from
+/// pages that were marked clean after a failed sync in the previous process.
 fn make_durable(
     disk: &mut dyn Disk,
     segments: &[Segment],

@@ -12,41 +12,41 @@ use super::error::{DiskError, StorageError};
 use super::io::disk::Disk;
 use super::io::real;
 use super::io::real::RealDisk;
-use super::meta::{Meta, Standing, sync_names};
+use super::meta::{Meta, Standing, sync_directory};
 use super::snapshot::files::SnapshotEvent;
 use super::{Options, Purpose, Storage, lock};
 use crate::limits;
 use crate::types::{ClusterId, Identity, Incarnation, Lineage, SnapshotId, SnapshotKind};
 
-/// A data directory that is being made.
-pub struct Founding {
+/// Builds a data directory from a snapshot.
+pub struct DirectoryBuilder {
     storage: Storage,
     identity: Identity,
     id: SnapshotId,
-    handed: u64,
+    queued: u64,
     written: u64,
 }
 
-/// What may be in a directory that counts as empty.
-fn counts_for_nothing(name: &str) -> bool {
+/// Whether a directory that contains `name` can still count as empty.
+fn is_ignorable(name: &str) -> bool {
     name == "LOCK" || name == "lost+found"
 }
 
-impl Founding {
-    /// Makes a directory of that lineage where there is none, or an empty one.
+impl DirectoryBuilder {
+    /// Starts building a directory of `lineage`. The directory must be missing or empty.
     ///
     /// # Errors
-    /// [`StorageError::NotEmpty`]; the lock's; the disk's.
-    pub fn begin(options: &Options, lineage: Lineage) -> Result<Founding, StorageError> {
+    /// [`StorageError::NotEmpty`], a lock error or a disk error.
+    pub fn begin(options: &Options, lineage: Lineage) -> Result<DirectoryBuilder, StorageError> {
         real::make_directory(&options.dir)?;
-        // Looked at first: a directory that is somebody else's doesn't even get a lock file.
+        // Check before locking too, so that no lock file is created in an unrelated directory.
         expect_empty(&options.dir)?;
         let lock = lock::acquire(&options.dir)?;
         expect_empty(&options.dir)?;
         let mut disk = RealDisk::open(options.sync, &options.dir, &lock.file)?;
         let meta = Meta::new(&mut disk, options, lineage, Standing::Unfinished)?;
         meta.replace(&mut disk, &options.dir)?;
-        Founding::go_on(disk, options, lock)
+        DirectoryBuilder::open_storage(disk, options, lock)
     }
 
     /// Checks that `directory` is missing or empty.
@@ -57,16 +57,16 @@ impl Founding {
         if directory.exists() { expect_empty(directory) } else { Ok(()) }
     }
 
-    /// Makes a directory of that lineage in the place of an open one, whose files are kept in a
-    /// directory inside it, which is returned too.
+    /// Starts building a directory of `lineage` in place of an open one. The old files move to a
+    /// subdirectory, whose path is also returned.
     ///
     /// # Errors
-    /// The disk's. From the moment on that the meta file is replaced, the directory is unfinished.
+    /// A disk operation failed. Once the meta file is replaced, the directory is marked unfinished.
     pub fn begin_over(
         mut old: Storage,
         options: &Options,
         lineage: Lineage,
-    ) -> Result<(Founding, PathBuf), StorageError> {
+    ) -> Result<(DirectoryBuilder, PathBuf), StorageError> {
         let lock = old._lock.take();
         let old_meta = old.meta.clone();
         old.close()?;
@@ -75,29 +75,29 @@ impl Founding {
             None => lock::acquire(&options.dir)?,
         };
         let mut disk = RealDisk::open(options.sync, &options.dir, &lock.file)?;
-        let aside = options.dir.join(format!("before-{:016x}", lineage.0));
-        disk.create_directory(&aside)?;
-        old_meta.replace(&mut disk, &aside)?;
+        let backup = options.dir.join(format!("before-{:016x}", lineage.0));
+        disk.create_directory(&backup)?;
+        old_meta.replace(&mut disk, &backup)?;
         let meta = Meta::new(&mut disk, options, lineage, Standing::Unfinished)?;
         meta.replace(&mut disk, &options.dir)?;
         for name in ["log", "snap"] {
-            super::quarantine::move_files(&mut disk, &options.dir.join(name), &aside.join(name))?;
+            super::quarantine::move_files(&mut disk, &options.dir.join(name), &backup.join(name))?;
         }
-        sync_names(&mut disk, &aside)?;
-        sync_names(&mut disk, &options.dir)?;
-        Ok((Founding::go_on(disk, options, lock)?, aside))
+        sync_directory(&mut disk, &backup)?;
+        sync_directory(&mut disk, &options.dir)?;
+        Ok((DirectoryBuilder::open_storage(disk, options, lock)?, backup))
     }
 
-    fn go_on(
+    fn open_storage(
         disk: RealDisk,
         options: &Options,
         lock: lock::Lock,
-    ) -> Result<Founding, StorageError> {
+    ) -> Result<DirectoryBuilder, StorageError> {
         let (mut storage, recovered) =
-            Storage::recover_on(Box::new(disk), options, Purpose::Found)?;
+            Storage::recover_on(Box::new(disk), options, Purpose::Restore)?;
         storage._lock = Some(lock);
         let (identity, id) = (recovered.identity, SnapshotId::default());
-        Ok(Founding { storage, identity, id, handed: 0, written: 0 })
+        Ok(DirectoryBuilder { storage, identity, id, queued: 0, written: 0 })
     }
 
     /// The directory's cluster.
@@ -105,36 +105,36 @@ impl Founding {
         self.identity.cluster
     }
 
-    /// The directory's random number.
+    /// The directory's random ID.
     pub fn incarnation(&self) -> Incarnation {
         self.identity.incarnation
     }
 
-    /// Writes the next bytes of the snapshot that the directory is to hold.
+    /// Appends bytes to the snapshot.
     ///
     /// # Errors
-    /// The disk's; [`StorageError::NoSpace`].
+    /// A disk error or [`StorageError::NoSpace`].
     pub fn write(&mut self, id: SnapshotId, bytes: Vec<u8>) -> Result<(), StorageError> {
         self.id = id;
         let mut bytes = Bytes::from(bytes);
         while !bytes.is_empty() {
-            let piece = bytes.split_to(bytes.len().min(limits::SNAPSHOT_WRITE_BYTES));
-            let (offset, length) = (self.handed, piece.len() as u64);
-            self.storage.write_snapshot(SnapshotKind::Received, id, offset, piece)?;
-            self.handed += length;
-            while self.handed - self.written > limits::SNAPSHOT_WRITE_AHEAD_BYTES {
+            let chunk = bytes.split_to(bytes.len().min(limits::SNAPSHOT_WRITE_BYTES));
+            let (offset, length) = (self.queued, chunk.len() as u64);
+            self.storage.write_snapshot(SnapshotKind::Received, id, offset, chunk)?;
+            self.queued += length;
+            while self.queued - self.written > limits::SNAPSHOT_WRITE_AHEAD_BYTES {
                 self.wait()?;
             }
         }
         Ok(())
     }
 
-    /// All was written: makes it durable, and the directory one that a node can start from.
+    /// Makes the snapshot durable and marks the directory as usable.
     ///
     /// # Errors
-    /// As [`Founding::write`].
+    /// As [`DirectoryBuilder::write`].
     pub fn finish(mut self) -> Result<(), StorageError> {
-        let (kind, id, length) = (SnapshotKind::Received, self.id, self.handed);
+        let (kind, id, length) = (SnapshotKind::Received, self.id, self.queued);
         self.storage.finish_snapshot(kind, id, length)?;
         while !self.wait()? {}
         self.storage.meta.standing = Standing::Sound;
@@ -143,13 +143,13 @@ impl Founding {
         self.storage.close()
     }
 
-    /// Waits for the disk; whether the snapshot is durable.
+    /// Waits for snapshot events. Returns whether the snapshot is durable.
     fn wait(&mut self) -> Result<bool, StorageError> {
         let mut is_durable = false;
         loop {
-            let mut has_moved = false;
+            let mut has_event = false;
             while let Some(event) = self.storage.next_snapshot_event() {
-                has_moved = true;
+                has_event = true;
                 match event {
                     SnapshotEvent::Written { through, .. } => self.written = through,
                     SnapshotEvent::Durable { .. } => is_durable = true,
@@ -159,7 +159,7 @@ impl Founding {
                     }
                 }
             }
-            if has_moved {
+            if has_event {
                 return Ok(is_durable);
             }
             if self.storage.snapshots.is_under_way() || self.storage.writer.is_under_way() {
@@ -179,9 +179,13 @@ fn expect_empty(directory: &Path) -> Result<(), StorageError> {
         if matches!(&*name, "log" | "snap") && path.is_dir() && expect_empty(&path).is_ok() {
             continue;
         }
-        if !counts_for_nothing(&name) {
+        if !is_ignorable(&name) {
             return Err(StorageError::NotEmpty { directory: directory.to_path_buf(), name });
         }
     }
     Ok(())
 }
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::DirectoryBuilder as Founding;

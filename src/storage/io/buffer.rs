@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::sys::huge_pages;
 
-/// The unit of every write of the log, in bytes: whole blocks at multiples of a block.
+/// The size and alignment unit of WAL writes, in bytes.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Empty memory with room for so many bytes behind the address that is returned with it, the first
-/// one that is aligned. More than a block is in one piece of the machine's memory
+/// Returns an empty vector with capacity for `bytes` after its first aligned address, and the
+/// offset of that address. Buffers larger than a block use physically contiguous memory
 /// ([`crate::sys::huge_pages`]).
 fn aligned(bytes: usize) -> (Vec<u8>, usize) {
     let capacity = bytes.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES;
@@ -35,8 +35,8 @@ pub struct BlockBuffer {
 }
 
 impl BlockBuffer {
-    /// Makes a buffer of at most `capacity` bytes; `fill` appends them, and zeros complete the last
-    /// block.
+    /// Builds a buffer of at most `capacity` bytes. `fill` appends them, and the last block is
+    /// padded with zeros.
     pub fn build(capacity: usize, fill: impl FnOnce(&mut Vec<u8>)) -> BlockBuffer {
         let (mut bytes, start) = aligned(capacity);
         let address = bytes.as_ptr();
@@ -44,11 +44,11 @@ impl BlockBuffer {
         fill(&mut bytes);
         let length = (bytes.len() - start).next_multiple_of(BLOCK_BYTES);
         bytes.resize(start + length, 0);
-        assert!(bytes.as_ptr() == address, "the buffer was sized for all of it");
+        assert!(bytes.as_ptr() == address, "the buffer must not reallocate");
         BlockBuffer { bytes, start }
     }
 
-    /// The whole blocks.
+    /// The contents, padded to whole blocks.
     pub fn blocks(&self) -> &[u8] {
         &self.bytes[self.start..]
     }
@@ -60,7 +60,7 @@ impl AsRef<[u8]> for BlockBuffer {
     }
 }
 
-/// What a file is read through, aligned like a [`BlockBuffer`].
+/// A read buffer, aligned like a [`BlockBuffer`].
 #[derive(Debug)]
 pub struct Window {
     bytes: Vec<u8>,
@@ -69,14 +69,14 @@ pub struct Window {
 }
 
 impl Window {
-    /// One of so many bytes.
+    /// Allocates a buffer of `length` bytes.
     pub fn new(length: usize) -> Window {
         let (mut bytes, start) = aligned(length);
         bytes.resize(start + length, 0);
         Window { bytes, start, length }
     }
 
-    /// The first `length` bytes of it.
+    /// The first `length` bytes.
     pub fn first(&mut self, length: usize) -> &mut [u8] {
         assert!(length <= self.length);
         &mut self.bytes[self.start..][..length]
@@ -95,7 +95,7 @@ pub static ZEROS: Zeros = Zeros(UnsafeCell::new([0; crate::limits::FILL_SLICE_BY
 unsafe impl Sync for Zeros {}
 
 impl Zeros {
-    /// The first `length` of them.
+    /// Returns `length` zeros.
     #[allow(unsafe_code, reason = "the cell only selects the section")]
     pub fn first(&self, length: usize) -> &[u8] {
         // SAFETY: the bytes are never written.

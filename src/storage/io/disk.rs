@@ -21,20 +21,20 @@ pub struct FileId(pub usize);
 pub enum Open {
     /// Blocking reads and writes of a file that exists.
     Existing,
-    /// Blocking reads of a file that exists, as the disk has it.
+    /// Blocking reads of an existing file, after dropping its cached pages.
     ReadOnly,
-    /// Blocking writes of a new file; what was there before is gone.
+    /// Blocking writes of a new file, replacing any existing one.
     New,
-    /// A segment that exists: blocking operations and submitted ones. What is read is what the disk
-    /// has: bytes that a failed sync of a former process has left in memory are dropped.
+    /// Blocking and submitted operations on an existing segment. Cached pages are dropped, because
+    /// a failed sync in an earlier process may have left data that is not on disk.
     Segment,
-    /// A new segment; what was there before is gone.
+    /// A new segment, replacing any existing file.
     NewSegment,
     /// A directory, to sync it.
     Directory,
 }
 
-/// What a name in a directory stands for.
+/// The type of a directory entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileKind {
     /// A regular file.
@@ -45,26 +45,26 @@ pub enum FileKind {
     Other,
 }
 
-/// Which of the operations that may be under way has ended. One of each at most.
+/// Identifies a submitted operation. At most one operation per token is in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Token {
     /// A log write.
     Log,
-    /// A slice of zeros.
+    /// A zero-fill write.
     Fill,
-    /// A step of making the next segment.
+    /// A step of creating the next segment.
     Prepare,
     /// A step of removing segments that a snapshot covers.
     Compact,
     /// A step of writing a snapshot.
     Snapshot(SnapshotKind),
-    /// A step of removing a snapshot file that is no longer wanted.
+    /// A step of removing an obsolete snapshot file.
     Sweep,
     /// A step of reading a snapshot.
     Read,
 }
 
-/// An operation that doesn't block.
+/// A non-blocking operation.
 #[derive(Debug)]
 pub enum Operation {
     /// Writes the blocks at `offset` and makes them durable, with the metadata that is needed to
@@ -72,60 +72,60 @@ pub enum Operation {
     WriteDurable {
         /// A segment.
         file: FileId,
-        /// A multiple of the block.
+        /// A multiple of the block size.
         offset: u64,
         /// What to write.
         blocks: BlockBuffer,
     },
-    /// Writes zeros; durable whenever the disk likes.
+    /// Writes zeros without syncing them.
     WriteZeros {
         /// A segment.
         file: FileId,
-        /// A multiple of the block.
+        /// A multiple of the block size.
         offset: u64,
-        /// A multiple of the block, at most
+        /// A multiple of the block size, at most
         /// [`FILL_SLICE_BYTES`](crate::limits::FILL_SLICE_BYTES).
         length: usize,
     },
-    /// Writes bytes anywhere; durable whenever the disk likes.
+    /// Writes bytes at any offset without syncing them.
     Write {
-        /// A file that is no segment.
+        /// Any file but a segment.
         file: FileId,
-        /// Where the first byte goes.
+        /// The offset of the first byte.
         offset: u64,
         /// What to write, at least a byte and less than 2 GiB.
         bytes: Bytes,
     },
-    /// Gives back the space of bytes, which are zeros from then on; durable once the file is synced.
-    /// A filesystem may be unable to ([`DiskError::is_unsupported`]).
+    /// Punches a hole, which reads as zeros and is durable once the file is synced. The filesystem
+    /// may not support this ([`DiskError::is_unsupported`]).
     Release {
-        /// A file that is no segment.
+        /// Any file but a segment.
         file: FileId,
-        /// Of the first byte.
+        /// The offset of the first byte.
         offset: u64,
-        /// How many.
+        /// The number of bytes.
         length: u64,
     },
-    /// Makes a file's bytes durable, and its length.
+    /// Makes a file's contents and length durable.
     SyncFile {
-        /// A file that is no segment.
+        /// Any file but a segment.
         file: FileId,
     },
-    /// Makes a directory's names durable.
+    /// Makes a directory's entries durable.
     SyncDirectory {
         /// A directory.
         file: FileId,
     },
-    /// Removes a file's name, and with it the file, which may take its time.
+    /// Unlinks a file. Freeing its space may be slow.
     Remove {
         /// The file.
         path: PathBuf,
     },
-    /// Gives a file another name, atomically; durable once the directory is synced.
+    /// Renames a file atomically. The rename is durable once the directory is synced.
     Rename {
-        /// What it is called.
+        /// The old path.
         from: PathBuf,
-        /// What it is to be called.
+        /// The new path.
         to: PathBuf,
     },
     /// Opens a file as [`Disk::open`] does.
@@ -135,21 +135,21 @@ pub enum Operation {
         /// [`Open::Existing`] or [`Open::New`].
         how: Open,
     },
-    /// Reads bytes: all of them, or as many as there are before the file ends.
+    /// Reads `length` bytes, or fewer at the end of the file.
     Read {
-        /// A file that is no segment.
+        /// Any file but a segment.
         file: FileId,
-        /// Where the first byte is.
+        /// The offset of the first byte.
         offset: u64,
-        /// How many, less than 2 GiB.
+        /// The number of bytes, less than 2 GiB.
         length: usize,
     },
 }
 
-/// What an operation has brought.
+/// The result of a successful operation.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// Nothing: it is done.
+    /// The operation returns no data.
     Done,
     /// The bytes that were read.
     Bytes(Vec<u8>),
@@ -157,12 +157,12 @@ pub enum Outcome {
     File(FileId),
 }
 
-/// The end of a submitted operation.
+/// The completion of a submitted operation.
 #[derive(Debug)]
 pub struct Done {
-    /// Which one.
+    /// The operation's token.
     pub token: Token,
-    /// How it ended. A write that wrote less than all of its bytes has failed.
+    /// Its result. A partial write is a failure.
     pub result: Result<Outcome, DiskError>,
 }
 
@@ -178,27 +178,27 @@ pub trait Disk {
         false
     }
 
-    /// Makes a directory, durably, with its parents; none is made where it exists.
+    /// Durably creates a directory and its parents, unless they exist.
     fn create_directory(&mut self, path: &Path) -> Result<(), DiskError>;
     /// The names in a directory, in any order.
     fn list(&mut self, path: &Path) -> Result<Vec<(String, FileKind)>, DiskError>;
-    /// What the path stands for, symbolic links not followed; `None` if nothing is there.
+    /// The type of `path`, without following symbolic links, or `None` if it does not exist.
     fn kind(&mut self, path: &Path) -> Result<Option<FileKind>, DiskError>;
     /// Opens a regular file or a directory; never follows a symbolic link.
     fn open(&mut self, path: &Path, how: Open) -> Result<FileId, DiskError>;
-    /// Gives the file back. What was submitted for it may still be under way.
+    /// Closes the file. Operations submitted for it may still be in flight.
     fn close(&mut self, file: FileId);
     /// The file's length in bytes.
     fn length(&mut self, file: FileId) -> Result<u64, DiskError>;
-    /// Reads some bytes; how many, and none only where the file ends or none are asked for. Like the
-    /// system call, it may read fewer than there are.
+    /// Like `pread`: returns the number of bytes read, which may be short. It is 0 only at the end
+    /// of the file or for an empty buffer.
     fn read_some_at(
         &mut self,
         file: FileId,
         offset: u64,
         out: &mut [u8],
     ) -> Result<usize, DiskError>;
-    /// Reads until the buffer is full or the file ends; how many bytes that were.
+    /// Reads until the buffer is full or the file ends. Returns the number of bytes read.
     fn read_at(&mut self, file: FileId, offset: u64, out: &mut [u8]) -> Result<usize, DiskError> {
         let mut read = 0;
         while read < out.len() {
@@ -211,23 +211,23 @@ pub trait Disk {
     }
     /// Writes all bytes.
     fn write_at(&mut self, file: FileId, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
-    /// Makes the file `length` bytes long, the new ones zeros. True if the disk space is now
-    /// promised, false if the filesystem makes no promise.
+    /// Extends the file to `length` bytes with zeros. Returns whether the filesystem has reserved
+    /// the space.
     fn allocate(&mut self, file: FileId, length: u64) -> Result<bool, DiskError>;
-    /// Makes the file's bytes, or the directory's names, durable.
+    /// Makes a file's contents, or a directory's entries, durable.
     fn sync(&mut self, file: FileId) -> Result<(), DiskError>;
-    /// Gives a file another name, atomically; durable once the directory is synced.
+    /// Renames a file atomically. The rename is durable once the directory is synced.
     fn rename(&mut self, from: &Path, to: &Path) -> Result<(), DiskError>;
-    /// Removes a file's name.
+    /// Unlinks a file.
     fn remove(&mut self, path: &Path) -> Result<(), DiskError>;
-    /// A number that nobody can guess.
+    /// An unpredictable random number.
     fn random(&mut self) -> Result<u64, DiskError>;
 
-    /// Starts an operation. Two that are under way may end in any order.
+    /// Starts an operation. Operations in flight may complete in any order.
     fn submit(&mut self, token: Token, operation: Operation) -> Result<(), DiskError>;
-    /// Appends what has ended since.
+    /// Appends the completions since the last call.
     fn reap(&mut self, done: &mut Vec<Done>) -> Result<(), DiskError>;
-    /// Blocks until there is something to reap. Only called while something is under way.
+    /// Blocks until there is a completion to reap. An operation must be in flight.
     fn wait(&mut self) -> Result<(), DiskError>;
     /// Readable when there is something to reap; a simulated disk has none.
     fn completion_fd(&self) -> Option<BorrowedFd<'_>>;

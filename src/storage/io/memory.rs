@@ -21,7 +21,7 @@ use crate::types::ServerId;
 /// The files by their paths.
 pub type Image = BTreeMap<PathBuf, Vec<u8>>;
 
-/// The directory that these tests open; whether others may hold what it loses.
+/// The options that tests open a directory with. `has_others`: other nodes may hold its data.
 pub fn options(has_others: bool) -> Options {
     Options {
         dir: PathBuf::from("/data"),
@@ -33,31 +33,31 @@ pub fn options(has_others: bool) -> Options {
     }
 }
 
-/// What the test and the storage share.
+/// The state that the test and the storage share.
 #[derive(Default)]
 pub struct State {
     pub files: Image,
     open: Vec<Option<PathBuf>>,
-    pub under_way: Vec<(Token, Operation)>,
+    pub in_flight: Vec<(Token, Operation)>,
     done: Vec<Done>,
-    /// Whether submitted operations end at once.
-    pub prompt: bool,
-    /// Bytes that all files may have together.
+    /// Whether submitted operations complete immediately.
+    pub auto_complete: bool,
+    /// The limit on the total size of all files, in bytes.
     pub capacity: Option<usize>,
     /// How many writes and syncs still succeed.
     pub good_writes: Option<usize>,
-    /// With which error number zeros that are submitted fail, and reads.
+    /// The `errno` with which submitted zero fills and reads fail.
     pub zeros_fail: Option<i32>,
     pub reads_fail: Option<i32>,
-    /// How many bytes less than it was asked for a submitted read brings.
-    pub reads_lack: usize,
-    /// Whether the filesystem promises no space.
-    pub has_no_promise: bool,
-    /// Everything that was submitted since.
+    /// The number of bytes by which submitted reads fall short.
+    pub read_shortfall: usize,
+    /// Whether `allocate` reserves no space.
+    pub has_no_fallocate: bool,
+    /// The tokens of all submitted operations.
     pub submitted: Vec<Token>,
-    /// Whether no name finds room in its directory.
+    /// Whether renames fail with `ENOSPC`.
     pub is_directory_full: bool,
-    /// Whether space can be given back in parts, and what was.
+    /// Whether hole punching is supported, and the requested holes.
     pub is_punching: bool,
     pub released: Vec<(PathBuf, u64, u64)>,
     random: u64,
@@ -71,7 +71,7 @@ impl MemoryDisk {
     pub fn new(files: Image) -> MemoryDisk {
         let disk = MemoryDisk::default();
         disk.0.borrow_mut().files = files;
-        disk.0.borrow_mut().prompt = true;
+        disk.0.borrow_mut().auto_complete = true;
         disk.0.borrow_mut().is_punching = true;
         disk
     }
@@ -80,14 +80,14 @@ impl MemoryDisk {
         self.0.borrow().files.clone()
     }
 
-    /// A crash: what was submitted and has not ended never happens.
-    pub fn forget_under_way(&self) {
+    /// Simulates a crash: operations in flight never take effect.
+    pub fn forget_in_flight(&self) {
         let mut state = self.0.borrow_mut();
-        state.under_way.clear();
+        state.in_flight.clear();
         state.done.clear();
     }
 
-    /// Lets one operation that is under way end.
+    /// Completes one operation in flight.
     pub fn finish(&self, at: usize) {
         self.0.borrow_mut().finish(at);
     }
@@ -114,7 +114,7 @@ impl State {
         }
     }
 
-    /// Whether a write of a file without allocated space still fits.
+    /// Checks that a write to a file without allocated space fits on the disk.
     fn take_space(&self, path: &Path, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let others = self.files.iter().filter(|(other, _)| **other != path);
         let used: usize = others.map(|(_, content)| content.len()).sum();
@@ -140,7 +140,7 @@ impl State {
         self.open[file.0].is_some()
     }
 
-    /// Those bytes are zeros; of a file without a name nobody can tell.
+    /// Zeroes the range. This has no visible effect on an unlinked file.
     fn release(&mut self, file: FileId, offset: u64, length: u64) -> Result<(), DiskError> {
         let path = self.path(file);
         self.released.push((path.clone(), offset, length));
@@ -152,7 +152,7 @@ impl State {
     }
 
     fn finish(&mut self, at: usize) {
-        let (token, operation) = self.under_way.remove(at);
+        let (token, operation) = self.in_flight.remove(at);
         let result = match &operation {
             Operation::WriteDurable { file, offset, blocks } => {
                 let path = self.path(*file);
@@ -163,7 +163,7 @@ impl State {
                 counted
             }
             Operation::WriteZeros { .. } if self.zeros_fail.is_some() => {
-                self.error("write", Path::new(""), self.zeros_fail.expect("just seen"))
+                self.error("write", Path::new(""), self.zeros_fail.expect("the guard checked it"))
             }
             Operation::WriteZeros { file, offset, length } => {
                 if let Some(path) = self.open[file.0].clone() {
@@ -180,7 +180,7 @@ impl State {
                     }
                     counted
                 }
-                // The snapshot was given up meanwhile.
+                // The snapshot was abandoned in the meantime.
                 None => Ok(()),
             },
             Operation::Release { file, offset, length } => self.release(*file, *offset, *length),
@@ -214,10 +214,10 @@ impl State {
                 return self.done.push(Done { token, result });
             }
             Operation::Read { file, offset, length } => {
-                // The snapshot may have been given up meanwhile.
+                // The snapshot may have been abandoned in the meantime.
                 let content = self.open[file.0].as_ref().map(|path| &self.files[path][..]);
                 let rest = content.unwrap_or_default().get(*offset as usize..).unwrap_or_default();
-                let count = rest.len().min(*length).saturating_sub(self.reads_lack);
+                let count = rest.len().min(*length).saturating_sub(self.read_shortfall);
                 let result = match self.reads_fail {
                     Some(errno) => self.error("pread", Path::new(""), errno),
                     None => Ok(Outcome::Bytes(rest[..count].to_vec())),
@@ -325,7 +325,7 @@ impl Disk for MemoryDisk {
         let content = state.files.get_mut(&path).unwrap();
         let length = content.len().max(length as usize);
         content.resize(length, 0);
-        Ok(!state.has_no_promise)
+        Ok(!state.has_no_fallocate)
     }
 
     fn sync(&mut self, file: FileId) -> Result<(), DiskError> {
@@ -356,10 +356,10 @@ impl Disk for MemoryDisk {
 
     fn submit(&mut self, token: Token, operation: Operation) -> Result<(), DiskError> {
         let mut state = self.0.borrow_mut();
-        assert!(state.under_way.iter().all(|(other, _)| *other != token));
+        assert!(state.in_flight.iter().all(|(other, _)| *other != token));
         state.submitted.push(token);
-        state.under_way.push((token, operation));
-        if state.prompt {
+        state.in_flight.push((token, operation));
+        if state.auto_complete {
             state.finish(0);
         }
         Ok(())

@@ -8,17 +8,17 @@ use std::path::Path;
 use super::disk::{Disk, Done, FileId, FileKind, Open, Operation, Outcome, Token};
 use crate::storage::error::DiskError;
 
-/// What stands for a file or a directory that would have been made, or is only to be synced.
+/// A placeholder for a file that would have been created, or a directory opened only for syncing.
 const NOTHING: FileId = FileId(usize::MAX);
 
-/// Another disk, to be looked at.
+/// A read-only view of another disk.
 pub struct ReadOnly<D> {
     inner: D,
     done: Vec<Done>,
 }
 
 impl<D: Disk> ReadOnly<D> {
-    /// Looks at that one.
+    /// Wraps `inner`.
     pub fn new(inner: D) -> ReadOnly<D> {
         ReadOnly { inner, done: Vec::new() }
     }
@@ -30,7 +30,7 @@ impl<D: Disk> Disk for ReadOnly<D> {
     }
 
     fn list(&mut self, path: &Path) -> Result<Vec<(String, FileKind)>, DiskError> {
-        // A start would have made it.
+        // Startup would have created a missing directory.
         match self.inner.kind(path)? {
             None => Ok(Vec::new()),
             Some(_) => self.inner.list(path),

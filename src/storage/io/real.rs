@@ -28,32 +28,32 @@ pub struct RealDisk {
     engine: Engine,
     ended: Vec<Ended>,
     why: String,
-    /// Whether a direct write was tried in this directory, and ended well.
+    /// Whether a direct write has succeeded in this directory.
     has_direct: bool,
 }
 
-/// The end of an operation, as an engine says it.
+/// A completion as an engine reports it.
 pub struct Ended {
-    /// Which one.
+    /// The operation's token.
     pub token: Token,
-    /// Of what was opened, else of no meaning.
+    /// The path of the opened file. It is meaningful only for an open.
     pub path: PathBuf,
-    /// How it ended.
-    pub result: Result<Brought, DiskError>,
+    /// The operation's result.
+    pub result: Result<EngineOutput, DiskError>,
 }
 
-/// What it has brought.
-pub enum Brought {
-    /// It is done.
+/// The output of a successful operation.
+pub enum EngineOutput {
+    /// No output.
     Nothing,
-    /// What was read.
+    /// The bytes that were read.
     Bytes(Vec<u8>),
-    /// What was opened.
+    /// The file that was opened.
     File(File),
 }
 
 enum Engine {
-    /// The log's writes are the thread's where the device has no write-through.
+    /// The thread performs WAL writes if the device is not write-through.
     Uring(Box<Uring>, LogThread),
     Thread(Helper),
 }
@@ -66,14 +66,14 @@ struct OpenFile {
     cache: Cache,
 }
 
-/// Whether writes to a file that is no segment go to the page cache.
+/// Whether writes to a file other than a segment use the page cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cache {
-    /// They do, until whole blocks are written.
+    /// Writes are buffered until one covers whole blocks.
     Used,
-    /// They go past it.
-    Passed,
-    /// They always do: the filesystem has no direct access.
+    /// Writes are direct.
+    Bypassed,
+    /// Writes are always buffered, because the filesystem has no direct I/O.
     Needed,
 }
 
@@ -83,13 +83,13 @@ impl OpenFile {
         OpenFile { path, file: Arc::new(file), directory, direct, cache }
     }
 
-    /// Has the next write of a snapshot go past the page cache, if it is of whole blocks: they would
-    /// be copied there, written back at the cost of all who sync, and hardly ever be read. Whether
-    /// it does.
-    fn pass_cache(&mut self, is_whole_blocks: bool) -> Result<bool, DiskError> {
-        let wanted = if is_whole_blocks { Cache::Passed } else { Cache::Used };
+    /// Makes the next snapshot write direct if it covers whole blocks, and returns whether it is
+    /// direct. Buffering would cost a copy and a writeback that delays other syncs, for data that
+    /// is rarely read.
+    fn bypass_cache(&mut self, is_whole_blocks: bool) -> Result<bool, DiskError> {
+        let wanted = if is_whole_blocks { Cache::Bypassed } else { Cache::Used };
         if self.cache == wanted || self.cache == Cache::Needed {
-            return Ok(self.cache == Cache::Passed);
+            return Ok(self.cache == Cache::Bypassed);
         }
         let flag = if is_whole_blocks { OFlags::DIRECT } else { OFlags::empty() };
         self.cache = match rustix::fs::fcntl_setfl(&self.file, flag) {
@@ -97,17 +97,17 @@ impl OpenFile {
             Err(rustix::io::Errno::INVAL) => Cache::Needed,
             Err(errno) => return Err(DiskError::new("fcntl", &self.path, errno.into())),
         };
-        Ok(self.cache == Cache::Passed)
+        Ok(self.cache == Cache::Bypassed)
     }
 }
 
 impl RealDisk {
-    /// Chooses the engine: io_uring if it passes a trial in `directory`, else the helper thread;
-    /// or the one that `mode` demands. The io_uring keeps `lock` open until the last write of this
-    /// process has ended, even if it is killed, so that no successor starts before.
+    /// Opens the engine that `mode` requires. `Auto` uses io_uring if a probe write in `directory`
+    /// succeeds, and threads otherwise. The ring keeps `lock` open until this process's last write
+    /// completes, even after a kill, so that no successor starts earlier.
     ///
     /// # Errors
-    /// The engine that was demanded cannot be had.
+    /// The required engine is unavailable.
     pub fn open(mode: SyncMode, directory: &Path, lock: &File) -> Result<RealDisk, DiskError> {
         if mode == SyncMode::Thread {
             return RealDisk::on_thread(directory, "as configured".to_owned());
@@ -121,10 +121,10 @@ impl RealDisk {
         }
     }
 
-    /// For who only reads, and needs no engine in particular.
+    /// Opens a disk for callers that only read and need no particular engine.
     ///
     /// # Errors
-    /// The process may have no more threads or files.
+    /// The process has reached its limit of threads or file descriptors.
     pub fn blocking(directory: &Path) -> Result<RealDisk, DiskError> {
         RealDisk::on_thread(directory, "read-only access".to_owned())
     }
@@ -147,11 +147,11 @@ impl RealDisk {
         let mut disk = RealDisk { files, engine, ended, why: String::new(), has_direct };
         let path = directory.join("probe.tmp");
         let tried = disk.try_write(&path);
-        // The trial's file holds nothing; a leftover is overwritten by the next trial.
+        // The probe file holds no data, and the next probe overwrites a leftover.
         let removed = disk.remove(&path);
         match tried {
             Ok(()) => removed?,
-            // A full disk is no fault of the engine, and may not even have had room for the name.
+            // A full disk is not the engine's fault, and may have prevented creating the file.
             Err(error) if error.is_full() => {}
             Err(error) => return Err(error),
         }
@@ -165,7 +165,7 @@ impl RealDisk {
         let has_direct = direct.is_some_and(Direct::has_direct_access);
         let blocks = BlockBuffer::build(1, |out| out.push(0));
         let offset = 0;
-        // Not as the log's, which may be no matter of the ring.
+        // `Token::Log` could bypass the ring.
         self.submit(Token::Prepare, Operation::WriteDurable { file, offset, blocks })?;
         let mut done = Vec::new();
         while done.is_empty() {
@@ -178,7 +178,7 @@ impl RealDisk {
         Ok(())
     }
 
-    /// The engine's name, and why it is this one.
+    /// The engine's name, and why it was chosen.
     pub fn engine(&self) -> (&'static str, String) {
         let name = match self.engine {
             Engine::Uring(..) => "uring",
@@ -191,7 +191,7 @@ impl RealDisk {
         &self.files[file.0]
     }
 
-    /// Errors of open files name the file as it is called now.
+    /// Updates the paths of open files, so that errors report their current names.
     fn note_rename(&mut self, from: &Path, to: &Path) {
         for (_, open) in &mut self.files {
             if open.path == from {
@@ -201,11 +201,11 @@ impl RealDisk {
     }
 }
 
-/// Makes a directory with its parents, each durable in the one above it. Only the server's own account
-/// may read what is in there, or lock it.
+/// Durably creates a directory and its parents. Only the server's own account may read or lock
+/// their contents.
 ///
 /// # Errors
-/// The operating system's.
+/// Creating or syncing a directory failed.
 pub fn make_directory(path: &Path) -> Result<(), DiskError> {
     if path.is_dir() {
         return Ok(());
@@ -219,10 +219,10 @@ pub fn make_directory(path: &Path) -> Result<(), DiskError> {
     synced.map_err(|source| DiskError::new("fsync", parent, source))
 }
 
-/// Opens a file, whoever does it.
+/// Opens a file, on any thread.
 pub(in crate::storage) fn open_file(path: &Path, how: Open) -> io::Result<File> {
     let mut options = OpenOptions::new();
-    // A pipe in place of a file must not block the start, nor a symbolic link lead elsewhere.
+    // A pipe in place of the file must not block startup, and symbolic links must not be followed.
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     options.read(true).custom_flags(flags.bits() as i32);
     match how {
@@ -235,14 +235,14 @@ pub(in crate::storage) fn open_file(path: &Path, how: Open) -> io::Result<File> 
         }
     }
     let file = options.open(path)?;
-    // It has done its service, and the ring's operations would fail where they have to wait.
+    // `NONBLOCK` was only for the open. It would fail ring operations that have to wait.
     let flags = rustix::fs::fcntl_getfl(&file)?;
     rustix::fs::fcntl_setfl(&file, flags - OFlags::NONBLOCK)?;
     Ok(file)
 }
 
-/// Whether the file is so long, and has the space for all of it: not on btrfs, where it writes elsewhere
-/// what is written anew.
+/// Whether the file is at least `length` bytes long, with all of that space allocated. This is
+/// false for a copy-on-write file on btrfs, where overwriting needs new space.
 fn has_space(file: &File, length: u64) -> bool {
     use std::os::unix::fs::MetadataExt;
     // The unit of `blocks` is 512 bytes, whatever the filesystem's blocks are.
@@ -250,8 +250,8 @@ fn has_space(file: &File, length: u64) -> bool {
     file.metadata().is_ok_and(is_long) && is_written_in_place(file)
 }
 
-/// Has btrfs write over what is in a file that is empty yet, or the space that a segment was promised
-/// would be of no use to it. Where that is refused it stays so.
+/// Disables copy-on-write for a still empty file on btrfs; otherwise a segment could not use its
+/// reserved space. A failure is ignored.
 fn write_in_place(file: &File) {
     #[cfg(target_os = "linux")]
     if is_btrfs(file)
@@ -280,7 +280,7 @@ fn is_btrfs(file: &File) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type as u64 == BTRFS)
 }
 
-/// ZFS says yes to every request for space, and keeps none.
+/// ZFS accepts every `fallocate` but reserves no space.
 fn is_zfs(file: &File) -> bool {
     const ZFS: u64 = 0x2fc1_2fc1;
     cfg!(target_os = "linux")
@@ -295,7 +295,7 @@ fn is_whole_blocks(offset: u64, bytes: &[u8]) -> bool {
     offset.is_multiple_of(BLOCK_BYTES as u64) && bytes.len().is_multiple_of(BLOCK_BYTES)
 }
 
-/// The same bytes where direct access takes them.
+/// Copies the bytes to memory that is aligned for direct I/O.
 fn aligned(bytes: &[u8]) -> Bytes {
     Bytes::from_owner(BlockBuffer::build(bytes.len(), |out| out.extend_from_slice(bytes)))
 }
@@ -350,13 +350,13 @@ impl Disk for RealDisk {
             write_in_place(&file);
         }
         if how == Open::ReadOnly {
-            // What is on the disk, not what memory has of it.
+            // Read from the disk, not from the page cache.
             let dropped = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
             dropped.map_err(|source| DiskError::new("fadvise", path, source.into()))?;
         }
         if how == Open::Segment {
-            // Linux keeps pages whose writing failed, marked as written: recovery would take them
-            // for what is on the disk. What is sound is written first, then memory is given back.
+            // Linux marks pages clean after a failed writeback, so recovery could mistake them for
+            // durable data. Flush the dirty pages, then drop the cache.
             file.sync_data().map_err(|source| DiskError::new("fdatasync", path, source))?;
             let dropped = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
             dropped.map_err(|source| DiskError::new("fadvise", path, source.into()))?;
@@ -391,13 +391,13 @@ impl Disk for RealDisk {
         let OpenFile { file: buffered, path, direct, .. } = self.file(file);
         let is_whole = |number: usize| number.is_multiple_of(BLOCK_BYTES);
         let is_aligned = is_whole(out.as_ptr().addr()) && offset.is_multiple_of(BLOCK_BYTES as u64);
-        // What is read once and has been dropped from memory would only be copied through it.
+        // The data is read once and is not cached, so a buffered read would only add a copy.
         let mut direct = direct.as_ref().filter(|_| is_aligned && is_whole(out.len()));
         loop {
             let file = direct.and_then(Direct::for_reading).unwrap_or(buffered.as_ref());
             match file.read_at(out, offset) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // A filesystem may want more of an alignment than we have.
+                // The filesystem may require a stricter alignment.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput && direct.is_some() => {
                     direct = None;
                 }
@@ -415,11 +415,11 @@ impl Disk for RealDisk {
     fn allocate(&mut self, file: FileId, length: u64) -> Result<bool, DiskError> {
         let OpenFile { file, path, .. } = self.file(file);
         let mode = FallocateFlags::empty();
-        // Nothing is written yet, so that it may be asked for again.
+        // Nothing has been written yet, so retrying is safe.
         match rustix::io::retry_on_intr(|| rustix::fs::fallocate(file, mode, 0, length)) {
             Ok(()) => Ok(!is_zfs(file)),
             Err(rustix::io::Errno::NOSPC) if is_zfs(file) && is_long(file, length) => Ok(false),
-            // Some want all of the space once more, also where the file has it.
+            // Some filesystems need all the space to be free even if the file already has it.
             Err(rustix::io::Errno::NOSPC | rustix::io::Errno::DQUOT) if has_space(file, length) => {
                 Ok(true)
             }
@@ -462,7 +462,7 @@ impl Disk for RealDisk {
             && self.has_direct
         {
             let is_whole_blocks = is_whole_blocks(*offset, bytes);
-            if self.files[file.0].pass_cache(is_whole_blocks)? {
+            if self.files[file.0].bypass_cache(is_whole_blocks)? {
                 *bytes = aligned(bytes);
             }
         }
@@ -508,10 +508,10 @@ impl Disk for RealDisk {
             Engine::Thread(helper) => helper.reap(&mut ended),
         }
         for Ended { token, path, result } in ended.drain(..) {
-            let result = result.map(|brought| match brought {
-                Brought::Nothing => Outcome::Done,
-                Brought::Bytes(bytes) => Outcome::Bytes(bytes),
-                Brought::File(file) => {
+            let result = result.map(|output| match output {
+                EngineOutput::Nothing => Outcome::Done,
+                EngineOutput::Bytes(bytes) => Outcome::Bytes(bytes),
+                EngineOutput::File(file) => {
                     Outcome::File(FileId(self.files.insert(OpenFile::new(path, file))))
                 }
             });
@@ -538,6 +538,10 @@ impl Disk for RealDisk {
         })
     }
 }
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::EngineOutput as Brought;
 
 #[cfg(test)]
 #[path = "real_tests.rs"]

@@ -6,7 +6,7 @@ use crate::types::SnapshotKind;
 
 const TOKEN: Token = Token::Snapshot(SnapshotKind::Own);
 
-fn carry_out(disk: &mut RealDisk, operation: Operation) -> Outcome {
+fn execute(disk: &mut RealDisk, operation: Operation) -> Outcome {
     disk.submit(TOKEN, operation).unwrap();
     let mut done = Vec::new();
     while done.is_empty() {
@@ -18,14 +18,14 @@ fn carry_out(disk: &mut RealDisk, operation: Operation) -> Outcome {
 
 fn create(disk: &mut RealDisk, path: &Path) -> FileId {
     let operation = Operation::Open { path: path.to_path_buf(), how: Open::New };
-    match carry_out(disk, operation) {
+    match execute(disk, operation) {
         Outcome::File(file) => file,
-        other => panic!("a file is opened, not {other:?}"),
+        other => panic!("expected an opened file, got {other:?}"),
     }
 }
 
 #[test]
-fn writes_of_whole_blocks_and_others_make_one_file() {
+fn aligned_and_unaligned_writes_produce_one_file() {
     for mode in [SyncMode::Auto, SyncMode::Thread] {
         let dir = tempfile::tempdir().unwrap();
         let lock = File::create(dir.path().join("lock")).unwrap();
@@ -33,21 +33,21 @@ fn writes_of_whole_blocks_and_others_make_one_file() {
         let path = dir.path().join("file");
         let file = create(&mut disk, &path);
         let whole: Vec<u8> = (0..40_000u32).flat_map(u32::to_le_bytes).collect();
-        // Blocks, blocks once more, less than one, one at no block's place, the rest, and blocks
-        // over what has gone through the page cache.
+        // Two aligned writes, a partial block, an unaligned block and the rest. Then an aligned
+        // write over data that went through the page cache.
         let ends = [64 * 1024, 72 * 1024, 75_000, 79_096, whole.len()];
         let mut start = 0;
         for end in ends {
-            // Where its memory begins is no matter.
+            // The buffer's address need not be aligned.
             let bytes = Bytes::copy_from_slice(&whole[start..end]);
             let write = Operation::Write { file, offset: start as u64, bytes };
-            assert_eq!(carry_out(&mut disk, write), Outcome::Done);
+            assert_eq!(execute(&mut disk, write), Outcome::Done);
             start = end;
         }
         let over = vec![7; 8192];
         let bytes = Bytes::from(over.clone());
-        carry_out(&mut disk, Operation::Write { file, offset: 69_632, bytes });
-        carry_out(&mut disk, Operation::SyncFile { file });
+        execute(&mut disk, Operation::Write { file, offset: 69_632, bytes });
+        execute(&mut disk, Operation::SyncFile { file });
         let mut expected = whole;
         expected[69_632..77_824].copy_from_slice(&over);
         assert_eq!(std::fs::read(&path).unwrap(), expected, "{mode:?}");
@@ -55,8 +55,8 @@ fn writes_of_whole_blocks_and_others_make_one_file() {
 }
 
 #[test]
-fn files_wait_for_the_device() {
-    // Where a file is opened not to, older kernels fail the ring's reads on encrypted devices.
+fn files_are_opened_without_nonblock() {
+    // With `O_NONBLOCK`, older kernels fail io_uring reads on encrypted devices.
     for mode in [SyncMode::Auto, SyncMode::Thread] {
         let dir = tempfile::tempdir().unwrap();
         let lock = File::create(dir.path().join("lock")).unwrap();
@@ -70,7 +70,7 @@ fn files_wait_for_the_device() {
     }
 }
 
-/// A segment with three blocks of different bytes, as a start opens it.
+/// A segment of three distinct blocks, opened as at startup.
 fn segment(mode: SyncMode, directory: &Path) -> (RealDisk, FileId, Vec<u8>) {
     let lock = File::create(directory.join("lock")).unwrap();
     let mut disk = RealDisk::open(mode, directory, &lock).unwrap();
@@ -84,12 +84,12 @@ fn segment(mode: SyncMode, directory: &Path) -> (RealDisk, FileId, Vec<u8>) {
 }
 
 #[test]
-fn read_at_reads_the_same_directly_and_through_memory() {
+fn direct_and_buffered_reads_return_the_same_bytes() {
     for mode in [SyncMode::Auto, SyncMode::Thread] {
         let directory = tempfile::tempdir().unwrap();
         let (mut disk, file, bytes) = segment(mode, directory.path());
         let mut window = Window::new(4 * BLOCK_BYTES);
-        // Whole blocks, and the end of the file within what is asked for.
+        // Aligned reads, including some that cross the end of the file.
         for (from, length, read) in [(0, 1, 1), (1, 2, 2), (0, 4, 3), (2, 4, 1), (3, 1, 0)] {
             let (from, to) = (from * BLOCK_BYTES, (from + read) * BLOCK_BYTES);
             let out = window.first(length * BLOCK_BYTES);
@@ -97,7 +97,7 @@ fn read_at_reads_the_same_directly_and_through_memory() {
             let count = disk.read_at(file, from as u64, out).unwrap();
             assert_eq!(out[..count], bytes[from..to], "{from}, {mode:?}");
         }
-        // Neither the place nor the length is a whole block's.
+        // Neither the offset nor the length is aligned.
         let out = &mut window.first(BLOCK_BYTES)[..100];
         assert_eq!(disk.read_at(file, 50, out).unwrap(), 100);
         assert_eq!(*out, bytes[50..150]);

@@ -20,22 +20,22 @@ use rustix::fs::FallocateFlags;
 
 use super::buffer::ZEROS;
 use super::disk::{Operation, Token};
-use super::real::{Brought, Ended, open_file};
+use super::real::{Ended, EngineOutput, open_file};
 use crate::storage::error::DiskError;
 
-/// The threads' near end.
+/// The event loop's handle to the I/O threads.
 pub struct Helper {
     log: Worker,
-    /// Zeros and all about snapshots: a log write must not wait for the sync of one.
+    /// Runs zero fills and snapshot I/O, so that a WAL write never waits for their syncs.
     background: Worker,
     ended: Receiver<Ended>,
     ready: VecDeque<Ended>,
-    /// Readable when an operation has ended.
+    /// Readable when an operation has completed.
     pub event: Arc<OwnedFd>,
 }
 
 struct Worker {
-    /// `None` only while it is dropped.
+    /// `None` only during drop.
     jobs: Option<Sender<Job>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -44,34 +44,34 @@ struct Job {
     token: Token,
     operation: Operation,
     path: PathBuf,
-    /// `None` for what is done with names alone.
+    /// `None` for operations on paths.
     file: Option<Arc<File>>,
-    /// Whether the file was opened so that a write ends only once it is durable.
+    /// Whether the file's writes are synchronous (`O_DSYNC`).
     is_synced: bool,
 }
 
-/// The log's thread beside an io_uring, where that needs two operations for a durable write: each of
-/// them would wake the loop, and the kernel's own worker between them.
+/// Performs WAL writes when io_uring would need two operations per durable write. Each operation
+/// would wake the event loop, and a kernel worker would wake between them.
 pub struct LogThread {
     log: Worker,
     ended: Receiver<Ended>,
     ready: Vec<Ended>,
-    under_way: usize,
+    in_flight: usize,
 }
 
 impl LogThread {
-    /// Starts it; `event` becomes readable when one of its operations has ended.
+    /// Starts the thread. `event` becomes readable when one of its operations completes.
     ///
     /// # Errors
-    /// The process may have no more threads.
+    /// The process has reached its thread limit.
     pub fn start(event: &Arc<OwnedFd>) -> io::Result<LogThread> {
         let (outbox, ended) = mpsc::channel();
         let log = Worker::start("disk", outbox, event)?;
-        Ok(LogThread { log, ended, ready: Vec::new(), under_way: 0 })
+        Ok(LogThread { log, ended, ready: Vec::new(), in_flight: 0 })
     }
 
-    /// Hands over a durable write to a file which is called `path` now. `is_synced`: a write to it
-    /// is durable when it ends; else it is synced behind each.
+    /// Submits a durable write to the file now at `path`. Unless `is_synced` indicates that the
+    /// file's writes are synchronous, the write is followed by a sync.
     pub fn submit(
         &mut self,
         token: Token,
@@ -81,24 +81,24 @@ impl LogThread {
     ) -> Result<(), DiskError> {
         let file = Some(Arc::clone(file));
         let job = Job { token, operation, path: path.to_path_buf(), file, is_synced };
-        self.under_way += 1;
-        self.log.hand_over(job)
+        self.in_flight += 1;
+        self.log.enqueue(job)
     }
 
-    /// Appends what has ended.
+    /// Appends the completed operations.
     pub fn reap(&mut self, done: &mut Vec<Ended>) {
         let before = done.len();
         done.append(&mut self.ready);
         done.extend(self.ended.try_iter());
-        self.under_way -= done.len() - before;
+        self.in_flight -= done.len() - before;
     }
 
-    /// Blocks until something has ended, if anything is under way. Whether it was.
+    /// Blocks until a completion is ready. Returns `false` at once if nothing is in flight.
     pub fn wait(&mut self) -> Result<bool, DiskError> {
-        if self.under_way > 0 && self.ready.is_empty() {
-            self.ready.push(self.ended.recv().map_err(|_| gone(Path::new("")))?);
+        if self.in_flight > 0 && self.ready.is_empty() {
+            self.ready.push(self.ended.recv().map_err(|_| thread_exited(Path::new("")))?);
         }
-        Ok(self.under_way > 0)
+        Ok(self.in_flight > 0)
     }
 }
 
@@ -106,7 +106,7 @@ impl Helper {
     /// Starts the threads.
     ///
     /// # Errors
-    /// The process may have no more threads or files.
+    /// The process has reached its limit of threads or file descriptors.
     pub fn start() -> io::Result<Helper> {
         let event = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
         let (outbox, ended) = mpsc::channel();
@@ -115,7 +115,7 @@ impl Helper {
         Ok(Helper { log, background, ended, ready: VecDeque::new(), event })
     }
 
-    /// Hands over one operation on `file`, which is called `path` now; without a file, on that name.
+    /// Submits an operation on `file`, which is now at `path`, or on `path` itself without a file.
     pub fn submit(
         &mut self,
         token: Token,
@@ -131,22 +131,22 @@ impl Helper {
                 &self.background
             }
         };
-        worker.hand_over(job)
+        worker.enqueue(job)
     }
 
-    /// Appends what has ended.
+    /// Appends the completed operations.
     pub fn reap(&mut self, done: &mut Vec<Ended>) {
         let mut count = [0; 8];
-        // Nothing to read only means that nobody has woken us.
+        // The read fails harmlessly if the eventfd has not been signalled.
         let _ = rustix::io::read(&self.event, &mut count);
         done.extend(self.ready.drain(..));
         done.extend(self.ended.try_iter());
     }
 
-    /// Blocks until something has ended.
+    /// Blocks until an operation completes.
     pub fn wait(&mut self) -> Result<(), DiskError> {
         if self.ready.is_empty() {
-            let done = self.ended.recv().map_err(|_| gone(Path::new("")))?;
+            let done = self.ended.recv().map_err(|_| thread_exited(Path::new("")))?;
             self.ready.push_back(done);
         }
         Ok(())
@@ -162,68 +162,68 @@ impl Worker {
         Ok(Worker { jobs: Some(jobs), thread: Some(thread) })
     }
 
-    fn hand_over(&self, job: Job) -> Result<(), DiskError> {
-        let Some(jobs) = &self.jobs else { return Err(gone(&job.path)) };
-        jobs.send(job).map_err(|refused| gone(&refused.0.path))
+    fn enqueue(&self, job: Job) -> Result<(), DiskError> {
+        let Some(jobs) = &self.jobs else { return Err(thread_exited(&job.path)) };
+        jobs.send(job).map_err(|refused| thread_exited(&refused.0.path))
     }
 }
 
 impl Drop for Worker {
-    /// Waits until all that was handed over is done: a late write must not reach the disk after
-    /// the directory's lock has fallen.
+    /// Waits for all submitted jobs: no write may reach the disk after the directory's lock is
+    /// released.
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // The thread has nothing to tell but a panic, which was printed when it happened.
+            // The only possible error is a panic, which has already been printed.
             let _ = thread.join();
         }
     }
 }
 
-fn gone(path: &Path) -> DiskError {
+fn thread_exited(path: &Path) -> DiskError {
     let source = io::Error::other("the disk thread has exited");
     DiskError::new("submitting a write", path, source)
 }
 
 fn work(inbox: &Receiver<Job>, outbox: &Sender<Ended>, event: &OwnedFd) {
     for job in inbox {
-        let result = carry_out(&job);
+        let result = execute(&job);
         let Job { token, path, operation, .. } = job;
-        // Its memory is for the next one, which may come as soon as the loop knows.
+        // Free the buffer first: the loop may need the memory as soon as it sees the completion.
         drop(operation);
         if outbox.send(Ended { token, path, result }).is_err() {
             return;
         }
-        // It only fails when the counter is full, and then the loop is awake already.
+        // This fails only if the counter is full, in which case the loop is already awake.
         let _ = rustix::io::write(event, &1u64.to_ne_bytes());
     }
 }
 
-fn carry_out(job: &Job) -> Result<Brought, DiskError> {
+fn execute(job: &Job) -> Result<EngineOutput, DiskError> {
     let failed = |operation| move |source| DiskError::new(operation, &job.path, source);
     let Some(file) = &job.file else {
         return match &job.operation {
             Operation::Rename { from, to } => {
-                std::fs::rename(from, to).map(|()| Brought::Nothing).map_err(failed("rename"))
+                std::fs::rename(from, to).map(|()| EngineOutput::Nothing).map_err(failed("rename"))
             }
             Operation::Open { path, how } => {
-                open_file(path, *how).map(Brought::File).map_err(failed("open"))
+                open_file(path, *how).map(EngineOutput::File).map_err(failed("open"))
             }
-            _ => {
-                std::fs::remove_file(&job.path).map(|()| Brought::Nothing).map_err(failed("unlink"))
-            }
+            _ => std::fs::remove_file(&job.path)
+                .map(|()| EngineOutput::Nothing)
+                .map_err(failed("unlink")),
         };
     };
     let done = match &job.operation {
         Operation::Read { offset, length, .. } => {
             let bytes = read_at(file, *offset, *length).map_err(failed("pread"))?;
-            return Ok(Brought::Bytes(bytes));
+            return Ok(EngineOutput::Bytes(bytes));
         }
         Operation::WriteDurable { offset, blocks, .. } => {
             let written = file.write_all_at(blocks.blocks(), *offset);
             written.map_err(failed("pwrite"))?;
             if job.is_synced {
-                return Ok(Brought::Nothing);
+                return Ok(EngineOutput::Nothing);
             }
             file.sync_data().map_err(failed("fdatasync"))
         }
@@ -242,13 +242,13 @@ fn carry_out(job: &Job) -> Result<Brought, DiskError> {
         Operation::SyncFile { .. } => file.sync_data().map_err(failed("fdatasync")),
         Operation::SyncDirectory { .. } => file.sync_all().map_err(failed("fsync")),
         Operation::Remove { .. } | Operation::Rename { .. } | Operation::Open { .. } => {
-            unreachable!("what is done with names has no file")
+            unreachable!("operations on paths have no file")
         }
     };
-    done.map(|()| Brought::Nothing)
+    done.map(|()| EngineOutput::Nothing)
 }
 
-/// As many bytes as there are, `length` at most.
+/// Reads `length` bytes, or fewer at the end of the file.
 fn read_at(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; length];
     let mut read = 0;

@@ -27,29 +27,29 @@ use slab::Slab;
 
 use super::buffer::BlockBuffer;
 use super::disk::{Open, Operation, Token};
-use super::real::{Brought, Ended};
+use super::real::{Ended, EngineOutput};
 use crate::storage::error::DiskError;
 
-/// Slots of the ring: each of the eight operations that may be under way takes at most two.
+/// The ring's size: at most eight operations are in flight, each with at most two entries.
 const ENTRIES: u32 = 16;
 
 /// rustix's `OFlags::DSYNC` has the value of `O_SYNC` on its raw backend.
 const DSYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
 
-/// What a new file may be used for, before the process's mask: as std has it.
+/// The mode of a new file before the umask, as in `std`.
 const NEW_FILE_MODE: u32 = 0o666;
 
-/// The ring.
+/// An io_uring instance and its operations in flight.
 pub struct Uring {
     ring: IoUring,
-    under_way: Slab<UnderWay>,
-    /// Told whenever an operation has ended. Nobody reads it: the poll hears each telling as an
-    /// edge, whatever the counter holds.
+    in_flight: Slab<InFlight>,
+    /// Signalled on every completion. It is never read: the poller is edge-triggered and sees each
+    /// signal, whatever the counter's value.
     pub event: Arc<OwnedFd>,
 }
 
-/// An operation that the kernel has: its memory and files, until the last of its parts has ended.
-struct UnderWay {
+/// An operation in flight. It owns its buffers and files until its last part completes.
+struct InFlight {
     token: Token,
     path: PathBuf,
     memory: Memory,
@@ -58,24 +58,24 @@ struct UnderWay {
     opened: Option<File>,
 }
 
-/// What the kernel reads or fills while it works on an operation.
+/// The resources that the kernel uses during an operation.
 enum Memory {
     None,
-    /// Written whole or not at all.
+    /// A partial write of these is an error.
     Blocks(BlockBuffer),
-    /// Where only a part is written the disk is full.
+    /// A partial write of these means that the disk is full.
     Zeros(BlockBuffer),
-    /// The file alone: newer kernels look for it by its number only when they come to it.
-    Held(#[expect(dead_code, reason = "it stays open by this")] Arc<File>),
-    /// What is left of a plain write, and where it goes.
+    /// Keeps the file open: newer kernels resolve the descriptor only when they run the operation.
+    Held(#[expect(dead_code, reason = "it keeps the file open")] Arc<File>),
+    /// The file, offset and remaining bytes of a plain write.
     Rest(Arc<File>, u64, Bytes),
-    /// What a read fills, from where in the file, and how much of it is filled.
+    /// The file, offset and buffer of a read, and the number of bytes read so far.
     Into(Arc<File>, u64, Vec<u8>, usize),
-    /// The names of files, in their order. Held, and read by the kernel alone.
+    /// The path arguments, in order. Only the kernel reads them.
     Names(#[expect(dead_code, reason = "the kernel reads them")] [CString; 2]),
 }
 
-/// What a part is, in the low bits of its user data.
+/// The kind of a submission entry, stored in the low bits of its user data.
 #[derive(Clone, Copy)]
 enum Part {
     Write = 0,
@@ -90,21 +90,21 @@ enum Part {
 
 const PART_BITS: u32 = 3;
 
-/// A segment's file as it is opened for durable writes.
+/// A segment's descriptors for durable writes.
 pub struct Direct {
-    /// A write has ended only once it is durable; direct if the filesystem has that.
+    /// Opened with `O_DSYNC`, and with `O_DIRECT` if the filesystem supports it.
     synced: Arc<File>,
-    /// Direct, or nothing where the filesystem has no direct access.
+    /// Opened with `O_DIRECT`, or `None` if the filesystem does not support it.
     unsynced: Option<File>,
-    /// Whether the device writes through its cache: a synced write is then one operation for it.
+    /// Whether the device is write-through, so that a synchronous write is one device operation.
     writes_through: bool,
-    /// Whether there is a block device. Where there is none, a remote or stacked filesystem may not
-    /// take a synced write for what it is.
+    /// Whether the file is on a block device. A remote or stacked filesystem may not honour
+    /// `O_DSYNC`.
     has_device: bool,
 }
 
 impl Direct {
-    /// Opens the file for direct access, or notes that its filesystem has none.
+    /// Opens the file, with direct I/O if its filesystem supports that.
     pub fn open(path: &Path) -> io::Result<Direct> {
         let open = |flags: OFlags| {
             let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -125,17 +125,17 @@ impl Direct {
         Ok(Direct { synced, unsynced, writes_through, has_device })
     }
 
-    /// The file for reading whole blocks into aligned memory, past what memory has of it.
+    /// The descriptor for reading whole blocks into aligned memory, bypassing the page cache.
     pub fn for_reading(&self) -> Option<&File> {
         self.unsynced.as_ref()
     }
 
-    /// Whether the filesystem took the file for direct access.
+    /// Whether the filesystem supports direct I/O.
     pub fn has_direct_access(&self) -> bool {
         self.unsynced.is_some()
     }
 
-    /// How the log's writes become durable here, for the start-up line.
+    /// Describes how WAL writes become durable, for the startup log.
     pub fn describe(&self) -> &'static str {
         match (self.writes_through, &self.unsynced) {
             (true, _) => "direct synced writes",
@@ -146,14 +146,14 @@ impl Direct {
         }
     }
 
-    /// The file for whoever waits for each write by itself: where the ring would need two
-    /// operations for one. And whether a write to it is synced by itself.
+    /// The descriptor for blocking writes on a thread, if the ring would need two operations per
+    /// write. The flag is set if those writes need no separate sync.
     pub fn awaited(&self) -> Option<(&Arc<File>, bool)> {
         (!self.writes_through).then_some((&self.synced, self.has_device))
     }
 }
 
-/// Where the system tells of the device that the file is on; there may be none.
+/// The sysfs path of the file's device. The path may not exist.
 fn device(file: &File) -> Option<String> {
     let stat = rustix::fs::fstat(file).ok()?;
     let (major, minor) = (rustix::fs::major(stat.st_dev), rustix::fs::minor(stat.st_dev));
@@ -173,10 +173,10 @@ fn writes_through(device: &str) -> bool {
 }
 
 impl Uring {
-    /// Sets up a ring that keeps `lock` open for as long as the kernel works for it.
+    /// Creates a ring that keeps `lock` open while any of its operations is in flight.
     ///
     /// # Errors
-    /// The kernel has no io_uring, refuses it, or lacks an operation that is needed.
+    /// io_uring is unavailable or forbidden, or lacks a required operation.
     pub fn new(lock: &File) -> io::Result<Uring> {
         let ring = IoUring::builder().dontfork().build(ENTRIES)?;
         let mut probe = Probe::new();
@@ -190,14 +190,14 @@ impl Uring {
         }
         let event = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
         ring.submitter().register_eventfd(event.as_raw_fd())?;
-        // The lock falls with its last reference, and a ring gives up its registered files only
-        // once all its operations have ended: so a killed process's last write cannot reach the
+        // The lock is released with its last reference, and a ring drops its registered files only
+        // after all operations complete. A killed process's last write therefore cannot reach the
         // disk after its successor has read the log.
         ring.submitter().register_files(&[lock.as_raw_fd()])?;
-        Ok(Uring { ring, under_way: Slab::new(), event })
+        Ok(Uring { ring, in_flight: Slab::new(), event })
     }
 
-    /// Starts one operation on a file, which is called `path` now.
+    /// Starts an operation on `file`, which is now at `path`.
     pub fn submit(
         &mut self,
         token: Token,
@@ -211,10 +211,10 @@ impl Uring {
         let slot = self.begin(token, path);
         match operation {
             Operation::WriteDurable { offset, blocks, .. } => {
-                let under_way = &mut self.under_way[slot];
-                under_way.memory = Memory::Blocks(blocks);
-                let Memory::Blocks(blocks) = &under_way.memory else {
-                    unreachable!("it was put there just now");
+                let in_flight = &mut self.in_flight[slot];
+                in_flight.memory = Memory::Blocks(blocks);
+                let Memory::Blocks(blocks) = &in_flight.memory else {
+                    unreachable!("it was just assigned");
                 };
                 let bytes = blocks.blocks();
                 if let Some(synced) = synced {
@@ -222,8 +222,8 @@ impl Uring {
                     self.push(&[write.user_data(user_data(slot, Part::Write))]);
                 } else {
                     let fd = unsynced.unwrap_or(file).as_raw_fd();
-                    // The write's own completion is asked for although nothing is done with it: a
-                    // kernel that was told to skip it has been seen to lose the sync's, too.
+                    // Request the write's completion although it is unused: a kernel that was asked
+                    // to skip it has been seen to lose the sync's completion too.
                     let write = write(fd, bytes, offset)
                         .flags(squeue::Flags::IO_LINK)
                         .user_data(user_data(slot, Part::Write));
@@ -231,31 +231,31 @@ impl Uring {
                         .flags(types::FsyncFlags::DATASYNC)
                         .build()
                         .user_data(user_data(slot, Part::Fdatasync));
-                    under_way.parts = 2;
+                    in_flight.parts = 2;
                     self.push(&[write, sync]);
                 }
             }
             Operation::WriteZeros { offset, length, .. } => {
                 let fd = unsynced.unwrap_or(file).as_raw_fd();
-                // Not out of ZEROS, where the device would be told of each page.
+                // `ZEROS` is not physically contiguous, so it would need a descriptor per page.
                 let zeros = BlockBuffer::build(length, |out| out.resize(out.len() + length, 0));
                 let write = write(fd, zeros.blocks(), offset);
-                self.under_way[slot].memory = Memory::Zeros(zeros);
+                self.in_flight[slot].memory = Memory::Zeros(zeros);
                 self.push(&[write.user_data(user_data(slot, Part::Write))]);
             }
             Operation::Write { offset, bytes, .. } => {
                 let write = write(file.as_raw_fd(), &bytes, offset);
-                self.under_way[slot].memory = Memory::Rest(Arc::clone(file), offset, bytes);
+                self.in_flight[slot].memory = Memory::Rest(Arc::clone(file), offset, bytes);
                 self.push(&[write.user_data(user_data(slot, Part::Write))]);
             }
             Operation::Read { offset, length, .. } => {
                 let mut bytes = vec![0; length];
                 let entry = read(file.as_raw_fd(), &mut bytes, offset);
-                self.under_way[slot].memory = Memory::Into(Arc::clone(file), offset, bytes, 0);
+                self.in_flight[slot].memory = Memory::Into(Arc::clone(file), offset, bytes, 0);
                 self.push(&[entry.user_data(user_data(slot, Part::Read))]);
             }
             Operation::Release { offset, length, .. } => {
-                self.under_way[slot].memory = Memory::Held(Arc::clone(file));
+                self.in_flight[slot].memory = Memory::Held(Arc::clone(file));
                 let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
                 let release = opcode::Fallocate::new(types::Fd(file.as_raw_fd()), length)
                     .offset(offset)
@@ -264,25 +264,25 @@ impl Uring {
                 self.push(&[release.user_data(user_data(slot, Part::Fallocate))]);
             }
             Operation::SyncFile { .. } => {
-                self.under_way[slot].memory = Memory::Held(Arc::clone(file));
+                self.in_flight[slot].memory = Memory::Held(Arc::clone(file));
                 let sync = opcode::Fsync::new(types::Fd(file.as_raw_fd()))
                     .flags(types::FsyncFlags::DATASYNC)
                     .build();
                 self.push(&[sync.user_data(user_data(slot, Part::Fdatasync))]);
             }
             Operation::SyncDirectory { .. } => {
-                self.under_way[slot].memory = Memory::Held(Arc::clone(file));
+                self.in_flight[slot].memory = Memory::Held(Arc::clone(file));
                 let sync = opcode::Fsync::new(types::Fd(file.as_raw_fd())).build();
                 self.push(&[sync.user_data(user_data(slot, Part::Fsync))]);
             }
             Operation::Remove { .. } | Operation::Rename { .. } | Operation::Open { .. } => {
-                unreachable!("what is done with names has no file")
+                unreachable!("operations on paths have no file")
             }
         }
         self.enter(0).map_err(|source| DiskError::new("io_uring_enter", path, source))
     }
 
-    /// Starts what is done with names alone; errors name `path`.
+    /// Starts an operation on paths. Errors refer to `path`.
     pub fn submit_name(
         &mut self,
         token: Token,
@@ -310,7 +310,7 @@ impl Uring {
             _ => unreachable!("every other operation has a file"),
         };
         let slot = self.begin(token, path);
-        self.under_way[slot].memory = Memory::Names(names);
+        self.in_flight[slot].memory = Memory::Names(names);
         self.push(&[entry.user_data(user_data(slot, part))]);
         self.enter(0).map_err(|source| DiskError::new("io_uring_enter", path, source))
     }
@@ -318,15 +318,14 @@ impl Uring {
     fn begin(&mut self, token: Token, path: &Path) -> usize {
         let (path, memory) = (path.to_path_buf(), Memory::None);
         let (parts, failure, opened) = (1, None, None);
-        self.under_way.insert(UnderWay { token, path, memory, parts, failure, opened })
+        self.in_flight.insert(InFlight { token, path, memory, parts, failure, opened })
     }
 
     fn push(&mut self, entries: &[squeue::Entry]) {
-        // SAFETY: the memory of a write is a block buffer or bytes in `under_way`, and what a read
-        // fills and names are there too. All of these stay in their place on the heap, nobody else
-        // touches what a read fills, and they are dropped only after the kernel has reported the
-        // operation's end (see `reap` and `drop`): the rest of a plain write shares the memory of the
-        // whole.
+        // SAFETY: write buffers, read buffers and paths are all owned by `in_flight`. They do not
+        // move on the heap, nothing else accesses a read buffer, and they are dropped only after
+        // the kernel reports completion (see `reap` and `drop`). The remainder of a partial write
+        // shares the original buffer.
         let pushed = unsafe { self.ring.submission().push_multiple(entries) };
         pushed.expect("eight operations of two parts fit the ring");
     }
@@ -341,20 +340,20 @@ impl Uring {
         }
     }
 
-    /// Appends what has ended.
+    /// Appends the completed operations.
     ///
     /// # Errors
-    /// The kernel takes no more operations.
+    /// The kernel rejected a submission.
     pub fn reap(&mut self, done: &mut Vec<Ended>) -> Result<(), DiskError> {
         let mut again = Vec::new();
         for completion in self.ring.completion() {
             let slot = (completion.user_data() >> PART_BITS) as usize;
             let part = completion.user_data() & ((1 << PART_BITS) - 1);
-            let under_way = &mut self.under_way[slot];
-            let rest = under_way.end_part(part, completion.result());
+            let in_flight = &mut self.in_flight[slot];
+            let rest = in_flight.end_part(part, completion.result());
             again.extend(rest.map(|rest| rest.user_data(completion.user_data())));
-            if under_way.parts == 0 {
-                done.push(self.under_way.remove(slot).ended());
+            if in_flight.parts == 0 {
+                done.push(self.in_flight.remove(slot).ended());
             }
         }
         if again.is_empty() {
@@ -365,31 +364,31 @@ impl Uring {
         entered.map_err(|source| DiskError::new("io_uring_enter", Path::new("io_uring"), source))
     }
 
-    /// Blocks until something has ended.
+    /// Blocks until an operation completes.
     pub fn wait(&mut self) -> Result<(), DiskError> {
         let entered = self.enter(1);
         entered.map_err(|source| DiskError::new("io_uring_enter", Path::new("io_uring"), source))
     }
 }
 
-impl UnderWay {
-    /// What has come of it, once its last part has ended.
+impl InFlight {
+    /// The operation's result, once its last part has completed.
     fn ended(self) -> Ended {
-        let UnderWay { token, path, memory, failure, opened, .. } = self;
-        let brought = match (memory, opened) {
+        let InFlight { token, path, memory, failure, opened, .. } = self;
+        let output = match (memory, opened) {
             (Memory::Into(_, _, mut bytes, filled), _) => {
                 bytes.truncate(filled);
-                Brought::Bytes(bytes)
+                EngineOutput::Bytes(bytes)
             }
-            (_, Some(file)) => Brought::File(file),
-            (_, None) => Brought::Nothing,
+            (_, Some(file)) => EngineOutput::File(file),
+            (_, None) => EngineOutput::Nothing,
         };
-        Ended { token, path, result: failure.map_or(Ok(brought), Err) }
+        Ended { token, path, result: failure.map_or(Ok(output), Err) }
     }
 
-    /// Takes note of a part's end. A plain write of which a part was written, as it happens where
-    /// the disk is nearly full, goes on with the rest, which says why: that is no retry. So does a
-    /// read, until nothing comes: that is the file's end.
+    /// Records a part's completion, and returns a follow-up entry if one is needed. A short plain
+    /// write, as on a nearly full disk, continues with the remainder to obtain the error; that is
+    /// not a retry. A short read continues until it reaches the end of the file.
     fn end_part(&mut self, part: u64, result: i32) -> Option<squeue::Entry> {
         self.parts -= 1;
         let operation = match part {
@@ -415,7 +414,7 @@ impl UnderWay {
                 return None;
             }
             (6, fd, _) => {
-                // SAFETY: the kernel has just opened it for this operation, and nobody else knows it.
+                // SAFETY: the kernel just opened `fd` for this operation, and nothing else owns it.
                 self.opened = Some(unsafe { File::from_raw_fd(fd) });
                 return None;
             }
@@ -460,9 +459,9 @@ fn c_name(path: &Path) -> Result<CString, DiskError> {
     name.map_err(|_| invalid())
 }
 
-/// As [`Disk::open`](super::disk::Disk::open) opens files that are no segments. Not `NONBLOCK`: kernels
-/// before 6.5 then fail the ring's reads with EAGAIN where the device can't do without waiting, as
-/// encrypted ones. A pipe that is opened for reading and writing doesn't block either.
+/// The flags that [`Disk::open`](super::disk::Disk::open) uses for files other than segments, but
+/// without `NONBLOCK`: with it, kernels before 6.5 fail ring reads with `EAGAIN` on devices that
+/// must block, such as encrypted ones. Opening a pipe read-write does not block anyway.
 fn open_flags(how: Open) -> OFlags {
     let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match how {
@@ -478,15 +477,15 @@ fn user_data(slot: usize, part: Part) -> u64 {
 impl Drop for Uring {
     fn drop(&mut self) {
         let mut done = Vec::new();
-        while !self.under_way.is_empty() {
+        while !self.in_flight.is_empty() {
             if self.wait().is_err() || self.reap(&mut done).is_err() {
                 // The kernel may still read the buffers: they must never be freed.
-                std::mem::forget(std::mem::take(&mut self.under_way));
+                std::mem::forget(std::mem::take(&mut self.in_flight));
                 return;
             }
         }
-        // The kernel ends a ring some time after its last user; the lock need not wait for that
-        // now. A failure only means that it does.
+        // The kernel tears a ring down asynchronously, so release the lock now. A failure only
+        // delays the release.
         let _ = self.ring.submitter().unregister_files();
     }
 }
@@ -497,7 +496,7 @@ mod tests {
     use crate::storage::{StorageError, lock};
 
     #[test]
-    fn segment_is_opened_so_that_a_write_ends_when_it_is_durable() {
+    fn segment_is_opened_with_dsync() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("segment");
         File::create(&path).unwrap();
@@ -520,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn ring_keeps_the_directory_locked_until_it_has_ended() {
+    fn ring_keeps_the_directory_locked_until_dropped() {
         let directory = tempfile::tempdir().unwrap();
         let held = lock::acquire(directory.path()).unwrap();
         let ring = match Uring::new(&held.file) {

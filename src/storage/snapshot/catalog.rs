@@ -15,26 +15,26 @@ use crate::types::{ClusterId, LogIndex, SnapshotId, Term};
 /// Bytes read at a time.
 const WINDOW_BYTES: usize = 256 * 1024;
 
-/// What is added to the name of a damaged snapshot that another one has replaced.
-const ASIDE: &str = "damaged";
+/// The file name suffix of a quarantined snapshot.
+const QUARANTINE_SUFFIX: &str = "damaged";
 
 /// The snapshots of a directory.
-pub struct Shelf {
-    /// Where they are.
+pub struct SnapshotCatalog {
+    /// The snapshot directory's path.
     pub directory: PathBuf,
-    /// That directory, open.
+    /// The open directory.
     pub names: FileId,
-    /// The newest whole one: its header, and its length in bytes.
+    /// The header and length in bytes of the newest valid snapshot.
     pub newest: Option<(SnapshotHeader, u64)>,
-    /// Those before it with their lengths, oldest first. They were not looked into.
+    /// The older snapshots and their lengths, oldest first. They have not been verified.
     pub older: Vec<(SnapshotId, u64)>,
-    /// Those after it. None is whole.
+    /// The newer snapshots, all of which are corrupt.
     pub damaged: Vec<Damaged>,
 }
 
-/// A snapshot that is not what was written.
+/// A corrupt snapshot.
 pub struct Damaged {
-    /// What its name says.
+    /// The ID in its file name.
     pub id: SnapshotId,
     offset: u64,
     what: String,
@@ -45,22 +45,22 @@ pub fn name(id: SnapshotId) -> String {
     format!("{:016}-{}.snap", id.index.0, id.term.0)
 }
 
-/// Where the snapshot is.
+/// The snapshot's path.
 pub fn path(directory: &Path, id: SnapshotId) -> PathBuf {
     directory.join(name(id))
 }
 
-/// The snapshot that a name stands for.
+/// Parses a snapshot's file name.
 pub fn parse(text: &str) -> Option<SnapshotId> {
     let (index, term) = text.strip_suffix(".snap")?.split_once('-')?;
     let id = SnapshotId { index: LogIndex(index.parse().ok()?), term: Term(term.parse().ok()?) };
     (id.index > LogIndex::ZERO && name(id) == text).then_some(id)
 }
 
-/// The snapshots in a directory by their names, oldest first; none where there is no directory.
+/// The snapshot IDs in a directory's file names, oldest first. A missing directory has none.
 ///
 /// # Errors
-/// The disk's.
+/// A disk operation failed.
 pub fn ids(disk: &mut dyn Disk, directory: &Path) -> Result<Vec<SnapshotId>, StorageError> {
     if disk.kind(directory)?.is_none() {
         return Ok(Vec::new());
@@ -71,24 +71,29 @@ pub fn ids(disk: &mut dyn Disk, directory: &Path) -> Result<Vec<SnapshotId>, Sto
     Ok(ids)
 }
 
-impl Shelf {
-    /// Removes temporary files, makes all names durable, and finds the newest whole snapshot.
+impl SnapshotCatalog {
+    /// Removes temporary files, syncs the directory, and finds the newest valid snapshot.
     ///
     /// # Errors
-    /// The disk's; the newest snapshot is damaged and there is no whole one before it; one is
-    /// another cluster's, or of a newer format.
+    /// A disk operation failed, all snapshots are corrupt, or one belongs to another cluster or has
+    /// a newer format.
     pub fn open(
         disk: &mut dyn Disk,
         data: &Path,
         cluster: ClusterId,
-    ) -> Result<Shelf, StorageError> {
+    ) -> Result<SnapshotCatalog, StorageError> {
         let directory = data.join("snap");
         disk.create_directory(&directory)?;
         let names = disk.open(&directory, Open::Directory)?;
-        let mut shelf =
-            Shelf { directory, names, newest: None, older: Vec::new(), damaged: Vec::new() };
-        match shelf.fill(disk, cluster) {
-            Ok(()) => Ok(shelf),
+        let mut catalog = SnapshotCatalog {
+            directory,
+            names,
+            newest: None,
+            older: Vec::new(),
+            damaged: Vec::new(),
+        };
+        match catalog.fill(disk, cluster) {
+            Ok(()) => Ok(catalog),
             Err(error) => {
                 disk.close(names);
                 Err(error)
@@ -97,31 +102,31 @@ impl Shelf {
     }
 
     fn fill(&mut self, disk: &mut dyn Disk, cluster: ClusterId) -> Result<(), StorageError> {
-        let shelf = self;
-        let mut found = list(disk, &shelf.directory)?;
-        // A crash may have left a name that isn't durable yet; the log may go on behind it.
-        disk.sync(shelf.names)?;
+        let catalog = self;
+        let mut found = list(disk, &catalog.directory)?;
+        // A crash may have left a name that is not durable yet, and the log may come to rely on it.
+        disk.sync(catalog.names)?;
         found.sort_unstable();
         while let Some(id) = found.pop() {
-            let path = path(&shelf.directory, id);
+            let path = path(&catalog.directory, id);
             match verify(disk, &path, id, cluster) {
                 Ok(whole) => {
-                    shelf.newest = Some(whole);
+                    catalog.newest = Some(whole);
                     break;
                 }
                 Err(StorageError::Corrupt { offset, what, .. }) => {
-                    shelf.damaged.push(Damaged { id, offset, what });
+                    catalog.damaged.push(Damaged { id, offset, what });
                 }
                 Err(other) => return Err(other),
             }
         }
-        if shelf.newest.is_none()
-            && let Some(damaged) = shelf.damaged.first()
+        if catalog.newest.is_none()
+            && let Some(damaged) = catalog.damaged.first()
         {
-            return Err(shelf.refusal(damaged));
+            return Err(catalog.refusal(damaged));
         }
         for id in found {
-            let path = path(&shelf.directory, id);
+            let path = path(&catalog.directory, id);
             if disk.kind(&path)? != Some(FileKind::Regular) {
                 log::warn!("{} is not a regular file: ignored", path.display());
                 continue;
@@ -129,50 +134,51 @@ impl Shelf {
             let file = disk.open(&path, Open::Existing)?;
             let length = disk.length(file);
             disk.close(file);
-            shelf.older.push((id, length?));
+            catalog.older.push((id, length?));
         }
         Ok(())
     }
 
-    /// The newest whole snapshot.
+    /// The ID of the newest valid snapshot.
     pub fn newest_id(&self) -> Option<SnapshotId> {
         self.newest.as_ref().map(|(header, _)| header.id)
     }
 
-    /// Why a directory with this snapshot is not used.
+    /// The error to report when this corrupt snapshot prevents recovery.
     pub fn refusal(&self, damaged: &Damaged) -> StorageError {
         StorageError::corrupt(&path(&self.directory, damaged.id), damaged.offset, &damaged.what)
     }
 
-    /// Recovery has ended well: what is damaged makes way, and is kept for inspection.
+    /// Renames the corrupt snapshots to keep them for inspection. Call it after recovery succeeds.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn put_aside(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
         let newest = self.newest_id().map(name).unwrap_or_default();
         for damaged in std::mem::take(&mut self.damaged) {
             log::error!(
                 "{}; recovering from snapshot {newest} and the log after it; the corrupt file is \
-                 kept with the suffix .{ASIDE}",
+                 kept with the suffix .{QUARANTINE_SUFFIX}",
                 self.refusal(&damaged)
             );
             let path = path(&self.directory, damaged.id);
-            let aside = self.directory.join(format!("{}.{ASIDE}", name(damaged.id)));
-            disk.rename(&path, &aside)?;
+            let quarantined =
+                self.directory.join(format!("{}.{QUARANTINE_SUFFIX}", name(damaged.id)));
+            disk.rename(&path, &quarantined)?;
             disk.sync(self.names)?;
         }
-        self.bound_aside(disk)
+        self.prune_quarantined(disk)
     }
 
-    /// The newest few that were put aside are kept.
-    fn bound_aside(&self, disk: &mut dyn Disk) -> Result<(), StorageError> {
+    /// Removes all but the newest few quarantined snapshots.
+    fn prune_quarantined(&self, disk: &mut dyn Disk) -> Result<(), StorageError> {
         let names = disk.list(&self.directory)?.into_iter().map(|(name, _)| name);
-        let id = |name: &str| parse(name.strip_suffix(ASIDE)?.strip_suffix('.')?);
-        let mut aside: Vec<SnapshotId> = names.filter_map(|name| id(&name)).collect();
-        aside.sort_unstable();
-        let surplus = aside.len().saturating_sub(limits::DAMAGED_KEPT);
-        for id in aside.drain(..surplus) {
-            let path = self.directory.join(format!("{}.{ASIDE}", name(id)));
+        let id = |name: &str| parse(name.strip_suffix(QUARANTINE_SUFFIX)?.strip_suffix('.')?);
+        let mut quarantined: Vec<SnapshotId> = names.filter_map(|name| id(&name)).collect();
+        quarantined.sort_unstable();
+        let surplus = quarantined.len().saturating_sub(limits::DAMAGED_KEPT);
+        for id in quarantined.drain(..surplus) {
+            let path = self.directory.join(format!("{}.{QUARANTINE_SUFFIX}", name(id)));
             log::warn!("removing {} to keep newer ones", path.display());
             disk.remove(&path)?;
         }
@@ -180,7 +186,7 @@ impl Shelf {
     }
 }
 
-/// Removes temporary files; the snapshots among the rest.
+/// Removes temporary files and returns the IDs of the snapshots.
 fn list(disk: &mut dyn Disk, directory: &Path) -> Result<Vec<SnapshotId>, StorageError> {
     let mut found = Vec::new();
     for (name, kind) in disk.list(directory)? {
@@ -189,7 +195,7 @@ fn list(disk: &mut dyn Disk, directory: &Path) -> Result<Vec<SnapshotId>, Storag
             None if name.ends_with(".tmp") && kind == FileKind::Regular => {
                 disk.remove(&directory.join(name))?;
             }
-            None if name.ends_with(ASIDE) => {}
+            None if name.ends_with(QUARANTINE_SUFFIX) => {}
             None => {
                 log::warn!("{} is not a snapshot: ignored", directory.join(name).display());
             }
@@ -198,10 +204,10 @@ fn list(disk: &mut dyn Disk, directory: &Path) -> Result<Vec<SnapshotId>, Storag
     Ok(found)
 }
 
-/// Reads a snapshot's header, and nothing behind it.
+/// Reads only a snapshot's header.
 ///
 /// # Errors
-/// The disk's, or what is there is not the beginning of a snapshot.
+/// A disk operation failed, or the file does not start with a valid header.
 pub fn read_header(disk: &mut dyn Disk, path: &Path) -> Result<SnapshotHeader, StorageError> {
     if disk.kind(path)? != Some(FileKind::Regular) {
         return Err(StorageError::corrupt(path, 0, "not a regular file"));
@@ -220,10 +226,10 @@ pub fn read_header(disk: &mut dyn Disk, path: &Path) -> Result<SnapshotHeader, S
     header.ok_or_else(|| StorageError::corrupt(path, 0, "it has no header"))
 }
 
-/// Reads a snapshot to its end; its header and its length.
+/// Verifies a whole snapshot, and returns its header and length.
 ///
 /// # Errors
-/// The disk's; it is not that snapshot, whole, or another cluster's.
+/// A disk operation failed, or the file is corrupt or has another ID or cluster.
 pub fn verify(
     disk: &mut dyn Disk,
     path: &Path,
@@ -243,10 +249,10 @@ pub fn verify(
     Ok((header, length))
 }
 
-/// The same for any snapshot, whoever's it is.
+/// Like [`verify`], but accepts any ID and cluster.
 ///
 /// # Errors
-/// The disk's, or what is there is not a whole snapshot.
+/// A disk operation failed, or the file is not a valid snapshot.
 pub fn read(disk: &mut dyn Disk, path: &Path) -> Result<(SnapshotHeader, u64), StorageError> {
     if disk.kind(path)? != Some(FileKind::Regular) {
         return Err(StorageError::corrupt(path, 0, "not a regular file"));
@@ -260,16 +266,16 @@ pub fn read(disk: &mut dyn Disk, path: &Path) -> Result<(SnapshotHeader, u64), S
         true
     });
     disk.close(file);
-    let (header, length) = header.zip(end?).expect("a whole snapshot begins with a header");
+    let (header, length) = header.zip(end?).expect("a valid snapshot starts with a header");
     Ok((header, length))
 }
 
-/// Decodes a snapshot's file until `goes_on` says no (`None`) or it ends (its length in bytes).
+/// Decodes a snapshot file. Returns its length in bytes, or `None` if `visit` returned `false`.
 fn decode(
     disk: &mut dyn Disk,
     file: FileId,
     path: &Path,
-    mut goes_on: impl FnMut(SnapshotItem) -> bool,
+    mut visit: impl FnMut(SnapshotItem) -> bool,
 ) -> Result<Option<u64>, StorageError> {
     let wrong = |error: SnapshotError| match error.fault {
         SnapshotFault::UnknownVersion(_) | SnapshotFault::BadSection => {
@@ -285,7 +291,7 @@ fn decode(
         at += read as u64;
         let mut input = &window[..read];
         while let Some(item) = decoder.decode(&mut input).map_err(wrong)? {
-            if !goes_on(item) {
+            if !visit(item) {
                 return Ok(None);
             }
         }
@@ -295,3 +301,7 @@ fn decode(
     }
     Ok(Some(decoder.finish().map_err(wrong)?.bytes))
 }
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::SnapshotCatalog as Shelf;

@@ -12,21 +12,21 @@ use crate::limits;
 use crate::storage::error::{DiskError, StorageError};
 use crate::storage::io::disk::{Disk, FileId, Open, Operation, Outcome, Token};
 
-/// A file that is to go.
-struct Unwanted {
+/// A file to remove.
+struct ObsoleteFile {
     path: PathBuf,
-    /// Bytes that were written to it.
+    /// The number of bytes written to it.
     length: u64,
-    /// If it is open already: it is the sweep's to close.
+    /// Its descriptor, if it is already open. The sweep closes it.
     file: Option<FileId>,
 }
 
-/// The operation that is under way.
+/// The operation in flight.
 enum Step {
     Open,
     Remove,
-    Names,
-    /// Space is given back, up to here.
+    SyncDir,
+    /// Space is being freed up to this offset.
     Release {
         through: u64,
     },
@@ -35,47 +35,47 @@ enum Step {
     },
 }
 
-/// The files that are to go, and how far the first of them is gone.
+/// The queue of files to remove, and the progress on the first.
 pub struct Sweep {
-    names: FileId,
-    queue: VecDeque<Unwanted>,
-    under_way: Option<Step>,
+    dir_file: FileId,
+    queue: VecDeque<ObsoleteFile>,
+    in_flight: Option<Step>,
     is_stopped: bool,
 }
 
 impl Sweep {
-    /// For a directory, open as `names`.
-    pub fn new(names: FileId) -> Sweep {
-        Sweep { names, queue: VecDeque::new(), under_way: None, is_stopped: false }
+    /// Creates a sweep for the open directory `dir_file`.
+    pub fn new(dir_file: FileId) -> Sweep {
+        Sweep { dir_file, queue: VecDeque::new(), in_flight: None, is_stopped: false }
     }
 
-    /// The file at `path`, of `length` bytes, is no longer wanted, nor what it is open as.
-    /// After a stop it stays where it is: the step that is under way belongs to another one.
+    /// Queues the file at `path`, of `length` bytes, for removal, and takes over its descriptor.
+    /// Does nothing after a stop, because the step in flight belongs to another file.
     pub fn push(&mut self, path: PathBuf, length: u64, file: Option<FileId>) {
         if !self.is_stopped {
-            self.queue.push_back(Unwanted { path, length, file });
+            self.queue.push_back(ObsoleteFile { path, length, file });
         }
     }
 
-    /// Begins no further step. The names that are left go when the directory is opened again, and
-    /// the space of what has none with this process.
+    /// Starts no further step. The next startup removes the remaining files, and process exit frees
+    /// those that are already unlinked.
     pub fn stop(&mut self) {
         self.queue.clear();
         self.is_stopped = true;
     }
 
-    /// Whether an operation is under way.
+    /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
-        self.under_way.is_some()
+        self.in_flight.is_some()
     }
 
-    /// Begins with the next file unless one is on its way out. Whether the removal of a small one is
-    /// durable is all the same: what a crash brings back goes when the directory is opened again.
+    /// Starts removing the next file, unless a removal is in progress. A small file's removal need
+    /// not be durable: if a crash restores the file, the next startup removes it.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn go_on(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
-        if self.under_way.is_some() || self.is_stopped {
+        if self.in_flight.is_some() || self.is_stopped {
             return Ok(());
         }
         let Some(next) = self.queue.front_mut() else {
@@ -98,26 +98,26 @@ impl Sweep {
         step: Step,
         operation: Operation,
     ) -> Result<(), StorageError> {
-        assert!(self.under_way.is_none(), "one step at a time");
-        self.under_way = Some(step);
+        assert!(self.in_flight.is_none(), "one step at a time");
+        self.in_flight = Some(step);
         Ok(disk.submit(Token::Sweep, operation)?)
     }
 
-    /// A step has ended.
+    /// Handles a step's completion.
     ///
     /// # Errors
-    /// The disk's. That space cannot be given back in parts is none: it goes all at once.
+    /// A disk operation failed. If hole punching is unavailable, the file is freed at once instead.
     pub fn ended(
         &mut self,
         disk: &mut dyn Disk,
         result: Result<Outcome, DiskError>,
     ) -> Result<(), StorageError> {
-        let step = self.under_way.take().expect("only a step that is under way ends");
-        let goes_at_once = |error: &DiskError| error.is_full() || error.is_unsupported();
+        let step = self.in_flight.take().expect("a step is in flight");
+        let cannot_punch = |error: &DiskError| error.is_full() || error.is_unsupported();
         let Some(first) = self.queue.front_mut() else {
             // A stop has emptied the queue meanwhile.
             return match result {
-                Err(error) if !goes_at_once(&error) => Err(error.into()),
+                Err(error) if !cannot_punch(&error) => Err(error.into()),
                 _ => Ok(()),
             };
         };
@@ -128,25 +128,25 @@ impl Sweep {
             }
             (Step::Remove, None) => {
                 result?;
-                self.end_first(disk)
+                self.finish_first(disk)
             }
             (Step::Remove, Some(_)) => {
                 result?;
-                let file = self.names;
-                self.begin(disk, Step::Names, Operation::SyncDirectory { file })
+                let file = self.dir_file;
+                self.begin(disk, Step::SyncDir, Operation::SyncDirectory { file })
             }
-            (Step::Names, Some(file)) => {
+            (Step::SyncDir, Some(file)) => {
                 result?;
                 // Punching holes would zero a backup that links to the file or is reading it.
                 if disk.is_shared(file) {
-                    self.end_first(disk)
+                    self.finish_first(disk)
                 } else {
                     self.release(disk, file, 0)
                 }
             }
             (Step::Release { through }, Some(file)) => match result {
-                // The filesystem can't, or has no space to note it: what is left goes at once.
-                Err(error) if goes_at_once(&error) => self.end_first(disk),
+                // Hole punching is unsupported or needs space itself, so free the rest at once.
+                Err(error) if cannot_punch(&error) => self.finish_first(disk),
                 result => {
                     result?;
                     self.begin(disk, Step::Sync { through }, Operation::SyncFile { file })
@@ -156,8 +156,8 @@ impl Sweep {
                 result?;
                 self.release(disk, file, through)
             }
-            (Step::Names | Step::Release { .. } | Step::Sync { .. }, None) => {
-                unreachable!("a file whose space is given back in steps is open")
+            (Step::SyncDir | Step::Release { .. } | Step::Sync { .. }, None) => {
+                unreachable!("a file that is freed incrementally is open")
             }
         }
     }
@@ -171,13 +171,13 @@ impl Sweep {
         let all = self.queue.front().map_or(0, |first| first.length);
         let length = (all - offset).min(limits::SWEEP_STEP_BYTES);
         if length == 0 {
-            return self.end_first(disk);
+            return self.finish_first(disk);
         }
         let step = Step::Release { through: offset + length };
         self.begin(disk, step, Operation::Release { file, offset, length })
     }
 
-    fn end_first(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
+    fn finish_first(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
         let first = self.queue.pop_front();
         if let Some(file) = first.and_then(|first| first.file) {
             disk.close(file);

@@ -10,46 +10,46 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::catalog;
-use super::catalog::Shelf;
+use super::catalog::SnapshotCatalog;
 use super::cleanup::Sweep;
-use super::reader::{Kept, PieceRead, Read, Reads, opened};
+use super::reader::{ChunkRead, Kept, Read, Reads, opened};
 use crate::limits;
 use crate::storage::error::{DiskError, StorageError};
 use crate::storage::io::disk::{Disk, FileId, Open, Operation, Outcome, Token};
 use crate::types::{LogIndex, SnapshotId, SnapshotKind};
 
-/// What became of a snapshot.
+/// The progress or result of a snapshot operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotEvent {
-    /// Bytes were written, not durably: everything before this offset.
+    /// A prefix of the snapshot was written, but is not durable yet.
     Written {
-        /// Whose work it is.
+        /// Whether the snapshot is local or received.
         kind: SnapshotKind,
-        /// Which one.
+        /// The snapshot's ID.
         id: SnapshotId,
-        /// The offset behind the last byte.
+        /// The length of the prefix.
         through: u64,
     },
-    /// The whole snapshot is durable under its name, or a newer one was before it came to that. It
-    /// may still be said of one that was given up just before.
+    /// The snapshot is durable under its final name, or a newer one became durable first. This may
+    /// also be reported for a snapshot that was just abandoned.
     Durable {
-        /// Whose work it was.
+        /// Whether the snapshot is local or received.
         kind: SnapshotKind,
-        /// Which one.
+        /// The snapshot's ID.
         id: SnapshotId,
     },
-    /// The disk is full: the snapshot was given up.
+    /// The snapshot was abandoned because the disk is full.
     Full {
-        /// Whose work it was.
+        /// Whether the snapshot is local or received.
         kind: SnapshotKind,
-        /// Which one.
+        /// The snapshot's ID.
         id: SnapshotId,
     },
-    /// A piece was read.
+    /// A chunk was read.
     Read {
-        /// What was asked for.
-        piece: PieceRead,
-        /// All of its bytes, or `None` where there is no such snapshot any more.
+        /// The request.
+        piece: ChunkRead,
+        /// The requested bytes, or `None` if the snapshot no longer exists.
         bytes: Option<Bytes>,
     },
 }
@@ -57,7 +57,7 @@ pub enum SnapshotEvent {
 /// The snapshot files of a directory.
 pub struct Snapshots {
     directory: PathBuf,
-    names: FileId,
+    dir_file: FileId,
     /// Durable under their names, oldest first.
     kept: Vec<Kept>,
     own: Slot,
@@ -65,15 +65,15 @@ pub struct Snapshots {
     reads: Reads,
     sweep: Sweep,
     events: VecDeque<SnapshotEvent>,
-    /// Makes the names of temporary files differ.
-    begun: u64,
+    /// A counter that makes temporary file names unique.
+    started: u64,
 }
 
 /// The one unfinished snapshot of a kind.
 #[derive(Default)]
 struct Slot {
     writing: Option<Writing>,
-    under_way: Option<Step>,
+    in_flight: Option<Step>,
 }
 
 struct Writing {
@@ -82,20 +82,20 @@ struct Writing {
     /// `None` until it is open.
     file: Option<FileId>,
     queue: VecDeque<Bytes>,
-    /// Where the next bytes that are handed over belong.
+    /// The offset after the last queued byte.
     queued: u64,
-    /// Where the next bytes that are written belong.
+    /// The offset after the last written byte.
     written: u64,
     /// Bytes that were written since the last sync.
     unsynced: u64,
-    /// The whole length, once it was said.
+    /// The total length, set by `finish`.
     length: Option<u64>,
 }
 
-/// The operation that is under way for a kind.
+/// The operation in flight for a snapshot kind.
 enum Step {
     Open,
-    /// The opening of a file that was given up meanwhile.
+    /// An open of a file that has since been abandoned.
     OrphanOpen {
         path: PathBuf,
     },
@@ -103,9 +103,9 @@ enum Step {
         bytes: u64,
     },
     Sync,
-    /// A write or sync of a file that was given up meanwhile.
+    /// A write or sync of a file that has since been abandoned.
     Orphan,
-    /// The file is being renamed. It can't be given up any more.
+    /// The file is being renamed, and can no longer be abandoned.
     Rename {
         id: SnapshotId,
         length: u64,
@@ -120,9 +120,9 @@ enum Step {
 }
 
 impl Slot {
-    /// The file at `path` is given up: what is under way for it is nobody's.
+    /// Detaches the operation in flight from the abandoned file at `path`.
     fn orphan(&mut self, path: &Path) {
-        self.under_way = match self.under_way.take() {
+        self.in_flight = match self.in_flight.take() {
             Some(Step::Open) => Some(Step::OrphanOpen { path: path.to_path_buf() }),
             Some(Step::Write { .. } | Step::Sync) => Some(Step::Orphan),
             other => other,
@@ -131,26 +131,26 @@ impl Slot {
 }
 
 impl Snapshots {
-    /// With what was found when the directory was opened.
-    pub fn new(shelf: Shelf) -> Snapshots {
-        let newest = shelf.newest.iter().map(|(header, length)| (header.id, *length));
-        let kept = shelf.older.into_iter().chain(newest);
+    /// Starts with the snapshots found at startup.
+    pub fn new(catalog: SnapshotCatalog) -> Snapshots {
+        let newest = catalog.newest.iter().map(|(header, length)| (header.id, *length));
+        let kept = catalog.older.into_iter().chain(newest);
         let mut snapshots = Snapshots {
-            directory: shelf.directory,
-            names: shelf.names,
+            directory: catalog.directory,
+            dir_file: catalog.names,
             kept: kept.map(|(id, length)| Kept { id, length, file: None }).collect(),
             own: Slot::default(),
             received: Slot::default(),
             reads: Reads::default(),
-            sweep: Sweep::new(shelf.names),
+            sweep: Sweep::new(catalog.names),
             events: VecDeque::new(),
-            begun: 0,
+            started: 0,
         };
         snapshots.drop_surplus(limits::SNAPSHOTS_KEPT);
         snapshots
     }
 
-    /// Those before the newest `wanted` are no longer wanted.
+    /// Queues all but the newest `wanted` snapshots for removal.
     pub(crate) fn drop_surplus(&mut self, wanted: usize) {
         let surplus = self.kept.len().saturating_sub(wanted);
         for old in self.kept.drain(..surplus) {
@@ -163,19 +163,19 @@ impl Snapshots {
         self.kept.iter().map(|kept| (kept.id, kept.length))
     }
 
-    /// Up to where the log may be compacted: the end of the second newest snapshot, or of the only
-    /// one, or nothing.
+    /// The index up to which the log may be compacted: the end of the second newest snapshot, or of
+    /// the only one, or 0.
     pub fn covered(&self) -> LogIndex {
         let before_newest = self.kept.len().saturating_sub(2);
         self.kept.get(before_newest).map_or(LogIndex::ZERO, |kept| kept.id.index)
     }
 
-    /// What happened, oldest first.
+    /// Takes the oldest pending event.
     pub fn next_event(&mut self) -> Option<SnapshotEvent> {
         self.events.pop_front()
     }
 
-    /// Whether something happened that was not yet taken.
+    /// Whether an event is pending.
     pub fn has_event(&self) -> bool {
         !self.events.is_empty()
     }
@@ -187,10 +187,10 @@ impl Snapshots {
         }
     }
 
-    /// Takes bytes of a snapshot; offset 0 begins a new one and gives up an unfinished one.
+    /// Queues snapshot bytes. Offset 0 starts a new snapshot and abandons an unfinished one.
     ///
     /// # Errors
-    /// The disk's, unless it is full.
+    /// A disk operation failed for a reason other than a full disk.
     pub fn write(
         &mut self,
         disk: &mut dyn Disk,
@@ -199,29 +199,32 @@ impl Snapshots {
         offset: u64,
         bytes: Bytes,
     ) -> Result<(), StorageError> {
-        assert!(!bytes.is_empty(), "a slice has bytes");
-        assert!(bytes.len() <= limits::SNAPSHOT_QUEUE_BYTES, "a slice is bounded");
+        assert!(!bytes.is_empty(), "a chunk is not empty");
+        assert!(bytes.len() <= limits::SNAPSHOT_QUEUE_BYTES, "a chunk fits in the queue");
         if offset == 0 {
             self.abandon(disk, kind)?;
             self.begin(kind, id);
         }
         let slot = self.slot(kind);
         let Some(writing) = slot.writing.as_mut().filter(|writing| writing.id == id) else {
-            // It was given up, and the event that says so is on its way.
+            // The snapshot was abandoned, and the caller has not seen the event yet.
             return Ok(());
         };
         assert_eq!(writing.queued, offset, "a snapshot is written without gaps");
-        assert!(writing.length.is_none(), "nothing follows on the end");
+        assert!(writing.length.is_none(), "no write follows finish");
         writing.queued += bytes.len() as u64;
         writing.queue.push_back(bytes);
         let waiting = writing.queued - writing.written;
-        assert!(waiting <= limits::SNAPSHOT_QUEUE_BYTES as u64, "bounded: the caller waits");
-        self.go_on(disk, kind)
+        assert!(
+            waiting <= limits::SNAPSHOT_QUEUE_BYTES as u64,
+            "the caller keeps the queue within its limit"
+        );
+        self.advance(disk, kind)
     }
 
     fn begin(&mut self, kind: SnapshotKind, id: SnapshotId) {
-        self.begun += 1;
-        let name = format!("{}.{}.tmp", catalog::name(id), self.begun);
+        self.started += 1;
+        let name = format!("{}.{}.tmp", catalog::name(id), self.started);
         let path = self.directory.join(name);
         self.slot(kind).writing = Some(Writing {
             id,
@@ -235,10 +238,10 @@ impl Snapshots {
         });
     }
 
-    /// All bytes of the snapshot were handed over, `length` of them: it is to become durable.
+    /// Starts making the snapshot durable, after all `length` bytes have been queued.
     ///
     /// # Errors
-    /// The disk's, unless it is full.
+    /// A disk operation failed for a reason other than a full disk.
     pub fn finish(
         &mut self,
         disk: &mut dyn Disk,
@@ -252,13 +255,13 @@ impl Snapshots {
         };
         assert_eq!(writing.queued, length, "a snapshot is finished when all of it was written");
         writing.length = Some(length);
-        self.go_on(disk, kind)
+        self.advance(disk, kind)
     }
 
-    /// Gives up the unfinished snapshot of this kind, if there is one.
+    /// Abandons the unfinished snapshot of this kind, if any.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn abandon(&mut self, disk: &mut dyn Disk, kind: SnapshotKind) -> Result<(), StorageError> {
         let slot = self.slot(kind);
         let Some(writing) = slot.writing.take() else {
@@ -266,56 +269,56 @@ impl Snapshots {
         };
         slot.orphan(&writing.path);
         let Some(file) = writing.file else {
-            // Either it was never begun, or what opens it is about to see that nobody wants it.
+            // Either the file was never created, or the orphaned open removes it on completion.
             return Ok(());
         };
-        // What is under way may still be written.
+        // Use the queued length, because a write in flight may still extend the file.
         self.sweep.push(writing.path, writing.queued, Some(file));
         self.sweep.go_on(disk)
     }
 
-    /// Asks for a piece of a durable snapshot.
+    /// Requests a chunk of a durable snapshot.
     ///
     /// # Errors
-    /// The disk's; the file is shorter than it was.
-    pub fn read(&mut self, disk: &mut dyn Disk, piece: PieceRead) -> Result<(), StorageError> {
-        self.reads.push(piece);
-        self.go_on_reading(disk)
+    /// A disk operation failed, or the file was truncated.
+    pub fn read(&mut self, disk: &mut dyn Disk, chunk: ChunkRead) -> Result<(), StorageError> {
+        self.reads.push(chunk);
+        self.advance_reads(disk)
     }
 
-    /// A step of reading has ended.
+    /// Handles the completion of a read step.
     ///
     /// # Errors
-    /// The disk's; the file is shorter than it was.
+    /// A disk operation failed, or the file was truncated.
     pub fn read_ended(
         &mut self,
         disk: &mut dyn Disk,
         result: Result<Outcome, DiskError>,
     ) -> Result<(), StorageError> {
         let Snapshots { reads, events, kept, directory, .. } = self;
-        let mut answers = |(piece, bytes): Read| {
-            events.push_back(SnapshotEvent::Read { piece, bytes });
+        let mut answers = |(chunk, bytes): Read| {
+            events.push_back(SnapshotEvent::Read { piece: chunk, bytes });
         };
         reads.ended(disk, directory, kept, result, &mut answers)?;
-        self.go_on_reading(disk)
+        self.advance_reads(disk)
     }
 
-    fn go_on_reading(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
+    fn advance_reads(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
         let Snapshots { reads, events, kept, directory, .. } = self;
-        let mut answers = |(piece, bytes): Read| {
-            events.push_back(SnapshotEvent::Read { piece, bytes });
+        let mut answers = |(chunk, bytes): Read| {
+            events.push_back(SnapshotEvent::Read { piece: chunk, bytes });
         };
         reads.go_on(disk, directory, kept, &mut answers)
     }
 
-    /// Whether an operation of this part is under way.
+    /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
-        let is_writing = self.own.under_way.is_some() || self.received.under_way.is_some();
+        let is_writing = self.own.in_flight.is_some() || self.received.in_flight.is_some();
         is_writing || self.sweep.is_under_way() || self.reads.is_under_way()
     }
 
-    /// A clean stop: what is unfinished is given up, and nothing more is begun. The files go when
-    /// the directory is opened again.
+    /// Abandons unfinished snapshots for a clean shutdown, and starts no further operation. The
+    /// next startup removes their files.
     pub fn stop(&mut self) {
         self.sweep.stop();
         self.reads.stop();
@@ -326,10 +329,10 @@ impl Snapshots {
         }
     }
 
-    /// Starts the next operation of this kind if none is under way.
-    fn go_on(&mut self, disk: &mut dyn Disk, kind: SnapshotKind) -> Result<(), StorageError> {
+    /// Starts the next operation of this kind, unless one is in flight.
+    fn advance(&mut self, disk: &mut dyn Disk, kind: SnapshotKind) -> Result<(), StorageError> {
         let slot = self.slot(kind);
-        let Some(writing) = slot.writing.as_mut().filter(|_| slot.under_way.is_none()) else {
+        let Some(writing) = slot.writing.as_mut().filter(|_| slot.in_flight.is_none()) else {
             return Ok(());
         };
         let is_last_sync = writing.queue.is_empty() && writing.length.is_some();
@@ -344,14 +347,14 @@ impl Snapshots {
         } else {
             return Ok(());
         };
-        slot.under_way = Some(step);
+        slot.in_flight = Some(step);
         Ok(disk.submit(Token::Snapshot(kind), operation)?)
     }
 
-    /// An operation of this kind has ended.
+    /// Handles the completion of an operation of this kind.
     ///
     /// # Errors
-    /// The disk's, unless it is full.
+    /// A disk operation failed for a reason other than a full disk.
     pub fn ended(
         &mut self,
         disk: &mut dyn Disk,
@@ -359,7 +362,7 @@ impl Snapshots {
         result: Result<Outcome, DiskError>,
     ) -> Result<(), StorageError> {
         let slot = self.slot(kind);
-        let step = slot.under_way.take().expect("only an operation that is under way ends");
+        let step = slot.in_flight.take().expect("an operation is in flight");
         let is_full = result.as_ref().is_err_and(DiskError::is_full);
         match (step, &mut slot.writing) {
             (Step::Orphan | Step::OrphanOpen { .. }, _) if is_full => {}
@@ -382,7 +385,7 @@ impl Snapshots {
                 self.keep(disk, id, length)?;
                 self.events.push_back(SnapshotEvent::Durable { kind, id });
             }
-            (_, None) => unreachable!("the operations of what was given up are orphans"),
+            (_, None) => unreachable!("an abandoned snapshot's operations are orphaned"),
             (Step::Open | Step::Write { .. } | Step::Sync, Some(_)) if is_full => {
                 self.full(disk, kind)?;
             }
@@ -402,39 +405,39 @@ impl Snapshots {
                 }
             }
         }
-        self.go_on(disk, kind)
+        self.advance(disk, kind)
     }
 
-    /// Every byte is durable: the file takes its final name.
+    /// Gives the fully synced file its final name.
     fn name(&mut self, disk: &mut dyn Disk, kind: SnapshotKind) -> Result<(), StorageError> {
         let writing = self.slot(kind).writing.as_ref().expect("it was synced just now");
         let (id, length) = (writing.id, writing.written);
-        assert_eq!(writing.length, Some(length), "all of it is there");
+        assert_eq!(writing.length, Some(length), "the whole snapshot was written");
         if self.kept.last().is_some_and(|newest| newest.id > id) {
-            // It came too late: a newer one is durable, which includes all that it does. It would
-            // be the next to go, and its name might be that of a file that is about to.
+            // A newer snapshot is already durable and covers this one. This one would be removed
+            // next, and its name might be that of a file that is about to be removed.
             self.abandon(disk, kind)?;
             self.events.push_back(SnapshotEvent::Durable { kind, id });
             return Ok(());
         }
         if let Some(length) = self.named(id) {
-            // Two nodes' files of one state may differ in their bytes, and the one that is there
-            // may be being sent to a third: it stays.
+            // Keep the existing file: two nodes' snapshots of one state may differ in their bytes,
+            // and this one may be in transfer to a third node.
             self.abandon(disk, kind)?;
             return self.sync_name(disk, kind, id, length);
         }
         let to = catalog::path(&self.directory, id);
         let slot = self.slot(kind);
         let Writing { path, file, .. } = slot.writing.take().expect("it was synced just now");
-        let file = file.expect("what was synced is open");
+        let file = file.expect("a synced file is open");
         let operation = Operation::Rename { from: path.clone(), to };
-        slot.under_way = Some(Step::Rename { id, length, file, path });
+        slot.in_flight = Some(Step::Rename { id, length, file, path });
         Ok(disk.submit(Token::Snapshot(kind), operation)?)
     }
 
-    /// The length of the snapshot that bears this name already, durably or not.
+    /// The length of the snapshot that already has this name, durably or not.
     fn named(&self, id: SnapshotId) -> Option<u64> {
-        let being_named = [&self.own, &self.received].map(|slot| match &slot.under_way {
+        let being_named = [&self.own, &self.received].map(|slot| match &slot.in_flight {
             Some(Step::Rename { id, length, .. } | Step::Name { id, length }) => {
                 Some((*id, *length))
             }
@@ -451,20 +454,21 @@ impl Snapshots {
         id: SnapshotId,
         length: u64,
     ) -> Result<(), StorageError> {
-        let file = self.names;
-        self.slot(kind).under_way = Some(Step::Name { id, length });
+        let file = self.dir_file;
+        self.slot(kind).in_flight = Some(Step::Name { id, length });
         Ok(disk.submit(Token::Snapshot(kind), Operation::SyncDirectory { file })?)
     }
 
     fn full(&mut self, disk: &mut dyn Disk, kind: SnapshotKind) -> Result<(), StorageError> {
-        let writing = self.slot(kind).writing.as_ref().expect("it has found the disk full");
+        let writing = self.slot(kind).writing.as_ref().expect("a snapshot is being written");
         let id = writing.id;
         self.abandon(disk, kind)?;
         self.note_full(disk, kind, id)
     }
 
-    /// Where there are two whole ones the older one goes, and with it the log behind it: it is there in
-    /// case the newer one is damaged, and would else keep the disk full for good.
+    /// Reports a full disk and removes the older of two snapshots, so that its log can be
+    /// compacted. It is only a fallback for a corrupt newer one, and could keep the disk full
+    /// forever.
     fn note_full(
         &mut self,
         disk: &mut dyn Disk,
@@ -477,7 +481,7 @@ impl Snapshots {
         self.sweep.go_on(disk)
     }
 
-    /// A snapshot is durable under its name: those before the newest two may go.
+    /// Registers a durable snapshot, and removes all but the newest two.
     fn keep(
         &mut self,
         disk: &mut dyn Disk,
@@ -493,18 +497,18 @@ impl Snapshots {
         self.sweep.go_on(disk)
     }
 
-    /// Goes on with the removal of files that are no longer wanted.
+    /// Continues removing obsolete files.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn go_on_sweeping(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
         self.sweep.go_on(disk)
     }
 
-    /// A step of a removal has ended.
+    /// Handles the completion of a removal step.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn swept(
         &mut self,
         disk: &mut dyn Disk,

@@ -14,69 +14,69 @@ use crate::storage::error::{DiskError, StorageError};
 use crate::storage::io::disk::{Disk, FileId, Open, Operation, Outcome, Token};
 use crate::types::{SnapshotId, SnapshotReader};
 
-/// A piece that is to be read.
+/// A request for a snapshot chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PieceRead {
-    /// Of which snapshot.
+pub struct ChunkRead {
+    /// The snapshot to read.
     pub id: SnapshotId,
-    /// From where.
+    /// The chunk's offset in the file.
     pub offset: u64,
-    /// How many bytes; may be 0.
+    /// The chunk's length, which may be 0.
     pub length: usize,
-    /// For whom.
+    /// The requester.
     pub reader: SnapshotReader,
 }
 
 /// A durable snapshot.
 pub struct Kept {
-    /// Which one.
+    /// The snapshot's ID.
     pub id: SnapshotId,
     /// Its length in bytes.
     pub length: u64,
-    /// Open once it was read.
+    /// Its descriptor, opened by the first read.
     pub file: Option<FileId>,
 }
 
-/// What a piece came to: `None` where there is no such snapshot any more, or it is shorter.
-pub type Read = (PieceRead, Option<Bytes>);
+/// A request and its result, which is `None` if the snapshot is gone or too short.
+pub type Read = (ChunkRead, Option<Bytes>);
 
-/// What is under way for the first piece of the queue.
+/// The operation in flight for the first request in the queue.
 enum Step {
     Open(SnapshotId),
     Bytes,
 }
 
-/// The pieces that are to be read.
+/// The queue of chunk reads.
 #[derive(Default)]
 pub struct Reads {
-    queue: VecDeque<PieceRead>,
-    under_way: Option<Step>,
+    queue: VecDeque<ChunkRead>,
+    in_flight: Option<Step>,
 }
 
 impl Reads {
-    /// Asks for a piece. What is asked for twice is read once: a disk that hangs is asked again and
-    /// again. At the bound it is dropped, and whoever waits for it asks again.
-    pub fn push(&mut self, piece: PieceRead) {
+    /// Queues a request. Duplicates are merged, because requesters keep retrying while a disk
+    /// hangs. If the queue is full, the request is dropped and its requester retries.
+    pub fn push(&mut self, chunk: ChunkRead) {
         let is_bounded = self.queue.len() < limits::SNAPSHOT_READS;
-        if !self.queue.contains(&piece) && (is_bounded || piece.reader == SnapshotReader::Load) {
-            self.queue.push_back(piece);
+        if !self.queue.contains(&chunk) && (is_bounded || chunk.reader == SnapshotReader::Load) {
+            self.queue.push_back(chunk);
         }
     }
 
-    /// Whether an operation is under way.
+    /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
-        self.under_way.is_some()
+        self.in_flight.is_some()
     }
 
-    /// Begins nothing more.
+    /// Drops all queued requests.
     pub fn stop(&mut self) {
         self.queue.clear();
     }
 
-    /// Starts the next operation if none is under way; what needs none is answered at once.
+    /// Starts the next operation, unless one is in flight. Answers at once if no I/O is needed.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn go_on(
         &mut self,
         disk: &mut dyn Disk,
@@ -84,23 +84,23 @@ impl Reads {
         kept: &[Kept],
         answers: &mut impl FnMut(Read),
     ) -> Result<(), StorageError> {
-        while let Some(piece) = self.queue.front().filter(|_| self.under_way.is_none()) {
-            let PieceRead { id, offset, length, .. } = *piece;
+        while let Some(chunk) = self.queue.front().filter(|_| self.in_flight.is_none()) {
+            let ChunkRead { id, offset, length, .. } = *chunk;
             let held = kept.iter().find(|held| held.id == id);
             let held = held.filter(|held| offset + length as u64 <= held.length);
             match held {
                 Some(Kept { file: Some(file), .. }) if length > 0 => {
                     let operation = Operation::Read { file: *file, offset, length };
                     disk.submit(Token::Read, operation)?;
-                    self.under_way = Some(Step::Bytes);
+                    self.in_flight = Some(Step::Bytes);
                 }
                 Some(Kept { file: None, .. }) if length > 0 => {
                     let (path, how) = (catalog::path(directory, id), Open::Existing);
                     disk.submit(Token::Read, Operation::Open { path, how })?;
-                    self.under_way = Some(Step::Open(id));
+                    self.in_flight = Some(Step::Open(id));
                 }
                 _ => {
-                    answers((*piece, held.map(|_| Bytes::new())));
+                    answers((*chunk, held.map(|_| Bytes::new())));
                     self.queue.pop_front();
                 }
             }
@@ -108,10 +108,11 @@ impl Reads {
         Ok(())
     }
 
-    /// An operation has ended.
+    /// Handles an operation's completion.
     ///
     /// # Errors
-    /// The disk's; the file is shorter than it was. Not where the snapshot is no longer kept.
+    /// A disk operation failed, or the file was truncated. Neither is an error if the snapshot has
+    /// since been removed.
     pub fn ended(
         &mut self,
         disk: &mut dyn Disk,
@@ -120,7 +121,7 @@ impl Reads {
         result: Result<Outcome, DiskError>,
         answers: &mut impl FnMut(Read),
     ) -> Result<(), StorageError> {
-        match self.under_way.take().expect("only an operation that is under way ends") {
+        match self.in_flight.take().expect("an operation is in flight") {
             Step::Open(id) => {
                 let held = kept.iter_mut().find(|held| held.id == id);
                 match (held, result) {
@@ -131,33 +132,37 @@ impl Reads {
             }
             Step::Bytes => {
                 // A stop has emptied the queue meanwhile.
-                let Some(piece) = self.queue.pop_front() else {
+                let Some(chunk) = self.queue.pop_front() else {
                     return Ok(());
                 };
-                if !kept.iter().any(|held| held.id == piece.id) {
-                    answers((piece, None));
+                if !kept.iter().any(|held| held.id == chunk.id) {
+                    answers((chunk, None));
                     return Ok(());
                 }
                 let Outcome::Bytes(bytes) = result? else {
-                    unreachable!("a read brings bytes");
+                    unreachable!("a read returns bytes");
                 };
-                if bytes.len() < piece.length {
-                    let end = piece.offset + bytes.len() as u64;
-                    let path = catalog::path(directory, piece.id);
+                if bytes.len() < chunk.length {
+                    let end = chunk.offset + bytes.len() as u64;
+                    let path = catalog::path(directory, chunk.id);
                     let what = "the snapshot was truncated after it was opened";
                     return Err(StorageError::corrupt(&path, end, what));
                 }
-                answers((piece, Some(Bytes::from(bytes))));
+                answers((chunk, Some(Bytes::from(bytes))));
             }
         }
         Ok(())
     }
 }
 
-/// The file that an operation has opened.
+/// The file that an open operation returned.
 pub fn opened(outcome: Outcome) -> FileId {
     match outcome {
         Outcome::File(file) => file,
-        Outcome::Done | Outcome::Bytes(_) => unreachable!("an opening brings a file"),
+        Outcome::Done | Outcome::Bytes(_) => unreachable!("an open returns a file"),
     }
 }
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ChunkRead as PieceRead;

@@ -16,12 +16,12 @@ fn path(number: u64) -> PathBuf {
     Path::new("/data/snap").join(format!("{number}.snap"))
 }
 
-/// A directory with files of these lengths, numbered from 0; a sweep of it.
+/// Creates files of these lengths, numbered from 0, and a sweep that has them all queued.
 fn begin(lengths: &[u64]) -> (MemoryDisk, Sweep) {
     let file = |(number, length): (usize, &u64)| (path(number as u64), vec![7; *length as usize]);
     let files: Image = lengths.iter().enumerate().map(file).collect();
     let mut disk = MemoryDisk::new(files);
-    disk.0.borrow_mut().prompt = false;
+    disk.0.borrow_mut().auto_complete = false;
     let names = disk.open(Path::new("/data/snap"), Open::Directory).unwrap();
     let mut sweep = Sweep::new(names);
     for (number, length) in lengths.iter().enumerate() {
@@ -30,9 +30,9 @@ fn begin(lengths: &[u64]) -> (MemoryDisk, Sweep) {
     (disk, sweep)
 }
 
-/// Lets the step end that is under way; false where there is none.
+/// Completes the step in flight. Returns `false` if there is none.
 fn step(disk: &mut MemoryDisk, sweep: &mut Sweep) -> bool {
-    if disk.0.borrow().under_way.is_empty() {
+    if disk.0.borrow().in_flight.is_empty() {
         return false;
     }
     disk.finish(0);
@@ -46,7 +46,7 @@ fn step(disk: &mut MemoryDisk, sweep: &mut Sweep) -> bool {
 }
 
 #[test]
-fn a_large_file_has_no_name_when_its_first_part_goes() {
+fn large_file_is_unlinked_before_it_is_freed() {
     let whole = vec![7; (2 * STEP + 5) as usize];
     let (mut disk, mut sweep) = begin(&[2 * STEP + 5]);
     sweep.go_on(&mut disk).unwrap();
@@ -58,7 +58,7 @@ fn a_large_file_has_no_name_when_its_first_part_goes() {
         let has_name = image.contains_key(&path(0));
         assert!(!has_name || disk.0.borrow().released.is_empty());
     }
-    // It is opened, its name goes, durably, and three parts follow, each of them durably.
+    // Open, unlink and directory sync, then a release and a sync for each of three chunks.
     assert_eq!(steps, 3 + 2 * 3);
     let parts = [(0, STEP), (STEP, STEP), (2 * STEP, 5)];
     let expected = parts.map(|(offset, length)| (path(0), offset, length));
@@ -67,7 +67,7 @@ fn a_large_file_has_no_name_when_its_first_part_goes() {
 }
 
 #[test]
-fn a_small_file_goes_at_once_and_the_next_one_follows() {
+fn small_files_are_removed_in_one_step_each() {
     let (mut disk, mut sweep) = begin(&[STEP, 3]);
     let is_open = disk.open(&path(1), Open::Existing).unwrap();
     sweep.push(path(2), 9, Some(is_open));
@@ -77,12 +77,12 @@ fn a_small_file_goes_at_once_and_the_next_one_follows() {
     while step(&mut disk, &mut sweep) {
         steps += 1;
     }
-    assert_eq!(steps, 3, "each of them is one step");
+    assert_eq!(steps, 3, "each file takes one step");
     assert!(disk.image().is_empty());
 }
 
 #[test]
-fn what_cannot_go_in_parts_goes_at_once() {
+fn file_is_freed_at_once_without_hole_punching() {
     let (mut disk, mut sweep) = begin(&[3 * STEP, 3 * STEP]);
     disk.0.borrow_mut().is_punching = false;
     sweep.go_on(&mut disk).unwrap();
@@ -90,13 +90,13 @@ fn what_cannot_go_in_parts_goes_at_once() {
     assert!(disk.image().is_empty());
     let asked = disk.0.borrow().released.len();
     assert_eq!(asked, 2, "once for each file");
-    // Both were closed: closing one again would be refused.
+    // Both files were closed.
     let still_open = |file| disk.0.borrow().is_open(FileId(file));
     assert!(!still_open(1) && !still_open(2));
 }
 
 #[test]
-fn stop_ends_with_the_step_that_is_under_way() {
+fn stop_finishes_only_the_step_in_flight() {
     let (mut disk, mut sweep) = begin(&[3 * STEP, 5]);
     sweep.go_on(&mut disk).unwrap();
     for _ in 0..4 {
@@ -104,11 +104,11 @@ fn stop_ends_with_the_step_that_is_under_way() {
     }
     sweep.stop();
     assert!(sweep.is_under_way());
-    // What comes now is not what that step is about.
+    // A file pushed now must not be confused with the one that the step belongs to.
     sweep.push(path(1), 5, None);
     assert!(step(&mut disk, &mut sweep));
     sweep.push(path(1), 5, None);
     sweep.go_on(&mut disk).unwrap();
     assert!(!sweep.is_under_way() && !step(&mut disk, &mut sweep));
-    assert!(disk.image().contains_key(&path(1)), "the next start sees to it");
+    assert!(disk.image().contains_key(&path(1)), "the next startup removes it");
 }

@@ -13,12 +13,12 @@ use crate::types::{
     ClusterId, ClusterTime, CommandSet, LogIndex, Revision, SnapshotId, SnapshotKind, Term, WalSeq,
 };
 
-/// A server's log and what the cluster has committed.
+/// A node's log and the cluster's committed entries.
 #[derive(Default)]
 pub struct Model {
     /// The terms of the committed entries, from index 1.
     pub committed: Vec<u64>,
-    /// The terms of the log's entries after each log write of this life, from index 1.
+    /// The terms of the log's entries after each log write of this boot, from index 1.
     states: Vec<Vec<u64>>,
     /// How many of these writes were acknowledged.
     acknowledged: usize,
@@ -28,19 +28,19 @@ pub struct Model {
     pub durables: u32,
     /// Of those, how many replaced the log.
     pub resets: u32,
-    /// Snapshots that found the disk full.
+    /// Snapshots that were abandoned on a full disk.
     pub fulls: u32,
     term: u64,
 }
 
-/// A snapshot's name.
+/// A snapshot's ID.
 pub fn id(index: u64, term: u64) -> SnapshotId {
     SnapshotId { index: LogIndex(index), term: Term(term) }
 }
 
 /// The entry of that index and term.
 pub fn entry(index: u64, term: u64) -> Entry {
-    // Some are long, so that segments end now and then.
+    // Some are long, so that segments roll over occasionally.
     let length = (index * 7919 + term * 104_729) % 4001;
     Entry {
         index: LogIndex(index),
@@ -80,10 +80,10 @@ pub fn snapshot(id: SnapshotId) -> (SnapshotHeader, Bytes) {
 impl Model {
     /// The log as it was last written.
     pub fn log(&self) -> &[u64] {
-        self.states.last().expect("it has started")
+        self.states.last().expect("started was called")
     }
 
-    /// How many committed entries the log has from its beginning on.
+    /// The length of the log's committed prefix.
     pub fn applied(&self) -> usize {
         self.committed
             .iter()
@@ -97,7 +97,7 @@ impl Model {
         id(index as u64, self.committed[index - 1])
     }
 
-    /// The directory was opened: what is in it is what was acknowledged, or what was written since.
+    /// Checks that the recovered log is the last acknowledged state or a later one, and adopts it.
     pub fn started(&mut self, recovered: &Recovered) {
         let found = self.read(recovered);
         let snapshot = recovered.snapshot.as_ref().map(|(header, _)| header.id);
@@ -106,9 +106,11 @@ impl Model {
         if self.states.is_empty() {
             self.states.push(Vec::new());
         }
-        let possible: Vec<Vec<u64>> =
-            self.states[self.acknowledged..].iter().map(|log| self.behind(snapshot, log)).collect();
-        assert!(possible.contains(&found), "{found:?} of {possible:?} behind {snapshot:?}");
+        let possible: Vec<Vec<u64>> = self.states[self.acknowledged..]
+            .iter()
+            .map(|log| self.log_after(snapshot, log))
+            .collect();
+        assert!(possible.contains(&found), "{found:?} of {possible:?} after {snapshot:?}");
         let term = recovered.hard_state.current_term;
         assert!(term.0 >= found.last().copied().unwrap_or(0), "the term of {term}");
         self.durable = snapshot;
@@ -116,7 +118,7 @@ impl Model {
         self.acknowledged = 0;
     }
 
-    /// The terms of all entries that a directory stands for.
+    /// The terms of all recovered entries, including those in the snapshot.
     pub fn read(&self, recovered: &Recovered) -> Vec<u64> {
         let snapshot = recovered.snapshot.as_ref().map(|(header, _)| header.id);
         let SnapshotId { index, term } = snapshot.unwrap_or_default();
@@ -129,8 +131,8 @@ impl Model {
         found
     }
 
-    /// What a log is behind a snapshot (§7 of the paper).
-    fn behind(&self, snapshot: SnapshotId, log: &[u64]) -> Vec<u64> {
+    /// The log that remains after applying a snapshot (§7 of the Raft paper).
+    fn log_after(&self, snapshot: SnapshotId, log: &[u64]) -> Vec<u64> {
         let end = snapshot.index.0 as usize;
         if end == 0 || log.get(end - 1) == Some(&snapshot.term.0) {
             return log.to_vec();
@@ -149,7 +151,7 @@ impl Model {
         storage.submit()
     }
 
-    /// Appends `count` entries behind the first `kept`; a new term where that truncates.
+    /// Appends `count` entries after the first `kept`, in a new term if that truncates the log.
     pub fn append(
         &mut self,
         storage: &mut Storage,
@@ -173,23 +175,23 @@ impl Model {
         self.write(storage, write, log)
     }
 
-    /// All of the log is committed.
+    /// Commits the whole log.
     pub fn commit_log(&mut self) {
         if self.applied() == self.committed.len() {
             self.committed = self.log().to_vec();
         }
     }
 
-    /// Others have committed `count` entries that this log has not.
+    /// Commits `count` entries that this log lacks.
     pub fn commit_elsewhere(&mut self, count: usize) {
         self.term += 1;
         let end = self.committed.len() + count;
         self.committed.resize(end, self.term);
-        // What this server goes on to append is of another leader's term.
+        // This node's later entries belong to another leader's term.
         self.term += 1;
     }
 
-    /// Hands over a whole snapshot, in two slices.
+    /// Submits a complete snapshot in two chunks.
     pub fn make(
         &mut self,
         storage: &mut Storage,
@@ -204,7 +206,7 @@ impl Model {
         Ok(id)
     }
 
-    /// Takes what has ended. An installed snapshot replaces a log that doesn't have its last entry.
+    /// Processes completions. An installed snapshot replaces a log that lacks its last entry.
     pub fn complete(&mut self, storage: &mut Storage) -> Result<(), StorageError> {
         if let Some(through) = storage.complete()? {
             assert!(through.0 as usize > self.acknowledged);

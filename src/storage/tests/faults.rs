@@ -43,7 +43,7 @@ fn write(entries: Vec<Entry>, term: u64) -> LogWrite {
 }
 
 fn open(disk: &MemoryDisk) -> Result<(Storage, Recovered), StorageError> {
-    disk.forget_under_way();
+    disk.forget_in_flight();
     Storage::open_on(Box::new(disk.clone()), &options(false))
 }
 
@@ -53,23 +53,23 @@ fn persist(storage: &mut Storage, seq: u64, write: &LogWrite) {
     while storage.complete().unwrap() != Some(WalSeq(seq)) {}
 }
 
-/// A directory with two used segments and some lives of the process; what is in it, and the image
-/// before its last write.
+/// Builds a directory with two used segments over two boots. Returns its image and entries, then
+/// the image and entry count before the last write.
 fn small_directory() -> (Image, Vec<Entry>, Image, usize) {
     let disk = MemoryDisk::new(BTreeMap::new());
     let mut log = Vec::new();
     let mut before = Image::new();
     let mut acknowledged_before = 0;
-    for life in 1..=2u64 {
+    for boot in 1..=2u64 {
         let (mut storage, _) = open(&disk).unwrap();
         for seq in 1..=6 {
             before = disk.image();
             acknowledged_before = log.len();
             let length = if seq == 2 { 9_000 } else { 700 };
             let entries: Vec<Entry> =
-                (1..=3).map(|more| entry(log.len() as u64 + more, life, length)).collect();
+                (1..=3).map(|more| entry(log.len() as u64 + more, boot, length)).collect();
             log.extend(entries.clone());
-            persist(&mut storage, seq, &write(entries, life));
+            persist(&mut storage, seq, &write(entries, boot));
         }
     }
     assert!(disk.image().len() > 3, "meta and more than one segment");
@@ -77,7 +77,7 @@ fn small_directory() -> (Image, Vec<Entry>, Image, usize) {
 }
 
 #[test]
-fn open_cuts_a_last_write_torn_at_any_byte() {
+fn open_truncates_a_last_write_torn_at_any_byte() {
     let (after, log, before, kept) = small_directory();
     let path = before
         .iter()
@@ -109,8 +109,8 @@ fn open_cuts_a_last_write_torn_at_any_byte() {
     }
 }
 
-/// A torn directory opens without its last write, and goes on: what is written then is there after
-/// the next crash, and nothing of the torn write ever follows on.
+/// Checks that a torn directory opens without its last write, that a new write survives the next
+/// crash, and that no part of the torn write reappears.
 fn check_torn(torn: Image, expected: &[Entry]) {
     let disk = MemoryDisk::new(torn);
     let (mut storage, recovered) = open(&disk).unwrap();
@@ -125,13 +125,13 @@ fn check_torn(torn: Image, expected: &[Entry]) {
 }
 
 #[test]
-fn open_takes_no_record_of_a_newer_version_for_damage() {
+fn open_reports_a_newer_record_as_foreign_not_corrupt() {
     let (image, ..) = small_directory();
     let segments: Vec<_> =
         image.keys().filter(|path| path.extension().is_some_and(|e| e == "wal")).cloned().collect();
     assert!(segments.len() >= 2);
     for (path, number) in segments.iter().zip(1..).take(2) {
-        // Its first record, with all that follows on it.
+        // Change the first record, and keep the valid records after it.
         let mut newer = image.clone();
         let bytes = newer.get_mut(path).unwrap();
         let salt = LittleEndian::read_u64(&bytes[48..56]);
@@ -148,18 +148,18 @@ fn completions_in_any_order_and_crashes_at_any_point_lose_nothing_acknowledged()
     for round in 0..40 {
         let disk = MemoryDisk::new(BTreeMap::new());
         let mut term = 1;
-        for life in 1..=4 {
-            disk.0.borrow_mut().prompt = true;
+        for boot in 1..=4 {
+            disk.0.borrow_mut().auto_complete = true;
             let (mut storage, recovered) = open(&disk).unwrap();
-            assert_eq!(recovered.identity.boot, Boot(life));
+            assert_eq!(recovered.identity.boot, Boot(boot));
             let mut log = recovered.entries;
-            disk.0.borrow_mut().prompt = false;
+            disk.0.borrow_mut().auto_complete = false;
             // The log after each log write.
             let mut states = vec![log.clone()];
             let mut seq = 0;
             let mut durable = 0;
             for _ in 0..rng.random_range(1..60) {
-                // 1. Gather some writes, a few of them truncating what isn't durable yet.
+                // 1. Queue some writes, a few of which truncate entries that are not durable yet.
                 for _ in 0..rng.random_range(0..4) {
                     seq += 1;
                     let mut write = LogWrite::default();
@@ -178,9 +178,9 @@ fn completions_in_any_order_and_crashes_at_any_point_lose_nothing_acknowledged()
                     states.push(log.clone());
                 }
                 storage.submit().unwrap();
-                // 2. Let some of what is under way end, in any order.
+                // 2. Complete some operations, in any order.
                 for _ in 0..rng.random_range(0..4) {
-                    let count = disk.0.borrow().under_way.len();
+                    let count = disk.0.borrow().in_flight.len();
                     if count > 0 {
                         disk.finish(rng.random_range(0..count));
                     }
@@ -190,8 +190,8 @@ fn completions_in_any_order_and_crashes_at_any_point_lose_nothing_acknowledged()
                     durable = through.0;
                 }
             }
-            // 3. Crash: what is under way is lost, or was done and not yet told.
-            while rng.random_bool(0.5) && !disk.0.borrow().under_way.is_empty() {
+            // 3. Crash: each operation in flight is lost, or completes without being reported.
+            while rng.random_bool(0.5) && !disk.0.borrow().in_flight.is_empty() {
                 disk.finish(0);
             }
             drop(storage);
@@ -199,7 +199,7 @@ fn completions_in_any_order_and_crashes_at_any_point_lose_nothing_acknowledged()
             let (_, recovered) = open(&copy).unwrap();
             let kept = recovered.entries;
             let since = &states[durable as usize..];
-            assert!(since.contains(&kept), "round {round}, life {life}");
+            assert!(since.contains(&kept), "round {round}, boot {boot}");
         }
     }
 }
@@ -221,40 +221,40 @@ fn an_idle_log_submits_nothing() {
 }
 
 #[test]
-fn a_log_write_waits_only_for_zeros_in_its_own_place() {
-    // 1. A directory whose filling is under way, and doesn't end.
+fn log_write_waits_only_for_an_overlapping_zero_fill() {
+    // 1. Open a directory and leave its zero fill in flight.
     let disk = MemoryDisk::new(BTreeMap::new());
     drop(open(&disk).unwrap());
-    disk.0.borrow_mut().prompt = false;
+    disk.0.borrow_mut().auto_complete = false;
     let (mut storage, _) = open(&disk).unwrap();
     let filling = |disk: &MemoryDisk| {
-        let under_way = disk.0.borrow();
-        under_way.under_way.iter().position(|(token, _)| *token == Token::Fill)
+        let state = disk.0.borrow();
+        state.in_flight.iter().position(|(token, _)| *token == Token::Fill)
     };
     assert!(filling(&disk).is_some());
-    // 2. A write to the place that is being filled is held until the zeros are there.
+    // 2. An overlapping write is held until the fill completes.
     storage.append(WalSeq(1), &write(vec![entry(1, 1, 100)], 1));
     storage.submit().unwrap();
     let logging = |disk: &MemoryDisk| {
-        let under_way = disk.0.borrow();
-        under_way.under_way.iter().position(|(token, _)| *token == Token::Log)
+        let state = disk.0.borrow();
+        state.in_flight.iter().position(|(token, _)| *token == Token::Log)
     };
     assert_eq!(logging(&disk), None);
     disk.finish(filling(&disk).unwrap());
     assert_eq!(storage.complete().unwrap(), None);
-    // 3. Then it goes ahead, and no zeros fall on it.
+    // 3. The write then proceeds, and is not overwritten.
     disk.finish(logging(&disk).unwrap());
     assert_eq!(storage.complete().unwrap(), Some(WalSeq(1)));
     drop(storage);
-    disk.0.borrow_mut().prompt = true;
+    disk.0.borrow_mut().auto_complete = true;
     assert_eq!(open(&disk).unwrap().1.entries.len(), 1);
 }
 
 #[test]
 fn zero_filling_pauses_during_large_writes_unless_it_reserves_the_space() {
-    for has_no_promise in [false, true] {
+    for has_no_fallocate in [false, true] {
         let disk = MemoryDisk::new(BTreeMap::new());
-        disk.0.borrow_mut().has_no_promise = has_no_promise;
+        disk.0.borrow_mut().has_no_fallocate = has_no_fallocate;
         let options = crate::storage::Options { segment_bytes: 32 << 20, ..options(false) };
         let open = || Storage::open_on(Box::new(disk.clone()), &options).unwrap();
         let (mut storage, mut index) = (open().0, 0);
@@ -267,7 +267,7 @@ fn zero_filling_pauses_during_large_writes_unless_it_reserves_the_space() {
             disk.0.borrow().submitted.contains(&Token::Fill)
         };
         fills_during(10, 512 << 10);
-        assert_eq!(fills_during(10, 512 << 10), has_no_promise);
+        assert_eq!(fills_during(10, 512 << 10), has_no_fallocate);
         assert!(fills_during(100, 8 << 10));
         drop(storage);
         assert_eq!(open().1.entries.last().unwrap().index, LogIndex(120));
@@ -275,7 +275,7 @@ fn zero_filling_pauses_during_large_writes_unless_it_reserves_the_space() {
 }
 
 #[test]
-fn every_failed_write_is_final_and_named() {
+fn every_failed_write_is_fatal_and_names_its_file() {
     let mut failed = 0;
     for good in 0.. {
         let disk = MemoryDisk::new(BTreeMap::new());
@@ -307,16 +307,16 @@ fn every_failed_write_is_final_and_named() {
             Err(other) => panic!("{other}"),
         }
     }
-    assert!(failed > 15, "{failed} places to fail at");
+    assert!(failed > 15, "{failed} failure points");
 }
 
 #[test]
-fn a_full_disk_is_told_keeps_a_reserve_and_ends() {
+fn full_disk_is_reported_keeps_a_reserve_and_recovers() {
     let segment = limits::SEGMENT_BYTES_MIN as usize;
     let disk = MemoryDisk::new(BTreeMap::new());
     disk.0.borrow_mut().capacity = Some(4 * segment);
     let (mut storage, _) = open(&disk).unwrap();
-    // 1. Growth goes on until the room is scarce.
+    // 1. Append until space is scarce.
     let mut seq = 0;
     while storage.room() == Room::Ample {
         seq += 1;
@@ -324,7 +324,7 @@ fn a_full_disk_is_told_keeps_a_reserve_and_ends() {
         assert!(seq < 100);
     }
     assert_eq!(storage.room(), Room::Scarce);
-    // 2. What shrinks the store, and terms and votes, still fit.
+    // 2. Small entries such as deletions, and terms and votes, still fit.
     while storage.room() == Room::Scarce {
         seq += 1;
         persist(&mut storage, seq, &write(vec![entry(seq, 1, 50)], 1));
@@ -337,7 +337,7 @@ fn a_full_disk_is_told_keeps_a_reserve_and_ends() {
     assert_eq!(storage.room(), Room::Exhausted);
     storage.retry_room();
     assert_eq!(storage.room(), Room::Exhausted);
-    // 3. A full directory opens again, and says soon that it is full.
+    // 3. A full directory reopens, and promptly reports that it is full.
     drop(storage);
     let (mut storage, recovered) = open(&disk).unwrap();
     assert_eq!(recovered.entries.len() as u64, entries);
@@ -347,7 +347,7 @@ fn a_full_disk_is_told_keeps_a_reserve_and_ends() {
     storage.append(WalSeq(1), &write(vec![entry(entries + 1, 29, 60_000)], 29));
     storage.submit().unwrap();
     assert_eq!(storage.complete().unwrap(), None);
-    // 5. Space comes back: it is written, and the room is ample by itself.
+    // 5. Once space is available, the write completes and the state returns to ample.
     disk.0.borrow_mut().capacity = None;
     storage.retry_room();
     let mut durable = None;
@@ -359,13 +359,13 @@ fn a_full_disk_is_told_keeps_a_reserve_and_ends() {
 }
 
 #[test]
-fn a_start_needs_no_space() {
+fn startup_needs_no_free_space() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, _) = open(&disk).unwrap();
     persist(&mut storage, 1, &write(vec![entry(1, 1, 50)], 1));
     drop(storage);
-    // Something else fills the disk to the last byte, again and again; also where the directory has met
-    // so many servers that its meta file takes more than a block.
+    // Fill the disk completely before each boot. From boot 8, the meta file lists so many peers
+    // that it exceeds one block.
     for boot in 2..14 {
         if boot == 8 {
             disk.0.borrow_mut().capacity = None;
@@ -389,15 +389,15 @@ fn a_start_needs_no_space() {
 }
 
 #[test]
-fn open_makes_up_for_a_reset_that_the_compaction_was_ahead_of() {
-    // 1. Entries that were never committed, in three segments. The snapshot's term may be a lower one:
-    // a leader may commit an older term's entries after another one has made its own.
+fn open_completes_a_reset_that_compaction_overtook() {
+    // 1. Write three segments of uncommitted entries. The snapshot's term may be lower than theirs:
+    //    a leader may commit an older term's entries after another leader has appended its own.
     for (own_term, term) in [(3, 5), (5, 3)] {
-        reset_is_made_up_for(own_term, term);
+        check_reset_is_completed(own_term, term);
     }
 }
 
-fn reset_is_made_up_for(own_term: u64, term: u64) {
+fn check_reset_is_completed(own_term: u64, term: u64) {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, _) = open(&disk).unwrap();
     let last = 3 * limits::SEGMENT_BYTES_MIN / 9_000;
@@ -408,7 +408,7 @@ fn reset_is_made_up_for(own_term: u64, term: u64) {
     let image = disk.image();
     let mut removed = 0;
     for index in 1..=last {
-        // 2. A snapshot from a later leader; what it covers is removed, and then the power fails.
+        // 2. Install a later leader's snapshot, compact the log, then crash.
         let disk = MemoryDisk::new(image.clone());
         let (mut storage, _) = open(&disk).unwrap();
         let received = id(index, term);
@@ -422,16 +422,16 @@ fn reset_is_made_up_for(own_term: u64, term: u64) {
         (0..9).for_each(|_| assert_eq!(storage.complete().unwrap(), None));
         removed += files - disk.image().len();
         drop(storage);
-        // 3. Wherever a segment ends.
+        // 3. Recovery discards the log, wherever the segment boundary falls.
         let (_, recovered) = open(&disk).unwrap();
         assert_eq!(recovered.snapshot.map(|(header, _)| header.id), Some(received));
-        assert_eq!(recovered.entries, [], "behind entry {index} of another term");
+        assert_eq!(recovered.entries, [], "after entry {index} of another term");
     }
     assert!(removed > 0);
 }
 
 #[test]
-fn an_empty_write_is_durable_after_what_came_before_it() {
+fn empty_write_is_durable_after_earlier_writes() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, _) = open(&disk).unwrap();
     // Enough of them to cross the end of a segment.

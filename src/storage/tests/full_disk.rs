@@ -17,26 +17,26 @@ fn temporary_files(image: &Image) -> usize {
 }
 
 #[test]
-fn a_name_without_room_is_tried_again_and_ends_nothing() {
+fn rename_on_a_full_disk_is_retried_and_not_fatal() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let mut model = Model::default();
     let mut storage = start(&disk, &mut model).unwrap();
     commit(&mut storage, &mut model, 5).unwrap();
     disk.0.borrow_mut().is_directory_full = true;
-    // 1. The log goes on up to the end of the segments that have names, and is not ended.
+    // 1. The log continues without an error to the end of the existing segments.
     let mut written = 0;
     while storage.room() == Room::Ample {
         commit(&mut storage, &mut model, 1).unwrap();
         written += 1;
-        assert!(written < 1000, "the next segment never needs a name");
+        assert!(written < 1000, "the next segment was never needed");
     }
-    // 2. Asked again, the disk is full until it has answered: who took it for empty would take
-    //    growth that it can't write.
-    disk.0.borrow_mut().prompt = false;
+    // 2. The disk counts as full during a retry. Otherwise the node would accept writes that it
+    //    cannot persist.
+    disk.0.borrow_mut().auto_complete = false;
     let mut asked = 0;
     for _ in 0..3 {
         storage.retry_room();
-        while !disk.0.borrow().under_way.is_empty() {
+        while !disk.0.borrow().in_flight.is_empty() {
             assert_ne!(storage.room(), Room::Ample);
             disk.finish(0);
             storage.complete().unwrap();
@@ -44,15 +44,15 @@ fn a_name_without_room_is_tried_again_and_ends_nothing() {
         }
         assert_ne!(storage.room(), Room::Ample);
     }
-    assert!(asked >= 3, "each time a segment was begun");
-    disk.0.borrow_mut().prompt = true;
-    // 3. A snapshot is given up.
+    assert!(asked >= 3, "each retry started a segment");
+    disk.0.borrow_mut().auto_complete = true;
+    // 3. A snapshot is abandoned.
     let index = model.log().len();
     model.make(&mut storage, SnapshotKind::Own, index).unwrap();
     settle(&mut storage, &mut model).unwrap();
     assert_eq!((model.fulls, model.durables), (1, 0));
-    assert_eq!(temporary_files(&disk.image()), 0, "what is given up is gone");
-    // 4. There is room: both are done.
+    assert_eq!(temporary_files(&disk.image()), 0, "abandoned files are removed");
+    // 4. Once there is space, both succeed.
     disk.0.borrow_mut().is_directory_full = false;
     storage.retry_room();
     settle(&mut storage, &mut model).unwrap();
@@ -71,7 +71,7 @@ fn a_name_without_room_is_tried_again_and_ends_nothing() {
 }
 
 #[test]
-fn record_peer_on_a_full_disk_keeps_nothing_and_ends_nothing() {
+fn record_peer_on_a_full_disk_changes_nothing_and_is_not_fatal() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, recovered) = open(&disk).unwrap();
     let peer = |boot| Identity {
@@ -82,11 +82,11 @@ fn record_peer_on_a_full_disk_keeps_nothing_and_ends_nothing() {
         nonce: Nonce(boot),
     };
     assert!(storage.record_peer(peer(1)).unwrap());
-    // 1. The space that is kept for it is enough for one, whose peer can come back.
+    // 1. The spare file is enough for one update, so that peer can reconnect.
     let used = disk.image().values().map(Vec::len).sum();
     disk.0.borrow_mut().capacity = Some(used);
     assert!(storage.record_peer(peer(2)).unwrap());
-    // 2. Neither the file nor its name has room: it is asked again, and says so again.
+    // 2. Without space for the file or for its name, each attempt is refused.
     disk.0.borrow_mut().capacity = Some(0);
     disk.0.borrow_mut().files.remove(Path::new("/data/meta.spare"));
     let before = disk.image();
@@ -94,17 +94,17 @@ fn record_peer_on_a_full_disk_keeps_nothing_and_ends_nothing() {
     disk.0.borrow_mut().capacity = None;
     disk.0.borrow_mut().is_directory_full = true;
     assert!(!storage.record_peer(peer(3)).unwrap());
-    assert_eq!(disk.image(), before, "nothing is left of it");
-    // 3. There is room.
+    assert_eq!(disk.image(), before, "no partial file remains");
+    // 3. Once there is space, it succeeds.
     disk.0.borrow_mut().is_directory_full = false;
     assert!(storage.record_peer(peer(3)).unwrap());
     drop(storage);
     assert_eq!(open(&disk).unwrap().1.known_peers, [peer(3)]);
 }
 
-/// Two whole snapshots and the log between them kept a small disk full for good.
+/// Two snapshots and the log between them must not keep a small disk full forever.
 #[test]
-fn a_snapshot_without_room_has_the_older_one_make_way() {
+fn snapshot_on_a_full_disk_removes_the_older_snapshot() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let mut model = Model::default();
     let mut storage = start(&disk, &mut model).unwrap();
@@ -122,10 +122,10 @@ fn a_snapshot_without_room_has_the_older_one_make_way() {
     assert_eq!(take(&mut storage, &mut model), (3, 1, 2));
 }
 
-/// A directory on a disk whose filesystem promises no space, so that zeros have to claim it.
-fn without_promise() -> (MemoryDisk, Storage, Model) {
+/// A directory on a filesystem without `fallocate`, where zero fills reserve the space.
+fn without_fallocate() -> (MemoryDisk, Storage, Model) {
     let disk = MemoryDisk::new(BTreeMap::new());
-    disk.0.borrow_mut().has_no_promise = true;
+    disk.0.borrow_mut().has_no_fallocate = true;
     let mut model = Model::default();
     let mut storage = start(&disk, &mut model).unwrap();
     commit(&mut storage, &mut model, 5).unwrap();
@@ -133,20 +133,20 @@ fn without_promise() -> (MemoryDisk, Storage, Model) {
 }
 
 #[test]
-fn zeros_without_room_make_the_disk_a_full_one_and_end_nothing() {
-    let (disk, mut storage, mut model) = without_promise();
-    // 1. There is no space ahead of the log: it takes what has a place, and says so.
+fn zero_fill_without_space_reports_a_full_disk_and_is_not_fatal() {
+    let (disk, mut storage, mut model) = without_fallocate();
+    // 1. Zero fills fail: the log uses its reserved space and reports a full disk.
     disk.0.borrow_mut().zeros_fail = Some(28);
     let mut written = 0;
     while storage.room() == Room::Ample {
         commit(&mut storage, &mut model, 1).unwrap();
         written += 1;
-        assert!(written < 1000, "zeros are never needed");
+        assert!(written < 1000, "a zero fill was never needed");
     }
     storage.retry_room();
     settle(&mut storage, &mut model).unwrap();
-    assert_ne!(storage.room(), Room::Ample, "it was asked again, and said the same");
-    // 2. There is room.
+    assert_ne!(storage.room(), Room::Ample, "the retry failed too");
+    // 2. Space becomes available.
     disk.0.borrow_mut().zeros_fail = None;
     storage.retry_room();
     settle(&mut storage, &mut model).unwrap();
@@ -160,13 +160,13 @@ fn zeros_without_room_make_the_disk_a_full_one_and_end_nothing() {
 }
 
 #[test]
-fn zeros_that_fail_are_final() {
-    let (disk, mut storage, mut model) = without_promise();
+fn zero_fill_io_error_is_fatal() {
+    let (disk, mut storage, mut model) = without_fallocate();
     disk.0.borrow_mut().zeros_fail = Some(5);
     let failed = (0..1000).find_map(|_| commit(&mut storage, &mut model, 1).err());
-    let error = failed.expect("zeros are due sooner or later");
+    let error = failed.expect("a zero fill is eventually needed");
     assert!(error.to_string().contains("Input/output error"), "{error}");
-    // What was acknowledged before is there.
+    // Acknowledged entries survive.
     drop(storage);
     disk.0.borrow_mut().zeros_fail = None;
     let (_, recovered) = open(&disk).unwrap();

@@ -19,7 +19,7 @@ use crate::types::{
 const LOG: &str = "/data/log/0000000000000001.wal";
 
 fn open(disk: &MemoryDisk, has_others: bool) -> Result<(Storage, Recovered), StorageError> {
-    disk.forget_under_way();
+    disk.forget_in_flight();
     Storage::open_on(Box::new(disk.clone()), &options(has_others))
 }
 
@@ -28,7 +28,7 @@ fn entry(index: u64, kind: EntryKind, payload: Bytes) -> Entry {
     Entry { index, term: Term(1), time, kind, payload }
 }
 
-/// Voters with these ids, the first of them on this directory.
+/// A membership of these voters, in which node 1 has `incarnation`.
 fn membership(incarnation: Incarnation, ids: &[u64]) -> Bytes {
     let member = |id: &u64| Member {
         id: ServerId(*id),
@@ -51,7 +51,7 @@ fn persist(storage: &mut Storage, seq: u64, entry: Entry) {
     while storage.complete().unwrap() != Some(WalSeq(seq)) {}
 }
 
-/// A directory of a cluster of these voters, whose log is damaged in the middle.
+/// A directory of a cluster with these voters, whose log is corrupt in the middle.
 fn damaged(voters: &[u64]) -> MemoryDisk {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, recovered) = open(&disk, false).unwrap();
@@ -75,7 +75,7 @@ fn damage(disk: &MemoryDisk) {
     disk.0.borrow_mut().files.get_mut(Path::new(LOG)).unwrap()[9000] ^= 1;
 }
 
-/// The files below a directory, by their paths in it.
+/// The files under a directory, keyed by relative path.
 fn below(image: &Image, directory: &str) -> Image {
     let inside = image.iter().filter_map(|(path, bytes)| {
         Some((path.strip_prefix(directory).ok()?.to_path_buf(), bytes.clone()))
@@ -84,17 +84,17 @@ fn below(image: &Image, directory: &str) -> Image {
 }
 
 #[test]
-fn a_corrupt_log_is_set_aside_and_the_directory_begins_anew() {
+fn corrupt_log_is_quarantined_and_the_directory_restarts_empty() {
     let disk = damaged(&[1, 2, 3]);
     let before = disk.image();
-    // 1. It names file and offset, and where the files are.
+    // 1. The reason gives the file, the offset and the quarantine directory.
     let (storage, first) = open(&disk, false).unwrap();
     let why = first.recovering.unwrap();
     assert!(why.contains("/data/log/0000000000000001.wal is corrupt at offset "), "{why}");
     assert!(why.ends_with("its files are kept in /data/damaged-1"), "{why}");
     assert_eq!((first.entries, first.hard_state.current_term), (Vec::new(), Term::ZERO));
     assert_eq!(first.identity.boot, Boot(1));
-    // 2. All of the log is there, byte for byte, with a meta file that says what happened.
+    // 2. The log is preserved exactly, with a meta file that records the reason.
     let kept = below(&disk.image(), "/data/damaged-1");
     for (path, bytes) in below(&before, "/data/log") {
         assert_eq!(kept[&Path::new("log").join(path)], bytes);
@@ -103,18 +103,18 @@ fn a_corrupt_log_is_set_aside_and_the_directory_begins_anew() {
     assert!(meta.contains("standing setting-aside 1 /data/log"), "{meta}");
     assert!(meta.contains("boot 1\n"), "{meta}");
     drop(storage);
-    // 3. It goes on recovering for as many starts as it takes, and nothing else is set aside.
+    // 3. The node stays in recovery across restarts, and nothing else is quarantined.
     let (mut storage, again) = open(&disk, false).unwrap();
     assert!(again.recovering.is_some_and(|again| again == why));
     assert_eq!(again.identity.incarnation, first.identity.incarnation);
     assert_eq!(again.identity.boot, Boot(2));
     assert_eq!(below(&disk.image(), "/data/damaged-2"), Image::new());
-    // 4. Until its own log says that it is a member on this directory.
+    // 4. Recovery ends once its own log lists this incarnation as a member.
     let other = membership(Incarnation(99), &[1, 2, 3]);
     persist(&mut storage, 1, entry(1, EntryKind::Membership, other));
     drop(storage);
     let (mut storage, again) = open(&disk, false).unwrap();
-    assert!(again.recovering.is_some(), "it is one on another directory");
+    assert!(again.recovering.is_some(), "the member has another incarnation");
     let own = membership(again.identity.incarnation, &[1, 2, 3]);
     persist(&mut storage, 1, entry(2, EntryKind::Membership, own));
     drop(storage);
@@ -124,8 +124,9 @@ fn a_corrupt_log_is_set_aside_and_the_directory_begins_anew() {
 }
 
 #[test]
-fn a_directory_that_nobody_else_holds_is_left_as_it_is() {
-    // By its log it is alone, whatever the configuration says; or nothing says that it isn't.
+fn only_copy_of_the_data_is_not_quarantined() {
+    // Either the log lists no other member, which overrides the configuration, or nothing lists
+    // one.
     for (voters, has_others) in [(&[1][..], true), (&[1], false), (&[], false)] {
         let disk = damaged(voters);
         let before = disk.image();
@@ -140,7 +141,7 @@ fn a_directory_that_nobody_else_holds_is_left_as_it_is() {
         }
         assert_eq!(disk.image(), before);
     }
-    // What it was told by the configuration, or the peers that it has met, are others too.
+    // Configured nodes and known peers also count as other nodes.
     let disk = damaged(&[]);
     assert!(open(&disk, true).unwrap().1.recovering.is_some());
     let disk = MemoryDisk::new(BTreeMap::new());
@@ -152,11 +153,11 @@ fn a_directory_that_nobody_else_holds_is_left_as_it_is() {
     damage(&disk);
     let (_, recovered) = open(&disk, false).unwrap();
     assert!(recovered.recovering.is_some());
-    assert_eq!(recovered.known_peers, [peer], "whom it has met it still knows");
+    assert_eq!(recovered.known_peers, [peer], "known peers are kept");
 }
 
 #[test]
-fn a_damaged_meta_file_is_refused_by_name() {
+fn corrupt_meta_file_is_refused_and_named() {
     let disk = damaged(&[1, 2, 3]);
     let meta = PathBuf::from("/data/meta");
     disk.0.borrow_mut().files.get_mut(&meta).unwrap()[40] ^= 1;
@@ -172,7 +173,7 @@ fn a_damaged_meta_file_is_refused_by_name() {
 }
 
 #[test]
-fn a_disk_that_goes_bad_again_and_again_is_refused_at_last() {
+fn repeated_corruption_is_eventually_refused() {
     let disk = damaged(&[1, 2, 3]);
     for number in 1..=limits::DAMAGED_KEPT {
         let (mut storage, recovered) = open(&disk, true).unwrap();
@@ -185,14 +186,14 @@ fn a_disk_that_goes_bad_again_and_again_is_refused_at_last() {
     let refused = open(&disk, true).err().unwrap().to_string();
     assert!(refused.contains("may be failing"), "{refused}");
     assert_eq!(disk.image(), before);
-    // Once one was moved away, it goes on.
+    // Startup succeeds again after one quarantine directory is removed.
     disk.0.borrow_mut().files.retain(|path, _| !path.starts_with("/data/damaged-2"));
     let why = open(&disk, true).unwrap().1.recovering.unwrap();
     assert!(why.ends_with("/data/damaged-2"), "{why}");
 }
 
 #[test]
-fn an_old_copy_is_set_aside_by_the_next_start() {
+fn old_copy_is_quarantined_at_the_next_startup() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, first) = open(&disk, true).unwrap();
     fill(&mut storage, first.identity.incarnation, &[1, 2, 3]);
@@ -200,15 +201,15 @@ fn an_old_copy_is_set_aside_by_the_next_start() {
     storage.note_old_copy().unwrap();
     storage.close().unwrap();
     let segment = disk.image()[Path::new(LOG)].clone();
-    let (mut storage, anew) = open(&disk, true).unwrap();
-    assert!(anew.recovering.unwrap().contains("old copy"));
-    assert_ne!(anew.identity.incarnation, first.identity.incarnation);
-    assert_eq!(anew.entries, []);
+    let (mut storage, second) = open(&disk, true).unwrap();
+    assert!(second.recovering.unwrap().contains("old copy"));
+    assert_ne!(second.identity.incarnation, first.identity.incarnation);
+    assert_eq!(second.entries, []);
     assert_eq!(disk.image()[&quarantine::path(Path::new("/data"), 1).join(&LOG[6..])], segment);
-    // A copy of that may be an old one in its turn.
+    // The new incarnation can itself turn out to be an old copy.
     storage.note_old_copy().unwrap();
     drop(storage);
     let (_, third) = open(&disk, true).unwrap();
-    assert_ne!(third.identity.incarnation, anew.identity.incarnation);
+    assert_ne!(third.identity.incarnation, second.identity.incarnation);
     assert!(disk.image().contains_key(Path::new("/data/damaged-2/meta")));
 }

@@ -13,7 +13,7 @@ use crate::proto::snapshot::{SnapshotFault, SnapshotRecord};
 use crate::proto::snapshot_encoder::SnapshotEncoder;
 use crate::storage::io::disk::Token;
 use crate::storage::io::memory::MemoryDisk;
-use crate::storage::{PieceRead, SnapshotEvent, Storage, StorageError};
+use crate::storage::{ChunkRead, SnapshotEvent, Storage, StorageError};
 use crate::types::{LogIndex, Revision, ServerId, SnapshotId, SnapshotKind, SnapshotReader};
 
 const OWN: SnapshotKind = SnapshotKind::Own;
@@ -32,123 +32,123 @@ fn two_snapshots(disk: &MemoryDisk) -> (Storage, Model) {
     (storage, model)
 }
 
-fn piece(id: SnapshotId, offset: u64, length: usize) -> PieceRead {
-    PieceRead { id, offset, length, reader: SnapshotReader::Peer(ServerId(2)) }
+fn chunk(id: SnapshotId, offset: u64, length: usize) -> ChunkRead {
+    ChunkRead { id, offset, length, reader: SnapshotReader::Peer(ServerId(2)) }
 }
 
-/// What has been read since.
-fn reads(storage: &mut Storage) -> Vec<(PieceRead, Option<Bytes>)> {
+/// The reads that have completed since the last call.
+fn reads(storage: &mut Storage) -> Vec<(ChunkRead, Option<Bytes>)> {
     for _ in 0..10 {
         storage.complete().unwrap();
     }
     let events = std::iter::from_fn(|| storage.next_snapshot_event());
     let read = events.map(|event| match event {
-        SnapshotEvent::Read { piece, bytes } => (piece, bytes),
-        other => panic!("nothing is written: {other:?}"),
+        SnapshotEvent::Read { piece: chunk, bytes } => (chunk, bytes),
+        other => panic!("expected only reads: {other:?}"),
     });
     read.collect()
 }
 
 #[test]
-fn read_snapshot_brings_pieces_in_the_order_of_asking() {
+fn read_snapshot_returns_chunks_in_request_order() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, model) = two_snapshots(&disk);
     let (older, newest) = (model.id_at(50), model.id_at(100));
     let file = snapshot(newest).1;
     let gone = SnapshotId { index: LogIndex(7), ..older };
     let asked = [
-        (piece(newest, 0, 100), Some(file.slice(..100))),
-        (piece(older, 100, 7), Some(snapshot(older).1.slice(100..107))),
-        (piece(gone, 0, 10), None),
-        (piece(newest, 100, file.len() - 100), Some(file.slice(100..))),
-        (piece(newest, file.len() as u64, 0), Some(Bytes::new())),
-        (piece(newest, 1, file.len()), None),
+        (chunk(newest, 0, 100), Some(file.slice(..100))),
+        (chunk(older, 100, 7), Some(snapshot(older).1.slice(100..107))),
+        (chunk(gone, 0, 10), None),
+        (chunk(newest, 100, file.len() - 100), Some(file.slice(100..))),
+        (chunk(newest, file.len() as u64, 0), Some(Bytes::new())),
+        (chunk(newest, 1, file.len()), None),
     ];
-    for (piece, _) in &asked {
-        storage.read_snapshot(*piece).unwrap();
+    for (chunk, _) in &asked {
+        storage.read_snapshot(*chunk).unwrap();
     }
     assert_eq!(reads(&mut storage), asked);
-    // What is gone is answered although nothing is under way that could wake anybody.
-    storage.read_snapshot(piece(gone, 0, 10)).unwrap();
+    // A read of a missing snapshot is answered although no completion will wake the caller.
+    storage.read_snapshot(chunk(gone, 0, 10)).unwrap();
     assert!(storage.has_snapshot_event());
-    assert_eq!(reads(&mut storage), [(piece(gone, 0, 10), None)]);
+    assert_eq!(reads(&mut storage), [(chunk(gone, 0, 10), None)]);
     assert!(!storage.has_snapshot_event());
 }
 
-/// What comes of a read of the newest snapshot on a disk that was made to fail so.
+/// The error from reading the newest snapshot after `fail` has injected a fault.
 fn read_failing(fail: impl FnOnce(&MemoryDisk)) -> StorageError {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, model) = two_snapshots(&disk);
     fail(&disk);
-    storage.read_snapshot(piece(model.id_at(100), 0, 100)).unwrap();
+    storage.read_snapshot(chunk(model.id_at(100), 0, 100)).unwrap();
     let failed = (0..10).find_map(|_| storage.complete().err());
-    assert!(storage.next_snapshot_event().is_none(), "what failed is no answer");
-    failed.expect("it ended")
+    assert!(storage.next_snapshot_event().is_none(), "a failed read produces no event");
+    failed.expect("the read failed")
 }
 
 #[test]
-fn a_read_that_fails_or_ends_early_is_final() {
+fn failed_or_short_read_is_fatal() {
     let error = read_failing(|disk| disk.0.borrow_mut().reads_fail = Some(5));
     assert!(error.to_string().contains("Input/output error"), "{error}");
-    let error = read_failing(|disk| disk.0.borrow_mut().reads_lack = 1);
+    let error = read_failing(|disk| disk.0.borrow_mut().read_shortfall = 1);
     let StorageError::Corrupt { offset, what, .. } = &error else { panic!("{error}") };
     assert_eq!(*offset, 99, "{what}");
 }
 
 #[test]
-fn a_hung_read_holds_up_no_log_write_and_no_snapshot() {
+fn hung_read_blocks_no_log_write_or_snapshot() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, mut model) = two_snapshots(&disk);
     let newest = model.id_at(100);
-    // 1. The file is opened, and that doesn't end; it is asked for again and again.
-    disk.0.borrow_mut().prompt = false;
+    // 1. The open hangs, and the request is repeated many times.
+    disk.0.borrow_mut().auto_complete = false;
     for _ in 0..10 * limits::SNAPSHOT_READS {
-        storage.read_snapshot(piece(newest, 0, 10)).unwrap();
+        storage.read_snapshot(chunk(newest, 0, 10)).unwrap();
     }
-    assert_eq!(disk.0.borrow().under_way.len(), 1);
-    // 2. Meanwhile the log is written, and a snapshot too: whatever else ends, ends.
+    assert_eq!(disk.0.borrow().in_flight.len(), 1);
+    // 2. Log and snapshot writes still complete.
     model.append(&mut storage, model.log().len(), 5).unwrap();
     let index = model.applied();
     model.make(&mut storage, OWN, index).unwrap();
     for _ in 0..100 {
         storage.submit().unwrap();
-        let other = disk.0.borrow().under_way.iter().position(|(token, _)| *token != Token::Read);
+        let other = disk.0.borrow().in_flight.iter().position(|(token, _)| *token != Token::Read);
         if let Some(at) = other {
             disk.finish(at);
         }
         model.complete(&mut storage).unwrap();
     }
     assert!(model.is_settled());
-    // 3. It ends: what was asked for ten thousand times is read once.
-    disk.0.borrow_mut().prompt = true;
+    // 3. When the open completes, the repeated request is read once.
+    disk.0.borrow_mut().auto_complete = true;
     disk.finish(0);
-    assert_eq!(reads(&mut storage), [(piece(newest, 0, 10), Some(snapshot(newest).1.slice(..10)))]);
+    assert_eq!(reads(&mut storage), [(chunk(newest, 0, 10), Some(snapshot(newest).1.slice(..10)))]);
 }
 
 #[test]
-fn opening_and_naming_a_snapshot_are_submitted_and_may_hang() {
+fn snapshot_open_and_rename_are_asynchronous() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, mut model) = two_snapshots(&disk);
     commit(&mut storage, &mut model, 5).unwrap();
-    disk.0.borrow_mut().prompt = false;
+    disk.0.borrow_mut().auto_complete = false;
     let id = model.make(&mut storage, OWN, 105).unwrap();
-    // 1. Nothing is there before the first operation has ended, and the name not before the last.
+    // 1. Each step is a submitted operation, and the final name appears only after the rename.
     let mut steps = 0;
     while storage.snapshots().all(|(kept, _)| kept != id) {
         assert!(!disk.image().contains_key(&path(id)) || steps > 4);
-        let at = disk.0.borrow().under_way.iter().position(|(t, _)| *t == Token::Snapshot(OWN));
-        disk.finish(at.expect("each step follows on the last"));
+        let at = disk.0.borrow().in_flight.iter().position(|(t, _)| *t == Token::Snapshot(OWN));
+        disk.finish(at.expect("each step submits the next"));
         model.complete(&mut storage).unwrap();
         steps += 1;
     }
     assert_eq!(steps, 6, "open, two writes, sync, rename, sync of the directory");
 
-    // 2. One that is given up while it is being opened leaves nothing.
+    // 2. A snapshot that is abandoned during its open leaves no file.
     commit_slowly(&disk, &mut storage, &mut model);
     let id = model.make(&mut storage, OWN, 110).unwrap();
     storage.abandon_snapshot(OWN).unwrap();
-    disk.0.borrow_mut().prompt = true;
-    while !disk.0.borrow().under_way.is_empty() {
+    disk.0.borrow_mut().auto_complete = true;
+    while !disk.0.borrow().in_flight.is_empty() {
         disk.finish(0);
         model.complete(&mut storage).unwrap();
     }
@@ -158,7 +158,7 @@ fn opening_and_naming_a_snapshot_are_submitted_and_may_hang() {
     assert!(!disk.image().keys().any(unfinished), "{:?}", disk.image().keys());
 }
 
-/// Five more entries, on a disk that ends operations when it is told to.
+/// Commits five more entries on a disk whose operations the test completes.
 fn commit_slowly(disk: &MemoryDisk, storage: &mut Storage, model: &mut Model) {
     model.append(storage, model.log().len(), 5).unwrap();
     while !model.is_settled() {
@@ -169,7 +169,7 @@ fn commit_slowly(disk: &MemoryDisk, storage: &mut Storage, model: &mut Model) {
     model.commit_log();
 }
 
-/// The snapshot's file with two keys of the wrong order, or the same one twice.
+/// A snapshot file with these two keys, which may be misordered or equal.
 fn misordered(id: SnapshotId, keys: [&[u8]; 2]) -> Vec<u8> {
     let mut file = Vec::new();
     let mut encoder = SnapshotEncoder::new(&snapshot(id).0, &mut file);
@@ -191,7 +191,7 @@ fn open_refuses_a_snapshot_with_a_key_twice_or_out_of_order() {
     let faults = [SnapshotFault::DuplicateKey, SnapshotFault::OutOfOrder];
     for (second, fault) in [&b"b"[..], b"a"].into_iter().zip(faults) {
         let file = misordered(newest, [b"b", second]);
-        // 1. The one before it and the log have all that it held: that one counts.
+        // 1. The previous snapshot and the log hold the same data, so recovery uses them.
         let mut image = disk.image();
         image.insert(path(newest), file.clone());
         let damaged = MemoryDisk::new(image);
@@ -199,14 +199,14 @@ fn open_refuses_a_snapshot_with_a_key_twice_or_out_of_order() {
         assert_eq!(recovered.snapshot.map(|(header, _)| header.id), Some(older));
         assert_eq!(recovered.entries.last().map(|entry| entry.index), Some(LogIndex(100)));
         drop(storage);
-        // 2. Where nothing can stand in for it, it is refused by its name, and where in the file.
+        // 2. Without a fallback, startup fails and reports the file and offset.
         let mut image = disk.image();
         image.insert(path(newest), file.clone());
         image.remove(&path(older));
         match open(&MemoryDisk::new(image)).err() {
             Some(StorageError::Corrupt { file: named, offset, what }) => {
                 assert_eq!(named, path(newest));
-                // What can be done about it follows.
+                // Advice follows the description.
                 assert!(what.starts_with(&fault.to_string()), "{what}");
                 assert!(offset > 0 && offset < file.len() as u64, "{offset}");
             }

@@ -21,7 +21,7 @@ const OWN: SnapshotKind = SnapshotKind::Own;
 const RECEIVED: SnapshotKind = SnapshotKind::Received;
 
 pub(in crate::storage) fn open(disk: &MemoryDisk) -> Result<(Storage, Recovered), StorageError> {
-    disk.forget_under_way();
+    disk.forget_in_flight();
     Storage::open_on(Box::new(disk.clone()), &options(false))
 }
 
@@ -34,7 +34,7 @@ pub(in crate::storage) fn start(
     Ok(storage)
 }
 
-/// Lets everything end that is under way or follows from it.
+/// Completes all operations in flight, and those that they trigger.
 pub(in crate::storage) fn settle(
     storage: &mut Storage,
     model: &mut Model,
@@ -47,7 +47,7 @@ pub(in crate::storage) fn settle(
     Ok(())
 }
 
-/// Committed entries, acknowledged.
+/// Appends entries, waits for their acknowledgement, and commits them.
 pub(in crate::storage) fn commit(
     storage: &mut Storage,
     model: &mut Model,
@@ -74,9 +74,9 @@ fn snapshots(disk: &MemoryDisk) -> Vec<PathBuf> {
     image.into_keys().filter(|path| path.starts_with("/data/snap")).collect()
 }
 
-/// A life with two own snapshots, two installed ones, and the log compacted after each.
-fn life(disk: &MemoryDisk, model: &mut Model) -> Result<(), StorageError> {
-    // 1. The log fills some segments; an own snapshot in its middle, and one of its end.
+/// Runs one boot with local and installed snapshots, compacting the log after them.
+fn run_boot(disk: &MemoryDisk, model: &mut Model) -> Result<(), StorageError> {
+    // 1. Fill some segments. Take one snapshot in the middle of the log and one at its end.
     let mut storage = start(disk, model)?;
     for _ in 0..20 {
         commit(&mut storage, model, 5)?;
@@ -89,8 +89,8 @@ fn life(disk: &MemoryDisk, model: &mut Model) -> Result<(), StorageError> {
     settle(&mut storage, model)?;
     storage.compact(own.index)?;
     settle(&mut storage, model)?;
-    // 2. A suffix that is never committed; one is installed that the log conflicts with, and then
-    // one that it ends before.
+    // 2. Append an uncommitted suffix. Install a snapshot that conflicts with the log, then one
+    //    beyond its end.
     model.append(&mut storage, 120, 10)?;
     model.append(&mut storage, 125, 10)?;
     settle(&mut storage, model)?;
@@ -102,7 +102,7 @@ fn life(disk: &MemoryDisk, model: &mut Model) -> Result<(), StorageError> {
     let received = model.make(&mut storage, RECEIVED, 180)?;
     settle(&mut storage, model)?;
     storage.compact(received.index)?;
-    // 3. The log goes on behind it, over the end of a segment.
+    // 3. Continue the log after it, across a segment boundary.
     for _ in 0..10 {
         commit(&mut storage, model, 5)?;
     }
@@ -114,24 +114,24 @@ fn life(disk: &MemoryDisk, model: &mut Model) -> Result<(), StorageError> {
 }
 
 #[test]
-fn open_after_a_crash_at_any_operation_finds_what_was_acknowledged() {
+fn acknowledged_data_survives_a_crash_at_any_operation() {
     let mut crashes = 0;
     for good in 0.. {
         let disk = MemoryDisk::new(BTreeMap::new());
         disk.0.borrow_mut().good_writes = Some(good);
         let mut model = Model::default();
-        let ended = life(&disk, &mut model);
+        let ended = run_boot(&disk, &mut model);
         disk.0.borrow_mut().good_writes = None;
         if ended.is_ok() {
             assert_eq!(model.resets, 2);
             break;
         }
         crashes += 1;
-        // 1. The next start finds it, and so does the one after it.
+        // 1. The next two startups both recover the data.
         let mut storage = start(&disk, &mut model).unwrap();
         drop(storage);
         storage = start(&disk, &mut model).unwrap();
-        // 2. It goes on: entries, a snapshot, compaction.
+        // 2. Appends, snapshots and compaction still work.
         if model.applied() < model.log().len() {
             model.append(&mut storage, model.applied(), 1).unwrap();
         }
@@ -145,7 +145,7 @@ fn open_after_a_crash_at_any_operation_finds_what_was_acknowledged() {
         drop(storage);
         start(&disk, &mut model).unwrap();
     }
-    assert!(crashes > 100, "{crashes} places to crash at");
+    assert!(crashes > 100, "{crashes} crash points");
 }
 
 #[test]
@@ -158,11 +158,11 @@ fn compact_removes_the_segments_that_two_snapshots_cover_and_nothing_else() {
     }
     let all = segments(&disk);
     assert!(all.len() > 4);
-    // 1. Without a snapshot nothing goes.
+    // 1. Without a snapshot, nothing is removed.
     storage.compact(LogIndex(150)).unwrap();
     settle(&mut storage, &mut model).unwrap();
     assert_eq!(segments(&disk), all);
-    // 2. The only one covers what is before it.
+    // 2. A single snapshot allows compaction up to its index.
     model.make(&mut storage, OWN, 60).unwrap();
     settle(&mut storage, &mut model).unwrap();
     storage.compact(LogIndex(150)).unwrap();
@@ -175,7 +175,7 @@ fn compact_removes_the_segments_that_two_snapshots_cover_and_nothing_else() {
     storage.compact(LogIndex(150)).unwrap();
     settle(&mut storage, &mut model).unwrap();
     assert_eq!(segments(&disk), left);
-    // 4. A third one lets the first go, and the log before the second; only the tail is left.
+    // 4. A third one removes the first, and the log before the second. Only the tail is left.
     commit(&mut storage, &mut model, 1).unwrap();
     model.make(&mut storage, OWN, 151).unwrap();
     settle(&mut storage, &mut model).unwrap();
@@ -191,9 +191,9 @@ fn compact_removes_the_segments_that_two_snapshots_cover_and_nothing_else() {
 }
 
 #[test]
-fn compact_waits_until_the_next_segment_says_what_it_leaves() {
+fn compact_waits_until_the_next_segment_holds_the_hard_state() {
     for seal in [false, true] {
-        // 1. A segment that a snapshot covers whole, and a disk that ends nothing by itself.
+        // 1. A snapshot covers a whole segment, and the test controls completions.
         let disk = MemoryDisk::new(BTreeMap::new());
         let mut model = Model::default();
         let mut storage = start(&disk, &mut model).unwrap();
@@ -202,24 +202,24 @@ fn compact_waits_until_the_next_segment_says_what_it_leaves() {
         model.make(&mut storage, OWN, index).unwrap();
         settle(&mut storage, &mut model).unwrap();
         storage.compact(LogIndex(index as u64)).unwrap();
-        let under_way = |token| {
+        let in_flight = |token| {
             let state = disk.0.borrow();
-            state.under_way.iter().position(|(other, _)| *other == token)
+            state.in_flight.iter().position(|(other, _)| *other == token)
         };
-        disk.0.borrow_mut().prompt = false;
-        // 2. Entries that end it: it stays while the first write of the next one is under way.
+        disk.0.borrow_mut().auto_complete = false;
+        // 2. Roll over. The segment stays while the next one's first write is in flight.
         model.append(&mut storage, index, 15).unwrap();
-        disk.finish(under_way(Token::Log).unwrap());
+        disk.finish(in_flight(Token::Log).unwrap());
         model.complete(&mut storage).unwrap();
-        while under_way(Token::Log).is_none() {
-            disk.finish(under_way(Token::Fill).unwrap());
+        while in_flight(Token::Log).is_none() {
+            disk.finish(in_flight(Token::Fill).unwrap());
             model.complete(&mut storage).unwrap();
         }
-        assert!(under_way(Token::Compact).is_none() && !model.is_settled());
+        assert!(in_flight(Token::Compact).is_none() && !model.is_settled());
         assert_eq!(segments(&disk), [1, 2]);
         drop(storage);
-        disk.0.borrow_mut().prompt = true;
-        // 3. After a crash the term is still there. A seal may be the first write just as well.
+        disk.0.borrow_mut().auto_complete = true;
+        // 3. The term survives a crash. The new segment's first write may also be a seal.
         let mut storage = start(&disk, &mut model).unwrap();
         if seal {
             storage.close().unwrap();
@@ -256,47 +256,47 @@ fn two_snapshots() -> (Image, Model, SnapshotId, SnapshotId) {
     (disk.image(), model, made[1], made[2])
 }
 
-/// Opens an image whose newest snapshot is damaged: the one before it and the log have it all.
-fn judge_newest(image: Image, model: &Model, older: SnapshotId, newest: SnapshotId, what: &str) {
+/// Checks that the previous snapshot and the log replace a corrupt newest snapshot.
+fn check_fallback(image: Image, model: &Model, older: SnapshotId, newest: SnapshotId, what: &str) {
     let disk = MemoryDisk::new(image);
     let (storage, recovered) = open(&disk).unwrap_or_else(|error| panic!("{what}: {error}"));
     let header = recovered.snapshot.as_ref().map(|(header, _)| header.id);
     assert_eq!(header, Some(older), "{what}");
     assert_eq!(model.read(&recovered), model.log(), "{what}");
-    // The damaged file is kept, and in nobody's way.
-    let aside = format!("{}.damaged", path(newest).display());
-    assert_eq!(snapshots(&disk), [path(older), PathBuf::from(aside)]);
+    // The corrupt file is kept under another name.
+    let quarantined = format!("{}.damaged", path(newest).display());
+    assert_eq!(snapshots(&disk), [path(older), PathBuf::from(quarantined)]);
     drop(storage);
     assert_eq!(model.read(&open(&disk).unwrap().1), model.log());
 }
 
 #[test]
-fn open_takes_the_snapshot_before_a_damaged_one_for_every_flipped_byte_and_cut() {
+fn open_falls_back_to_the_older_snapshot_after_any_flip_or_truncation() {
     let (image, model, older, newest) = two_snapshots();
     let length = image[&path(newest)].len();
     for at in 0..length {
         let mut flipped = image.clone();
         flipped.get_mut(&path(newest)).unwrap()[at] ^= 1 << (at % 8);
         match open(&MemoryDisk::new(flipped.clone())) {
-            // A byte of the format's number or of the cluster's is covered by the checksum too, so
-            // none of them is ever taken for another format or cluster.
-            Ok(_) => judge_newest(flipped, &model, older, newest, &format!("byte {at}")),
+            // The checksum covers the format version and the cluster ID, so a flip there is never
+            // mistaken for a foreign snapshot.
+            Ok(_) => check_fallback(flipped, &model, older, newest, &format!("byte {at}")),
             Err(refused) => panic!("byte {at}: {refused}"),
         }
         let mut cut = image.clone();
         cut.get_mut(&path(newest)).unwrap().truncate(at);
-        judge_newest(cut, &model, older, newest, &format!("cut at {at}"));
+        check_fallback(cut, &model, older, newest, &format!("cut at {at}"));
     }
     let mut longer = image.clone();
     longer.get_mut(&path(newest)).unwrap().push(0);
-    judge_newest(longer, &model, older, newest, "a byte more");
-    // Another one's content under its name.
+    check_fallback(longer, &model, older, newest, "a byte more");
+    // Another snapshot's contents under this name.
     let mut other = image.clone();
     other.insert(path(newest), image[&path(older)].clone());
-    judge_newest(other, &model, older, newest, "the older one's content");
+    check_fallback(other, &model, older, newest, "the older one's content");
 }
 
-/// It is refused by this file, and nothing was changed.
+/// Checks that opening fails because of `file` and changes nothing. Returns the description.
 fn refused(image: Image, file: &Path) -> String {
     let disk = MemoryDisk::new(image.clone());
     match open(&disk).err() {
@@ -310,7 +310,7 @@ fn refused(image: Image, file: &Path) -> String {
 }
 
 #[test]
-fn open_refuses_a_damaged_snapshot_that_nothing_can_stand_in_for() {
+fn open_refuses_a_corrupt_snapshot_without_a_fallback() {
     let (image, _, older, newest) = two_snapshots();
     // 1. The only snapshot of a compacted log.
     let mut only = image.clone();
@@ -323,13 +323,13 @@ fn open_refuses_a_damaged_snapshot_that_nothing_can_stand_in_for() {
         cut.get_mut(&path(newest)).unwrap().truncate(at);
         refused(cut, &path(newest));
     }
-    // 2. Both are damaged: the newest is named.
+    // 2. Both are corrupt: the error names the newest.
     let mut both = image.clone();
     for id in [older, newest] {
         both.get_mut(&path(id)).unwrap()[0] ^= 1;
     }
     refused(both, &path(newest));
-    // 3. The log was reset to it: what the older one and the log have is not enough.
+    // 3. The log was reset to it, so the older snapshot and the log are not enough.
     let disk = MemoryDisk::new(image.clone());
     let mut storage = open(&disk).unwrap().0;
     let installed = id(200, 2);
@@ -347,19 +347,20 @@ fn open_refuses_a_damaged_snapshot_that_nothing_can_stand_in_for() {
     let mut late = disk.image();
     late.get_mut(&path(installed)).unwrap()[99] ^= 1;
     refused(late, &path(installed));
-    // 4. It is gone without a trace.
+    // 4. The snapshot is missing.
     let mut gone = disk.image();
     gone.remove(&path(installed));
     assert!(refused(gone, &path(installed)).contains("missing"));
 }
 
 #[test]
-fn open_refuses_a_log_that_a_snapshot_does_not_reach() {
+fn open_refuses_a_gap_between_snapshot_and_log() {
     let (image, model, older, newest) = two_snapshots();
     let log = Path::new("/data/log");
     let number = |path: &PathBuf| segment::number(path.file_name()?.to_str()?);
     let numbers: Vec<u64> = image.keys().filter_map(number).collect();
-    // 1. Without its first segment the log still follows on the newest snapshot, or it doesn't.
+    // 1. Remove segments from the front. Recovery succeeds while the log reaches the newest
+    //    snapshot.
     let mut gone = image.clone();
     for (place, removed) in numbers.iter().enumerate() {
         gone.remove(&segment::path(log, *removed));
@@ -374,14 +375,14 @@ fn open_refuses_a_log_that_a_snapshot_does_not_reach() {
             }
         }
     }
-    // 2. With the older snapshot only, it must reach back to that.
+    // 2. With only the older snapshot, the log must reach back to that one.
     let mut gone = image.clone();
     gone.remove(&path(newest));
     assert_eq!(model.read(&open(&MemoryDisk::new(gone.clone())).unwrap().1), model.log());
     gone.remove(&segment::path(log, numbers[0]));
     let what = refused(gone, &segment::path(log, numbers[0]));
     assert!(what.contains("missing"), "{what}");
-    // 3. Without snapshots, from the first segment.
+    // 3. Without snapshots, the log must start at the first segment.
     let mut gone = image.clone();
     gone.remove(&path(newest));
     gone.remove(&path(older));
@@ -396,7 +397,7 @@ fn open_refuses_a_log_that_a_snapshot_does_not_reach() {
 }
 
 #[test]
-fn open_knows_a_foreign_snapshot() {
+fn open_detects_a_foreign_snapshot() {
     let (image, _, older, newest) = two_snapshots();
     let (mut header, _) = snapshot(newest);
     header.cluster = crate::types::ClusterId::from_name("other");
@@ -407,7 +408,7 @@ fn open_knows_a_foreign_snapshot() {
     foreign.insert(path(newest), bytes);
     let error = open(&MemoryDisk::new(foreign)).err().unwrap();
     assert!(matches!(&error, StorageError::Foreign { file, .. } if *file == path(newest)));
-    // So is one that a newer version wrote: it is sound, and must not be set aside.
+    // A newer version's snapshot is foreign too: it is intact, and must not be quarantined.
     let (header, _) = snapshot(newest);
     let mut bytes = Vec::new();
     let mut encoder = crate::proto::snapshot_encoder::SnapshotEncoder::new(&header, &mut bytes);
@@ -417,7 +418,7 @@ fn open_knows_a_foreign_snapshot() {
     newer.insert(path(newest), bytes);
     let error = open(&MemoryDisk::new(newer)).err().unwrap();
     assert!(matches!(&error, StorageError::Foreign { file, .. } if *file == path(newest)));
-    // Leftovers go, and what is nobody's stays.
+    // Temporary files are removed, and unrelated files stay.
     let mut leftovers = image.clone();
     for name in ["0000000000000200-3.snap.1.tmp", "0000000000000100-1.snap.2.tmp", "notes"] {
         leftovers.insert(Path::new("/data/snap").join(name), vec![1]);
@@ -429,27 +430,27 @@ fn open_knows_a_foreign_snapshot() {
 }
 
 #[test]
-fn a_full_disk_gives_up_a_snapshot_and_nothing_else() {
+fn full_disk_abandons_only_the_snapshot() {
     let disk = MemoryDisk::new(BTreeMap::new());
     let mut model = Model::default();
     let mut storage = start(&disk, &mut model).unwrap();
     commit(&mut storage, &mut model, 30).unwrap();
     let used: usize = disk.image().values().map(Vec::len).sum();
-    // 1. There is room for a part of it.
+    // 1. Only a part of the snapshot fits.
     let (_, bytes) = snapshot(model.id_at(30));
-    for room in [0, 50, 150, bytes.len() - 1] {
-        disk.0.borrow_mut().capacity = Some(used + room);
+    for free_bytes in [0, 50, 150, bytes.len() - 1] {
+        disk.0.borrow_mut().capacity = Some(used + free_bytes);
         let fulls = model.fulls;
         model.make(&mut storage, OWN, 30).unwrap();
         settle(&mut storage, &mut model).unwrap();
         assert_eq!((model.fulls, model.durables), (fulls + 1, 0));
         assert_eq!(snapshots(&disk), [] as [PathBuf; 0]);
-        // What comes late for it is ignored.
+        // Late writes for it are ignored.
         storage.write_snapshot(OWN, model.id_at(30), 700, bytes.slice(0..1)).unwrap();
         storage.finish_snapshot(OWN, model.id_at(30), 701).unwrap();
         settle(&mut storage, &mut model).unwrap();
     }
-    // 2. The log goes on, and so do snapshots once there is space.
+    // 2. The log continues, and so do snapshots once there is space.
     model.append(&mut storage, 30, 1).unwrap();
     settle(&mut storage, &mut model).unwrap();
     disk.0.borrow_mut().capacity = None;
@@ -461,9 +462,9 @@ fn a_full_disk_gives_up_a_snapshot_and_nothing_else() {
 }
 
 #[test]
-fn snapshots_of_both_kinds_grow_beside_each_other_and_can_be_given_up() {
+fn local_and_received_snapshots_are_written_and_abandoned_independently() {
     let disk = MemoryDisk::new(BTreeMap::new());
-    disk.0.borrow_mut().prompt = false;
+    disk.0.borrow_mut().auto_complete = false;
     let mut storage = open(&disk).unwrap().0;
     let (own, received) = (id(10, 1), id(20, 1));
     let (_, own_bytes) = snapshot(own);
@@ -473,14 +474,14 @@ fn snapshots_of_both_kinds_grow_beside_each_other_and_can_be_given_up() {
         loop {
             storage.complete().unwrap();
             events.extend(std::iter::from_fn(|| storage.next_snapshot_event()));
-            let under_way = disk.0.borrow().under_way.len();
-            match under_way.checked_sub(1) {
+            let in_flight = disk.0.borrow().in_flight.len();
+            match in_flight.checked_sub(1) {
                 Some(newest) => disk.finish(newest),
                 None => return events,
             }
         }
     };
-    // 1. An unfinished one is given up by the next of its kind, while a write of it is under way.
+    // 1. A new snapshot abandons the unfinished one of its kind, which has a write in flight.
     storage.write_snapshot(OWN, id(5, 1), 0, Bytes::from_static(b"half")).unwrap();
     storage.write_snapshot(RECEIVED, received, 0, received_bytes.slice(..9)).unwrap();
     storage.write_snapshot(OWN, own, 0, own_bytes.slice(..5)).unwrap();
@@ -501,7 +502,7 @@ fn snapshots_of_both_kinds_grow_beside_each_other_and_can_be_given_up() {
     let events = finish_all(&mut storage);
     assert_eq!(events, [SnapshotEvent::Durable { kind: RECEIVED, id: received }]);
     assert_eq!(snapshots(&disk), [path(own), path(received)]);
-    // 3. One that is there already stays as it is; one that was given up leaves nothing.
+    // 3. An existing snapshot is not overwritten, and an abandoned one leaves no file.
     storage.write_snapshot(OWN, received, 0, Bytes::from_static(b"other bytes")).unwrap();
     storage.finish_snapshot(OWN, received, 11).unwrap();
     storage.write_snapshot(RECEIVED, id(30, 1), 0, Bytes::from_static(b"half")).unwrap();
@@ -543,8 +544,8 @@ fn open_raises_the_term_to_that_of_an_installed_snapshot() {
 }
 
 #[test]
-fn compact_leaves_a_gathered_truncation_its_place() {
-    // 1. Ten entries, and the write of one more under way.
+fn compact_keeps_the_terms_that_a_queued_truncation_needs() {
+    // 1. Ten entries are durable, and one more is in flight.
     let disk = MemoryDisk::new(BTreeMap::new());
     let mut model = Model::default();
     let mut storage = start(&disk, &mut model).unwrap();
@@ -561,11 +562,11 @@ fn compact_leaves_a_gathered_truncation_its_place() {
     storage.append(WalSeq(1), &write);
     storage.submit().unwrap();
     while storage.complete().unwrap() != Some(WalSeq(1)) {}
-    disk.0.borrow_mut().prompt = false;
+    disk.0.borrow_mut().auto_complete = false;
     let write = LogWrite { entries: vec![entry(11, 1)], ..LogWrite::default() };
     storage.append(WalSeq(2), &write);
     storage.submit().unwrap();
-    // 2. Another leader replaces what follows on entry 7; that waits for the write.
+    // 2. Another leader replaces the entries after 7. That write is queued.
     let truncate_from = Some(LogIndex(8));
     let entries = vec![entry(8, 2)];
     let hard_state = state(2);
@@ -579,7 +580,7 @@ fn compact_leaves_a_gathered_truncation_its_place() {
     let mut is_durable = false;
     for _ in 0..100 {
         let other = |token: &Token| matches!(token, Token::Snapshot(_) | Token::Sweep);
-        let at = disk.0.borrow().under_way.iter().position(|(token, _)| other(token));
+        let at = disk.0.borrow().in_flight.iter().position(|(token, _)| other(token));
         if let Some(at) = at {
             disk.finish(at);
         }
@@ -590,11 +591,11 @@ fn compact_leaves_a_gathered_truncation_its_place() {
     }
     assert!(is_durable);
     storage.compact(LogIndex(30)).unwrap();
-    // 4. The log goes on.
-    disk.0.borrow_mut().prompt = true;
+    // 4. The queued write completes.
+    disk.0.borrow_mut().auto_complete = true;
     let mut through = None;
     for _ in 0..100 {
-        while !disk.0.borrow().under_way.is_empty() {
+        while !disk.0.borrow().in_flight.is_empty() {
             disk.finish(0);
         }
         through = storage.complete().unwrap().or(through);

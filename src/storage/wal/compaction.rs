@@ -13,51 +13,51 @@ use crate::storage::error::{DiskError, StorageError};
 use crate::storage::io::disk::{Disk, FileId, Operation, Outcome, Token};
 use crate::types::LogIndex;
 
-/// What a segment holds, as far as compaction asks.
+/// The summary of a segment that compaction needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Held {
+pub struct SegmentSummary {
     /// The segment's number.
     pub number: u64,
-    /// The highest entry that was ever written to it and that a reset has not made void; 0 if none.
+    /// The highest entry written to it that no reset has discarded, or 0.
     pub highest: LogIndex,
-    /// Whether it begins, durably, with what the segments before it leave behind: the log's last
-    /// entry and the hard state.
+    /// Whether it durably starts with the preceding entry and the hard state, so that it does not
+    /// depend on earlier segments.
     pub stands_alone: bool,
 }
 
-impl Held {
+impl SegmentSummary {
     /// A segment without a record.
-    pub fn new(number: u64) -> Held {
-        Held { number, highest: LogIndex::ZERO, stands_alone: false }
+    pub fn new(number: u64) -> SegmentSummary {
+        SegmentSummary { number, highest: LogIndex::ZERO, stands_alone: false }
     }
 }
 
-/// The segments behind the one that is written.
+/// Tracks and removes the segments before the active one.
 pub struct Compaction {
     log: PathBuf,
-    names: FileId,
+    dir_file: FileId,
     /// Oldest first.
-    passed: VecDeque<Held>,
-    /// Entries up to here are covered.
+    passed: VecDeque<SegmentSummary>,
+    /// Snapshots cover the entries up to this index.
     covered: LogIndex,
-    under_way: Option<Step>,
+    in_flight: Option<Step>,
     pub(crate) reader: Reader,
 }
 
 enum Step {
     Remove,
-    Names,
+    SyncDir,
 }
 
 impl Compaction {
-    /// For the log at `log`, whose open directory is `names`.
-    pub fn new(log: PathBuf, names: FileId, passed: VecDeque<Held>) -> Compaction {
+    /// Creates the state for the log directory `log`, which is open as `dir_file`.
+    pub fn new(log: PathBuf, dir_file: FileId, passed: VecDeque<SegmentSummary>) -> Compaction {
         Compaction {
             log,
-            names,
+            dir_file,
             passed,
             covered: LogIndex::ZERO,
-            under_way: None,
+            in_flight: None,
             reader: Reader::default(),
         }
     }
@@ -67,33 +67,37 @@ impl Compaction {
         self.covered = self.covered.max(through);
     }
 
-    /// Begins no further removal.
+    /// Starts no further removal.
     pub fn stop(&mut self) {
         self.covered = LogIndex::ZERO;
     }
 
-    /// A segment was ended.
-    pub fn pass(&mut self, segment: Held) {
+    /// Registers a segment that the writer has closed.
+    pub fn pass(&mut self, segment: SegmentSummary) {
         self.passed.push_back(segment);
     }
 
-    /// A reset of the log is durable: what the segments before it hold is void.
+    /// Marks the entries of all closed segments as obsolete, after a reset became durable.
     pub fn void_all(&mut self) {
         for segment in &mut self.passed {
             segment.highest = LogIndex::ZERO;
         }
     }
 
-    /// Whether an operation of this part is under way.
+    /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
-        self.under_way.is_some() || self.reader.is_busy()
+        self.in_flight.is_some() || self.reader.is_busy()
     }
 
     /// Starts the next removal if one is due.
     ///
     /// # Errors
-    /// The disk's.
-    pub fn go_on(&mut self, disk: &mut dyn Disk, current: Held) -> Result<(), StorageError> {
+    /// A disk operation failed.
+    pub fn go_on(
+        &mut self,
+        disk: &mut dyn Disk,
+        current: SegmentSummary,
+    ) -> Result<(), StorageError> {
         if !self.is_under_way() {
             self.remove_oldest(disk, current)?;
         }
@@ -112,12 +116,16 @@ impl Compaction {
         self.reader.completed(disk, &self.log, outcome)
     }
 
-    fn remove_oldest(&mut self, disk: &mut dyn Disk, current: Held) -> Result<(), StorageError> {
+    fn remove_oldest(
+        &mut self,
+        disk: &mut dyn Disk,
+        current: SegmentSummary,
+    ) -> Result<(), StorageError> {
         let Some(oldest) = self.passed.front() else {
             return Ok(());
         };
         let next = *self.passed.get(1).unwrap_or(&current);
-        assert_eq!(next.number, oldest.number + 1, "segments follow on each other");
+        assert_eq!(next.number, oldest.number + 1, "segment numbers are consecutive");
         let is_due = oldest.highest <= self.covered && self.covered > LogIndex::ZERO;
         if !is_due || !next.stands_alone {
             return Ok(());
@@ -125,29 +133,33 @@ impl Compaction {
         self.reader.forget(disk, oldest.number);
         let path = segment::path(&self.log, oldest.number);
         disk.submit(Token::Compact, Operation::Remove { path })?;
-        self.under_way = Some(Step::Remove);
+        self.in_flight = Some(Step::Remove);
         Ok(())
     }
 
-    /// A step has ended.
+    /// Handles a step's completion.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn ended(
         &mut self,
         disk: &mut dyn Disk,
         result: Result<(), DiskError>,
     ) -> Result<(), StorageError> {
         result?;
-        match self.under_way.take().expect("only a step that is under way ends") {
+        match self.in_flight.take().expect("a step is in flight") {
             Step::Remove => {
-                disk.submit(Token::Compact, Operation::SyncDirectory { file: self.names })?;
-                self.under_way = Some(Step::Names);
+                disk.submit(Token::Compact, Operation::SyncDirectory { file: self.dir_file })?;
+                self.in_flight = Some(Step::SyncDir);
             }
-            Step::Names => {
+            Step::SyncDir => {
                 self.passed.pop_front();
             }
         }
         Ok(())
     }
 }
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::SegmentSummary as Held;

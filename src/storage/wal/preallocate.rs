@@ -16,18 +16,18 @@ use crate::testing::{Mark, Mutation, is_on, reached};
 /// more than the metadata update that it saves.
 const LARGE_WRITE_BYTES: u64 = 128 * 1024;
 
-/// The segment after the current one, and the zeros ahead of the last record.
-pub struct Ahead {
+/// Prepares the next segment, and zero-fills the space ahead of the write position.
+pub struct Preallocator {
     log: PathBuf,
-    names: FileId,
+    dir_file: FileId,
     owner: Owner,
     segment_bytes: u64,
     next: Next,
     filling: Option<Filling>,
-    /// A log write that waits for the slice that is under way in its place.
+    /// A log write that waits for an overlapping zero fill.
     held: Option<Operation>,
     starved: bool,
-    /// Whether a full disk is being asked again; until it has answered it counts as full.
+    /// Whether allocation is being retried. The disk counts as full until the retry succeeds.
     retrying: bool,
     stopping: bool,
     /// A moving average of the size of log writes.
@@ -43,24 +43,25 @@ enum Next {
     Ready(Segment),
 }
 
-/// A slice of zeros that is under way.
+/// A zero fill in flight.
 struct Filling {
     segment: u64,
     end: u64,
 }
 
-impl Ahead {
-    /// For the log at `log`, whose open directory is `names`; `next` was found there.
+impl Preallocator {
+    /// Creates the state for the log directory `log`, which is open as `dir_file`. `next` is an
+    /// unused segment that recovery found.
     pub fn new(
         log: PathBuf,
-        names: FileId,
+        dir_file: FileId,
         owner: Owner,
         segment_bytes: u64,
         next: Option<Segment>,
-    ) -> Ahead {
-        Ahead {
+    ) -> Preallocator {
+        Preallocator {
             log,
-            names,
+            dir_file,
             owner,
             segment_bytes,
             next: next.map_or(Next::None, Next::Ready),
@@ -73,7 +74,7 @@ impl Ahead {
         }
     }
 
-    /// Starts no further slice, nor a segment that no write waits for.
+    /// Starts no further zero fill, and creates a segment only if a write is waiting for it.
     pub fn stop_filling(&mut self) {
         self.stopping = true;
     }
@@ -88,31 +89,31 @@ impl Ahead {
         self.segment_bytes
     }
 
-    /// Whether the disk was full when it was last asked for space.
+    /// Whether the last allocation found the disk full.
     pub fn is_starved(&self) -> bool {
         self.starved
     }
 
-    /// Lets a full disk be asked again.
+    /// Allows another allocation attempt on a full disk.
     pub fn retry(&mut self) {
         self.retrying = self.starved;
     }
 
-    fn may_ask(&self) -> bool {
+    fn may_allocate(&self) -> bool {
         !self.starved || self.retrying
     }
 
-    /// Whether an operation of this part is under way.
+    /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
         self.filling.is_some() || matches!(self.next, Next::Header(_) | Next::Name(_))
     }
 
-    /// Whether the next segment is there and holds `needed` bytes, its header included.
+    /// Whether the next segment exists and can hold `needed` bytes, including its header.
     pub fn is_ready(&self, needed: u64) -> bool {
         matches!(&self.next, Next::Ready(segment) if segment.capacity >= needed)
     }
 
-    /// Bytes of the next segment that are promised.
+    /// The number of bytes reserved for records in the next segment.
     pub fn promised(&self) -> u64 {
         match &self.next {
             Next::Ready(segment) => segment.promised.saturating_sub(FIRST_RECORD),
@@ -120,32 +121,32 @@ impl Ahead {
         }
     }
 
-    /// Gives the next segment away: it is the current one from now on.
+    /// Takes the next segment, which becomes the current one.
     pub fn take_ready(&mut self) -> Segment {
         match std::mem::replace(&mut self.next, Next::None) {
             Next::Ready(segment) => segment,
-            _ => unreachable!("a segment is ended only once the next one is ready"),
+            _ => unreachable!("a segment is closed only once the next one is ready"),
         }
     }
 
-    /// Begins to make the next segment, of the configured size or of `needed` bytes if that is
-    /// more. One that is there but too small is replaced.
+    /// Starts creating the next segment, with the configured size or `needed` bytes, whichever is
+    /// larger. An existing one that is too small is replaced.
     ///
     /// # Errors
-    /// The disk's, unless it is full.
+    /// A disk operation failed for a reason other than a full disk.
     pub fn prepare(
         &mut self,
         disk: &mut dyn Disk,
         current: &Segment,
         needed: u64,
     ) -> Result<(), StorageError> {
-        if !self.may_ask() || matches!(self.next, Next::Header(_) | Next::Name(_)) {
+        if !self.may_allocate() || matches!(self.next, Next::Header(_) | Next::Name(_)) {
             return Ok(());
         }
         let number = current.key.number + 1;
         let filling_next = self.filling.as_ref().is_some_and(|slice| slice.segment == number);
         if filling_next {
-            // The segment that is too small must not be given up while zeros go there.
+            // Don't replace the segment while it is being zero-filled.
             return Ok(());
         }
         let capacity = self.segment_bytes.max(needed.next_multiple_of(FIRST_RECORD));
@@ -174,10 +175,10 @@ impl Ahead {
         Ok(())
     }
 
-    /// A step of making the next segment has ended.
+    /// Handles the completion of a step of creating the next segment.
     ///
     /// # Errors
-    /// The disk's, unless it is full.
+    /// A disk operation failed for a reason other than a full disk.
     pub fn prepared(
         &mut self,
         disk: &mut dyn Disk,
@@ -191,7 +192,7 @@ impl Ahead {
                     let mut segment = segment;
                     let path = segment::path(&self.log, segment.key.number);
                     match disk.rename(&segment.path, &path) {
-                        // A directory may need a block for a name.
+                        // A new directory entry may need a block.
                         Err(error) if error.is_full() => {
                             return self.give_up(disk, &segment, &error);
                         }
@@ -202,7 +203,7 @@ impl Ahead {
                         self.next = Next::Ready(segment);
                         return Ok(());
                     }
-                    let operation = Operation::SyncDirectory { file: self.names };
+                    let operation = Operation::SyncDirectory { file: self.dir_file };
                     disk.submit(Token::Prepare, operation)?;
                     self.next = Next::Name(segment);
                 }
@@ -211,13 +212,13 @@ impl Ahead {
                 result?;
                 self.next = Next::Ready(segment);
             }
-            Next::None | Next::Ready(_) => unreachable!("only a step that is under way ends"),
+            Next::None | Next::Ready(_) => unreachable!("no preparation step is in flight"),
         }
         Ok(())
     }
 
-    /// There is no room for a segment that bears no final name yet, and so promises nothing: it is
-    /// made again later.
+    /// Discards a segment after running out of space. It has no final name yet, so nothing depends
+    /// on it, and it is recreated later.
     fn give_up(
         &mut self,
         disk: &mut dyn Disk,
@@ -237,11 +238,11 @@ impl Ahead {
         log::debug!("cannot allocate WAL space: {error}");
     }
 
-    /// Submits a log write that ends at `end` of the current segment, or holds it while a slice of
-    /// zeros is under way in its place.
+    /// Submits a log write that ends at offset `end` of the current segment, or holds it while an
+    /// overlapping zero fill is in flight.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn write_or_hold(
         &mut self,
         disk: &mut dyn Disk,
@@ -250,10 +251,9 @@ impl Ahead {
         operation: Operation,
     ) -> Result<(), StorageError> {
         let slice = self.filling.as_ref().filter(|slice| slice.segment == current.key.number);
-        // A slice begins at `filled`, and the records end where they end: they meet if this write
-        // goes past that.
-        let meet = slice.is_some() && end > current.filled;
-        if meet && !is_on(Mutation::ZerosOverRecords) {
+        // A fill starts at `filled`, so the two overlap if this write extends past that offset.
+        let overlaps = slice.is_some() && end > current.filled;
+        if overlaps && !is_on(Mutation::ZerosOverRecords) {
             reached(Mark::HeldForZeros);
             self.held = Some(operation);
         } else {
@@ -263,17 +263,17 @@ impl Ahead {
         Ok(())
     }
 
-    /// A slice of zeros has ended.
+    /// Handles the completion of a zero fill.
     ///
     /// # Errors
-    /// The disk's, unless it is full.
+    /// A disk operation failed for a reason other than a full disk.
     pub fn filled(
         &mut self,
         disk: &mut dyn Disk,
         current: &mut Segment,
         result: Result<(), DiskError>,
     ) -> Result<(), StorageError> {
-        let slice = self.filling.take().expect("only a slice that is under way ends");
+        let slice = self.filling.take().expect("a zero fill is in flight");
         match result {
             Err(error) if error.is_full() => self.starve(&error),
             Err(error) => return Err(error.into()),
@@ -302,11 +302,11 @@ impl Ahead {
         Ok(())
     }
 
-    /// Starts what is due: the next segment, or a slice of zeros. Once both are far enough ahead of
-    /// `position` in the current segment, nothing.
+    /// Starts creating the next segment or a zero fill, unless both are far enough ahead of
+    /// `position` in the current segment.
     ///
     /// # Errors
-    /// The disk's, unless it is full.
+    /// A disk operation failed for a reason other than a full disk.
     pub fn go_on(
         &mut self,
         disk: &mut dyn Disk,
@@ -316,16 +316,16 @@ impl Ahead {
         if self.stopping {
             return Ok(());
         }
-        self.begin_due(disk, current, position)?;
+        self.start_due_work(disk, current, position)?;
         if self.retrying && !self.is_under_way() {
-            // Everything that is due was done.
+            // The retry has completed all outstanding work.
             self.starved = false;
             self.retrying = false;
         }
         Ok(())
     }
 
-    fn begin_due(
+    fn start_due_work(
         &mut self,
         disk: &mut dyn Disk,
         current: &mut Segment,
@@ -336,7 +336,7 @@ impl Ahead {
         if missing && left < limits::SEGMENT_PREPARE_BYTES.max(current.capacity / 2) {
             self.prepare(disk, current, 0)?;
         }
-        if self.filling.is_some() || !self.may_ask() || self.held.is_some() {
+        if self.filling.is_some() || !self.may_allocate() || self.held.is_some() {
             return Ok(());
         }
         // Without `fallocate`, the zeros are also what reserves the space.
@@ -357,7 +357,7 @@ impl Ahead {
     }
 }
 
-/// Starts one slice if a whole one, or the segment's end, is missing to the target.
+/// Starts one zero fill if `target` is a full slice ahead, or is the segment's end.
 fn fill_slice(
     disk: &mut dyn Disk,
     segment: &Segment,
@@ -379,3 +379,7 @@ fn fill_slice(
     *filling = Some(Filling { segment: segment.key.number, end: segment.filled + length });
     Ok(true)
 }
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::Preallocator as Ahead;

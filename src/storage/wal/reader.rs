@@ -133,7 +133,7 @@ impl Reader {
         };
         let mut entries = extent.decode(&bytes);
         if entries.is_empty() {
-            // Read-ahead that raced with a direct write can leave stale pages. This open drops them.
+            // Read-ahead racing with a direct write can leave stale pages. This open drops them.
             let path = segment::path(log, extent.key.number);
             let file = disk.open(&path, Open::ReadOnly)?;
             disk.read_at(file, extent.start, &mut bytes)?;

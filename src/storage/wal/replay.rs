@@ -3,7 +3,7 @@
 //! A record that does not follow from the preceding ones is rejected, and a write takes effect only
 //! if it is complete. Only entries after the snapshot are kept.
 
-use super::compaction::Held;
+use super::compaction::SegmentSummary;
 use super::reader::Reader;
 use super::scan::{Records, Step};
 use super::segment::{FIRST_RECORD, Segment};
@@ -18,31 +18,31 @@ use crate::storage::error::StorageError;
 use crate::storage::io::disk::Disk;
 use crate::types::{Boot, LogIndex, SnapshotId};
 
-/// What has been read so far.
+/// The state built from the records read so far.
 pub struct Replay {
     /// The snapshot's index: entries up to there are not kept.
     covered: LogIndex,
-    /// The entries above it.
+    /// The entries after the snapshot.
     pub entries: Vec<Entry>,
-    /// Where the log begins and ends.
+    /// The log's index range and terms.
     pub terms: Terms,
-    /// The last reset, if it is still what the log begins behind.
+    /// The last reset, if the log still starts after it.
     pub reset: Option<SnapshotId>,
     /// The last term and vote.
     pub hard_state: Option<HardState>,
-    /// The number of the last whole write; before the first one, the number before its.
+    /// The number of the last complete write, or the number before the first write.
     pub last_write: Option<u64>,
-    /// The last whole write: in which segment, from where to where.
+    /// The segment position, start offset and end offset of the last complete write.
     pub last_place: Option<(usize, u64, u64)>,
-    /// The write whose last record was not met yet: where it begins, and its records.
+    /// The start offset and records of a write whose last record has not been read yet.
     pub pending: Option<(u64, Vec<Body>)>,
-    /// The process that sealed the log, if nothing follows.
+    /// The boot that sealed the log, if no record follows the seal.
     pub sealed: Option<Boot>,
-    /// Whether the log goes on in the next segment.
+    /// Whether the log continues in the next segment.
     pub continues: bool,
-    /// What each segment holds.
-    pub held: Vec<Held>,
-    /// If set, only about this many bytes of entries stay in `entries`; `prefix` describes the rest.
+    /// A summary of each segment.
+    pub held: Vec<SegmentSummary>,
+    /// If set, only about this many bytes stay in `entries`; `prefix` describes the rest.
     pub(crate) kept_bytes: Option<usize>,
     pub(crate) prefix: RecoveredPrefix,
     pub(crate) reader: Reader,
@@ -50,7 +50,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Before the first record; entries up to `covered` are in a snapshot.
+    /// Starts a replay. A snapshot holds the entries up to `covered`.
     pub fn new(covered: LogIndex) -> Replay {
         Replay {
             covered,
@@ -71,10 +71,10 @@ impl Replay {
         }
     }
 
-    /// Reads until the segment says that the log continues in the next, or its records stop.
+    /// Reads a segment up to its `Continues` record or the end of its valid records.
     ///
     /// # Errors
-    /// The disk's; a record that doesn't follow on.
+    /// A disk operation failed, or a record is inconsistent with the preceding ones.
     pub fn read_segment(
         &mut self,
         disk: &mut dyn Disk,
@@ -82,7 +82,7 @@ impl Replay {
         position: usize,
     ) -> Result<(u64, Option<RecordError>), StorageError> {
         self.continues = false;
-        self.held.push(Held::new(segment.key.number));
+        self.held.push(SegmentSummary::new(segment.key.number));
         if segment.key.number == 1 {
             self.last_write = Some(0);
         }
@@ -92,7 +92,7 @@ impl Replay {
                 Step::Record(record, at) => (record, at),
                 Step::Stop(at, why) => return Ok((at, why)),
             };
-            // The write numbers of a log whose beginning is gone go on from the first one there.
+            // In a compacted log, write numbers start from the first remaining write.
             let last_write = *self.last_write.get_or_insert(record.write.saturating_sub(1));
             if record.write != last_write + 1 {
                 let due = last_write + 1;
@@ -129,15 +129,15 @@ impl Replay {
         Ok(())
     }
 
-    /// A segment behind another one says what the log's last entry is before it; one that is the
-    /// first there must.
+    /// Checks a segment's first record. `Continued` must match the log's last entry so far, and is
+    /// required in the oldest segment of a compacted log.
     fn begin_segment(&mut self, first: &Body) -> Result<(), String> {
-        let is_first_there = self.held.len() == 1;
+        let is_oldest = self.held.len() == 1;
         let held = self.held.last_mut().expect("a segment is being read");
         let number = held.number;
         let Body::Continued(last) = first else {
             held.stands_alone = number == 1;
-            return match is_first_there && number > 1 {
+            return match is_oldest && number > 1 {
                 true => Err("the segment has no start record".to_owned()),
                 false => Ok(()),
             };
@@ -146,7 +146,7 @@ impl Replay {
         if number == 1 {
             return Err("the log's first segment continues another one".to_owned());
         }
-        if is_first_there {
+        if is_oldest {
             self.terms = Terms::new(*last);
             return Ok(());
         }
@@ -163,7 +163,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Takes a record in, or says why it does not follow on those before.
+    /// Applies a record, or reports why it is inconsistent with the preceding ones.
     pub fn apply(&mut self, body: Body) -> Result<(), String> {
         match body {
             Body::Entry(entry) => self.append(entry),
@@ -178,9 +178,8 @@ impl Replay {
                 Ok(())
             }
             Body::Reset(id) => {
-                // Only an earlier reset is a bound. What the first segment says was before it may
-                // have been longer, of entries that were never committed: this reset made it void,
-                // so that its segments could go.
+                // Only an earlier reset is a lower bound. The first segment may continue a longer
+                // log of uncommitted entries, whose segments were removed because of this reset.
                 if let Some(last) = self.reset.filter(|last| last.index > id.index) {
                     let (to, base) = (id.index, last.index);
                     return Err(format!("a reset to {to} of a log that begins after {base}"));
@@ -230,8 +229,8 @@ impl Replay {
         if from == LogIndex::ZERO || from > next {
             return Err(format!("a truncation at {from} of a log that ends before {next}"));
         }
-        // Entries may have been in segments that are gone: a snapshot covers them, or the log is
-        // refused at the end. Those before a reset are not part of the log.
+        // The truncated entries may have been in removed segments. Either a snapshot covers them,
+        // or recovery rejects the log later. Entries before a reset are not in the log.
         if let Some(reset) = self.reset.filter(|reset| from <= reset.index) {
             let base = reset.index;
             return Err(format!("a truncation at {from} of a log that begins after {base}"));
@@ -265,8 +264,8 @@ impl Replay {
     }
 }
 
-/// The hard state, with the term that a snapshot proves to have begun: no vote was ever given in it,
-/// or it would be in the log.
+/// The hard state, with its term raised to the snapshot's. This node cast no vote in that term, or
+/// the vote would be in the log.
 pub fn with_term(state: Option<HardState>, snapshot: Option<SnapshotId>) -> HardState {
     let state = state.unwrap_or_default();
     match snapshot {

@@ -22,23 +22,23 @@ pub struct Records<'a> {
     decoder: RecordDecoder,
     /// Where the next record begins.
     at: u64,
-    /// How far the file was read.
+    /// The offset up to which the file has been read.
     read: u64,
-    /// What it is read through.
+    /// The read buffer.
     window: Window,
 }
 
 /// One step through a segment.
 pub enum Step {
-    /// A record, and where it begins.
+    /// A record and its offset.
     Record(Record, u64),
-    /// Here the records stop: at zeros or at the end of the file (`None`), or at bytes that are no
-    /// record.
+    /// The records end at this offset: at zeros or the end of the file (`None`), or at invalid
+    /// bytes.
     Stop(u64, Option<RecordError>),
 }
 
 impl<'a> Records<'a> {
-    /// Begins at the segment's first record.
+    /// Starts at the segment's first record.
     pub fn new(segment: &'a Segment) -> Records<'a> {
         Records {
             segment,
@@ -54,10 +54,10 @@ impl<'a> Records<'a> {
         self.at
     }
 
-    /// The next record, or the stop.
+    /// Returns the next record, or where the records end.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk operation failed.
     pub fn step(&mut self, disk: &mut dyn Disk) -> Result<Step, DiskError> {
         loop {
             match self.decoder.next_record() {
@@ -69,8 +69,8 @@ impl<'a> Records<'a> {
                 Ok(Decoded::Blank) => return Ok(Step::Stop(self.at, None)),
                 Err(error) => return Ok(Step::Stop(self.at, Some(error))),
                 Ok(Decoded::Incomplete) if self.read >= self.segment.capacity => {
-                    // Too few bytes for a header are the unused end of the segment; a record that
-                    // reaches past the end is none.
+                    // A remainder shorter than a header is unused space. A record that extends past
+                    // the segment's end is invalid.
                     let fits = self.segment.capacity - self.at < HEADER_BYTES as u64;
                     let why = (!fits).then_some(RecordError::BadChecksum);
                     return Ok(Step::Stop(self.at, why));
@@ -87,51 +87,52 @@ impl<'a> Records<'a> {
     }
 }
 
-/// What lies behind the place where a segment's records stop.
+/// What follows a segment's last valid record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Behind {
-    /// The end of the last byte that is not zero, rounded up to a block; `None` if all are.
+pub struct TailScan {
+    /// The end of the last non-zero byte, rounded up to a block, or `None` if all are zero.
     pub written_to: Option<u64>,
-    /// Where a valid record of a later write begins.
+    /// The offset of a valid record of a later write.
     pub later: Option<u64>,
 }
 
-/// Looks at everything from `from` on, for records of writes above `last_possible`.
+/// Scans the segment from `from` for non-zero bytes and for records of writes after
+/// `last_possible`.
 ///
 /// # Errors
-/// The disk's.
-pub fn behind(
+/// A disk operation failed.
+pub fn scan_tail(
     disk: &mut dyn Disk,
     segment: &Segment,
     from: u64,
     last_possible: u64,
-) -> Result<Behind, StorageError> {
-    assert!(from.is_multiple_of(ALIGN as u64), "records begin aligned");
-    let mut found = Behind::default();
-    // Whole blocks are read, so that it can be done directly. A header may reach into the next ones.
+) -> Result<TailScan, StorageError> {
+    assert!(from.is_multiple_of(ALIGN as u64), "records are aligned");
+    let mut found = TailScan::default();
+    // Read whole blocks to allow direct I/O, plus one because a header may cross the window's end.
     let mut window = Window::new(WINDOW_BYTES + BLOCK_BYTES);
     let mut at = from - from % BLOCK_BYTES as u64;
     while at < segment.capacity {
         let left = (segment.capacity - at).min((WINDOW_BYTES + BLOCK_BYTES) as u64) as usize;
         let window = window.first(left);
         disk.read_at(segment.file, at, window)?;
-        let passed = from.saturating_sub(at) as usize;
-        let (start, looked) = (at + passed as u64, &window[passed..]);
-        if *looked != *ZEROS.first(looked.len()) {
-            look_through(disk, segment, start, looked, last_possible, &mut found)?;
+        let skipped = from.saturating_sub(at) as usize;
+        let (start, unscanned) = (at + skipped as u64, &window[skipped..]);
+        if *unscanned != *ZEROS.first(unscanned.len()) {
+            scan_window(disk, segment, start, unscanned, last_possible, &mut found)?;
         }
         at += WINDOW_BYTES as u64;
     }
     Ok(found)
 }
 
-fn look_through(
+fn scan_window(
     disk: &mut dyn Disk,
     segment: &Segment,
     start: u64,
     window: &[u8],
     last_possible: u64,
-    found: &mut Behind,
+    found: &mut TailScan,
 ) -> Result<(), StorageError> {
     if let Some(last) = window.iter().rposition(|byte| *byte != 0) {
         let end = (start + last as u64 + 1).next_multiple_of(BLOCK_BYTES as u64);
@@ -139,7 +140,7 @@ fn look_through(
     }
     for at in (0..window.len().saturating_sub(HEADER_BYTES - 1)).step_by(ALIGN) {
         let header = &window[at..at + HEADER_BYTES];
-        // Nearly every place is told by these two fields; only then is a whole record read.
+        // These header fields rule out nearly every offset without reading a whole record.
         let length = LittleEndian::read_u32(&header[0..4]) as usize;
         if LittleEndian::read_u64(&header[16..24]) != segment.key.number
             || LittleEndian::read_u64(&header[24..32]) <= last_possible
@@ -160,3 +161,7 @@ fn look_through(
 const _: () = assert!(WINDOW_BYTES + BLOCK_BYTES <= limits::FILL_SLICE_BYTES);
 const _: () = assert!(HEADER_BYTES <= BLOCK_BYTES);
 const _: () = assert!(WINDOW_BYTES.is_multiple_of(BLOCK_BYTES));
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{TailScan as Behind, scan_tail as behind};

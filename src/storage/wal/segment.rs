@@ -15,26 +15,26 @@ use crate::storage::io::disk::{Disk, FileId, FileKind, Open};
 use crate::storage::meta::Meta;
 use crate::types::{ClusterId, Incarnation, ServerId};
 
-/// Where the first record begins: behind the header's block.
+/// The offset of the first record, after the header block.
 pub const FIRST_RECORD: u64 = BLOCK_BYTES as u64;
 
 const MAGIC: &[u8; 8] = b"raftkvwl";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 64;
 
-/// Whose segments these are: what every header says.
+/// The owner that every segment header records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Owner {
     /// The digest of the cluster's name.
     pub cluster: ClusterId,
-    /// The server's id.
+    /// The node's ID.
     pub server: ServerId,
-    /// The data directory's random number.
+    /// The data directory's random ID.
     pub incarnation: Incarnation,
 }
 
 impl Owner {
-    /// Whoever the meta file says.
+    /// The owner that the meta file records.
     pub fn of(meta: &Meta) -> Owner {
         Owner { cluster: meta.named, server: meta.server, incarnation: meta.incarnation }
     }
@@ -45,34 +45,34 @@ impl Owner {
 pub struct Segment {
     /// Its number and salt.
     pub key: SegmentKey,
-    /// Where it is.
+    /// Its path.
     pub path: PathBuf,
     /// Its file, open for submitted writes.
     pub file: FileId,
-    /// The file's length in bytes, a multiple of the block.
+    /// The file's length in bytes, a multiple of the block size.
     pub capacity: u64,
-    /// Space up to here was written before.
+    /// The space up to this offset has been written at least once.
     pub filled: u64,
-    /// Space up to here is promised by the filesystem, even on a full disk.
+    /// The space up to this offset is reserved, so it is writable even on a full disk.
     pub promised: u64,
 }
 
-/// A segment's name in the log's directory.
+/// A segment's path in the log directory.
 pub fn path(log: &Path, number: u64) -> PathBuf {
     log.join(format!("{number:016x}.wal"))
 }
 
-/// The number that a name stands for, if it is a segment's.
+/// Parses a segment's file name.
 pub fn number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".wal")?;
     let number = u64::from_str_radix(digits, 16).ok()?;
     (format!("{number:016x}") == digits).then_some(number)
 }
 
-/// The numbers of the segments in a log's directory, ascending; none where there is no directory.
+/// The segment numbers in a log directory, ascending. A missing directory has none.
 ///
 /// # Errors
-/// The disk's.
+/// A disk operation failed.
 pub fn numbers(disk: &mut dyn Disk, log: &Path) -> Result<Vec<u64>, StorageError> {
     if disk.kind(log)?.is_none() {
         return Ok(Vec::new());
@@ -83,7 +83,7 @@ pub fn numbers(disk: &mut dyn Disk, log: &Path) -> Result<Vec<u64>, StorageError
     Ok(numbers)
 }
 
-/// A header's block.
+/// Encodes a segment's header block.
 pub fn header(owner: Owner, key: SegmentKey, capacity: u64) -> BlockBuffer {
     let mut header = [0; HEADER_BYTES];
     header[0..8].copy_from_slice(MAGIC);
@@ -103,7 +103,7 @@ pub fn header(owner: Owner, key: SegmentKey, capacity: u64) -> BlockBuffer {
 /// Opens segment `number` and checks its header.
 ///
 /// # Errors
-/// The disk's, or the file is not that segment, whole.
+/// A disk operation failed, or the file's header or length is wrong.
 pub fn open(
     disk: &mut dyn Disk,
     log: &Path,
@@ -195,11 +195,11 @@ fn check_header(
     Ok((SegmentKey { number, salt }, capacity))
 }
 
-/// The first step of a new segment: a file under a temporary name, its space allocated, but nothing
-/// written. The header and the final name are the caller's.
+/// Creates a segment file under a temporary name and allocates its space. The caller writes the
+/// header and renames it.
 ///
 /// # Errors
-/// The disk's; where it is full, nothing is left behind.
+/// A disk operation failed. If the disk is full, no file is left behind.
 pub fn allocate(
     disk: &mut dyn Disk,
     log: &Path,
@@ -227,14 +227,14 @@ pub fn allocate(
     })
 }
 
-/// Makes a whole new segment, blocking: the first one of a new directory.
+/// Creates a complete segment with blocking I/O, for a new data directory.
 ///
 /// # Errors
-/// The disk's.
+/// A disk operation failed.
 pub fn create(
     disk: &mut dyn Disk,
     log: &Path,
-    log_names: FileId,
+    dir_file: FileId,
     key_number: u64,
     capacity: u64,
     owner: Owner,
@@ -253,6 +253,6 @@ pub fn create(
     let name = path(log, key_number);
     disk.rename(&segment.path, &name)?;
     segment.path = name;
-    disk.sync(log_names)?;
+    disk.sync(dir_file)?;
     Ok(segment)
 }

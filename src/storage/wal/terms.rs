@@ -5,18 +5,18 @@
 
 use crate::types::{LogIndex, SnapshotId, Term};
 
-/// The entries of a log, by their terms.
+/// The terms of a log's entries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Terms {
     /// The entry before the first one.
     base: LogIndex,
     last: LogIndex,
-    /// Where each term begins, ascending. The base is among them if its term is known.
+    /// The first index of each term, ascending. This includes the base if its term is known.
     runs: Vec<(LogIndex, Term)>,
 }
 
 impl Terms {
-    /// A log without entries, behind this one. A term of 0 at an index above 0 is not known.
+    /// An empty log that starts after `base`. Term 0 at an index above 0 means unknown.
     pub fn new(base: SnapshotId) -> Terms {
         let SnapshotId { index, term } = base;
         let is_known = term > Term::ZERO || index == LogIndex::ZERO;
@@ -29,27 +29,27 @@ impl Terms {
         self.base
     }
 
-    /// The last entry; that before the first one where there is none.
+    /// The last entry's index, or the base if the log is empty.
     pub fn last(&self) -> LogIndex {
         self.last
     }
 
-    /// The last entry with its term, as a record says it: 0 where it is not known.
+    /// The last entry's index and term. As in a record, term 0 means unknown.
     pub fn last_id(&self) -> SnapshotId {
         let term = self.term_at(self.last).unwrap_or(Term::ZERO);
         SnapshotId { index: self.last, term }
     }
 
-    /// The term of an entry, if the log has it, or of the one before the first, if it is known.
+    /// The term of an entry in the log, or of the base if that is known.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index < self.base || index > self.last {
             return None;
         }
-        let behind = self.runs.partition_point(|(first, _)| *first <= index);
-        self.runs[..behind].last().map(|(_, term)| *term)
+        let end = self.runs.partition_point(|(first, _)| *first <= index);
+        self.runs[..end].last().map(|(_, term)| *term)
     }
 
-    /// The entry behind the last one.
+    /// Appends an entry of `term`.
     pub fn append(&mut self, term: Term) {
         self.last = self.last.next();
         if self.runs.last().is_none_or(|(_, last)| *last != term) {
@@ -57,8 +57,8 @@ impl Terms {
         }
     }
 
-    /// Entries at `from`, at least 1, and above are gone. Where that is before the log's beginning,
-    /// it begins there now, behind an entry of unknown term.
+    /// Removes the entries from `from` on, which must be at least 1. If that is before the log's
+    /// start, the log now starts there, after an entry of unknown term.
     pub fn truncate(&mut self, from: LogIndex) {
         assert!(from > LogIndex::ZERO);
         self.last = self.last.min(from.prev());
@@ -66,12 +66,12 @@ impl Terms {
         self.runs.retain(|(first, _)| *first < from);
     }
 
-    /// Nobody will ask for entries before `index` again.
+    /// Forgets the terms of the entries before `index`.
     pub fn forget_before(&mut self, index: LogIndex) {
         let index = index.min(self.last);
         self.base = self.base.max(index);
-        let behind = self.runs.partition_point(|(first, _)| *first <= index);
-        self.runs.drain(..behind.saturating_sub(1));
+        let end = self.runs.partition_point(|(first, _)| *first <= index);
+        self.runs.drain(..end.saturating_sub(1));
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn term_at_knows_the_base_and_every_entry_and_nothing_else() {
+    fn term_at_covers_only_the_base_and_the_entries() {
         let mut terms = Terms::new(id(10, 2));
         for term in [2, 2, 5, 5, 6] {
             terms.append(Term(term));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn truncate_gives_up_terms_and_at_last_the_base() {
+    fn truncate_drops_terms_and_then_the_base() {
         let mut terms = Terms::new(id(10, 2));
         for term in [3, 4, 5] {
             terms.append(Term(term));
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(terms.last_id(), id(11, 3));
         terms.append(Term(7));
         assert_eq!(terms.last_id(), id(12, 7));
-        // Behind a base whose segments are gone the term is not known, and never guessed.
+        // A term before the base is unknown, and is never guessed.
         terms.truncate(LogIndex(9));
         assert_eq!((terms.base(), terms.last_id()), (LogIndex(8), id(8, 0)));
         assert_eq!(terms.term_at(LogIndex(8)), None);
