@@ -1,51 +1,50 @@
-//! What an operator asks of the cluster's members, and what is answered: RAFT ADD and its like.
+//! Administrative requests such as `RAFT ADD`, and their answers.
 //!
-//! A request travels to the leader as its words, so that the leader reads it as if a client of its
-//! own had sent it. Called by `kv/commands/server/membership.rs`, which reads the words, `node/`,
-//! which carries them out, and [`super::peer_message`].
+//! A request is forwarded to the leader as its arguments, so the leader parses it as if one of its
+//! own clients had sent it.
 
 use bytes::Bytes;
 
 use crate::proto::args::Args;
 use crate::types::{Boot, ServerId};
 
-/// Where a member is reached. Changed as a whole.
+/// A member's addresses, which always change together.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Addresses {
-    /// By peers: `host:port`.
+    /// The peer address, as `host:port`.
     pub peer: String,
-    /// By clients.
+    /// The client address.
     pub client: String,
-    /// By HTTP; empty where it isn't.
+    /// The HTTP address, or empty if there is none.
     pub http: String,
 }
 
-/// A request, and whether it is only to be thought through.
+/// A request, and whether it is a dry run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Admin {
-    /// What is asked for.
+    /// The requested change.
     pub request: AdminRequest,
-    /// Whether nothing is to be changed: the answer tells what would be.
+    /// If set, nothing changes and the answer describes what would.
     pub dry_run: bool,
 }
 
-/// What is asked for.
+/// A requested membership or leadership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdminRequest {
     /// `RAFT ADD`: a new member, or one that lost its disk.
     Add {
         /// Its id.
         id: ServerId,
-        /// Where it is reached; nothing for a member, which keeps its own.
+        /// Its addresses, or `None` for an existing member, which keeps its own.
         addresses: Option<Addresses>,
-        /// Whether it is to stay a learner.
+        /// Whether it stays a learner.
         learner: bool,
     },
     /// `RAFT REMOVE`
     Remove {
         /// Its id.
         id: ServerId,
-        /// Whether the risk of a membership without a majority is taken.
+        /// Whether to proceed even if the change risks losing quorum.
         force: bool,
     },
     /// `RAFT PROMOTE`
@@ -55,45 +54,45 @@ pub enum AdminRequest {
     },
     /// `RAFT REPLACE`: a new member in the place of another.
     Replace {
-        /// Who is to leave.
+        /// The member to remove.
         old: ServerId,
-        /// Who takes its place.
+        /// Its replacement.
         new: ServerId,
-        /// Where that one is reached.
+        /// The replacement's addresses.
         addresses: Addresses,
     },
-    /// `RAFT MOVE`: other addresses.
+    /// `RAFT MOVE`: changes a member's addresses.
     Move {
-        /// Whose.
+        /// The member's ID.
         id: ServerId,
-        /// The new ones.
+        /// Its new addresses.
         addresses: Addresses,
     },
-    /// `RAFT TRANSFER`: another leader.
+    /// `RAFT TRANSFER`: transfers leadership.
     Transfer {
-        /// Who; nobody: whoever is furthest along.
+        /// The new leader, or `None` for the most up-to-date member.
         to: Option<ServerId>,
     },
 }
 
-/// The name of one request. It begins with the boot counter, so that no late answer serves a later
-/// process's request.
+/// A request's ID. It includes the boot counter, so a late answer cannot match a later process's
+/// request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AdminId {
-    /// The asking process's boot.
+    /// The requesting process's boot.
     pub boot: Boot,
     /// 1, 2, 3 ... in this boot.
     pub number: u64,
 }
 
-/// What came of a request.
+/// The result of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// It is done, or was so already.
+    /// The change was made, or was already in effect.
     Done,
-    /// A text for people: what a dry run found.
+    /// A human-readable report of a dry run.
     Text(String),
-    /// It was not done: the error line.
+    /// The request was refused with this error line.
     Refused(String),
 }
 
@@ -107,7 +106,7 @@ impl Answer {
         }
     }
 
-    /// The answer of a code and a text, or `None` where there is none.
+    /// The answer for a code and a text, or `None` if they are invalid.
     pub fn from_parts(code: u8, text: &str) -> Option<Answer> {
         match code {
             0 if text.is_empty() => Some(Answer::Done),
@@ -118,16 +117,20 @@ impl Answer {
     }
 }
 
-/// A command's words as they travel: how many (u32, little-endian), then the encoded form.
-pub fn pack_words(args: Args<'_>) -> Bytes {
+/// Encodes a command's arguments for transfer: their count (u32, little-endian), then their bytes.
+pub fn encode_args(args: Args<'_>) -> Bytes {
     let count = u32::try_from(args.len()).expect("limits::ARGS bounds it");
     let mut bytes = count.to_le_bytes().to_vec();
     bytes.extend_from_slice(args.encoded());
     Bytes::from(bytes)
 }
 
-/// The words of what travelled, or `None` where they are none.
-pub fn unpack_words(packed: &[u8]) -> Option<Args<'_>> {
-    let (count, words) = packed.split_first_chunk::<4>()?;
-    Args::checked(u32::from_le_bytes(*count), words)
+/// Decodes the output of [`encode_args`], or returns `None` if it is malformed.
+pub fn decode_args(packed: &[u8]) -> Option<Args<'_>> {
+    let (count, encoded_args) = packed.split_first_chunk::<4>()?;
+    Args::checked(u32::from_le_bytes(*count), encoded_args)
 }
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{decode_args as unpack_words, encode_args as pack_words};

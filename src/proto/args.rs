@@ -1,9 +1,8 @@
-//! The arguments of one command, as one run of bytes: a length (u32, little-endian) and the bytes
-//! of each, one behind the other.
+//! A command's arguments in one buffer: each is a length (u32, little-endian) followed by its
+//! bytes.
 //!
-//! The parsers write this form once, and it stays the same through the gateway, the log and the
-//! store, so that a command is copied, never rebuilt. Called by `resp`, `inline`, `batch`, `kv/`
-//! and `node/`.
+//! The parsers produce this form once, and it stays the same through the gateway, the log and the
+//! store, so a command is copied but never rebuilt.
 
 use byteorder::{ByteOrder, LittleEndian};
 
@@ -31,8 +30,8 @@ impl<'a> Args<'a> {
         Args { count, bytes }
     }
 
-    /// Arguments from outside (a log entry, a peer): checked to be `count` of them that exactly
-    /// fill `bytes`, or `None`.
+    /// Validates untrusted arguments from a log entry or a peer. Returns `None` unless exactly
+    /// `count` of them fill `bytes`.
     pub fn checked(count: u32, bytes: &'a [u8]) -> Option<Args<'a>> {
         let mut rest = bytes;
         for _ in 0..count {
@@ -42,17 +41,17 @@ impl<'a> Args<'a> {
         rest.is_empty().then_some(Args { count, bytes })
     }
 
-    /// How many there are, the command's name included.
+    /// The number of arguments, including the command's name.
     pub fn len(&self) -> usize {
         self.count as usize
     }
 
-    /// Whether there is none.
+    /// Whether there are no arguments.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The argument at `position`, the command's name being 0. Walks there: use
+    /// The argument at `position`, where 0 is the command's name. This takes linear time, so use
     /// [`iter`](Args::iter) for more than a few.
     pub fn get(&self, position: usize) -> Option<&'a [u8]> {
         self.iter().nth(position)
@@ -63,18 +62,25 @@ impl<'a> Args<'a> {
         ArgsIter { bytes: self.bytes }
     }
 
-    /// What is left without the first `skipped` arguments.
+    /// The arguments after the first `skipped`.
     #[must_use]
-    pub fn behind(&self, skipped: usize) -> Args<'a> {
+    pub fn skip(&self, skipped: usize) -> Args<'a> {
         let mut iter = self.iter();
         let passed = iter.by_ref().take(skipped).count();
         let passed = u32::try_from(passed).expect("not more than the count, which is a u32");
         Args { count: self.count - passed, bytes: iter.bytes }
     }
 
+    /// The released name of [`Args::skip`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn behind(&self, skipped: usize) -> Args<'a> {
+        self.skip(skipped)
+    }
+
     /// The first `count`, or `None` if there are fewer.
     pub fn first(&self, count: usize) -> Option<Args<'a>> {
-        let rest = self.behind(count);
+        let rest = self.skip(count);
         let count = u32::try_from(count).ok().filter(|count| *count <= self.count)?;
         Some(Args { count, bytes: &self.bytes[..self.bytes.len() - rest.bytes.len()] })
     }
@@ -95,7 +101,7 @@ impl<'a> Args<'a> {
     }
 }
 
-/// Walks [`Args`].
+/// An iterator over [`Args`].
 #[derive(Clone, Debug)]
 pub struct ArgsIter<'a> {
     bytes: &'a [u8],
@@ -124,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn args_walk_what_was_pushed() {
+    fn args_iterate_over_pushed_arguments() {
         let mut bytes = Vec::new();
         for arg in [&b"SET"[..], b"", b"value"] {
             push_arg(&mut bytes, arg);

@@ -1,8 +1,8 @@
 //! A gateway's batch of write commands: the payload of a batch entry.
 //!
-//! Encoded once, by the gateway; forwarded, replicated, logged and applied in this form. A batch is
-//! named by its gateway, the gateway's boot and a number, so that however often it is sent, it is
-//! applied once. Called by `node/` and `kv/`. All integers are little-endian:
+//! The gateway encodes a batch once, and it is forwarded, replicated, logged and applied in that
+//! form. Its ID consists of the gateway, the gateway's boot and a sequence number, so it is applied
+//! once however often it is sent. All integers are little-endian:
 //!
 //! ```text
 //! server u64 | incarnation u64 | admitted u64 | epoch u64 | seq u64 | standing u8 | count u32
@@ -26,26 +26,26 @@ const COMMAND_HEADER_BYTES: usize = 10;
 /// The code of the command that changes users. Recovery looks for it, so it is never wrapped.
 pub(crate) const ACL_CODE: u16 = 104;
 
-/// Whether a batch carries what its gateway was asked to do.
+/// Whether a batch still has its commands, and why not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Standing {
-    /// It does.
+    /// The batch has its commands.
     Whole = 0,
-    /// Its gateway gave it up and emptied it under its own number.
+    /// The gateway abandoned the batch and emptied it, keeping its sequence number.
     GivenUp = 1,
-    /// No majority's disks have room: it was emptied when it was appended.
+    /// The batch was emptied on append, because no majority has free disk space.
     RefusedDisk = 2,
-    /// The leader's memory quota is used up: likewise.
+    /// The batch was emptied on append, because the leader reached its memory limit.
     RefusedMemory = 3,
 }
 
 /// A batch, borrowed from its payload.
 #[derive(Clone, Copy, Debug)]
 pub struct Batch<'a> {
-    /// Its name.
+    /// Its ID.
     pub id: BatchId,
-    /// Whether it is whole.
+    /// Whether it still has its commands.
     pub standing: Standing,
     count: u32,
     commands: &'a [u8],
@@ -61,7 +61,7 @@ pub struct BatchCommand<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// The batch of a payload, or `None` where it isn't one.
+    /// Decodes and validates a payload. Returns `None` if it is malformed.
     pub fn decode(payload: &'a [u8]) -> Option<Batch<'a>> {
         Batch::decode_again(payload).filter(Batch::is_well_formed)
     }
@@ -94,7 +94,7 @@ impl<'a> Batch<'a> {
         self.count as usize
     }
 
-    /// Whether it carries none.
+    /// Whether it has no commands.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -108,7 +108,7 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// The same batch without its commands, under its own number.
+    /// The payload of a batch with the same ID and no commands.
     pub fn emptied(&self, standing: Standing) -> Bytes {
         let builder = BatchBuilder { standing: Some(standing), ..BatchBuilder::default() };
         builder.finish(self.id)
@@ -127,8 +127,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Takes the next command off `rest`: its code, how many arguments it is said to have, and what they
-/// are encoded in. Leaves `rest` as it is where there is none.
+/// Takes the next command from `rest`: its code, declared argument count and encoded arguments.
+/// Leaves `rest` unchanged if there is no complete command.
 fn next_command<'a>(rest: &mut &'a [u8]) -> Option<(u16, u32, &'a [u8])> {
     let header = rest.get(..COMMAND_HEADER_BYTES)?;
     let code = LittleEndian::read_u16(header);
@@ -139,7 +139,7 @@ fn next_command<'a>(rest: &mut &'a [u8]) -> Option<(u16, u32, &'a [u8])> {
     Some((code, arguments, encoded))
 }
 
-/// Gathers commands; the batch gets its number last, when it is first sent or appended.
+/// Builds a batch. The batch gets its ID last, when it is first sent or appended.
 #[derive(Debug)]
 pub struct BatchBuilder {
     bytes: Vec<u8>,
@@ -176,7 +176,7 @@ impl BatchBuilder {
         self.count as usize
     }
 
-    /// Whether it has none.
+    /// Whether it has no commands.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -190,7 +190,7 @@ impl BatchBuilder {
         self.bytes.len()
     }
 
-    /// The payload, under its number.
+    /// Returns the payload, with `id` in its header.
     pub fn finish(self, id: BatchId) -> Bytes {
         let BatchBuilder { mut bytes, count, standing } = self;
         let gateway = id.gateway;
@@ -201,7 +201,7 @@ impl BatchBuilder {
         }
         bytes[STANDING_AT] = standing.unwrap_or(Standing::Whole) as u8;
         LittleEndian::write_u32(&mut bytes[COUNT_AT..], count);
-        // It stays in the log for long: what doubling has reserved in vain would stay with it.
+        // The payload stays in the log for a long time, so release the spare capacity.
         bytes.shrink_to_fit();
         Bytes::from(bytes)
     }
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn emptied_keeps_the_number_and_nothing_else() {
+    fn emptied_keeps_only_the_id() {
         let payload = sample();
         let batch = Batch::decode(&payload).expect("built just now");
         let emptied = batch.emptied(Standing::GivenUp);
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_rejects_every_cut_and_a_wrong_count() {
+    fn decode_rejects_every_truncation_and_a_wrong_count() {
         let payload = sample();
         for length in 0..payload.len() {
             assert!(Batch::decode(&payload[..length]).is_none(), "cut at {length}");

@@ -1,8 +1,7 @@
-//! The values of the replicated log: what Raft decides on, peers exchange and the disk keeps.
+//! The types of the replicated log, shared by Raft, the peer protocol and storage.
 //!
-//! Dissertation §3.5 (log entries) and §4 (membership entries). Called by `raft/`, `storage/` and
-//! the codecs beside it; holds no encoding of its own: [`super::record`] writes entries to disk,
-//! [`super::peer_message`] to peers, and both carry `payload` as it is.
+//! See dissertation §3.5 (log entries) and §4 (membership entries). [`super::record`] encodes
+//! entries for the disk and [`super::peer_message`] for peers; neither changes `payload`.
 
 use bytes::Bytes;
 
@@ -13,14 +12,14 @@ use crate::types::{ClusterTime, Identity, Lineage, LogIndex, ServerId, SnapshotI
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// Nothing but its term and time: a new leader's first entry (§6.4), or a tick of the cluster
-    /// clock that lets a key expire.
+    /// An entry without commands: a new leader's first entry (§6.4), or a tick of the cluster clock
+    /// that lets a key expire.
     Empty = 0,
     /// A gateway's batch of commands: see [`super::batch`].
     Batch = 1,
-    /// The membership from here on: see [`super::membership`](crate::raft::membership).
+    /// A new membership: see [`super::membership`](crate::raft::membership).
     Membership = 2,
-    /// The version of the command set from here on, as four bytes: see `kv/commands/versions.rs`.
+    /// A new command set version, as four bytes: see `kv/commands/versions.rs`.
     CommandSet = 3,
 }
 
@@ -40,7 +39,7 @@ impl EntryKind {
 /// One entry of the replicated log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// Its place in the log, 1 and up without gaps.
+    /// Its position in the log. Indexes are consecutive and start at 1.
     pub index: LogIndex,
     /// The term of the leader that appended it.
     pub term: Term,
@@ -52,7 +51,7 @@ pub struct Entry {
     pub payload: Bytes,
 }
 
-/// What a server must not forget (§3.3): its term, and whom it voted for in it.
+/// A node's persistent term and vote (§3.3).
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct HardState {
     /// `currentTerm`.
@@ -61,15 +60,15 @@ pub struct HardState {
     pub voted_for: Option<ServerId>,
 }
 
-/// One atomic change of what is durable, in this order: reset, truncate, append, hard state.
+/// One atomic change of the durable state, in this order: reset, truncate, append, hard state.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct LogWrite {
-    /// The log is empty from here on, and begins behind the last entry of this snapshot, which is
-    /// durable under its name already.
+    /// Discards the log, which restarts after this snapshot's last entry. The snapshot must already
+    /// be durable under its final name.
     pub reset: Option<SnapshotId>,
     /// Entries at this index and above are no longer part of the log.
     pub truncate_from: Option<LogIndex>,
-    /// Entries that follow on the last one that is left.
+    /// Entries to append after the last remaining one.
     pub entries: Vec<Entry>,
     /// The new term and vote, if they changed.
     pub hard_state: Option<HardState>,
@@ -85,23 +84,22 @@ impl LogWrite {
     }
 }
 
-/// What a data directory held when it was opened; what a node starts from.
+/// The state that a node starts from, as recovered from its data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovered {
-    /// Who this process is, its boot counter already raised and durable.
+    /// This process's identity. Its boot counter has already been incremented durably.
     pub identity: Identity,
-    /// Which of the clusters of its name the directory belongs to.
+    /// The lineage that the directory belongs to.
     pub lineage: Lineage,
     /// Term and vote.
     pub hard_state: HardState,
     /// The newest valid snapshot, if there is one: its header, and the file's length in bytes.
     pub snapshot: Option<(SnapshotHeader, u64)>,
-    /// The log behind the snapshot, without gaps; from index 1 where there is none.
+    /// The consecutive entries after the snapshot, or from index 1 if there is no snapshot.
     pub entries: Vec<Entry>,
-    /// The newest process of every peer that this directory has met: see
-    /// [`Identity`] for boot and nonce.
+    /// The newest known process of every peer. See [`Identity`] for boot and nonce.
     pub known_peers: Vec<Identity>,
-    /// Why the directory was begun anew, if it has replaced one that was damaged or an old copy, and
-    /// was not admitted since: its server has forgotten promises, and takes part in nothing.
+    /// The reason for a quarantine, if the node has not been admitted since. It has lost its votes
+    /// and acknowledgements, so it does not participate in the cluster.
     pub recovering: Option<String>,
 }

@@ -1,10 +1,10 @@
-//! Frames: what peers, `rkv-cli` and the Rust client exchange.
+//! The framing that peers, `rkv-cli` and the Rust client use.
 //!
-//! Each direction of a connection begins with the preface `00 'R' 'K' 'V' version`; after it come
-//! frames, all integers little-endian: `length u32` (of the payload), `crc32 u32` (of all that
-//! follows it), `kind u8`, `flags u8`, `reserved u16 = 0`, payload. The first frame is a
-//! [`Hello`](super::hello::Hello). Called by `loop/`, `sim/` and `client/`. Never allocates by a
-//! declared length, and never looks into a peer message.
+//! Each direction of a connection starts with the preface `00 'R' 'K' 'V' version`. Frames follow,
+//! with little-endian integers: `length u32` (of the payload), `crc32 u32` (of the rest),
+//! `kind u8`, `flags u8`, `reserved u16 = 0`, payload. The first frame is a
+//! [`Hello`](super::hello::Hello). The decoder never allocates based on a declared length, and
+//! never parses a peer message.
 
 use std::error::Error;
 use std::fmt;
@@ -26,33 +26,32 @@ pub const PREFACE: [u8; 5] = [PREFACE_BYTE, b'R', b'K', b'V', FRAME_VERSION];
 /// A header's length in bytes.
 pub const HEADER_BYTES: usize = 12;
 
-/// Where the bytes begin that the checksum covers.
+/// The offset of the first byte that the checksum covers.
 const CHECKED_FROM: usize = 8;
 
-/// A flag of [`FrameKind::ClientReply`]: the reply goes on in the next frame, under the same tag.
+/// A flag of [`FrameKind::ClientReply`]: the reply continues in the next frame, with the same tag.
 pub const FLAG_MORE: u8 = 1;
 
-/// A flag of [`FrameKind::ClientRequest`]: the command is one of the tag's session. Behind the tag
-/// stands the lowest number whose reply the client still awaits (u64). A server that knows no
-/// sessions closes the connection, so that none takes such a command for another.
+/// A flag of [`FrameKind::ClientRequest`]: the command belongs to the tag's session. The tag is
+/// followed by the lowest sequence number whose reply the client still awaits (u64). A node without
+/// session support closes the connection, so it cannot misread the command.
 pub const FLAG_IN_SESSION: u8 = 1;
 
 /// What a frame carries. The number is its code on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// Who speaks: the first frame of each direction ([`Hello`](super::hello::Hello)).
+    /// The handshake: the first frame in each direction ([`Hello`](super::hello::Hello)).
     Hello = 1,
-    /// Instead of an answering hello ([`HelloRefused`](super::hello::HelloRefused)); then the
-    /// connection is closed.
+    /// Rejects a handshake ([`HelloRefused`](super::hello::HelloRefused)). The connection is then
+    /// closed.
     HelloRefused = 2,
     /// One message between peers: see [`super::peer_message`].
     Peer = 3,
-    /// A [`ClientTag`], then exactly one command in RESP; between them, with
-    /// [`FLAG_IN_SESSION`], what makes the tag a [`SessionMark`].
+    /// A [`ClientTag`], or a [`SessionMark`] with [`FLAG_IN_SESSION`], then exactly one RESP
+    /// command.
     ClientRequest = 4,
-    /// The request's [`ClientTag`], then its reply in RESP, or the next piece of it: see
-    /// [`FLAG_MORE`].
+    /// The request's [`ClientTag`], then its RESP reply or the next chunk of it: see [`FLAG_MORE`].
     ClientReply = 5,
 }
 
@@ -75,18 +74,18 @@ impl FrameKind {
 pub struct Frame<'a> {
     /// What the payload is.
     pub kind: FrameKind,
-    /// Their meaning depends on the kind; unknown ones are the kind's decoder's affair.
+    /// Flags that depend on the kind. The payload's decoder handles unknown ones.
     pub flags: u8,
     /// Never empty.
     pub payload: &'a [u8],
 }
 
-/// Why bytes are no frame. Always the sender's fault, and always the end of the connection.
+/// Why a frame is invalid. This is always the sender's fault, and closes the connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameError {
     /// The connection doesn't begin with `00 'R' 'K' 'V'`.
     BadPreface,
-    /// It does, but the layout's version is not ours.
+    /// The preface has an unsupported version.
     UnknownVersion(u8),
     /// The declared length is over [`limits::FRAME_BYTES`].
     TooLarge(u32),
@@ -98,9 +97,9 @@ pub enum FrameError {
     UnknownKind(u8),
     /// The checksum doesn't match the bytes.
     BadChecksum,
-    /// The payload is shorter than what its kind begins with.
+    /// The payload is shorter than its kind's fixed prefix.
     Truncated,
-    /// A command of a session names no session, or no number.
+    /// A session command has a zero session ID or sequence number.
     BadMark,
 }
 
@@ -128,13 +127,13 @@ impl fmt::Display for FrameError {
 
 impl Error for FrameError {}
 
-/// Appends one frame. `payload` appends its content to the same buffer, behind a header that is
-/// filled in afterwards, so that no second buffer is needed.
+/// Appends one frame. `payload` writes to the same buffer, after a header that is filled in later,
+/// so no second buffer is needed.
 ///
 /// # Panics
 ///
-/// If the payload is empty or over [`limits::FRAME_BYTES`]: what builds payloads is bounded below
-/// that by `limits.rs`.
+/// If the payload is empty or exceeds [`limits::FRAME_BYTES`]. The limits in `limits.rs` keep every
+/// payload below that.
 pub fn encode_frame(
     kind: FrameKind,
     flags: u8,
@@ -147,7 +146,7 @@ pub fn encode_frame(
     write_header(kind, flags, &mut out[start..]);
 }
 
-/// Fills in the header of a frame whose payload is there.
+/// Fills in the header of a frame whose payload has been written.
 fn write_header(kind: FrameKind, flags: u8, frame: &mut [u8]) {
     let length = frame.len() - HEADER_BYTES;
     assert!(length > 0, "a payload is never empty");
@@ -203,16 +202,16 @@ impl Header {
     }
 }
 
-/// Turns one direction of a connection, from its first byte on, into frames.
+/// Splits one direction of a connection into frames, starting at its first byte.
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
     /// How much of the preface has been seen.
     preface_seen: usize,
-    /// What has come of a frame that did not arrive in one piece; grows with what arrives.
+    /// The received part of an incomplete frame. It grows only as bytes arrive.
     partial: Vec<u8>,
-    /// `partial` is a whole frame that was handed out, to be forgotten on the next call.
+    /// Whether `partial` holds a frame that was returned, and must be cleared by the next call.
     handed_out: bool,
-    /// A violation is final: nothing behind it can be trusted to be a frame's beginning.
+    /// An error is permanent, because later frame boundaries cannot be trusted.
     failed: Option<FrameError>,
 }
 
@@ -222,9 +221,9 @@ impl FrameDecoder {
         FrameDecoder::default()
     }
 
-    /// Takes bytes from the front of `input` until a frame is whole. `None` means that all of
-    /// `input` was taken and more is needed. A frame that lies in `input` as a whole is not
-    /// copied. After an error every further call returns it again.
+    /// Consumes `input` until a frame is complete. `None` means that all input was consumed and
+    /// more is needed. A frame that lies entirely in `input` is not copied. After an error, every
+    /// call returns that error.
     pub fn decode<'a, 'i: 'a>(
         &'a mut self,
         input: &mut &'i [u8],
@@ -245,7 +244,7 @@ impl FrameDecoder {
         decoded
     }
 
-    /// Bytes of a frame that is not whole yet.
+    /// The number of buffered bytes of an incomplete frame.
     pub fn pending_bytes(&self) -> usize {
         if self.handed_out { 0 } else { self.partial.len() }
     }
@@ -259,7 +258,7 @@ impl FrameDecoder {
     }
 }
 
-/// Compares byte by byte, so that a wrong one is told at once and not after five.
+/// Compares byte by byte, to report a mismatch without waiting for all five bytes.
 fn decode_preface(seen: &mut usize, input: &mut &[u8]) -> Result<(), FrameError> {
     while *seen < PREFACE.len() {
         let Some((&byte, rest)) = input.split_first() else {
@@ -305,7 +304,7 @@ fn decode_next<'a, 'i: 'a>(
     header.frame(partial).map(Some)
 }
 
-/// Moves bytes from `input` to `partial` until that has `wanted` of them.
+/// Moves bytes from `input` to `partial` until it holds `wanted` bytes.
 fn take(partial: &mut Vec<u8>, wanted: usize, input: &mut &[u8]) {
     let missing = wanted.saturating_sub(partial.len());
     let (taken, rest) = input.split_at(missing.min(input.len()));
@@ -313,12 +312,12 @@ fn take(partial: &mut Vec<u8>, wanted: usize, input: &mut &[u8]) {
     *input = rest;
 }
 
-/// What a client's request and its reply begin with.
+/// The prefix of a client's request and of its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClientTag {
     /// The session it belongs to; zero for none.
     pub session: SessionId,
-    /// The request's number; a reply bears that of its request.
+    /// The request's sequence number, which the reply echoes.
     pub sequence: RequestSeq,
 }
 
@@ -326,13 +325,13 @@ impl ClientTag {
     /// A tag's length in bytes.
     pub const BYTES: usize = 16;
 
-    /// Appends the tag; the command or the reply goes behind it.
+    /// Appends the tag, which precedes the command or reply.
     pub fn encode(self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.session.0.to_le_bytes());
         out.extend_from_slice(&self.sequence.0.to_le_bytes());
     }
 
-    /// Parts a payload into its tag and the RESP behind it.
+    /// Splits a payload into its tag and the RESP data.
     pub fn decode(payload: &[u8]) -> Result<(ClientTag, &[u8]), FrameError> {
         let (tag, resp) = payload.split_at_checked(Self::BYTES).ok_or(FrameError::Truncated)?;
         let session = SessionId(LittleEndian::read_u64(&tag[..8]));
@@ -341,7 +340,7 @@ impl ClientTag {
     }
 }
 
-/// Which command of which client session a command is.
+/// Identifies a command within a client session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionMark {
     /// The session; never zero.
@@ -356,18 +355,18 @@ impl SessionMark {
     /// A mark's length in bytes.
     pub const BYTES: usize = ClientTag::BYTES + 8;
 
-    /// What the reply bears.
+    /// The tag of the reply.
     pub fn tag(self) -> ClientTag {
         ClientTag { session: self.session, sequence: self.number }
     }
 
-    /// Appends the mark; the command goes behind it.
+    /// Appends the mark, which precedes the command.
     pub fn encode(self, out: &mut Vec<u8>) {
         self.tag().encode(out);
         out.extend_from_slice(&self.awaited.0.to_le_bytes());
     }
 
-    /// Parts a payload into its mark and the RESP behind it.
+    /// Splits a payload into its mark and the RESP data.
     pub fn decode(payload: &[u8]) -> Result<(SessionMark, &[u8]), FrameError> {
         let (tag, mut rest) = ClientTag::decode(payload)?;
         let awaited = rest.split_off(..8).ok_or(FrameError::Truncated)?;
@@ -378,30 +377,30 @@ impl SessionMark {
     }
 }
 
-/// Appends the frames of one reply: as a rule one, and more with [`FLAG_MORE`] for a reply that is
-/// larger than a frame may be. `resp` makes it where it stays: the memory for another copy of a long
-/// one takes more time than all the rest.
+/// Appends a reply as one frame, or as several with [`FLAG_MORE`] if it exceeds the frame limit.
+/// `resp` encodes the reply in place, because allocating a second copy of a long reply would take
+/// longer than everything else.
 pub fn encode_client_reply(tag: ClientTag, out: &mut Vec<u8>, resp: impl FnOnce(&mut Vec<u8>)) {
     const HEAD_BYTES: usize = HEADER_BYTES + ClientTag::BYTES;
-    const PIECE_BYTES: usize = limits::FRAME_BYTES - ClientTag::BYTES;
+    const CHUNK_BYTES: usize = limits::FRAME_BYTES - ClientTag::BYTES;
     let start = out.len();
     out.extend_from_slice(&[0; HEAD_BYTES]);
     resp(out);
     let end = out.len();
-    let pieces = (end - start - HEAD_BYTES).div_ceil(PIECE_BYTES);
-    if pieces == 0 {
+    let chunk_count = (end - start - HEAD_BYTES).div_ceil(CHUNK_BYTES);
+    if chunk_count == 0 {
         // SHUTDOWN and CLIENT REPLY OFF have no answer, not even an empty frame.
         out.truncate(start);
         return;
     }
-    // Each piece but the first one moves back, to leave room for the heads: the last one goes first.
-    out.resize(end + (pieces - 1) * HEAD_BYTES, 0);
-    for piece in (1..pieces).rev() {
-        let from = start + HEAD_BYTES + piece * PIECE_BYTES;
-        out.copy_within(from..end.min(from + PIECE_BYTES), from + piece * HEAD_BYTES);
+    // Shift all chunks but the first to make space for their headers, starting with the last.
+    out.resize(end + (chunk_count - 1) * HEAD_BYTES, 0);
+    for chunk in (1..chunk_count).rev() {
+        let from = start + HEAD_BYTES + chunk * CHUNK_BYTES;
+        out.copy_within(from..end.min(from + CHUNK_BYTES), from + chunk * HEAD_BYTES);
     }
-    for (piece, frame) in out[start..].chunks_mut(HEAD_BYTES + PIECE_BYTES).enumerate() {
-        let flags = if piece + 1 < pieces { FLAG_MORE } else { 0 };
+    for (chunk, frame) in out[start..].chunks_mut(HEAD_BYTES + CHUNK_BYTES).enumerate() {
+        let flags = if chunk + 1 < chunk_count { FLAG_MORE } else { 0 };
         LittleEndian::write_u64(&mut frame[HEADER_BYTES..], tag.session.0);
         LittleEndian::write_u64(&mut frame[HEADER_BYTES + 8..], tag.sequence.0);
         write_header(FrameKind::ClientReply, flags, frame);
@@ -429,7 +428,7 @@ mod tests {
         out
     }
 
-    /// One frame behind a preface, with `change` made to its bytes.
+    /// Decodes a preface and one frame, after applying `change` to the frame's bytes.
     fn changed(change: impl FnOnce(&mut [u8])) -> Result<bool, FrameError> {
         let mut stream = stream_of(&[(FrameKind::Peer, 0, b"abc".to_vec())]);
         change(&mut stream[PREFACE.len()..]);
@@ -476,7 +475,7 @@ mod tests {
             for byte in before {
                 assert_eq!(decoder.decode(&mut &[*byte][..]), Ok(None));
             }
-            // 2. Its last byte brings the verdict, nothing was reserved, and the verdict stays.
+            // 2. Its last byte triggers the error, nothing was allocated, and the error persists.
             assert_eq!(decoder.decode(&mut &[*last][..]), Err(FrameError::TooLarge(length)));
             assert!(decoder.partial.capacity() < 64);
             assert_eq!(decoder.decode(&mut &[][..]), Err(FrameError::TooLarge(length)));
@@ -494,19 +493,19 @@ mod tests {
     }
 
     #[test]
-    fn decode_gives_a_large_buffer_back() {
+    fn decode_frees_a_large_buffer() {
         let payload = vec![7; 4 * limits::FRAME_BUFFER_KEPT_BYTES];
         let stream = stream_of(&[(FrameKind::Peer, 0, payload)]);
         let mut decoder = FrameDecoder::new();
-        for piece in stream.chunks(1000) {
-            let _ = decoder.decode(&mut &*piece).unwrap();
+        for chunk in stream.chunks(1000) {
+            let _ = decoder.decode(&mut &*chunk).unwrap();
         }
         assert_eq!(decoder.decode(&mut &[][..]), Ok(None));
         assert_eq!(decoder.partial.capacity(), 0);
     }
 
     #[test]
-    fn decode_tells_a_wrong_preface_at_its_first_wrong_byte() {
+    fn decode_rejects_a_wrong_preface_at_its_first_wrong_byte() {
         let mut decoder = FrameDecoder::new();
         assert_eq!(decoder.decode(&mut &b"\0R"[..]), Ok(None));
         assert_eq!(decoder.decode(&mut &b"x"[..]), Err(FrameError::BadPreface));
@@ -517,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn encode_client_reply_parts_what_is_larger_than_a_frame() {
+    fn encode_client_reply_splits_a_reply_larger_than_a_frame() {
         let tag = ClientTag { session: SessionId(3), sequence: RequestSeq(4) };
         let resp: Vec<u8> = (0..2 * limits::FRAME_BYTES + 1).map(|at| (at % 251) as u8).collect();
         let mut stream = PREFACE.to_vec();
@@ -528,9 +527,9 @@ mod tests {
         let mut joined = Vec::new();
         let mut flags = Vec::new();
         while let Some(frame) = decoder.decode(&mut input).unwrap() {
-            let (its_tag, piece) = ClientTag::decode(frame.payload).unwrap();
+            let (its_tag, chunk) = ClientTag::decode(frame.payload).unwrap();
             assert_eq!((frame.kind, its_tag), (FrameKind::ClientReply, tag));
-            joined.extend_from_slice(piece);
+            joined.extend_from_slice(chunk);
             flags.push(frame.flags);
         }
         assert_eq!(flags, [FLAG_MORE, FLAG_MORE, 0]);
@@ -540,7 +539,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decode_in_pieces_gives_what_was_encoded(
+        fn chunked_decode_round_trips(
             frames in prop::collection::vec(
                 (
                     prop::sample::select(&KINDS[..]),
@@ -549,16 +548,16 @@ mod tests {
                 ),
                 0..6,
             ),
-            piece_bytes in 1_usize..400,
+            chunk_bytes in 1_usize..400,
         ) {
             let stream = stream_of(&frames);
             let mut decoder = FrameDecoder::new();
             let mut decoded = Vec::new();
-            for mut piece in stream.chunks(piece_bytes) {
-                while let Some(frame) = decoder.decode(&mut piece).unwrap() {
+            for mut chunk in stream.chunks(chunk_bytes) {
+                while let Some(frame) = decoder.decode(&mut chunk).unwrap() {
                     decoded.push((frame.kind, frame.flags, frame.payload.to_vec()));
                 }
-                prop_assert!(piece.is_empty());
+                prop_assert!(chunk.is_empty());
             }
             prop_assert_eq!(decoded, frames);
             prop_assert_eq!(decoder.pending_bytes(), 0);

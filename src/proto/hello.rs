@@ -1,8 +1,7 @@
-//! The hello: who speaks, to whom, and in which version.
+//! The handshake, which identifies the sender, the intended receiver and the protocol version.
 //!
-//! The payload of a connection's first frame in each direction. Called by `loop/` for peers and
-//! framed clients, and by `client/`. It says what was sent; whether that is acceptable is its
-//! caller's to judge.
+//! A hello is the payload of the first frame in each direction. This module only encodes and
+//! decodes it; the caller decides whether to accept it.
 
 use std::error::Error;
 use std::fmt;
@@ -10,16 +9,16 @@ use std::fmt;
 use crate::limits;
 use crate::types::{Boot, CommandSet, Incarnation, Lineage, LogIndex, Nonce, ServerId};
 
-/// The version of what is exchanged behind the hello.
+/// The version of the protocol that follows the handshake.
 pub const PROTOCOL_VERSION: u16 = 1;
 
 /// What the sender of a hello is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Role {
-    /// A server; [`FrameKind::Peer`](super::frame::FrameKind::Peer) frames follow.
+    /// A node. [`FrameKind::Peer`](super::frame::FrameKind::Peer) frames follow.
     Peer = 1,
-    /// A client, or the server that answers one.
+    /// A client, or the node that answers one.
     Client = 2,
 }
 
@@ -33,47 +32,47 @@ impl Role {
     }
 }
 
-/// Who speaks, and to whom it believes to speak.
+/// Identifies the sender and the receiver that it expects.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
     /// What the connection is for.
     pub role: Role,
-    /// The cluster's name, at most [`limits::CLUSTER_NAME_BYTES`]. A client may leave it empty:
-    /// any cluster.
+    /// The cluster's name, at most [`limits::CLUSTER_NAME_BYTES`]. A client may leave it empty to
+    /// accept any cluster.
     pub cluster: String,
     /// The sender's id; 0 for a client.
     pub sender: ServerId,
-    /// Whom the sender means to reach; 0 if it does not know.
+    /// The intended receiver; 0 if unknown.
     pub receiver: ServerId,
-    /// The sender's data directory; 0 for a client.
+    /// The sender's incarnation; 0 for a client.
     pub sender_incarnation: Incarnation,
-    /// The receiver's data directory as the sender knows it; 0 if it does not know.
+    /// The receiver's incarnation as the sender knows it; 0 if unknown.
     pub receiver_incarnation: Incarnation,
     /// How often the sender's data directory was started; 0 for a client.
     pub boot: Boot,
-    /// A random number of the sender's process; 0 for a client.
+    /// A random number that identifies the sender's process; 0 for a client.
     pub nonce: Nonce,
     /// The index of the newest membership in the sender's log, committed or not; 0 if it has none.
-    /// Who was away for long tells by it whether a stranger is a newer member.
+    /// A node that was offline uses it to decide whether an unknown sender is a newer member.
     pub membership_index: LogIndex,
-    /// Which of the clusters of that name the sender's data is of.
+    /// The lineage of the sender's data.
     pub lineage: Lineage,
-    /// Whether the sender has no data: it takes over the lineage of whoever admits it.
+    /// Whether the sender has no data, and so adopts the lineage of the cluster that admits it.
     pub is_blank: bool,
-    /// The newest version of the command set that the sender knows; a client's says nothing.
+    /// The newest command set version that the sender supports. It is ignored for a client.
     pub command_set: CommandSet,
 }
 
-/// Why a payload is no hello. Always its sender's fault.
+/// Why a hello is invalid. This is always the sender's fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HelloError {
-    /// Another version than [`PROTOCOL_VERSION`]; nothing behind the number was looked at.
+    /// The version is not [`PROTOCOL_VERSION`]. The rest was not parsed.
     Version(u16),
-    /// It ends too early.
+    /// The payload ends too early.
     Truncated,
-    /// Bytes follow behind its end.
+    /// Bytes follow the last field.
     TrailingBytes,
-    /// A flag that is neither set nor clear.
+    /// A flag is neither 0 nor 1.
     BadFlag,
     /// No role has this code.
     UnknownRole(u8),
@@ -102,7 +101,7 @@ impl fmt::Display for HelloError {
 impl Error for HelloError {}
 
 impl Hello {
-    /// What a client says: any cluster, any server.
+    /// A client's hello, which accepts any cluster and any node.
     pub fn client() -> Hello {
         Hello {
             role: Role::Client,
@@ -146,8 +145,8 @@ impl Hello {
         push_text(&self.cluster, out);
     }
 
-    /// Reads a payload. The version is looked at first, so that a hello of another version is told
-    /// as that, whatever else it holds.
+    /// Decodes a payload. The version is checked first, so another version's hello is reported as
+    /// such, whatever else it contains.
     pub fn decode(mut payload: &[u8]) -> Result<Hello, HelloError> {
         let input = &mut payload;
         let version = u16::from_le_bytes(take(input)?);
@@ -188,39 +187,38 @@ impl Hello {
     }
 }
 
-/// What is wrong with a hello, as its receiver judges. The number is its code on the wire.
+/// Why the receiver refused a hello. The number is its code on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Refusal {
-    /// A reason that this version does not know; the text says it.
+    /// A reason that this version does not know. The text explains it.
     Unknown = 0,
-    /// It could not be read, or was not the first frame.
+    /// The hello was unreadable, or was not the first frame.
     Malformed = 1,
     /// Another frame or protocol version.
     Version = 2,
     /// Another cluster's name.
     Cluster = 3,
-    /// It was meant for another server.
+    /// The hello was meant for another node.
     Receiver = 4,
-    /// It was meant for another data directory of this server.
+    /// The hello was meant for another incarnation of this node.
     ReceiverIncarnation = 5,
-    /// The sender is no member.
+    /// The sender is not a member.
     Sender = 6,
-    /// The sender's id is a member's, on another data directory.
+    /// The sender has a member's ID, but another incarnation.
     LostDisk = 7,
     /// A client on the peers' port, or a peer on the clients'.
     Role = 8,
-    /// The sender is an old copy of its data directory: a later process of that one has been met
-    /// (a higher boot, or the same with another nonce).
+    /// The sender runs on an old copy of its data directory: the receiver has seen a higher boot,
+    /// or the same boot with another nonce.
     OldCopy = 9,
-    /// Both have data, of two clusters with one name: a restore, or the recovery of a lost quorum,
-    /// lies between them.
+    /// Both nodes have data, but of different lineages, because of a restore or a quorum recovery.
     Lineage = 10,
-    /// The receiver has no room to remember the sender's process; later it may have.
+    /// The receiver has no disk space to record the sender's process. A retry may succeed.
     DiskFull = 11,
-    /// The sender's build doesn't know the version of the command set that is in force.
+    /// The sender's build does not support the active command set version.
     CommandSet = 12,
-    /// The process that the receiver has a connection with runs on the sender's data directory.
+    /// The receiver is connected to another process that runs on the sender's data directory.
     InUse = 13,
 }
 
@@ -244,25 +242,32 @@ impl Refusal {
         }
     }
 
-    /// Whether the same server will be refused again until a membership has changed: it is no member,
-    /// or not on the data directory that was admitted. Not `ReceiverIncarnation`: who was dialled and has
-    /// lost its disk may found a cluster anew unless it is told in time ([`limits::FOUNDING_ALONE`]).
-    pub fn is_stranger(self) -> bool {
+    /// Whether the sender is not a member, or not the admitted incarnation, so that it will be
+    /// refused until the membership changes. This excludes `ReceiverIncarnation`: a receiver that
+    /// lost its disk may bootstrap a new cluster unless it is contacted in time
+    /// ([`limits::FOUNDING_ALONE`]).
+    pub fn is_non_member(self) -> bool {
         matches!(self, Refusal::Sender | Refusal::LostDisk)
+    }
+
+    /// The released name of [`Refusal::is_non_member`].
+    #[doc(hidden)]
+    pub fn is_stranger(self) -> bool {
+        self.is_non_member()
     }
 }
 
-/// The answer to a hello that is not accepted; then the connection is closed.
+/// The answer to a refused hello. The connection is then closed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HelloRefused {
-    /// What was wrong with it.
+    /// The reason.
     pub code: Refusal,
-    /// The same for people, at most [`limits::REFUSAL_BYTES`].
+    /// A human-readable explanation, at most [`limits::REFUSAL_BYTES`].
     pub text: String,
 }
 
 impl HelloRefused {
-    /// Appends the payload; a text over its bound is cut, at a character's border.
+    /// Appends the payload. A text that is too long is truncated at a character boundary.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.code as u8);
         let mut end = self.text.len().min(limits::REFUSAL_BYTES);
@@ -297,7 +302,7 @@ fn take_u64(input: &mut &[u8]) -> Result<u64, HelloError> {
     take(input).map(u64::from_le_bytes)
 }
 
-/// The payload's last field: a length of at most `bound`, and just as many bytes of UTF-8.
+/// Reads the payload's last field: a length of at most `bound`, then exactly that much UTF-8.
 fn take_text(input: &mut &[u8], bound: usize) -> Result<String, HelloError> {
     let length = usize::from(u16::from_le_bytes(take(input)?));
     if length > bound {
@@ -347,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_cuts_a_long_text_at_a_characters_border() {
+    fn refusal_truncates_a_long_text_at_a_character_boundary() {
         let text = "x".repeat(limits::REFUSAL_BYTES - 1) + "é";
         let mut out = Vec::new();
         HelloRefused { code: Refusal::Receiver, text }.encode(&mut out);
@@ -357,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_of_a_code_from_the_future_keeps_its_text() {
+    fn refusal_with_an_unknown_code_keeps_its_text() {
         let mut out = Vec::new();
         HelloRefused { code: Refusal::Role, text: "because".to_owned() }.encode(&mut out);
         out[0] = 200;

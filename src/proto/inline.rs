@@ -1,27 +1,27 @@
-//! Inline commands: the words of a line as people type it into `nc`.
+//! Splits inline commands, as typed into `nc`, into arguments.
 //!
-//! Follows Redis's `sdssplitargs` to the letter: blanks part words, `"..."` knows `\n \r \t \b \a
-//! \xHH`, `'...'` knows only `\'`, and a closing quote ends its word. Called by `resp`; keeps
-//! nothing between lines.
+//! This follows Redis's `sdssplitargs` exactly: whitespace separates arguments, `"..."` supports
+//! `\n \r \t \b \a \xHH`, `'...'` supports only `\'`, and a closing quote ends its argument. No
+//! state is kept between lines.
 
 use super::args::push_arg;
 
-/// A quote is not closed, or something other than a blank follows on a closed one.
+/// A quote is not closed, or a closing quote is not followed by whitespace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnbalancedQuotes;
 
-/// Appends the words of `line`, which has no line end, to `out` as arguments; returns how many.
-/// On an error, what was appended is to be cut off by the caller.
+/// Appends the arguments of `line`, which has no line ending, to `out`, and returns their count.
+/// After an error, the caller must discard what was appended.
 pub fn split_line(line: &[u8], out: &mut Vec<u8>) -> Result<u32, UnbalancedQuotes> {
     let mut count = 0;
     let mut rest = skip_blanks(line);
     while !rest.is_empty() {
         let start = out.len();
-        // The length is not known yet; it is filled in behind the word.
+        // The length is filled in once the argument has been read.
         push_arg(out, b"");
-        let left = push_word(rest, out)?;
+        let left = push_first_arg(rest, out)?;
         let length = u32::try_from(out.len() - start - LENGTH_BYTES)
-            .expect("a word is no longer than its line: limits::INLINE_BYTES");
+            .expect("an argument is no longer than its line: limits::INLINE_BYTES");
         out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
         count += 1;
         rest = skip_blanks(left);
@@ -31,7 +31,7 @@ pub fn split_line(line: &[u8], out: &mut Vec<u8>) -> Result<u32, UnbalancedQuote
 
 const LENGTH_BYTES: usize = 4;
 
-/// C's `isspace`, which has one blank more than `is_ascii_whitespace`: the vertical tab.
+/// C's `isspace`, which unlike `is_ascii_whitespace` includes the vertical tab.
 fn is_blank(byte: u8) -> bool {
     byte.is_ascii_whitespace() || byte == 0x0b
 }
@@ -41,17 +41,17 @@ fn skip_blanks(line: &[u8]) -> &[u8] {
     &line[blanks..]
 }
 
-/// Appends the bytes of the first word; returns what is behind it.
-fn push_word<'a>(mut rest: &'a [u8], out: &mut Vec<u8>) -> Result<&'a [u8], UnbalancedQuotes> {
+/// Appends the first argument's bytes, and returns the rest of the line.
+fn push_first_arg<'a>(mut rest: &'a [u8], out: &mut Vec<u8>) -> Result<&'a [u8], UnbalancedQuotes> {
     loop {
         match rest {
-            // Redis ends a bare word at these alone, not at every blank.
+            // Redis ends an unquoted argument only at these, not at all whitespace.
             [] | [b' ' | b'\n' | b'\r' | b'\t', ..] => return Ok(rest),
             [b'"', quoted @ ..] => return push_double_quoted(quoted, out),
             [b'\'', quoted @ ..] => return push_single_quoted(quoted, out),
-            [byte, behind @ ..] => {
+            [byte, after @ ..] => {
                 out.push(*byte);
-                rest = behind;
+                rest = after;
             }
         }
     }
@@ -64,14 +64,14 @@ fn push_double_quoted<'a>(
     loop {
         match rest {
             [] => return Err(UnbalancedQuotes),
-            [b'"', behind @ ..] => return closed(behind),
-            [b'\\', b'x', high, low, behind @ ..]
+            [b'"', after @ ..] => return check_after_quote(after),
+            [b'\\', b'x', high, low, after @ ..]
                 if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
             {
                 out.push(hex_value(*high) << 4 | hex_value(*low));
-                rest = behind;
+                rest = after;
             }
-            [b'\\', escaped, behind @ ..] => {
+            [b'\\', escaped, after @ ..] => {
                 out.push(match escaped {
                     b'n' => b'\n',
                     b'r' => b'\r',
@@ -80,11 +80,11 @@ fn push_double_quoted<'a>(
                     b'a' => 0x07,
                     other => *other,
                 });
-                rest = behind;
+                rest = after;
             }
-            [byte, behind @ ..] => {
+            [byte, after @ ..] => {
                 out.push(*byte);
-                rest = behind;
+                rest = after;
             }
         }
     }
@@ -97,24 +97,24 @@ fn push_single_quoted<'a>(
     loop {
         match rest {
             [] => return Err(UnbalancedQuotes),
-            [b'\\', b'\'', behind @ ..] => {
+            [b'\\', b'\'', after @ ..] => {
                 out.push(b'\'');
-                rest = behind;
+                rest = after;
             }
-            [b'\'', behind @ ..] => return closed(behind),
-            [byte, behind @ ..] => {
+            [b'\'', after @ ..] => return check_after_quote(after),
+            [byte, after @ ..] => {
                 out.push(*byte);
-                rest = behind;
+                rest = after;
             }
         }
     }
 }
 
-/// Behind a closing quote stands a blank or nothing.
-fn closed(behind: &[u8]) -> Result<&[u8], UnbalancedQuotes> {
-    match behind.first() {
+/// Checks that whitespace or the end of the line follows a closing quote.
+fn check_after_quote(after: &[u8]) -> Result<&[u8], UnbalancedQuotes> {
+    match after.first() {
         Some(byte) if !is_blank(*byte) => Err(UnbalancedQuotes),
-        _ => Ok(behind),
+        _ => Ok(after),
     }
 }
 
@@ -131,10 +131,10 @@ mod tests {
     use super::super::args::Args;
     use super::*;
 
-    fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, UnbalancedQuotes> {
+    fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, UnbalancedQuotes> {
         let mut out = Vec::new();
         let count = split_line(line, &mut out)?;
-        let args = Args::checked(count, &out).expect("what was written just now");
+        let args = Args::checked(count, &out).expect("encoded just now");
         Ok(args.iter().map(<[u8]>::to_vec).collect())
     }
 
@@ -155,7 +155,7 @@ mod tests {
             (b"ECHO \"a\"\x0bb", &[b"ECHO", b"a", b"b"]),
             (b"ECHO \xff\\n", &[b"ECHO", b"\xff\\n"]),
         ] {
-            let found = words(line).unwrap();
+            let found = split(line).unwrap();
             assert_eq!(found, expected, "{}", line.escape_ascii());
         }
     }
@@ -164,7 +164,7 @@ mod tests {
     fn split_line_refuses_unbalanced_quotes() {
         for line in [&b"\""[..], b"'", b"a \"b", b"a 'b", b"\"a\"b", b"'a'b", b"\"a\\\"", b"\"a\\"]
         {
-            assert_eq!(words(line), Err(UnbalancedQuotes), "{}", line.escape_ascii());
+            assert_eq!(split(line), Err(UnbalancedQuotes), "{}", line.escape_ascii());
         }
     }
 }

@@ -1,9 +1,8 @@
 //! Decimal integers as Redis reads and writes them.
 //!
-//! Follows Redis's `string2ll`: an optional `-`, no `+`, no leading zero, no blank, 64 bits. Called
-//! by the RESP codec and the commands; never allocates.
+//! Follows Redis's `string2ll`: 64 bits, an optional `-`, and no `+`, leading zero or whitespace.
 
-/// Reads a signed 64-bit integer, or `None` for anything that Redis would not take as one.
+/// Parses a signed 64-bit integer, or returns `None` for anything that Redis would reject.
 pub fn parse_integer(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text.split_first()? {
         (b'-', digits) => (true, digits),
@@ -14,7 +13,7 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
         [b'1'..=b'9', ..] => {}
         _ => return None,
     }
-    // Counting downwards covers i64::MIN, whose positive does not exist.
+    // Accumulate a negative value, because `i64::MIN` has no positive counterpart.
     let mut value: i64 = 0;
     for &digit in digits {
         if !digit.is_ascii_digit() {
@@ -54,7 +53,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn parse_integer_takes_what_redis_takes() {
+    fn parse_integer_accepts_what_redis_accepts() {
         assert_eq!(parse_integer(b"0"), Some(0));
         assert_eq!(parse_integer(b"-1"), Some(-1));
         assert_eq!(parse_integer(b"9223372036854775807"), Some(i64::MAX));

@@ -1,8 +1,8 @@
-//! A reply as a session keeps it: in the state machine and in snapshots, whatever protocol the
-//! client speaks that asks for it again.
+//! The encoding of the replies that sessions cache, in the state machine and in snapshots. It is
+//! independent of the RESP version that a retrying client uses.
 //!
-//! Every node makes the same bytes of the same reply. Called by `kv/state/sessions.rs`. A reply is
-//! its kind (u8) and what follows on it; integers are little-endian, lengths and counts u32.
+//! Every node encodes a reply identically. A reply is its kind (u8) followed by its contents.
+//! Integers are little-endian, and lengths and counts are u32.
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
@@ -55,7 +55,7 @@ pub fn encode_reply(reply: &Reply, out: &mut Vec<u8>) {
     }
 }
 
-/// The reply that these bytes are, or `None` where they are none: a snapshot brought them.
+/// Decodes a reply, or returns `None` if the bytes, which may come from a snapshot, are malformed.
 pub fn decode_reply(mut bytes: &[u8]) -> Option<Reply> {
     let reply = take_reply(&mut bytes, limits::KEPT_REPLY_DEPTH)?;
     bytes.is_empty().then_some(reply)
@@ -136,7 +136,7 @@ fn push_all(kind: u8, replies: &[Reply], out: &mut Vec<u8>) {
     replies.iter().for_each(|reply| encode_reply(reply, out));
 }
 
-/// Takes a reply off `rest`, with replies in it at most `depth` deep.
+/// Takes a reply from `rest`, nested at most `depth` levels deep.
 fn take_reply(rest: &mut &[u8], depth: usize) -> Option<Reply> {
     let kind = *rest.split_off_first()?;
     let depth = depth.checked_sub(1)?;
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_gives_what_is_written_the_same_in_both_protocols() {
+    fn round_trip_preserves_the_reply_in_both_protocols() {
         let reply = every_kind();
         let again = decode_reply(&kept(&reply)).expect("encoded just now");
         for protocol in [Protocol::Resp2, Protocol::Resp3] {
@@ -232,17 +232,20 @@ mod tests {
     }
 
     #[test]
-    fn decode_refuses_every_cut_and_what_is_too_deep() {
+    fn decode_rejects_truncation_and_deep_nesting() {
         let bytes = kept(&every_kind());
         for cut in 0..bytes.len() {
             assert!(decode_reply(&bytes[..cut]).is_none(), "cut at {cut}");
         }
-        assert!(decode_reply(&[bytes, vec![NIL]].concat()).is_none(), "something follows");
+        assert!(decode_reply(&[bytes, vec![NIL]].concat()).is_none(), "trailing bytes");
         let mut deep = Reply::Nil;
         for _ in 0..limits::KEPT_REPLY_DEPTH {
             deep = Reply::Array(vec![deep]);
         }
         assert!(decode_reply(&kept(&deep)).is_none());
-        assert!(decode_reply(&[ARRAY, 255, 255, 255, 255]).is_none(), "nothing is reserved");
+        assert!(
+            decode_reply(&[ARRAY, 255, 255, 255, 255]).is_none(),
+            "a declared count allocates nothing"
+        );
     }
 }

@@ -1,8 +1,8 @@
-//! What servers say to each other, as values.
+//! The messages that nodes exchange. [`super::peer_message`] encodes them.
 //!
-//! Dissertation §3 (RequestVote, AppendEntries), §3.10 (TimeoutNow), §5.1 (InstallSnapshot), §6.4
-//! (read rounds), §9.6 (pre-vote); forwarding and read requests are our own, see ARCHITECTURE.md.
-//! Called by `raft/` and `node/`; [`super::peer_message`] holds the encoding.
+//! See dissertation §3 (RequestVote, AppendEntries), §3.10 (TimeoutNow), §5.1 (InstallSnapshot),
+//! §6.4 (read rounds) and §9.6 (pre-vote). ARCHITECTURE.md describes forwarding and read requests,
+//! which are specific to raftkv.
 
 use bytes::Bytes;
 
@@ -13,100 +13,100 @@ use crate::types::{
     SnapshotId, Term, WallClock,
 };
 
-/// Whom a message is from and for. Mail for someone else is dropped and counted: a wiped disk, a
-/// second cluster and an address that changed hands all show here.
+/// A message's sender and receiver. A misaddressed message is dropped and counted; the cause may be
+/// a wiped disk, a second cluster or a reassigned address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Envelope {
     /// The sender's cluster.
     pub cluster: ClusterId,
     /// The sender.
     pub from: ServerId,
-    /// The sender's data directory.
+    /// The sender's incarnation.
     pub from_incarnation: Incarnation,
     /// The receiver.
     pub to: ServerId,
-    /// The data directory that the message is meant for.
+    /// The incarnation that the message is meant for.
     pub to_incarnation: Incarnation,
 }
 
 /// A message and its envelope: what one frame between peers carries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Packet {
-    /// From whom, for whom.
+    /// The sender and receiver.
     pub envelope: Envelope,
-    /// What it says.
+    /// The message.
     pub message: Message,
 }
 
-/// One message between servers.
+/// One message between nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
     /// §3.4, and §9.6 when `pre_vote`.
     RequestVote(RequestVote),
-    /// The answer to it.
+    /// The response to `RequestVote`.
     Vote(Vote),
-    /// §3.5; without entries it is a heartbeat, a read round, or the news of a commit.
+    /// §3.5. Without entries, it is a heartbeat, a read round or a commit notification.
     AppendEntries(AppendEntries),
-    /// The answer to it.
+    /// The response to `AppendEntries`.
     AppendEntriesResponse(AppendEntriesResponse),
     /// §3.10: the leader asks its chosen successor to campaign at once.
     TimeoutNow {
         /// The leader's term.
         term: Term,
     },
-    /// A gateway hands a batch (see [`super::batch`]) to the leader.
+    /// A gateway forwards a batch (see [`super::batch`]) to the leader.
     Forward {
         /// The batch, encoded.
         batch: Bytes,
     },
     /// A follower asks the leader for a read index (§6.4) for the reads it holds.
     ReadIndex {
-        /// Names the question.
+        /// The request's ID.
         id: ReadId,
     },
-    /// A node hands an operator's request to the leader.
+    /// A node forwards an operator's request to the leader.
     Admin {
-        /// Names the request.
+        /// The request's ID.
         id: AdminId,
-        /// The leader's term: whoever leads in another one drops it, so that a late copy changes
-        /// nothing that was decided since.
+        /// The leader's term. A leader of another term drops the request, so a delayed copy cannot
+        /// undo a later decision.
         term: Term,
-        /// The command's words: see [`super::admin::unpack_words`].
+        /// The command's arguments: see [`super::admin::decode_args`].
         words: Bytes,
     },
     /// The leader's answer, once the entry that concludes it is committed.
     AdminResponse {
-        /// The request.
+        /// The request's ID.
         id: AdminId,
-        /// What came of it.
+        /// The result.
         answer: Answer,
     },
     /// The leader's answer, once a majority confirmed it.
     ReadIndexResponse {
-        /// The question.
+        /// The request's ID.
         id: ReadId,
-        /// Reads may be served by whoever has applied this far.
+        /// A node may serve the reads once it has applied this index.
         index: LogIndex,
     },
-    /// What the sender has come to by applying the log up to an index; see
+    /// The sender's state digest after applying the log up to an index; see
     /// `node/replica/divergence.rs`.
     Checkpoint {
         /// The last entry applied.
         index: LogIndex,
-        /// The running digest there.
+        /// The running digest at that index.
         digest: u64,
     },
-    /// §5.1: a piece of the leader's snapshot, for a follower whose next entry is gone.
+    /// §5.1: a chunk of the leader's snapshot, for a follower whose next entry was compacted.
     InstallSnapshot(InstallSnapshot),
-    /// The answer to it. That the snapshot is installed is said by [`AppendOutcome::Match`].
+    /// The response to a chunk. [`AppendOutcome::Match`] reports that the snapshot is installed.
     InstallSnapshotResponse(InstallSnapshotResponse),
 }
 
-/// A question for a read index. It begins with the boot counter, so that no late answer serves a
-/// later process's question.
+/// The ID of a read index request. It includes the boot counter, so a late answer cannot match a
+/// later process's request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ReadId {
-    /// The asking process's boot.
+    /// The requesting process's boot.
     pub boot: Boot,
     /// 1, 2, 3 ... in this boot.
     pub number: u64,
@@ -119,9 +119,10 @@ pub struct RequestVote {
     pub term: Term,
     /// Whether this only asks if a campaign would succeed (§9.6).
     pub pre_vote: bool,
-    /// Whether the leader itself asked the candidate to campaign (§3.10): nobody protects it then.
+    /// Whether the leader asked the candidate to campaign (§3.10). Voters then do not protect the
+    /// current leader.
     pub transfer: bool,
-    /// Whether the candidate is founding the cluster: its log is empty and it knows no membership.
+    /// Whether the candidate is bootstrapping the cluster, with an empty log and no membership.
     pub bootstrap: bool,
     /// The index of the candidate's last entry.
     pub last_log_index: LogIndex,
@@ -134,44 +135,45 @@ pub struct RequestVote {
 pub struct Vote {
     /// For a granted pre-vote the term it was granted for, else the voter's own term.
     pub term: Term,
-    /// Which question this answers.
+    /// Whether this answers a pre-vote.
     pub pre_vote: bool,
-    /// The answer.
+    /// Whether the vote was granted.
     pub granted: bool,
-    /// The voter's estimate of the cluster clock, if it has heard a leader since it started.
+    /// The voter's estimate of the cluster clock, if a leader has contacted it since it started.
     pub cluster_time: Option<ClusterTime>,
-    /// Its machine's wall clock, where it has no estimate.
+    /// The voter's wall clock, if it has no estimate.
     pub wall: Option<WallClock>,
 }
 
-/// A leader cannot take growth; gateways refuse growing commands before they number them.
+/// Why a leader cannot accept more data. Gateways then refuse commands that add data, before
+/// assigning them sequence numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum GrowthRefusal {
-    /// There is no majority whose disks have room.
+    /// No majority has free disk space.
     Disk = 1,
-    /// Its memory quota is used up.
+    /// The leader has reached its memory limit.
     Memory = 2,
 }
 
-/// The leader replicates (§3.5).
+/// The leader's replication request (§3.5).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AppendEntries {
     /// The leader's term.
     pub term: Term,
     /// The index before the first of `entries`.
     pub prev_log_index: LogIndex,
-    /// The term of the entry there.
+    /// The term of the entry at `prev_log_index`.
     pub prev_log_term: Term,
     /// The leader's commit index.
     pub leader_commit: LogIndex,
     /// The newest read round; the answer echoes it.
     pub read_round: ReadRound,
-    /// The cluster clock now, by the leader.
+    /// The leader's current cluster time.
     pub cluster_time: ClusterTime,
-    /// Whether the leader cannot take growth.
+    /// Why the leader cannot accept more data, if it cannot.
     pub refuses_growth: Option<GrowthRefusal>,
-    /// What follows on `prev_log_index`, possibly nothing.
+    /// The entries after `prev_log_index`, possibly none.
     pub entries: Vec<Entry>,
 }
 
@@ -182,16 +184,16 @@ pub struct AppendEntriesResponse {
     pub term: Term,
     /// The read round of the newest request that was seen.
     pub read_round: ReadRound,
-    /// What the follower's log has room for.
+    /// The free space left for the follower's log.
     pub room: Room,
-    /// How the log compares.
+    /// Whether the logs match.
     pub outcome: AppendOutcome,
 }
 
 /// How a follower's log compares with what the leader sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendOutcome {
-    /// The logs are the same up to here, and it is durable at the follower.
+    /// The logs match up to this index, and the follower has made those entries durable.
     Match {
         /// Becomes the leader's `matchIndex`.
         match_index: LogIndex,
@@ -200,28 +202,28 @@ pub enum AppendOutcome {
     Conflict {
         /// The request's `prev_log_index`.
         rejected_index: LogIndex,
-        /// The last index at which the logs may agree, by what the follower knows.
+        /// The last index at which the logs may agree, as far as the follower knows.
         hint_index: LogIndex,
         /// The term of the follower's entry at `hint_index`.
         hint_term: Term,
     },
 }
 
-/// A piece of a snapshot's file (§5.1). It also says that the leader is there.
+/// A chunk of a snapshot file (§5.1). It also serves as a heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InstallSnapshot {
     /// The leader's term.
     pub term: Term,
-    /// Which snapshot.
+    /// The snapshot's ID.
     pub snapshot: SnapshotId,
-    /// Where in the file the piece belongs.
+    /// The chunk's offset in the file.
     pub offset: u64,
     /// The file's length in bytes.
     pub total: u64,
-    /// The cluster clock now, by the leader.
+    /// The leader's current cluster time.
     pub cluster_time: ClusterTime,
-    /// At most [`SNAPSHOT_CHUNK_BYTES`](crate::limits::SNAPSHOT_CHUNK_BYTES); empty where the
-    /// leader only asks what the follower has.
+    /// At most [`SNAPSHOT_CHUNK_BYTES`](crate::limits::SNAPSHOT_CHUNK_BYTES). It is empty if the
+    /// leader is only probing the follower's progress.
     pub bytes: Bytes,
 }
 
@@ -230,45 +232,44 @@ pub struct InstallSnapshot {
 pub struct InstallSnapshotResponse {
     /// The follower's term.
     pub term: Term,
-    /// Which snapshot.
+    /// The snapshot's ID.
     pub snapshot: SnapshotId,
-    /// The offset of the piece that this answers.
+    /// The offset of the chunk that this answers.
     pub asked: u64,
-    /// What has become of it.
+    /// The follower's progress.
     pub outcome: InstallOutcome,
 }
 
-/// How far a follower is with a snapshot.
+/// A follower's progress in receiving a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InstallOutcome {
-    /// It has written the file up to here, and wants what follows.
+    /// The follower has written a prefix of the file, and needs the rest.
     Next {
-        /// 0 where it has nothing of it.
+        /// The length of the prefix, which may be 0.
         offset: u64,
     },
-    /// The whole file came and is damaged, or isn't the snapshot that it was called: the follower
-    /// has thrown it away.
+    /// The complete file is corrupt or is not the announced snapshot, so the follower discarded it.
     Refused,
 }
 
-/// The name of one batch: which gateway sent it, and its number there.
+/// Identifies a gateway.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct GatewayId {
-    /// The gateway's server.
+    /// The gateway's node.
     pub server: ServerId,
-    /// Its data directory.
+    /// That node's incarnation.
     pub incarnation: Incarnation,
     /// The log index that admitted it to the cluster.
     pub admitted: LogIndex,
 }
 
-/// One batch's place in its gateway's sequence.
+/// Identifies a batch by its position in its gateway's sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchId {
     /// The gateway.
     pub gateway: GatewayId,
     /// The gateway's boot.
     pub epoch: Boot,
-    /// The number in that boot.
+    /// The sequence number within that boot.
     pub seq: BatchSeq,
 }

@@ -1,13 +1,14 @@
-//! Bytes <-> values. PURE: no socket, no file, no clock.
+//! Data types and their encodings. This module uses no sockets, files or clocks.
 //!
-//! The values: [`entry`] (the log's), [`batch`] (a gateway's), [`message`] and [`admin`] (between
-//! servers), [`args`] and [`reply`] (a client's). Their bytes: [`record`] and [`snapshot`] (with
-//! [`snapshot_encoder`] and [`snapshot_decoder`]) on disk; [`frame`], [`hello`] and
-//! [`peer_message`] between servers; [`resp`], [`inline`] and [`integer`] from a client, and
-//! [`reply_decoder`] at the client's end; [`kept_reply`] in a client session.
+//! - Types: [`entry`] (the log), [`batch`] (gateways), [`message`] and [`admin`] (between nodes),
+//!   [`args`] and [`reply`] (clients).
+//! - Disk formats: [`record`] and [`snapshot`], with [`snapshot_encoder`] and [`snapshot_decoder`].
+//! - Peer protocol: [`frame`], [`hello`] and [`peer_message`].
+//! - Client protocol: [`resp`], [`inline`] and [`integer`] for requests, [`reply_decoder`] for
+//!   replies, and [`kept_reply`] for the replies that sessions cache.
 //!
-//! Every decoder here is incremental and bounded: it never panics on bytes from outside, and never
-//! allocates by a declared length. What a decoder rejects never reaches the core.
+//! Every decoder is incremental and bounded: it never panics on untrusted bytes, and never
+//! allocates based on a declared length. Rejected input never reaches the core.
 
 pub mod admin;
 pub mod args;

@@ -13,7 +13,7 @@ const TAG: u8 = 3;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Part<'a> {
-    /// Where `bytes` belong in the outcomes, and the length of those.
+    /// The offset of `bytes` in the outcomes, and the outcomes' total length.
     pub offset: u64,
     pub total: u64,
     pub bytes: &'a [u8],

@@ -1,8 +1,8 @@
 //! The encoding of [`Packet`]s: the payload of a frame between peers.
 //!
 //! All integers are little-endian. An envelope of five u64 (cluster, from, its incarnation, to, its
-//! incarnation), a kind byte, then the fields in the order of their declaration. Entries and
-//! batches are slices of the frame that brought them: nothing is copied. Called by the drivers.
+//! incarnation) is followed by a kind byte and the fields in declaration order. Decoded entries and
+//! batches are slices of their frame, not copies.
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
@@ -22,13 +22,13 @@ use crate::types::{
 /// Why a packet was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PeerError {
-    /// It ends before its fields do.
+    /// The packet ends before its last field.
     Truncated,
-    /// Something follows on its last field.
+    /// Bytes follow its last field.
     TrailingBytes,
     /// A kind that this version doesn't know.
     UnknownKind(u8),
-    /// A field has a value that it can't have.
+    /// A field has an invalid value.
     BadField(&'static str),
 }
 
@@ -59,8 +59,8 @@ const ADMIN_RESPONSE: u8 = 33;
 const INSTALL_SNAPSHOT_RESPONSE: u8 = 17;
 const CHECKPOINT: u8 = 48;
 
-/// An outcome's kind is its lowest bit; the follower's room is above it.
-const ROOM_SHIFT: u32 = 1;
+/// The lowest bit holds the outcome's kind, and the higher bits the follower's disk space state.
+const DISK_SPACE_SHIFT: u32 = 1;
 
 /// An entry's index, term, time, kind and payload length.
 const ENTRY_HEADER_BYTES: usize = 29;
@@ -136,7 +136,7 @@ pub fn encode(packet: &Packet, out: &mut Vec<u8>) {
     }
 }
 
-/// The piece of the file has a checksum of its own, made over the bytes that were read.
+/// The chunk has its own checksum, computed over the bytes read from the file.
 fn encode_install_snapshot(request: &InstallSnapshot, out: &mut Vec<u8>) {
     out.push(INSTALL_SNAPSHOT);
     let InstallSnapshot { term, snapshot, offset, total, cluster_time, bytes } = request;
@@ -188,7 +188,7 @@ fn encode_append_response(response: &AppendEntriesResponse, out: &mut Vec<u8>) {
     out.push(APPEND_ENTRIES_RESPONSE);
     put(out, response.term.0);
     put(out, response.read_round.0);
-    let room = (response.room as u8) << ROOM_SHIFT;
+    let room = (response.room as u8) << DISK_SPACE_SHIFT;
     match response.outcome {
         AppendOutcome::Match { match_index } => {
             out.push(room);
@@ -207,7 +207,7 @@ fn put(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes());
 }
 
-/// The packet of a frame's payload.
+/// Decodes a frame's payload.
 pub fn decode(payload: &Bytes) -> Result<Packet, PeerError> {
     let mut reader = Reader { rest: payload.clone() };
     let envelope = Envelope {
@@ -279,7 +279,7 @@ fn decode_append_entries(reader: &mut Reader) -> Result<AppendEntries, PeerError
         entries: Vec::new(),
     };
     let count = reader.u32()? as usize;
-    // Reserved by what was received, never by what was declared.
+    // Check the declared count against the received bytes before allocating.
     if count > limits::APPEND_ENTRIES || count * ENTRY_HEADER_BYTES > reader.rest.len() {
         return Err(PeerError::BadField("the number of entries"));
     }
@@ -300,7 +300,7 @@ fn decode_append_response(reader: &mut Reader) -> Result<AppendEntriesResponse, 
     let term = Term(reader.u64()?);
     let read_round = ReadRound(reader.u64()?);
     let kind = reader.u8()?;
-    let room = match kind >> ROOM_SHIFT {
+    let room = match kind >> DISK_SPACE_SHIFT {
         0 => Room::Ample,
         1 => Room::Scarce,
         2 => Room::Exhausted,
@@ -347,13 +347,14 @@ fn decode_install_response(reader: &mut Reader) -> Result<InstallSnapshotRespons
     Ok(InstallSnapshotResponse { term, snapshot, asked, outcome })
 }
 
-/// The words are the rest, and are looked at here: what makes no sense never reaches a leader.
+/// The arguments fill the rest of the payload. Malformed ones are rejected before reaching a
+/// leader.
 fn decode_admin(reader: &mut Reader) -> Result<Message, PeerError> {
     let id = AdminId { boot: Boot(reader.u64()?), number: reader.u64()? };
     let term = Term(reader.u64()?);
     let words = std::mem::take(&mut reader.rest);
     let fits = words.len() <= limits::ADMIN_BYTES;
-    if !fits || admin::unpack_words(&words).is_none() {
+    if !fits || admin::decode_args(&words).is_none() {
         return Err(PeerError::BadField("request arguments"));
     }
     Ok(Message::Admin { id, term, words })
@@ -523,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_rejects_a_piece_that_was_changed_or_does_not_fit_its_file() {
+    fn decode_rejects_a_corrupt_or_out_of_range_chunk() {
         let Packet { envelope, .. } = packets()[0];
         let encoded = |request: InstallSnapshot| {
             let mut out = Vec::new();
@@ -555,13 +556,13 @@ mod tests {
     }
 
     #[test]
-    fn decode_rejects_every_cut_but_a_forwarded_batch() {
+    fn decode_rejects_every_truncation_except_within_a_forwarded_batch() {
         for packet in packets() {
             let mut out = Vec::new();
             encode(&packet, &mut out);
             let whole = Bytes::from(out);
             let is_forward = matches!(packet.message, Message::Forward { .. });
-            // A forwarded batch has its own end; cutting it is the batch decoder's to notice.
+            // The batch decoder detects a truncated forwarded batch.
             let shortest_valid = if is_forward { 41 } else { whole.len() };
             for length in 0..shortest_valid {
                 assert!(decode(&whole.slice(..length)).is_err(), "{packet:?} cut at {length}");

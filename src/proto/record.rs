@@ -1,9 +1,9 @@
-//! Log records: what one disk write of the log is made of, as bytes.
+//! The encoding of WAL records.
 //!
-//! A record is a header of 48 bytes (payload length, crc32, kind, flags, segment number, write
-//! number, index, term; little-endian), its payload, and zeros up to a multiple of 8. The checksum
-//! covers all of that but itself, and begins with the segment's salt. Called by `storage/`; never
-//! reads a file, never allocates by a declared length.
+//! A record is a 48-byte header (payload length, crc32, kind, flags, segment number, write number,
+//! index, term; little-endian), its payload, and zero padding to a multiple of 8. The checksum
+//! covers the segment's salt and then the whole record except its own field. The decoder never
+//! allocates based on a declared length.
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
@@ -16,11 +16,10 @@ use crate::types::{Boot, ClusterTime, LogIndex, ServerId, SnapshotId, Term};
 /// Bytes before a record's payload.
 pub const HEADER_BYTES: usize = 48;
 
-/// Every record begins at a multiple of this, so that a search for records behind a damaged one
-/// has few places to look at.
+/// The alignment of records. It limits the offsets to search for records after a corrupt one.
 pub const ALIGN: usize = 8;
 
-/// Bytes of an entry's payload before the bytes of the entry itself: its kind and its time.
+/// The bytes that precede an entry's own payload in its record: its kind and its time.
 const ENTRY_PREFIX_BYTES: usize = 9;
 
 const KIND_ENTRY: u8 = 1;
@@ -33,72 +32,72 @@ const KIND_CONTINUED: u8 = 7;
 
 const FLAG_ENDS_WRITE: u8 = 1;
 
-/// Which segment a record belongs to. A record of another segment, or of an earlier life of a
-/// recycled one, fails its check.
+/// Identifies a segment. A record from another segment, or from an earlier use of a recycled one,
+/// fails validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentKey {
     /// The segment's number, 1 and up.
     pub number: u64,
-    /// A random number drawn when the segment was created. It enters every checksum, so that no
-    /// value that a client stores can pass for a record.
+    /// A random number chosen when the segment was created. Every checksum includes it, so a value
+    /// that a client stores cannot pass for a record.
     pub salt: u64,
 }
 
-/// What a record says.
+/// A record's contents.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
-    /// An entry follows on the log.
+    /// Appends an entry.
     Entry(Entry),
-    /// The term and the vote from here on.
+    /// Sets the term and the vote.
     HardState(HardState),
     /// Entries at this index and above are no longer part of the log.
     Truncation(LogIndex),
-    /// The log goes on in the next segment, and nothing follows in this one.
+    /// The log continues in the next segment, and nothing follows in this one.
     Continues,
     /// A clean stop of the process with this boot counter. With boot 0: the writes before it are
     /// complete, and more may follow.
     Seal(Boot),
-    /// The log is empty from here on, and goes on behind the last entry of this snapshot.
+    /// Discards the log, which restarts after this snapshot's last entry.
     Reset(SnapshotId),
-    /// The first record of a segment that is not the log's first: the log's last entry before it,
-    /// so that the segments before it may go. Term 0 at an index above 0 stands for "not known".
+    /// Starts every segment but the first. It identifies the preceding entry, so that earlier
+    /// segments can be removed. Term 0 at an index above 0 means unknown.
     Continued(SnapshotId),
 }
 
-/// A record that passed its check.
+/// A validated record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// The number of the disk write that carried it; each write's is one more than the last one's.
+    /// The number of the disk write that contains it. Writes are numbered consecutively.
     pub write: u64,
-    /// Whether it is the last record of its write: only then is the whole write there.
+    /// Whether it is the last record of its write, and so completes it.
     pub ends_write: bool,
-    /// What it says.
+    /// Its contents.
     pub body: Body,
 }
 
-/// What was found at the start of some bytes.
+/// What the decoder found at the start of its input.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Decoded {
     /// A record, and how many bytes it takes.
     Record(Record, usize),
     /// Zeros: no record begins here.
     Blank,
-    /// A record may begin here, but more bytes are needed to tell.
+    /// More bytes are needed to decide.
     Incomplete,
 }
 
-/// Why some bytes are no record of their segment.
+/// Why bytes are not a valid record of their segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecordError {
     /// The declared length is over [`limits::RECORD_BYTES`].
     TooLong,
-    /// It bears another segment's number.
+    /// The record has another segment's number.
     OtherSegment,
     /// The checksum doesn't match.
     BadChecksum,
     /// The checksum matches, but this version doesn't know the kind or a flag.
     UnknownKind,
-    /// The checksum matches, but the payload is not what its kind has.
+    /// The checksum matches, but the payload is invalid for its kind.
     BadPayload,
 }
 
@@ -173,10 +172,10 @@ pub fn encode(key: SegmentKey, record: &Record, out: &mut Vec<u8>) {
     LittleEndian::write_u32(&mut out[start + 4..start + 8], sum);
 }
 
-/// Tells what is at the start of `input`. Reads no further than the record that begins there.
+/// Decodes the record at the start of `input`, without reading past it.
 ///
 /// # Errors
-/// The bytes are no record of this segment.
+/// The bytes are not a valid record of this segment.
 pub fn decode(key: SegmentKey, input: &[u8]) -> Result<Decoded, RecordError> {
     let Some(header) = input.first_chunk::<HEADER_BYTES>() else {
         return Ok(Decoded::Incomplete);
@@ -250,7 +249,7 @@ fn decode_body(
     }
 }
 
-/// Makes the record at the start of `bytes` one of a kind that no version knows.
+/// Gives the record at the start of `bytes` a kind that no version knows.
 #[cfg(test)]
 pub fn make_unknown(key: SegmentKey, bytes: &mut [u8]) {
     let length = LittleEndian::read_u32(&bytes[0..4]) as usize;
@@ -260,7 +259,7 @@ pub fn make_unknown(key: SegmentKey, bytes: &mut [u8]) {
     LittleEndian::write_u32(&mut bytes[4..8], sum);
 }
 
-/// The checksum of a whole record, its own field left out.
+/// The checksum of a whole record, excluding the checksum field.
 fn checksum(key: SegmentKey, record: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&key.salt.to_le_bytes());
@@ -269,7 +268,7 @@ fn checksum(key: SegmentKey, record: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Takes a segment's bytes as they are read, in pieces of any size, and gives its records.
+/// Decodes a segment's records from chunks of any size.
 #[derive(Debug)]
 pub struct RecordDecoder {
     key: SegmentKey,
@@ -283,17 +282,17 @@ impl RecordDecoder {
         RecordDecoder { key, buffer: Vec::new(), consumed: 0 }
     }
 
-    /// More bytes of the segment.
+    /// Appends the segment's next bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.drain(..self.consumed);
         self.consumed = 0;
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// What is at the decoder's place; a record is passed over, anything else is not.
+    /// Decodes at the current position, and advances only if it finds a record.
     ///
     /// # Errors
-    /// The bytes there are no record of this segment. Asking again says so again.
+    /// The bytes are not a valid record of this segment. Further calls return the same error.
     pub fn next_record(&mut self) -> Result<Decoded, RecordError> {
         let decoded = decode(self.key, &self.buffer[self.consumed..])?;
         if let Decoded::Record(_, bytes) = &decoded {
@@ -303,11 +302,11 @@ impl RecordDecoder {
     }
 }
 
-/// What the fuzz target and its corpus assert: the first 16 bytes are a segment's number and salt,
-/// the next one the size of the pieces, and the rest decodes in pieces as it does as a whole.
+/// The fuzz check that chunked and one-shot decoding agree. The first 16 bytes are a segment's
+/// number and salt, the next is the chunk size, and the rest is the input.
 ///
 /// # Panics
-/// It doesn't, or a decoded record doesn't encode to the bytes that it came from.
+/// The results differ, or a decoded record does not encode to its original bytes.
 pub fn check_chunks(data: &[u8]) {
     let Some((prefix, input)) = data.split_first_chunk::<17>() else {
         return;
@@ -319,12 +318,12 @@ pub fn check_chunks(data: &[u8]) {
     let mut whole = RecordDecoder::new(key);
     whole.push(input);
     let (expected, end) = drain(&mut whole);
-    let mut pieces = RecordDecoder::new(key);
+    let mut chunked = RecordDecoder::new(key);
     let mut records = Vec::new();
     let mut last = Ok(Decoded::Incomplete);
-    for piece in input.chunks(usize::from(prefix[16]).max(1)) {
-        pieces.push(piece);
-        let (more, end) = drain(&mut pieces);
+    for chunk in input.chunks(usize::from(prefix[16]).max(1)) {
+        chunked.push(chunk);
+        let (more, end) = drain(&mut chunked);
         records.extend(more);
         last = end;
     }
@@ -409,7 +408,7 @@ mod tests {
     fn decode_rejects_every_flipped_bit() {
         let mut bytes = Vec::new();
         encode(KEY, &records()[4], &mut bytes);
-        // Room behind it, so that a longer length doesn't just look incomplete.
+        // Pad the buffer, so that a longer length doesn't just look incomplete.
         let end = bytes.len();
         bytes.resize(limits::RECORD_BYTES + 2 * HEADER_BYTES, 0);
         for at in 0..end {
@@ -422,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_rejects_another_segment_and_another_life_of_it() {
+    fn decode_rejects_another_segment_number_or_salt() {
         let bytes = encoded();
         let other = SegmentKey { number: 8, ..KEY };
         assert_eq!(decode(other, &bytes), Err(RecordError::OtherSegment));
@@ -441,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_waits_for_a_declared_length_and_allocates_nothing_by_it() {
+    fn decode_waits_for_a_declared_length_without_allocating() {
         let mut header = [0; HEADER_BYTES];
         LittleEndian::write_u32(&mut header[0..4], limits::RECORD_BYTES as u32);
         LittleEndian::write_u64(&mut header[16..24], KEY.number);

@@ -1,7 +1,6 @@
-//! What a command answers, as a value; [`Reply::encode`] writes it in RESP2 or RESP3.
+//! Command replies, which [`Reply::encode`] writes in RESP2 or RESP3.
 //!
-//! Follows Redis's protocol description (RESP2 and the part of RESP3 that we need). Built by the
-//! commands and by `node/`, written by the connection it belongs to. Never reads anything.
+//! This follows Redis's protocol specification: RESP2, and the subset of RESP3 that raftkv needs.
 
 use std::borrow::Cow;
 
@@ -12,7 +11,7 @@ use super::integer::push_integer;
 /// Which version of Redis's protocol a connection speaks.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Protocol {
-    /// What a connection begins with.
+    /// The default for a new connection.
     #[default]
     Resp2,
     /// After `HELLO 3`.
@@ -22,37 +21,37 @@ pub enum Protocol {
 /// One reply.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Reply {
-    /// `+OK` and its like.
+    /// A simple string, such as `+OK`.
     Simple(&'static str),
-    /// An error line, its code (`ERR`, `WRONGTYPE` ...) first, without the leading `-`. CR and LF
-    /// in it are written as blanks: they would end the line and let a client's own bytes be taken
-    /// for a second reply.
+    /// An error line that starts with its code (`ERR`, `WRONGTYPE` ...), without the leading `-`.
+    /// CR and LF are written as spaces, so that a client's echoed bytes cannot pass for a second
+    /// reply.
     Error(Cow<'static, str>),
     /// `:n`
     Integer(i64),
-    /// A string of bytes.
+    /// A bulk string.
     Bulk(Bytes),
-    /// A string of bytes that the program holds.
+    /// A static bulk string.
     Word(&'static str),
-    /// Text for people (`INFO`): a verbatim string in RESP3, a bulk string in RESP2.
+    /// Human-readable text (`INFO`): a verbatim string in RESP3, a bulk string in RESP2.
     Text(Bytes),
     /// No value: `$-1` in RESP2, `_` in RESP3.
     Nil,
-    /// No value where an array would stand: `*-1` in RESP2, `_` in RESP3.
+    /// A null array: `*-1` in RESP2, `_` in RESP3.
     NilArray,
-    /// A reply that is encoded already, in the protocol of whom it goes to.
+    /// A reply that is already encoded in the recipient's protocol.
     Encoded(Bytes),
     /// Replies in order.
     Array(Vec<Reply>),
-    /// Replies in order, encoded already, alike in both protocols: many, each of which would take
-    /// memory of its own.
+    /// An array whose elements are already encoded, identically for both protocols. This avoids an
+    /// allocation per element.
     Items {
-        /// How many.
+        /// The number of elements.
         count: usize,
-        /// One behind the other.
+        /// The concatenated elements.
         encoded: Bytes,
     },
-    /// Replies in no order that means anything: a set in RESP3, an array in RESP2.
+    /// Unordered replies: a set in RESP3, an array in RESP2.
     Set(Vec<Reply>),
     /// Pairs: a map in RESP3, a flat array in RESP2.
     Map(Vec<(Reply, Reply)>),
@@ -62,18 +61,18 @@ impl Reply {
     /// `+OK`
     pub const OK: Reply = Reply::Simple("OK");
 
-    /// A string of bytes, copied.
+    /// Copies `bytes` into a bulk string.
     pub fn bulk(bytes: &[u8]) -> Reply {
         Reply::Bulk(Bytes::copy_from_slice(bytes))
     }
 
-    /// A number of things that are in memory, or were.
+    /// An integer reply for a count of items in memory.
     pub fn count(count: usize) -> Reply {
         Reply::Integer(i64::try_from(count).expect("memory holds fewer than 2^63 things"))
     }
 
-    /// Bytes of what it carries, and of the memory that its elements take beside that: many short ones
-    /// take more here than once they are encoded.
+    /// The memory that the reply uses, in bytes, including the overhead of each element. Many short
+    /// elements take more here than when encoded.
     #[inline]
     pub fn held_bytes(&self) -> usize {
         match self {
@@ -89,7 +88,7 @@ impl Reply {
         }
     }
 
-    /// Appends the reply as the connection's protocol has it.
+    /// Appends the reply in the given protocol.
     pub fn encode(&self, protocol: Protocol, out: &mut Vec<u8>) {
         match self {
             Reply::Simple(text) => push_line(out, b'+', text.as_bytes()),
@@ -169,7 +168,7 @@ fn push_error(out: &mut Vec<u8>, text: &str) {
     }
 }
 
-/// Appends a number.
+/// Appends an integer reply.
 pub fn push_number(out: &mut Vec<u8>, value: i64) {
     push_header(out, b':', value);
 }
@@ -180,12 +179,12 @@ fn push_header(out: &mut Vec<u8>, marker: u8, value: i64) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends the head of an array, a map, or another collection with this marker.
+/// Appends the header of an array, a map, or another collection with this marker.
 pub fn push_count(out: &mut Vec<u8>, marker: u8, count: usize) {
     push_header(out, marker, i64::try_from(count).expect("memory holds fewer than 2^63 replies"));
 }
 
-/// Appends a string of bytes.
+/// Appends a bulk string.
 pub fn push_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 16);
     push_count(out, b'$', bytes.len());
@@ -200,7 +199,7 @@ fn push_verbatim(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends what stands for nothing: this in RESP2.
+/// Appends a null. `resp2` is its encoding in RESP2.
 pub fn push_nil(out: &mut Vec<u8>, protocol: Protocol, resp2: &[u8]) {
     match protocol {
         Protocol::Resp2 => out.extend_from_slice(resp2),
@@ -215,9 +214,8 @@ fn push_all(out: &mut Vec<u8>, protocol: Protocol, marker: u8, replies: &[Reply]
     }
 }
 
-/// A client's bytes as an error message shows them: the first `limit` of them, CR and LF as blanks
-/// as in Redis, other control characters and what is not UTF-8 as `\xNN`, so that an error is
-/// always one printable line of text.
+/// Formats the first `limit` of a client's bytes for an error message, as one printable line. CR
+/// and LF become spaces, as in Redis. Other control characters and invalid UTF-8 become `\xNN`.
 pub fn escape_echo(bytes: &[u8], limit: usize) -> String {
     let cut = &bytes[..bytes.len().min(limit)];
     let mut text = String::with_capacity(cut.len());
@@ -290,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn escape_echo_cuts_and_escapes() {
+    fn escape_echo_truncates_and_escapes() {
         assert_eq!(escape_echo(b"a\r\nb\x1b\xff\0", 128), "a  b\\x1b\\xff\\x00");
         assert_eq!(escape_echo("gr\u{fc}n".as_bytes(), 3), "gr\\xc3");
         assert_eq!(escape_echo("gr\u{fc}n".as_bytes(), 4), "gr\u{fc}");

@@ -1,8 +1,8 @@
-//! Replies as a client reads them: RESP2 and RESP3 into owned values.
+//! The client-side decoder of RESP2 and RESP3 replies.
 //!
-//! Source: Redis's protocol specification, RESP3 included but for streamed types, which no server
-//! sends. Called by `client/`, the tools and tests. Incremental and bounded: a declared length
-//! or count reserves nothing, and nesting ends at [`limits::REPLY_DEPTH`].
+//! It follows Redis's protocol specification, except for streamed types, which no server sends. It
+//! is incremental and bounded: a declared length or count allocates nothing, and nesting is limited
+//! to [`limits::REPLY_DEPTH`].
 
 use std::error::Error;
 use std::fmt;
@@ -12,13 +12,13 @@ use crate::limits;
 /// One reply.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Value {
-    /// `+OK`. Bytes that are no UTF-8 are replaced.
+    /// `+OK`. Invalid UTF-8 is replaced.
     Simple(String),
-    /// An error, its code first, without the leading `-`. Bytes that are no UTF-8 are replaced.
+    /// An error that starts with its code, without the leading `-`. Invalid UTF-8 is replaced.
     Error(String),
     /// `:1`
     Integer(i64),
-    /// A string of bytes.
+    /// A bulk string.
     Bulk(Vec<u8>),
     /// RESP3's verbatim string without its three-letter format.
     Text(Vec<u8>),
@@ -26,9 +26,9 @@ pub enum Value {
     Nil,
     /// Replies in order.
     Array(Vec<Value>),
-    /// RESP3's map, in the order of the wire.
+    /// RESP3's map, in wire order.
     Map(Vec<(Value, Value)>),
-    /// RESP3's set, in the order of the wire.
+    /// RESP3's set, in wire order.
     Set(Vec<Value>),
     /// RESP3's out-of-band message.
     Push(Vec<Value>),
@@ -40,20 +40,20 @@ pub enum Value {
     BigNumber(String),
 }
 
-/// Why bytes are no reply. Always the server's fault, and the end of the connection.
+/// Why a reply is invalid. This is always the server's fault, and closes the connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReplyError {
     /// No reply begins with this byte.
     UnknownType(u8),
-    /// A length or count that is no number, or negative.
+    /// A length or count is negative or not a number.
     BadLength,
-    /// A number, boolean or nil that is none.
+    /// A number, boolean or nil is malformed.
     BadNumber,
     /// A line or a bulk that doesn't end in CRLF.
     BadLineEnd,
     /// A line over [`limits::INLINE_BYTES`].
     LineTooLong,
-    /// Arrays within arrays beyond [`limits::REPLY_DEPTH`].
+    /// The nesting exceeds [`limits::REPLY_DEPTH`].
     TooDeep,
     /// A reply over [`limits::REPLY_BYTES`].
     TooLarge,
@@ -82,7 +82,7 @@ impl Error for ReplyError {}
 struct OpenBulk {
     kind: u8,
     length: usize,
-    /// Content and line end, as far as they came.
+    /// The content and line ending received so far.
     bytes: Vec<u8>,
 }
 
@@ -94,7 +94,7 @@ struct OpenAggregate {
     items: Vec<Value>,
 }
 
-/// What one line of the protocol stands for.
+/// A parsed protocol line.
 enum Line {
     Value(Value),
     Bulk(OpenBulk),
@@ -104,10 +104,10 @@ enum Line {
 /// Turns a stream of bytes into replies.
 #[derive(Debug, Default)]
 pub struct ReplyDecoder {
-    /// The beginning of a line that did not arrive in one piece.
+    /// The received part of an incomplete line.
     line: Vec<u8>,
     bulk: Option<OpenBulk>,
-    /// The aggregates around what comes next, outermost first.
+    /// The incomplete enclosing aggregates, outermost first.
     open: Vec<OpenAggregate>,
     /// Bytes of the current reply so far.
     received: usize,
@@ -120,8 +120,8 @@ impl ReplyDecoder {
         ReplyDecoder::default()
     }
 
-    /// Takes bytes from the front of `input` until a reply is whole. `None` means that all of
-    /// `input` was taken and more is needed. After an error every further call returns it again.
+    /// Consumes `input` until a reply is complete. `None` means that all input was consumed and
+    /// more is needed. After an error, every call returns that error.
     pub fn decode(&mut self, input: &mut &[u8]) -> Result<Option<Value>, ReplyError> {
         if let Some(error) = self.failed {
             return Err(error);
@@ -159,7 +159,8 @@ impl ReplyDecoder {
         }
     }
 
-    /// One line, if it is whole and is a value by itself; what it opens is kept.
+    /// Decodes one line. Returns a value if that completes one, and otherwise keeps the partial
+    /// state.
     fn decode_line(&mut self, input: &mut &[u8]) -> Result<Option<Value>, ReplyError> {
         let Some(end) = input.iter().position(|&byte| byte == b'\n') else {
             self.line.extend_from_slice(input);
@@ -215,8 +216,8 @@ impl ReplyDecoder {
         bulk.into_value().map(Some)
     }
 
-    /// Puts a whole value into the innermost open aggregate, and closes every one that it
-    /// completes. Returns what is left outside of all: a reply.
+    /// Adds a value to the innermost open aggregate, and closes every aggregate that this
+    /// completes. Returns the reply once the outermost one is complete.
     fn close(&mut self, mut value: Value) -> Option<Value> {
         while let Some(innermost) = self.open.last_mut() {
             innermost.items.push(value);
@@ -224,7 +225,7 @@ impl ReplyDecoder {
             if innermost.missing > 0 {
                 return None;
             }
-            let closed = self.open.pop().expect("it was the last one just now");
+            let closed = self.open.pop().expect("the stack is not empty");
             value = closed.into_value()?;
         }
         Some(value)
@@ -248,7 +249,7 @@ impl OpenBulk {
 }
 
 impl OpenAggregate {
-    /// `None` for attributes, which describe the reply behind them and are passed over.
+    /// Returns `None` for attributes, which describe the following reply and are skipped.
     fn into_value(self) -> Option<Value> {
         match self.kind {
             b'%' => {
@@ -267,9 +268,9 @@ impl OpenAggregate {
     }
 }
 
-/// `line` with its type in front and its end behind.
+/// Parses a line, including its type byte and line ending.
 fn parse_line(line: &[u8]) -> Result<Line, ReplyError> {
-    let (&kind, rest) = line.split_first().expect("a line has at least its end");
+    let (&kind, rest) = line.split_first().expect("a line includes its line ending");
     if !b"+-:$*_,#(!=%~>|".contains(&kind) {
         return Err(ReplyError::UnknownType(kind));
     }
@@ -304,12 +305,12 @@ fn parse_line(line: &[u8]) -> Result<Line, ReplyError> {
     Ok(Line::Value(value))
 }
 
-/// A line that only says how much follows.
+/// Parses a line that declares a length or count.
 fn parse_opening(kind: u8, rest: &[u8]) -> Result<Line, ReplyError> {
     let length: usize = parse_number(rest)
         .and_then(|length| usize::try_from(length).ok())
         .ok_or(ReplyError::BadLength)?;
-    // Each item takes a byte at the least, so that the bound on bytes bounds counts as well.
+    // Each item takes at least one byte, so the byte limit also bounds counts.
     if length > limits::REPLY_BYTES {
         return Err(ReplyError::TooLarge);
     }
@@ -336,23 +337,23 @@ mod tests {
     use proptest::prelude::*;
 
     fn decode_all(bytes: &[u8]) -> (Vec<Value>, Option<ReplyError>) {
-        decode_pieces([bytes])
+        decode_chunks([bytes])
     }
 
-    fn decode_pieces<'a>(
-        pieces: impl IntoIterator<Item = &'a [u8]>,
+    fn decode_chunks<'a>(
+        parts: impl IntoIterator<Item = &'a [u8]>,
     ) -> (Vec<Value>, Option<ReplyError>) {
         let mut decoder = ReplyDecoder::new();
         let mut values = Vec::new();
-        for mut piece in pieces {
+        for mut chunk in parts {
             loop {
-                match decoder.decode(&mut piece) {
+                match decoder.decode(&mut chunk) {
                     Ok(Some(value)) => values.push(value),
                     Ok(None) => break,
                     Err(error) => return (values, Some(error)),
                 }
             }
-            assert!(piece.is_empty());
+            assert!(chunk.is_empty());
         }
         (values, None)
     }
@@ -386,14 +387,14 @@ mod tests {
         assert_eq!(only(b"!5\r\nERR x\r\n"), Value::Error("ERR x".to_owned()));
         assert_eq!(only(b"=6\r\ntxt:hi\r\n"), Value::Text(b"hi".to_vec()));
         assert_eq!(only(b">1\r\n+m\r\n"), Value::Push(vec![Value::Simple("m".to_owned())]));
-        // Attributes are passed over, wherever they stand.
+        // Attributes are skipped at any position.
         assert_eq!(only(b"|1\r\n+ttl\r\n:1\r\n*2\r\n:1\r\n|0\r\n:2\r\n"), {
             Value::Array(vec![Value::Integer(1), Value::Integer(2)])
         });
     }
 
     #[test]
-    fn decode_rejects_what_is_no_reply() {
+    fn decode_rejects_malformed_replies() {
         let error_of = |bytes: &[u8]| decode_all(bytes).1;
         assert_eq!(error_of(b"GET\r\n"), Some(ReplyError::UnknownType(b'G')));
         assert_eq!(error_of(b"+OK\n"), Some(ReplyError::BadLineEnd));
@@ -447,17 +448,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decode_in_pieces_is_decode_of_the_whole(
-            bytes in replies(), piece_bytes in 1_usize..20,
+        fn chunked_decode_matches_one_shot_decode(
+            bytes in replies(), chunk_bytes in 1_usize..20,
         ) {
             let whole = decode_all(&bytes);
-            prop_assert_eq!(decode_pieces(bytes.chunks(piece_bytes)), whole);
+            prop_assert_eq!(decode_chunks(bytes.chunks(chunk_bytes)), whole);
         }
 
         #[test]
         fn decode_survives_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let whole = decode_all(&bytes);
-            prop_assert_eq!(decode_pieces(bytes.chunks(1)), whole);
+            prop_assert_eq!(decode_chunks(bytes.chunks(1)), whole);
         }
     }
 }

@@ -1,10 +1,9 @@
-//! The incremental parser of what a client sends: RESP arrays of bulk strings and inline commands,
-//! freely alternating.
+//! The incremental parser of client requests: RESP arrays of bulk strings and inline commands, in
+//! any mix.
 //!
-//! Follows Redis 7's `processMultibulkBuffer` and `processInlineBuffer`, with their error texts;
-//! stricter than they in one thing: what should be CRLF is checked. Called by every client
-//! connection. Allocates by what arrived, never by what was declared, and looks at each byte a
-//! fixed number of times, however the input is cut.
+//! It follows Redis 7's `processMultibulkBuffer` and `processInlineBuffer`, including their error
+//! texts, but also validates each CRLF. It allocates only for received bytes, never based on a
+//! declared length, and examines each byte a fixed number of times, however the input is split.
 
 use super::args::{Args, push_arg};
 use super::inline::split_line;
@@ -15,20 +14,20 @@ use crate::limits;
 /// What [`RequestDecoder::decode`] found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Decoded {
-    /// No whole command. All of the input was consumed; the decoder keeps what it needs of it.
+    /// No complete command. All input was consumed, and the decoder has buffered what it needs.
     Incomplete,
     /// A command: its arguments were appended to `out`, in the form of [`Args`].
     Command {
         /// How many arguments, the name included; at least 1.
         count: u32,
     },
-    /// A command that is refused as a whole. It was skipped, and the connection stays.
+    /// A command was refused and skipped. The connection stays open.
     Refused(Refusal),
-    /// What cannot be a command: the connection is to be closed, after the error's reply.
+    /// A protocol error. The connection must be closed after the error's reply.
     Closed(ProtocolError),
 }
 
-/// Why a command is refused while the connection stays.
+/// Why a command is refused without closing the connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
     /// Its arguments are longer than [`limits::COMMAND_BYTES`] altogether.
@@ -50,17 +49,17 @@ impl Refusal {
 /// Why a connection is closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProtocolError {
-    /// The number behind `*` is none, or more than [`limits::ARGS`].
+    /// The count after `*` is not a number, or exceeds [`limits::ARGS`].
     InvalidMultibulkLength,
-    /// The number behind `$` is none, negative, or more than [`limits::VALUE_BYTES`].
+    /// The length after `$` is not a number, is negative, or exceeds [`limits::VALUE_BYTES`].
     InvalidBulkLength,
-    /// An argument that does not begin with `$`, but with this.
+    /// An argument starts with this byte instead of `$`.
     ExpectedDollar(u8),
-    /// Something other than CRLF behind an argument.
+    /// An argument is not followed by CRLF.
     ExpectedBulkEnd,
-    /// A line behind `*` that does not end.
+    /// A `*` line is too long.
     TooBigCountLine,
-    /// A line behind `$` that does not end.
+    /// A `$` line is too long.
     TooBigBulkLine,
     /// An inline command longer than [`limits::INLINE_BYTES`].
     TooBigInline,
@@ -68,10 +67,10 @@ pub enum ProtocolError {
     UnbalancedQuotes,
     /// An inline command with a zero byte. Redis would wait for the end of such a line forever.
     ZeroByte,
-    /// A browser's request, perhaps made by a page that attacks the server: nothing behind it may
-    /// be run, and it gets no reply.
+    /// An HTTP request, possibly from a web page that attacks the server. Nothing after it may run,
+    /// and it gets no reply.
     Http,
-    /// The first byte is nothing that begins a command (a TLS hello, say). No reply.
+    /// The first byte cannot start a command, as in a TLS handshake. There is no reply.
     NotText,
 }
 
@@ -98,7 +97,7 @@ impl ProtocolError {
     }
 }
 
-/// Where in the stream the decoder stands.
+/// The decoder's position in the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum State {
     /// Before the first byte of a command.
@@ -106,15 +105,15 @@ enum State {
     Start,
     /// In an inline command.
     Inline,
-    /// In the line behind `*`.
+    /// In the `*` line.
     Count,
     /// In or before the `$` line of an argument.
     BulkLine,
-    /// In an argument of which so many bytes are to come.
+    /// In an argument, with `left` bytes remaining.
     Bulk { left: usize },
-    /// Before the CRLF (or, after `cr`, the LF) behind an argument.
+    /// Before the CRLF that follows an argument, or before its LF if `cr` is set.
     BulkEnd { cr: bool },
-    /// After an error: whatever comes is dropped.
+    /// After an error. All further input is dropped.
     Closed,
 }
 
@@ -131,15 +130,15 @@ const SKIPPED_BYTES: usize = 512 * 1024 * 1024;
 
 const _: () = assert!(limits::INLINE_BYTES == 65536, "an error message names it");
 
-/// The parser of one connection's input. See the file's head.
+/// The parser of one connection's input.
 #[derive(Clone, Default, Debug)]
 pub struct RequestDecoder {
     state: State,
-    /// The begun line, without its end.
+    /// The received part of an incomplete line.
     line: Vec<u8>,
-    /// The arguments, as far as they came, of a command that is not whole yet.
+    /// The arguments received so far of an incomplete command.
     pending: Vec<u8>,
-    /// The arguments of the array, and those whose end is still to come.
+    /// The array's total and remaining argument counts.
     count: u32,
     left: u32,
     /// Bytes that the arguments take in their encoded form.
@@ -148,10 +147,10 @@ pub struct RequestDecoder {
     exceeded: Option<Exceeded>,
 }
 
-/// What one step came to: on to the next, a result, or an error.
+/// The result of one step: continue (`None`), return a result, or fail.
 type Step = Result<Option<Decoded>, ProtocolError>;
 
-const ON: Step = Ok(None);
+const CONTINUE: Step = Ok(None);
 const WAIT: Step = Ok(Some(Decoded::Incomplete));
 
 /// The input and how far it was read.
@@ -172,7 +171,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Where the arguments go: behind `start` in `bytes`.
+/// The output buffer. The command's arguments begin at `start`.
 struct Target<'a> {
     bytes: &'a mut Vec<u8>,
     start: usize,
@@ -223,12 +222,12 @@ fn take_length(marker: u8, input: &mut &[u8]) -> Option<usize> {
 }
 
 impl RequestDecoder {
-    /// A decoder at the start of a connection, or behind its preface.
+    /// A decoder at the start of a connection, or after its preface.
     pub fn new() -> RequestDecoder {
         RequestDecoder::default()
     }
 
-    /// Bytes of a begun command that the decoder keeps.
+    /// The number of buffered bytes of an incomplete command.
     pub fn held_bytes(&self) -> usize {
         self.line.len() + self.pending.len()
     }
@@ -246,7 +245,7 @@ impl RequestDecoder {
         }
         let mut input = Input { bytes: input, at: 0 };
         if self.pending.is_empty() {
-            // The common case: the arguments go where they are wanted, and are copied once.
+            // The common case: write the arguments directly to `out`, copying them only once.
             let start = out.len();
             let decoded = self.advance(&mut input, &mut Target { bytes: out, start });
             match decoded {
@@ -263,7 +262,7 @@ impl RequestDecoder {
         let decoded = self.advance(&mut input, &mut Target { bytes: &mut pending, start: 0 });
         match decoded {
             Decoded::Command { .. } => out.extend_from_slice(&pending),
-            // Of a command that is being skipped nothing is kept, not even the room it had.
+            // Keep nothing of a skipped command, not even its buffer.
             Decoded::Incomplete if self.is_refused() => {}
             Decoded::Incomplete => self.pending = pending,
             Decoded::Refused(_) | Decoded::Closed(_) => {}
@@ -302,11 +301,11 @@ impl RequestDecoder {
             Some(b'*') => {
                 input.at += 1;
                 self.state = State::Count;
-                ON
+                CONTINUE
             }
             Some(b' '..=b'~' | b'\t'..=b'\r') => {
                 self.state = State::Inline;
-                ON
+                CONTINUE
             }
             Some(_) => Err(ProtocolError::NotText),
         }
@@ -325,7 +324,7 @@ impl RequestDecoder {
         self.line = Vec::new();
         self.state = State::Start;
         if count == 0 {
-            return ON;
+            return CONTINUE;
         }
         if is_http(Args::new(count, &target.bytes[target.start..])) {
             return Err(ProtocolError::Http);
@@ -342,7 +341,7 @@ impl RequestDecoder {
         self.line = Vec::new();
         if count <= 0 {
             self.state = State::Start;
-            return ON;
+            return CONTINUE;
         }
         self.count = u32::try_from(count)
             .ok()
@@ -354,10 +353,10 @@ impl RequestDecoder {
         if self.count as usize > limits::ARGS {
             return self.refuse_now(Exceeded::Args);
         }
-        ON
+        CONTINUE
     }
 
-    /// Reads the `$` line of an argument; and the argument at once, where all of it is there.
+    /// Reads an argument's `$` line, and also the argument if all of it has arrived.
     fn bulk_line(&mut self, input: &mut Input<'_>, target: &mut Target<'_>) -> Step {
         let Some(line) = self.take_line(input, ProtocolError::TooBigBulkLine)? else {
             return WAIT;
@@ -391,7 +390,7 @@ impl RequestDecoder {
             target.bytes.extend_from_slice(&length.to_le_bytes());
         }
         self.state = State::Bulk { left: length };
-        ON
+        CONTINUE
     }
 
     fn bulk(&mut self, left: usize, input: &mut Input<'_>, target: &mut Target<'_>) -> Step {
@@ -405,7 +404,7 @@ impl RequestDecoder {
             return WAIT;
         }
         self.state = State::BulkEnd { cr: false };
-        ON
+        CONTINUE
     }
 
     fn bulk_end(&mut self, cr: bool, input: &mut Input<'_>) -> Step {
@@ -418,22 +417,22 @@ impl RequestDecoder {
         input.at += 1;
         if !cr {
             self.state = State::BulkEnd { cr: true };
-            return ON;
+            return CONTINUE;
         }
         self.end_of_argument()
     }
 
     fn end_of_argument(&mut self) -> Step {
-        assert!(self.left > 0, "an argument ends only in an array that still wants one");
+        assert!(self.left > 0, "the array expects another argument");
         self.left -= 1;
         if self.left > 0 {
             self.state = State::BulkLine;
-            return ON;
+            return CONTINUE;
         }
         self.state = State::Start;
         if self.exceeded.take().is_some() {
             self.command_bytes = 0;
-            return ON;
+            return CONTINUE;
         }
         if self.is_refused() {
             return Ok(Some(Decoded::Refused(Refusal::CommandTooLarge)));
@@ -441,9 +440,9 @@ impl RequestDecoder {
         Ok(Some(Decoded::Command { count: self.count }))
     }
 
-    /// Adds an argument to the command's size. At the bound what was kept of it is let go.
+    /// Adds an argument to the command's size, and discards the buffered arguments at the limit.
     fn count_bytes(&mut self, length: usize, target: &mut Target<'_>) {
-        // Saturating: a refused command may go on for 2^20 arguments of 8 MiB.
+        // Saturate, because a refused command may continue for 2^20 arguments of 8 MiB.
         self.command_bytes = self.command_bytes.saturating_add(length + size_of::<u32>());
         if self.is_refused() {
             target.bytes.truncate(target.start);
@@ -480,12 +479,12 @@ impl RequestDecoder {
         input: &mut Input<'a>,
         too_big: ProtocolError,
     ) -> Result<Option<Line<'a>>, ProtocolError> {
-        // What is in `line` was searched before: only new bytes are looked at.
-        let room = limits::INLINE_BYTES - self.line.len();
+        // `line` has already been searched, so search only the new bytes.
+        let available = limits::INLINE_BYTES - self.line.len();
         let rest = input.rest();
-        let searched = &rest[..rest.len().min(room + 1)];
+        let searched = &rest[..rest.len().min(available + 1)];
         let Some(length) = searched.iter().position(|byte| *byte == b'\n') else {
-            if searched.len() > room {
+            if searched.len() > available {
                 return Err(too_big);
             }
             self.line.extend_from_slice(input.take(rest.len()));
@@ -501,7 +500,7 @@ impl RequestDecoder {
     }
 }
 
-/// A whole line: in the input, or put together in the decoder's `line`.
+/// A complete line, either in the input or assembled in the decoder's `line`.
 enum Line<'a> {
     Input(&'a [u8]),
     Held,
@@ -516,8 +515,8 @@ impl<'a> Line<'a> {
     }
 }
 
-/// Whether an inline command is a line of an HTTP request: Redis closes on `POST` and `Host:`, we
-/// on `GET path HTTP/1.x` too, which no GET of ours can be.
+/// Whether an inline command is a line of an HTTP request. Redis detects `POST` and `Host:`. This
+/// also detects `GET path HTTP/1.x`, which is never a valid `GET` command.
 fn is_http(args: Args<'_>) -> bool {
     let name = args.get(0).unwrap_or_default();
     if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {

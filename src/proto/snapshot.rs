@@ -1,24 +1,27 @@
-//! The snapshot file: what it says, and how it is laid out; its two ends stand beside it.
+//! The snapshot file format.
 //!
-//! [`super::snapshot_encoder`] fills a file, [`super::snapshot_decoder`] reads one; called by `kv/`
-//! (captures and loads), by `node/` (checks what a leader sends) and by `storage/` (checks files at
-//! open). Never opens a file, never allocates by a declared length.
+//! [`super::snapshot_encoder`] writes it and [`super::snapshot_decoder`] reads it. Neither does I/O
+//! or allocates based on a declared length.
 //!
-//! A file is blocks, each a header of 16 bytes and a payload; integers are little-endian:
+//! A file consists of blocks, each a 16-byte header and a payload. Integers are little-endian:
 //!
 //! ```text
 //! length u32, crc32 u32, kind u8, zero [u8; 3], number u32 (0, 1, 2 ..., wrapping), payload
 //! ```
 //!
-//! The checksum covers the checksum of the block before (0 for the first), then the block without
-//! its own: so a block vouches for all before it, and the last one for the file. The first block
-//! is the header, the last one the footer (blocks before it and records, u64 each), those between
-//! hold records, never none. Behind the header there may be *sections*, blocks that hold what a
-//! state has beside records (a code u8, then what `kv/` makes of it); a version that doesn't know
-//! them refuses the file, and a state that has nothing of the kind has none. A record is `key length u32 (its top bit: a deadline follows), value
-//! length u32, revision u64, deadline u64 if any, key, value`. Records come in the order of their
-//! keys, but for *early* ones, which the second bit of the key length marks: those come before the
-//! keys that they stand among, never behind (see [`crate::kv::state::capture`]). No key comes twice.
+//! A block's checksum covers the previous block's checksum (0 for the first) and then the block
+//! except its checksum field, so the last checksum covers the whole file. The first block is the
+//! header, and the last is the footer (the counts of preceding blocks and of records, u64 each).
+//! Each record block between them holds at least one record.
+//!
+//! *Sections* may follow the header. These blocks hold state other than records: a code (u8), then
+//! a payload that `kv/` defines. A version that does not know a section rejects the file, and empty
+//! sections are omitted.
+//!
+//! A record is `key length u32`, `value length u32`, `revision u64`, an optional `deadline u64`,
+//! the key and the value. The key length's top bit indicates a deadline, and the next bit marks an
+//! *early* record. Records are sorted by key, except that early ones come before their sorted
+//! position, never after it (see [`crate::kv::state::capture`]). Keys are unique.
 
 use std::fmt;
 
@@ -35,8 +38,7 @@ use crate::types::{
 /// What a header's payload begins with.
 pub const MAGIC: [u8; 8] = *b"RKVSNAP\n";
 
-/// The version of this layout. The block's own layout and the place of this number are those of
-/// every version.
+/// The format version. The block layout and this number's position are the same in every version.
 pub const FORMAT_VERSION: u32 = 1;
 
 /// Bytes of a block before its payload.
@@ -50,7 +52,7 @@ pub(super) const KIND_SECTION: u8 = 4;
 /// Set in a record's revision if its value is the root of a collection.
 pub(crate) const COLLECTION_FLAG: u64 = 1 << 63;
 
-/// What a section holds: a part of the state beside the records. The number is its code.
+/// The kind of state that a section holds. The number is its code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Section {
@@ -71,10 +73,10 @@ impl Section {
     }
 }
 
-/// The bit of a record's key length that says that a deadline follows.
+/// Set in a record's key length if a deadline follows.
 pub(super) const HAS_DEADLINE: u32 = 1 << 31;
 
-/// The bit of a record's key length that says that it comes before its turn.
+/// Set in a record's key length if the record precedes its sorted position.
 pub(super) const IS_EARLY: u32 = 1 << 30;
 
 /// Bytes of a record before its deadline and its key.
@@ -83,22 +85,22 @@ pub(super) const RECORD_PREFIX_BYTES: usize = 16;
 /// Bytes of a footer's payload.
 pub(super) const FOOTER_BYTES: usize = 16;
 
-/// Bytes of a header's payload before the membership, and of each gateway behind it.
+/// The sizes of the header's fields before the membership, and of each gateway after it.
 const HEADER_PREFIX_BYTES: usize = 84;
 const GATEWAY_BYTES: usize = 40;
 
 const _: () = assert!(2 * limits::FRAME_BYTES < IS_EARLY as usize);
 
-/// What stands at the beginning of a snapshot: all of the state but the records.
+/// A snapshot's header: all state except the records and sections.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotHeader {
     /// The cluster.
     pub cluster: ClusterId,
     /// The last entry that it includes.
     pub id: SnapshotId,
-    /// The index of the membership entry in force there; 0 where there was none.
+    /// The index of the membership entry in effect at that entry, or 0 if there is none.
     pub membership_index: LogIndex,
-    /// That membership, as its entry has it.
+    /// That membership, encoded as in its entry.
     pub membership: Bytes,
     /// The state machine's clock.
     pub clock: ClusterTime,
@@ -108,7 +110,7 @@ pub struct SnapshotHeader {
     pub digest: u64,
     /// The memory that the records take, by the store's own estimate, in bytes.
     pub used_bytes: u64,
-    /// The version of the command set in force.
+    /// The active command set version.
     pub command_set: CommandSet,
     /// The newest batch of every member's gateway, ordered by gateway.
     pub gateways: Vec<(GatewayId, Boot, BatchSeq)>,
@@ -123,63 +125,63 @@ pub struct SnapshotRecord<'a> {
     pub value: &'a [u8],
     /// The number of the last mutation of this key; 1 and up, at most the header's.
     pub revision: Revision,
-    /// When the key dies, by the cluster clock. It may be past: who is dead is part of the state
-    /// until it is removed.
+    /// The key's expiry time on the cluster clock. It may be in the past: an expired key is part of
+    /// the state until it is removed.
     pub deadline: Option<ClusterTime>,
-    /// Whether it comes before its turn in the order of keys. Says nothing about the state.
+    /// Whether the record precedes its sorted position. This does not affect the state.
     pub is_early: bool,
 }
 
-/// What a whole snapshot counted.
+/// The totals of a complete snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct SnapshotEnd {
-    /// Its records.
+    /// The number of records.
     pub records: u64,
     /// Its length in bytes.
     pub bytes: u64,
 }
 
-/// Where bytes stop being a snapshot, and why.
+/// Where and why a snapshot is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotError {
-    /// The offset in the file: of the damaged block as a rule, else of the field that is wrong.
+    /// The file offset: usually of the corrupt block, otherwise of the invalid field.
     pub offset: u64,
-    /// What is wrong there.
+    /// The problem at that offset.
     pub fault: SnapshotFault,
 }
 
 /// What can be wrong with a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotFault {
-    /// A declared length is over its limit, or not that of the block's kind.
+    /// A declared length exceeds its limit, or is invalid for the block's kind.
     BadLength(u32),
-    /// A block's kind is unknown, or can't stand at this place.
+    /// A block's kind is unknown, or is not allowed at this position.
     BadKind(u8),
     /// A field that has to be zero isn't.
     NotZero,
-    /// A block bears another number than its place.
+    /// A block's number does not match its position.
     BadNumber(u32),
-    /// The first block is not that of a snapshot.
+    /// The first block lacks the magic number.
     BadMagic,
-    /// A block, or one before it, is not what was written.
+    /// This block or an earlier one is corrupt.
     BadChecksum,
-    /// The layout's version is not ours.
+    /// The format version is unsupported.
     UnknownVersion(u32),
-    /// The checksum matches, but the header's fields are not what a header has.
+    /// The checksum matches, but the header's fields are invalid.
     BadHeader,
-    /// The checksum matches, but a record is not one.
+    /// The checksum matches, but a record is malformed.
     BadRecord,
     /// The checksum matches, but a section is not one that this version knows.
     BadSection,
-    /// A key has come before.
+    /// A key occurs twice.
     DuplicateKey,
-    /// A key comes behind one that it should stand before.
+    /// A key is out of order.
     OutOfOrder,
-    /// The footer counts other blocks or records than there were.
+    /// The footer's block or record count is wrong.
     BadCount,
     /// The file ends before its footer does.
     Cut,
-    /// Something follows on the footer.
+    /// Bytes follow the footer.
     TrailingBytes,
 }
 
@@ -229,7 +231,7 @@ impl SnapshotHeader {
     /// Appends the payload of the header's block.
     ///
     /// # Panics
-    /// The membership or the gateways are more than a cluster can have.
+    /// The membership or the gateway list exceeds the cluster size limit.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         assert!(self.gateways.len() <= limits::MEMBERS + 1, "only members have gateways");
         let start = out.len();
@@ -256,7 +258,7 @@ impl SnapshotHeader {
         assert!(is_bounded, "limits::MEMBERS bounds it");
     }
 
-    /// The header of a payload that begins with [`MAGIC`] and passed its check.
+    /// Decodes a payload that starts with [`MAGIC`] and has a valid checksum.
     pub(super) fn decode(payload: &[u8]) -> Result<SnapshotHeader, SnapshotFault> {
         let version = payload.get(8..12).map(LittleEndian::read_u32);
         let version = version.ok_or(SnapshotFault::BadHeader)?;
@@ -303,8 +305,8 @@ fn decode_gateways(bytes: &[u8]) -> Result<Vec<(GatewayId, Boot, BatchSeq)>, Sna
     is_ordered.then_some(gateways).ok_or(SnapshotFault::BadHeader)
 }
 
-/// The checksum of a block: `before` is that of the block before it, `head` its header, whose
-/// checksum field is left out, and `payload` its payload in any number of parts.
+/// A block's checksum. `before` is the previous block's checksum, `head` is the header, whose
+/// checksum field is skipped, and `payload` is the payload in any number of parts.
 pub(super) fn checksum(before: u32, head: &[u8; BLOCK_HEADER_BYTES], payload: &[&[u8]]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&before.to_le_bytes());

@@ -1,8 +1,7 @@
-//! Reads a snapshot file in pieces of any size, and checks every byte of it.
+//! Decodes and validates a snapshot file from chunks of any size.
 //!
-//! The layout stands in [`super::snapshot`]. Called by `kv/` (loads), `node/` (checks what a leader
-//! sends) and `storage/` (checks files at open). Holds one block at a time, and what
-//! [`super::snapshot_order`] keeps; never allocates by a declared length.
+//! [`super::snapshot`] describes the format. The decoder holds one block at a time, plus the state
+//! of [`super::snapshot_order`], and never allocates based on a declared length.
 
 use std::ops::Range;
 
@@ -23,27 +22,27 @@ use crate::types::{ClusterTime, Revision};
 pub enum SnapshotItem<'a> {
     /// The header; always the first.
     Header(SnapshotHeader),
-    /// A part of the state beside the records, in a block that passed its check. Before all records.
+    /// State other than records, from a validated block. Sections precede all records.
     Section(Section, &'a [u8]),
-    /// A record, in a block that passed its check. Only the end vouches that these are all.
+    /// A record from a validated block. Only `End` proves that no record is missing.
     Record(SnapshotRecord<'a>),
     /// The footer agrees with everything before it.
     End(SnapshotEnd),
 }
 
-/// Turns the bytes of a snapshot file, from the first one on, into its items. The file is whole
-/// when the [`End`](SnapshotItem::End) has come and no byte is left.
+/// Decodes a snapshot file into items, starting at its first byte. The file is complete once
+/// [`End`](SnapshotItem::End) has been returned and no input is left.
 #[derive(Debug, Default)]
 pub struct SnapshotDecoder {
-    /// The block that is being gathered, or whose records are being handed out.
+    /// The block that is being buffered, or whose records are being returned.
     block: Vec<u8>,
-    /// Where the next record of `block` begins; 0 while the block is being gathered.
+    /// The offset of the next record in `block`, or 0 while the block is incomplete.
     at: usize,
-    /// Where the last record that was handed out begins.
+    /// The offset of the last returned record.
     record_at: usize,
     /// The offset in the file of the first byte of `block`.
     offset: u64,
-    place: Place,
+    stage: Stage,
     /// The checksum of the last block.
     last_checksum: u32,
     blocks: u64,
@@ -51,20 +50,20 @@ pub struct SnapshotDecoder {
     /// The header's revision: no record has a higher one.
     revision: Revision,
     keys: KeyOrder,
-    /// A fault is final: nothing behind it can be trusted to be a block's beginning.
+    /// An error is permanent, because later block boundaries cannot be trusted.
     failed: Option<SnapshotError>,
 }
 
 /// Which blocks may come next.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-enum Place {
+enum Stage {
     #[default]
     BeforeHeader,
     AmongRecords,
-    BehindFooter,
+    AfterFooter,
 }
 
-/// An item, its record as places in the block.
+/// An item whose record is given as ranges in the block.
 enum Found {
     Header(SnapshotHeader),
     Section(Section),
@@ -86,26 +85,26 @@ impl SnapshotDecoder {
         SnapshotDecoder::default()
     }
 
-    /// The same for a reader that knows each key that it was given, and says so if one comes twice
-    /// ([`duplicate`](SnapshotDecoder::duplicate)): of early keys nothing is kept here. That they are
-    /// in order is seen to all the same.
+    /// A decoder for a caller that detects repeated keys itself and reports them with
+    /// [`duplicate`](SnapshotDecoder::duplicate). It does not track early keys, but still checks
+    /// the key order.
     pub fn of_store() -> SnapshotDecoder {
         SnapshotDecoder { keys: KeyOrder::of_store(), ..SnapshotDecoder::default() }
     }
 
-    /// The reader knows the key of the last record already: the file is refused.
+    /// Rejects the file because the caller has already seen the last record's key.
     pub fn duplicate(&mut self) -> SnapshotError {
         let error = self.error_at(self.record_at, SnapshotFault::DuplicateKey);
         self.failed = Some(error);
         error
     }
 
-    /// Takes bytes from the front of `input` until an item is whole. `None` means that all of
-    /// `input` was taken, and more is needed (or, behind the end, that nothing more came). Call it
-    /// again with the same `input` until it says so.
+    /// Consumes `input` until an item is complete. Call it with the same `input` until it returns
+    /// `None`, which means that all input was consumed and, unless the file has ended, more is
+    /// needed.
     ///
     /// # Errors
-    /// The bytes are not those of a snapshot. After an error every further call returns it again.
+    /// The bytes are not a valid snapshot. After an error, every call returns that error.
     pub fn decode<'a>(
         &'a mut self,
         input: &mut &[u8],
@@ -130,42 +129,42 @@ impl SnapshotDecoder {
         }))
     }
 
-    /// To be called where the file ends.
+    /// Checks that the snapshot is complete. Call it at the end of the file.
     ///
     /// # Errors
-    /// Its end has not come yet, or it failed before.
+    /// The footer is missing, or decoding has already failed.
     pub fn finish(&self) -> Result<SnapshotEnd, SnapshotError> {
         if let Some(error) = self.failed {
             return Err(error);
         }
         let bytes = self.bytes();
-        if self.place != Place::BehindFooter {
+        if self.stage != Stage::AfterFooter {
             return Err(SnapshotError { offset: bytes, fault: SnapshotFault::Cut });
         }
         Ok(SnapshotEnd { records: self.records, bytes })
     }
 
-    /// How many bytes of the file were taken.
+    /// The number of bytes consumed.
     pub fn bytes(&self) -> u64 {
         self.offset + self.block.len() as u64
     }
 
     fn find(&mut self, input: &mut &[u8]) -> Result<Option<Found>, SnapshotError> {
         if self.at > 0 {
-            // A section's block was handed out as a whole.
+            // A section's block has already been returned in full.
             if self.at < self.block.len() {
                 return self.next_record().map(|record| Some(Found::Record(record)));
             }
             self.forget_block();
         }
-        if self.place == Place::BehindFooter {
+        if self.stage == Stage::AfterFooter {
             return if input.is_empty() {
                 Ok(None)
             } else {
                 Err(self.error_at(0, SnapshotFault::TrailingBytes))
             };
         }
-        let Some(kind) = self.gather(input).map_err(|fault| self.error_at(0, fault))? else {
+        let Some(kind) = self.buffer_block(input).map_err(|fault| self.error_at(0, fault))? else {
             return Ok(None);
         };
         self.check_block().map_err(|fault| self.error_at(0, fault))?;
@@ -187,22 +186,22 @@ impl SnapshotDecoder {
         Ok(Some(found))
     }
 
-    /// Gathers the block that comes next; its kind once it is whole.
-    fn gather(&mut self, input: &mut &[u8]) -> Result<Option<u8>, SnapshotFault> {
+    /// Buffers the next block, and returns its kind once it is complete.
+    fn buffer_block(&mut self, input: &mut &[u8]) -> Result<Option<u8>, SnapshotFault> {
         take(&mut self.block, BLOCK_HEADER_BYTES, input);
         let Some(head) = self.block.first_chunk::<BLOCK_HEADER_BYTES>() else {
             return Ok(None);
         };
-        let (kind, length) = check_head(head, self.place, self.blocks as u32)?;
+        let (kind, length) = check_head(head, self.stage, self.blocks as u32)?;
         take(&mut self.block, BLOCK_HEADER_BYTES + length, input);
         Ok((self.block.len() == BLOCK_HEADER_BYTES + length).then_some(kind))
     }
 
-    /// Checks the block that was gathered, and counts it.
+    /// Validates and counts the buffered block.
     fn check_block(&mut self) -> Result<(), SnapshotFault> {
         let (head, payload) =
-            self.block.split_first_chunk().expect("gather() waited for the whole block");
-        if self.place == Place::BeforeHeader && !payload.starts_with(&MAGIC) {
+            self.block.split_first_chunk().expect("buffer_block() waited for the whole block");
+        if self.stage == Stage::BeforeHeader && !payload.starts_with(&MAGIC) {
             return Err(SnapshotFault::BadMagic);
         }
         let sum = checksum(self.last_checksum, head, &[payload]);
@@ -217,7 +216,7 @@ impl SnapshotDecoder {
     fn take_header(&mut self) -> Result<SnapshotHeader, SnapshotFault> {
         let header = SnapshotHeader::decode(&self.block[BLOCK_HEADER_BYTES..])?;
         self.revision = header.revision;
-        self.place = Place::AmongRecords;
+        self.stage = Stage::AmongRecords;
         Ok(header)
     }
 
@@ -237,11 +236,11 @@ impl SnapshotDecoder {
         if (blocks + 1, records) != (self.blocks, self.records) {
             return Err(SnapshotFault::BadCount);
         }
-        self.place = Place::BehindFooter;
+        self.stage = Stage::AfterFooter;
         Ok(SnapshotEnd { records, bytes: self.bytes() })
     }
 
-    /// Passes over the record at `at`.
+    /// Parses the record at `at` and advances past it.
     fn next_record(&mut self) -> Result<FoundRecord, SnapshotError> {
         let at = self.at;
         let record = parse_record(&self.block, at)
@@ -254,8 +253,8 @@ impl SnapshotDecoder {
         Ok(record)
     }
 
-    /// Whether the record could be one of this snapshot. A record that is larger than a block has
-    /// one of its own.
+    /// Whether the record is valid in this snapshot. An oversized record must be alone in its
+    /// block.
     fn is_possible(&self, record: &FoundRecord) -> bool {
         let is_alone = self.at == BLOCK_HEADER_BYTES && record.value.end == self.block.len();
         let fits = self.block.len() <= BLOCK_HEADER_BYTES + limits::SNAPSHOT_BLOCK_BYTES;
@@ -279,19 +278,19 @@ impl SnapshotDecoder {
     }
 }
 
-/// Checks every field of a block's header that can be checked without the payload; the kind, and
-/// the payload's length.
+/// Validates a block header as far as possible without the payload. Returns the kind and the
+/// payload's length.
 fn check_head(
     head: &[u8; BLOCK_HEADER_BYTES],
-    place: Place,
+    stage: Stage,
     number: u32,
 ) -> Result<(u8, usize), SnapshotFault> {
     let (kind, declared) = (head[8], LittleEndian::read_u32(&head[0..4]));
-    let lengths = match (kind, place) {
-        (KIND_HEADER, Place::BeforeHeader) => MAGIC.len()..=limits::SNAPSHOT_HEADER_BYTES,
-        (KIND_RECORDS, Place::AmongRecords) => RECORD_PREFIX_BYTES..=limits::SNAPSHOT_RECORD_BYTES,
-        (KIND_SECTION, Place::AmongRecords) => 2..=limits::SNAPSHOT_RECORD_BYTES,
-        (KIND_FOOTER, Place::AmongRecords) => FOOTER_BYTES..=FOOTER_BYTES,
+    let lengths = match (kind, stage) {
+        (KIND_HEADER, Stage::BeforeHeader) => MAGIC.len()..=limits::SNAPSHOT_HEADER_BYTES,
+        (KIND_RECORDS, Stage::AmongRecords) => RECORD_PREFIX_BYTES..=limits::SNAPSHOT_RECORD_BYTES,
+        (KIND_SECTION, Stage::AmongRecords) => 2..=limits::SNAPSHOT_RECORD_BYTES,
+        (KIND_FOOTER, Stage::AmongRecords) => FOOTER_BYTES..=FOOTER_BYTES,
         _ => return Err(SnapshotFault::BadKind(kind)),
     };
     if !lengths.contains(&(declared as usize)) {
@@ -307,7 +306,7 @@ fn check_head(
     Ok((kind, declared as usize))
 }
 
-/// The record that begins at `at`; `None` where the block ends before it does.
+/// Parses the record at `at`, or returns `None` if it extends past the block.
 fn parse_record(block: &[u8], at: usize) -> Option<FoundRecord> {
     let mut rest = &block[at..];
     let prefix = rest.split_off(..RECORD_PREFIX_BYTES)?;
@@ -330,7 +329,7 @@ fn parse_record(block: &[u8], at: usize) -> Option<FoundRecord> {
     })
 }
 
-/// Moves bytes from `input` to `block` until that has `wanted` of them.
+/// Moves bytes from `input` to `block` until it holds `wanted` bytes.
 fn take(block: &mut Vec<u8>, wanted: usize, input: &mut &[u8]) {
     let missing = wanted.saturating_sub(block.len());
     let (taken, rest) = input.split_at(missing.min(input.len()));
@@ -397,16 +396,16 @@ mod tests {
         ]
     }
 
-    /// Header, records and end of a file that comes in pieces.
-    fn decode(file: &[u8], piece_bytes: usize) -> Result<Vec<OwnedRecord>, SnapshotError> {
+    /// Decodes a file in chunks, checks its header and totals, and returns its records.
+    fn decode(file: &[u8], chunk_bytes: usize) -> Result<Vec<OwnedRecord>, SnapshotError> {
         let mut decoder = SnapshotDecoder::new();
         let mut records = Vec::new();
         let mut seen_header = None;
-        for mut piece in file.chunks(piece_bytes) {
-            while let Some(item) = decoder.decode(&mut piece)? {
+        for mut chunk in file.chunks(chunk_bytes) {
+            while let Some(item) = decoder.decode(&mut chunk)? {
                 match item {
                     SnapshotItem::Header(header) => seen_header = Some(header),
-                    SnapshotItem::Section(..) => panic!("these files have none"),
+                    SnapshotItem::Section(..) => panic!("these files have no sections"),
                     SnapshotItem::Record(record) => records.push((
                         record.key.to_vec(),
                         record.value.to_vec(),
@@ -416,7 +415,7 @@ mod tests {
                     SnapshotItem::End(end) => assert_eq!(end.records, records.len() as u64),
                 }
             }
-            assert!(piece.is_empty(), "`None` means that all was taken");
+            assert!(chunk.is_empty(), "`None` means that all input was consumed");
         }
         assert_eq!(decoder.bytes(), file.len() as u64);
         let end = decoder.finish()?;
@@ -426,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_takes_sections_before_the_records_and_nowhere_else() {
+    fn decode_accepts_sections_only_before_the_records() {
         let section = |bytes: &[u8]| (Section::Leases, bytes.to_vec());
         let (mut file, mut sections) = (Vec::new(), Vec::new());
         let mut encoder = SnapshotEncoder::new(&header(), &mut file);
@@ -441,12 +440,12 @@ mod tests {
         };
         encoder.record(key, &mut file);
         encoder.finish(&mut file);
-        // 1. In pieces of any size.
-        for piece_bytes in [1, 13, file.len()] {
+        // 1. Chunks of any size.
+        for chunk_bytes in [1, 13, file.len()] {
             let mut decoder = SnapshotDecoder::new();
             sections.clear();
-            for mut piece in file.chunks(piece_bytes) {
-                while let Some(item) = decoder.decode(&mut piece).unwrap() {
+            for mut chunk in file.chunks(chunk_bytes) {
+                while let Some(item) = decoder.decode(&mut chunk).unwrap() {
                     if let SnapshotItem::Section(kind, bytes) = item {
                         sections.push((kind, bytes.to_vec()));
                     }
@@ -455,13 +454,13 @@ mod tests {
             assert_eq!(decoder.finish().map(|end| end.records), Ok(1));
             assert_eq!(sections, [section(b"one"), section(&[7; 100_000])]);
         }
-        // 2. One that nobody knows, and one behind a record.
-        for (is_behind, fault) in
+        // 2. An unknown section, and a section after a record.
+        for (is_after_record, fault) in
             [(false, SnapshotFault::BadSection), (true, SnapshotFault::BadKind(KIND_SECTION))]
         {
             let mut out = Vec::new();
             let mut encoder = SnapshotEncoder::new(&header(), &mut out);
-            if is_behind {
+            if is_after_record {
                 encoder.record(key, &mut out);
             }
             encoder.unknown_section(&mut out);
@@ -471,7 +470,7 @@ mod tests {
             let found = loop {
                 match decoder.decode(&mut bytes) {
                     Ok(Some(_)) => {}
-                    Ok(None) => panic!("nothing was refused"),
+                    Ok(None) => panic!("the section was not rejected"),
                     Err(error) => break error.fault,
                 }
             };
@@ -480,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_returns_what_encode_was_given_in_pieces_of_any_size() {
+    fn decode_round_trips_in_chunks_of_any_size() {
         let large = |length| (vec![b'k'; length], vec![b'v'; length], 7, Some(8));
         let block = limits::SNAPSHOT_BLOCK_BYTES;
         let mut many = few_records();
@@ -491,8 +490,8 @@ mod tests {
         );
         for records in [Vec::new(), few_records(), many] {
             let file = encoded(&records);
-            for piece_bytes in [1, 7, 4096, 100_000, file.len()] {
-                assert_eq!(decode(&file, piece_bytes), Ok(records.clone()));
+            for chunk_bytes in [1, 7, 4096, 100_000, file.len()] {
+                assert_eq!(decode(&file, chunk_bytes), Ok(records.clone()));
             }
         }
     }
@@ -505,7 +504,7 @@ mod tests {
                 let mut damaged = file.clone();
                 damaged[at] ^= 1 << bit;
                 let error = decode(&damaged, file.len()).expect_err("a flipped bit is found");
-                // A length that grew swallows the end of the file: then the end is missing.
+                // An increased length can extend past the end of the file, which looks truncated.
                 let is_found_before_end = error.fault == SnapshotFault::Cut;
                 assert!(error.offset <= at as u64 || is_found_before_end, "{at} {bit} {error}");
             }
@@ -513,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_rejects_every_cut_and_whatever_follows() {
+    fn decode_rejects_every_truncation_and_trailing_bytes() {
         let file = encoded(&few_records());
         for length in 0..file.len() {
             let offset = length as u64;
@@ -524,8 +523,8 @@ mod tests {
         longer.push(0);
         let offset = file.len() as u64;
         let trailing = SnapshotError { offset, fault: SnapshotFault::TrailingBytes };
-        for piece_bytes in [1, longer.len()] {
-            assert_eq!(decode(&longer, piece_bytes), Err(trailing));
+        for chunk_bytes in [1, longer.len()] {
+            assert_eq!(decode(&longer, chunk_bytes), Err(trailing));
         }
     }
 
@@ -539,7 +538,7 @@ mod tests {
         );
         let block = BLOCK_HEADER_BYTES + RECORD_PREFIX_BYTES + 1 + value.len();
         let first = file.len() - (BLOCK_HEADER_BYTES + FOOTER_BYTES) - 3 * block;
-        // 1. A block that a file with other blocks before has at the same place.
+        // 1. A block from the same position of a file whose earlier blocks differ.
         let mut mixed = file.clone();
         mixed[first + block..].copy_from_slice(&other[first + block..]);
         let offset = (first + block) as u64;
@@ -565,7 +564,7 @@ mod tests {
         assert!(matches!(decoder.decode(&mut head), Ok(Some(SnapshotItem::Header(_)))));
         assert_eq!(decoder.decode(&mut head), Ok(None));
         assert!(decoder.block.capacity() < 4096, "{}", decoder.block.capacity());
-        // And once a large block was read, its memory is given back.
+        // The buffer is freed after a large block has been read.
         let mut rest = &file[1000..];
         assert!(matches!(decoder.decode(&mut rest), Ok(Some(SnapshotItem::Record(_)))));
         assert!(matches!(decoder.decode(&mut rest), Ok(Some(SnapshotItem::End(_)))));
@@ -584,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_names_a_newer_version() {
+    fn decode_reports_a_newer_version() {
         let mut file = encoded(&[]);
         let (head, payload) = file.split_at_mut(BLOCK_HEADER_BYTES);
         payload[8] = 2;

@@ -1,7 +1,7 @@
-//! Fills a snapshot file: header, records, footer.
+//! Encodes a snapshot file: header, records, footer.
 //!
-//! The layout stands in [`super::snapshot`]. Called by `kv/`, a slice at a time. Appends whole
-//! blocks to a buffer of its caller and forgets them; writes no file.
+//! [`super::snapshot`] describes the format. The encoder appends complete blocks to the caller's
+//! buffer, and does no I/O.
 
 use byteorder::{ByteOrder, LittleEndian};
 
@@ -12,8 +12,8 @@ use super::snapshot::{
 };
 use crate::limits;
 
-/// A snapshot file that is being filled. What its methods append to their `out`, one after
-/// another, is the file.
+/// Encodes a snapshot incrementally. The file is the concatenation of what its methods append to
+/// `out`.
 #[derive(Clone, Debug)]
 pub struct SnapshotEncoder {
     /// The records of the block that is not yet full; at most [`limits::SNAPSHOT_BLOCK_BYTES`].
@@ -26,10 +26,10 @@ pub struct SnapshotEncoder {
 }
 
 impl SnapshotEncoder {
-    /// Begins a file: appends the block of its header.
+    /// Starts a file by appending its header block.
     ///
     /// # Panics
-    /// The membership or the gateways are more than a cluster can have.
+    /// The membership or the gateway list exceeds the cluster size limit.
     pub fn new(header: &SnapshotHeader, out: &mut Vec<u8>) -> SnapshotEncoder {
         let mut payload = Vec::new();
         header.encode(&mut payload);
@@ -44,25 +44,25 @@ impl SnapshotEncoder {
         encoder
     }
 
-    /// Adds a section, whose block it appends.
+    /// Appends a section's block.
     ///
     /// # Panics
     /// A record was added before, or it is larger than [`limits::SNAPSHOT_RECORD_BYTES`].
     pub fn section(&mut self, section: Section, payload: &[u8], out: &mut Vec<u8>) {
         assert_eq!(self.records, 0, "sections come before the records");
-        assert!(payload.len() < limits::SNAPSHOT_RECORD_BYTES, "what makes sections is bounded");
+        assert!(payload.len() < limits::SNAPSHOT_RECORD_BYTES, "a section's size is bounded");
         self.push_block(KIND_SECTION, &[&[section as u8], payload], out);
     }
 
-    /// Adds a record; in the order of keys, or [early](SnapshotRecord::is_early): a reader refuses
-    /// the file where that isn't so. Appends what it completes: nothing as a rule, one block when it no longer
-    /// fits, two when it is larger than a block.
+    /// Adds a record, which must be in key order or [early](SnapshotRecord::is_early), or the
+    /// decoder rejects the file. Appends the blocks that this completes: usually none, one if the
+    /// record does not fit in the current block, or two if it is larger than a block.
     ///
     /// # Panics
-    /// The record is larger than [`limits::SNAPSHOT_RECORD_BYTES`], which no log can make.
+    /// The record exceeds [`limits::SNAPSHOT_RECORD_BYTES`], which no log entry can cause.
     pub fn record(&mut self, record: SnapshotRecord<'_>, out: &mut Vec<u8>) {
         let length = record.encoded_len();
-        assert!(length <= limits::SNAPSHOT_RECORD_BYTES, "a frame brought its key, and its value");
+        assert!(length <= limits::SNAPSHOT_RECORD_BYTES, "the frame limit bounds keys and values");
         self.records += 1;
         if self.records_block.len() + length > limits::SNAPSHOT_BLOCK_BYTES {
             self.close_records_block(out);
@@ -129,7 +129,7 @@ impl SnapshotEncoder {
     }
 }
 
-/// What stands before a record's key, in a buffer that has room for the longer form.
+/// Encodes the fields before a record's key. The buffer has space for the form with a deadline.
 fn encode_prefix<'a>(
     record: &SnapshotRecord<'_>,
     buffer: &'a mut [u8; RECORD_PREFIX_BYTES + 8],

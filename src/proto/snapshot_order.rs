@@ -1,45 +1,44 @@
-//! That no key of a snapshot comes twice, told while the file is read.
+//! Checks the order and uniqueness of a snapshot's keys while the file is read.
 //!
-//! Called by [`super::snapshot_decoder`] for every record: so a file that would make another state
-//! than it says is refused by whoever reads it, before anything is replaced by it. Keys in their
-//! order are compared with the last one alone; of an early one a digest is kept, 16 bytes beside a
-//! record that takes more than that in the file, and a mark in a table of bits, so that most keys
-//! are seen to be none of the early ones by one look. Keeps no value, and one key.
+//! An ambiguous file is therefore rejected before it replaces any state. An in-order key is
+//! compared only with the previous one. For each early key, the check keeps a 16-byte digest, which
+//! is smaller than its record, and sets a bit in a filter that rules out most keys with one lookup.
+//! It stores one key and no values.
 
 use std::hash::{DefaultHasher, Hasher};
 
 use super::snapshot::SnapshotFault;
 
-/// The keys that have come.
+/// The keys seen so far.
 #[derive(Debug, Default)]
 pub(super) struct KeyOrder {
-    /// The last one that came in its turn.
+    /// The last in-order key.
     last: Option<Vec<u8>>,
-    /// Those that came early: all of them stand behind `last` when they come.
+    /// The early keys. Each sorts after `last` when it arrives.
     early: Digests,
-    marks: Marks,
-    /// Whether the reader knows them by itself.
+    filter: Filter,
+    /// Whether the caller detects duplicate early keys itself.
     is_early_known: bool,
 }
 
-/// Digests of early keys: hash tables, of which each grows by itself, so that no key waits for all
-/// digests to be moved. What is looked for is all of a digest, and its bits are good for a place.
+/// The digests of early keys, sharded into hash tables that grow independently, so that no insert
+/// rehashes all of them. The digest's own bits select the table and the slot.
 #[derive(Debug, Default)]
 struct Digests {
     tables: Vec<Table>,
 }
 
-/// Open addressing; 0 stands for nothing.
+/// An open-addressing table, in which 0 marks an empty slot.
 #[derive(Clone, Debug, Default)]
 struct Table {
-    places: Vec<u128>,
+    slots: Vec<u128>,
     count: usize,
 }
 
 const TABLES: usize = 256;
 
 impl Digests {
-    /// Whether it was not there yet.
+    /// Returns whether the digest is new.
     fn insert(&mut self, digest: u128) -> bool {
         if self.tables.is_empty() {
             self.tables.resize(TABLES, Table::default());
@@ -55,68 +54,67 @@ impl Digests {
 
 impl Table {
     fn insert(&mut self, digest: u128) -> bool {
-        if self.count * 3 >= self.places.len() * 2 {
-            let grown = vec![0; (2 * self.places.len()).max(16)];
-            for old in std::mem::replace(&mut self.places, grown) {
-                if let Err(Some(place)) = self.seek(old) {
-                    self.places[place] = old;
+        if self.count * 3 >= self.slots.len() * 2 {
+            let grown = vec![0; (2 * self.slots.len()).max(16)];
+            for old in std::mem::replace(&mut self.slots, grown) {
+                if let Err(Some(slot)) = self.seek(old) {
+                    self.slots[slot] = old;
                 }
             }
         }
-        let Err(place) = self.seek(digest) else {
+        let Err(slot) = self.seek(digest) else {
             return false;
         };
-        self.places[place.expect("a third of the places is free")] = digest;
+        self.slots[slot.expect("a third of the slots are free")] = digest;
         self.count += 1;
         true
     }
 
-    /// Where a digest is, or else where it would be put: nowhere in a table without places.
+    /// The digest's slot, or else the slot to insert it in, which is `None` if the table has none.
     fn seek(&self, digest: u128) -> Result<usize, Option<usize>> {
-        let Some(last) = self.places.len().checked_sub(1) else {
+        let Some(last) = self.slots.len().checked_sub(1) else {
             return Err(None);
         };
-        let mut place = (digest >> 64) as usize & last;
+        let mut slot = (digest >> 64) as usize & last;
         loop {
-            match self.places[place] {
-                0 => return Err(Some(place)),
-                there if there == digest => return Ok(place),
-                _ => place = (place + 1) & last,
+            match self.slots[slot] {
+                0 => return Err(Some(slot)),
+                there if there == digest => return Ok(slot),
+                _ => slot = (slot + 1) & last,
             }
         }
     }
 }
 
-/// A bit for each value of some bits of a key's hash: set where an early key has it. A million early
-/// keys set a sixteenth of them; keys that are chosen to have the same cost a look at the digests,
-/// as all keys would without this.
+/// A one-hash Bloom filter of the early keys. A million keys set a sixteenth of its bits. Keys
+/// chosen to collide only cost a digest lookup, which every key would need without the filter.
 #[derive(Debug, Default)]
-struct Marks {
-    /// Nothing as long as there is no early key.
+struct Filter {
+    /// Empty until the first early key.
     words: Vec<u64>,
 }
 
-/// As a power of two.
-const MARKS: u32 = 24;
+/// The base-2 logarithm of the filter's size in bits.
+const FILTER_BITS_LOG2: u32 = 24;
 
-impl Marks {
+impl Filter {
     fn set(&mut self, key: &[u8]) {
         if self.words.is_empty() {
-            self.words = vec![0; (1 << MARKS) / u64::BITS as usize];
+            self.words = vec![0; (1 << FILTER_BITS_LOG2) / u64::BITS as usize];
         }
-        let mark = mark(key);
-        self.words[mark / 64] |= 1 << (mark % 64);
+        let bit = filter_bit(key);
+        self.words[bit / 64] |= 1 << (bit % 64);
     }
 
-    /// Whether a key may have been marked; what was is.
+    /// Whether the key may have been added. There are no false negatives.
     fn may_have(&self, key: &[u8]) -> bool {
-        let mark = mark(key);
-        self.words.get(mark / 64).is_some_and(|word| word >> (mark % 64) & 1 == 1)
+        let bit = filter_bit(key);
+        self.words.get(bit / 64).is_some_and(|word| word >> (bit % 64) & 1 == 1)
     }
 }
 
-/// Eight bytes a step; the upper bits of a product depend on all of what is multiplied.
-fn mark(key: &[u8]) -> usize {
+/// Hashes eight bytes per step. It uses the product's upper bits, which depend on all input bits.
+fn filter_bit(key: &[u8]) -> usize {
     const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut hash = key.len() as u64;
     for chunk in key.chunks(8) {
@@ -125,16 +123,16 @@ fn mark(key: &[u8]) -> usize {
         let mixed = (hash ^ u64::from_le_bytes(word)).wrapping_mul(MULTIPLIER);
         hash = mixed ^ (mixed >> 32);
     }
-    (hash.wrapping_mul(MULTIPLIER) >> (u64::BITS - MARKS)) as usize
+    (hash.wrapping_mul(MULTIPLIER) >> (u64::BITS - FILTER_BITS_LOG2)) as usize
 }
 
 impl KeyOrder {
-    /// For a reader that refuses a key that it has: no early key is remembered here.
+    /// For a caller that rejects duplicate keys itself, so early keys are not tracked.
     pub fn of_store() -> KeyOrder {
         KeyOrder { is_early_known: true, ..KeyOrder::default() }
     }
 
-    /// The next record's key.
+    /// Checks the next record's key.
     pub fn check(&mut self, key: &[u8], is_early: bool) -> Result<(), SnapshotFault> {
         if let Some(last) = self.last.as_deref() {
             if key == last {
@@ -148,11 +146,11 @@ impl KeyOrder {
             if self.is_early_known {
                 return Ok(());
             }
-            self.marks.set(key);
+            self.filter.set(key);
             let is_new = self.early.insert(digest(key));
             return if is_new { Ok(()) } else { Err(SnapshotFault::DuplicateKey) };
         }
-        if self.marks.may_have(key) && self.early.contains(digest(key)) {
+        if self.filter.may_have(key) && self.early.contains(digest(key)) {
             return Err(SnapshotFault::DuplicateKey);
         }
         let last = self.last.get_or_insert_default();
@@ -162,7 +160,7 @@ impl KeyOrder {
     }
 }
 
-/// Two keys of one digest would have a good file refused: at this width none ever meet by chance.
+/// A collision would reject a valid file, but 128 bits make an accidental one negligible.
 fn digest(key: &[u8]) -> u128 {
     let half = |salt: u8| {
         let mut hasher = DefaultHasher::new();
@@ -177,7 +175,7 @@ fn digest(key: &[u8]) -> u128 {
 mod tests {
     use super::*;
 
-    /// What becomes of keys, an early one written with a `!`.
+    /// Checks a sequence of keys, in which `!` marks an early one.
     fn check(keys: &[&str]) -> Result<(), SnapshotFault> {
         let mut order = KeyOrder::default();
         keys.iter().try_for_each(|key| {
@@ -187,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn check_wants_each_key_once() {
+    fn check_rejects_duplicate_keys() {
         assert_eq!(check(&["", "a", "!c", "!b", "aa", "!d", "bb"]), Ok(()));
         for twice in [&["a", "a"][..], &["!a", "!a"], &["!b", "a", "b"], &["a", "!a"]] {
             assert_eq!(check(twice), Err(SnapshotFault::DuplicateKey), "{twice:?}");
@@ -195,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn check_knows_each_of_many_early_keys() {
+    fn check_detects_duplicates_among_many_early_keys() {
         let mut order = KeyOrder::default();
         let key = |number: u32| format!("key:{number:06}").into_bytes();
         assert_eq!(order.check(&key(0), false), Ok(()));
@@ -214,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn check_wants_keys_in_order_and_early_ones_before_their_turn() {
+    fn check_rejects_out_of_order_and_late_early_keys() {
         assert_eq!(check(&["b", "a"]), Err(SnapshotFault::OutOfOrder));
         assert_eq!(check(&["b", "!a"]), Err(SnapshotFault::OutOfOrder));
     }
