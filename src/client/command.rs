@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::kv::commands;
-use crate::kv::commands::{Command, Group, Handler};
+use crate::kv::dispatch::ConnectionCommand;
+use crate::kv::dispatch::{Group, Handler, Spec};
+use crate::kv::table::TABLE;
 use crate::proto::args::{Args, push_arg};
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{push_bulk, push_count};
@@ -16,18 +17,18 @@ pub fn encode_command(args: &[impl AsRef<[u8]>], out: &mut Vec<u8>) {
 }
 
 /// Looks up the command. Returns `None` if it is unknown or its arguments are invalid.
-pub(super) fn resolve(args: &[impl AsRef<[u8]>]) -> Option<&'static Command> {
+pub(super) fn resolve(args: &[impl AsRef<[u8]>]) -> Option<&'static Spec> {
     resolve_with(args, |spec, _| spec)
 }
 
 fn resolve_with<T>(
     args: &[impl AsRef<[u8]>],
-    look: impl FnOnce(&'static Command, Args<'_>) -> T,
+    look: impl FnOnce(&'static Spec, Args<'_>) -> T,
 ) -> Option<T> {
     let mut encoded = Vec::new();
     args.iter().for_each(|arg| push_arg(&mut encoded, arg.as_ref()));
     let args = Args::new(u32::try_from(args.len()).ok()?, &encoded);
-    commands::resolve(args).ok().map(|spec| look(spec, args))
+    TABLE.resolve(args).ok().map(|spec| look(spec, args))
 }
 
 /// The keys that a command reads or writes.
@@ -40,17 +41,15 @@ enum Touched {
 }
 
 fn touched(args: &[impl AsRef<[u8]>]) -> Touched {
-    let of_spec = |spec: &'static Command, args: Args<'_>| match spec.handler {
-        Handler::Write { .. } if spec.group == Group::PubSub => Touched::Nothing,
-        Handler::Read { .. } | Handler::Write { .. } if spec.keys.first == 0 => Touched::All,
-        Handler::Read { .. } | Handler::Write { .. } => {
+    let of_spec = |spec: &'static Spec, args: Args<'_>| match spec.handler {
+        Handler::Write(..) if spec.group == Group::PubSub => Touched::Nothing,
+        Handler::Read(..) | Handler::Write(..) if spec.keys.first == 0 => Touched::All,
+        Handler::Read(..) | Handler::Write(..) => {
             Touched::Keys(spec.keys.of(args).map(<[u8]>::to_vec).collect())
         }
         // These execute other commands.
-        Handler::Connection { .. } if spec.name == "exec" || spec.name == "session|do" => {
-            Touched::All
-        }
-        Handler::Connection { .. } | Handler::Container => Touched::Nothing,
+        Handler::Local(ConnectionCommand::Exec | ConnectionCommand::SessionDo) => Touched::All,
+        _ => Touched::Nothing,
     };
     resolve_with(args, of_spec).unwrap_or(Touched::All)
 }
@@ -121,7 +120,7 @@ pub fn is_repeatable(args: &[impl AsRef<[u8]>]) -> bool {
     };
     REPEATABLE.iter().any(|name| arg_is(0, name))
         || REPEATABLE_PAIRS.iter().any(|(name, second)| arg_is(0, name) && arg_is(1, second))
-        || resolve(args).is_some_and(|spec| matches!(spec.handler, Handler::Read { .. }))
+        || resolve(args).is_some_and(|spec| matches!(spec.handler, Handler::Read(..)))
 }
 
 /// The extra reply timeout that a command needs: WAIT waits for its own timeout, and SAVE until a

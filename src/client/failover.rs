@@ -19,9 +19,10 @@ use super::session::{
     Session, gap, has_number, is_node_refusal, is_reply_forgotten, is_session_over,
     may_be_script_error,
 };
-use crate::kv::commands;
-use crate::kv::commands::Flags;
-use crate::kv::commands::data::scoped::Owned;
+use crate::kv::commands::collections::blocking::with_wait;
+use crate::kv::dispatch::Flags;
+use crate::kv::dispatch::logged::Owned;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
@@ -505,9 +506,9 @@ pub(super) fn check_size(args: &[impl AsRef<[u8]>]) -> Result<(), ClientError> {
 
 /// How long the server may wait for data before it replies.
 fn blocking_time(args: &[impl AsRef<[u8]>]) -> Option<Duration> {
-    let command = commands::lookup(args.first()?.as_ref())
+    let command = TABLE
+        .lookup(args.first()?.as_ref())
         .filter(|command| command.flags.contains(Flags::BLOCKING) && command.takes(args.len()))?;
-    let (_, ms) =
-        commands::collections::blocking::awaited(command, Owned::new(command, args).args())?;
+    let ms = with_wait(command, Owned::new(command, args).args(), |wait| wait.timeout_ms)?;
     Some(Duration::from_millis(if ms == 0 { u32::MAX.into() } else { ms.min(u32::MAX.into()) }))
 }

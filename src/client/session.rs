@@ -6,7 +6,7 @@
 use super::command::resolve;
 use super::error::ErrorReply;
 use crate::kv::commands::data::session::{REPLY_FORGOTTEN, SESSION_GAP, SESSION_OVER};
-use crate::kv::commands::{Flags, Group};
+use crate::kv::dispatch::{Flags, Group};
 use crate::proto::frame::SessionMark;
 use crate::types::{RequestSeq, SessionId};
 

@@ -4,16 +4,16 @@
 
 use bytes::Bytes;
 
-use super::commands::data::{scoped, session};
-use super::commands::dispatch::{Executor, Resume, prefetch_keys};
+use super::dispatch::{Executor, Resume, logged, prefetch_keys};
 use super::engine::work::Until;
 use super::error::OUT_OF_MEMORY;
 use super::state::capture::SnapshotProgress;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
+use super::state::scripts::{Limits, Timer};
 use super::state::staged::Staged;
 use super::state::store::Store;
-use super::{commands, script};
+use super::table::TABLE;
 use crate::proto::batch::BatchCommand;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
@@ -119,7 +119,7 @@ impl StateMachine {
         self.store.bound_history(has_subscribers);
     }
 
-    pub(crate) fn configure_scripts(&mut self, limits: script::Limits, timer: script::Timer) {
+    pub(crate) fn configure_scripts(&mut self, limits: Limits, timer: Timer) {
         (self.store.scripts.limits, self.store.scripts.timer) = (limits, timer);
     }
 
@@ -136,12 +136,12 @@ impl StateMachine {
     /// Prefetches up to [`crate::limits::WARMED_KEYS`] keys that these commands will look up.
     /// Changes no state.
     pub fn warm(&self, commands: &[BatchCommand<'_>]) {
-        let in_database_0 = commands.iter().filter(|command| scoped::database(**command) == 0);
+        let in_database_0 = commands.iter().filter(|command| logged::database(**command) == 0);
         prefetch_keys(
             &self.store,
             in_database_0.filter_map(|command| {
-                let command = session::sent(*command);
-                Some((commands::by_code(command.code)?, command.args))
+                let command = logged::sent(*command);
+                Some((TABLE.by_code(command.code)?, command.args))
             }),
         );
     }
@@ -164,25 +164,29 @@ impl StateMachine {
         command: BatchCommand<'_>,
         until: Until,
     ) -> Option<Reply> {
-        let Some(spec) = commands::spec_by_code(command.code) else {
+        let Some(spec) = TABLE.by_code(command.code) else {
             // Gateways send only commands of the active set, and a node that lacks that set exits
             // (`node/replica/versions.rs`). If an unknown command appears anyway, every node skips
             // it.
             return Some(Reply::Error("ERR this version does not know the command".into()));
         };
-        if !spec.command.is_write() {
+        if !spec.is_write() {
             return Some(Reply::Error("ERR a batch carries only writes".into()));
         }
         // A transaction or a script is one command here, so it is admitted or refused whole.
         if self.store.is_full()
             && self.unfinished.is_none()
-            && spec.command.grows(command.args)
-            && session::mark(command)
+            && TABLE.grows(spec, command.args)
+            && logged::mark(command)
                 .is_none_or(|mark| self.store.sessions.is_new(mark, self.store.clock()))
         {
             return Some(Reply::Error(OUT_OF_MEMORY.into()));
         }
-        Executor::for_log(&mut self.store, until).run(spec, command.args, &mut self.unfinished)
+        Executor::for_log(&TABLE, &mut self.store, until).run(
+            spec,
+            command.args,
+            &mut self.unfinished,
+        )
     }
 
     /// Starts a snapshot of the current state and appends the file's first bytes to `out`. Must be

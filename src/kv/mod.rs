@@ -1,21 +1,27 @@
 //! The state machine and its commands, without I/O or knowledge of Raft.
 //!
-//! From the bottom up: `engine` stores records, `state` is the replicated state, `commands` read
-//! and change it, and [`machine`] applies log entries.
+//! Each of these imports only from those before it: `engine` stores records, `state` is the
+//! replicated state, `dispatch` says what a command is and runs one, `acl` checks permissions,
+//! `script` and `commands` have the handlers, `table` lists them, and [`machine`] applies log
+//! entries.
 
 pub(crate) mod acl;
 pub(crate) mod commands;
 mod compat;
+pub(crate) mod dispatch;
 pub(crate) mod engine;
 pub mod error;
 pub mod glob;
+pub mod introspection;
 pub mod loader;
 pub mod machine;
-#[doc(hidden)]
+pub mod manual;
 pub mod rng;
 pub(crate) mod script;
 pub(crate) mod state;
+pub(crate) mod table;
+pub(crate) mod trial;
 mod unsupported;
+pub(crate) mod versions;
 
-#[doc(hidden)]
 pub use compat::*;

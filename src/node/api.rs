@@ -12,10 +12,10 @@ use super::{Node, Verdict};
 use crate::config::Settings;
 use crate::config::settings::Changes;
 use crate::kv::acl;
-use crate::kv::commands::versions::Build;
-use crate::kv::commands::{NEVER_LOGGED, introspection};
 use crate::kv::machine::StateMachine;
 use crate::kv::script::Timer;
+use crate::kv::table::TABLE;
+use crate::kv::versions::Build;
 use crate::proto::entry::Entry;
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::raft::Raft;
@@ -129,9 +129,9 @@ impl Node {
     /// set-up.
     pub(crate) fn can_reconnect(&self, id: ClientId, is_urgent: bool) -> bool {
         self.backend.clients.get(id).is_some_and(|client| {
-            let last = introspection::find(client.last_command.as_bytes());
-            let is_set_up = client.last_command == "exec"
-                || last.is_some_and(|command| command.code != NEVER_LOGGED);
+            let last = TABLE.find(client.last_command.as_bytes());
+            let is_set_up =
+                client.last_command == "exec" || last.is_some_and(|command| command.is_data());
             let is_in_transaction =
                 client.block.queued().is_some() || !client.block.watched.is_empty();
             !is_in_transaction && (is_set_up || is_urgent) && !client.is_http

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::backend::Backend;
 use super::notes;
-use crate::kv::commands::{self, Command, ConnectionCommand};
+use crate::kv::dispatch::{ConnectionCommand, Spec};
+use crate::kv::dispatch::{Extension, Handler};
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
@@ -52,17 +54,18 @@ impl Census {
 }
 
 /// The plain command, and whether it is about shard channels.
-pub fn kind(command: &Command) -> Option<(ConnectionCommand, bool)> {
-    let name = command.name.strip_prefix("pubsub|")?;
-    match name.trim_start_matches("shard") {
-        "channels" => Some((ConnectionCommand::PubSubChannels, name.starts_with("shard"))),
-        "numsub" => Some((ConnectionCommand::PubSubNumSub, name.starts_with("shard"))),
-        _ => None,
-    }
+pub fn kind(command: &Spec) -> Option<(ConnectionCommand, bool)> {
+    let (command, is_sharded) = match command.handler {
+        Handler::Local(command) => (command, false),
+        Handler::Extended(Extension::Sharded(command)) => (command, true),
+        _ => return None,
+    };
+    matches!(command, ConnectionCommand::PubSubChannels | ConnectionCommand::PubSubNumSub)
+        .then_some((command, is_sharded))
 }
 
 fn local(backend: &Backend, args: Args<'_>) -> Option<(bool, Reply)> {
-    let (command, is_sharded) = kind(commands::resolve(args).ok()?)?;
+    let (command, is_sharded) = kind(TABLE.resolve(args).ok()?)?;
     Some((
         command == ConnectionCommand::PubSubNumSub,
         backend.subscriptions.audience(is_sharded).census(command, args, backend.replica.store()),

@@ -23,6 +23,9 @@ const COUNT_AT: usize = 41;
 const HEADER_BYTES: usize = 45;
 const COMMAND_HEADER_BYTES: usize = 10;
 
+/// The code of commands that never enter the log.
+pub const NEVER_LOGGED: u16 = 0;
+
 /// The code of the command that changes users. Recovery looks for it, so it is never wrapped.
 pub(crate) const ACL_CODE: u16 = 104;
 

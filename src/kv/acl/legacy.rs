@@ -1,9 +1,8 @@
 //! How permissions differed before command set 4. Entries of those sets are still checked this way,
 //! so that every node applies them as the release that logged them did.
 
-use crate::kv::commands::call::is;
-use crate::kv::commands::collections::syntax::float;
-use crate::kv::commands::{Access, Command};
+use crate::kv::dispatch::args::{float, is};
+use crate::kv::dispatch::{Access, Spec};
 use crate::proto::args::Args;
 
 /// Whether a logged command was in a category, where that has changed.
@@ -16,7 +15,7 @@ pub(super) fn is_in_category(command: &str, category: &str) -> Option<bool> {
 }
 
 /// The access that a command needed to a key for which it now declares `access`.
-pub(super) fn access(command: &Command, args: Args<'_>, access: Access) -> Access {
+pub(super) fn access(command: &Spec, args: Args<'_>, access: Access) -> Access {
     let mut options = args.iter().skip(2).take_while(|word| float(word).is_none());
     match (command.name, access) {
         ("xclaim" | "xautoclaim" | "xreadgroup", _) => Access::ReadWrite,
@@ -28,11 +27,12 @@ pub(super) fn access(command: &Command, args: Args<'_>, access: Access) -> Acces
 
 #[cfg(test)]
 mod tests {
-    use crate::kv::acl::User;
-    use crate::kv::commands::data::scoped::Owned;
-    use crate::kv::commands::{self, lookup};
+    use crate::kv::acl::{Context, User};
+    use crate::kv::dispatch::HELP;
+    use crate::kv::dispatch::logged::Owned;
     use crate::kv::state::scope::Scope;
     use crate::kv::state::store::Store;
+    use crate::kv::table::TABLE;
     use crate::types::CommandSet;
 
     #[test]
@@ -59,12 +59,13 @@ mod tests {
         ];
         for (rules, line, is_now_allowed) in cases {
             let user = User::decode(format!("0 on {rules}").as_bytes());
-            let call = Owned::new(lookup(b"ping").unwrap(), line.split(' '));
-            let command = commands::resolve(call.args()).unwrap();
+            let call = Owned::new(&HELP, line.split(' '));
+            let command = TABLE.resolve(call.args()).unwrap();
             let verdicts = [CommandSet::THIRD, CommandSet::FOURTH].map(|set| {
                 let mut store = Store::new();
                 store.raise(set);
-                user.check(&store, Scope::default(), command, call.args()).is_ok()
+                let context = Context { table: &TABLE, store: &store, scope: Scope::default() };
+                context.check(&user, command, call.args()).is_ok()
             });
             assert_eq!(verdicts, [!is_now_allowed, is_now_allowed], "{rules}: {line}");
         }

@@ -1,8 +1,7 @@
-//! Redis ACLs: the replicated users, and what each of them may do.
+//! Redis ACLs: what each user may do.
 
 mod legacy;
 mod permissions;
-mod user;
 
-pub use permissions::{Denial, check};
-pub use user::{CATEGORIES, DEFAULT, NO_FILE, RECOVERY, User, Users};
+pub use crate::kv::state::user::{CATEGORIES, DEFAULT, NO_FILE, RECOVERY, User, Users};
+pub use permissions::{Context, Denial, is_sentinel_channel};

@@ -3,18 +3,31 @@
 
 use std::sync::Arc;
 
-use super::{User, legacy};
-use crate::kv::commands::data::{lease, session, transaction, txn};
-use crate::kv::commands::server::{pubsub, tracking};
-use crate::kv::commands::{self, Access, Command, Flags, Target, introspection};
+use super::{DEFAULT, User, legacy};
+use crate::kv::dispatch::clauses::{self, Test};
+use crate::kv::dispatch::logged::{self, Logged};
+use crate::kv::dispatch::{Access, Channels, Flags, HELP, Spec, Stop, Table, Target, Trait};
 use crate::kv::glob;
-use crate::kv::state::scope::Scope;
+use crate::kv::state::scope::{SESSION_OWNERS, Scope};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::args::Args;
-use crate::proto::batch::BatchCommand;
+use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Reply, escape_echo};
-use crate::types::CommandSet;
+use crate::types::{CommandSet, SessionId};
+
+/// The channels on which Sentinel clients expect to hear only from a Sentinel.
+const SENTINEL_CHANNELS: &str = "\
+    +switch-master +sdown -sdown +odown -odown +slave +sentinel -dup-sentinel +reboot \
+    +reset-master +new-epoch +try-failover +elected-leader +failover-end \
+    +failover-end-for-timeout +promoted-slave +selected-slave +convert-to-slave \
+    +fix-slave-config +role-change -role-change +slave-reconf-sent +slave-reconf-inprog \
+    +slave-reconf-done +replica-reconf-done +tilt -tilt +monitor -monitor __sentinel__:hello";
+
+pub fn is_sentinel_channel(name: &[u8]) -> bool {
+    matches!(name, [b'+' | b'-' | b'_', ..])
+        && SENTINEL_CHANNELS.split(' ').any(|reserved| reserved.as_bytes() == name)
+}
 
 /// What was denied, and its name.
 #[derive(Debug, Clone, PartialEq)]
@@ -25,11 +38,21 @@ pub struct Denial {
 
 impl Denial {
     pub fn reply(&self) -> Reply {
+        Reply::Error(self.message().into())
+    }
+
+    fn message(&self) -> String {
         let action = match self.reason {
             "command" => format!("run the '{}' command", self.object),
             kind => format!("access one of the {kind}s used as arguments"),
         };
-        Reply::Error(format!("NOPERM this user has no permissions to {action}").into())
+        format!("NOPERM this user has no permissions to {action}")
+    }
+}
+
+impl From<Denial> for Stop {
+    fn from(denial: Denial) -> Stop {
+        denial.message().into()
     }
 }
 
@@ -41,149 +64,187 @@ fn require(is_allowed: bool, reason: &'static str, object: &[u8]) -> Result<(), 
     }
 }
 
-/// A deleted or disabled user may do nothing.
-pub fn check(
-    user: Option<&Arc<User>>,
-    store: &Store,
-    scope: Scope,
-    command: &Command,
-    args: Args<'_>,
-) -> Result<(), Denial> {
-    match user.filter(|user| user.is_enabled) {
-        Some(user) => user.check(store, scope, command, args),
-        None => require(false, "command", command.name.as_bytes()),
-    }
+/// What a check depends on besides the user and the command.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    pub table: &'a Table,
+    pub store: &'a Store,
+    pub scope: Scope,
 }
 
-impl User {
-    pub fn check(
-        &self,
-        store: &Store,
-        scope: Scope,
-        command: &Command,
+impl Context<'_> {
+    /// Like [`Context::check`], but a deleted or disabled user may do nothing.
+    pub fn check_enabled(
+        self,
+        user: Option<&Arc<User>>,
+        spec: &Spec,
         args: Args<'_>,
     ) -> Result<(), Denial> {
-        if self.has_all_commands
-            && self.commands.is_empty()
-            && self.has_all_keys()
-            && self.channels == ["*"]
+        match user.filter(|user| user.is_enabled) {
+            Some(user) => self.check(user, spec, args),
+            None => require(false, "command", spec.name.as_bytes()),
+        }
+    }
+
+    /// Checks a command, and every command that it carries, against a user's rules.
+    pub fn check(self, user: &User, spec: &Spec, args: Args<'_>) -> Result<(), Denial> {
+        if user.has_all_commands
+            && user.commands.is_empty()
+            && user.has_all_keys()
+            && user.channels == ["*"]
         {
             return Ok(());
         }
-        if let Some(owner) = session::owner(store, command, args) {
-            require(owner == self.name.as_bytes(), "session", b"")?;
+        if let Some(owner) = self.session_owner(spec, args) {
+            require(owner == user.name.as_bytes(), "session", b"")?;
+        }
+        let sent = logged::sent(spec.logged(args));
+        if sent.code != spec.code {
+            let inner = self.table.by_code(sent.code);
+            return inner.map_or(Ok(()), |inner| self.check(user, inner, sent.args));
         }
         let mut result = Ok(());
-        let mut nested = |command: &Command, args: Args<'_>| {
+        self.table.visit_carried(sent, &mut |inner, args| {
             if result.is_ok() {
-                result = self.check(store, scope, command, args);
+                result = self.check(user, inner, args);
             }
-        };
-        let sent = session::sent(BatchCommand { code: command.code, args });
-        if sent.code != command.code {
-            commands::by_code(sent.code).into_iter().for_each(|inner| nested(inner, sent.args));
+        });
+        if logged::is_exec(spec.code) {
             return result;
         }
-        if transaction::is_composite(command.code) {
-            transaction::each_command(args, &mut nested);
-            return result;
+        if let Some(governing) = self.governing_command(spec) {
+            self.require_command(user, governing, args)?;
         }
-        if command.code == txn::CODE {
-            txn::each_command(args, &mut nested);
+        if !self.is_legacy() {
+            self.check_implied_commands(user, spec, args)?;
         }
-        let is_legacy = store.command_set() < CommandSet::FOURTH;
-        if let Some(governing) = governing_command(scope, command) {
-            self.require_command(governing, args, is_legacy)?;
+        if let Some(usage) = spec.channels {
+            let publishes = matches!(usage, Channels::Publish | Channels::PublishShard);
+            for name in args.iter().skip(1).take(if publishes { 1 } else { usize::MAX }) {
+                require(user.may_use_channel(self.table, usage, name), "channel", name)?;
+            }
         }
-        if !is_legacy {
-            self.check_implied_commands(scope, command, args)?;
-        }
-        self.check_channels(command, args)?;
-        if !self.has_all_keys() {
-            visit_targets(store, command, args, &mut |target, access| {
+        if !user.has_all_keys() {
+            self.visit_targets(spec, args, &mut |target, access| {
                 let (Target::Key(name) | Target::Prefix(name) | Target::Range(name, _)) = target;
-                let access = if is_legacy { legacy::access(command, args, access) } else { access };
+                let access =
+                    if self.is_legacy() { legacy::access(spec, args, access) } else { access };
                 if result.is_ok() {
-                    result = require(self.may_access(target, access), "key", name);
+                    result = require(user.may_access(target, access), "key", name);
                 }
             });
         }
         result
     }
 
-    /// The part of the check that only the receiving node makes, because it depends on which commands
-    /// this build has: a session can evict others, so it is only for users who can write.
-    pub fn check_session_use(&self, command: &Command) -> Result<(), Denial> {
-        let is_allowed = !matches!(command.name, "session|open" | "session|close")
-            || commands::all()
-                .flat_map(|command| command.subcommands.iter().chain([command]))
-                .any(|command| command.is_write() && self.may_run(command, None));
-        require(is_allowed, "command", command.name.as_bytes())
+    fn is_legacy(self) -> bool {
+        self.store.command_set() < CommandSet::FOURTH
     }
 
-    fn require_command(
-        &self,
-        command: &Command,
-        args: Args<'_>,
-        is_legacy: bool,
-    ) -> Result<(), Denial> {
-        if command.name == "help" {
-            let name = commands::full_name(command, args);
-            let is_in =
-                |category: &str| introspection::help_categories(name).any(|it| it == category);
-            return require(self.may_run_named(name, None, is_in), "command", name.as_bytes());
+    /// The user whose open session this command uses or closes.
+    fn session_owner(&self, spec: &Spec, args: Args<'_>) -> Option<&[u8]> {
+        let id = match Logged::decode(spec.logged(args)) {
+            Logged::InSession { mark, .. } => mark.session,
+            _ if spec.has(Trait::NamesSession) => {
+                SessionId(parse_integer(args.get(2)?)?.try_into().ok()?)
+            }
+            _ => return None,
+        };
+        let owner = || self.store.internal(SESSION_OWNERS, &id.0.to_le_bytes());
+        self.store.sessions.contains(id).then(|| owner().unwrap_or(DEFAULT.as_bytes()))
+    }
+
+    /// The command whose permission is needed; `None` if every user has it.
+    fn governing_command(self, spec: &Spec) -> Option<&Spec> {
+        if self.scope.is_http && spec.has(Trait::GetOverHttp) {
+            return self.table.lookup(b"get");
+        }
+        let is_unrestricted = spec.has(Trait::Unrestricted)
+            || self.scope.is_http && spec.has(Trait::UnrestrictedOverHttp)
+            || spec.flags.contains(Flags::NO_AUTH);
+        (!is_unrestricted).then_some(spec)
+    }
+
+    fn require_command(self, user: &User, spec: &Spec, args: Args<'_>) -> Result<(), Denial> {
+        if std::ptr::eq(spec, &HELP) {
+            let name = self.table.full_name(spec, args);
+            let container = self.table.lookup(args.get(0).unwrap_or_default()).unwrap_or(spec);
+            let is_in = |category: &str| container.is_help_in_category(category);
+            return require(user.may_run_named(name, None, is_in), "command", name.as_bytes());
         }
         let is_in = |category: &str| {
-            legacy::is_in_category(command.name, category)
-                .filter(|_| is_legacy)
-                .unwrap_or_else(|| introspection::categories(command).any(|own| own == category))
+            legacy::is_in_category(spec.name, category)
+                .filter(|_| self.is_legacy())
+                .unwrap_or_else(|| spec.is_in_category(category))
         };
-        let is_allowed = self.may_run_named(command.name, args.get(1), is_in);
-        require(is_allowed, "command", command.name.as_bytes())
+        require(user.may_run_named(spec.name, args.get(1), is_in), "command", spec.name.as_bytes())
     }
 
     /// A request that can do the work of a Redis command needs that command's permission too.
     fn check_implied_commands(
-        &self,
-        scope: Scope,
-        command: &Command,
+        self,
+        user: &User,
+        spec: &Spec,
         args: Args<'_>,
     ) -> Result<(), Denial> {
+        let Context { table, scope, .. } = self;
         let require_one_of = |names: &[&str], first_arg: Option<&[u8]>| {
-            let is_allowed = names.iter().any(|name| self.may_run_by_name(name, first_arg));
+            let is_allowed = names.iter().any(|name| user.may_run_by_name(table, name, first_arg));
             require(is_allowed, "command", names[0].as_bytes())
         };
         if scope.is_http && scope.database > 0 {
             require_one_of(&["select"], Some(scope.database.to_string().as_bytes()))?;
         }
-        match command.name {
-            "txn" => txn::conditions(args).try_for_each(|(key, tests_value)| {
-                match (tests_value, scope.is_http) {
-                    (true, false) => require_one_of(&["get"], Some(key)),
-                    (true, true) => require_one_of(&["get", "cas"], Some(key)),
-                    (false, false) => require_one_of(&["get", "exists"], Some(key)),
-                    // A conditional DELETE reveals no more than DEL's reply.
-                    (false, true) => Ok(()),
-                }
-            }),
-            "kdel" => match (args.get(1).unwrap_or_default(), args.get(2).unwrap_or_default()) {
-                ([first, ..], end @ [_, ..]) if *first == u8::MAX || *end <= [first + 1][..] => {
-                    Ok(())
-                }
-                // The range is not within one prefix.
-                _ => require_one_of(&["flushdb"], None),
-            },
-            _ => Ok(()),
+        if let Some(name) = spec.implied.and_then(|implied| implied(args)) {
+            require_one_of(&[name], None)?;
+        }
+        if spec.code != logged::TXN {
+            return Ok(());
+        }
+        clauses::conditions(args).try_for_each(|(key, test)| match (test, scope.is_http) {
+            (Test::Value(_), false) => require_one_of(&["get"], Some(key)),
+            (Test::Value(_), true) => require_one_of(&["get", "cas"], Some(key)),
+            (_, false) => require_one_of(&["get", "exists"], Some(key)),
+            // A conditional DELETE reveals no more than DEL's reply.
+            (_, true) => Ok(()),
+        })
+    }
+
+    /// Visits the keys, ranges and prefixes on which a command needs a permission.
+    fn visit_targets(self, spec: &Spec, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Access)) {
+        if let Some(permissions) = spec.permissions {
+            return permissions(self.store, args, visit);
+        }
+        if spec.code != logged::TXN {
+            return self.table.visit_targets(spec, args, visit);
+        }
+        // The commands inside it are checked on their own.
+        clauses::conditions(args).for_each(|(key, _)| visit(Target::Key(key), Access::Read));
+        if self.is_legacy() {
+            self.table.visit_carried(spec.logged(args), &mut |inner, args| {
+                self.table.visit_targets(inner, args, &mut |target, access| {
+                    visit(target, legacy::access(inner, args, access))
+                })
+            });
         }
     }
+}
 
-    pub fn may_run(&self, command: &Command, first_arg: Option<&[u8]>) -> bool {
-        let is_in = |category: &str| introspection::categories(command).any(|own| own == category);
-        self.may_run_named(command.name, first_arg, is_in)
+impl User {
+    /// The part of the check that only the receiving node makes, because it depends on which commands
+    /// this build has: a session can evict others, so it is only for users who can write.
+    pub fn check_session_use(&self, table: &Table, spec: &Spec) -> Result<(), Denial> {
+        let is_allowed = !spec.has(Trait::ManagesSessions)
+            || table.with_subcommands().any(|spec| spec.is_write() && self.may_run(spec, None));
+        require(is_allowed, "command", spec.name.as_bytes())
     }
 
-    pub fn may_run_by_name(&self, name: &str, first_arg: Option<&[u8]>) -> bool {
-        introspection::find(name.as_bytes()).is_some_and(|command| self.may_run(command, first_arg))
+    pub fn may_run(&self, spec: &Spec, first_arg: Option<&[u8]>) -> bool {
+        self.may_run_named(spec.name, first_arg, |category| spec.is_in_category(category))
+    }
+
+    pub fn may_run_by_name(&self, table: &Table, name: &str, first_arg: Option<&[u8]>) -> bool {
+        table.find(name.as_bytes()).is_some_and(|spec| self.may_run(spec, first_arg))
     }
 
     fn may_run_named(
@@ -242,114 +303,15 @@ impl User {
 
     /// As in Redis, a subscription to a pattern needs exactly that pattern. A Sentinel client may
     /// also hear what a Sentinel would announce.
-    pub fn may_use_channel(&self, command: &str, name: &[u8]) -> bool {
-        let is_pattern = command == "psubscribe";
+    pub fn may_use_channel(&self, table: &Table, usage: Channels, name: &[u8]) -> bool {
+        let is_pattern = usage == Channels::SubscribePattern;
         let is_granted = self.channels.iter().map(String::as_bytes).any(|own| {
             own == b"*"
                 || if is_pattern { own == name } else { glob::matches_counted(own, name, &mut 0) }
         });
         is_granted
-            || command == "subscribe"
-                && pubsub::is_sentinel_channel(name)
-                && self.may_run_by_name("sentinel|get-master-addr-by-name", None)
-    }
-
-    fn check_channels(&self, command: &Command, args: Args<'_>) -> Result<(), Denial> {
-        let count = match command.name {
-            "publish" | "spublish" => 1,
-            "subscribe" | "ssubscribe" | "psubscribe" => usize::MAX,
-            _ => 0,
-        };
-        args.iter()
-            .skip(1)
-            .take(count)
-            .try_for_each(|name| require(self.may_use_channel(command.name, name), "channel", name))
-    }
-}
-
-/// The command whose permission is needed; `None` if every user has it.
-fn governing_command(scope: Scope, command: &Command) -> Option<&Command> {
-    match command.name {
-        // Sessions only make other commands safe to retry; see `check_session_use`.
-        "session|open" | "session|close" | "raft|health" => None,
-        "txn" | "ping" if scope.is_http => None,
-        "kinfo" | "getrev" | "pttl" if scope.is_http => commands::lookup(b"get"),
-
-        _ => Some(command).filter(|command| !command.flags.contains(Flags::NO_AUTH)),
-    }
-}
-
-/// The declared targets, and what a command reaches without naming it.
-fn visit_targets(
-    store: &Store,
-    command: &Command,
-    args: Args<'_>,
-    visit: &mut dyn FnMut(Target<'_>, Access),
-) {
-    let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-    let everything = Target::Prefix(b"");
-    match command.name {
-        "flushall" | "flushdb" => visit(everything, Access::Write),
-        "swapdb" => visit(everything, Access::ReadWrite),
-        "randomkey" | "monitor" | "raft|export" | "slowlog|get" => visit(everything, Access::Read),
-        "keys" | "scan" => {
-            let options = args.iter().zip(args.iter().skip(1)).step_by(2);
-            let pattern = options
-                .filter(|(name, _)| is(name, "keys") || is(name, "match"))
-                .last()
-                .unwrap_or_default()
-                .1;
-            visit(Target::Prefix(&glob::literal_prefix(pattern)), Access::Read);
-        }
-        "set" => {
-            // Attaching a key to another user's lease would keep that user from renewing it.
-            let lease = commands::data::set::lease(args)
-                .and_then(|id| store.leases().get(id, store.clock()));
-            lease
-                .and_then(|lease| lease.keys.first())
-                .inspect(|key| visit(Target::Key(store.split(key).1), Access::Write));
-            let reads = commands::data::set::reads_value(args);
-            visit(
-                Target::Key(args.get(1).unwrap_or_default()),
-                if reads { Access::ReadWrite } else { Access::Write },
-            );
-        }
-        // The commands inside it are checked on their own.
-        "txn" => {
-            txn::conditions(args).for_each(|(key, _)| visit(Target::Key(key), Access::Read));
-            if store.command_set() < CommandSet::FOURTH {
-                txn::each_command(args, &mut |inner, args| {
-                    commands::visit_targets(inner, args, &mut |target, access| {
-                        visit(target, legacy::access(inner, args, access))
-                    })
-                });
-            }
-        }
-        "client|tracking" => {
-            if let Ok(Some(tracking)) = tracking::parse(args)
-                && tracking.mode == tracking::Mode::Broadcast
-            {
-                tracking
-                    .prefixes
-                    .iter()
-                    .for_each(|prefix| visit(Target::Prefix(prefix), Access::Read));
-                if tracking.prefixes.is_empty() {
-                    visit(everything, Access::Read);
-                }
-            }
-        }
-        "lease|keepalive" | "lease|revoke" | "lease|ttl" | "lease|attach" => {
-            commands::visit_targets(command, args, &mut |target, access| visit(target, access));
-            let lease = lease::lease_id(args.get(2))
-                .ok()
-                .and_then(|id| store.leases().get(id, store.clock()));
-            for key in lease.iter().flat_map(|lease| &lease.keys) {
-                visit(
-                    Target::Key(store.split(key).1),
-                    if command.is_write() { Access::Write } else { Access::Read },
-                );
-            }
-        }
-        _ => commands::visit_targets(command, args, &mut |target, access| visit(target, access)),
+            || usage == Channels::Subscribe
+                && is_sentinel_channel(name)
+                && self.may_run_by_name(table, "sentinel|get-master-addr-by-name", None)
     }
 }

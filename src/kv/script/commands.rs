@@ -5,71 +5,88 @@ use bytes::Bytes;
 use super::cache::{self, Change};
 use super::host::{Host, Script};
 use super::lua::Run;
-use super::outcome::Replay;
-use super::{Stop, Timer, Usage, shebang};
-use crate::kv::commands::call::{self, Call, Outcome, Words, ensure};
-use crate::kv::commands::collections::syntax::counted_keys;
-use crate::kv::commands::data::scoped;
-use crate::kv::commands::dispatch::{Executor, Progress, Resume, SliceResult};
-use crate::kv::commands::{self, Flags, Group, Keys, Spec};
-use crate::kv::error::CommandError;
+use super::outcome::{self, Replay};
+use super::{Timer, shebang};
+use crate::kv::dispatch::Executor;
+use crate::kv::dispatch::logged::{self, Logged};
+use crate::kv::dispatch::prelude::*;
+use crate::kv::state::scripts::{Halt, Usage};
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
-use crate::proto::integer::parse_integer;
-use crate::proto::reply::{Reply, escape_echo};
+use crate::proto::reply::escape_echo;
 use crate::types::Revision;
 
-/// The commands that have an outcome.
-pub(super) const CODES: std::ops::RangeInclusive<u16> = 110..=114;
-pub(in crate::kv) const RESOLVED_CODE: u16 = 117;
+pub const EVAL: u16 = 110;
 
-const fn scripting(spec: Spec) -> Spec {
-    spec.keys(Keys::NONE)
+pub const COMMANDS: &[Spec] = &[
+    Spec::new("eval", -3, Write(EVAL, SET_3, |call, args| run(call, args, Named::BySource)))
         .group(Group::Scripting)
-        .with(Flags::NOSCRIPT)
+        .with(&[Flags::NOSCRIPT])
+        .targets(counted_keys::<2, true>)
+        .marked(Trait::RunsScript)
+        .doc(
+            "script numkeys [key ...] [arg ...]",
+            "Run a Lua script atomically",
+            "The script's result.",
+        )
         .complexity("Depends on the script.")
-}
-
-const BY_SOURCE: &str = "script numkeys [key ...] [arg ...]";
-const BY_DIGEST: &str = "sha1 numkeys [key ...] [arg ...]";
-const RESULT: &str = "The script's result.";
-
-pub const COMMANDS: &[Spec] =
-    &[
-        scripting(call::sliced_write("eval", 110, -3, run))
-            .targets(counted_keys::<2, true>)
-            .doc(BY_SOURCE, "Run a Lua script atomically", RESULT)
-            .differs("A script that exceeds a limit or is killed has no effect."),
-        scripting(call::sliced_write("evalsha", 111, -3, run))
-            .targets(counted_keys::<2, true>)
-            .doc(BY_DIGEST, "Run a cached script", RESULT)
-            .errors("`NOSCRIPT ...`"),
-        scripting(call::sliced_read("eval_ro", 112, -3, run))
-            .targets(counted_keys::<2, false>)
-            .doc(BY_SOURCE, "Run a read-only script on this node", RESULT)
-            .differs("The script is not cached."),
-        scripting(call::sliced_read("evalsha_ro", 113, -3, run))
-            .targets(counted_keys::<2, false>)
-            .doc(BY_DIGEST, "Run a cached read-only script on this node", RESULT),
-    ];
-pub const LOAD: Spec = scripting(call::sliced_write("script|load", 114, 3, run))
-    .doc("script", "Cache a script on all nodes", "Its SHA-1 digest.")
-    .differs("The cache is durable.");
-pub const EXISTS: Spec = scripting(call::read("script|exists", 115, -3, exists)).doc(
-    "sha1 [sha1 ...]",
-    "Test whether scripts are cached",
-    "1 or 0 per digest.",
-);
-pub const FLUSH: Spec = scripting(call::write("script|flush", 116, -2, flush)).doc(
-    "[ASYNC | SYNC]",
-    "Empty the script cache",
-    "`OK`",
-);
+        .differs("A script that exceeds a limit or is killed has no effect."),
+    Spec::new("evalsha", -3, Write(111, SET_3, |call, args| run(call, args, Named::ByDigest)))
+        .group(Group::Scripting)
+        .with(&[Flags::NOSCRIPT])
+        .targets(counted_keys::<2, true>)
+        .marked(Trait::RunsScript)
+        .doc("sha1 numkeys [key ...] [arg ...]", "Run a cached script", "The script's result.")
+        .complexity("Depends on the script.")
+        .errors("`NOSCRIPT ...`"),
+    Spec::new("eval_ro", -3, Read(112, SET_3, |call, args| run(call, args, Named::BySource)))
+        .group(Group::Scripting)
+        .with(&[Flags::NOSCRIPT])
+        .targets(counted_keys::<2, false>)
+        .marked(Trait::RunsScript)
+        .doc(
+            "script numkeys [key ...] [arg ...]",
+            "Run a read-only script on this node",
+            "The script's result.",
+        )
+        .complexity("Depends on the script.")
+        .differs("The script is not cached."),
+    Spec::new("evalsha_ro", -3, Read(113, SET_3, |call, args| run(call, args, Named::ByDigest)))
+        .group(Group::Scripting)
+        .with(&[Flags::NOSCRIPT])
+        .targets(counted_keys::<2, false>)
+        .marked(Trait::RunsScript)
+        .doc(
+            "sha1 numkeys [key ...] [arg ...]",
+            "Run a cached read-only script on this node",
+            "The script's result.",
+        )
+        .complexity("Depends on the script."),
+];
+pub const LOAD: Spec =
+    Spec::new("script|load", 3, Write(114, SET_3, |call, args| run(call, args, Named::ToLoad)))
+        .group(Group::Scripting)
+        .with(&[Flags::NOSCRIPT])
+        .marked(Trait::RunsScript)
+        .doc("script", "Cache a script on all nodes", "Its SHA-1 digest.")
+        .complexity("Depends on the script.")
+        .differs("The cache is durable.");
+pub const EXISTS: Spec = Spec::new("script|exists", -3, Read(115, SET_3, exists))
+    .group(Group::Scripting)
+    .with(&[Flags::NOSCRIPT])
+    .doc("sha1 [sha1 ...]", "Test whether scripts are cached", "1 or 0 per digest.")
+    .complexity("Depends on the script.");
+pub const FLUSH: Spec = Spec::new("script|flush", -2, Write(116, SET_3, flush))
+    .group(Group::Scripting)
+    .with(&[Flags::NOSCRIPT])
+    .doc("[ASYNC | SYNC]", "Empty the script cache", "`OK`")
+    .complexity("Depends on the script.");
 /// A command together with the outcomes of its scripts.
-pub const INTERNAL: &[Spec] = &[Spec::wrapper("script|resolved", RESOLVED_CODE, resolved)];
+pub const INTERNAL: &[Spec] =
+    &[Spec::new("script|resolved", -1, Write(logged::RESOLVED, SET_3, resolved))];
 
-fn exists(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn exists(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     Ok(Reply::Array(
         args[1..]
             .iter()
@@ -82,18 +99,25 @@ fn exists(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     ))
 }
 
-fn flush(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let is_valid = args.len() <= 2
-        && args[1..].iter().all(|mode| call::is(mode, "sync") || call::is(mode, "async"));
+fn flush(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let is_valid =
+        args.len() <= 2 && args[1..].iter().all(|mode| is(mode, "sync") || is(mode, "async"));
     ensure(is_valid, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")?;
     cache::clear(call.store_mut());
     Ok(Reply::OK)
 }
 
-/// A script command that continues in a later turn.
-#[derive(Debug)]
-pub struct InProgress(State);
+/// How a command names its script.
+#[derive(Clone, Copy, PartialEq)]
+enum Named {
+    BySource,
+    ByDigest,
+    /// By its source, to cache it without running it.
+    ToLoad,
+}
 
+/// A script command that continues in a later turn.
 #[derive(Debug)]
 enum State {
     /// The script's digest, and the store's revision before it.
@@ -112,24 +136,20 @@ struct Invocation<'a> {
 }
 
 impl<'a> Invocation<'a> {
-    fn parse(spec: &Spec, args: Args<'a>) -> Result<Invocation<'a>, Reply> {
-        let (command, error) = (&spec.command, |text: &'static str| Reply::Error(text.into()));
+    fn parse(call: &Call<'_>, args: Args<'a>, named: Named) -> Outcome<Invocation<'a>> {
         let (Some(first), Some(second), true) =
-            (args.get(1), args.get(2), command.takes(args.len()))
+            (args.get(1), args.get(2), call.spec.takes(args.len()))
         else {
-            return Err(CommandError::WrongArity(command.name).reply());
+            return Err(call.wrong_arity());
         };
-        let (is_by_digest, is_read_only) =
-            (command.name.starts_with("evalsha"), !command.is_write());
-        if command.code == LOAD.command.code {
+        let (is_by_digest, is_read_only) = (named == Named::ByDigest, !call.spec.is_write());
+        if named == Named::ToLoad {
             return Ok(Invocation { name: second, is_by_digest, is_read_only, arguments: None });
         }
-        let keys = parse_integer(second).ok_or_else(|| CommandError::NotAnInteger.reply())?;
-        let keys = usize::try_from(keys).or(Err(error("ERR Number of keys can't be negative")))?;
-        if keys > args.len() - 3 {
-            return Err(error("ERR Number of keys can't be greater than number of args"));
-        }
-        let arguments = Some((keys, args.behind(3)));
+        let keys =
+            usize::try_from(integer(second)?).or(Err("ERR Number of keys can't be negative"))?;
+        ensure(keys <= args.len() - 3, "ERR Number of keys can't be greater than number of args")?;
+        let arguments = Some((keys, args.skip(3)));
         Ok(Invocation { name: first, is_by_digest, is_read_only, arguments })
     }
 
@@ -149,24 +169,18 @@ impl<'a> Invocation<'a> {
     }
 }
 
-fn run(
-    executor: &mut Executor<'_>,
-    spec: &'static Spec,
-    args: Args<'_>,
-    resume: &mut Resume,
-) -> SliceResult {
-    let invocation = match Invocation::parse(spec, args) {
-        Ok(invocation) => invocation,
-        Err(error) => return Ok(Some(error)),
-    };
+fn run(call: &mut Call<'_>, args: Args<'_>, named: Named) -> Outcome {
+    let invocation = Invocation::parse(call, args, named)?;
+    let paused = call.job.is_resumed.then(|| call.job.state::<Option<State>>().take()).flatten();
+    let executor = &mut call.executor;
     let (revision, mut started) = (executor.store().revision(), None);
-    let is_replay = executor.store_mut().is_ok_and(|store| store.scripts.recording.is_none());
-    let mut state = match resume.take().and_then(|progress| progress.script) {
-        Some(in_progress) => in_progress.0,
+    let is_replay = executor.logged_store().is_some_and(|store| store.scripts.recording.is_none());
+    let mut state = match paused {
+        Some(state) => state,
         None if is_replay => {
-            match Replay::take(&mut executor.store_mut()?.scripts.outcomes, revision) {
+            match Replay::take(&mut executor.store_mut().scripts.outcomes, revision) {
                 Some(replay) => State::Replaying(replay),
-                None => return Ok(Some(NO_OUTCOME)),
+                None => return Ok(NO_OUTCOME),
             }
         }
         None => {
@@ -177,7 +191,7 @@ fn run(
                     State::Running(host, digest, revision)
                 }
                 Err(error) => {
-                    return Ok(Some(record(executor, revision, Change::None, error, Vec::new())));
+                    return Ok(record(executor, revision, Change::None, error, Vec::new()));
                 }
             }
         }
@@ -187,13 +201,13 @@ fn run(
             None => Some(NO_OUTCOME),
             Some(false) => None,
             Some(true) => {
-                invocation.change_cache(executor.store_mut()?, replay.change);
+                invocation.change_cache(executor.store_mut(), replay.change);
                 Some(std::mem::replace(&mut replay.reply, Reply::Nil))
             }
         },
         State::Running(host, digest, revision) => host.advance(executor, started).map(|result| {
             let mut change = Change::None;
-            if let (Ok(store), Ok(_)) = (executor.store_mut(), &result) {
+            if let (Some(store), Ok(_)) = (executor.logged_store(), &result) {
                 change =
                     cache::change_for(store, digest.as_bytes(), invocation.arguments.is_none());
                 invocation.change_cache(store, change);
@@ -202,11 +216,10 @@ fn run(
             record(executor, *revision, change, reply, std::mem::take(&mut host.writes))
         }),
     };
-    if reply.is_none() {
-        let script = Some(Box::new(InProgress(state)));
-        *resume = Some(Box::new(Progress { script, ..Progress::default() }));
-    }
-    Ok(reply)
+    reply.ok_or_else(|| {
+        *call.job.state() = Some(state);
+        Stop::Pause
+    })
 }
 
 const NO_OUTCOME: Reply = Reply::Error(std::borrow::Cow::Borrowed(
@@ -223,7 +236,7 @@ fn start(
     invocation: &Invocation<'_>,
     digest: &str,
 ) -> Result<(Host, Run), Reply> {
-    let recording = executor.store_mut().ok().and_then(|store| store.scripts.recording.as_mut());
+    let recording = executor.logged_store().and_then(|store| store.scripts.recording.as_mut());
     if let Some(error) = recording.and_then(|recording| recording.forced_error.take()) {
         return Err(brief_error(error));
     }
@@ -249,7 +262,7 @@ fn start(
         };
         if grows {
             if refusal.is_disk_full {
-                scripts.stop(Stop::DiskFull);
+                scripts.stop(Halt::DiskFull);
             }
             return Err(refusal.reply.clone());
         }
@@ -281,35 +294,29 @@ fn record(
     if let Some(error) = executor.store().scripts.stop_error() {
         return Reply::Error(error.into());
     }
-    if let Ok(Store { scripts, .. }) = executor.store_mut()
+    if let Some(Store { scripts, .. }) = executor.logged_store()
         && let Some(recording) = &mut scripts.recording
     {
         let is_first = recording.outcomes.is_empty();
-        recording.outcomes.push(revision, change, &reply, writes);
+        outcome::push(&mut recording.outcomes, revision, change, &reply, writes);
         // The host has checked a single script, whose framing does not count.
         if !is_first && recording.outcomes.len() > recording.room {
-            scripts.stop(Stop::Effects);
+            scripts.stop(Halt::Effects);
         }
     }
     reply
 }
 
-fn resolved(
-    executor: &mut Executor<'_>,
-    _: &'static Spec,
-    args: Args<'_>,
-    resume: &mut Resume,
-) -> SliceResult {
-    let (outcomes, inner) = scoped::unwrap(args)
-        .filter(|(_, inner)| inner.code != RESOLVED_CODE)
-        .ok_or(CommandError::Syntax)?;
-    let spec = commands::spec_by_code(inner.code).ok_or(CommandError::Syntax)?;
-    if resume.is_none() {
-        executor.store_mut()?.scripts.outcomes = Bytes::copy_from_slice(outcomes);
+fn resolved(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let Logged::Resolved { outcomes, inner } = Logged::decode(call.spec.logged(args)) else {
+        return Err(SYNTAX);
+    };
+    let spec = call.table.by_code(inner.code).filter(|_| inner.code != logged::RESOLVED);
+    let spec = spec.ok_or(SYNTAX)?;
+    if !call.job.is_resumed {
+        call.store_mut().scripts.outcomes = Bytes::copy_from_slice(outcomes);
     }
-    let reply = executor.run(spec, inner.args, resume);
-    if reply.is_some() {
-        executor.store_mut()?.scripts.outcomes = Bytes::new();
-    }
+    let reply = call.run_nested(spec, inner.args)?;
+    call.store_mut().scripts.outcomes = Bytes::new();
     Ok(reply)
 }

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use super::lua::{Event, Run, Ticket};
 use super::outcome::push_write;
-use super::{Stop, Timer, Usage, shebang};
-use crate::kv::acl::Denial;
-use crate::kv::commands::dispatch::{Executor, Resume};
-use crate::kv::commands::{self, Command, Flags, NEVER_LOGGED, Spec};
+use super::{Halt, Timer, shebang};
+use crate::kv::acl::{self, Denial};
+use crate::kv::dispatch::{
+    ConnectionCommand, Executor, Flags, Resume, ServerCommand, Spec, Trait, logged,
+};
 use crate::kv::state::scope::Scope;
+use crate::kv::state::scripts::Usage;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -70,7 +72,7 @@ impl Host {
         started: Option<Run>,
     ) -> Option<Result<Reply, String>> {
         let Some(mut run) = started.or_else(|| self.parked.take()?.take()) else {
-            executor.store().scripts.stop(Stop::Killed);
+            executor.store().scripts.stop(Halt::Killed);
             return Some(Ok(Reply::Nil));
         };
         let timer = executor.store().scripts.timer;
@@ -103,7 +105,7 @@ impl Host {
                     charge(executor, 0);
                     if self.writes.len() + result.as_ref().map_or(0, Reply::held_bytes) > self.room
                     {
-                        executor.store().scripts.stop(Stop::Effects);
+                        executor.store().scripts.stop(Halt::Effects);
                     }
                     return Some(result);
                 }
@@ -121,7 +123,7 @@ impl Host {
         let args = Args::new(request.count, &request.encoded);
         self.scope.is_resp3 = request.is_resp3;
         if request.is_dry_run {
-            return run.answer(match commands::named(args) {
+            return run.answer(match executor.table.named(args) {
                 Ok(command) => Reply::count(usize::from(
                     command.takes(args.len()) && self.permit(executor, command, args).is_ok(),
                 )),
@@ -132,27 +134,27 @@ impl Host {
             Ok(command) => command,
             Err(refusal) => return run.answer(refusal),
         };
-        let Some(spec) = commands::spec_by_code(command.code) else {
-            return run.answer(self.local(executor, command.name, args));
-        };
+        if let Some(local) = command.local() {
+            return run.answer(self.local(executor, local, args));
+        }
         if command.is_write() {
             if self.writes.len() + request.encoded.len() > self.room {
-                return executor.store().scripts.stop(Stop::Effects);
+                return executor.store().scripts.stop(Halt::Effects);
             }
             push_write(&mut self.writes, self.scope, command.code, args);
         }
-        self.call = Some((spec, request, None));
+        self.call = Some((command, request, None));
     }
 
     /// Continues the command that the script waits for. Returns whether none is left.
     fn finish_call(&mut self, executor: &mut Executor<'_>, run: &Run) -> bool {
         let Some((spec, request, resume)) = &mut self.call else { return true };
         // The reply to a write must be the same when it is replayed under other limits.
-        if !spec.command.is_write() {
+        if !spec.is_write() {
             executor.extra_reply_bytes = executor.store().scripts.limits.memory_bytes;
         }
         let outer = executor.store().enter(self.scope);
-        let reply = executor.run(spec, Args::new(request.count, &request.encoded), resume);
+        let reply = executor.nested().run(spec, Args::new(request.count, &request.encoded), resume);
         executor.store().enter(outer);
         executor.extra_reply_bytes = 0;
         let Some(reply) = reply else { return false };
@@ -164,25 +166,28 @@ impl Host {
     fn permit(
         &self,
         executor: &Executor<'_>,
-        command: &Command,
+        command: &Spec,
         args: Args<'_>,
     ) -> Result<(), Denial> {
-        let user = executor.user.as_ref();
-        user.map_or(Ok(()), |user| user.check(executor.store(), self.scope, command, args))
+        let (table, store) = (executor.table, executor.store());
+        let context = acl::Context { table, store, scope: self.scope };
+        executor.user.as_ref().map_or(Ok(()), |user| context.check(user, command, args))
     }
 
-    fn admit(&self, executor: &Executor<'_>, args: Args<'_>) -> Result<&'static Command, Reply> {
+    fn admit(&self, executor: &Executor<'_>, args: Args<'_>) -> Result<&'static Spec, Reply> {
         let error = |text: &'static str| Reply::Error(text.into());
-        let command =
-            commands::named(args).or(Err(error("ERR Unknown Redis command called from script")))?;
+        let command = executor
+            .table
+            .named(args)
+            .or(Err(error("ERR Unknown Redis command called from script")))?;
         if !command.takes(args.len()) {
             return Err(error("ERR Wrong number of args calling Redis command from script"));
         }
         // TXN could nest a script or a session command.
-        let is_data = command.code != NEVER_LOGGED
+        let is_data = command.is_data()
             && !command.flags.contains(Flags::NOSCRIPT)
-            && command.name != "txn";
-        if !is_data && !matches!(command.name, "ping" | "echo" | "time" | "select") {
+            && command.code != logged::TXN;
+        if !is_data && !command.has(Trait::InScripts) {
             return Err(error("ERR This Redis command is not allowed from script"));
         }
         if args.encoded().len() > limits::VALUE_BYTES
@@ -192,13 +197,14 @@ impl Host {
                 format!("ERR an argument exceeds {} MiB", limits::VALUE_BYTES >> 20).into(),
             ));
         }
-        commands::resolve(args).map_err(|invalid| invalid.reply())?;
+        executor.table.resolve(args).map_err(|invalid| invalid.reply())?;
         self.permit(executor, command, args).map_err(|denial| denial.reply())?;
         if self.flags.is_read_only && command.is_write() {
             return Err(error("ERR Write commands are not allowed from read-only scripts."));
         }
         let scripts = &executor.store().scripts;
-        let Some(refusal) = scripts.refusal().filter(|_| command.grows(args)) else {
+        let Some(refusal) = scripts.refusal().filter(|_| executor.table.grows(command, args))
+        else {
             return Ok(command);
         };
         // As in Redis, a script that has written is not stopped halfway for lack of memory.
@@ -208,22 +214,27 @@ impl Host {
             return Ok(command);
         }
         if refusal.is_disk_full {
-            scripts.stop(Stop::DiskFull);
+            scripts.stop(Halt::DiskFull);
         }
         Err(refusal.reply.clone())
     }
 
-    fn local(&mut self, executor: &Executor<'_>, name: &str, args: Args<'_>) -> Reply {
-        match (name, args.get(1)) {
-            ("time", _) => {
-                let ms = executor.store().unix_time(executor.now());
+    fn local(
+        &mut self,
+        executor: &Executor<'_>,
+        command: ConnectionCommand,
+        args: Args<'_>,
+    ) -> Reply {
+        match (command, args.get(1)) {
+            (ConnectionCommand::Server(ServerCommand::Time), _) => {
+                let ms = executor.unix_ms();
                 Reply::Array(
                     [ms / 1000, ms % 1000 * 1000]
                         .map(|part| Reply::Bulk(part.to_string().into()))
                         .into(),
                 )
             }
-            ("select", number) => {
+            (ConnectionCommand::Select, number) => {
                 self.scope.database = number.and_then(parse_integer).unwrap_or(0) as u8;
                 Reply::OK
             }
@@ -238,6 +249,6 @@ fn spend(executor: &Executor<'_>, time: Duration) {
     store.work().add(time.as_nanos() as usize / 2);
     scripts.usage.update(|usage| Usage { time: usage.time + time, ..usage });
     if scripts.usage.get().time > scripts.limits.time {
-        scripts.stop(Stop::Time);
+        scripts.stop(Halt::Time);
     }
 }

@@ -7,74 +7,37 @@
 //!
 //! The revision is the store's before the script. An empty outcome replays as an error.
 
-use std::collections::VecDeque;
-
 use bytes::{Buf, Bytes};
 
 use super::cache::Change;
-use crate::kv::commands;
-use crate::kv::commands::dispatch::{Executor, Resume};
+use crate::kv::dispatch::{Executor, Resume};
 use crate::kv::state::scope::Scope;
-use crate::proto::admin::unpack_words;
+use crate::kv::state::scripts::Outcomes;
+use crate::proto::admin::decode_args;
 use crate::proto::args::Args;
 use crate::proto::kept_reply::{decode_shared_reply, encode_reply_head};
 use crate::proto::reply::Reply;
 use crate::proto::varint;
 use crate::types::Revision;
 
-/// Encoded outcomes. They stay in chunks, because one copy of a large one would block the loop.
-#[derive(Debug, Default, Clone)]
-pub struct Outcomes {
-    chunks: VecDeque<Bytes>,
-    bytes: usize,
-}
-
-impl Outcomes {
-    pub fn len(&self) -> usize {
-        self.bytes
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.bytes == 0
-    }
-
-    pub(super) fn push(
-        &mut self,
-        revision: Revision,
-        change: Change,
-        reply: &Reply,
-        writes: Vec<u8>,
-    ) {
-        let mut head = Vec::with_capacity(32);
-        head.extend(revision.0.to_le_bytes());
-        head.push(change as u8);
-        let reply = encode_reply_head(reply, &mut head);
-        let mut inner = Vec::with_capacity(4);
-        varint::push(&mut inner, head.len() + reply.len());
-        let mut start = Vec::with_capacity(8 + head.len());
-        varint::push(&mut start, inner.len() + head.len() + reply.len() + writes.len());
-        start.extend(inner.into_iter().chain(head));
-        for chunk in [start.into(), reply, writes.into()] {
-            self.bytes += chunk.len();
-            self.chunks.extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
-        }
-    }
-
-    /// Moves the first `count` bytes to `out`, or all if there are fewer.
-    pub fn drain_into(&mut self, count: usize, out: &mut Vec<u8>) {
-        let left = self.bytes.saturating_sub(count);
-        out.reserve(self.bytes - left);
-        while self.bytes > left {
-            let chunk = self.chunks.front_mut().expect("bytes counts the chunks");
-            let taken = chunk.len().min(self.bytes - left);
-            out.extend_from_slice(&chunk[..taken]);
-            chunk.advance(taken);
-            self.bytes -= taken;
-            if chunk.is_empty() {
-                self.chunks.pop_front();
-            }
-        }
-    }
+/// Appends the outcome of a script that started at `revision`.
+pub(super) fn push(
+    outcomes: &mut Outcomes,
+    revision: Revision,
+    change: Change,
+    reply: &Reply,
+    writes: Vec<u8>,
+) {
+    let mut head = Vec::with_capacity(32);
+    head.extend(revision.0.to_le_bytes());
+    head.push(change as u8);
+    let reply = encode_reply_head(reply, &mut head);
+    let mut inner = Vec::with_capacity(4);
+    varint::push(&mut inner, head.len() + reply.len());
+    let mut start = Vec::with_capacity(8 + head.len());
+    varint::push(&mut start, inner.len() + head.len() + reply.len() + writes.len());
+    start.extend(inner.into_iter().chain(head));
+    [start.into(), reply, writes.into()].into_iter().for_each(|chunk| outcomes.push(chunk));
 }
 
 pub(super) fn push_write(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Args<'_>) {
@@ -130,10 +93,10 @@ impl Replay {
         while !self.writes.is_empty() {
             let mut later = &self.writes[..];
             let (&[scope, low, high], packed) = field(&mut later)?.split_first_chunk()?;
-            let spec = commands::spec_by_code(u16::from_le_bytes([low, high]))?;
-            let args = unpack_words(packed)?;
+            let spec = executor.table.by_code(u16::from_le_bytes([low, high]))?;
+            let args = decode_args(packed)?;
             let outer = executor.store().enter(Scope::from_byte(scope));
-            let reply = executor.run(spec, args, &mut self.resume);
+            let reply = executor.nested().run(spec, args, &mut self.resume);
             executor.store().enter(outer);
             if reply.is_none() {
                 return Some(false);

@@ -36,6 +36,9 @@ const MIN_SPLIT_INNER_ENTRIES: usize = 4;
 /// Garbage records removed for each page that a split writes.
 const SWEEP_PER_PAGE: usize = 2;
 
+/// The class of keyspace events that apply to every type; see [`Kind::event_class`].
+pub const GENERIC_EVENT: u8 = b'g';
+
 /// A collection's type. The discriminant is stored in the root's tag, so the order is fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
@@ -51,6 +54,17 @@ impl Kind {
     pub fn of_root(root: &[u8]) -> Kind {
         [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream]
             [usize::from(root[RootHeader::TAG] & !RootHeader::HAS_PAGES)]
+    }
+
+    /// The letter of its keyspace events in `notify-keyspace-events`.
+    pub fn event_class(self) -> u8 {
+        match self {
+            Kind::Hash => b'h',
+            Kind::List => b'l',
+            Kind::Set => b's',
+            Kind::SortedSet => b'z',
+            Kind::Stream => b't',
+        }
     }
 
     /// The name that `TYPE` reports.

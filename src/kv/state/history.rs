@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use byteorder::{ByteOrder, LittleEndian};
 
-use crate::kv::commands::NEVER_LOGGED;
 use crate::limits;
+use crate::proto::batch::NEVER_LOGGED;
 use crate::types::{ClusterTime, Revision};
 
 /// What happened to a key.

@@ -22,7 +22,6 @@ use super::history::{ChangeKind, Detail, History};
 use super::leases::Leases;
 use super::scope::{self, Scope};
 use super::sessions::Sessions;
-use crate::kv::acl::Users;
 use crate::kv::engine::lazy_free::LazyFreeQueue;
 use crate::kv::engine::record::{COLLECTION, untagged};
 use crate::kv::engine::record::{NEVER, RecordRef, known_deadline};
@@ -30,6 +29,7 @@ use crate::kv::engine::records::Records;
 use crate::kv::engine::reply_arena::ReplyArena;
 use crate::kv::engine::slab::Handle;
 use crate::kv::engine::work::Work;
+use crate::kv::state::user::Users;
 use crate::limits;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::Entry;
@@ -104,7 +104,7 @@ pub struct Store {
     /// Parsed from the records of the `USERS` space.
     users: Arc<Users>,
     undo: Option<Box<savepoint::Savepoint>>,
-    pub(crate) scripts: crate::kv::script::Environment,
+    pub(crate) scripts: super::scripts::Environment,
 }
 
 impl Store {

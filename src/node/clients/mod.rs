@@ -23,8 +23,8 @@ use super::input::ClientInfo;
 use super::replies::SILENCE;
 use super::requests::Requests;
 use crate::config::Settings;
-use crate::kv::commands::Command;
 use crate::kv::commands::server::connection::ReadMode;
+use crate::kv::dispatch::Spec;
 use crate::kv::state::history::History;
 use crate::kv::state::scope::Scope;
 use crate::limits;
@@ -150,7 +150,7 @@ enum Slot {
         is_listing: bool,
         /// Counted in `burst_writes`.
         is_write: bool,
-        command: Option<&'static Command>,
+        command: Option<&'static Spec>,
     },
     /// A push. It follows the replies to all earlier commands, so that an invalidation never
     /// precedes the reply that it invalidates.
@@ -305,11 +305,7 @@ impl Clients {
     }
 
     /// Like [`Clients::open_slot`], and counts the command and its errors by name.
-    pub fn open_command(
-        &mut self,
-        id: ClientId,
-        command: Option<&'static Command>,
-    ) -> Option<Origin> {
+    pub fn open_command(&mut self, id: ClientId, command: Option<&'static Spec>) -> Option<Origin> {
         if let Some(command) = command {
             self.stats.of(command).calls += 1;
         }

@@ -5,7 +5,7 @@
 //! command outstanding. Writes in a session are safe to resend and do not count.
 
 use super::{Clients, Origin, Slot};
-use crate::kv::commands::{Command, Group};
+use crate::kv::dispatch::{Group, Spec};
 use crate::node::effect::Effect;
 use crate::proto::reply::Reply;
 use crate::types::ClientId;
@@ -22,7 +22,7 @@ impl Clients {
     pub(super) fn as_loading(
         &self,
         id: ClientId,
-        command: Option<&Command>,
+        command: Option<&Spec>,
         error: &str,
     ) -> Option<String> {
         let message = error.strip_prefix("CLUSTERDOWN ").filter(|_| self.reports_loading)?;

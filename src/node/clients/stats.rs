@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::kv::commands::{self, Command, NEVER_LOGGED};
+use crate::kv::dispatch::{NEVER_LOGGED, Spec};
+use crate::kv::table::TABLE;
 use crate::proto::args::Args;
 
 /// Scripts can invent error prefixes; further ones count as `ERR`.
@@ -33,7 +34,7 @@ impl CommandStats {
     }
 
     #[inline]
-    pub fn of(&mut self, command: &'static Command) -> &mut Calls {
+    pub fn of(&mut self, command: &'static Spec) -> &mut Calls {
         if command.code == NEVER_LOGGED {
             return self.local.entry(command.name).or_default();
         }
@@ -46,18 +47,18 @@ impl CommandStats {
 
     /// Counts a command whose arguments are invalid.
     pub fn count_invalid(&mut self, args: Args<'_>, is_rejected: bool) {
-        if let Ok(command) = commands::named(args) {
+        if let Ok(command) = TABLE.named(args) {
             self.of(command).calls += 1;
             self.count_failure(command, is_rejected);
         }
     }
 
-    fn count_failure(&mut self, command: &'static Command, is_rejected: bool) {
+    fn count_failure(&mut self, command: &'static Spec, is_rejected: bool) {
         let calls = self.of(command);
         *if is_rejected { &mut calls.rejected } else { &mut calls.failed } += 1;
     }
 
-    pub fn count_error(&mut self, command: Option<&'static Command>, error: &str) {
+    pub fn count_error(&mut self, command: Option<&'static Spec>, error: &str) {
         let prefix = error.split(' ').next().filter(|prefix| {
             let has_capacity =
                 self.errors.len() < ERROR_PREFIXES || self.errors.contains_key(*prefix);
@@ -89,7 +90,7 @@ impl CommandStats {
             .by_code
             .iter()
             .zip(0..)
-            .filter_map(|(calls, code)| Some((commands::by_code(code)?.name, *calls)));
+            .filter_map(|(calls, code)| Some((TABLE.by_code(code)?.name, *calls)));
         logged.chain(self.local.clone()).filter(|(_, calls)| calls.calls > 0)
     }
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::kv::commands::data::transaction;
-use crate::kv::commands::{Command, Handler};
+use crate::kv::dispatch::Spec;
+use crate::kv::dispatch::logged::Effect;
 use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::types::Revision;
@@ -27,7 +28,7 @@ pub struct Transaction {
     /// The total number of queued arguments.
     pub args: usize,
     /// The strongest effect of the queued commands.
-    pub effect: transaction::Effect,
+    pub effect: Effect,
     /// A command was refused, so EXEC will fail.
     pub is_aborted: bool,
 }
@@ -35,7 +36,7 @@ pub struct Transaction {
 #[derive(Debug)]
 pub struct Queued {
     /// An invalid command keeps its position and yields its error in EXEC's reply.
-    pub command: Result<&'static Command, CommandError>,
+    pub command: Result<&'static Spec, CommandError>,
     pub count: u32,
     pub start: usize,
     pub end: usize,
@@ -84,16 +85,16 @@ impl Transaction {
     /// Whether any queued command accesses the store.
     pub fn uses_store(&self) -> bool {
         let mut specs = self.queued.iter().filter_map(|queued| queued.command.as_ref().ok());
-        specs.any(|spec| !matches!(spec.handler, Handler::Connection { .. }))
+        specs.any(|spec| spec.is_data())
     }
 
-    pub fn push(&mut self, command: Result<&'static Command, CommandError>, args: Args<'_>) {
+    pub fn push(&mut self, command: Result<&'static Spec, CommandError>, args: Args<'_>) {
         let start = self.arena.len();
         self.arena.extend_from_slice(args.encoded());
         let (end, count) = (self.arena.len(), args.len() as u32);
         self.args += args.len();
         if let Ok(command) = command {
-            self.effect = self.effect.max(transaction::Effect::of(command, args));
+            self.effect = self.effect.max(TABLE.effect_of(command, args));
         }
         self.queued.push(Queued { command, count, start, end });
     }

@@ -8,8 +8,10 @@ use super::pipeline::Call;
 use crate::config::PasswordHash;
 use crate::kv::acl::{self, DEFAULT, Denial, RECOVERY};
 use crate::kv::commands::server::connection::{Credentials, ReadMode};
-use crate::kv::commands::{Flags, Group, NEVER_LOGGED};
+use crate::kv::dispatch::ConnectionCommand;
+use crate::kv::dispatch::{Flags, Group, NEVER_LOGGED};
 use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::auth::LoggedDenial;
 use crate::node::backend::Backend;
@@ -140,7 +142,7 @@ pub(super) fn authorize(
 ) -> Result<(), Reply> {
     let Some(client) = backend.clients.get(id) else { return Ok(()) };
     if command.flags.contains(Flags::NO_AUTH)
-        || command.name == "raft|health"
+        || command.local() == Some(ConnectionCommand::RaftHealth)
         || client.user() == RECOVERY
     {
         return Ok(());
@@ -150,8 +152,9 @@ pub(super) fn authorize(
     }
     let store = backend.replica.store();
     let user = store.users().get(client.user().as_bytes());
-    acl::check(user, store, client.scope(), command, args)
-        .and_then(|()| user.map_or(Ok(()), |user| user.check_session_use(command)))
+    acl::Context { table: &TABLE, store, scope: client.scope() }
+        .check_enabled(user, command, args)
+        .and_then(|()| user.map_or(Ok(()), |user| user.check_session_use(&TABLE, command)))
         .map_err(|denial| {
             let reply = denial.reply();
             log_denial(backend, now, id, None, denial);
@@ -249,8 +252,11 @@ impl Frontend {
             }
             _ => read_mode == ReadMode::Stale,
         };
-        let listens =
-            command.group == Group::PubSub || matches!(command.name, "monitor" | "client|tracking");
+        let listens = command.group == Group::PubSub
+            || matches!(
+                command.local(),
+                Some(ConnectionCommand::Monitor | ConnectionCommand::ClientTracking)
+            );
         (is_immediate || listens)
             && !backend.snapshots.is_loading()
             && (!backend.config.join.is_empty() || raft.leader().is_some() || raft.is_recovering())

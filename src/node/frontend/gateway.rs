@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::pending_reads::HeldReads;
-use crate::kv::commands::Command;
-use crate::kv::script::has_script;
+use crate::kv::dispatch::Spec;
+use crate::kv::trial::has_script;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
@@ -157,7 +157,7 @@ impl Gateway {
         &mut self,
         now: Instant,
         origin: Origin,
-        command: &'static Command,
+        command: &'static Spec,
         args: Args<'_>,
     ) -> bool {
         let is_script = has_script(BatchCommand { code: command.code, args });
@@ -212,7 +212,7 @@ impl Gateway {
         &mut self,
         now: Instant,
         origin: Origin,
-        command: &'static Command,
+        command: &'static Spec,
         args: Args<'_>,
     ) {
         let unsent = self.open_batch(now);

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use super::Frontend;
 use crate::kv::acl::User;
-use crate::kv::commands::Spec;
-use crate::kv::commands::dispatch::{Executor, Resume};
-use crate::kv::script::Stop;
+use crate::kv::dispatch::Spec;
+use crate::kv::dispatch::{Executor, Resume};
+use crate::kv::script::Halt;
+use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
@@ -70,15 +71,14 @@ impl Frontend {
         if !backend.clients.awaits(read.origin) {
             // A script frees its memory in slices.
             match backend.replica.store().scripts.has_script() {
-                true => backend.replica.store().scripts.stop(Stop::Killed),
+                true => backend.replica.store().scripts.stop(Halt::Killed),
                 false => return,
             }
         }
         let context = backend.replica.read_context(now, &self.rng);
         let until = context.store.work().until(backend.config.limits.turn_work);
         let args = Args::new(read.count, &read.encoded_args);
-        let mut executor = Executor::for_read(&context, until);
-        executor.user = read.user.clone();
+        let executor = Executor::for_read(&TABLE, &context, until).as_user(read.user.clone());
         match context
             .store
             .within(read.origin.scope, || executor.run(read.spec, args, &mut read.resume))

@@ -9,12 +9,13 @@ use super::Frontend;
 use super::access;
 use super::local::acl;
 use super::pipeline::{show_invalid, show_monitors};
-use crate::kv::commands::data::transaction::Composite;
-use crate::kv::commands::data::{scoped, transaction};
 use crate::kv::commands::server::clients::ClientCommand;
 use crate::kv::commands::server::general::ServerCommand;
-use crate::kv::commands::{Command, ConnectionCommand, Handler};
+use crate::kv::dispatch::logged::Composite;
+use crate::kv::dispatch::logged::{self, Logged};
+use crate::kv::dispatch::{ConnectionCommand, Handler, Spec};
 use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::transaction::{Queued, Transaction, watched_bytes};
@@ -26,9 +27,9 @@ use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, Revision};
 
 /// Whether a command runs immediately even inside MULTI.
-fn is_never_queued(command: &Command) -> bool {
+fn is_never_queued(command: &Spec) -> bool {
     use ConnectionCommand as C;
-    let Handler::Connection { command, .. } = command.handler else {
+    let Handler::Local(command) = command.handler else {
         return false;
     };
     let resets = command == C::Server(ServerCommand::Reset);
@@ -37,10 +38,10 @@ fn is_never_queued(command: &Command) -> bool {
 
 /// Whether a command is forbidden in a transaction, because its reply is deferred or pushes follow
 /// it.
-fn is_forbidden_in_multi(command: &Command) -> bool {
+fn is_forbidden_in_multi(command: &Spec) -> bool {
     use ConnectionCommand as C;
     use ServerCommand as S;
-    let Handler::Connection { command, .. } = command.handler else {
+    let Handler::Local(command) = command.handler else {
         return false;
     };
     let ends = matches!(command, C::Server(S::Debug | S::Save | S::Shutdown));
@@ -75,8 +76,8 @@ impl Frontend {
         }
         let block = backend.clients.take_block(origin.client);
         let transaction = block.transaction.expect("just seen");
-        let grows = transaction.effect == transaction::Effect::Grows;
-        let writes = transaction.effect != transaction::Effect::Reads;
+        let grows = transaction.effect == logged::Effect::Grows;
+        let writes = transaction.effect != logged::Effect::Reads;
         // The state machine is incomplete while a snapshot is loading.
         let loads = loading_percent.filter(|_| transaction.uses_store()).map(loading);
         let unable = loads
@@ -113,7 +114,7 @@ impl Frontend {
                 let composite =
                     self.build_composite(backend, now, id, &transaction, &watched, effects);
                 backend.subscriptions.trackers_mut().note_exec(origin);
-                let (spec, args) = (transaction.effect.row(), composite.args());
+                let (spec, args) = (TABLE.exec(transaction.effect), composite.args());
                 if args.encoded().len() <= limits::COMMAND_BYTES {
                     self.route_store_command(backend, now, origin, (spec, args), in_batch, effects);
                     return;
@@ -150,24 +151,28 @@ impl Frontend {
                 Ok(spec) => {
                     show_monitors(backend, now, id, spec, args, effects);
                     match spec.handler {
-                        Handler::Connection { command: ConnectionCommand::Monitor, .. } => {
+                        Handler::Local(ConnectionCommand::Monitor) => {
                             CommandError::MonitorInMulti.reply()
                         }
-                        Handler::Connection { .. }
+                        Handler::Local(_) | Handler::Extended(_)
                             if backend.replica.store().work().is_over(until) =>
                         {
                             CommandError::TransactionTakesLong.reply()
                         }
-                        Handler::Connection { command, .. } => {
+                        Handler::Local(command) => {
                             self.connection_command(backend, now, id, command, args, effects)
                         }
+                        Handler::Extended(extension) => {
+                            self.extension_command(backend, now, id, extension, args)
+                        }
                         _ if scope_of(backend).database != database => {
-                            let wrapped = scoped::wrap(scope_of(backend), "", spec, args);
-                            composite.push_command(wrapped.command, wrapped.args());
+                            let (scope, inner) = (scope_of(backend), spec.logged(args));
+                            let wrapped = Logged::Scoped { scope, user: b"", inner }.encode(&TABLE);
+                            composite.push(wrapped.logged());
                             continue;
                         }
                         _ => {
-                            composite.push_command(spec, args);
+                            composite.push(spec.logged(args));
                             continue;
                         }
                     }
@@ -194,7 +199,7 @@ impl Frontend {
 pub(super) fn queue_command(
     backend: &mut Backend,
     id: ClientId,
-    command: &'static Command,
+    command: &'static Spec,
     args: Args<'_>,
 ) -> Option<Reply> {
     backend.clients.get(id)?.block.transaction.as_ref()?;
@@ -205,10 +210,10 @@ pub(super) fn queue_command(
 fn queue_in_transaction(
     backend: &mut Backend,
     id: ClientId,
-    command: &'static Command,
+    command: &'static Spec,
     args: Args<'_>,
 ) -> Option<Reply> {
-    let refused = backend.growth_refusal().filter(|_| command.grows(args));
+    let refused = backend.growth_refusal().filter(|_| TABLE.grows(command, args));
     let loading_percent = backend.snapshots.loading_percent();
     let queued = backend.clients.find(id)?.block.transaction.as_ref()?;
     let queued_bytes = queued.arena.len();
@@ -219,12 +224,11 @@ fn queue_in_transaction(
     }
     let is_wide = queued_args + args.len() > limits::COMMAND_ARGS;
     let too_early = backend.replica.refuses_many_args("multi").filter(|_| is_wide);
-    let uses_store = !matches!(command.handler, Handler::Connection { .. });
     let problem = match (loading_percent, refused) {
-        (Some(percent), _) if uses_store => Some(loading(percent)),
+        (Some(percent), _) if command.is_data() => Some(loading(percent)),
         (_, Some(refused)) => Some(refusal(refused)),
         _ if is_forbidden_in_multi(command)
-            || matches!(command.name, "ssubscribe" | "sunsubscribe")
+            || command.changes_shard_subscriptions()
             || acl::is_change((command, args)) =>
         {
             Some(CommandError::NotInMulti.reply())
@@ -360,14 +364,10 @@ fn abort_because(refused: &Reply) -> Reply {
 }
 
 /// Whether a run of commands uses the log: it has a write, or the EXEC of a transaction with one.
-pub fn has_write<'a>(client: &Client, commands: impl Iterator<Item = &'a Command>) -> bool {
-    let mut open = client.block.transaction.as_ref().map(|t| t.effect > transaction::Effect::Reads);
+pub fn has_write<'a>(client: &Client, commands: impl Iterator<Item = &'a Spec>) -> bool {
+    let mut open = client.block.transaction.as_ref().map(|t| t.effect > logged::Effect::Reads);
     for command in commands {
-        let connection = match command.handler {
-            Handler::Connection { command, .. } => Some(command),
-            _ => None,
-        };
-        match (connection, &mut open) {
+        match (command.local(), &mut open) {
             (Some(ConnectionCommand::Multi), None) => open = Some(false),
             (Some(ConnectionCommand::Exec), Some(true)) => return true,
             (Some(ConnectionCommand::Exec | ConnectionCommand::Discard), _) => open = None,

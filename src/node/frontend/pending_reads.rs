@@ -9,10 +9,11 @@ use super::listings::Listings;
 use super::long_read::LongRead;
 use super::waiters;
 use crate::kv::acl;
-use crate::kv::commands::data::scan;
-use crate::kv::commands::dispatch::{Executor, prefetch_keys};
-use crate::kv::commands::{Command, ReadContext, spec_by_code};
+use crate::kv::dispatch::Trait;
+use crate::kv::dispatch::{Executor, prefetch_keys};
+use crate::kv::dispatch::{ReadContext, Spec};
 use crate::kv::engine::work::Until;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
@@ -35,7 +36,7 @@ pub struct HeldReads {
 #[derive(Clone, Copy, Debug)]
 struct HeldRead {
     origin: Origin,
-    command: &'static Command,
+    command: &'static Spec,
     count: u32,
     start: usize,
     end: usize,
@@ -48,7 +49,7 @@ impl HeldReads {
     pub fn push(
         &mut self,
         origin: Origin,
-        command: &'static Command,
+        command: &'static Spec,
         args: Args<'_>,
         position: usize,
     ) {
@@ -156,7 +157,7 @@ impl Responder<'_> {
     pub fn answer(
         &mut self,
         origin: Origin,
-        command: &Command,
+        command: &'static Spec,
         context: &ReadContext<'_>,
         args: Args<'_>,
     ) {
@@ -166,7 +167,8 @@ impl Responder<'_> {
                 .clients
                 .get(origin.client)
                 .and_then(|client| store.users().get(client.user().as_bytes()));
-            if let Err(denial) = acl::check(user, store, origin.scope, command, args) {
+            let checker = acl::Context { table: &TABLE, store, scope: origin.scope };
+            if let Err(denial) = checker.check_enabled(user, command, args) {
                 return self.clients.answer(origin, denial.reply(), self.effects);
             }
         }
@@ -175,25 +177,23 @@ impl Responder<'_> {
             return self.clients.answer(origin, reply, self.effects);
         }
         self.subscriptions.trackers_mut().note_read(origin, command, args);
-        let is_long = scan::is_listing(command) && context.store.stored() > limits::KEYS_SLICE;
+        let is_long = command.has(Trait::ListsKeys) && context.store.stored() > limits::KEYS_SLICE;
         let reply = match is_long {
             true => self.listings.begin(origin, args),
             false => {
-                let spec = spec_by_code(command.code).expect("every read has a code");
                 let (until, mut resume) = (context.store.work().until(self.slice_work), None);
                 let before = context.store.lookups();
                 store.scripts.begin_command();
-                let mut executor = Executor::for_read(context, until);
-                executor.user = user.cloned();
-                let reply = store.within(origin.scope, || executor.run(spec, args, &mut resume));
+                let executor = Executor::for_read(&TABLE, context, until).as_user(user.cloned());
+                let reply = store.within(origin.scope, || executor.run(command, args, &mut resume));
                 self.clients.stats.count_lookups(before, context.store.lookups());
                 if reply.is_none() {
                     let earlier = self.long_read.replace(LongRead::new(
                         origin,
-                        spec,
+                        command,
                         args,
                         resume,
-                        executor.user,
+                        user.cloned(),
                     ));
                     assert!(earlier.is_none(), "no read starts during a long one");
                 }

@@ -13,15 +13,16 @@ use super::local::acl;
 use super::local::cluster::redirection;
 use super::multi::{has_write, queue_command, queue_invalid};
 use super::pending_reads::Responder;
-use crate::kv::commands;
-use crate::kv::commands::data::session::InSession;
-use crate::kv::commands::data::{scan, session, swap};
+use crate::kv::commands::data::{session, swap};
 use crate::kv::commands::server::clients::ClientCommand;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::server::monitor;
-use crate::kv::commands::{Command, ConnectionCommand, Extension, Flags, Handler};
+use crate::kv::dispatch::Trait;
+use crate::kv::dispatch::logged::Logged;
+use crate::kv::dispatch::{ConnectionCommand, Extension, Flags, Handler, Spec};
 use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::census;
@@ -43,18 +44,18 @@ const DEBUG: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Debug)
 
 /// A request after the command lookup.
 enum Resolved<'a> {
-    Command(&'static Command, Args<'a>),
-    InSession(SessionMark, &'static Command, Args<'a>),
+    Command(&'static Spec, Args<'a>),
+    InSession(SessionMark, &'static Spec, Args<'a>),
     Invalid(CommandError, Args<'a>),
     Refused(&'a str),
     Malformed(&'a str),
 }
 
 /// A command with its arguments.
-pub type Call<'a> = (&'static Command, Args<'a>);
+pub type Call<'a> = (&'static Spec, Args<'a>);
 
 impl Resolved<'_> {
-    fn command(&self) -> Option<&'static Command> {
+    fn command(&self) -> Option<&'static Spec> {
         match self {
             Resolved::Command(command, _) | Resolved::InSession(_, command, _) => Some(command),
             _ => None,
@@ -62,34 +63,33 @@ impl Resolved<'_> {
     }
 
     fn connection_command(&self) -> Option<ConnectionCommand> {
-        match self.command()?.handler {
-            Handler::Connection { command, .. } => Some(command),
-            _ => None,
-        }
+        self.command()?.local()
     }
 
     /// Whether it depends on the earlier commands of its connection, which must be answered first.
     fn depends_on_earlier(&self) -> bool {
         use ConnectionCommand::{RaftSnapshot, Server, Watch};
-        matches!(
-            self.connection_command(),
-            Some(
-                Watch
-                    | WAIT
-                    | SAVE
-                    | BGSAVE
-                    | RaftSnapshot
-                    | Extension::COMMAND
-                    | Server(ServerCommand::Auth | ServerCommand::ConfigSet)
+        self.command().is_some_and(|command| command.extension().is_some())
+            || matches!(
+                self.connection_command(),
+                Some(
+                    Watch
+                        | WAIT
+                        | SAVE
+                        | BGSAVE
+                        | RaftSnapshot
+                        | Server(
+                            ServerCommand::Nothing | ServerCommand::Auth | ServerCommand::ConfigSet
+                        )
+                )
             )
-        )
     }
 
     /// Whether it is a write that may make the store grow.
     fn grows(&self) -> bool {
         match self {
             Resolved::Command(command, args) | Resolved::InSession(_, command, args) => {
-                command.is_write() && command.grows(*args)
+                command.is_write() && TABLE.grows(command, *args)
             }
             _ => false,
         }
@@ -98,9 +98,10 @@ impl Resolved<'_> {
     /// Whether it is a local command that may be slow, and so needs some of the turn's budget.
     fn may_take_long(&self) -> bool {
         // WATCH must not see the revisions of a trial run.
-        let is_fast =
-            |command: &Command| command.flags.contains(Flags::FAST) && command.name != "watch";
-        self.connection_command().is_some() && !self.command().is_some_and(is_fast)
+        self.command().is_some_and(|command| {
+            let is_watch = command.local() == Some(ConnectionCommand::Watch);
+            !command.is_data() && (is_watch || !command.flags.contains(Flags::FAST))
+        })
     }
 
     /// Whether it can be answered while the store is hidden: health checks, and what a client needs
@@ -115,7 +116,7 @@ impl Resolved<'_> {
             Some(C::ClientReadMode | C::ConfigGet | C::Server(ServerCommand::Shutdown)) => true,
             // These show the totals from before a trial, but would show half of an applied command.
             Some(C::Info) => !backend.replica.is_mid_entry(),
-            _ => match self.command().and_then(commands::extension) {
+            _ => match self.command().and_then(Spec::extension) {
                 Some(Extension::Report) => !backend.replica.is_mid_entry(),
                 extension => extension == Some(Extension::ScriptKill),
             },
@@ -134,7 +135,7 @@ impl Resolved<'_> {
         may_hold
             || ends
             || self.command().is_some_and(|command| {
-                scan::is_listing(command) || command.flags.contains(Flags::BLOCKING)
+                command.has(Trait::ListsKeys) || command.flags.contains(Flags::BLOCKING)
             })
     }
 }
@@ -303,7 +304,7 @@ impl Frontend {
             }
             Resolved::Invalid(error, args) => {
                 if !access::is_unprotected(backend)
-                    && let Ok(command) = commands::named(*args)
+                    && let Ok(command) = TABLE.named(*args)
                     && command.takes(args.len())
                     && let Err(denied) =
                         self.admit(backend, now, id, (command, *args), ReadMode::Linearizable)
@@ -360,10 +361,9 @@ impl Frontend {
             return;
         };
         let own = match command.handler {
-            Handler::Connection { .. } if matches!(command.name, "ssubscribe" | "sunsubscribe") => {
-                Some(ConnectionCommand::Subscribe)
-            }
-            Handler::Connection { command, .. } => Some(command),
+            _ if command.changes_shard_subscriptions() => Some(ConnectionCommand::Subscribe),
+            Handler::Extended(_) => Some(ConnectionCommand::Server(ServerCommand::Nothing)),
+            Handler::Local(command) => Some(command),
             _ => None,
         };
         if (is_rejected || !self.was_admitted || !access::is_unprotected(backend))
@@ -414,7 +414,7 @@ impl Frontend {
         if own.is_none() && backend.replica.is_out_of_reach(read_mode, command.is_write()) {
             return backend.clients.answer(origin, left_behind(), effects);
         }
-        if let Some(refused) = growth_refusal.filter(|_| own.is_none() && command.grows(args))
+        if let Some(refused) = growth_refusal.filter(|_| own.is_none() && TABLE.grows(command, args))
             // It may be a retry of a write that has run. The log refuses it if it is not.
             && !(is_in_session && refused == GrowthRefusal::Memory && backend.replica.store().is_full())
         {
@@ -425,7 +425,7 @@ impl Frontend {
             _ if command.flags.contains(Flags::BLOCKING) => {
                 self.begin_blocking(backend, now, origin, (command, args), in_batch, effects)
             }
-            Handler::Write { .. } | Handler::Read { .. } => {
+            Handler::Write(..) | Handler::Read(..) => {
                 self.route_store_command(backend, now, origin, (command, args), in_batch, effects);
             }
             _ if census::kind(command).is_some() => {
@@ -434,24 +434,22 @@ impl Frontend {
             _ if acl::is_change((command, args)) => {
                 self.handle_acl_change(backend, now, origin, (command, args), effects)
             }
-            Handler::Connection { command: ConnectionCommand::RaftAdmin, .. } => {
+            Handler::Local(ConnectionCommand::RaftAdmin) => {
                 backend.members.submit_admin(&mut backend.clients, now, origin, args, effects);
             }
-            Handler::Connection { command: ConnectionCommand::RaftExport, .. } => {
+            Handler::Local(ConnectionCommand::RaftExport) => {
                 backend.snapshots.begin_export(&mut backend.clients, now, origin, args, effects);
             }
-            Handler::Connection { command: ConnectionCommand::Exec, .. } => {
+            Handler::Local(ConnectionCommand::Exec) => {
                 self.handle_exec(backend, now, origin, in_batch, effects);
             }
-            Handler::Connection { command: ConnectionCommand::Server(server), .. } => {
-                match commands::extension(command) {
-                    Some(extension) => {
-                        self.handle_extension(backend, now, origin, (extension, args), effects)
-                    }
-                    None => self.handle_server_command(backend, now, origin, server, args, effects),
-                }
+            Handler::Local(ConnectionCommand::Server(server)) => {
+                self.handle_server_command(backend, now, origin, server, args, effects)
             }
-            Handler::Connection { command, .. } => {
+            Handler::Extended(extension) => {
+                self.handle_extension(backend, now, origin, (extension, args), effects)
+            }
+            Handler::Local(command) => {
                 // In Redis these confirmations are pushes, which CLIENT REPLY does not suppress.
                 if matches!(
                     command,
@@ -490,8 +488,9 @@ impl Frontend {
                     self.push_scoped(backend, now, origin, (command, args), command);
                 }
                 Some(mark) => {
-                    let marked = InSession::new(mark, command, args);
-                    self.push_scoped(backend, now, origin, (marked.row(), marked.args()), command);
+                    let marked =
+                        Logged::InSession { mark, inner: command.logged(args) }.encode(&TABLE);
+                    self.push_scoped(backend, now, origin, (marked.spec, marked.args()), command);
                 }
             }
         } else if in_batch {
@@ -500,7 +499,7 @@ impl Frontend {
         } else {
             self.route_read(backend, now, origin, (command, args), effects);
         }
-        if scan::is_listing(command) {
+        if command.has(Trait::ListsKeys) {
             backend.clients.note_listing(origin);
         }
     }
@@ -581,7 +580,7 @@ pub(super) fn show_invalid(
     if backend.subscriptions.monitors().is_empty() || error.is_found_early() {
         return;
     }
-    if let Ok(command) = commands::named(args) {
+    if let Ok(command) = TABLE.named(args) {
         show_monitors(backend, now, id, command, args, effects);
     }
 }
@@ -591,7 +590,7 @@ pub(super) fn show_monitors(
     backend: &mut Backend,
     now: Instant,
     id: ClientId,
-    command: &Command,
+    command: &Spec,
     args: Args<'_>,
     effects: &mut Vec<Effect>,
 ) {
@@ -602,7 +601,7 @@ pub(super) fn show_monitors(
     let Some(client) = backend.clients.get(id) else {
         return;
     };
-    let line = monitor::line_in(
+    let line = monitor::line(
         client.database,
         backend.replica.unix_time(now),
         client.info.address,
@@ -615,7 +614,7 @@ pub(super) fn show_monitors(
 #[inline]
 fn resolve(batch: &Requests, position: usize) -> Resolved<'_> {
     let (_, request) = batch.get(position).expect("a run lies within its batch");
-    let found = |mark: Option<SessionMark>, args| match (commands::resolve(args), mark) {
+    let found = |mark: Option<SessionMark>, args| match (TABLE.resolve(args), mark) {
         (Ok(command), Some(mark)) => Resolved::InSession(mark, command, args),
         (Ok(command), None) => Resolved::Command(command, args),
         (Err(error), _) => Resolved::Invalid(error, args),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Frontend;
 use super::pending_reads::{HeldReads, Responder, ThrottledReads};
-use crate::kv::commands::{Command, ReadContext};
+use crate::kv::dispatch::{ReadContext, Spec};
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Clients, Origin};
@@ -145,25 +145,13 @@ impl Reads {
     }
 
     /// Adds a read to this turn's group.
-    pub fn push(
-        &mut self,
-        now: Instant,
-        origin: Origin,
-        command: &'static Command,
-        args: Args<'_>,
-    ) {
+    pub fn push(&mut self, now: Instant, origin: Origin, command: &'static Spec, args: Args<'_>) {
         let group = self.open_group.get_or_insert_with(|| Group::new(now, State::Fresh));
         group.reads.push(origin, command, args, 0);
     }
 
     /// Defers a read that only lacks budget in this turn.
-    pub fn defer(
-        &mut self,
-        now: Instant,
-        origin: Origin,
-        command: &'static Command,
-        args: Args<'_>,
-    ) {
+    pub fn defer(&mut self, now: Instant, origin: Origin, command: &'static Spec, args: Args<'_>) {
         reached(Mark::ReadPutOff);
         let group = self.deferred.get_or_insert_with(|| Group::new(now, DUE));
         group.reads.push(origin, command, args, 0);

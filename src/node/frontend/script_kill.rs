@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Frontend;
 use crate::kv::error::CommandError;
-use crate::kv::script::Stop;
+use crate::kv::script::Halt;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
@@ -46,7 +46,7 @@ impl Frontend {
     fn kill_own_script(&self, backend: &Backend) -> bool {
         let runs_script = self.runs_script(backend);
         if runs_script {
-            backend.replica.store().scripts.stop(Stop::Killed);
+            backend.replica.store().scripts.stop(Halt::Killed);
         }
         runs_script
     }

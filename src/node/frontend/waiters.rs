@@ -14,9 +14,9 @@ use std::time::Duration;
 use super::Frontend;
 use super::pipeline::Call;
 use super::rivals::{ANNOUNCEMENT_BYTES, QueueId, Rivals};
-use crate::kv::commands::Command;
-use crate::kv::commands::collections::blocking::{self, Wanted};
-use crate::kv::commands::data::scoped::Owned;
+use crate::kv::commands::collections::blocking::{Retry, Wanted, with_wait};
+use crate::kv::dispatch::Spec;
+use crate::kv::dispatch::logged::Owned;
 use crate::kv::state::collection::Kind;
 use crate::kv::state::history::{ChangeKind, History, Position};
 use crate::kv::state::store::Store;
@@ -24,7 +24,6 @@ use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::notes;
-use crate::proto::admin::unpack_words;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, LogIndex, ServerId};
@@ -66,7 +65,7 @@ impl Waiter {
     /// `None` for a command that takes nothing away from others.
     fn queue(&self, (database, key): &Key) -> Option<QueueId> {
         let group = self.wanted.group.as_deref().unwrap_or_default();
-        self.call.command.is_write().then(|| QueueId::new(*database, key, group))
+        self.call.spec.is_write().then(|| QueueId::new(*database, key, group))
     }
 
     /// A client stays blocked while its pop is in flight.
@@ -235,9 +234,9 @@ impl Waiters {
 }
 
 /// Whether an attempt by this blocking write would find any of its keys.
-pub(super) fn probe(store: &Store, command: &Command, args: Args<'_>) -> Reply {
-    let (keys, _) = blocking::awaited(command, args).unwrap_or_default();
-    if keys.iter().any(|key| store.contains(key)) { KEY_EXISTS } else { Reply::NilArray }
+pub(super) fn probe(store: &Store, command: &Spec, args: Args<'_>) -> Reply {
+    let exists = with_wait(command, args, |wait| wait.keys.iter().any(|key| store.contains(key)));
+    if exists == Some(true) { KEY_EXISTS } else { Reply::NilArray }
 }
 
 fn announce(backend: &Backend, peer: ServerId, announcements: &[u8], effects: &mut Vec<Effect>) {
@@ -299,8 +298,11 @@ impl Frontend {
             .clients
             .find(id)
             .filter(|client| client.mark.is_none() && !client.is_half_closed);
-        let Some((client, (keys, timeout_ms))) = client.zip(blocking::awaited(command, args))
-        else {
+        let wait = with_wait(command, args, |wait| {
+            let keys = wait.keys.iter().map(|key| (origin.scope.database, key.to_vec()));
+            (keys.collect::<Vec<Key>>(), wait.timeout_ms, wait.only_misses)
+        });
+        let Some((client, (keys, timeout_ms, only_misses))) = client.zip(wait) else {
             return self.route_store_command(backend, now, origin, call, in_batch, effects);
         };
         (client.is_held, client.blocking_slot, origin.scope.may_block) =
@@ -309,11 +311,10 @@ impl Frontend {
         if waiters.is_empty() {
             waiters.position = backend.replica.store().history().end();
         }
-        let keys: Vec<Key> = keys.into_iter().map(|key| (origin.scope.database, key)).collect();
         // A plain pop must not overtake those that are waiting.
         let (wanted, own) = (Wanted::of(command, args), backend.replica.id());
         let is_contended = |key: &Key| waiters.is_contended(key, wanted.kind, own);
-        let queues_up = keys.iter().all(is_contended) && blocking::only_misses(command, args);
+        let queues_up = keys.iter().all(is_contended) && only_misses;
         waiters.tickets += 1;
         let until = if timeout_ms == 0 {
             Instant::NEVER
@@ -357,7 +358,7 @@ impl Frontend {
         // A read that is not part of a batch could overtake the client's earlier commands.
         let client = backend.clients.find(origin.client).filter(|client| client.writing == 0);
         let Some(client) = client.filter(|_| {
-            blocking::only_misses(command, args)
+            with_wait(command, args, |wait| wait.only_misses) == Some(true)
                 && store.within(origin.scope, || probe(store, command, args)) != KEY_EXISTS
         }) else {
             return false;
@@ -467,7 +468,7 @@ impl Frontend {
                     self.waiters.deferred.remove(&key);
                 }
                 for id in servable {
-                    if self.waiters.by_client[&id].call.command.is_write() {
+                    if self.waiters.by_client[&id].call.spec.is_write() {
                         self.waiters.woken.insert(id, cause);
                     }
                     self.attempt(backend, now, id, false, effects);
@@ -494,7 +495,7 @@ impl Frontend {
         waiter.is_attempting = true;
         self.waiters.idle.remove(&(waiter.until, id));
         let (origin, call) = (waiter.origin, waiter.call.clone());
-        let call = (call.command, call.args());
+        let call = (call.spec, call.args());
         if !backend.clients.awaits(origin) {
             self.waiters.remove(id);
         } else if !(may_probe && self.begin_probe(backend, now, origin, call)) {
@@ -515,14 +516,13 @@ impl Frontend {
             Reply::Nil | Reply::NilArray => {}
             _ if reply == KEY_EXISTS && waiter.is_cancelled() => {}
             _ if reply == KEY_EXISTS => return self.attempt(backend, now, id, false, effects),
-            Reply::Text(repeated) => {
-                waiter.call = Owned::new(
-                    waiter.call.command,
-                    unpack_words(repeated).expect("XREAD packed it").iter(),
-                );
-                waiter.wanted = Wanted::of(waiter.call.command, waiter.call.args());
+            _ => {
+                let Some(Retry(args)) = Retry::of(&reply) else {
+                    return self.release(backend, id, reply, effects);
+                };
+                waiter.call = Owned::new(waiter.call.spec, args.iter());
+                waiter.wanted = Wanted::of(waiter.call.spec, args);
             }
-            _ => return self.release(backend, id, reply, effects),
         }
         (waiter.is_attempting, waiter.has_missed) = (false, true);
         waiter.set_waiting(&mut self.waiters.rivals, true);

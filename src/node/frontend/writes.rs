@@ -10,12 +10,13 @@ use super::Frontend;
 use super::gateway::Pending;
 use super::pending_reads::Responder;
 use super::pipeline::Call;
-use crate::kv::commands::data::{scoped, session};
 use crate::kv::commands::server::pubsub;
-use crate::kv::commands::{Command, Group, by_code};
+use crate::kv::dispatch::logged::{self, Logged};
+use crate::kv::dispatch::{Group, Spec};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Luck;
 use crate::kv::state::dedup::Verdict;
+use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
@@ -63,7 +64,7 @@ impl BatchObserver for Answering<'_> {
     fn after(&mut self, replica: &Replica, executed: Executed<'_>) {
         let Executed { position, command, before, mut reply } = executed;
         let Responder { clients, subscriptions, effects, .. } = &mut self.responder;
-        let sent = session::sent(command);
+        let sent = logged::sent(command);
         if !subscriptions.is_empty() {
             let receivers = |is_sharded, channel: &[u8]| {
                 let mut steps = 0;
@@ -71,14 +72,14 @@ impl BatchObserver for Answering<'_> {
                 replica.store().work().add(steps);
                 count
             };
-            pubsub::count_all_receivers(sent.code, sent.args, &mut reply, &receivers);
+            pubsub::count_receivers(&TABLE, sent, &mut reply, &receivers);
         }
         // A batch that timed out has no origins left: its clients already received INDOUBT.
         let Some(&origin) = self.own.pending.origins.get(position) else { return };
         let trackers = subscriptions.trackers_mut();
         if !trackers.is_empty() {
             trackers.note_author(before, replica.store().revision(), origin.client);
-            if let Some(spec) = by_code(sent.code) {
+            if let Some(spec) = TABLE.by_code(sent.code) {
                 trackers.note_read(origin, spec, sent.args);
             }
         }
@@ -96,7 +97,7 @@ impl Frontend {
         now: Instant,
         origin: Origin,
         (command, args): Call<'_>,
-        sent: &Command,
+        sent: &Spec,
     ) {
         let has_users = !backend.replica.store().users().is_empty();
         let needs_protocol = origin.scope.is_resp3
@@ -110,8 +111,9 @@ impl Frontend {
                 .get(origin.client)
                 .filter(|_| has_users)
                 .map_or("", |client| client.user());
-            let wrapped = scoped::wrap(origin.scope, user, command, args);
-            self.gateway.push_write(now, origin, wrapped.command, wrapped.args())
+            let (scope, inner) = (origin.scope, command.logged(args));
+            let wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);
+            self.gateway.push_write(now, origin, wrapped.spec, wrapped.args())
         };
         if is_script && let Some(client) = backend.clients.find(origin.client) {
             client.scripts.sent();
@@ -316,8 +318,10 @@ fn note_slow_batch(
     }
     let passed = slowlog.note_all(at, took, origins.len());
     for (command, origin) in batch.commands().zip(origins).skip(passed) {
-        let sent = session::sent(command);
-        let Some(command) = by_code(sent.code).filter(|_| sent.code != ACL_CODE) else { continue };
+        let sent = logged::sent(command);
+        let Some(command) = TABLE.by_code(sent.code).filter(|_| sent.code != ACL_CODE) else {
+            continue;
+        };
         slowlog.note(at, took, *origin, (command, sent.args), &mut backend.clients);
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::Members;
-use crate::kv::commands::versions;
+use crate::kv::versions;
 use crate::node::replica::Replica;
 use crate::proto::entry::EntryKind;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};

@@ -15,14 +15,14 @@ pub use wall_clock::recovered_wall_offset;
 
 use super::queues::{Queue, queue};
 use crate::config::Settings;
-use crate::kv::commands;
-use crate::kv::commands::ReadContext;
 use crate::kv::commands::server::connection::ReadMode;
-use crate::kv::commands::versions::{Build, THIS};
+use crate::kv::dispatch::ReadContext;
 use crate::kv::machine::StateMachine;
 use crate::kv::rng::Luck;
 use crate::kv::script::{Limits, Timer};
 use crate::kv::state::store::Store;
+use crate::kv::table::TABLE;
+use crate::kv::versions::{Build, THIS};
 use crate::limits;
 use crate::proto::batch::{Batch, Standing};
 use crate::proto::entry::EntryKind;
@@ -326,9 +326,9 @@ fn without_growth(payload: &[u8], refused: Option<GrowthRefusal>) -> Option<Byte
         GrowthRefusal::Memory => Standing::RefusedMemory,
     };
     let batch = Batch::decode(payload)?;
-    let grows = batch
-        .commands()
-        .any(|command| commands::by_code(command.code).is_none_or(|spec| spec.grows(command.args)));
+    let grows = batch.commands().any(|command| {
+        TABLE.by_code(command.code).is_none_or(|spec| TABLE.grows(spec, command.args))
+    });
     grows.then(|| {
         reached(Mark::GrowthEmptied);
         batch.emptied(standing)

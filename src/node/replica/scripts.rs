@@ -13,9 +13,8 @@ use bytes::Bytes;
 
 use super::Replica;
 use crate::kv::engine::work::Until;
-use crate::kv::script::{
-    Attempt, Growth, Outcomes, Refusal, Step, Trial, has_scripts, is_replayable,
-};
+use crate::kv::script::{Outcomes, Refusal};
+use crate::kv::trial::{Attempt, Growth, Step, Trial, has_scripts, is_replayable};
 use crate::limits;
 use crate::node::replies::refusal;
 use crate::proto::batch::{Batch, BatchKey, Standing, key_of};

@@ -4,8 +4,9 @@
 //! its log or in a snapshot stops applying and exits.
 
 use super::Replica;
-use crate::kv::commands::{Command, versions};
+use crate::kv::dispatch::Spec;
 use crate::kv::error::CommandError;
+use crate::kv::versions;
 use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::notices::Notices;
@@ -67,7 +68,7 @@ impl Replica {
 
     /// The error for a command that not all nodes support yet.
     #[inline]
-    pub fn not_yet(&self, command: &Command, args: Args<'_>) -> Option<CommandError> {
+    pub fn not_yet(&self, command: &Spec, args: Args<'_>) -> Option<CommandError> {
         if args.len() > limits::COMMAND_ARGS
             && let Some(refused) = self.refuses_many_args(command.name)
         {
@@ -77,7 +78,7 @@ impl Replica {
         if in_force >= self.newest_needed || is_on(Mutation::TakesCommandsEarly) {
             return None;
         }
-        let needed = self.build.needed(command, args);
+        let needed = self.build.needed_by(command, args);
         if needed <= in_force {
             return None;
         }

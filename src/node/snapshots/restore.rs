@@ -4,10 +4,10 @@
 //! client has seen. Holds at most one block of records.
 
 use crate::config::NodeConfig;
-use crate::kv::commands::versions;
-use crate::kv::commands::versions::THIS;
 use crate::kv::machine::{SnapshotContext, StateMachine};
 use crate::kv::state::dedup::Verdict;
+use crate::kv::versions;
+use crate::kv::versions::THIS;
 use crate::limits;
 use crate::node::replica::gateways;
 use crate::proto::batch::Batch;
@@ -253,8 +253,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::kv::commands;
-    use crate::kv::commands::Handler;
+    use crate::kv::dispatch::Handler;
+    use crate::kv::table::TABLE;
     use crate::proto::args::{Args, push_arg};
     use crate::proto::batch::BatchBuilder;
     use crate::proto::message::BatchId;
@@ -370,10 +370,10 @@ mod tests {
             let mut encoded = Vec::new();
             line.split(' ').for_each(|word| push_arg(&mut encoded, word.as_bytes()));
             let args = Args::new(line.split(' ').count() as u32, &encoded);
-            let Handler::Write { .. } = commands::resolve(args).unwrap().handler else {
+            let Handler::Write(..) = TABLE.resolve(args).unwrap().handler else {
                 panic!("'{line}' is not a write");
             };
-            builder.push(commands::resolve(args).unwrap().code, &args);
+            builder.push(TABLE.resolve(args).unwrap().code, &args);
         }
         let id = BatchId { gateway: GATEWAY, epoch: Boot(1), seq: BatchSeq(seq) };
         Entry {

@@ -21,8 +21,9 @@ use super::replies::split_address;
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::User;
 use crate::kv::commands::server::watches::parse as parse_watch;
-use crate::kv::commands::{Access, ConnectionCommand, Target};
+use crate::kv::dispatch::{Access, ConnectionCommand, Target};
 use crate::kv::state::history::{History, Position};
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -70,7 +71,7 @@ impl Subscriptions {
 
     /// Whether `user` could still start everything that this client listens to.
     pub fn are_permitted(&self, client: ClientId, user: &User) -> bool {
-        let may_run = |name: &str| user.may_run_by_name(name, None);
+        let may_run = |name: &str| user.may_run_by_name(&TABLE, name, None);
         let may_read = |prefix| user.may_access(Target::Prefix(prefix), Access::Read);
         (!self.monitors.has(client) || may_run("monitor") && may_read(b""))
             && self.watches.prefixes(client).all(|prefix| may_run("kwatch") && may_read(prefix))
@@ -83,7 +84,11 @@ impl Subscriptions {
                 .subscribers
                 .all_of(client)
                 .chain(self.shard_subscribers.all_of(client).map(|(_, name)| ("ssubscribe", name)))
-                .all(|(command, name)| may_run(command) && user.may_use_channel(command, name))
+                .all(|(command, name)| {
+                    let usage = TABLE.lookup(command.as_bytes()).and_then(|spec| spec.channels);
+                    may_run(command)
+                        && usage.is_some_and(|it| user.may_use_channel(&TABLE, it, name))
+                })
     }
 
     /// Whether so many changes are undelivered that the history could drop some within this turn.

@@ -10,13 +10,14 @@ use bytes::Bytes;
 
 use super::Subscriptions;
 use crate::config::NotifyFlags;
-use crate::kv::commands::ConnectionCommand;
 use crate::kv::commands::data::swap;
 use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::server::pubsub;
+use crate::kv::dispatch::ConnectionCommand;
 use crate::kv::glob;
 use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
 use crate::kv::state::store::Store;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
@@ -403,7 +404,7 @@ impl Subscribers {
                 NotifyFlags::parse(class).unwrap_or_default(),
             )
         });
-        let events = pubsub::events(change)
+        let events = pubsub::events(&TABLE, change)
             .filter(|_| named.is_none())
             .map(|(event, class)| (event as &str, class));
         for (event, _) in (detail.is_new.then_some(("new", NotifyFlags::NEW)).into_iter())

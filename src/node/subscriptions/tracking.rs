@@ -11,9 +11,10 @@ use super::Subscriptions;
 use super::pubsub::Subscribers;
 use crate::kv::commands::server::tracking;
 use crate::kv::commands::server::tracking::{Mode, Tracking};
-use crate::kv::commands::{Command, ConnectionCommand};
+use crate::kv::dispatch::{ConnectionCommand, Spec};
 use crate::kv::error::CommandError;
 use crate::kv::state::history::{ChangeKind, History, Position};
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::{Client, Clients, Origin};
 use crate::node::effect::Effect;
@@ -146,7 +147,7 @@ impl Trackers {
     }
 
     /// Records the keys of an evaluated read, which may be an EXEC or TXN that contains reads.
-    pub fn note_read(&mut self, origin: Origin, command: &Command, args: Args<'_>) {
+    pub fn note_read(&mut self, origin: Origin, command: &Spec, args: Args<'_>) {
         let Some(tracker) = self.of_clients.get_mut(&origin.client) else {
             return;
         };
@@ -162,7 +163,9 @@ impl Trackers {
             Mode::Broadcast => false,
         };
         if wants {
-            tracking::read_keys(command, args, &mut |key| self.note_key(origin.client, key));
+            tracking::read_keys(&TABLE, command, args, &mut |key| {
+                self.note_key(origin.client, key)
+            });
         }
     }
 

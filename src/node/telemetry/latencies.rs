@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::kv::commands::by_code;
 use crate::kv::commands::server::latency::{BUCKETS, bucket, bucket_end_us};
+use crate::kv::table::TABLE;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 
@@ -82,7 +82,7 @@ impl Latencies {
     pub fn by_name(&self) -> impl Iterator<Item = (&'static str, Histogram)> {
         let mut shown: Vec<(&'static str, Histogram)> = Vec::new();
         for (code, counts) in self.counts.iter().enumerate() {
-            let Some(spec) = u16::try_from(code).ok().and_then(by_code) else {
+            let Some(spec) = u16::try_from(code).ok().and_then(|code| TABLE.by_code(code)) else {
                 continue;
             };
             // Report the log's transaction commands as the client's EXEC.
@@ -140,7 +140,7 @@ fn distribution(counts: &[u64; BUCKETS]) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::commands::lookup;
+    use crate::kv::table::TABLE;
     use crate::proto::args::push_arg;
 
     fn histogram(latencies: &Latencies, line: &str) -> String {

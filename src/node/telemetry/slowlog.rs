@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::latencies::Latencies;
-use crate::kv::commands::Command;
+use crate::kv::dispatch::Spec;
+use crate::kv::dispatch::logged;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
 use crate::proto::args::Args;
@@ -96,7 +97,7 @@ impl Slowlog {
         at: ClusterTime,
         took: Duration,
         origin: Origin,
-        (command, args): (&Command, Args<'_>),
+        (command, args): (&Spec, Args<'_>),
         clients: &mut Clients,
     ) {
         let client = clients.find(origin.client);
@@ -218,8 +219,8 @@ impl Slowlog {
 
 /// Truncates a command for the slow log, with Redis's limits and wording. A transaction keeps only
 /// its name, because its arguments are an internal encoding.
-fn shortened(command: &Command, args: Args<'_>) -> Vec<Bytes> {
-    if command.name.starts_with("exec|") {
+fn shortened(command: &Spec, args: Args<'_>) -> Vec<Bytes> {
+    if logged::is_exec(command.code) {
         return vec![Bytes::from_static(b"EXEC")];
     }
     let count = args.len();
@@ -251,7 +252,7 @@ mod tests {
             push_arg(&mut encoded, arg.as_bytes());
         }
         let args = Args::new(arguments.len() as u32, &encoded);
-        let command = crate::kv::commands::lookup(arguments[0].as_bytes()).unwrap();
+        let command = crate::kv::table::TABLE.lookup(arguments[0].as_bytes()).unwrap();
         let (at, took) = (ClusterTime(second * 1000), Duration::from_millis(took_ms));
         if slowlog.is_slow(took) && slowlog.note_all(at, took, 1) == 0 {
             slowlog.note(at, took, Origin::nobody(), (command, args), &mut clients);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::kv::commands::Command;
+use crate::kv::dispatch::Spec;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::proto::otlp::Span;
@@ -95,13 +95,13 @@ impl Tracer {
     }
 
     #[inline]
-    pub fn begin(&mut self, now: Instant, origin: Origin, command: &Command) {
+    pub fn begin(&mut self, now: Instant, origin: Origin, command: &Spec) {
         if let Some(ppm) = self.sample_ppm {
             self.sample(ppm, now, origin, command);
         }
     }
 
-    fn sample(&mut self, ppm: u32, now: Instant, origin: Origin, command: &Command) {
+    fn sample(&mut self, ppm: u32, now: Instant, origin: Origin, command: &Spec) {
         let parent = self.parents.remove(&origin.client);
         if !parent.map_or_else(|| self.rng.random_ratio(ppm, 1_000_000), |parent| parent.is_sampled)
         {

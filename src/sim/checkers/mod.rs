@@ -32,8 +32,8 @@ use shelf::{Known, StableSnapshots};
 use stable::StableLog;
 
 use super::world::media::Media;
-use crate::kv::commands::versions::Build;
 use crate::kv::state::store::Store;
+use crate::kv::versions::Build;
 use crate::node::{Node, Role};
 use crate::proto::entry::Entry;
 use crate::raft::membership::Membership;

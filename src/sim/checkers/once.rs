@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::kv::commands::versions;
-use crate::kv::commands::versions::{Build, THIS};
 use crate::kv::machine::StateMachine;
 use crate::kv::state::store::Store;
+use crate::kv::versions;
+use crate::kv::versions::{Build, THIS};
 use crate::proto::batch::Batch;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};

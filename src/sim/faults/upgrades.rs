@@ -11,7 +11,7 @@ use std::time::Duration;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::kv::commands::versions::{Build, THIS};
+use crate::kv::versions::{Build, THIS};
 use crate::sim::script::{Fault, Kind, Script, Settings};
 use crate::sim::world::{Event, World};
 use crate::types::{CommandSet, ServerId};

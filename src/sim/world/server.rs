@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::disk::SimDisk;
 use super::media::Media;
 use super::process::{Mail, Process, Stage};
-use crate::kv::commands::versions::Build;
+use crate::kv::versions::Build;
 use crate::sim::script::Fault;
 use crate::types::{Boot, Incarnation, Instant, ServerId, WallClock};
 

@@ -1,62 +1,83 @@
 //! Unions, intersections and differences of sets and sorted sets.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::syntax::{counted_keys, float};
+use Delivery::{Counted, Returned, Stored};
+use Operation::{Difference, Intersection, Union};
+
 use super::{members, sorted_ranges, sorted_set};
-use crate::kv::commands::call::{
-    Call, Open, Outcome, SYNTAX, Words, at_least, grow, integer, operand, read,
-};
-use crate::kv::commands::{Access, Keys, Spec, Target, Visitor};
+use crate::kv::dispatch::args::float;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind;
 use crate::kv::state::collection::Kind::{Set, SortedSet};
 use crate::limits;
-use crate::proto::args::Args;
-use crate::proto::reply::Reply;
 use crate::types::CommandSet;
 
-const SOURCES: Keys = Keys::all(1, &["RO", "access"]);
-
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    read("sunion", 196, -2, combine).of(Set).keys(SOURCES).doc(
-        "key [key ...]",
-        "Get the union of sets",
-        "A set.",
-    ),
-    grow("sunionstore", 197, -3, combine).of(Set).keys(SOURCES).targets(stored_sets).doc(
-        "destination key [key ...]",
-        "Store the union of sets",
-        "The number stored.",
-    ),
-    read("sinter", 198, -2, combine).of(Set).keys(SOURCES).doc(
-        "key [key ...]",
-        "Get the intersection of sets",
-        "A set.",
-    ),
-    grow("sinterstore", 199, -3, combine).of(Set).keys(SOURCES).targets(stored_sets).doc(
-        "destination key [key ...]",
-        "Store the intersection of sets",
-        "The number stored.",
-    ),
-    read("sdiff", 200, -2, combine).of(Set).keys(SOURCES).doc(
-        "key [key ...]",
-        "Get the difference of sets",
-        "A set.",
-    ),
-    grow("sdiffstore", 201, -3, combine).of(Set).keys(SOURCES).targets(stored_sets).doc(
-        "destination key [key ...]",
-        "Store the difference of sets",
-        "The number stored.",
-    ),
-    read("sintercard", 202, -3, combine)
+    Spec::new("sunion", -2, Read(196, SET_3, |call, args| combine(call, args, Union, Returned)))
         .of(Set)
-        .keys(Keys::NONE)
-        .targets(counted_keys::<1, false>)
-        .doc("numkeys key [key ...] [LIMIT limit]", "Count the intersection of sets", "The count."),
-    read("zunion", 203, -3, combine)
+        .keys(Keys::READS_ALL)
+        .doc("key [key ...]", "Get the union of sets", "A set."),
+    Spec::new(
+        "sunionstore",
+        -3,
+        Write(197, SET_3, |call, args| combine(call, args, Union, Stored)),
+    )
+    .of(Set)
+    .with(&[Flags::DENYOOM])
+    .keys(Keys::READS_ALL)
+    .targets(stored_sets)
+    .expansion(|_| Expansion::Copy)
+    .doc("destination key [key ...]", "Store the union of sets", "The number stored."),
+    Spec::new(
+        "sinter",
+        -2,
+        Read(198, SET_3, |call, args| combine(call, args, Intersection, Returned)),
+    )
+    .of(Set)
+    .keys(Keys::READS_ALL)
+    .doc("key [key ...]", "Get the intersection of sets", "A set."),
+    Spec::new(
+        "sinterstore",
+        -3,
+        Write(199, SET_3, |call, args| combine(call, args, Intersection, Stored)),
+    )
+    .of(Set)
+    .with(&[Flags::DENYOOM])
+    .keys(Keys::READS_ALL)
+    .targets(stored_sets)
+    .expansion(|_| Expansion::Copy)
+    .doc("destination key [key ...]", "Store the intersection of sets", "The number stored."),
+    Spec::new(
+        "sdiff",
+        -2,
+        Read(200, SET_3, |call, args| combine(call, args, Difference, Returned)),
+    )
+    .of(Set)
+    .keys(Keys::READS_ALL)
+    .doc("key [key ...]", "Get the difference of sets", "A set."),
+    Spec::new(
+        "sdiffstore",
+        -3,
+        Write(201, SET_3, |call, args| combine(call, args, Difference, Stored)),
+    )
+    .of(Set)
+    .with(&[Flags::DENYOOM])
+    .keys(Keys::READS_ALL)
+    .targets(stored_sets)
+    .expansion(|_| Expansion::Copy)
+    .doc("destination key [key ...]", "Store the difference of sets", "The number stored."),
+    Spec::new(
+        "sintercard",
+        -3,
+        Read(202, SET_3, |call, args| combine(call, args, Intersection, Counted)),
+    )
+    .of(Set)
+    .targets(counted_keys::<1, false>)
+    .doc("numkeys key [key ...] [LIMIT limit]", "Count the intersection of sets", "The count."),
+    Spec::new("zunion", -3, Read(203, SET_3, |call, args| combine(call, args, Union, Returned)))
         .of(SortedSet)
-        .keys(Keys::NONE)
         .targets(counted_keys::<1, false>)
         .doc(
             "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] \
@@ -64,51 +85,90 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Get the union of sorted sets",
             "An array.",
         ),
-    grow("zunionstore", 204, -4, combine).of(SortedSet).targets(stored_sorted_sets).doc(
+    Spec::new(
+        "zunionstore",
+        -4,
+        Write(204, SET_3, |call, args| combine(call, args, Union, Stored)),
+    )
+    .of(SortedSet)
+    .with(&[Flags::DENYOOM])
+    .keys(Keys::INSERTS)
+    .targets(stored_sorted_sets)
+    .expansion(|_| Expansion::Copy)
+    .doc(
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
              SUM|MIN|MAX]",
         "Store the union of sorted sets",
         "The number stored.",
     ),
-    read("zinter", 205, -3, combine)
-        .of(SortedSet)
-        .keys(Keys::NONE)
-        .targets(counted_keys::<1, false>)
-        .doc(
-            "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] \
+    Spec::new(
+        "zinter",
+        -3,
+        Read(205, SET_3, |call, args| combine(call, args, Intersection, Returned)),
+    )
+    .of(SortedSet)
+    .targets(counted_keys::<1, false>)
+    .doc(
+        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] \
              [WITHSCORES]",
-            "Get the intersection of sorted sets",
-            "An array.",
-        ),
-    grow("zinterstore", 206, -4, combine).of(SortedSet).targets(stored_sorted_sets).doc(
+        "Get the intersection of sorted sets",
+        "An array.",
+    ),
+    Spec::new(
+        "zinterstore",
+        -4,
+        Write(206, SET_3, |call, args| combine(call, args, Intersection, Stored)),
+    )
+    .of(SortedSet)
+    .with(&[Flags::DENYOOM])
+    .keys(Keys::INSERTS)
+    .targets(stored_sorted_sets)
+    .expansion(|_| Expansion::Copy)
+    .doc(
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
              SUM|MIN|MAX]",
         "Store the intersection of sorted sets",
         "The number stored.",
     ),
-    read("zdiff", 207, -3, combine)
-        .of(SortedSet)
-        .keys(Keys::NONE)
-        .targets(counted_keys::<1, false>)
-        .doc(
-            "numkeys key [key ...] [WITHSCORES]",
-            "Get the difference of sorted sets",
-            "An array.",
-        ),
-    grow("zdiffstore", 208, -4, combine).of(SortedSet).targets(stored_sorted_sets).doc(
+    Spec::new(
+        "zdiff",
+        -3,
+        Read(207, SET_3, |call, args| combine(call, args, Difference, Returned)),
+    )
+    .of(SortedSet)
+    .targets(counted_keys::<1, false>)
+    .doc(
+        "numkeys key [key ...] [WITHSCORES]",
+        "Get the difference of sorted sets",
+        "An array.",
+    ),
+    Spec::new(
+        "zdiffstore",
+        -4,
+        Write(208, SET_3, |call, args| combine(call, args, Difference, Stored)),
+    )
+    .of(SortedSet)
+    .with(&[Flags::DENYOOM])
+    .keys(Keys::INSERTS)
+    .targets(stored_sorted_sets)
+    .expansion(|_| Expansion::Copy)
+    .doc(
         "destination numkeys key [key ...]",
         "Store the difference of sorted sets",
         "The number stored.",
     ),
-    read("zintercard", 209, -3, combine)
-        .of(SortedSet)
-        .keys(Keys::NONE)
-        .targets(counted_keys::<1, false>)
-        .doc(
-            "numkeys key [key ...] [LIMIT limit]",
-            "Count the intersection of sorted sets",
-            "The count.",
-        ),
+    Spec::new(
+        "zintercard",
+        -3,
+        Read(209, SET_3, |call, args| combine(call, args, Intersection, Counted)),
+    )
+    .of(SortedSet)
+    .targets(counted_keys::<1, false>)
+    .doc(
+        "numkeys key [key ...] [LIMIT limit]",
+        "Count the intersection of sorted sets",
+        "The count.",
+    ),
 ];
 
 fn stored_sets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
@@ -129,6 +189,29 @@ fn number(score: f64) -> f64 {
 /// From this many inputs on, merging them can beat looking each member up in all the others.
 const MERGED_INPUTS: usize = 4;
 
+#[derive(Clone, Copy, PartialEq)]
+enum Operation {
+    Union,
+    Intersection,
+    Difference,
+}
+
+/// What becomes of the result.
+#[derive(Clone, Copy, PartialEq)]
+enum Delivery {
+    Returned,
+    Stored,
+    Counted,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// In a merge: the next member of each set, with the set's number and the member's rank.
+    cursors: BTreeSet<(Vec<u8>, usize, usize)>,
+    /// The ordered keys of a sorted result that is to be returned.
+    sorted: BTreeSet<Vec<u8>>,
+}
+
 /// One key of the command. A key can be given several times.
 struct Source {
     /// An index into [`Plan::sets`].
@@ -143,6 +226,7 @@ impl Source {
 }
 
 struct Plan<'a> {
+    operation: Operation,
     /// Each key is opened once, because that copies its root.
     sets: Vec<Open<'a>>,
     /// In the order in which their scores are aggregated.
@@ -153,25 +237,36 @@ struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    fn keys(name: &str, args: Words<'a>) -> Outcome<(Words<'a>, Words<'a>)> {
-        if name == "sintercard" {
-            let count = at_least(args[0], 1, "ERR numkeys should be greater than 0")?;
-            return Ok(args[1..]
-                .split_at_checked(count)
-                .ok_or("ERR Number of keys can't be greater than number of args")?);
-        }
-        if name.starts_with('s') {
-            return Ok((args, &[]));
-        }
-        match integer(args[0])? {
-            ..1 => Err(format!("ERR at least 1 input key is needed for '{name}' command").into()),
-            count => args[1..].split_at_checked(count as usize).ok_or(SYNTAX),
+    /// Splits the arguments into the source keys and the options.
+    fn keys(
+        call: &Call<'_>,
+        args: ArgSlice<'a>,
+        delivery: Delivery,
+    ) -> Outcome<(ArgSlice<'a>, ArgSlice<'a>)> {
+        let name = call.spec.name;
+        match (call.spec.kind, delivery) {
+            (Some(Set), Counted) => {
+                let count = at_least(args[0], 1, "ERR numkeys should be greater than 0")?;
+                let split = args[1..].split_at_checked(count);
+                Ok(split.ok_or("ERR Number of keys can't be greater than number of args")?)
+            }
+            (Some(Set), _) => Ok((args, &[])),
+            _ => match integer(args[0])? {
+                ..1 => Err(format!("ERR at least 1 input key is needed for '{name}' command"))?,
+                count => args[1..].split_at_checked(count as usize).ok_or(SYNTAX),
+            },
         }
     }
 
-    fn parse(call: &Call<'_, '_>, args: Words<'a>, kind: Kind) -> Outcome<Plan<'a>> {
+    fn parse(
+        call: &Call<'_>,
+        args: ArgSlice<'a>,
+        kind: Kind,
+        operation: Operation,
+        delivery: Delivery,
+    ) -> Outcome<Plan<'a>> {
         const SUM: fn(f64, f64) -> f64 = |left, right| number(left + right);
-        let (keys, mut rest) = Plan::keys(call.name, args)?;
+        let (keys, mut rest) = Plan::keys(call, args, delivery)?;
         let (mut sets, mut opened, mut sources) = (Vec::new(), BTreeMap::new(), Vec::new());
         for key in keys {
             let set = match opened.entry(*key) {
@@ -183,9 +278,10 @@ impl<'a> Plan<'a> {
             };
             sources.push(Source { set, weight: 1.0 });
         }
-        let mut plan = Plan { sets, sources, aggregate: SUM, with_scores: false, limit: 0 };
-        let counts = call.name.ends_with("card");
-        let is_weighted = !counts && !call.name.contains("diff");
+        let mut plan =
+            Plan { operation, sets, sources, aggregate: SUM, with_scores: false, limit: 0 };
+        let is_difference = operation == Difference;
+        let is_weighted = delivery != Counted && !is_difference;
         while let Some(option) = rest.split_off_first() {
             match &option.to_ascii_lowercase()[..] {
                 b"weights" if is_weighted && rest.len() >= keys.len() => {
@@ -202,17 +298,14 @@ impl<'a> Plan<'a> {
                         _ => return Err(SYNTAX),
                     }
                 }
-                b"withscores" if !counts && !call.name.ends_with("store") => {
-                    plan.with_scores = true
-                }
-                b"limit" if counts => {
+                b"withscores" if delivery == Returned => plan.with_scores = true,
+                b"limit" if delivery == Counted => {
                     plan.limit = at_least(operand(&mut rest)?, 0, "ERR LIMIT can't be negative")?
                 }
                 _ => return Err(SYNTAX),
             }
         }
         let Plan { sets, sources, .. } = &mut plan;
-        let is_difference = call.name.contains("diff");
         if !is_difference {
             sources.sort_by_key(|source| members::count(&sets[source.set]));
         }
@@ -224,7 +317,7 @@ impl<'a> Plan<'a> {
             }
             let is_repeated = std::mem::replace(&mut is_seen[source.set], true);
             let is_needed = !is_repeated || is_weighted && kind == SortedSet;
-            is_needed && (sets[source.set].count() > 0 || call.name.contains("inter"))
+            is_needed && (sets[source.set].count() > 0 || operation == Intersection)
         });
         Ok(plan)
     }
@@ -234,14 +327,14 @@ impl<'a> Plan<'a> {
     }
 
     /// For each set, the positions of its sources, if a merge is the cheaper way.
-    fn merged(&self, call: &Call<'_, '_>) -> Option<Vec<Vec<usize>>> {
+    fn merged(&self, call: &Call<'_>) -> Option<Vec<Vec<usize>>> {
         let total: usize = self.sources.iter().map(|source| self.count(source)).sum();
         let is_cheaper = self.sources.len() >= MERGED_INPUTS
-            && match &call.name[1..5] {
-                "inte" => false,
-                "diff" => 4 * total < self.count(&self.sources[0]) * self.sources.len(),
+            && match self.operation {
+                Intersection => false,
+                Difference => 4 * total < self.count(&self.sources[0]) * self.sources.len(),
                 // A merge finds the members in another order, which gives other pages.
-                _ => call.store().command_set() >= CommandSet::FOURTH,
+                Union => call.store().command_set() >= CommandSet::FOURTH,
             };
         is_cheaper.then(|| {
             let mut positions = vec![Vec::new(); self.sets.len()];
@@ -250,24 +343,20 @@ impl<'a> Plan<'a> {
         })
     }
 
-    fn advance_cursor(&self, call: &mut Call<'_, '_>, set: usize, rank: usize) {
+    fn advance_cursor(&self, call: &mut Call<'_>, set: usize, rank: usize) {
         if rank < members::count(&self.sets[set]) {
             let key = self.sets[set].at(call.store(), rank).0.to_vec();
-            call.job.cursors.insert((key, set, rank));
+            call.job.state::<Progress>().cursors.insert((key, set, rank));
         }
     }
 
     /// Takes the lowest member of all sets, and returns it with its score if it is in the result. All
     /// sets keep their members in the same order.
-    fn merge_next(
-        &self,
-        call: &mut Call<'_, '_>,
-        positions: &[Vec<usize>],
-    ) -> Option<(Vec<u8>, f64)> {
-        let (key, ..) = call.job.cursors.first()?.clone();
+    fn merge_next(&self, call: &mut Call<'_>, positions: &[Vec<usize>]) -> Option<(Vec<u8>, f64)> {
+        let (key, ..) = call.job.state::<Progress>().cursors.first()?.clone();
         let mut scores = Vec::new();
-        while call.job.cursors.first().is_some_and(|(next, ..)| *next == key) {
-            let (_, set, rank) = call.job.cursors.pop_first()?;
+        while call.job.state::<Progress>().cursors.first().is_some_and(|(next, ..)| *next == key) {
+            let (_, set, rank) = call.job.state::<Progress>().cursors.pop_first()?;
             let (_, value) = self.sets[set].at(call.store(), rank);
             scores.extend(
                 positions[set].iter().map(|at| (*at, number(self.sources[*at].weigh(value)))),
@@ -278,7 +367,7 @@ impl<'a> Plan<'a> {
         scores.sort_unstable_by_key(|(at, _)| *at);
         let score = match scores[..] {
             [(0, own)] => own,
-            _ if call.name.contains("diff") => return None,
+            _ if self.operation == Difference => return None,
             _ => scores.iter().map(|(_, score)| *score).reduce(self.aggregate)?,
         };
         Some((key, score))
@@ -286,31 +375,39 @@ impl<'a> Plan<'a> {
 
     /// The member at `rank` of a source with its final score, unless it is not in the result or an
     /// earlier source of a union has contributed it.
-    fn evaluate(&self, call: &Call<'_, '_>, source: usize, rank: usize) -> Option<(Vec<u8>, f64)> {
+    fn evaluate(&self, call: &Call<'_>, source: usize, rank: usize) -> Option<(Vec<u8>, f64)> {
         let (key, value) = self.sets[self.sources[source].set].at(call.store(), rank);
         let own = number(self.sources[source].weigh(value));
         let score_in = |other: &Source| {
             self.sets[other.set].get(call.store(), key).map(|value| other.weigh(value))
         };
         let mut later = self.sources[source + 1..].iter().map(score_in);
-        let score = match &call.name[1..5] {
-            "inte" => later.try_fold(own, |sum, score| Some((self.aggregate)(sum, score?)))?,
-            "diff" => later.all(|score| score.is_none()).then_some(own)?,
-            _ if self.sources[..source].iter().any(|earlier| score_in(earlier).is_some()) => {
+        let score = match self.operation {
+            Intersection => {
+                later.try_fold(own, |sum, score| Some((self.aggregate)(sum, score?)))?
+            }
+            Difference => later.all(|score| score.is_none()).then_some(own)?,
+            Union if self.sources[..source].iter().any(|earlier| score_in(earlier).is_some()) => {
                 return None;
             }
-            _ => later.flatten().map(number).fold(own, self.aggregate),
+            Union => later.flatten().map(number).fold(own, self.aggregate),
         };
         Some((key.to_vec(), score))
     }
 }
 
-fn combine(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let kind = if call.name.starts_with('z') { SortedSet } else { Set };
-    let (stores, counts) = (call.name.ends_with("store"), call.name.ends_with("card"));
-    let plan = Plan::parse(call, &args[usize::from(stores)..], kind)?;
+fn combine(
+    call: &mut Call<'_>,
+    args: Args<'_>,
+    operation: Operation,
+    delivery: Delivery,
+) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let kind = call.spec.kind.expect("it is declared with a type");
+    let (stores, counts) = (delivery == Stored, delivery == Counted);
+    let plan = Plan::parse(call, &args[usize::from(stores)..], kind, operation, delivery)?;
     let merged = plan.merged(call);
-    let is_every_source_read = merged.is_some() || call.name.contains("union");
+    let is_every_source_read = merged.is_some() || operation == Union;
     let mut starts = vec![0];
     for source in plan.sources.iter().take(if is_every_source_read { usize::MAX } else { 1 }) {
         starts.push(starts[starts.len() - 1] + plan.count(source));
@@ -323,7 +420,7 @@ fn combine(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     // The steps after the inputs output a sorted result.
     let count = call.steps(&mut target, 0..usize::MAX, |call, target, step| {
         if step >= inputs {
-            let next = call.job.sorted.pop_first();
+            let next = call.job.state::<Progress>().sorted.pop_first();
             call.stop_if(next.is_none());
             next.inspect(|key| {
                 sorted_ranges::output(&mut call.job.out, sorted_set::split(key), plan.with_scores)
@@ -337,7 +434,7 @@ fn combine(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
                 plan.evaluate(call, source, step - starts[source])
             }
         };
-        if merged.is_some() && call.job.cursors.is_empty() {
+        if merged.is_some() && call.job.state::<Progress>().cursors.is_empty() {
             call.job.left.start = inputs;
         }
         let Some((key, score)) = next else {
@@ -352,13 +449,16 @@ fn combine(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
             (_, true) => sorted_set::put(call.store_mut(), target, member, None, score),
             (_, false) => {
                 call.reserve(member.len())?;
-                call.job.sorted.insert(sorted_set::ordered_key(sorted_set::ordinal(score), member));
+                call.job
+                    .state::<Progress>()
+                    .sorted
+                    .insert(sorted_set::ordered_key(sorted_set::ordinal(score), member));
             }
         }
         Ok(call.job.out.check_size()?)
     })?;
     if stores {
-        call.save(&target, call.name);
+        call.save(&target, call.spec.name);
     }
     Ok(if stores || counts {
         Reply::count(count)

@@ -5,52 +5,51 @@ use std::collections::BTreeMap;
 use super::stream::layout::{self, Group, Id};
 use super::stream::reading::Request;
 use super::{members, peek, syntax};
-use crate::kv::commands::call::is;
-use crate::kv::commands::{self, Command};
+use crate::kv::dispatch::Wait;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, Kind};
 use crate::kv::state::store::Store;
-use crate::proto::args::Args;
+use crate::proto::admin::{decode_args, encode_args};
 use crate::proto::integer::parse_integer;
 
-/// The keys and the timeout in milliseconds, where 0 means none. `None` if the command does not
-/// wait, which includes invalid ones.
-pub fn awaited(command: &Command, args: Args<'_>) -> Option<(Vec<Vec<u8>>, u64)> {
-    let words: Vec<_> = args.iter().skip(1).collect();
-    let (last, others) = words.split_last()?;
-    let (keys, timeout) = match command.name {
-        "xread" | "xreadgroup" => Request::parse(command.name, &words)
-            .map(|request| (request.keys, request.block_ms))
-            .ok()?,
-        "blmpop" | "bzmpop" => (
-            words[2..].get(..parse_integer(words[1])? as usize)?,
-            syntax::timeout_ms(words[0]).ok(),
-        ),
-        "blmove" | "brpoplpush" => (&words[..1], syntax::timeout_ms(last).ok()),
-        _ => (others, syntax::timeout_ms(last).ok()),
-    };
-    Some((keys.iter().map(|key| key.to_vec()).collect(), timeout?))
+/// Passes what a command waits for to `look`. `None` if it does not wait, or is invalid.
+pub fn with_wait<T>(spec: &Spec, args: Args<'_>, look: impl FnOnce(Wait<'_>) -> T) -> Option<T> {
+    let operands: Vec<_> = args.iter().skip(1).collect();
+    spec.wait?(&operands).map(look)
 }
 
-/// Whether an attempt on empty keys would do nothing but miss, so that the client can join their
-/// queues without one. [`awaited`] must have accepted the command.
-pub fn only_misses(command: &Command, args: Args<'_>) -> bool {
-    let words: Vec<_> = args.iter().skip(1).collect();
-    let is_one_of = |word: &[u8], names: [&str; 2]| names.iter().any(|name| is(word, name));
-    let ends = if command.name == "bzmpop" { ["min", "max"] } else { ["left", "right"] };
-    match command.name {
-        "blpop" | "brpop" | "bzpopmin" | "bzpopmax" | "brpoplpush" => true,
-        "blmove" => words[2..4].iter().all(|word| is_one_of(word, ends)),
-        "blmpop" | "bzmpop" => {
-            let keys = parse_integer(words[1]).filter(|keys| *keys > 0);
-            match keys.and_then(|keys| words.get(2 + keys as usize..)) {
-                Some([end]) => is_one_of(end, ends),
-                Some([end, option, count]) => {
-                    is_one_of(end, ends) && is(option, "count") && parse_integer(count) > Some(0)
-                }
-                _ => false,
-            }
-        }
-        _ => false,
+/// `key [key ...] timeout`
+pub(super) fn any_key(args: ArgSlice<'_>) -> Option<Wait<'_>> {
+    let (timeout, keys) = args.split_last()?;
+    Some(Wait { keys, timeout_ms: syntax::timeout_ms(timeout).ok()?, only_misses: true })
+}
+
+/// `timeout numkeys key [key ...] END [COUNT count]`
+pub(super) fn any_counted_key<'a, T: Copy>(
+    args: ArgSlice<'a>,
+    ends: [(&str, T); 2],
+) -> Option<Wait<'a>> {
+    Some(Wait {
+        keys: args[2..].get(..parse_integer(args[1])? as usize)?,
+        timeout_ms: syntax::timeout_ms(args[0]).ok()?,
+        only_misses: syntax::multi_pop(&args[1..], ends).is_ok(),
+    })
+}
+
+/// The result of a blocking stream read that found nothing: the arguments to wait with, in which
+/// `$` has become an ID. It travels as a [`Reply::Text`], which no blocking command otherwise
+/// returns, because the released [`Reply`] cannot gain a variant.
+pub struct Retry<'a>(pub Args<'a>);
+
+impl<'a> Retry<'a> {
+    /// Its form as the handler's result.
+    pub(super) fn into_reply(self) -> Reply {
+        Reply::Text(encode_args(self.0))
+    }
+
+    /// The inverse, for the result of a blocking command.
+    pub fn of(reply: &'a Reply) -> Option<Retry<'a>> {
+        if let Reply::Text(encoded) = reply { decode_args(encoded).map(Retry) } else { None }
     }
 }
 
@@ -65,14 +64,14 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    pub fn of(command: &Command, args: Args<'_>) -> Wanted {
-        let spec = commands::spec_by_code(command.code);
-        let kind = spec.and_then(|spec| spec.kind).expect("it belongs to a type");
+    /// The need of a blocking command with valid arguments.
+    pub fn of(spec: &Spec, args: Args<'_>) -> Wanted {
+        let kind = spec.kind.expect("it belongs to a type");
         if kind != Kind::Stream {
             return Wanted { kind, group: None, positions: BTreeMap::new() };
         }
         let words: Vec<_> = args.iter().skip(1).collect();
-        let request = Request::parse(command.name, &words).unwrap_or_default();
+        let request = Request::parse(&words, spec.is_write()).unwrap_or_default();
         Wanted { kind, group: request.group().map(Vec::from), positions: request.positions() }
     }
 

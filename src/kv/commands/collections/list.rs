@@ -1,217 +1,279 @@
 //! Lists. In the log, a blocking command is one attempt that does not wait.
 
-use super::length;
-use super::syntax::{self, BLIND, MOVES, POPS, choice, counted_keys, first_non_empty, timeout_ms};
-use crate::kv::commands::call::{
-    Call, Outcome, SYNTAX, Words, at_least, ensure, grow, integer, operand, read, write,
-};
-use crate::kv::commands::{Flags, Keys, Spec};
-use crate::kv::error::CommandError;
+use End::{Left, Right};
+
+use super::syntax::{self, choice, first_non_empty, timeout_ms};
+use super::{blocking, length};
+use crate::kv::dispatch::Wait;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::List;
 use crate::kv::state::store::Store;
-use crate::proto::reply::Reply;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    grow("lpush", 146, -3, push).of(List).with(Flags::FAST).doc(
-        "key element [element ...]",
-        "Prepend elements",
-        "The new length.",
-    ),
-    grow("rpush", 147, -3, push).of(List).with(Flags::FAST).doc(
-        "key element [element ...]",
-        "Append elements",
-        "The new length.",
-    ),
-    grow("lpushx", 148, -3, push).of(List).with(Flags::FAST).doc(
-        "key element [element ...]",
-        "Prepend to an existing list",
-        "The new length.",
-    ),
-    grow("rpushx", 149, -3, push).of(List).with(Flags::FAST).doc(
-        "key element [element ...]",
-        "Append to an existing list",
-        "The new length.",
-    ),
-    write("lpop", 150, -2, pop).of(List).with(Flags::FAST).doc(
-        "key [count]",
-        "Remove the first elements",
-        "An element or an array, or nil.",
-    ),
-    write("rpop", 151, -2, pop).of(List).with(Flags::FAST).doc(
-        "key [count]",
-        "Remove the last elements",
-        "An element or an array, or nil.",
-    ),
-    write("blpop", 152, -3, blocking_pop).of(List).with(Flags::BLOCKING).keys(POPS).doc(
-        "key [key ...] timeout",
-        "Wait for and remove a first element",
-        "The key and the element, or nil.",
-    ),
-    write("brpop", 153, -3, blocking_pop).of(List).with(Flags::BLOCKING).keys(POPS).doc(
-        "key [key ...] timeout",
-        "Wait for and remove a last element",
-        "The key and the element, or nil.",
-    ),
-    write("lmpop", 154, -4, multi_pop)
+    Spec::new("lpush", -3, Write(146, SET_3, |call, args| push(call, args, Left)))
         .of(List)
-        .keys(Keys::NONE)
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .keys(Keys::INSERTS)
+        .doc("key element [element ...]", "Prepend elements", "The new length."),
+    Spec::new("rpush", -3, Write(147, SET_3, |call, args| push(call, args, Right)))
+        .of(List)
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .keys(Keys::INSERTS)
+        .doc("key element [element ...]", "Append elements", "The new length."),
+    Spec::new("lpushx", -3, Write(148, SET_3, |call, args| push_existing(call, args, Left)))
+        .of(List)
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .keys(Keys::INSERTS)
+        .doc("key element [element ...]", "Prepend to an existing list", "The new length."),
+    Spec::new("rpushx", -3, Write(149, SET_3, |call, args| push_existing(call, args, Right)))
+        .of(List)
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .keys(Keys::INSERTS)
+        .doc("key element [element ...]", "Append to an existing list", "The new length."),
+    Spec::new("lpop", -2, Write(150, SET_3, |call, args| pop(call, args, Left)))
+        .of(List)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES)
+        .marked(Trait::Pops)
+        .doc("key [count]", "Remove the first elements", "An element or an array, or nil."),
+    Spec::new("rpop", -2, Write(151, SET_3, |call, args| pop(call, args, Right)))
+        .of(List)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES)
+        .marked(Trait::Pops)
+        .doc("key [count]", "Remove the last elements", "An element or an array, or nil."),
+    Spec::new("blpop", -3, Write(152, SET_3, |call, args| blocking_pop(call, args, Left)))
+        .of(List)
+        .keys(Keys::TAKES_ANY)
+        .blocks(blocking::any_key)
+        .marked(Trait::Pops)
+        .doc(
+            "key [key ...] timeout",
+            "Wait for and remove a first element",
+            "The key and the element, or nil.",
+        ),
+    Spec::new("brpop", -3, Write(153, SET_3, |call, args| blocking_pop(call, args, Right)))
+        .of(List)
+        .keys(Keys::TAKES_ANY)
+        .blocks(blocking::any_key)
+        .marked(Trait::Pops)
+        .doc(
+            "key [key ...] timeout",
+            "Wait for and remove a last element",
+            "The key and the element, or nil.",
+        ),
+    Spec::new("lmpop", -4, Write(154, SET_3, multi_pop))
+        .of(List)
         .targets(counted_keys::<1, true>)
+        .marked(Trait::Pops)
         .doc(
             "numkeys key [key ...] LEFT|RIGHT [COUNT count]",
             "Pop from the first non-empty list",
             "The key and the elements, or nil.",
         ),
-    write("blmpop", 155, -5, |call, args| {
-        timeout_ms(args[0]).and_then(|_| multi_pop(call, &args[1..]))
-    })
-    .of(List)
-    .with(Flags::BLOCKING)
-    .keys(Keys::NONE)
-    .targets(counted_keys::<2, true>)
-    .doc(
-        "timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
-        "Blocking variant of LMPOP",
-        "The key and the elements, or nil.",
-    ),
-    write("lmove", 156, 5, transfer).of(List).keys(MOVES).doc(
+    Spec::new("blmpop", -5, Write(155, SET_3, multi_pop))
+        .of(List)
+        .targets(counted_keys::<2, true>)
+        .blocks(|args| blocking::any_counted_key(args, ENDS))
+        .marked(Trait::Pops)
+        .doc(
+            "timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
+            "Blocking variant of LMPOP",
+            "The key and the elements, or nil.",
+        ),
+    Spec::new("lmove", 5, Write(156, SET_3, transfer)).of(List).keys(Keys::MOVES).doc(
         "source destination LEFT|RIGHT LEFT|RIGHT",
         "Move an element to a list",
         "The element, or nil.",
     ),
-    write("blmove", 157, 6, transfer).of(List).with(Flags::BLOCKING).keys(MOVES).doc(
-        "source destination LEFT|RIGHT LEFT|RIGHT timeout",
-        "Blocking variant of LMOVE",
-        "The element, or nil.",
-    ),
-    write("rpoplpush", 158, 3, transfer).of(List).keys(MOVES).doc(
+    Spec::new("blmove", 6, Write(157, SET_3, transfer))
+        .of(List)
+        .keys(Keys::MOVES)
+        .blocks(wait_for_source)
+        .doc(
+            "source destination LEFT|RIGHT LEFT|RIGHT timeout",
+            "Blocking variant of LMOVE",
+            "The element, or nil.",
+        ),
+    Spec::new("rpoplpush", 3, Write(158, SET_3, transfer)).of(List).keys(Keys::MOVES).doc(
         "source destination",
         "Move the last element to the front of a list",
         "The element, or nil.",
     ),
-    write("brpoplpush", 159, 4, transfer).of(List).with(Flags::BLOCKING).keys(MOVES).doc(
-        "source destination timeout",
-        "Blocking variant of RPOPLPUSH",
+    Spec::new("brpoplpush", 4, Write(159, SET_3, transfer))
+        .of(List)
+        .keys(Keys::MOVES)
+        .blocks(wait_for_source)
+        .doc("source destination timeout", "Blocking variant of RPOPLPUSH", "The element, or nil."),
+    Spec::new("llen", 2, Read(160, SET_3, |call, args| length(call, args, List)))
+        .of(List)
+        .with(&[Flags::FAST])
+        .keys(Keys::INSPECTS)
+        .doc("key", "Count the elements", "The length."),
+    Spec::new("lindex", 3, Read(161, SET_3, get)).of(List).keys(Keys::READS).doc(
+        "key index",
+        "Get an element",
         "The element, or nil.",
     ),
-    read("llen", 160, 2, |call, args| length(call, args, List))
+    Spec::new("lset", 4, Write(162, SET_3, set))
         .of(List)
-        .keys(super::COUNTED)
-        .with(Flags::FAST)
-        .doc("key", "Count the elements", "The length."),
-    read("lindex", 161, 3, get).of(List).doc("key index", "Get an element", "The element, or nil."),
-    grow("lset", 162, 4, set).of(List).doc("key index element", "Replace an element", "`OK`"),
-    read("lrange", 163, 4, range).of(List).doc(
+        .with(&[Flags::DENYOOM])
+        .keys(Keys::INSERTS)
+        .doc("key index element", "Replace an element", "`OK`"),
+    Spec::new("lrange", 4, Read(163, SET_3, range)).of(List).keys(Keys::READS).doc(
         "key start stop",
         "Get a range of elements",
         "An array.",
     ),
-    write("ltrim", 164, 4, trim).of(List).keys(BLIND).doc(
+    Spec::new("ltrim", 4, Write(164, SET_3, trim)).of(List).keys(Keys::REMOVES).doc(
         "key start stop",
         "Keep only a range of elements",
         "`OK`",
     ),
-    write("lrem", 165, 4, remove).of(List).keys(BLIND).doc(
+    Spec::new("lrem", 4, Write(165, SET_3, remove)).of(List).keys(Keys::REMOVES).doc(
         "key count element",
         "Remove occurrences of an element",
         "The number removed.",
     ),
-    grow("linsert", 166, 5, insert).of(List).doc(
-        "key BEFORE|AFTER pivot element",
-        "Insert next to an element",
-        "The new length, or -1 without the pivot.",
-    ),
-    read("lpos", 167, -3, position).of(List).doc(
+    Spec::new("linsert", 5, Write(166, SET_3, insert))
+        .of(List)
+        .with(&[Flags::DENYOOM])
+        .keys(Keys::INSERTS)
+        .doc(
+            "key BEFORE|AFTER pivot element",
+            "Insert next to an element",
+            "The new length, or -1 without the pivot.",
+        ),
+    Spec::new("lpos", -3, Read(167, SET_3, position)).of(List).keys(Keys::READS).doc(
         "key element [RANK rank] [COUNT count] [MAXLEN length]",
         "Find an element",
         "An index or nil, or an array.",
     ),
 ];
 
-const ENDS: [&str; 2] = ["left", "right"];
-
-fn put(store: &mut Store, list: &mut Collection, is_right: bool, element: &[u8]) {
-    list.insert_at(store, if is_right { list.count() } else { 0 }, (b"", element));
+#[derive(Clone, Copy, PartialEq)]
+enum End {
+    Left,
+    Right,
 }
 
-fn take(store: &mut Store, list: &mut Collection, is_right: bool) -> Vec<u8> {
-    let rank = if is_right { list.count() - 1 } else { 0 };
+const ENDS: [(&str, End); 2] = [("left", Left), ("right", Right)];
+
+impl End {
+    fn push_event(self) -> &'static str {
+        if self == Right { "rpush" } else { "lpush" }
+    }
+
+    fn pop_event(self) -> &'static str {
+        if self == Right { "rpop" } else { "lpop" }
+    }
+}
+
+fn put(store: &mut Store, list: &mut Collection, end: End, element: &[u8]) {
+    list.insert_at(store, if end == Right { list.count() } else { 0 }, (b"", element));
+}
+
+fn take(store: &mut Store, list: &mut Collection, end: End) -> Vec<u8> {
+    let rank = if end == Right { list.count() - 1 } else { 0 };
     let element = list.at(store, rank).1.to_vec();
     list.remove_at(store, rank, 1);
     element
 }
 
-fn push(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let (mut list, is_right) = (call.open(args[0], List)?, call.name.starts_with('r'));
-    if list.count() > 0 || !call.name.ends_with('x') {
-        call.change_each(&mut list, &args[1..], |store, list, element| {
-            put(store, list, is_right, element);
-            true
-        })?;
+fn push(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let mut list = call.open(args[0], List)?;
+    push_all(call, &mut list, &args[1..], end)
+}
+
+fn push_existing(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
+    let args = &call.operands(args)?[..];
+    match first_non_empty(call, &args[..1], List)? {
+        Some(mut list) => push_all(call, &mut list, &args[1..], end),
+        None => Ok(Reply::Integer(0)),
     }
-    call.save(&list, call.name.trim_end_matches('x'));
+}
+
+fn push_all(call: &mut Call<'_>, list: &mut Open<'_>, elements: ArgSlice<'_>, end: End) -> Outcome {
+    call.change_each(list, elements, |store, list, element| {
+        put(store, list, end, element);
+        true
+    })?;
+    call.save(list, end.push_event());
     Ok(Reply::count(list.count()))
 }
 
 /// Pops from the first non-empty list into the output, and returns its key.
 fn pop_first(
-    call: &mut Call<'_, '_>,
-    keys: Words<'_>,
-    is_right: bool,
+    call: &mut Call<'_>,
+    keys: ArgSlice<'_>,
+    end: End,
     count: usize,
 ) -> Outcome<Option<Reply>> {
     let Some(mut list) = first_non_empty(call, keys, List)? else { return Ok(None) };
     let steps = 0..count.min(list.count());
     call.steps(&mut list, steps, |call, list, _| {
-        let element = take(call.store_mut(), list, is_right);
+        let element = take(call.store_mut(), list, end);
         call.job.out.bulk(&element);
         call.stop_if(call.job.out.is_full());
         Ok(())
     })?;
-    call.save(&list, if is_right { "rpop" } else { "lpop" });
+    call.save(&list, end.pop_event());
     Ok(Some(Reply::bulk(list.key)))
 }
 
-fn pop(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn pop(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
+    let args = &call.operands(args)?[..];
     if args.len() > 2 {
         return Err(call.wrong_arity());
     }
     let count = syntax::pop_count(&args[1..])?;
-    Ok(match (pop_first(call, &args[..1], call.name == "rpop", count.unwrap_or(1))?, count) {
+    Ok(match (pop_first(call, &args[..1], end, count.unwrap_or(1))?, count) {
         (_, None) => call.job.out.single(),
         (None, _) => Reply::NilArray,
         _ => call.job.out.array(),
     })
 }
 
-fn blocking_pop(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn blocking_pop(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
+    let args = &call.operands(args)?[..];
     timeout_ms(args[args.len() - 1])?;
-    let key = pop_first(call, &args[..args.len() - 1], call.name == "brpop", 1)?;
+    let key = pop_first(call, &args[..args.len() - 1], end, 1)?;
     Ok(key.map_or(Reply::NilArray, |key| Reply::Array(vec![key, call.job.out.single()])))
 }
 
-fn multi_pop(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let (keys, is_right, count) = syntax::multi_pop(args, ENDS)?;
-    Ok(pop_first(call, keys, is_right, count)?
+fn multi_pop(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (keys, end, count) = syntax::multi_pop(syntax::after_timeout(call, args)?, ENDS)?;
+    Ok(pop_first(call, keys, end, count)?
         .map_or(Reply::NilArray, |key| Reply::Array(vec![key, call.job.out.array()])))
 }
 
-fn transfer(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let (from_right, to_right) = if let [_, _, from, to, ..] = args {
-        (choice(from, ENDS)?, choice(to, ENDS)?)
-    } else {
-        (true, false)
-    };
-    if call.name.starts_with('b') {
+/// The ends that a move takes from and adds to. `RPOPLPUSH` does not name them.
+fn move_ends(args: ArgSlice<'_>) -> Outcome<(End, End)> {
+    let [_, _, from, to, ..] = args else { return Ok((Right, Left)) };
+    Ok((choice(from, ENDS)?, choice(to, ENDS)?))
+}
+
+fn wait_for_source(args: ArgSlice<'_>) -> Option<Wait<'_>> {
+    let timeout_ms = timeout_ms(args.last()?).ok()?;
+    Some(Wait { keys: &args[..1], timeout_ms, only_misses: move_ends(args).is_ok() })
+}
+
+fn transfer(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (from, to) = move_ends(args)?;
+    if call.spec.flags.contains(Flags::BLOCKING) {
         timeout_ms(args[args.len() - 1])?;
     }
     let Some(mut source) = first_non_empty(call, &args[..1], List)? else { return Ok(Reply::Nil) };
     let mut other = call.open(args[1], List)?;
-    let element = take(call.store_mut(), &mut source, from_right);
+    let element = take(call.store_mut(), &mut source, from);
     let destination = if args[0] == args[1] { &mut source } else { &mut other };
-    put(call.store_mut(), destination, to_right, &element);
-    call.save(destination, if to_right { "rpush" } else { "lpush" });
-    call.save(&source, if from_right { "rpop" } else { "lpop" });
+    put(call.store_mut(), destination, to, &element);
+    call.save(destination, to.push_event());
+    call.save(&source, from.pop_event());
     Ok(Reply::Bulk(element.into()))
 }
 
@@ -219,13 +281,15 @@ fn rank_of(list: &Collection, index: &[u8]) -> Outcome<Option<usize>> {
     Ok(syntax::ranks([integer(index)?; 2], list.count()).next())
 }
 
-fn get(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn get(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let Some(list) = first_non_empty(call, &args[..1], List)? else { return Ok(Reply::Nil) };
     Ok(rank_of(&list, args[1])?
         .map_or(Reply::Nil, |rank| Reply::bulk(list.at(call.store(), rank).1)))
 }
 
-fn set(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let mut list = first_non_empty(call, &args[..1], List)?.ok_or(CommandError::NoSuchKey)?;
     let rank = rank_of(&list, args[1])?.ok_or("ERR index out of range")?;
     list.remove_at(call.store_mut(), rank, 1);
@@ -234,7 +298,8 @@ fn set(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::OK)
 }
 
-fn range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn range(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (indexes, list) = ([integer(args[1])?, integer(args[2])?], call.open(args[0], List)?);
     call.emit(&list, syntax::ranks(indexes, list.count()), false, |job, _, (_, element)| {
         job.out.bulk(element)
@@ -242,7 +307,8 @@ fn range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(call.job.out.array())
 }
 
-fn trim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn trim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (indexes, mut list) = ([integer(args[1])?, integer(args[2])?], call.open(args[0], List)?);
     let length = list.count() + call.job.total;
     let kept = syntax::ranks(indexes, length);
@@ -253,7 +319,8 @@ fn trim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::OK)
 }
 
-fn remove(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn remove(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     const WINDOW: usize = 256;
     let (limit, mut list) = (integer(args[1])?, call.open(args[0], List)?);
     let (steps, is_reverse) = (0..list.count(), limit < 0);
@@ -279,9 +346,10 @@ fn remove(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::count(removed))
 }
 
-fn insert(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn insert(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (is_after, mut list, mut pivot) =
-        (choice(args[1], ["before", "after"])?, call.open(args[0], List)?, None);
+        (choice(args[1], [("before", false), ("after", true)])?, call.open(args[0], List)?, None);
     call.emit(&list, 0..list.count(), false, |job, rank, (_, element)| {
         if element == args[2] {
             (pivot, job.left) = (Some(rank), 0..0);
@@ -293,7 +361,8 @@ fn insert(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::count(list.count()))
 }
 
-fn position(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn position(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     const ZERO_RANK: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from \
         the second ... or use negative to start from the end of the list";
     let (mut nth, mut count, mut most, mut rest) = (1, None, 0, &args[2..]);

@@ -1,29 +1,36 @@
 //! What hashes, sets and sorted sets share. A member's entry is keyed by a 31-bit hash of its name
 //! and the name, so the hash is a scan cursor that stays valid on every node.
 
+use std::collections::BTreeMap;
+
 use byteorder::ByteOrder as _;
 
 use super::sorted_set;
-use crate::kv::commands::call::{Call, Outcome, SYNTAX, Words, ensure, integer, is, operand};
-use crate::kv::commands::output::Output;
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::Output;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::glob;
 use crate::kv::state::collection::{Collection, Kind, Pair};
 use crate::limits;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
 
 /// Collections up to this size are scanned in one call and listed in sorted order.
 const SMALL: usize = 128;
 
+/// The top bit stays clear, so that a sorted set's ordered keys come after all member keys.
+const HASH_BITS: u32 = 31;
+
+/// A member's entry key: the hash of its name, big-endian, and the name.
 pub fn key(name: &[u8]) -> Vec<u8> {
-    [&(xxhash_rust::xxh3::xxh3_64(name) as u32 >> 1).to_be_bytes(), name].concat()
+    let hash = xxhash_rust::xxh3::xxh3_64(name) as u32 >> (u32::BITS - HASH_BITS);
+    [&hash.to_be_bytes(), name].concat()
 }
 
+/// The name in an entry key.
 pub fn name(key: &[u8]) -> &[u8] {
-    &key[4..]
+    &key[size_of::<u32>()..]
 }
 
+/// The number of members. A sorted set has two entries for each.
 pub fn count(tree: &Collection) -> usize {
     if tree.kind == Kind::SortedSet { tree.count() / 2 } else { tree.count() }
 }
@@ -38,14 +45,18 @@ fn value(out: &Output, kind: Kind, found: Option<&[u8]>) -> Reply {
     }
 }
 
-pub fn get(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
+/// `HGET`, `SISMEMBER` and `ZSCORE`.
+pub fn get(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
+    let args = &call.operands(args)?[..];
     let reply =
         value(&call.job.out, kind, call.open(args[0], kind)?.get(call.store(), &key(args[1])));
     call.store().work().add(reply.held_bytes());
     Ok(reply)
 }
 
-pub fn get_many(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
+/// `HMGET`, `SMISMEMBER` and `ZMSCORE`.
+pub fn get_many(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
+    let args = &call.operands(args)?[..];
     call.steps(&mut call.open(args[0], kind)?, 1..args.len(), |call, tree, at| {
         let (store, out) = call.io();
         out.push(&value(out, kind, tree.get(store, &key(args[at]))));
@@ -54,19 +65,21 @@ pub fn get_many(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome
     Ok(call.job.out.array())
 }
 
-pub fn remove(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
+/// `HDEL`, `SREM` and `ZREM`.
+pub fn remove(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
+    let args = &call.operands(args)?[..];
     let mut tree = call.open(args[0], kind)?;
     let removed = call.change_each(&mut tree, &args[1..], |store, tree, name| match kind {
         Kind::SortedSet => sorted_set::remove(store, tree, name),
         _ => tree.remove(store, &key(name)),
     })?;
-    call.save(&tree, call.name);
+    call.save(&tree, call.spec.name);
     Ok(Reply::count(removed))
 }
 
 /// Outputs all names and values.
 pub fn list(
-    call: &mut Call<'_, '_>,
+    call: &mut Call<'_>,
     tree: &Collection,
     visit: impl Fn(&mut Output, Pair<'_>),
 ) -> Outcome<()> {
@@ -88,7 +101,9 @@ pub fn list(
     Ok(())
 }
 
-pub fn scan(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
+/// `HSCAN`, `SSCAN` and `ZSCAN`. A page never ends between two members with the same hash.
+pub fn scan(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
+    let args = &call.operands(args)?[..];
     let cursor: u64 =
         String::from_utf8_lossy(args[1]).parse().or(Err(CommandError::InvalidCursor))?;
     let tree = call.open(args[0], kind)?;
@@ -106,7 +121,7 @@ pub fn scan(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
     glob::check([pattern].into_iter())?;
     let limit = if count(&tree) <= SMALL { SMALL } else { limits::SCAN_KEYS.min(limit as usize) };
     let (store, out) = call.io();
-    let start = tree.seek(store, &(cursor.min(1 << 31) as u32).to_be_bytes()).0;
+    let start = tree.seek(store, &(cursor.min(1 << HASH_BITS) as u32).to_be_bytes()).0;
     let (mut next, mut previous, mut steps) = (0, 0, 0);
     for (seen, (key, found)) in tree.iter(store, start..count(&tree), false).enumerate() {
         let hash = byteorder::BigEndian::read_u32(key);
@@ -128,7 +143,8 @@ pub fn scan(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
 }
 
 /// `key [count [WITH...]]`. A negative count allows repetitions.
-pub fn random(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
+pub fn random(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
+    let args = &call.operands(args)?[..];
     ensure(kind != Kind::Set || args.len() <= 2, SYNTAX)?;
     let wanted = args.get(1).map_or(Ok(1), |count| integer(count))?;
     ensure(
@@ -149,8 +165,9 @@ pub fn random(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
         } else {
             // A Fisher-Yates shuffle that stores only the positions it has changed.
             let other = step + call.random_below(size - step);
-            let displaced = call.job.swaps.get(&step).copied().unwrap_or(step);
-            call.job.swaps.insert(other, displaced).unwrap_or(other)
+            let swaps: &mut BTreeMap<usize, usize> = call.job.state();
+            let displaced = swaps.get(&step).copied().unwrap_or(step);
+            swaps.insert(other, displaced).unwrap_or(other)
         };
         let (store, out) = call.io();
         let (key, found) = tree.at(store, rank);

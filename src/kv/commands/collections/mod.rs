@@ -10,17 +10,12 @@ pub(in crate::kv) mod sort;
 pub(in crate::kv) mod sorted_ranges;
 pub(in crate::kv) mod sorted_set;
 pub(in crate::kv) mod stream;
-pub(in crate::kv) mod syntax;
+mod syntax;
 
-use crate::kv::commands::Keys;
-use crate::kv::commands::call::{Call, Outcome, Words};
-use crate::kv::commands::output::format_double;
+use crate::kv::dispatch::format_double;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, Kind};
 use crate::kv::state::store::Store;
-use crate::proto::reply::Reply;
-
-/// The key of a command that reveals no element.
-const COUNTED: Keys = Keys::one(&["RO"]);
 
 const PREVIEW_ROWS: usize = 100;
 const PREVIEW_BYTES: usize = 64 * 1024;
@@ -38,7 +33,8 @@ fn elements(store: &Store, tree: &Collection) -> std::ops::Range<usize> {
     }
 }
 
-fn length(call: &mut Call<'_, '_>, args: Words<'_>, kind: Kind) -> Outcome {
+fn length(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
+    let args = &call.operands(args)?[..];
     Ok(Reply::count(elements(call.store(), &*call.open(args[0], kind)?).len()))
 }
 

@@ -2,34 +2,35 @@
 
 use std::borrow::Cow;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 
-use super::{elements, members, peek, sorted_set, syntax};
-use crate::kv::commands::call::{
-    Call, Job, Outcome, SYNTAX, Words, ensure, grow, integer, is, read,
-};
-use crate::kv::commands::{Access, Flags, Spec, Target, Visitor};
-use crate::kv::error::CommandError;
+use super::{elements, members, peek, sorted_set};
+use crate::kv::dispatch::prelude::*;
+use crate::kv::dispatch::{Job, args::float};
 use crate::kv::state::collection::Kind;
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
-use crate::proto::reply::Reply;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    grow("sort", 210, -2, sort)
+    Spec::new("sort", -2, Write(210, SET_3, sort))
         .of(Kind::List)
-        .with(Flags::CATEGORY_DANGEROUS)
+        .with(&[Flags::DENYOOM, Flags::CATEGORY_DANGEROUS])
+        .keys(Keys::INSERTS)
         .targets(targets)
+        .expansion(expansion)
+        .marked(Trait::Sorts)
         .doc(
-            "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] \
-             [STORE destination]",
+            "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] [STORE \
+             destination]",
             "Sort a list, set or sorted set",
             "An array, or the number stored.",
         ),
-    read("sort_ro", 211, -2, sort)
+    Spec::new("sort_ro", -2, Read(211, SET_3, sort))
         .of(Kind::List)
-        .with(Flags::CATEGORY_DANGEROUS)
+        .with(&[Flags::CATEGORY_DANGEROUS])
+        .keys(Keys::READS)
         .targets(targets)
+        .marked(Trait::Sorts)
         .doc(
             "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA]",
             "SORT without STORE",
@@ -80,6 +81,10 @@ fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
     }
 }
 
+fn expansion(args: Args<'_>) -> Expansion {
+    if args.iter().any(|arg| is(arg, "store")) { Expansion::Unbounded } else { Expansion::None }
+}
+
 /// `#`, `prefix*suffix` or `prefix*suffix->field`.
 fn look_up<'a>(store: &'a Store, pattern: &[u8], element: &'a [u8]) -> Option<Cow<'a, [u8]>> {
     if pattern == b"#" {
@@ -106,17 +111,19 @@ fn sort_key(store: &Store, options: &Options<'_>, element: &[u8]) -> Outcome<Box
         Some(pattern) if !pattern.contains(&b'*') => Box::default(),
         _ if options.is_alpha => weight.into(),
         _ => {
-            let score = if weight.is_empty() { Some(0.0) } else { syntax::float(&weight) };
+            let score = if weight.is_empty() { Some(0.0) } else { float(&weight) };
             let score = score.ok_or("ERR One or more scores can't be converted into double")?;
             sorted_set::ordered_key(sorted_set::ordinal(score), element).into()
         }
     })
 }
 
-/// Many elements can share one large weight, so each weight is stored once.
-fn insert(call: &mut Call<'_, '_>, weight: Box<[u8]>, rank: usize) -> Outcome<()> {
+/// The ranks of the elements by weight. Many can share one large weight, which is stored once.
+type ByWeight = BTreeMap<Box<[u8]>, VecDeque<usize>>;
+
+fn insert(call: &mut Call<'_>, weight: Box<[u8]>, rank: usize) -> Outcome<()> {
     let bytes = weight.len();
-    match call.job.by_weight.entry(weight) {
+    match call.job.state::<ByWeight>().entry(weight) {
         Entry::Occupied(ranks) => ranks.into_mut().push_back(rank),
         Entry::Vacant(place) => {
             place.insert([rank].into());
@@ -128,7 +135,7 @@ fn insert(call: &mut Call<'_, '_>, weight: Box<[u8]>, rank: usize) -> Outcome<()
 
 /// Removes the next element in sorted order, and returns its rank.
 fn take_next(job: &mut Job, is_descending: bool) -> Option<usize> {
-    let all = &mut job.by_weight;
+    let all = job.state::<ByWeight>();
     let mut ranks = if is_descending { all.last_entry() } else { all.first_entry() }?;
     let rank = if is_descending { ranks.get_mut().pop_back() } else { ranks.get_mut().pop_front() };
     if ranks.get().is_empty() {
@@ -137,9 +144,10 @@ fn take_next(job: &mut Job, is_descending: bool) -> Option<usize> {
     rank
 }
 
-fn sort(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let mut options = parse(args[1..].iter().copied())?;
-    ensure(options.destination.is_none() || call.name == "sort", SYNTAX)?;
+    ensure(options.destination.is_none() || call.spec.is_write(), SYNTAX)?;
     let source = call
         .open(args[0], Kind::List)
         .or_else(|_| call.open(args[0], Kind::Set))

@@ -4,81 +4,98 @@ use std::ops::Range;
 
 use super::members;
 use super::sorted_set::{self, ordered_key, ordinal, split};
-use super::syntax::{self, BLIND};
-use crate::kv::commands::call::{
-    Call, Open, Outcome, SYNTAX, Words, ensure, grow, integer, operand, read, write,
-};
-use crate::kv::commands::output::Output;
-use crate::kv::commands::{Flags, Keys, Spec};
+use super::syntax;
+use crate::kv::dispatch::Output;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::SortedSet;
 use crate::kv::state::store::Store;
-use crate::proto::reply::Reply;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    read("zrange", 184, -4, range).of(SortedSet).doc(
-        "key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
-        "Get a range of members",
-        "An array.",
-    ),
-    read("zrevrange", 185, -4, range).of(SortedSet).doc(
-        "key start stop [WITHSCORES]",
-        "Get members by descending rank",
-        "An array.",
-    ),
-    read("zrangebyscore", 186, -4, range).of(SortedSet).doc(
-        "key min max [WITHSCORES] [LIMIT offset count]",
-        "Get members by score",
-        "An array.",
-    ),
-    read("zrevrangebyscore", 187, -4, range).of(SortedSet).doc(
+    Spec::new("zrange", -4, Read(184, SET_3, |call, args| range(call, args, Form::General)))
+        .of(SortedSet)
+        .keys(Keys::READS)
+        .doc(
+            "key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
+            "Get a range of members",
+            "An array.",
+        ),
+    Spec::new(
+        "zrevrange",
+        -4,
+        Read(185, SET_3, |call, args| range(call, args, Form::Descending(By::Rank))),
+    )
+    .of(SortedSet)
+    .keys(Keys::READS)
+    .doc("key start stop [WITHSCORES]", "Get members by descending rank", "An array."),
+    Spec::new(
+        "zrangebyscore",
+        -4,
+        Read(186, SET_3, |call, args| range(call, args, Form::Ascending(By::Score))),
+    )
+    .of(SortedSet)
+    .keys(Keys::READS)
+    .doc("key min max [WITHSCORES] [LIMIT offset count]", "Get members by score", "An array."),
+    Spec::new(
+        "zrevrangebyscore",
+        -4,
+        Read(187, SET_3, |call, args| range(call, args, Form::Descending(By::Score))),
+    )
+    .of(SortedSet)
+    .keys(Keys::READS)
+    .doc(
         "key max min [WITHSCORES] [LIMIT offset count]",
         "Get members by descending score",
         "An array.",
     ),
-    read("zrangebylex", 188, -4, range).of(SortedSet).doc(
-        "key min max [LIMIT offset count]",
-        "Get members by name",
-        "An array.",
-    ),
-    read("zrevrangebylex", 189, -4, range).of(SortedSet).doc(
-        "key max min [LIMIT offset count]",
-        "Get members by descending name",
-        "An array.",
-    ),
-    grow("zrangestore", 190, -5, store_range)
+    Spec::new(
+        "zrangebylex",
+        -4,
+        Read(188, SET_3, |call, args| range(call, args, Form::Ascending(By::Name))),
+    )
+    .of(SortedSet)
+    .keys(Keys::READS)
+    .doc("key min max [LIMIT offset count]", "Get members by name", "An array."),
+    Spec::new(
+        "zrevrangebylex",
+        -4,
+        Read(189, SET_3, |call, args| range(call, args, Form::Descending(By::Name))),
+    )
+    .of(SortedSet)
+    .keys(Keys::READS)
+    .doc("key max min [LIMIT offset count]", "Get members by descending name", "An array."),
+    Spec::new("zrangestore", -5, Write(190, SET_3, store_range))
         .of(SortedSet)
+        .with(&[Flags::DENYOOM])
         .keys(Keys::two(&["OW", "update"], &["RO", "access"]))
+        .expansion(|_| Expansion::Copy)
         .doc(
             "destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]",
             "Store a range of members",
             "The number stored.",
         ),
-    read("zcount", 191, 4, count).of(SortedSet).with(Flags::FAST).doc(
-        "key min max",
-        "Count members by score",
-        "The count.",
-    ),
-    read("zlexcount", 192, 4, count).of(SortedSet).with(Flags::FAST).doc(
-        "key min max",
-        "Count members by name",
-        "The count.",
-    ),
-    write("zremrangebyrank", 193, 4, remove).of(SortedSet).keys(BLIND).doc(
-        "key start stop",
-        "Remove members by rank",
-        "The number removed.",
-    ),
-    write("zremrangebyscore", 194, 4, remove).of(SortedSet).keys(BLIND).doc(
-        "key min max",
-        "Remove members by score",
-        "The number removed.",
-    ),
-    write("zremrangebylex", 195, 4, remove).of(SortedSet).keys(BLIND).doc(
-        "key min max",
-        "Remove members by name",
-        "The number removed.",
-    ),
+    Spec::new("zcount", 4, Read(191, SET_3, |call, args| count(call, args, By::Score)))
+        .of(SortedSet)
+        .with(&[Flags::FAST])
+        .keys(Keys::READS)
+        .doc("key min max", "Count members by score", "The count."),
+    Spec::new("zlexcount", 4, Read(192, SET_3, |call, args| count(call, args, By::Name)))
+        .of(SortedSet)
+        .with(&[Flags::FAST])
+        .keys(Keys::READS)
+        .doc("key min max", "Count members by name", "The count."),
+    Spec::new("zremrangebyrank", 4, Write(193, SET_3, |call, args| remove(call, args, By::Rank)))
+        .of(SortedSet)
+        .keys(Keys::REMOVES)
+        .doc("key start stop", "Remove members by rank", "The number removed."),
+    Spec::new("zremrangebyscore", 4, Write(194, SET_3, |call, args| remove(call, args, By::Score)))
+        .of(SortedSet)
+        .keys(Keys::REMOVES)
+        .doc("key min max", "Remove members by score", "The number removed."),
+    Spec::new("zremrangebylex", 4, Write(195, SET_3, |call, args| remove(call, args, By::Name)))
+        .of(SortedSet)
+        .keys(Keys::REMOVES)
+        .doc("key min max", "Remove members by name", "The number removed."),
 ];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -86,6 +103,17 @@ enum By {
     Rank,
     Score,
     Name,
+}
+
+/// The older commands have their options in their names.
+#[derive(Clone, Copy, PartialEq)]
+enum Form {
+    /// `ZRANGE`
+    General,
+    /// `ZRANGESTORE`
+    Stored,
+    Ascending(By),
+    Descending(By),
 }
 
 struct Query {
@@ -96,23 +124,18 @@ struct Query {
 }
 
 impl Query {
-    /// The older commands have their options in their names.
-    fn parse(name: &str, mut rest: Words<'_>) -> Outcome<Query> {
+    fn parse(form: Form, mut rest: ArgSlice<'_>) -> Outcome<Query> {
         const LIMIT_BY_RANK: &str = "ERR syntax error, LIMIT is only supported in combination \
                                      with either BYSCORE or BYLEX";
-        let by = if name.contains("lex") {
-            By::Name
-        } else if name.ends_with("score") || name == "zcount" {
-            By::Score
-        } else {
-            By::Rank
+        let (by, is_reverse, is_general) = match form {
+            Form::General | Form::Stored => (By::Rank, false, true),
+            Form::Ascending(by) => (by, false, false),
+            Form::Descending(by) => (by, true, false),
         };
-        let mut query =
-            Query { by, is_reverse: name.starts_with("zrev"), with_scores: false, limit: [0, -1] };
-        let is_general = matches!(name, "zrange" | "zrangestore");
+        let mut query = Query { by, is_reverse, with_scores: false, limit: [0, -1] };
         while let Some(option) = rest.split_off_first() {
             match &option.to_ascii_lowercase()[..] {
-                b"withscores" if name != "zrangestore" => query.with_scores = true,
+                b"withscores" if form != Form::Stored => query.with_scores = true,
                 b"limit" if rest.len() >= 2 => {
                     query.limit = [integer(operand(&mut rest)?)?, integer(operand(&mut rest)?)?]
                 }
@@ -199,8 +222,12 @@ fn cut_by_name(store: &Store, set: &Collection, name: &[u8], is_after: bool) -> 
     low
 }
 
-fn select<'a>(call: &Call<'_, '_>, args: Words<'a>) -> Outcome<(Open<'a>, Range<usize>, Query)> {
-    let (query, set) = (Query::parse(call.name, &args[3..])?, call.open(args[0], SortedSet));
+fn select<'a>(
+    call: &Call<'_>,
+    args: ArgSlice<'a>,
+    form: Form,
+) -> Outcome<(Open<'a>, Range<usize>, Query)> {
+    let (query, set) = (Query::parse(form, &args[3..])?, call.open(args[0], SortedSet));
     // An invalid bound is reported before a wrong type.
     let entries = query.entries(
         call.store(),
@@ -210,24 +237,28 @@ fn select<'a>(call: &Call<'_, '_>, args: Words<'a>) -> Outcome<(Open<'a>, Range<
     Ok((set?, entries, query))
 }
 
+/// Writes a member, and its score if wanted. RESP3 nests each pair.
 pub(super) fn output(out: &mut Output, (member, score): (&[u8], f64), with_score: bool) {
     if with_score { out.pair(member, &out.double(score), out.is_resp3) } else { out.bulk(member) }
 }
 
-fn range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let (set, entries, query) = select(call, args)?;
+fn range(call: &mut Call<'_>, args: Args<'_>, form: Form) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (set, entries, query) = select(call, args, form)?;
     call.emit(&set, entries, query.is_reverse, |job, _, (key, _)| {
         output(&mut job.out, split(key), query.with_scores)
     })?;
     Ok(call.job.out.array())
 }
 
-fn count(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    Ok(Reply::count(select(call, args)?.1.len()))
+fn count(call: &mut Call<'_>, args: Args<'_>, by: By) -> Outcome {
+    let args = &call.operands(args)?[..];
+    Ok(Reply::count(select(call, args, Form::Ascending(by))?.1.len()))
 }
 
-fn store_range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let (source, entries, _) = select(call, &args[1..])?;
+fn store_range(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (source, entries, _) = select(call, &args[1..], Form::Stored)?;
     let mut target = call.create(args[0], SortedSet);
     call.steps(&mut target, entries, |call, target, rank| {
         let key = source.at(call.store(), rank).0.to_vec();
@@ -238,8 +269,9 @@ fn store_range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::count(members::count(&target)))
 }
 
-fn remove(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let (mut set, entries, _) = select(call, args)?;
+fn remove(call: &mut Call<'_>, args: Args<'_>, by: By) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (mut set, entries, _) = select(call, args, Form::Ascending(by))?;
     let size = members::count(&set);
     let removed =
         call.steps(&mut set, entries.start - size..entries.end - size, |call, set, _| {
@@ -248,6 +280,6 @@ fn remove(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
             call.job.total += 1;
             Ok(())
         })?;
-    call.save(&set, call.name);
+    call.save(&set, call.spec.name);
     Ok(Reply::count(removed))
 }

@@ -1,141 +1,183 @@
 //! Sorted sets. The first half of the entries maps members to scores. The second half is keyed by
-//! `0xff`, the score and the member, so it is in the set's order.
+//! [`ORDERED`], the score's [`ordinal`] and the member, so it is in the set's order.
 
-use super::syntax::{self, BLIND, POPS, UPDATES, counted_keys, first_non_empty, float, timeout_ms};
-use super::{length, members};
-use crate::kv::commands::call::{
-    Call, Open, Outcome, SYNTAX, Words, ensure, grow, is, read, write,
-};
-use crate::kv::commands::{Flags, Keys, Spec};
-use crate::kv::error::CommandError;
+use super::syntax::{self, first_non_empty, timeout_ms};
+use super::{blocking, length, members};
+use crate::kv::dispatch::args::float;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::SortedSet;
 use crate::kv::state::store::Store;
-use crate::proto::reply::Reply;
+use End::{Max, Min};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    grow("zadd", 168, -4, add).of(SortedSet).with(Flags::FAST).doc(
-        "key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
-        "Add members or change their scores",
-        "The number added, or the score with INCR.",
-    ),
-    grow("zincrby", 169, 4, |call, args| add(call, &[args[0], b"incr", args[1], args[2]]))
+    Spec::new("zadd", -4, Write(168, SET_3, add))
         .of(SortedSet)
-        .with(Flags::FAST)
-        .keys(UPDATES)
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .keys(Keys::INSERTS)
+        .doc(
+            "key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
+            "Add members or change their scores",
+            "The number added, or the score with INCR.",
+        ),
+    Spec::new("zincrby", 4, Write(169, SET_3, increment))
+        .of(SortedSet)
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .keys(Keys::UPDATES)
         .doc("key increment member", "Add to a score", "The new score."),
-    write("zrem", 170, -3, |call, args| members::remove(call, args, SortedSet))
+    Spec::new("zrem", -3, Write(170, SET_3, |call, args| members::remove(call, args, SortedSet)))
         .of(SortedSet)
-        .with(Flags::FAST)
-        .keys(BLIND)
+        .with(&[Flags::FAST])
+        .keys(Keys::REMOVES)
         .doc("key member [member ...]", "Remove members", "The number removed."),
-    read("zcard", 171, 2, |call, args| length(call, args, SortedSet))
+    Spec::new("zcard", 2, Read(171, SET_3, |call, args| length(call, args, SortedSet)))
         .of(SortedSet)
-        .keys(super::COUNTED)
-        .with(Flags::FAST)
+        .with(&[Flags::FAST])
+        .keys(Keys::INSPECTS)
         .doc("key", "Count the members", "The count."),
-    read("zscore", 172, 3, |call, args| members::get(call, args, SortedSet))
+    Spec::new("zscore", 3, Read(172, SET_3, |call, args| members::get(call, args, SortedSet)))
         .of(SortedSet)
-        .with(Flags::FAST)
+        .with(&[Flags::FAST])
+        .keys(Keys::READS)
         .doc("key member", "Get a score", "The score, or nil."),
-    read("zmscore", 173, -3, |call, args| members::get_many(call, args, SortedSet))
+    Spec::new(
+        "zmscore",
+        -3,
+        Read(173, SET_3, |call, args| members::get_many(call, args, SortedSet)),
+    )
+    .of(SortedSet)
+    .with(&[Flags::FAST])
+    .keys(Keys::READS)
+    .doc("key member [member ...]", "Get scores", "A score or nil per member."),
+    Spec::new("zrank", -3, Read(174, SET_3, |call, args| rank(call, args, Min)))
         .of(SortedSet)
-        .with(Flags::FAST)
-        .doc("key member [member ...]", "Get scores", "A score or nil per member."),
-    read("zrank", 174, -3, rank).of(SortedSet).with(Flags::FAST).doc(
-        "key member [WITHSCORE]",
-        "Get a rank, counted from the lowest score",
-        "The rank, or nil.",
-    ),
-    read("zrevrank", 175, -3, rank).of(SortedSet).with(Flags::FAST).doc(
-        "key member [WITHSCORE]",
-        "Get a rank, counted from the highest score",
-        "The rank, or nil.",
-    ),
-    write("zpopmin", 176, -2, pop).of(SortedSet).with(Flags::FAST).doc(
-        "key [count]",
-        "Remove the lowest members",
-        "Members with scores.",
-    ),
-    write("zpopmax", 177, -2, pop).of(SortedSet).with(Flags::FAST).doc(
-        "key [count]",
-        "Remove the highest members",
-        "Members with scores.",
-    ),
-    write("bzpopmin", 178, -3, blocking_pop)
+        .with(&[Flags::FAST])
+        .keys(Keys::READS)
+        .doc(
+            "key member [WITHSCORE]",
+            "Get a rank, counted from the lowest score",
+            "The rank, or nil.",
+        ),
+    Spec::new("zrevrank", -3, Read(175, SET_3, |call, args| rank(call, args, Max)))
         .of(SortedSet)
-        .with(Flags::FAST)
-        .with(Flags::BLOCKING)
-        .keys(POPS)
+        .with(&[Flags::FAST])
+        .keys(Keys::READS)
+        .doc(
+            "key member [WITHSCORE]",
+            "Get a rank, counted from the highest score",
+            "The rank, or nil.",
+        ),
+    Spec::new("zpopmin", -2, Write(176, SET_3, |call, args| pop(call, args, Min)))
+        .of(SortedSet)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES)
+        .marked(Trait::Pops)
+        .doc("key [count]", "Remove the lowest members", "Members with scores."),
+    Spec::new("zpopmax", -2, Write(177, SET_3, |call, args| pop(call, args, Max)))
+        .of(SortedSet)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES)
+        .marked(Trait::Pops)
+        .doc("key [count]", "Remove the highest members", "Members with scores."),
+    Spec::new("bzpopmin", -3, Write(178, SET_3, |call, args| blocking_pop(call, args, Min)))
+        .of(SortedSet)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES_ANY)
+        .blocks(blocking::any_key)
+        .marked(Trait::Pops)
         .doc(
             "key [key ...] timeout",
             "Blocking variant of ZPOPMIN",
             "The key, member and score, or nil.",
         ),
-    write("bzpopmax", 179, -3, blocking_pop)
+    Spec::new("bzpopmax", -3, Write(179, SET_3, |call, args| blocking_pop(call, args, Max)))
         .of(SortedSet)
-        .with(Flags::FAST)
-        .with(Flags::BLOCKING)
-        .keys(POPS)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES_ANY)
+        .blocks(blocking::any_key)
+        .marked(Trait::Pops)
         .doc(
             "key [key ...] timeout",
             "Blocking variant of ZPOPMAX",
             "The key, member and score, or nil.",
         ),
-    write("zmpop", 180, -4, multi_pop)
+    Spec::new("zmpop", -4, Write(180, SET_3, multi_pop))
         .of(SortedSet)
-        .keys(Keys::NONE)
         .targets(counted_keys::<1, true>)
+        .marked(Trait::Pops)
         .doc(
             "numkeys key [key ...] MIN|MAX [COUNT count]",
             "Pop from the first non-empty sorted set",
             "The key and members with scores, or nil.",
         ),
-    write("bzmpop", 181, -5, |call, args| {
-        timeout_ms(args[0]).and_then(|_| multi_pop(call, &args[1..]))
-    })
-    .of(SortedSet)
-    .with(Flags::BLOCKING)
-    .keys(Keys::NONE)
-    .targets(counted_keys::<2, true>)
-    .doc(
-        "timeout numkeys key [key ...] MIN|MAX [COUNT count]",
-        "Blocking variant of ZMPOP",
-        "The key and members with scores, or nil.",
-    ),
-    read("zrandmember", 182, -2, |call, args| members::random(call, args, SortedSet))
+    Spec::new("bzmpop", -5, Write(181, SET_3, multi_pop))
         .of(SortedSet)
-        .doc("key [count [WITHSCORES]]", "Get random members", "A member or nil, or an array."),
-    read("zscan", 183, -3, |call, args| members::scan(call, args, SortedSet)).of(SortedSet).doc(
-        "key cursor [MATCH pattern] [COUNT count]",
-        "Iterate over the members",
-        "The next cursor, and members with scores.",
-    ),
+        .targets(counted_keys::<2, true>)
+        .blocks(|args| blocking::any_counted_key(args, ENDS))
+        .marked(Trait::Pops)
+        .doc(
+            "timeout numkeys key [key ...] MIN|MAX [COUNT count]",
+            "Blocking variant of ZMPOP",
+            "The key and members with scores, or nil.",
+        ),
+    Spec::new(
+        "zrandmember",
+        -2,
+        Read(182, SET_3, |call, args| members::random(call, args, SortedSet)),
+    )
+    .of(SortedSet)
+    .keys(Keys::READS)
+    .doc("key [count [WITHSCORES]]", "Get random members", "A member or nil, or an array."),
+    Spec::new("zscan", -3, Read(183, SET_3, |call, args| members::scan(call, args, SortedSet)))
+        .of(SortedSet)
+        .keys(Keys::READS)
+        .doc(
+            "key cursor [MATCH pattern] [COUNT count]",
+            "Iterate over the members",
+            "The next cursor, and members with scores.",
+        ),
 ];
+
+/// The first byte of an ordered key. It is above that of every member key.
+const ORDERED: u8 = 0xff;
+const SIGN_BIT: u64 = 1 << 63;
+
+#[derive(Clone, Copy, PartialEq)]
+enum End {
+    Min,
+    Max,
+}
+
+const ENDS: [(&str, End); 2] = [("min", Min), ("max", Max)];
 
 /// An integer with the same order as the score. Adding zero turns -0 into 0.
 pub(super) fn ordinal(score: f64) -> u64 {
     let bits = (score + 0.0).to_bits();
-    if score < 0.0 { !bits } else { bits | 1 << 63 }
+    if score < 0.0 { !bits } else { bits | SIGN_BIT }
 }
 
+/// The score whose big-endian [`ordinal`] starts `bytes`.
 pub(super) fn decode(bytes: &[u8]) -> f64 {
     let ordinal = u64::from_be_bytes(*bytes.first_chunk().expect("a score has eight bytes"));
-    f64::from_bits(if ordinal >> 63 == 1 { ordinal ^ 1 << 63 } else { !ordinal })
+    f64::from_bits(if ordinal & SIGN_BIT != 0 { ordinal ^ SIGN_BIT } else { !ordinal })
 }
 
+/// The key of a member's entry in the second half.
 pub(super) fn ordered_key(ordinal: u64, member: &[u8]) -> Vec<u8> {
-    [&[0xff][..], &ordinal.to_be_bytes(), member].concat()
+    [&[ORDERED][..], &ordinal.to_be_bytes(), member].concat()
 }
 
+/// The member and the score in an ordered key.
 pub(super) fn split(ordered_key: &[u8]) -> (&[u8], f64) {
-    (&ordered_key[9..], decode(&ordered_key[1..]))
+    (&ordered_key[1 + size_of::<u64>()..], decode(&ordered_key[1..]))
 }
 
+/// The score of a member, if it is in the set.
 pub(super) fn score_of(store: &Store, set: &Collection, member: &[u8]) -> Option<f64> {
     set.get(store, &members::key(member)).map(decode)
 }
 
+/// Writes both entries of a member. `old` must be its present score.
 pub(super) fn put(
     store: &mut Store,
     set: &mut Collection,
@@ -150,6 +192,7 @@ pub(super) fn put(
     set.put(store, &ordered_key(ordinal(score), member), b"");
 }
 
+/// Removes both entries of a member, and returns whether it was in the set.
 pub(super) fn remove(store: &mut Store, set: &mut Collection, member: &[u8]) -> bool {
     score_of(store, set, member).is_some_and(|score| {
         set.remove(store, &ordered_key(ordinal(score), member))
@@ -166,7 +209,18 @@ pub(super) fn take(store: &mut Store, set: &mut Collection, rank: usize) -> Vec<
     key
 }
 
-fn add(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    add_members(call, args)
+}
+
+fn increment(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    add_members(call, &[args[0], b"incr", args[1], args[2]])
+}
+
+/// Takes the operands of `ZADD`.
+fn add_members(call: &mut Call<'_>, args: ArgSlice<'_>) -> Outcome {
     const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
     let (options, rest) = args[1..].split_at(
         args[1..].iter().take_while(|word| OPTIONS.iter().any(|name| is(word, name))).count(),
@@ -212,7 +266,8 @@ fn add(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     })
 }
 
-fn rank(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn rank(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
+    let args = &call.operands(args)?[..];
     if args.len() > 3 {
         return Err(call.wrong_arity());
     }
@@ -223,7 +278,7 @@ fn rank(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
         return Ok(if with_score { Reply::NilArray } else { Reply::Nil });
     };
     let (entry, _) = set.seek(call.store(), &ordered_key(ordinal(score), args[1]));
-    let rank = Reply::count(if call.name == "zrank" {
+    let rank = Reply::count(if end == Min {
         entry - members::count(&set)
     } else {
         set.count() - 1 - entry
@@ -232,47 +287,44 @@ fn rank(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
 }
 
 fn pop_from(
-    call: &mut Call<'_, '_>,
+    call: &mut Call<'_>,
     set: &mut Open<'_>,
-    is_max: bool,
+    end: End,
     count: usize,
     is_nested: bool,
 ) -> Outcome {
     let steps = 0..count.min(members::count(set));
     call.steps(set, steps, |call, set, _| {
-        let rank = if is_max { members::count(set) - 1 } else { 0 };
+        let rank = if end == Max { members::count(set) - 1 } else { 0 };
         let key = take(call.store_mut(), set, rank);
         let (member, score) = split(&key);
         call.job.out.pair(member, &call.job.out.double(score), is_nested);
         call.stop_if(call.job.out.is_full());
         Ok(())
     })?;
-    call.save(set, if is_max { "zpopmax" } else { "zpopmin" });
+    call.save(set, if end == Max { "zpopmax" } else { "zpopmin" });
     Ok(call.job.out.array())
 }
 
-fn pop(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn pop(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (count, mut set) = (syntax::pop_count(&args[1..])?, call.open(args[0], SortedSet)?);
-    pop_from(
-        call,
-        &mut set,
-        call.name == "zpopmax",
-        count.unwrap_or(1),
-        count.is_some() && call.job.out.is_resp3,
-    )
+    pop_from(call, &mut set, end, count.unwrap_or(1), count.is_some() && call.job.out.is_resp3)
 }
 
-fn blocking_pop(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn blocking_pop(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
+    let args = &call.operands(args)?[..];
     timeout_ms(args[args.len() - 1])?;
     let Some(mut set) = first_non_empty(call, &args[..args.len() - 1], SortedSet)? else {
         return Ok(Reply::NilArray);
     };
     call.job.out.bulk(set.key);
-    pop_from(call, &mut set, call.name == "bzpopmax", 1, false)
+    pop_from(call, &mut set, end, 1, false)
 }
 
-fn multi_pop(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let (keys, is_max, count) = syntax::multi_pop(args, ["min", "max"])?;
+fn multi_pop(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (keys, end, count) = syntax::multi_pop(syntax::after_timeout(call, args)?, ENDS)?;
     let Some(mut set) = first_non_empty(call, keys, SortedSet)? else { return Ok(Reply::NilArray) };
-    Ok(Reply::Array(vec![Reply::bulk(set.key), pop_from(call, &mut set, is_max, count, true)?]))
+    Ok(Reply::Array(vec![Reply::bulk(set.key), pop_from(call, &mut set, end, count, true)?]))
 }

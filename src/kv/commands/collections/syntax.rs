@@ -2,35 +2,9 @@
 
 use std::ops::Range;
 
-use crate::kv::commands::call::{
-    Call, Open, Outcome, SYNTAX, Words, at_least, ensure, is, operand,
-};
-use crate::kv::commands::{Access, Keys, Target, Visitor};
+use crate::kv::dispatch::args::float;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind;
-use crate::proto::args::Args;
-use crate::proto::integer::parse_integer;
-
-pub const UPDATES: Keys = Keys::one(&["RW", "access", "update"]);
-pub const BLIND: Keys = Keys::one(&["RW", "delete"]);
-pub const MOVES: Keys = Keys::two(&["RW", "access", "delete"], &["RW", "insert"]);
-pub const POPS: Keys = Keys { last: -2, ..Keys::all(1, &["RW", "access", "delete"]) };
-
-/// Visits the keys that follow a `numkeys` argument at `AT`.
-pub fn counted_keys<'a, const AT: usize, const WRITES: bool>(
-    args: Args<'a>,
-    visit: &mut Visitor<'a, '_>,
-) {
-    let count = args.get(AT).and_then(parse_integer).unwrap_or(0).max(0) as usize;
-    for key in args.iter().skip(AT + 1).take(count) {
-        visit(Target::Key(key), if WRITES { Access::ReadWrite } else { Access::Read });
-    }
-}
-
-pub fn float(word: &[u8]) -> Option<f64> {
-    let value: f64 = str::from_utf8(word).ok()?.parse().ok()?;
-    (value.is_finite() || value.is_infinite() && !word.iter().any(u8::is_ascii_digit))
-        .then_some(value)
-}
 
 /// Inclusive indexes that may count from the end.
 pub fn ranks([start, stop]: [i64; 2], length: usize) -> Range<usize> {
@@ -41,20 +15,31 @@ pub fn ranks([start, stop]: [i64; 2], length: usize) -> Range<usize> {
 }
 
 /// The optional count of a pop.
-pub fn pop_count(rest: Words<'_>) -> Outcome<Option<usize>> {
+pub fn pop_count(rest: ArgSlice<'_>) -> Outcome<Option<usize>> {
     ensure(rest.len() <= 1, SYNTAX)?;
     rest.first()
         .map(|count| at_least(count, 0, "ERR value is out of range, must be positive"))
         .transpose()
 }
 
-/// Whether `word` is the second of two choices.
-pub fn choice(word: &[u8], names: [&str; 2]) -> Outcome<bool> {
-    names.iter().position(|name| is(word, name)).map(|at| at == 1).ok_or(SYNTAX)
+/// The value of the keyword that `arg` is.
+pub fn choice<T: Copy>(arg: &[u8], choices: [(&str, T); 2]) -> Outcome<T> {
+    choices.iter().find(|(keyword, _)| is(arg, keyword)).map(|(_, value)| *value).ok_or(SYNTAX)
 }
 
-/// `numkeys key... END [COUNT count]`: the keys, whether it is the second end, and the count.
-pub fn multi_pop<'a>(args: Words<'a>, ends: [&str; 2]) -> Outcome<(Words<'a>, bool, usize)> {
+/// Checks and skips the leading timeout, if the command is the blocking variant.
+pub fn after_timeout<'a>(call: &Call<'_>, args: ArgSlice<'a>) -> Outcome<ArgSlice<'a>> {
+    match call.spec.flags.contains(Flags::BLOCKING) {
+        true => timeout_ms(args[0]).map(|_| &args[1..]),
+        false => Ok(args),
+    }
+}
+
+/// `numkeys key... END [COUNT count]`: the keys, the end and the count.
+pub fn multi_pop<'a, T: Copy>(
+    args: ArgSlice<'a>,
+    ends: [(&str, T); 2],
+) -> Outcome<(ArgSlice<'a>, T, usize)> {
     let count = at_least(args[0], 1, "ERR numkeys should be greater than 0")?;
     let (keys, mut rest) = args[1..].split_at_checked(count).ok_or(SYNTAX)?;
     let end = choice(operand(&mut rest)?, ends)?;
@@ -75,9 +60,10 @@ pub fn timeout_ms(word: &[u8]) -> Outcome<u64> {
     Ok(ms.ceil() as u64)
 }
 
+/// Opens the first of `keys` that exists. Fails at a key of another type before it.
 pub fn first_non_empty<'a>(
-    call: &Call<'_, '_>,
-    keys: Words<'a>,
+    call: &Call<'_>,
+    keys: ArgSlice<'a>,
     kind: Kind,
 ) -> Outcome<Option<Open<'a>>> {
     keys.iter()

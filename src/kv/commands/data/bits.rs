@@ -4,65 +4,54 @@
 
 use super::substrings::clamp;
 use crate::config::NotifyFlags;
-use crate::kv::commands::{
-    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
-
-const BITS: Command = Command { group: Group::Bitmap, since: "2.2.0", ..ROW };
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "setbit",
-        code: 32,
-        arity: 4,
-        flags: Flags::WRITE.and(Flags::DENYOOM),
-        keys: Keys::one(&["RW", "access", "update"]),
-        complexity: "O(N) where N is the length of the value.",
-        summary: "Sets or clears the bit at offset in the string value stored at key",
-        usage: "key offset value",
-        handler: Handler::Write { check: |args| parse_setbit(args).map(drop), apply: setbit },
-        ..BITS
-    }
-    .replies("The previous bit.")
-    .errors(
-        "`ERR bit offset is not an integer or out of range`, `ERR bit is not an integer or out \
-         of range`",
-    )
-    .notifies("setbit", NotifyFlags::STRING),
-    Command {
-        name: "getbit",
-        code: 33,
-        arity: 3,
-        flags: Flags::READONLY.and(Flags::FAST),
-        keys: Keys::one(&["RO", "access"]),
-        summary: "Returns the bit value at offset in the string value stored at key",
-        usage: "key offset",
-        handler: Handler::Read { check: |args| bit_offset(args).map(drop), run: getbit },
-        ..BITS
-    }
-    .replies("The bit, or 0 past the end of the value.")
-    .errors("`ERR bit offset is not an integer or out of range`"),
-    Command {
-        name: "bitcount",
-        code: 34,
-        arity: -2,
-        flags: Flags::READONLY,
-        keys: Keys::one(&["RO", "access"]),
-        since: "2.6.0",
-        complexity: "O(N)",
-        summary: "Count set bits in a string",
-        usage: "key [start end [BYTE | BIT]]",
-        handler: Handler::Read { check: |args| parse_span(args).map(drop), run: bitcount },
-        ..BITS
-    }
-    .replies("The number of set bits.")
-    .errors(manual::NOT_AN_INTEGER)
-    .differs("Arguments are validated first, even if the key does not exist."),
+    Spec::new("setbit", 4, Write(32, SET_1, setbit))
+        .check(|args| parse_setbit(args).map(drop))
+        .group(Group::Bitmap)
+        .with(&[Flags::DENYOOM])
+        .keys(Keys::UPDATES)
+        .notifies("setbit", NotifyFlags::STRING)
+        .expansion(|args| Expansion::Padding(bit_offset(args).map_or(0, |at| at as u64 / 8)))
+        .doc(
+            "key offset value",
+            "Sets or clears the bit at offset in the string value stored at key",
+            "The previous bit.",
+        )
+        .complexity("O(N) where N is the length of the value.")
+        .since("2.2.0")
+        .errors(
+            "`ERR bit offset is not an integer or out of range`, `ERR bit is not an integer or out \
+             of range`",
+        ),
+    Spec::new("getbit", 3, Read(33, SET_1, getbit))
+        .check(|args| bit_offset(args).map(drop))
+        .group(Group::Bitmap)
+        .with(&[Flags::FAST])
+        .keys(Keys::READS)
+        .doc(
+            "key offset",
+            "Returns the bit value at offset in the string value stored at key",
+            "The bit, or 0 past the end of the value.",
+        )
+        .since("2.2.0")
+        .errors("`ERR bit offset is not an integer or out of range`"),
+    Spec::new("bitcount", -2, Read(34, SET_1, bitcount))
+        .check(|args| parse_span(args).map(drop))
+        .group(Group::Bitmap)
+        .keys(Keys::READS)
+        .doc(
+            "key [start end [BYTE | BIT]]",
+            "Count set bits in a string",
+            "The number of set bits.",
+        )
+        .complexity("O(N)")
+        .since("2.6.0")
+        .errors(help::NOT_AN_INTEGER)
+        .differs("Arguments are validated first, even if the key does not exist."),
 ];
 
 /// The offset of a bit within the largest value.
@@ -88,20 +77,21 @@ fn parse_setbit(args: Args<'_>) -> Result<(usize, bool), CommandError> {
     }
 }
 
-fn setbit(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn setbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let (offset, is_set) = parse_setbit(args)?;
     let key = args.get(1).unwrap_or_default();
     let (byte, mask) = place(offset);
-    let value = context.store.get(key).map_or(&b""[..], |item| item.value);
+    let value = store.get(key).map_or(&b""[..], |item| item.value);
     let before = value.get(byte).copied().unwrap_or(0);
     let after = if is_set { before | mask } else { before & !mask };
-    context.store.patch(key, byte, &[after]);
+    store.patch(key, byte, &[after]);
     Ok(Reply::Integer(i64::from(before & mask != 0)))
 }
 
-fn getbit(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn getbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (byte, mask) = place(bit_offset(args)?);
-    let item = context.store.get(args.get(1).unwrap_or_default());
+    let item = call.store().get(args.get(1).unwrap_or_default());
     let is_set = item.and_then(|item| item.value.get(byte)).is_some_and(|byte| byte & mask != 0);
     Ok(Reply::Integer(i64::from(is_set)))
 }
@@ -132,9 +122,9 @@ fn parse_span(args: Args<'_>) -> Result<Option<Span>, CommandError> {
     Ok(Some(Span { start: number(start)?, end: number(end)?, in_bits }))
 }
 
-fn bitcount(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn bitcount(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let span = parse_span(args)?;
-    let Some(item) = context.store.get(args.get(1).unwrap_or_default()) else {
+    let Some(item) = call.store().get(args.get(1).unwrap_or_default()) else {
         return Ok(Reply::Integer(0));
     };
     let Some(span) = span else {
@@ -170,16 +160,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::kv::rng::Luck;
     use crate::kv::state::store::Store;
-    use crate::proto::args::push_arg;
-    use crate::types::ClusterTime;
-
-    fn with<T>(words: &[&[u8]], run: impl FnOnce(Args<'_>) -> T) -> T {
-        let mut bytes = Vec::new();
-        words.iter().for_each(|word| push_arg(&mut bytes, word));
-        run(Args::new(words.len() as u32, &bytes))
-    }
+    use crate::kv::table::run_for_test;
 
     proptest! {
         #[test]
@@ -190,19 +172,13 @@ mod tests {
         ) {
             let mut store = Store::new();
             store.set(b"k", &value, None);
-            let luck = Luck::new(1);
-            let context = ReadContext { store: &store, now: ClusterTime(0), luck: &luck, is_logged: false };
             let bit = |offset: usize| {
-                let offset = offset.to_string();
-                let reply = with(&[b"getbit", b"k", offset.as_bytes()], |a| getbit(&context, a));
-                i64::from(reply == Ok(Reply::Integer(1)))
+                i64::from(run_for_test(&mut store, &format!("GETBIT k {offset}")) == Reply::Integer(1))
             };
             let expected: i64 =
                 clamp(start, end, value.len() * 8).into_iter().flatten().map(bit).sum();
-            let (start, end) = (start.to_string(), end.to_string());
-            let words: [&[u8]; 5] = [b"bitcount", b"k", start.as_bytes(), end.as_bytes(), b"bit"];
-            let counted = with(&words, |args| bitcount(&context, args));
-            prop_assert_eq!(counted, Ok(Reply::Integer(expected)));
+            let counted = run_for_test(&mut store, &format!("BITCOUNT k {start} {end} BIT"));
+            prop_assert_eq!(counted, Reply::Integer(expected));
         }
     }
 }

@@ -1,76 +1,54 @@
 //! Compare-and-set commands (CAS, CAD, DELIFEQ), and GETREV, which returns the revision for IFREV.
 
 use super::expiry::{Lifetime, Unit};
-use crate::kv::commands::{
-    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
-};
-use crate::kv::error::CommandError;
-use crate::proto::args::Args;
-use crate::proto::reply::Reply;
+use crate::kv::dispatch::prelude::*;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "cas",
-        code: 13,
-        arity: -4,
-        flags: Flags::WRITE.and(Flags::DENYOOM).and(Flags::FAST),
-        keys: Keys::one(&["RW", "access", "update"]),
-        group: Group::String,
-        since: "0.1.0",
-        summary: "Set a key only if its current value matches",
-        usage: "key old new [EX seconds | PX milliseconds]",
-        handler: Handler::Write { check: |args| parse_cas(args).map(drop), apply: cas },
-        ..ROW
-    }
-    .replies("1 if swapped, 0 if the value differs, -1 if the key does not exist.")
-    .errors(manual::INVALID_EXPIRE)
-    .differs(manual::NOT_IN_REDIS)
-    .notifies_expire(),
-    Command {
-        name: "cad",
-        code: 14,
-        arity: 3,
-        flags: Flags::WRITE.and(Flags::FAST),
-        keys: Keys::one(&["RW", "access", "delete"]),
-        group: Group::String,
-        since: "0.1.0",
-        summary: "Delete a key, only if it has the given value",
-        usage: "key old",
-        handler: Handler::Write { check: |_| Ok(()), apply: cad },
-        ..ROW
-    }
-    .replies("1 if deleted, 0 if the value differs, -1 if the key does not exist.")
-    .differs(manual::NOT_IN_REDIS),
-    Command {
-        name: "delifeq",
-        code: 54,
-        arity: 3,
-        flags: Flags::WRITE.and(Flags::FAST),
-        keys: Keys::one(&["RW", "access", "delete"]),
-        group: Group::String,
-        since: "0.1.0",
-        summary: "Delete a key, only if it has the given value (Valkey's command; see CAD)",
-        usage: "key value",
-        handler: Handler::Write { check: |_| Ok(()), apply: delifeq },
-        ..ROW
-    }
-    .replies("1 if deleted, otherwise 0.")
-    .differs("A Valkey command."),
-    Command {
-        name: "getrev",
-        code: 15,
-        arity: 2,
-        flags: Flags::READONLY.and(Flags::FAST),
-        keys: Keys::one(&["RO", "access"]),
-        group: Group::String,
-        since: "0.1.0",
-        summary: "Get the value of a key and its revision",
-        usage: "key",
-        handler: Handler::Read { check: |_| Ok(()), run: getrev },
-        ..ROW
-    }
-    .replies("An array of value and revision, or nil.")
-    .differs(manual::NOT_IN_REDIS),
+    Spec::new("cas", -4, Write(13, SET_1, cas))
+        .check(|args| parse_cas(args).map(drop))
+        .group(Group::String)
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .keys(Keys::UPDATES)
+        .notifies_expire()
+        .doc(
+            "key old new [EX seconds | PX milliseconds]",
+            "Set a key only if its current value matches",
+            "1 if swapped, 0 if the value differs, -1 if the key does not exist.",
+        )
+        .errors(help::INVALID_EXPIRE)
+        .own(),
+    Spec::new("cad", 3, Write(14, SET_1, cad))
+        .group(Group::String)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES)
+        .doc(
+            "key old",
+            "Delete a key, only if it has the given value",
+            "1 if deleted, 0 if the value differs, -1 if the key does not exist.",
+        )
+        .own(),
+    Spec::new("delifeq", 3, Write(54, SET_1, delifeq))
+        .group(Group::String)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES)
+        .doc(
+            "key value",
+            "Delete a key, only if it has the given value (Valkey's command; see CAD)",
+            "1 if deleted, otherwise 0.",
+        )
+        .since("0.1.0")
+        .differs("A Valkey command."),
+    Spec::new("getrev", 2, Read(15, SET_1, getrev))
+        .group(Group::String)
+        .with(&[Flags::FAST])
+        .keys(Keys::READS)
+        .marked(Trait::GetOverHttp)
+        .doc(
+            "key",
+            "Get the value of a key and its revision",
+            "An array of value and revision, or nil.",
+        )
+        .own(),
 ];
 
 /// What CAS and CAD answer: the new value stands, another one was there, no such key.
@@ -103,43 +81,45 @@ fn parse_cas(args: Args<'_>) -> Result<Cas<'_>, CommandError> {
     Ok(Cas { key, old, new, lifetime })
 }
 
-fn cas(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn cas(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let Cas { key, old, new, lifetime } = parse_cas(args)?;
 
-    let deadline = lifetime.map(|lifetime| lifetime.deadline(context.store, "cas")).transpose()?;
-    match context.store.get(key) {
+    let deadline = lifetime.map(|lifetime| lifetime.deadline(store, "cas")).transpose()?;
+    match store.get(key) {
         None => Ok(NO_KEY),
         Some(item) if item.value != old => Ok(OTHER_VALUE),
         Some(_) => {
-            context.store.set(key, new, deadline);
+            store.set(key, new, deadline);
             Ok(DONE)
         }
     }
 }
 
-fn cad(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn cad(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let mut words = args.iter().skip(1);
     let (Some(key), Some(old)) = (words.next(), words.next()) else {
-        return Err(CommandError::WrongArity("cad"));
+        return Err(CommandError::WrongArity("cad").into());
     };
-    match context.store.get(key) {
+    match store.get(key) {
         None => Ok(NO_KEY),
         Some(item) if item.value != old => Ok(OTHER_VALUE),
         Some(_) => {
-            context.store.delete(key);
+            store.delete(key);
             Ok(DONE)
         }
     }
 }
 
 /// As CAD, but a key that does not exist is answered like one with another value.
-fn delifeq(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    Ok(if cad(context, args)? == DONE { DONE } else { Reply::Integer(0) })
+fn delifeq(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    Ok(if cad(call, args)? == DONE { DONE } else { Reply::Integer(0) })
 }
 
-fn getrev(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn getrev(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let key = args.get(1).unwrap_or_default();
-    let Some(item) = context.store.get(key) else {
+    let Some(item) = call.store().get(key) else {
         return Ok(Reply::Nil);
     };
     let revision = Reply::Integer(item.revision.signed());

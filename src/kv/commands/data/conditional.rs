@@ -1,30 +1,32 @@
 //! Redis 8's conditional string commands.
 
 use super::expiry::{Lifetime, Unit};
-use crate::kv::commands::call::{self, Call, Outcome, SYNTAX, Words};
-use crate::kv::commands::{Access, Flags, Group, Handler, Keys, ReadContext, Spec, Target};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind;
 use crate::kv::state::store::Item;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Spec::data("digest", 105, 2, Handler::Read { check: |_| Ok(()), run: digest })
+    Spec::new("digest", 2, Read(105, SET_3, digest))
         .group(Group::String)
-        .with(Flags::FAST)
-        .keys(Keys::one(&["RO", "access"]))
+        .with(&[Flags::FAST])
+        .keys(Keys::READS)
         .doc("key", "Get the XXH3 hash of a value", "16 hexadecimal digits, or nil."),
-    call::write("delex", 107, -2, delex).group(Group::String).with(Flags::FAST).doc(
-        "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]",
-        "Delete a key if its value meets a condition",
-        "1 if deleted, otherwise 0.",
-    ),
-    call::grow("msetex", 108, -4, msetex)
+    Spec::new("delex", -2, Write(107, SET_3, delex))
         .group(Group::String)
-        .keys(Keys::NONE)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES)
+        .accepts_any_type(|_| true)
+        .doc(
+            "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]",
+            "Delete a key if its value meets a condition",
+            "1 if deleted, otherwise 0.",
+        )
+        .complexity(help::PER_ELEMENT),
+    Spec::new("msetex", -4, Write(108, SET_3, msetex))
+        .group(Group::String)
+        .with(&[Flags::DENYOOM])
         .notifies_expire()
         .targets(|args, visit| {
             let count = args.get(1).and_then(parse_integer).unwrap_or(0).max(0) as usize;
@@ -38,7 +40,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "numkeys key value [key value ...] [NX|XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]",
             "Set keys with one expiry",
             "1 if all were set, otherwise 0.",
-        ),
+        )
+        .complexity(help::PER_ELEMENT),
 ];
 
 fn digest_of(value: &[u8]) -> String {
@@ -73,16 +76,17 @@ impl<'a> Comparison<'a> {
     }
 }
 
-fn digest(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    let item = context.store.get(args.get(1).unwrap_or_default());
+fn digest(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let item = call.store().get(args.get(1).unwrap_or_default());
     Ok(item.map_or(Reply::Nil, |item| Reply::Bulk(digest_of(item.value).into())))
 }
 
-fn delex(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn delex(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let holds = match *args {
         [_] => true,
         [key, option, operand] => {
-            call::ensure(
+            ensure(
                 call.store().root(key).is_none(),
                 "ERR Key should be of string type if conditions are specified",
             )?;
@@ -93,8 +97,9 @@ fn delex(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::Integer((holds && call.store_mut().delete(args[0])).into()))
 }
 
-fn msetex(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let count = call::at_least(args[0], 1, "ERR invalid numkeys value")?;
+fn msetex(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let count = at_least(args[0], 1, "ERR invalid numkeys value")?;
     let (pairs, mut rest) =
         args[1..].split_at_checked(2 * count).ok_or("ERR wrong number of key-value pairs")?;
     let (mut must_exist, mut deadline, mut keeps_ttl) = (None, None, false);
@@ -106,8 +111,7 @@ fn msetex(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
                 let parse = if option.len() == 2 { Lifetime::relative } else { Lifetime::absolute };
                 let unit = if option[0] == b'e' { Unit::Seconds } else { Unit::Milliseconds };
                 deadline = Some(
-                    parse(call::operand(&mut rest)?, unit, "msetex")?
-                        .deadline(call.store(), "msetex")?,
+                    parse(operand(&mut rest)?, unit, "msetex")?.deadline(call.store(), "msetex")?,
                 );
             }
             _ => return Err(SYNTAX),
@@ -119,7 +123,7 @@ fn msetex(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
             let [key, value] = pairs.as_chunks().0[step % count];
             if step < count {
                 call.stop_if(must_exist.is_some_and(|wanted| call.store().contains(key) != wanted));
-                return call::ensure(key.len() <= limits::KEY_BYTES, CommandError::KeyTooLong);
+                return ensure(key.len() <= limits::KEY_BYTES, CommandError::KeyTooLong);
             }
             let deadline = if keeps_ttl {
                 call.store().get(key).and_then(|item| item.deadline)

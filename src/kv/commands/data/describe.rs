@@ -1,54 +1,44 @@
 //! `KINFO` and `KLIST`: keys together with their metadata, as the HTTP API serves them.
 
-use crate::kv::commands::{Access, Handler, Keys, ReadContext, Spec, Target};
-use crate::kv::error::CommandError;
+use crate::kv::commands::collections::preview;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Item;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::kept_reply::stable_size;
-use crate::proto::reply::Reply;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Spec::data("kinfo", 100, -2, Handler::Read { check: |_| Ok(()), run: kinfo })
-        .keys(Keys::all(1, &["RO", "access"]))
+    Spec::new("kinfo", -2, Read(100, SET_3, kinfo))
+        .keys(Keys::READS_ALL)
+        .marked(Trait::GetOverHttp)
         .doc(
             "key [key ...]",
             "Get keys with their metadata",
-            "Per key, nil or `[key, type, revision, TTL in ms or -1, size, value]`. The size is \
-             a string's bytes or a collection's elements. A collection's value is its first 100 \
+            "Per key, nil or `[key, type, revision, TTL in ms or -1, size, value]`. The size is a \
+             string's bytes or a collection's elements. A collection's value is its first 100 \
              elements, or about 64 KiB.",
         )
         .complexity("O(N) where N is the number of keys.")
         .own(),
-    Spec::data(
-        "klist",
-        101,
-        -3,
-        Handler::Read { check: |args| Listing::parse(args).map(drop), run: klist },
-    )
-    .doc(
-        "prefix limit [AFTER key] [NOVALUES]",
-        "Get a page of the keys with a prefix, with their metadata",
-        "The store revision, the items as in KINFO, and the key to continue after or nil.",
-    )
-    .complexity("O(log N + M) where M is the number of keys returned.")
-    .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read))
-    .own(),
+    Spec::new("klist", -3, Read(101, SET_3, klist))
+        .check(|args| Listing::parse(args).map(drop))
+        .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read))
+        .doc(
+            "prefix limit [AFTER key] [NOVALUES]",
+            "Get a page of the keys with a prefix, with their metadata",
+            "The store revision, the items as in KINFO, and the key to continue after or nil.",
+        )
+        .complexity("O(log N + M) where M is the number of keys returned.")
+        .own(),
 ];
 
 /// A page ends after the item that exceeds this size.
 const PAGE_BYTES: usize = 1024 * 1024;
 
-fn describe(context: &ReadContext<'_>, key: &[u8], item: Item<'_>, with_value: bool) -> Reply {
+fn describe(call: &Call<'_>, key: &[u8], item: Item<'_>, with_value: bool) -> Reply {
     let ttl_ms =
-        item.deadline.map_or(-1, |deadline| deadline.0.saturating_sub(context.now.0) as i64);
-    let (kind, size, value) = crate::kv::commands::collections::preview(
-        context.store,
-        key,
-        with_value,
-    )
-    .unwrap_or_else(|| {
+        item.deadline.map_or(-1, |deadline| deadline.0.saturating_sub(call.now().0) as i64);
+    let (kind, size, value) = preview(call.store(), key, with_value).unwrap_or_else(|| {
         ("string", item.value.len(), if with_value { Reply::bulk(item.value) } else { Reply::Nil })
     });
     Reply::Array(vec![
@@ -61,17 +51,14 @@ fn describe(context: &ReadContext<'_>, key: &[u8], item: Item<'_>, with_value: b
     ])
 }
 
-fn kinfo(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn kinfo(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (mut items, mut bytes) = (Vec::new(), 0);
     for key in args.iter().skip(1) {
-        let item =
-            context.store.get(key).map_or(Reply::Nil, |item| describe(context, key, item, true));
+        let item = call.store().get(key).map_or(Reply::Nil, |item| describe(call, key, item, true));
         bytes += stable_size(&item) + limits::PASSED_WORK;
         if bytes > limits::RANGE_REPLY_BYTES {
             let limit = limits::RANGE_REPLY_BYTES >> 20;
-            return Ok(Reply::Error(
-                format!("ERR the reply exceeds {limit} MiB; ask for fewer keys").into(),
-            ));
+            return Err(format!("ERR the reply exceeds {limit} MiB; ask for fewer keys").into());
         }
         items.push(item);
     }
@@ -110,9 +97,9 @@ impl Listing<'_> {
     }
 }
 
-fn klist(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn klist(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let Listing { prefix, limit, after, with_values } = Listing::parse(args)?;
-    let keys = context.store.walk_from(prefix.max(after.unwrap_or_default()));
+    let keys = call.store().walk_from(prefix.max(after.unwrap_or_default()));
     let keys = keys
         .skip_while(|(key, _)| Some(*key) == after)
         .take_while(|(key, _)| key.starts_with(prefix));
@@ -123,13 +110,13 @@ fn klist(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandErro
             break;
         }
         last = key;
-        let item = item.map(|item| describe(context, key, item, with_values));
+        let item = item.map(|item| describe(call, key, item, with_values));
         bytes += item.as_ref().map_or(0, stable_size);
         items.extend(item);
     }
-    context.store.work().add(bytes);
+    call.store().work().add(bytes);
     Ok(Reply::Array(vec![
-        Reply::Integer(context.store.revision().signed()),
+        Reply::Integer(call.store().revision().signed()),
         Reply::Array(items),
         next,
     ]))

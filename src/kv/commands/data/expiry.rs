@@ -2,162 +2,138 @@
 //!
 //! Deadlines use the cluster clock. Relative times count from the applied entry's timestamp.
 
-use crate::kv::commands::{
-    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::{Reply, escape_echo};
+use crate::proto::reply::escape_echo;
 use crate::types::ClusterTime;
 
-const EXPIRE: Command = Command {
-    arity: -3,
-    flags: Flags::WRITE.and(Flags::FAST),
-    keys: Keys::one(&["RW", "update"]),
-    ..ROW
-};
-
-const TTL: Command = Command {
-    arity: 2,
-    flags: Flags::READONLY.and(Flags::FAST),
-    keys: Keys::one(&["RO", "access"]),
-    usage: "key",
-    ..ROW
-};
-
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "expire",
-        code: 18,
-        summary: "Set a key's time to live in seconds",
-        usage: "key seconds [NX | XX | GT | LT]",
-        handler: Handler::Write {
-            check: |args| parse_expire(args, Unit::Seconds, "expire").map(drop),
-            apply: |context, args| expire_in(context, args, Unit::Seconds, "expire"),
-        },
-        ..EXPIRE
-    }
-    .replies("1 if the expiry was set, otherwise 0.")
+    Spec::new(
+        "expire",
+        -3,
+        Write(18, SET_1, |call, args| expire_in(call, args, Unit::Seconds, "expire")),
+    )
+    .check(|args| parse_expire(args, Unit::Seconds, "expire").map(drop))
+    .with(&[Flags::FAST])
+    .keys(Keys::one(&["RW", "update"]))
+    .doc(
+        "key seconds [NX | XX | GT | LT]",
+        "Set a key's time to live in seconds",
+        "1 if the expiry was set, otherwise 0.",
+    )
     .errors(
         "`ERR invalid expire time in 'expire' command`, `ERR Unsupported option ...`, `ERR NX \
-         and XX, GT or LT options at the same time are not compatible`",
+             and XX, GT or LT options at the same time are not compatible`",
     )
     .differs(
-        "Expiry uses the cluster clock and is driven by log entries: a key expires at the same log \
-         position on every node, up to one round trip after its deadline.",
+        "Expiry uses the cluster clock and is driven by log entries: a key expires at the same \
+             log position on every node, up to one round trip after its deadline.",
     ),
-    Command {
-        name: "pexpire",
-        code: 19,
-        since: "2.6.0",
-        summary: "Set a key's time to live in milliseconds",
-        usage: "key milliseconds [NX | XX | GT | LT]",
-        handler: Handler::Write {
-            check: |args| parse_expire(args, Unit::Milliseconds, "pexpire").map(drop),
-            apply: |context, args| expire_in(context, args, Unit::Milliseconds, "pexpire"),
-        },
-        ..EXPIRE
-    }
-    .replies("1 if the expiry was set, otherwise 0.")
+    Spec::new(
+        "pexpire",
+        -3,
+        Write(19, SET_1, |call, args| expire_in(call, args, Unit::Milliseconds, "pexpire")),
+    )
+    .check(|args| parse_expire(args, Unit::Milliseconds, "pexpire").map(drop))
+    .with(&[Flags::FAST])
+    .keys(Keys::one(&["RW", "update"]))
+    .doc(
+        "key milliseconds [NX | XX | GT | LT]",
+        "Set a key's time to live in milliseconds",
+        "1 if the expiry was set, otherwise 0.",
+    )
+    .since("2.6.0")
     .errors("As EXPIRE.")
     .differs("As EXPIRE."),
-    Command {
-        name: "expireat",
-        code: 50,
-        summary: "Set the expiration for a key as a UNIX timestamp",
-        usage: "key unix-time-seconds [NX | XX | GT | LT]",
-        since: "1.2.0",
-        handler: Handler::Write {
-            check: |args| parse_expire(args, Unit::Seconds, "expireat").map(drop),
-            apply: |context, args| expire_at(context, args, Unit::Seconds, "expireat"),
-        },
-        ..EXPIRE
-    }
-    .replies("1 if the expiry was set, otherwise 0.")
+    Spec::new(
+        "expireat",
+        -3,
+        Write(50, SET_1, |call, args| expire_at(call, args, Unit::Seconds, "expireat")),
+    )
+    .check(|args| parse_expire(args, Unit::Seconds, "expireat").map(drop))
+    .with(&[Flags::FAST])
+    .keys(Keys::one(&["RW", "update"]))
+    .doc(
+        "key unix-time-seconds [NX | XX | GT | LT]",
+        "Set the expiration for a key as a UNIX timestamp",
+        "1 if the expiry was set, otherwise 0.",
+    )
+    .since("1.2.0")
     .errors("As EXPIRE.")
     .differs("As EXPIRE."),
-    Command {
-        name: "pexpireat",
-        code: 51,
-        since: "2.6.0",
-        summary: "Set the expiration for a key as a UNIX timestamp specified in milliseconds",
-        usage: "key unix-time-milliseconds [NX | XX | GT | LT]",
-        handler: Handler::Write {
-            check: |args| parse_expire(args, Unit::Milliseconds, "pexpireat").map(drop),
-            apply: |context, args| expire_at(context, args, Unit::Milliseconds, "pexpireat"),
-        },
-        ..EXPIRE
-    }
-    .replies("1 if the expiry was set, otherwise 0.")
+    Spec::new(
+        "pexpireat",
+        -3,
+        Write(51, SET_1, |call, args| expire_at(call, args, Unit::Milliseconds, "pexpireat")),
+    )
+    .check(|args| parse_expire(args, Unit::Milliseconds, "pexpireat").map(drop))
+    .with(&[Flags::FAST])
+    .keys(Keys::one(&["RW", "update"]))
+    .doc(
+        "key unix-time-milliseconds [NX | XX | GT | LT]",
+        "Set the expiration for a key as a UNIX timestamp specified in milliseconds",
+        "1 if the expiry was set, otherwise 0.",
+    )
+    .since("2.6.0")
     .errors("As EXPIRE.")
     .differs("As EXPIRE."),
-    Command {
-        name: "ttl",
-        code: 20,
-        summary: "Get the time to live for a key in seconds",
-        tips: &["nondeterministic_output"],
-        handler: Handler::Read {
-            check: |_| Ok(()),
-            // Rounded to the nearest second, as in Redis.
-            run: |context, args| time_to_live(context, args, |left_ms| (left_ms + 500) / 1000),
-        },
-        ..TTL
-    }
-    .replies("Seconds remaining; -1 if the key has no expiry, -2 if it does not exist."),
-    Command {
-        name: "pttl",
-        code: 21,
-        since: "2.6.0",
-        summary: "Get the time to live for a key in milliseconds",
-        tips: &["nondeterministic_output"],
-        handler: Handler::Read {
-            check: |_| Ok(()),
-            run: |context, args| time_to_live(context, args, |left_ms| left_ms),
-        },
-        ..TTL
-    }
-    .replies("Milliseconds remaining; -1 if the key has no expiry, -2 if it does not exist."),
-    Command {
-        name: "expiretime",
-        code: 52,
-        since: "7.0.0",
-        summary: "Get the expiration Unix timestamp for a key",
-        handler: Handler::Read {
-            check: |_| Ok(()),
-            run: |context, args| expire_time(context, args, |time_ms| (time_ms + 500) / 1000),
-        },
-        ..TTL
-    }
-    .replies("The expiry as Unix time in seconds; -1 or -2 as for TTL."),
-    Command {
-        name: "pexpiretime",
-        code: 53,
-        since: "7.0.0",
-        summary: "Get the expiration Unix timestamp for a key in milliseconds",
-        handler: Handler::Read {
-            check: |_| Ok(()),
-            run: |context, args| expire_time(context, args, |time_ms| time_ms),
-        },
-        ..TTL
-    }
-    .replies("The expiry as Unix time in milliseconds; -1 or -2 as for TTL."),
-    Command {
-        name: "persist",
-        code: 22,
-        arity: 2,
-        flags: Flags::WRITE.and(Flags::FAST),
-        keys: Keys::one(&["RW", "update"]),
-        group: Group::Generic,
-        since: "2.2.0",
-        summary: "Remove the expiration from a key",
-        usage: "key",
-        handler: Handler::Write { check: |_| Ok(()), apply: persist },
-        ..ROW
-    }
-    .replies("1 if an expiry was removed, otherwise 0."),
+    Spec::new(
+        "ttl",
+        2,
+        Read(20, SET_1, |call, args| time_to_live(call, args, |left_ms| (left_ms + 500) / 1000)),
+    )
+    .with(&[Flags::FAST])
+    .keys(Keys::READS)
+    .doc(
+        "key",
+        "Get the time to live for a key in seconds",
+        "Seconds remaining; -1 if the key has no expiry, -2 if it does not exist.",
+    )
+    .tips(&["nondeterministic_output"]),
+    Spec::new("pttl", 2, Read(21, SET_1, |call, args| time_to_live(call, args, |left_ms| left_ms)))
+        .with(&[Flags::FAST])
+        .keys(Keys::READS)
+        .marked(Trait::GetOverHttp)
+        .doc(
+            "key",
+            "Get the time to live for a key in milliseconds",
+            "Milliseconds remaining; -1 if the key has no expiry, -2 if it does not exist.",
+        )
+        .since("2.6.0")
+        .tips(&["nondeterministic_output"]),
+    Spec::new(
+        "expiretime",
+        2,
+        Read(52, SET_1, |call, args| expire_time(call, args, |time_ms| (time_ms + 500) / 1000)),
+    )
+    .with(&[Flags::FAST])
+    .keys(Keys::READS)
+    .doc(
+        "key",
+        "Get the expiration Unix timestamp for a key",
+        "The expiry as Unix time in seconds; -1 or -2 as for TTL.",
+    )
+    .since("7.0.0"),
+    Spec::new(
+        "pexpiretime",
+        2,
+        Read(53, SET_1, |call, args| expire_time(call, args, |time_ms| time_ms)),
+    )
+    .with(&[Flags::FAST])
+    .keys(Keys::READS)
+    .doc(
+        "key",
+        "Get the expiration Unix timestamp for a key in milliseconds",
+        "The expiry as Unix time in milliseconds; -1 or -2 as for TTL.",
+    )
+    .since("7.0.0"),
+    Spec::new("persist", 2, Write(22, SET_1, persist))
+        .with(&[Flags::FAST])
+        .keys(Keys::one(&["RW", "update"]))
+        .doc("key", "Remove the expiration from a key", "1 if an expiry was removed, otherwise 0.")
+        .since("2.2.0"),
 ];
 
 /// What a time is written in.
@@ -281,39 +257,25 @@ fn parse_expire(
     Ok((in_ms(value, unit, command)?, conditions))
 }
 
-fn expire_in(
-    context: &mut WriteContext<'_>,
-    args: Args<'_>,
-    unit: Unit,
-    command: &'static str,
-) -> Result<Reply, CommandError> {
+fn expire_in(call: &mut Call<'_>, args: Args<'_>, unit: Unit, command: &'static str) -> Outcome {
     let (duration_ms, conditions) = parse_expire(args, unit, command)?;
-    let when = signed(context.store.clock())
+    let when = signed(call.store_mut().clock())
         .checked_add(duration_ms)
         .ok_or(CommandError::InvalidExpire(command))?;
-    expire(context, args, when, conditions)
+    expire(call, args, when, conditions)
 }
 
-fn expire_at(
-    context: &mut WriteContext<'_>,
-    args: Args<'_>,
-    unit: Unit,
-    command: &'static str,
-) -> Result<Reply, CommandError> {
+fn expire_at(call: &mut Call<'_>, args: Args<'_>, unit: Unit, command: &'static str) -> Outcome {
     let (unix_ms, conditions) = parse_expire(args, unit, command)?;
-    let when = context.store.cluster_time(unix_ms);
-    expire(context, args, when, conditions)
+    let when = call.store_mut().cluster_time(unix_ms);
+    expire(call, args, when, conditions)
 }
 
 /// Lets a key die at `when`, in milliseconds of the cluster clock.
-fn expire(
-    context: &mut WriteContext<'_>,
-    args: Args<'_>,
-    when: i64,
-    conditions: Conditions,
-) -> Result<Reply, CommandError> {
+fn expire(call: &mut Call<'_>, args: Args<'_>, when: i64, conditions: Conditions) -> Outcome {
+    let store = call.store_mut();
     let key = args.get(1).unwrap_or_default();
-    let Some(item) = context.store.get(key) else {
+    let Some(item) = store.get(key) else {
         return Ok(Reply::Integer(0));
     };
     if !conditions.hold(item.deadline, when) {
@@ -321,44 +283,37 @@ fn expire(
     }
     // A time before the epoch is as past as any other: the store deletes the key.
     let deadline = ClusterTime(u64::try_from(when).unwrap_or(0));
-    let done = context.store.set_deadline(key, Some(deadline));
+    let done = store.set_deadline(key, Some(deadline));
     Ok(Reply::Integer(i64::from(done)))
 }
 
-fn time_to_live(
-    context: &ReadContext<'_>,
-    args: Args<'_>,
-    shown: fn(u64) -> u64,
-) -> Result<Reply, CommandError> {
+fn time_to_live(call: &mut Call<'_>, args: Args<'_>, shown: fn(u64) -> u64) -> Outcome {
     let key = args.get(1).unwrap_or_default();
-    let Some(item) = context.store.get(key) else {
+    let Some(item) = call.store().get(key) else {
         return Ok(Reply::Integer(-2));
     };
     let Some(deadline) = item.deadline else {
         return Ok(Reply::Integer(-1));
     };
-    let left = shown(deadline.0.saturating_sub(context.now.0));
+    let left = shown(deadline.0.saturating_sub(call.now().0));
     Ok(Reply::Integer(i64::try_from(left).unwrap_or(i64::MAX)))
 }
 
-fn expire_time(
-    context: &ReadContext<'_>,
-    args: Args<'_>,
-    shown: fn(u64) -> u64,
-) -> Result<Reply, CommandError> {
-    let item = context.store.get(args.get(1).unwrap_or_default());
+fn expire_time(call: &mut Call<'_>, args: Args<'_>, shown: fn(u64) -> u64) -> Outcome {
+    let item = call.store().get(args.get(1).unwrap_or_default());
     Ok(Reply::Integer(match item.map(|item| item.deadline) {
         None => -2,
         Some(None) => -1,
         Some(Some(deadline)) => {
-            i64::try_from(shown(context.store.unix_time(deadline))).unwrap_or(i64::MAX)
+            i64::try_from(shown(call.store().unix_time(deadline))).unwrap_or(i64::MAX)
         }
     }))
 }
 
-fn persist(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn persist(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let key = args.get(1).ok_or(CommandError::WrongArity("persist"))?;
-    let expires = context.store.get(key).is_some_and(|item| item.deadline.is_some());
-    let done = expires && context.store.set_deadline(key, None);
+    let expires = store.get(key).is_some_and(|item| item.deadline.is_some());
+    let done = expires && store.set_deadline(key, None);
     Ok(Reply::Integer(i64::from(done)))
 }

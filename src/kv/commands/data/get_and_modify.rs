@@ -1,74 +1,61 @@
 //! GETSET, GETDEL and GETEX: atomically return a value and modify its key, as in Redis.
 
 use super::expiry::{Lifetime, Unit};
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, Spec, WriteContext, manual};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Item;
-use crate::proto::args::Args;
-use crate::proto::reply::Reply;
-
-const EXCHANGE: Command =
-    Command { flags: Flags::WRITE.and(Flags::FAST), group: Group::String, since: "6.2.0", ..ROW };
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "getset",
-        code: 26,
-        arity: 3,
-        flags: Flags::WRITE.and(Flags::DENYOOM).and(Flags::FAST),
-        keys: Keys::one(&["RW", "access", "update"]),
-        since: "1.0.0",
-        summary: "Set the string value of a key and return its old value",
-        usage: "key value",
-        handler: Handler::Write { check: |_| Ok(()), apply: getset },
-        ..EXCHANGE
-    }
-    .replies("The old value or nil."),
-    Command {
-        name: "getdel",
-        code: 27,
-        arity: 2,
-        keys: Keys::one(&["RW", "access", "delete"]),
-        summary: "Get the value of a key and delete the key",
-        usage: "key",
-        handler: Handler::Write { check: |_| Ok(()), apply: getdel },
-        ..EXCHANGE
-    }
-    .replies(manual::VALUE),
-    Command {
-        name: "getex",
-        code: 28,
-        arity: -2,
-        keys: Keys::one(&["RW", "access", "update"]),
-        summary: "Get the value of a key and optionally set its expiration",
-        usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
-                PXAT unix-time-milliseconds | PERSIST]",
-        handler: Handler::Write { check: |args| parse_getex(args).map(drop), apply: getex },
-        ..EXCHANGE
-    }
-    .replies(manual::VALUE)
-    .errors(manual::INVALID_EXPIRE)
-    .differs("Arguments are validated first, even if the key does not exist."),
+    Spec::new("getset", 3, Write(26, SET_1, getset))
+        .group(Group::String)
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .keys(Keys::UPDATES)
+        .doc(
+            "key value",
+            "Set the string value of a key and return its old value",
+            "The old value or nil.",
+        ),
+    Spec::new("getdel", 2, Write(27, SET_1, getdel))
+        .group(Group::String)
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES)
+        .doc("key", "Get the value of a key and delete the key", help::VALUE)
+        .since("6.2.0"),
+    Spec::new("getex", -2, Write(28, SET_1, getex))
+        .check(|args| parse_getex(args).map(drop))
+        .group(Group::String)
+        .with(&[Flags::FAST])
+        .keys(Keys::UPDATES)
+        .doc(
+            "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
+             unix-time-milliseconds | PERSIST]",
+            "Get the value of a key and optionally set its expiration",
+            help::VALUE,
+        )
+        .since("6.2.0")
+        .errors(help::INVALID_EXPIRE)
+        .differs("Arguments are validated first, even if the key does not exist."),
 ];
 
 fn value_of(item: Option<Item<'_>>) -> Reply {
     item.map_or(Reply::Nil, |item| Reply::bulk(item.value))
 }
 
-fn getset(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn getset(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let mut words = args.iter().skip(1);
     let (Some(key), Some(value)) = (words.next(), words.next()) else {
-        return Err(CommandError::WrongArity("getset"));
+        return Err(CommandError::WrongArity("getset").into());
     };
-    let before = value_of(context.store.get(key));
-    context.store.set(key, value, None);
+    let before = value_of(store.get(key));
+    store.set(key, value, None);
     Ok(before)
 }
 
-fn getdel(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn getdel(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let key = args.get(1).unwrap_or_default();
-    let before = value_of(context.store.get(key));
-    context.store.delete(key);
+    let before = value_of(store.get(key));
+    store.delete(key);
     Ok(before)
 }
 
@@ -109,21 +96,22 @@ fn parse_getex(args: Args<'_>) -> Result<NewExpiry, CommandError> {
     lifetime.map(NewExpiry::Set)
 }
 
-fn getex(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn getex(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let expiry = parse_getex(args)?;
     let key = args.get(1).unwrap_or_default();
 
-    let Some(item) = context.store.get(key) else {
+    let Some(item) = store.get(key) else {
         return Ok(Reply::Nil);
     };
     let reply = Reply::bulk(item.value);
     match expiry {
         NewExpiry::Keep => {}
         NewExpiry::Persist if item.deadline.is_none() => {}
-        NewExpiry::Persist => drop(context.store.set_deadline(key, None)),
+        NewExpiry::Persist => drop(store.set_deadline(key, None)),
         NewExpiry::Set(lifetime) => {
-            let deadline = lifetime.deadline(context.store, "getex")?;
-            context.store.set_deadline(key, Some(deadline));
+            let deadline = lifetime.deadline(store, "getex")?;
+            store.set_deadline(key, Some(deadline));
         }
     }
     Ok(reply)

@@ -1,104 +1,78 @@
 //! Generic Redis key commands: DEL, UNLINK, EXISTS, TOUCH, DBSIZE, FLUSHALL, FLUSHDB.
 
-use super::chunked;
+use super::chunked::in_chunks;
 use super::strings::MANY_KEYS;
-use crate::kv::commands::dispatch::{Executor, Resume, SliceResult};
-use crate::kv::commands::{
-    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
-use crate::proto::reply::Reply;
-
-const DELETE: Command = Command {
-    arity: -2,
-    flags: Flags::WRITE,
-    keys: Keys::all(1, &["RM", "delete"]),
-    complexity: "O(N) where N is the number of keys that will be removed.",
-    summary: "Delete a key",
-    usage: "key [key ...]",
-    tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-    handler: Handler::Write { check: |_| Ok(()), apply: del },
-    ..ROW
-};
-
-const EXISTS: Command = Command {
-    arity: -2,
-    flags: Flags::READONLY.and(Flags::FAST),
-    keys: Keys::all(1, &["RO"]),
-    complexity: "O(N) where N is the number of keys to check.",
-    summary: "Determine if a key exists",
-    usage: "key [key ...]",
-    tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-    handler: Handler::Read { check: |_| Ok(()), run: exists },
-    ..ROW
-};
-
-const FLUSH: Command = Command {
-    arity: -1,
-    flags: Flags::WRITE.and(Flags::CATEGORY_DANGEROUS).and(Flags::CATEGORY_KEYSPACE),
-    group: Group::Server,
-    complexity: "O(1); memory is freed incrementally.",
-    summary: "Remove all keys",
-    usage: "[ASYNC | SYNC]",
-    tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-    handler: Handler::Write { check: check_flushall, apply: flushall },
-    ..ROW
-};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command { name: "del", code: 3, ..DELETE }
-        .replies("The number of keys deleted.")
-        .sliced(chunked::run),
-    Command {
-        name: "unlink",
-        code: 47,
-        since: "4.0.0",
-        flags: DELETE.flags.and(Flags::FAST),
-        ..DELETE
-    }
-    .replies("The number of keys deleted.")
-    .sliced(chunked::run)
-    .differs("DEL frees memory as lazily as UNLINK."),
-    Command { name: "exists", code: 4, ..EXISTS }
-        .replies("The number of keys that exist; a key given twice counts twice.")
-        .sliced(chunked::run),
-    Command {
-        name: "touch",
-        code: 48,
-        since: "3.2.1",
-        summary: "Count the keys that exist; access times are not tracked",
-        ..EXISTS
-    }
-    .replies("The number of keys that exist.")
-    .sliced(chunked::run)
-    .differs("Access times are not tracked."),
-    Command {
-        name: "dbsize",
-        code: 23,
-        arity: 1,
-        flags: Flags::READONLY.and(Flags::FAST).and(Flags::CATEGORY_KEYSPACE),
-        group: Group::Server,
-        summary: "Return the number of keys in the selected database",
-        tips: &["request_policy:all_shards", "response_policy:agg_sum"],
-        handler: Handler::Read { check: |_| Ok(()), run: dbsize },
-        ..ROW
-    }
-    .replies("The number of keys.")
-    .differs("After a mass expiry, the count includes expired keys not yet removed, as in Redis."),
-    Command { name: "flushall", code: 25, ..FLUSH }
-        .replies(manual::OK)
+    Spec::new("del", -2, Write(3, SET_1, |call, args| in_chunks(call, args, del)))
+        .keys(Keys::all(1, &["RM", "delete"]))
+        .doc("key [key ...]", "Delete a key", "The number of keys deleted.")
+        .complexity("O(N) where N is the number of keys that will be removed.")
+        .tips(&["request_policy:multi_shard", "response_policy:agg_sum"]),
+    Spec::new("unlink", -2, Write(47, SET_1, |call, args| in_chunks(call, args, del)))
+        .with(&[Flags::FAST])
+        .keys(Keys::all(1, &["RM", "delete"]))
+        .doc("key [key ...]", "Delete a key", "The number of keys deleted.")
+        .complexity("O(N) where N is the number of keys that will be removed.")
+        .since("4.0.0")
+        .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
+        .differs("DEL frees memory as lazily as UNLINK."),
+    Spec::new("exists", -2, Read(4, SET_1, |call, args| in_chunks(call, args, exists)))
+        .with(&[Flags::FAST])
+        .keys(Keys::all(1, &["RO"]))
+        .doc(
+            "key [key ...]",
+            "Determine if a key exists",
+            "The number of keys that exist; a key given twice counts twice.",
+        )
+        .complexity("O(N) where N is the number of keys to check.")
+        .tips(&["request_policy:multi_shard", "response_policy:agg_sum"]),
+    Spec::new("touch", -2, Read(48, SET_1, |call, args| in_chunks(call, args, exists)))
+        .with(&[Flags::FAST])
+        .keys(Keys::all(1, &["RO"]))
+        .doc(
+            "key [key ...]",
+            "Count the keys that exist; access times are not tracked",
+            "The number of keys that exist.",
+        )
+        .complexity("O(N) where N is the number of keys to check.")
+        .since("3.2.1")
+        .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
+        .differs("Access times are not tracked."),
+    Spec::new("dbsize", 1, Read(23, SET_1, dbsize))
+        .group(Group::Server)
+        .with(&[Flags::FAST, Flags::CATEGORY_KEYSPACE])
+        .doc("", "Return the number of keys in the selected database", "The number of keys.")
+        .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
+        .differs(
+            "After a mass expiry, the count includes expired keys not yet removed, as in Redis.",
+        ),
+    Spec::new("flushall", -1, Write(25, SET_1, flushall))
+        .check(check_flushall)
+        .group(Group::Server)
+        .with(&[Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])
+        .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Write))
+        .doc("[ASYNC | SYNC]", "Remove all keys", help::OK)
+        .complexity("O(1); memory is freed incrementally.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .errors("`ERR syntax error`")
         .differs("Memory is freed incrementally with both ASYNC and SYNC."),
-    Command { name: "flushdb", code: 49, ..FLUSH }
-        .replies(manual::OK)
-        .errors("`ERR syntax error`")
-        .sliced(flushdb),
+    Spec::new("flushdb", -1, Write(49, SET_1, flushdb))
+        .check(check_flushall)
+        .group(Group::Server)
+        .with(&[Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])
+        .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Write))
+        .doc("[ASYNC | SYNC]", "Remove all keys", help::OK)
+        .complexity("O(1); memory is freed incrementally.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .errors("`ERR syntax error`"),
 ];
 
-fn del(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn del(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let mut keys = args.iter().skip(1);
     let mut near: Vec<&[u8]> = Vec::new();
     let mut deleted = 0;
@@ -109,9 +83,9 @@ fn del(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandE
             return Ok(Reply::count(deleted));
         }
         if args.len() > MANY_KEYS {
-            context.store.warm_to_delete(&near);
+            store.warm_to_delete(&near);
         }
-        deleted += near.iter().filter(|key| context.store.delete(key)).count();
+        deleted += near.iter().filter(|key| store.delete(key)).count();
     }
 }
 
@@ -134,14 +108,14 @@ pub(in crate::kv) fn looked_up<'a>(
 }
 
 /// A key that is named twice counts twice, as in Redis.
-fn exists(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    let keys = looked_up(context.store, args);
-    let living = keys.filter(|key| context.store.contains(key)).count();
+fn exists(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let keys = looked_up(call.store(), args);
+    let living = keys.filter(|key| call.store().contains(key)).count();
     Ok(Reply::count(living))
 }
 
-fn dbsize(context: &ReadContext<'_>, _: Args<'_>) -> Result<Reply, CommandError> {
-    Ok(Reply::count(context.store.len()))
+fn dbsize(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
+    Ok(Reply::count(call.store().len()))
 }
 
 fn check_flushall(args: Args<'_>) -> Result<(), CommandError> {
@@ -153,49 +127,25 @@ fn check_flushall(args: Args<'_>) -> Result<(), CommandError> {
     }
 }
 
-fn flushall(context: &mut WriteContext<'_>, _: Args<'_>) -> Result<Reply, CommandError> {
-    context.store.clear();
+fn flushall(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
+    call.store_mut().clear();
     Ok(Reply::OK)
 }
 
-fn flushdb(
-    executor: &mut Executor<'_>,
-    _: &'static Spec,
-    _: Args<'_>,
-    resume: &mut Resume,
-) -> SliceResult {
-    *resume = None;
-    while !executor.store_mut()?.flush_slice() {
-        if executor.is_spent() {
-            *resume = Some(Box::default());
-            return Ok(None);
-        }
+fn flushdb(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
+    while !call.store_mut().flush_slice() {
+        ensure(!call.is_spent(), Stop::Pause)?;
     }
-    Ok(Some(Reply::OK))
+    Ok(Reply::OK)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::commands;
-    use crate::kv::commands::Handler;
-    use crate::kv::rng::Luck;
-    use crate::proto::args::push_arg;
+    use crate::kv::table::run_for_test;
 
     fn run(store: &mut Store, name: &str, keys: &[String]) -> Reply {
-        let mut bytes = Vec::new();
-        push_arg(&mut bytes, name.as_bytes());
-        keys.iter().for_each(|key| push_arg(&mut bytes, key.as_bytes()));
-        let args = Args::new(keys.len() as u32 + 1, &bytes);
-        let luck = Luck::new(1);
-        match commands::resolve(args).unwrap().handler {
-            Handler::Write { apply, .. } => apply(&mut WriteContext { store }, args).unwrap(),
-            Handler::Read { run, .. } => {
-                run(&ReadContext { store, now: store.clock(), luck: &luck, is_logged: false }, args)
-                    .unwrap()
-            }
-            _ => unreachable!("a command of the store"),
-        }
+        run_for_test(store, &format!("{name} {}", keys.join(" ")))
     }
 
     #[test]

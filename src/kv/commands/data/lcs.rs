@@ -3,33 +3,26 @@
 //! Uses the standard dynamic programming table (Cormen et al., *Introduction to Algorithms*),
 //! bounded by [`limits::LCS_CELLS`].
 
-use crate::kv::commands::{Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
 
-pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
-    name: "lcs",
-    code: 35,
-    arity: -3,
-    flags: Flags::READONLY,
-    keys: Keys::two(&["RO", "access"], &[]),
-    group: Group::String,
-    since: "7.0.0",
-    complexity: "O(N*M) where N and M are the lengths of s1 and s2, respectively",
-    summary: "Find longest common substring",
-    usage: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
-    handler: Handler::Read { check: |args| parse(args).map(drop), run: lcs },
-    ..ROW
-}
-.replies("The longest common subsequence; with LEN its length; with IDX a map of matches.")
-.errors(
-    "`ERR If you want both the length and indexes, please just use IDX.`, `ERR \
-         Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len`",
-)
-.differs("The size of the working table is limited, which restricts long values.")];
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("lcs", -3, Read(35, SET_1, lcs))
+    .check(|args| parse(args).map(drop))
+    .group(Group::String)
+    .keys(Keys::two(&["RO", "access"], &[]))
+    .doc(
+        "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
+        "Find longest common substring",
+        "The longest common subsequence; with LEN its length; with IDX a map of matches.",
+    )
+    .complexity("O(N*M) where N and M are the lengths of s1 and s2, respectively")
+    .since("7.0.0")
+    .errors(
+        "`ERR If you want both the length and indexes, please just use IDX.`, `ERR \
+             Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len`",
+    )
+    .differs("The size of the working table is limited, which restricts long values.")];
 
 /// What a cell of the table counts, in bytes of [`Work`](crate::kv::engine::work::Work): its nanoseconds.
 const CELL_BYTES: usize = 4;
@@ -65,14 +58,14 @@ fn parse(args: Args<'_>) -> Result<Options, CommandError> {
     Ok(options)
 }
 
-fn lcs(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn lcs(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let options = parse(args)?;
     let value = |position| {
-        let item = context.store.get(args.get(position).unwrap_or_default());
+        let item = call.store().get(args.get(position).unwrap_or_default());
         item.map_or(&b""[..], |item| item.value)
     };
     let table = Table::build(value(1), value(2)).ok_or(CommandError::LcsTooLarge)?;
-    context.store.work().add(table.lengths.len() * CELL_BYTES);
+    call.store().work().add(table.lengths.len() * CELL_BYTES);
     if options.len {
         return Ok(Reply::count(table.length()));
     }

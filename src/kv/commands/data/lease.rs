@@ -4,136 +4,96 @@
 //! attached keys expire atomically with the lease. The lease table is in `state/leases.rs`.
 
 use super::expiry::{Lifetime, Unit};
-use crate::kv::commands::call::{self, Call, Outcome, Words};
-use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext,
-    commands_of, manual,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::ConnectionCommand as C;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
 use crate::types::LeaseId;
 
-const LEASE: Command = Command { group: Group::Generic, since: "0.1.0", ..ROW };
-
-const CHANGES: Flags = Flags::WRITE.and(Flags::FAST);
-
-pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
-    name: "lease",
-    arity: -2,
-    summary: "A container for lease commands",
-    complexity: "Depends on subcommand.",
-    subcommands: commands_of!(SUBCOMMANDS),
-    ..LEASE
-}
-.spec()
-.subcommands(SUBCOMMANDS)];
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("lease", -2, Container)
+    .subcommands(SUBCOMMANDS)
+    .doc("", "A container for lease commands", "")
+    .since("0.1.0")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "lease|grant",
-        code: 95,
-        arity: -3,
-        flags: CHANGES.and(Flags::DENYOOM),
-        complexity: "O(log N) where N is the number of leases.",
-        summary: "Create a lease and return its ID",
-        usage: "milliseconds [lease]",
-        handler: Handler::Write { check: |args| parse_grant(args).map(drop), apply: grant },
-        ..LEASE
-    }
-    .replies("The lease ID: the one requested, or a new one.")
-    .errors(
-        "`ERR invalid expire time in 'lease|grant' command`, `ERR this lease ID is already in \
-         use`, `ERR too many leases (at most 65536)`",
-    )
-    .differs(
-        "Not in Redis. The lease expires by the cluster clock, and all its keys expire with it \
-         atomically. It is extended by the time in which the cluster could not accept a keepalive.",
-    ),
-    Command {
-        name: "lease|keepalive",
-        code: 96,
-        arity: 3,
-        flags: CHANGES,
-        complexity: "O(log N) where N is the number of leases.",
-        summary: "Renew a lease for its full duration",
-        usage: "lease",
-        handler: Handler::Write { check: |args| parse_id(args).map(drop), apply: keep_alive },
-        ..LEASE
-    }
-    .replies("The new time to live in milliseconds.")
-    .errors(manual::NO_LEASE)
-    .differs(manual::NOT_IN_REDIS),
-    Command {
-        name: "lease|revoke",
-        code: 97,
-        arity: 3,
-        flags: Flags::WRITE,
-        complexity: "O(N log M) where N is the number of attached keys and M the total number of \
-                     keys.",
-        summary: "Revoke a lease and delete its keys",
-        usage: "lease",
-        handler: Handler::Write { check: |args| parse_id(args).map(drop), apply: revoke },
-        ..LEASE
-    }
-    .replies("The number of keys deleted.")
-    .errors(manual::NO_LEASE)
-    .differs(manual::NOT_IN_REDIS),
-    Command {
-        name: "lease|ttl",
-        code: 98,
-        arity: -3,
-        flags: Flags::READONLY.and(Flags::FAST),
-        complexity: "O(N) with KEYS, where N is the number of attached keys.",
-        summary: "Get a lease's remaining time, granted duration and keys",
-        usage: "lease [KEYS]",
-        handler: Handler::Read { check: |args| parse_ttl(args).map(drop), run: ttl },
-        ..LEASE
-    }
-    .replies(
-        "An array: milliseconds remaining, milliseconds granted and, with KEYS, a sorted array of \
-         the attached keys.",
-    )
-    .errors(manual::NO_LEASE)
-    .differs(
-        "Not in Redis. A lease does not set a key's own time to live: TTL returns -1 unless EXPIRE \
-         set one. A key with both expires at the earlier deadline.",
-    ),
-    Command {
-        name: "lease|list",
-        code: 99,
-        arity: 2,
-        flags: Flags::READONLY,
-        complexity: "O(N) where N is the number of leases.",
-        summary: "List all lease IDs",
-        handler: Handler::Read { check: |_| Ok(()), run: list },
-        ..LEASE
-    }
-    .replies("A sorted array of lease IDs.")
-    .differs(manual::NOT_IN_REDIS),
-    call::grow("lease|attach", 118, 4, attach)
+    Spec::new("lease|grant", -3, Write(95, SET_1, grant))
+        .check(|args| parse_grant(args).map(drop))
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .doc(
+            "milliseconds [lease]",
+            "Create a lease and return its ID",
+            "The lease ID: the one requested, or a new one.",
+        )
+        .complexity("O(log N) where N is the number of leases.")
+        .since("0.1.0")
+        .errors(
+            "`ERR invalid expire time in 'lease|grant' command`, `ERR this lease ID is already in \
+             use`, `ERR too many leases (at most 65536)`",
+        )
+        .differs(
+            "Not in Redis. The lease expires by the cluster clock, and all its keys expire with it \
+             atomically. It is extended by the time in which the cluster could not accept a \
+             keepalive.",
+        ),
+    Spec::new("lease|keepalive", 3, Write(96, SET_1, keep_alive))
+        .check(|args| parse_id(args).map(drop))
+        .with(&[Flags::FAST])
+        .permissions(|store, args, visit| visit_keys(store, args, Access::Write, visit))
+        .doc(
+            "lease",
+            "Renew a lease for its full duration",
+            "The new time to live in milliseconds.",
+        )
+        .complexity("O(log N) where N is the number of leases.")
+        .errors(help::NO_LEASE)
+        .own(),
+    Spec::new("lease|revoke", 3, Write(97, SET_1, revoke))
+        .check(|args| parse_id(args).map(drop))
+        .permissions(|store, args, visit| visit_keys(store, args, Access::Write, visit))
+        .doc("lease", "Revoke a lease and delete its keys", "The number of keys deleted.")
+        .complexity(
+            "O(N log M) where N is the number of attached keys and M the total number of keys.",
+        )
+        .errors(help::NO_LEASE)
+        .own(),
+    Spec::new("lease|ttl", -3, Read(98, SET_1, ttl))
+        .check(|args| parse_ttl(args).map(drop))
+        .with(&[Flags::FAST])
+        .permissions(|store, args, visit| visit_keys(store, args, Access::Read, visit))
+        .doc(
+            "lease [KEYS]",
+            "Get a lease's remaining time, granted duration and keys",
+            "An array: milliseconds remaining, milliseconds granted and, with KEYS, a sorted array \
+             of the attached keys.",
+        )
+        .complexity("O(N) with KEYS, where N is the number of attached keys.")
+        .since("0.1.0")
+        .errors(help::NO_LEASE)
+        .differs(
+            "Not in Redis. A lease does not set a key's own time to live: TTL returns -1 unless \
+             EXPIRE set one. A key with both expires at the earlier deadline.",
+        ),
+    Spec::new("lease|list", 2, Read(99, SET_1, list))
+        .doc("", "List all lease IDs", "A sorted array of lease IDs.")
+        .complexity("O(N) where N is the number of leases.")
+        .own(),
+    Spec::new("lease|attach", 4, Write(118, SET_3, attach))
+        .with(&[Flags::DENYOOM])
         .keys(Keys { first: 3, last: 3, ..Keys::one(&["RW", "update"]) })
-        .group(Group::Generic)
-        .complexity("O(log N) where N is the number of attached keys.")
+        .permissions(attach_permissions)
         .doc(
             "lease key",
             "Attach a key of any type to a lease",
             "1, or 0 if the key does not exist.",
         )
-        .errors(manual::NO_LEASE)
+        .complexity("O(log N) where N is the number of attached keys.")
+        .errors(help::NO_LEASE)
         .differs("Not in Redis. A collection stays attached until it is deleted or replaced."),
-    Command {
-        name: "lease|help",
-        arity: 2,
-        flags: Flags::LOADING.and(Flags::STALE),
-        summary: "Show helpful text about the different subcommands",
-        handler: Handler::Connection { check: |_| Ok(()), command: ConnectionCommand::Help },
-        ..LEASE
-    }
-    .replies("An array of lines.")
-    .differs(manual::NOT_IN_REDIS),
+    Spec::new("lease|help", 2, Local(C::Help))
+        .with(&[Flags::LOADING, Flags::STALE])
+        .doc("", "Show helpful text about the different subcommands", "An array of lines.")
+        .own(),
 ];
 
 /// Reads a lease's number: 1 and up.
@@ -144,6 +104,24 @@ pub(in crate::kv) fn lease_id(word: Option<&[u8]>) -> Result<LeaseId, CommandErr
 
 fn parse_id(args: Args<'_>) -> Result<LeaseId, CommandError> {
     lease_id(args.get(2))
+}
+
+/// Using a lease needs a permission on each of its keys.
+fn visit_keys(
+    store: &Store,
+    args: Args<'_>,
+    access: Access,
+    visit: &mut dyn FnMut(Target<'_>, Access),
+) {
+    let lease = parse_id(args).ok().and_then(|id| store.leases().get(id, store.clock()));
+    for key in lease.iter().flat_map(|lease| &lease.keys) {
+        visit(Target::Key(store.split(key).1), access);
+    }
+}
+
+fn attach_permissions(store: &Store, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Access)) {
+    visit(Target::Key(args.get(3).unwrap_or_default()), Access::Write);
+    visit_keys(store, args, Access::Write, visit);
 }
 
 fn parse_grant(args: Args<'_>) -> Result<(Lifetime, u64, Option<LeaseId>), CommandError> {
@@ -158,25 +136,27 @@ fn parse_grant(args: Args<'_>) -> Result<(Lifetime, u64, Option<LeaseId>), Comma
     }
 }
 
-fn grant(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn grant(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let (lifetime, ttl_ms, id) = parse_grant(args)?;
-    let deadline = lifetime.deadline(context.store, "lease|grant")?;
-    context.store.grant_lease(id, ttl_ms, deadline).map(number)
+    let deadline = lifetime.deadline(store, "lease|grant")?;
+    Ok(number(store.grant_lease(id, ttl_ms, deadline)?))
 }
 
-fn attach(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn attach(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (store, lease, key) = (call.store_mut(), lease_id(Some(args[1]))?, args[2]);
     store.may_attach(key, lease)?;
     store.attach(key, lease);
     Ok(Reply::Integer(store.contains(key).into()))
 }
 
-fn keep_alive(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    context.store.keep_lease_alive(parse_id(args)?).map(milliseconds)
+fn keep_alive(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    Ok(milliseconds(call.store_mut().keep_lease_alive(parse_id(args)?)?))
 }
 
-fn revoke(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    context.store.revoke_lease(parse_id(args)?).map(Reply::count)
+fn revoke(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    Ok(Reply::count(call.store_mut().revoke_lease(parse_id(args)?)?))
 }
 
 /// The lease, and whether its keys are asked for.
@@ -189,11 +169,11 @@ fn parse_ttl(args: Args<'_>) -> Result<(LeaseId, bool), CommandError> {
     }
 }
 
-fn ttl(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn ttl(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (id, with_keys) = parse_ttl(args)?;
-    let store = context.store;
+    let store = call.store();
     let lease = store.leases().get(id, store.clock()).ok_or(CommandError::NoLease)?;
-    let left_ms = lease.deadline.0.saturating_sub(context.now.0).min(lease.ttl_ms);
+    let left_ms = lease.deadline.0.saturating_sub(call.now().0).min(lease.ttl_ms);
     let mut replies = vec![milliseconds(left_ms), milliseconds(lease.ttl_ms)];
     if with_keys {
         // One may be dead by its own deadline.
@@ -208,8 +188,8 @@ fn ttl(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError>
     Ok(Reply::Array(replies))
 }
 
-fn list(context: &ReadContext<'_>, _: Args<'_>) -> Result<Reply, CommandError> {
-    let store = context.store;
+fn list(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
+    let store = call.store();
     let ids: Vec<Reply> = store.leases().ids(store.clock()).map(number).collect();
     store.work().add(ids.len() * limits::LOOKUP_WORK);
     Ok(Reply::Array(ids))

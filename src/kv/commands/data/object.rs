@@ -1,136 +1,84 @@
 //! Value introspection: TYPE, OBJECT, MEMORY USAGE.
 //!
-//! All values are strings. Access time and frequency are not tracked; querying them is an error.
+//! Access time and frequency are not tracked; querying them is an error.
 
+use crate::kv::commands::collections;
 use crate::kv::commands::server::general;
-use crate::kv::commands::{
-    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, collections, commands_of,
-};
-use crate::kv::error::CommandError;
-use crate::proto::args::Args;
+use crate::kv::dispatch::prelude::*;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
-
-const OBJECT: Command = Command {
-    arity: 3,
-    flags: Flags::READONLY,
-    keys: Keys::of_subcommand(&["RO"]),
-    since: "2.2.3",
-    usage: "key",
-    tips: &["nondeterministic_output"],
-    ..ROW
-};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "type",
-        code: 43,
-        arity: 2,
-        flags: Flags::READONLY.and(Flags::FAST),
-        keys: Keys::one(&["RO"]),
-        summary: "Determine the type stored at key",
-        usage: "key",
-        handler: Handler::Read { check: |_| Ok(()), run: type_of },
-        ..ROW
-    }
-    .replies("`string`, `hash`, `list`, `set`, `zset`, `stream` or `none`."),
-    Command {
-        name: "object",
-        arity: -2,
-        flags: Flags::NONE,
-        keys: Keys::NONE,
-        complexity: "Depends on subcommand.",
-        summary: "A container for object introspection commands",
-        usage: "",
-        tips: &[],
-        subcommands: commands_of!(OBJECT_SUBCOMMANDS),
-        ..OBJECT
-    }
-    .spec()
-    .subcommands(OBJECT_SUBCOMMANDS),
-    Command {
-        name: "memory",
-        arity: -2,
-        since: "4.0.0",
-        complexity: "Depends on subcommand.",
-        summary: "A container for memory diagnostics commands",
-        subcommands: commands_of!(MEMORY_SUBCOMMANDS),
-        ..ROW
-    }
-    .spec()
-    .subcommands(MEMORY_SUBCOMMANDS),
+    Spec::new("type", 2, Read(43, SET_1, type_of)).with(&[Flags::FAST]).keys(Keys::INSPECTS).doc(
+        "key",
+        "Determine the type stored at key",
+        "`string`, `hash`, `list`, `set`, `zset`, `stream` or `none`.",
+    ),
+    Spec::new("object", -2, Container)
+        .subcommands(OBJECT_SUBCOMMANDS)
+        .doc("", "A container for object introspection commands", "")
+        .since("2.2.3"),
+    Spec::new("memory", -2, Container)
+        .subcommands(MEMORY_SUBCOMMANDS)
+        .doc("", "A container for memory diagnostics commands", "")
+        .since("4.0.0"),
 ];
 
 const OBJECT_SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "object|encoding",
-        code: 44,
-        summary: "Inspect the internal encoding of a Redis object",
-        handler: Handler::Read { check: |_| Ok(()), run: encoding },
-        ..OBJECT
-    }
-    .replies("Redis's name for the encoding, such as `embstr` or `listpack`, or nil.")
-    .differs("Approximates the encoding that Redis would use."),
-    Command {
-        name: "object|refcount",
-        code: 45,
-        summary: "Get the number of references to the value of the key",
-        handler: Handler::Read { check: |_| Ok(()), run: refcount },
-        ..OBJECT
-    }
-    .replies("1 or nil.")
-    .differs("Values are never shared."),
-    Command {
-        name: "object|idletime",
-        code: 59,
-        summary: "Unsupported: access times are not tracked",
-        handler: Handler::Read {
-            check: |_| Ok(()),
-            run: |context, args| nil_or(context, args, CommandError::IdleTime),
-        },
-        ..OBJECT
-    }
-    .replies("Nil if the key does not exist.")
+    Spec::new("object|encoding", 3, Read(44, SET_1, encoding))
+        .keys(Keys::of_subcommand(&["RO"]))
+        .doc(
+            "key",
+            "Inspect the internal encoding of a Redis object",
+            "Redis's name for the encoding, such as `embstr` or `listpack`, or nil.",
+        )
+        .since("2.2.3")
+        .tips(&["nondeterministic_output"])
+        .differs("Approximates the encoding that Redis would use."),
+    Spec::new("object|refcount", 3, Read(45, SET_1, refcount))
+        .keys(Keys::of_subcommand(&["RO"]))
+        .doc("key", "Get the number of references to the value of the key", "1 or nil.")
+        .since("2.2.3")
+        .tips(&["nondeterministic_output"])
+        .differs("Values are never shared."),
+    Spec::new(
+        "object|idletime",
+        3,
+        Read(59, SET_1, |call, args| nil_or(call, args, CommandError::IdleTime)),
+    )
+    .keys(Keys::of_subcommand(&["RO"]))
+    .doc("key", "Unsupported: access times are not tracked", "Nil if the key does not exist.")
+    .since("2.2.3")
+    .tips(&["nondeterministic_output"])
     .errors("`ERR access times of keys are not tracked`")
     .differs("Returns an error for any existing key."),
-    Command {
-        name: "object|freq",
-        code: 60,
-        summary: "Unsupported: access frequency is not tracked",
-        handler: Handler::Read {
-            check: |_| Ok(()),
-            run: |context, args| nil_or(context, args, CommandError::Frequency),
-        },
-        ..OBJECT
-    }
-    .replies("Nil if the key does not exist.")
+    Spec::new(
+        "object|freq",
+        3,
+        Read(60, SET_1, |call, args| nil_or(call, args, CommandError::Frequency)),
+    )
+    .keys(Keys::of_subcommand(&["RO"]))
+    .doc("key", "Unsupported: access frequency is not tracked", "Nil if the key does not exist.")
+    .since("2.2.3")
+    .tips(&["nondeterministic_output"])
     .errors("The error Redis returns when no LFU policy is selected.")
     .differs("Returns an error for any existing key."),
 ];
 
 const MEMORY_SUBCOMMANDS: &[Spec] = &[USAGE, general::MEMORY_DOCTOR, general::MEMORY_STATS];
 
-const USAGE: Spec = Command {
-    name: "memory|usage",
-    code: 46,
-    group: Group::Server,
-    arity: -3,
-    flags: Flags::READONLY,
-    keys: Keys::of_subcommand(&["RO"]),
-    since: "4.0.0",
-    summary: "Estimate the memory usage of a key",
-    usage: "key [SAMPLES count]",
-    handler: Handler::Read { check: |args| check_usage(args), run: usage },
-    ..ROW
-}
-.replies("Bytes, or nil.")
-.errors("`ERR syntax error`")
-.differs("SAMPLES is ignored.");
+const USAGE: Spec = Spec::new("memory|usage", -3, Read(46, SET_1, usage))
+    .check(check_usage)
+    .group(Group::Server)
+    .keys(Keys::of_subcommand(&["RO"]))
+    .doc("key [SAMPLES count]", "Estimate the memory usage of a key", "Bytes, or nil.")
+    .since("4.0.0")
+    .errors("`ERR syntax error`")
+    .differs("SAMPLES is ignored.");
 
-fn type_of(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    let is_there = context.store.contains(args.get(1).unwrap_or_default());
+fn type_of(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let is_there = call.store().contains(args.get(1).unwrap_or_default());
     Ok(Reply::Simple(if is_there {
-        collections::type_name(context.store, args.get(1).unwrap_or_default())
+        collections::type_name(call.store(), args.get(1).unwrap_or_default())
     } else {
         "none"
     }))
@@ -140,11 +88,11 @@ fn type_of(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandEr
 const EMBSTR_BYTES: usize = 44;
 
 /// What Redis would call the way in which it keeps such a value.
-fn encoding(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    if let Some(name) = collections::encoding(context.store, args.get(2).unwrap_or_default()) {
+fn encoding(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    if let Some(name) = collections::encoding(call.store(), args.get(2).unwrap_or_default()) {
         return Ok(Reply::Word(name));
     }
-    let item = context.store.get(args.get(2).unwrap_or_default());
+    let item = call.store().get(args.get(2).unwrap_or_default());
     Ok(item.map_or(Reply::Nil, |item| {
         Reply::Word(match item.value {
             value if parse_integer(value).is_some() => "int",
@@ -154,19 +102,15 @@ fn encoding(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandE
     }))
 }
 
-fn refcount(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    let is_there = context.store.contains(args.get(2).unwrap_or_default());
+fn refcount(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let is_there = call.store().contains(args.get(2).unwrap_or_default());
     Ok(if is_there { Reply::Integer(1) } else { Reply::Nil })
 }
 
 /// What isn't kept is refused only of a key that is there, as in Redis.
-fn nil_or(
-    context: &ReadContext<'_>,
-    args: Args<'_>,
-    refusal: CommandError,
-) -> Result<Reply, CommandError> {
-    let is_there = context.store.contains(args.get(2).unwrap_or_default());
-    if is_there { Err(refusal) } else { Ok(Reply::Nil) }
+fn nil_or(call: &mut Call<'_>, args: Args<'_>, refusal: CommandError) -> Outcome {
+    let is_there = call.store().contains(args.get(2).unwrap_or_default());
+    if is_there { Err(refusal.into()) } else { Ok(Reply::Nil) }
 }
 
 fn check_usage(args: Args<'_>) -> Result<(), CommandError> {
@@ -181,11 +125,11 @@ fn check_usage(args: Args<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-fn usage(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    let bytes = context.store.bytes_of(args.get(2).unwrap_or_default());
+fn usage(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let bytes = call.store().bytes_of(args.get(2).unwrap_or_default());
     Ok(bytes
         .map(|bytes| {
-            bytes + collections::estimated_bytes(context.store, args.get(2).unwrap_or_default())
+            bytes + collections::estimated_bytes(call.store(), args.get(2).unwrap_or_default())
         })
         .map_or(Reply::Nil, Reply::count))
 }

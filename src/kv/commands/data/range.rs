@@ -3,64 +3,45 @@
 //! A range includes `start` and excludes `end`; an empty `end` means no upper bound. The prefix
 //! `user:` is the range from `user:` to `user;` (last byte incremented).
 
-use crate::kv::commands::{
-    Access, Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, Target, WriteContext,
-    manual,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::Output;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Item;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::{Reply, push_bulk, push_count, push_number};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "krange",
-        code: 38,
-        arity: -3,
-        flags: Flags::READONLY,
-        keys: Keys::NONE,
-        group: Group::Generic,
-        since: "0.1.0",
-        complexity: "O(log N + M) with M being the number of keys returned.",
-        summary: "Get a range of keys in order, with the store revision",
-        usage: "start end [LIMIT count] [REV] [VALUES]",
-        handler: Handler::Read { check: |args| parse_krange(args).map(drop), run: krange },
-        ..ROW
-    }
-    .replies(
-        "An array of the store revision and the sorted keys from `start` (inclusive) to `end` \
-         (exclusive; empty means no upper bound). With VALUES, each item is key, value, revision.",
-    )
-    .errors(
-        "`ERR the range has more than 65536 keys: use LIMIT for paging`, `ERR the range's reply \
-         exceeds ... MiB: use LIMIT`, `ERR the range has more than 65536 expired keys: repeat in \
-         a moment`, `ERR syntax error`",
-    )
-    .differs(manual::NOT_IN_REDIS)
-    .targets(|args, visit| visit(target(args), Access::Read)),
-    Command {
-        name: "kdel",
-        code: 39,
-        arity: -3,
-        flags: Flags::WRITE,
-        keys: Keys::NONE,
-        group: Group::Generic,
-        since: "0.1.0",
-        complexity: "O(log N + M) with M being the number of keys deleted.",
-        summary: "Atomically delete a range of keys, or its first LIMIT keys",
-        usage: "start end [LIMIT count]",
-        handler: Handler::Write { check: |args| parse_kdel(args).map(drop), apply: kdel },
-        ..ROW
-    }
-    .replies("The number of keys deleted.")
-    .errors(
-        "`ERR one KDEL deletes at most ... keys: use LIMIT, and repeat`, `ERR the range has \
-         more than 65536 expired keys: repeat in a moment`",
-    )
-    .differs(manual::NOT_IN_REDIS)
-    .targets(|args, visit| visit(target(args), Access::Write)),
+    Spec::new("krange", -3, Read(38, SET_1, krange))
+        .check(|args| parse_krange(args).map(drop))
+        .targets(|args, visit| visit(target(args), Access::Read))
+        .doc(
+            "start end [LIMIT count] [REV] [VALUES]",
+            "Get a range of keys in order, with the store revision",
+            "An array of the store revision and the sorted keys from `start` (inclusive) to `end` \
+             (exclusive; empty means no upper bound). With VALUES, each item is key, value, \
+             revision.",
+        )
+        .complexity("O(log N + M) with M being the number of keys returned.")
+        .errors(
+            "`ERR the range has more than 65536 keys: use LIMIT for paging`, `ERR the range's \
+             reply exceeds ... MiB: use LIMIT`, `ERR the range has more than 65536 expired keys: \
+             repeat in a moment`, `ERR syntax error`",
+        )
+        .own(),
+    Spec::new("kdel", -3, Write(39, SET_1, kdel))
+        .check(|args| parse_kdel(args).map(drop))
+        .targets(|args, visit| visit(target(args), Access::Write))
+        .implied(implied_flush)
+        .doc(
+            "start end [LIMIT count]",
+            "Atomically delete a range of keys, or its first LIMIT keys",
+            "The number of keys deleted.",
+        )
+        .complexity("O(log N + M) with M being the number of keys deleted.")
+        .errors(
+            "`ERR one KDEL deletes at most ... keys: use LIMIT, and repeat`, `ERR the range has \
+             more than 65536 expired keys: repeat in a moment`",
+        )
+        .own(),
 ];
 
 /// What each part of a reply counts beside its bytes.
@@ -82,6 +63,14 @@ impl Range<'_> {
 
 fn target(args: Args<'_>) -> Target<'_> {
     Target::Range(args.get(1).unwrap_or_default(), args.get(2).unwrap_or_default())
+}
+
+/// A range that is not within one prefix can empty the database.
+fn implied_flush(args: Args<'_>) -> Option<&'static str> {
+    match (args.get(1).unwrap_or_default(), args.get(2).unwrap_or_default()) {
+        ([first, ..], end @ [_, ..]) if *first == u8::MAX || *end <= [first + 1][..] => None,
+        _ => Some("flushdb"),
+    }
 }
 
 /// The living ones of these keys; an error where there are too many dead ones between them.
@@ -128,37 +117,35 @@ fn limit(word: Option<&[u8]>) -> Result<usize, CommandError> {
 }
 
 /// `[revision, [key, ...]]`, or with VALUES `[revision, [[key, value, revision], ...]]`.
-fn krange(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn krange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let KRange { range, limit, backwards, values } = parse_krange(args)?;
-    let forwards = (!backwards).then(|| context.store.walk_from(range.start));
-    let downwards = backwards.then(|| context.store.walk_down_from(range.end));
+    let forwards = (!backwards).then(|| call.store().walk_from(range.start));
+    let downwards = backwards.then(|| call.store().walk_down_from(range.end));
     let items = forwards.into_iter().flatten().chain(downwards.into_iter().flatten());
     let within = items.take_while(|(key, _)| *key >= range.start && !range.ends_before(key));
-    let (mut count, mut encoded, mut bytes) = (0, Vec::new(), 0);
+    let (mut out, mut bytes) = (Output::default(), 0);
     for next in living(within).take(limit.unwrap_or(usize::MAX)) {
         let (key, item) = next?;
         let cost = if values { 4 * ITEM_BYTES + item.value.len() } else { ITEM_BYTES } + key.len();
-        context.store.work().add(cost);
+        call.store().work().add(cost);
         bytes += cost;
-        if count == limits::RANGE_REPLY_KEYS {
-            return Err(CommandError::RangeKeys);
+        if out.count == limits::RANGE_REPLY_KEYS {
+            return Err(CommandError::RangeKeys.into());
         }
         if bytes > limits::RANGE_REPLY_BYTES {
-            return Err(CommandError::RangeReply);
+            return Err(CommandError::RangeReply.into());
         }
-        count += 1;
-        match values {
-            false => push_bulk(&mut encoded, key),
-            true => {
-                push_count(&mut encoded, b'*', 3);
-                push_bulk(&mut encoded, key);
-                push_bulk(&mut encoded, item.value);
-                push_number(&mut encoded, item.revision.signed());
-            }
+        if values {
+            out.nested(3, |out| {
+                out.bulk(key);
+                out.bulk(item.value);
+                out.push(&Reply::Integer(item.revision.signed()));
+            });
+        } else {
+            out.bulk(key);
         }
     }
-    let revision = Reply::Integer(context.store.revision().signed());
-    Ok(Reply::Array(vec![revision, Reply::Items { count, encoded: encoded.into() }]))
+    Ok(Reply::Array(vec![Reply::Integer(call.store().revision().signed()), out.array()]))
 }
 
 fn parse_kdel(args: Args<'_>) -> Result<(Range<'_>, Option<usize>), CommandError> {
@@ -178,9 +165,10 @@ fn parse_kdel(args: Args<'_>) -> Result<(Range<'_>, Option<usize>), CommandError
     }
 }
 
-fn kdel(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn kdel(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let (range, limit) = parse_kdel(args)?;
-    let stored = context.store.walk_from(range.start);
+    let stored = store.walk_from(range.start);
     let within = stored.take_while(|(key, _)| !range.ends_before(key));
     // One more than may be deleted tells that there are too many.
     let found = living(within).take(limit.unwrap_or(limits::RANGE_DELETE_KEYS + 1));
@@ -190,15 +178,15 @@ fn kdel(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Command
         ends.push(names.len());
     }
     if ends.len() > limits::RANGE_DELETE_KEYS {
-        return Err(CommandError::RangeDelete);
+        return Err(CommandError::RangeDelete.into());
     }
     let mut start = 0;
     let keys = ends.iter().map(|end| &names[std::mem::replace(&mut start, *end)..*end]);
     let keys: Vec<&[u8]> = keys.collect();
     for near in keys.chunks(limits::WARMED_KEYS) {
-        context.store.warm(near);
+        store.warm(near);
         for key in near {
-            context.store.delete(key);
+            store.delete(key);
         }
     }
     Ok(Reply::count(keys.len()))

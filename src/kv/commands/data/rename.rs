@@ -3,101 +3,82 @@
 //! The destination inherits the source's time to live and lease.
 
 use crate::config::NotifyFlags;
-use crate::kv::commands::call::{self, Call, Outcome, Words};
-use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, Spec, WriteContext, manual};
-use crate::kv::error::CommandError;
-use crate::kv::state::collection::Kind;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::state::collection::{GENERIC_EVENT, Kind};
 use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
-use crate::types::{CommandSet, LeaseId};
-
-const MOVE: Command = Command { arity: 3, flags: Flags::WRITE.and(Flags::FAST), ..ROW };
+use crate::types::LeaseId;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "rename",
-        code: 40,
-        flags: Flags::WRITE,
-        keys: Keys::two(&["RW", "access", "delete"], &["OW", "update"]),
-        summary: "Rename a key",
-        usage: "key newkey",
-        handler: Handler::Write { check: |_| Ok(()), apply: rename },
-        ..MOVE
-    }
-    .replies(manual::OK)
-    .errors("`ERR no such key`")
-    .differs("The `rename_to` notification precedes `rename_from`. The lease moves with the value.")
-    .notifies("rename_to", NotifyFlags::GENERIC)
-    .notifies_on_delete("rename_from"),
-    Command {
-        name: "renamenx",
-        code: 41,
-        keys: Keys::two(&["RW", "access", "delete"], &["OW", "insert"]),
-        summary: "Rename a key, only if the new key does not exist",
-        usage: "key newkey",
-        handler: Handler::Write { check: |_| Ok(()), apply: renamenx },
-        ..MOVE
-    }
-    .replies("1 if renamed, 0 if the new key already exists.")
-    .errors("`ERR no such key`")
-    .differs("The lease moves with the value.")
-    .notifies("rename_to", NotifyFlags::GENERIC)
-    .notifies_on_delete("rename_from"),
-    Command {
-        name: "copy",
-        code: 42,
-        arity: -3,
-        flags: Flags::WRITE.and(Flags::DENYOOM),
-        keys: Keys::two(&["RO", "access"], &["OW", "update"]),
-        since: "6.2.0",
-        complexity: "O(N) where N is the length of the value.",
-        summary: "Copy a key",
-        usage: "source destination [DB destination-db] [REPLACE]",
-        handler: Handler::Write { check: |args| parse_copy(args).map(drop), apply: copy },
-        ..MOVE
-    }
-    .replies("1 if copied, otherwise 0.")
-    .errors("`ERR source and destination objects are the same`, `ERR DB index is out of range`")
-    .sliced(|executor, spec, args, resume| {
-        match executor.store().command_set() < CommandSet::THIRD {
-            true => executor.call(spec, args).map(Some),
-            false => call::run_body(copy_any, executor, spec, args, resume),
-        }
-    })
-    .differs("The copy inherits the source's lease.")
-    .notifies("copy_to", NotifyFlags::GENERIC),
-    call::write("move", 106, 3, move_key)
-        .with(Flags::FAST)
-        .doc("key db", "Move a key to another database", "1 if moved, otherwise 0.")
+    Spec::new("rename", 3, Write(40, SET_1, rename))
+        .keys(Keys::two(&["RW", "access", "delete"], &["OW", "update"]))
+        .notifies("rename_to", NotifyFlags::GENERIC)
+        .notifies_on_delete("rename_from")
+        .doc("key newkey", "Rename a key", help::OK)
+        .errors("`ERR no such key`")
+        .differs(
+            "The `rename_to` notification precedes `rename_from`. The lease moves with the value.",
+        ),
+    Spec::new("renamenx", 3, Write(41, SET_1, renamenx))
+        .with(&[Flags::FAST])
+        .keys(Keys::two(&["RW", "access", "delete"], &["OW", "insert"]))
+        .notifies("rename_to", NotifyFlags::GENERIC)
+        .notifies_on_delete("rename_from")
+        .doc(
+            "key newkey",
+            "Rename a key, only if the new key does not exist",
+            "1 if renamed, 0 if the new key already exists.",
+        )
+        .errors("`ERR no such key`")
+        .differs("The lease moves with the value."),
+    Spec::new("copy", -3, Write(42, SET_1, copy))
+        .check(|args| parse_copy(args).map(drop))
+        .with(&[Flags::DENYOOM])
+        .keys(Keys::two(&["RO", "access"], &["OW", "update"]))
+        .notifies("copy_to", NotifyFlags::GENERIC)
+        .expansion(|_| Expansion::Copy)
+        .newer_form(SET_3, names_other_database)
+        .doc(
+            "source destination [DB destination-db] [REPLACE]",
+            "Copy a key",
+            "1 if copied, otherwise 0.",
+        )
+        .complexity("O(N) where N is the length of the value.")
+        .since("6.2.0")
+        .errors("`ERR source and destination objects are the same`, `ERR DB index is out of range`")
+        .differs("The copy inherits the source's lease."),
+    Spec::new("move", 3, Write(106, SET_3, move_key))
+        .with(&[Flags::FAST])
+        .keys(Keys::TAKES)
         .notifies("move_to", NotifyFlags::GENERIC)
-        .notifies_on_delete("move_from"),
+        .notifies_on_delete("move_from")
+        .doc("key db", "Move a key to another database", "1 if moved, otherwise 0.")
+        .complexity(help::PER_ELEMENT),
 ];
 
 /// Gives `to` what `from` has; `false` if there is nothing.
-fn duplicate(context: &mut WriteContext<'_>, from: &[u8], to: &[u8]) -> bool {
-    let Some(item) = context.store.get(from) else {
+fn duplicate(store: &mut Store, from: &[u8], to: &[u8]) -> bool {
+    let Some(item) = store.get(from) else {
         return false;
     };
     let (value, deadline) = (item.value.to_vec(), item.deadline);
-    context.store.set(to, &value, deadline);
+    store.set(to, &value, deadline);
     true
 }
 
 /// Gives `to` what `from` has, its lease too, and takes it from there.
-fn carry_over(context: &mut WriteContext<'_>, from: &[u8], to: &[u8]) -> Result<(), CommandError> {
-    let lease = context.store.may_take_over(from, to)?;
-    if context.store.root(from).is_some() {
-        relocate(context.store, from, (context.store.scope(), to), "rename_to");
+fn carry_over(store: &mut Store, from: &[u8], to: &[u8]) -> Outcome<()> {
+    let lease = store.may_take_over(from, to)?;
+    if store.root(from).is_some() {
+        relocate(store, from, (store.scope(), to), "rename_to");
     } else {
-        duplicate(context, from, to);
-        context.store.delete(from);
+        duplicate(store, from, to);
+        store.delete(from);
     }
     if let Some(lease) = lease {
-        context.store.attach(to, lease);
+        store.attach(to, lease);
     }
     Ok(())
 }
@@ -110,26 +91,28 @@ fn two_keys<'a>(
     words.next().zip(words.next()).ok_or(CommandError::WrongArity(command))
 }
 
-fn rename(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn rename(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let (from, to) = two_keys(args, "rename")?;
-    if !context.store.contains(from) {
-        return Err(CommandError::NoSuchKey);
+    if !store.contains(from) {
+        return Err(CommandError::NoSuchKey.into());
     }
     if from != to {
-        carry_over(context, from, to)?;
+        carry_over(store, from, to)?;
     }
     Ok(Reply::OK)
 }
 
-fn renamenx(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn renamenx(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let (from, to) = two_keys(args, "renamenx")?;
-    if !context.store.contains(from) {
-        return Err(CommandError::NoSuchKey);
+    if !store.contains(from) {
+        return Err(CommandError::NoSuchKey.into());
     }
-    if context.store.contains(to) {
+    if store.contains(to) {
         return Ok(Reply::Integer(0));
     }
-    carry_over(context, from, to)?;
+    carry_over(store, from, to)?;
     Ok(Reply::Integer(1))
 }
 
@@ -157,21 +140,30 @@ fn parse_copy(args: Args<'_>) -> Result<(&[u8], &[u8], bool), CommandError> {
     if from == to && !has_database { Err(CommandError::SameKey) } else { Ok((from, to, replaces)) }
 }
 
-fn copy(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn names_other_database(args: Args<'_>) -> bool {
+    let mut options = args.iter().zip(args.iter().skip(1)).skip(3);
+    options.any(|(name, value)| is(name, "db") && value != b"0")
+}
+
+fn copy(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    if call.store().command_set() >= SET_3 {
+        return copy_any(call, args);
+    }
+    let store = call.store_mut();
     let (from, to, replaces) = parse_copy(args)?;
     if from == to {
-        return Err(CommandError::SameKey);
+        return Err(CommandError::SameKey.into());
     }
-    if !replaces && context.store.contains(to) {
+    if !replaces && store.contains(to) {
         return Ok(Reply::Integer(0));
     }
-    let lease = context.store.leases().of_key(from).filter(|_| context.store.contains(from));
+    let lease = store.leases().of_key(from).filter(|_| store.contains(from));
     if let Some(lease) = lease {
-        context.store.may_attach(to, lease)?;
+        store.may_attach(to, lease)?;
     }
-    let is_copied = duplicate(context, from, to);
+    let is_copied = duplicate(store, from, to);
     if let Some(lease) = lease {
-        context.store.attach(to, lease);
+        store.attach(to, lease);
     }
     Ok(Reply::Integer(i64::from(is_copied)))
 }
@@ -185,7 +177,7 @@ fn relocate(store: &mut Store, from: &[u8], (scope, to): (Scope, &[u8]), event: 
     if let Some(root) = root {
         store.keep_pages(&root);
         store.set_root(to, &root, Some(deadline));
-        store.log_event(to, b'g', event);
+        store.log_event(to, GENERIC_EVENT, event);
     } else {
         store.set(to, &value, deadline);
     }
@@ -194,7 +186,7 @@ fn relocate(store: &mut Store, from: &[u8], (scope, to): (Scope, &[u8]), event: 
 
 fn in_database(store: &Store, number: &[u8]) -> Outcome<Scope> {
     let database =
-        u8::try_from(call::integer(number)?).ok().filter(|database| *database < limits::DATABASES);
+        u8::try_from(integer(number)?).ok().filter(|database| *database < limits::DATABASES);
     Ok(Scope { database: database.ok_or(CommandError::DatabaseRange)?, ..store.scope() })
 }
 
@@ -204,10 +196,11 @@ fn attach_in(store: &mut Store, scope: Scope, key: &[u8], lease: Option<LeaseId>
     store.enter(outer);
 }
 
-fn move_key(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn move_key(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (store, key) = (call.store_mut(), args[0]);
     let scope = in_database(store, args[1])?;
-    call::ensure(scope != store.scope(), CommandError::SameKey)?;
+    ensure(scope != store.scope(), CommandError::SameKey)?;
     if !store.contains(key) || store.within(scope, || store.contains(key)) {
         return Ok(Reply::Integer(0));
     }
@@ -218,14 +211,15 @@ fn move_key(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
 }
 
 /// `COPY` from command set 3 on, with databases and collections.
-fn copy_any(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn copy_any(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (store, from, to, options) = (call.store(), args[0], args[1], &args[2..]);
     let scope = options
         .windows(2)
-        .rfind(|pair| call::is(pair[0], "db"))
+        .rfind(|pair| is(pair[0], "db"))
         .map_or(Ok(store.scope()), |pair| in_database(store, pair[1]))?;
-    call::ensure(scope != store.scope() || from != to, CommandError::SameKey)?;
-    let is_free = options.iter().any(|word| call::is(word, "replace"))
+    ensure(scope != store.scope() || from != to, CommandError::SameKey)?;
+    let is_free = options.iter().any(|word| is(word, "replace"))
         || !store.within(scope, || store.contains(to));
     let Some((value, deadline)) =
         store.get(from).filter(|_| is_free).map(|item| (item.value.to_vec(), item.deadline))
@@ -248,7 +242,7 @@ fn copy_any(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     let outer = store.enter(scope);
     if let Some(root) = root {
         store.set_root(to, &root, Some(deadline));
-        store.log_event(to, b'g', "copy_to");
+        store.log_event(to, GENERIC_EVENT, "copy_to");
     } else {
         store.set(to, &value, deadline);
     }

@@ -6,76 +6,64 @@
 //! scan.
 
 use crate::kv::commands::collections::type_name;
-use crate::kv::commands::{Command, Flags, Handler, Keys, ROW, ReadContext, Spec};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::glob;
+use crate::kv::rng::Rng;
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::{Reply, push_bulk};
+use crate::proto::reply::push_bulk;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "keys",
-        code: 24,
-        arity: 2,
-        flags: Flags::READONLY.and(Flags::CATEGORY_DANGEROUS),
-        complexity: "O(N) where N is the number of keys that share the pattern's literal prefix.",
-        summary: "Find all keys matching the given pattern",
-        usage: "pattern",
-        tips: &["request_policy:all_shards", "nondeterministic_output_order"],
-        handler: Handler::Read { check: |args| glob::check(args.iter().skip(1)), run: keys },
-        ..ROW
-    }
-    .replies("An array of names.")
-    .errors(
-        "`ERR the pattern is longer than 1024 bytes`, `ERR matching these keys takes too long: \
-         use SCAN`, `ERR too many large KEYS commands are in progress`, in a transaction `ERR \
-         more than 65536 keys: run KEYS outside the transaction, or use SCAN`",
-    )
-    .differs(
-        "Runs incrementally over many keys, so other clients are not blocked. Keys created or \
-         deleted meanwhile may or may not be listed.",
-    ),
-    Command {
-        name: "scan",
-        code: 36,
-        arity: -2,
-        flags: Flags::READONLY,
-        since: "2.8.0",
-        complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
-                     calls for the cursor to return back to 0. N is the number of elements inside \
-                     the collection.",
-        summary: "Incrementally iterate the keys space",
-        usage: "cursor [MATCH pattern] [COUNT count] [TYPE type]",
-        tips: &["nondeterministic_output", "request_policy:special"],
-        handler: Handler::Read { check: |args| parse_scan(args).map(drop), run: scan },
-        ..ROW
-    }
-    .replies("An array of the next cursor (0 when done) and an array of keys.")
-    .errors(
-        "`ERR invalid cursor`, `ERR syntax error`, `ERR the pattern is longer than 1024 \
-         bytes`",
-    )
-    .differs(
-        "A cursor is valid on every node and across restarts. Key order differs from Redis. An \
-         invalid cursor, such as -1, is an error.",
-    ),
-    Command {
-        name: "randomkey",
-        code: 37,
-        arity: 1,
-        flags: Flags::READONLY,
-        complexity: "O(log N)",
-        summary: "Return a random key; any key is possible, but the distribution is not uniform",
-        tips: &["request_policy:all_shards", "nondeterministic_output"],
-        handler: Handler::Read { check: |_| Ok(()), run: randomkey },
-        keys: Keys::NONE,
-        ..ROW
-    }
-    .replies("A key, or nil.")
-    .differs("After a mass expiry it may return an expired key, as a Redis replica can."),
+    Spec::new("keys", 2, Read(24, SET_1, keys))
+        .check(|args| glob::check(args.iter().skip(1)))
+        .with(&[Flags::CATEGORY_DANGEROUS])
+        .marked(Trait::ListsKeys)
+        .permissions(permissions)
+        .doc("pattern", "Find all keys matching the given pattern", "An array of names.")
+        .complexity("O(N) where N is the number of keys that share the pattern's literal prefix.")
+        .tips(&["request_policy:all_shards", "nondeterministic_output_order"])
+        .errors(
+            "`ERR the pattern is longer than 1024 bytes`, `ERR matching these keys takes too long: \
+             use SCAN`, `ERR too many large KEYS commands are in progress`, in a transaction `ERR \
+             more than 65536 keys: run KEYS outside the transaction, or use SCAN`",
+        )
+        .differs(
+            "Runs incrementally over many keys, so other clients are not blocked. Keys created or \
+             deleted meanwhile may or may not be listed.",
+        ),
+    Spec::new("scan", -2, Read(36, SET_1, scan))
+        .check(|args| parse_scan(args).map(drop))
+        .permissions(permissions)
+        .doc(
+            "cursor [MATCH pattern] [COUNT count] [TYPE type]",
+            "Incrementally iterate the keys space",
+            "An array of the next cursor (0 when done) and an array of keys.",
+        )
+        .complexity(
+            "O(1) for every call. O(N) for a complete iteration, including enough command calls \
+             for the cursor to return back to 0. N is the number of elements inside the \
+             collection.",
+        )
+        .since("2.8.0")
+        .tips(&["nondeterministic_output", "request_policy:special"])
+        .errors(
+            "`ERR invalid cursor`, `ERR syntax error`, `ERR the pattern is longer than 1024 bytes`",
+        )
+        .differs(
+            "A cursor is valid on every node and across restarts. Key order differs from Redis. An \
+             invalid cursor, such as -1, is an error.",
+        ),
+    Spec::new("randomkey", 1, Read(37, SET_1, randomkey))
+        .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
+        .doc(
+            "",
+            "Return a random key; any key is possible, but the distribution is not uniform",
+            "A key, or nil.",
+        )
+        .complexity("O(log N)")
+        .tips(&["request_policy:all_shards", "nondeterministic_output"])
+        .differs("After a mass expiry it may return an expired key, as a Redis replica can."),
 ];
 
 /// Matching takes so many times as long as copying, a byte.
@@ -91,21 +79,21 @@ fn is_wanted(store: &Store, pattern: &[u8], key: &[u8], steps: &mut usize) -> bo
     matches
 }
 
-fn keys(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn keys(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let pattern = args.get(1).unwrap_or_default();
     let prefix = glob::literal_prefix(pattern);
-    let keys = context.store.walk_from(&prefix);
+    let keys = call.store().walk_from(&prefix);
     let mut found = Vec::new();
     let mut steps = 0;
     for (place, (key, item)) in keys.take_while(|(key, _)| key.starts_with(&prefix)).enumerate() {
         // Outside a transaction it takes turns from far fewer keys on.
         if place == limits::TRANSACTION_KEYS {
-            return Err(CommandError::TransactionKeys);
+            return Err(CommandError::TransactionKeys.into());
         }
         if steps > limits::MATCH_STEPS_AT_ONCE {
-            return Err(CommandError::Matching);
+            return Err(CommandError::Matching.into());
         }
-        if item.is_some() && is_wanted(context.store, pattern, key, &mut steps) {
+        if item.is_some() && is_wanted(call.store(), pattern, key, &mut steps) {
             found.push(Reply::bulk(key));
         }
     }
@@ -121,9 +109,11 @@ pub struct ListedSlice {
     pub next: Option<Box<[u8]>>,
 }
 
-/// Whether the command lists keys, and can be carried out in slices.
-pub fn is_listing(command: &Command) -> bool {
-    command.name == "keys"
+/// Listing keys needs the permission to read all that start with the pattern's literal prefix.
+fn permissions(_: &Store, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Access)) {
+    let options = args.iter().zip(args.iter().skip(1)).step_by(2);
+    let pattern = options.filter(|(name, _)| is(name, "keys") || is(name, "match")).last();
+    visit(Target::Prefix(&glob::literal_prefix(pattern.unwrap_or_default().1)), Access::Read);
 }
 
 /// Where the first slice of a KEYS begins.
@@ -191,14 +181,14 @@ fn parse_scan(args: Args<'_>) -> Result<Scan<'_>, CommandError> {
     Ok(scan)
 }
 
-fn scan(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn scan(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let scan = parse_scan(args)?;
     let prefix = glob::literal_prefix(scan.pattern);
-    let start = context.store.scan_start(scan.cursor, context.is_logged).max(&prefix);
+    let start = call.store().scan_start(scan.cursor, call.is_logged()).max(&prefix);
     let mut found = Vec::new();
     let mut next = 0;
     let (mut living, mut steps) = (0, 0);
-    for (seen, (key, item)) in context.store.walk_from(start).enumerate() {
+    for (seen, (key, item)) in call.store().walk_from(start).enumerate() {
         if !key.starts_with(&prefix) {
             break;
         }
@@ -206,12 +196,12 @@ fn scan(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError
         // the scan would begin anew.
         let is_long = seen >= limits::SCAN_KEYS || steps > limits::MATCH_STEPS;
         let is_full = is_long || item.is_some() && living >= scan.count;
-        if is_full && let Some(cursor) = context.store.scan_cursor(key) {
+        if is_full && let Some(cursor) = call.store().scan_cursor(key) {
             next = cursor;
             break;
         }
         if seen >= limits::SCAN_PAGE_KEYS {
-            return Err(CommandError::ScanPage);
+            return Err(CommandError::ScanPage.into());
         }
         if item.is_none() {
             continue;
@@ -219,8 +209,8 @@ fn scan(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError
         living += 1;
         if scan
             .kind
-            .is_none_or(|kind| kind.eq_ignore_ascii_case(type_name(context.store, key).as_bytes()))
-            && is_wanted(context.store, scan.pattern, key, &mut steps)
+            .is_none_or(|kind| kind.eq_ignore_ascii_case(type_name(call.store(), key).as_bytes()))
+            && is_wanted(call.store(), scan.pattern, key, &mut steps)
         {
             found.push(Reply::bulk(key));
         }
@@ -228,8 +218,10 @@ fn scan(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError
     Ok(Reply::Array(vec![Reply::Bulk(next.to_string().into()), Reply::Array(found)]))
 }
 
-fn randomkey(context: &ReadContext<'_>, _: Args<'_>) -> Result<Reply, CommandError> {
-    let key = context.store.random_key(|| context.luck.draw());
-    context.store.work().add(key.map_or(0, <[u8]>::len));
+fn randomkey(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
+    let logged = Rng::new(call.store().revision().0);
+    let rng = call.local_rng().unwrap_or(&logged);
+    let key = call.store().random_key(|| rng.draw());
+    call.store().work().add(key.map_or(0, <[u8]>::len));
     Ok(key.map_or(Reply::Nil, Reply::bulk))
 }

@@ -5,12 +5,10 @@
 use super::conditional::Comparison;
 use super::expiry::{Lifetime, Unit};
 use super::lease::lease_id;
-use crate::kv::commands::{NEVER_LOGGED, WriteContext};
-use crate::kv::error::CommandError;
-use crate::kv::state::store::Item;
-use crate::proto::args::Args;
+use crate::kv::dispatch::NEVER_LOGGED;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::state::store::{Item, Store};
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
 use crate::types::{LeaseId, Revision};
 
 /// A SET as it was sent.
@@ -207,18 +205,16 @@ fn condition<'a>(options: &Options<'a>) -> Result<Condition<'a>, CommandError> {
 }
 
 /// Carries out a SET.
-pub(in crate::kv) fn apply(
-    context: &mut WriteContext<'_>,
-    args: Args<'_>,
-) -> Result<Reply, CommandError> {
+pub(in crate::kv) fn apply(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let set = parse(args)?;
     // A plain SET overwrites whatever is there: it needn't be looked up.
     let looks_back = set.get || set.expiry == Expiry::Keep || set.condition != Condition::Always;
-    let before = if looks_back { context.store.get(set.key) } else { None };
+    let before = if looks_back { store.get(set.key) } else { None };
     let deadline = match set.expiry {
         Expiry::Clear => None,
         Expiry::Keep => before.and_then(|item| item.deadline),
-        Expiry::Set(lifetime) => Some(lifetime.deadline(context.store, "set")?),
+        Expiry::Set(lifetime) => Some(lifetime.deadline(store, "set")?),
     };
     let holds = set.condition.holds(before);
     let reply = match (set.get, holds) {
@@ -230,15 +226,15 @@ pub(in crate::kv) fn apply(
         return Ok(reply);
     }
     if let Some(lease) = set.lease {
-        context.store.may_attach(set.key, lease)?;
+        store.may_attach(set.key, lease)?;
     }
     if set.expiry == Expiry::Keep {
         // Subscribers are told of a value, and of no new deadline.
-        context.store.begin_command(NEVER_LOGGED);
+        store.begin_command(NEVER_LOGGED);
     }
-    let revision = context.store.set(set.key, set.value, deadline);
+    let revision = store.set(set.key, set.value, deadline);
     if let Some(lease) = set.lease {
-        context.store.attach(set.key, lease);
+        store.attach(set.key, lease);
     }
     Ok(if set.rev { Reply::Integer(revision.signed()) } else { reply })
 }
@@ -255,6 +251,17 @@ pub(in crate::kv) fn reads_value(args: Args<'_>) -> bool {
         })
 }
 
-pub(in crate::kv) fn lease(args: Args<'_>) -> Option<LeaseId> {
-    parse(args).ok()?.lease
+/// Only a SET that looks at the old value needs to read its key.
+pub(super) fn permissions(
+    store: &Store,
+    args: Args<'_>,
+    visit: &mut dyn FnMut(Target<'_>, Access),
+) {
+    // Attaching a key to another user's lease would keep that user from renewing it.
+    let lease = parse(args).ok().and_then(|set| store.leases().get(set.lease?, store.clock()));
+    if let Some(key) = lease.and_then(|lease| lease.keys.first()) {
+        visit(Target::Key(store.split(key).1), Access::Write);
+    }
+    let access = if reads_value(args) { Access::ReadWrite } else { Access::Write };
+    visit(Target::Key(args.get(1).unwrap_or_default()), access);
 }

@@ -3,54 +3,48 @@
 //! As in Redis, offsets start at 0 and negative offsets count from the end.
 
 use crate::config::NotifyFlags;
-use crate::kv::commands::{
-    Command, Flags, Group, Handler, Keys, ROW, ReadContext, Spec, WriteContext, manual,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
-
-const GETRANGE: Command = Command {
-    arity: 4,
-    flags: Flags::READONLY,
-    keys: Keys::one(&["RO", "access"]),
-    group: Group::String,
-    complexity: "O(N) where N is the length of the returned string.",
-    summary: "Get a substring of the string stored at a key",
-    usage: "key start end",
-    handler: Handler::Read { check: |args| parse_range(args).map(drop), run: getrange },
-    ..ROW
-};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command { name: "getrange", code: 29, since: "2.4.0", ..GETRANGE }
-        .replies("The substring, or an empty string if there is none.")
-        .errors(manual::NOT_AN_INTEGER),
-    Command { name: "substr", code: 30, ..GETRANGE }
-        .replies("As GETRANGE.")
-        .errors(manual::NOT_AN_INTEGER),
-    Command {
-        name: "setrange",
-        code: 31,
-        arity: 4,
-        flags: Flags::WRITE.and(Flags::DENYOOM),
-        keys: Keys::one(&["RW", "update"]),
-        group: Group::String,
-        since: "2.2.0",
-        complexity: "O(N) where N is the length of the value.",
-        summary: "Overwrite part of a string at key starting at the specified offset",
-        usage: "key offset value",
-        handler: Handler::Write { check: |args| parse_patch(args).map(drop), apply: setrange },
-        ..ROW
-    }
-    .replies("The new length.")
-    .errors(
-        "`ERR offset is out of range`, `ERR string exceeds maximum allowed size \
-         (proto-max-bulk-len)`",
-    )
-    .notifies("setrange", NotifyFlags::STRING),
+    Spec::new("getrange", 4, Read(29, SET_1, getrange))
+        .check(|args| parse_range(args).map(drop))
+        .group(Group::String)
+        .keys(Keys::READS)
+        .doc(
+            "key start end",
+            "Get a substring of the string stored at a key",
+            "The substring, or an empty string if there is none.",
+        )
+        .complexity("O(N) where N is the length of the returned string.")
+        .since("2.4.0")
+        .errors(help::NOT_AN_INTEGER),
+    Spec::new("substr", 4, Read(30, SET_1, getrange))
+        .check(|args| parse_range(args).map(drop))
+        .group(Group::String)
+        .keys(Keys::READS)
+        .doc("key start end", "Get a substring of the string stored at a key", "As GETRANGE.")
+        .complexity("O(N) where N is the length of the returned string.")
+        .errors(help::NOT_AN_INTEGER),
+    Spec::new("setrange", 4, Write(31, SET_1, setrange))
+        .check(|args| parse_patch(args).map(drop))
+        .group(Group::String)
+        .with(&[Flags::DENYOOM])
+        .keys(Keys::one(&["RW", "update"]))
+        .notifies("setrange", NotifyFlags::STRING)
+        .expansion(|args| Expansion::Padding(parse_patch(args).map_or(0, |(at, _)| at as u64)))
+        .doc(
+            "key offset value",
+            "Overwrite part of a string at key starting at the specified offset",
+            "The new length.",
+        )
+        .complexity("O(N) where N is the length of the value.")
+        .since("2.2.0")
+        .errors(
+            "`ERR offset is out of range`, `ERR string exceeds maximum allowed size \
+             (proto-max-bulk-len)`",
+        ),
 ];
 
 /// The positions `start..=end` of something `length` long, as Redis counts: negative from the
@@ -81,9 +75,9 @@ fn parse_range(args: Args<'_>) -> Result<(i64, i64), CommandError> {
     Ok((next()?, next()?))
 }
 
-fn getrange(context: &ReadContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn getrange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (start, end) = parse_range(args)?;
-    let value = context.store.get(args.get(1).unwrap_or_default()).map_or(&b""[..], |i| i.value);
+    let value = call.store().get(args.get(1).unwrap_or_default()).map_or(&b""[..], |i| i.value);
     Ok(match clamp(start, end, value.len()) {
         Some(range) => Reply::bulk(&value[range]),
         None => Reply::bulk(b""),
@@ -101,14 +95,15 @@ fn parse_patch(args: Args<'_>) -> Result<(usize, &[u8]), CommandError> {
     if patch.is_empty() || fits { Ok((offset, patch)) } else { Err(CommandError::ValueTooLong) }
 }
 
-fn setrange(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn setrange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store_mut();
     let (offset, patch) = parse_patch(args)?;
     let key = args.get(1).unwrap_or_default();
-    let length = context.store.get(key).map_or(0, |item| item.value.len());
+    let length = store.get(key).map_or(0, |item| item.value.len());
     if patch.is_empty() {
         return Ok(Reply::count(length));
     }
-    Ok(Reply::count(context.store.patch(key, offset, patch)))
+    Ok(Reply::count(store.patch(key, offset, patch)))
 }
 
 #[cfg(test)]

@@ -3,49 +3,36 @@
 //! Keys are moved one by one, in slices, so each gets a new revision and `WATCH`, `KWATCH`, client
 //! tracking and blocked clients see ordinary changes. The store is hidden until the last slice.
 
-use crate::kv::commands::dispatch::{Executor, Progress, Resume, SliceResult, run_whole};
-use crate::kv::commands::server::general::{self, ServerCommand};
-use crate::kv::commands::{Command, Flags, Group, Handler, ROW, Spec, manual};
-use crate::kv::engine::work::Until;
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::ConnectionCommand;
+use crate::kv::dispatch::ServerCommand;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::state::collection::GENERIC_EVENT;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
 use crate::types::{ClusterTime, LeaseId};
 
 pub(crate) const CODE: u16 = 119;
 
-const HANDLER: Handler = Handler::Write {
-    check: |args| parse(args).map(drop),
-    apply: |context, args| {
-        run_whole(run, &COMMANDS[0], Executor::for_log(context.store, Until::UNLIMITED), args)
-    },
-};
-
-pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::data("swapdb", CODE, 3, HANDLER)
-    .with(Flags::FAST.and(Flags::CATEGORY_KEYSPACE).and(Flags::CATEGORY_DANGEROUS))
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE, SET_3, swap))
+    .check(|args| parse(args).map(drop))
     .group(Group::Server)
+    .with(&[Flags::FAST, Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])
+    .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::ReadWrite))
+    .doc("index1 index2", "Swap the contents of two databases", help::OK)
     .complexity("O(N) where N is the size of both databases.")
-    .doc("index1 index2", "Swap the contents of two databases", manual::OK)
     .errors("`ERR invalid first DB index`, `ERR DB index is out of range`")
     .differs(
-        "The swap is atomic but moves every key, and other commands wait for it. Keys keep their \
-         TTLs and leases and get new revisions.",
-    )
-    .sliced(run)];
+        "The swap is atomic but moves every key, and other commands wait for it. Keys keep \
+             their TTLs and leases and get new revisions.",
+    )];
 
 /// Release 0.1.0 answers `SWAPDB 0 0`, so it must also work before command set 3 is in force.
-pub(crate) fn local_equivalent(command: &Command, args: Args<'_>) -> Option<&'static Command> {
-    const LOCAL: Command = Command {
-        name: "swapdb",
-        arity: 3,
-        handler: general::plain(ServerCommand::Nothing),
-        ..ROW
-    };
-    (command.code == CODE && parse(args) == Ok([0, 0])).then_some(&LOCAL)
+pub(crate) fn local_equivalent(spec: &Spec, args: Args<'_>) -> Option<&'static Spec> {
+    static LOCAL: Spec =
+        Spec::new("swapdb", 3, Local(ConnectionCommand::Server(ServerCommand::Nothing)));
+    (spec.code == CODE && parse(args) == Ok([0, 0])).then_some(&LOCAL)
 }
 
 fn parse(args: Args<'_>) -> Result<[u8; 2], CommandError> {
@@ -61,32 +48,22 @@ fn parse(args: Args<'_>) -> Result<[u8; 2], CommandError> {
     Ok([database(first)?, database(second)?])
 }
 
-fn run(
-    executor: &mut Executor<'_>,
-    _: &'static Spec,
-    args: Args<'_>,
-    resume: &mut Resume,
-) -> SliceResult {
-    let scopes = parse(args)?.map(|database| Scope { database, ..executor.store().scope() });
-    if scopes[0] == scopes[1] {
-        return Ok(Some(Reply::OK));
-    }
-    executor.store_mut()?.begin_command(CODE);
-    let mut next_key = Progress::take(resume).next_key;
-    loop {
-        let store = executor.store_mut()?;
-        let first = |scope| store.within(scope, || Some(store.walk_from(&next_key).next()?.0));
-        let Some(key) = scopes.into_iter().filter_map(first).min().map(Vec::from) else {
-            return Ok(Some(Reply::OK));
-        };
+/// The lowest key that has not been swapped yet.
+#[derive(Default)]
+struct NextKey(Vec<u8>);
+
+fn swap(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let scopes = parse(args)?.map(|database| Scope { database, ..call.store().scope() });
+    while scopes[0] != scopes[1] {
+        let (store, NextKey(next)) = (call.executor.store_mut(), call.job.state());
+        let first = |scope| store.within(scope, || Some(store.walk_from(next).next()?.0));
+        let Some(key) = scopes.into_iter().filter_map(first).min().map(Vec::from) else { break };
         swap_key(store, scopes, &key);
-        next_key = key;
-        next_key.push(0);
-        if executor.is_spent() {
-            *resume = Some(Box::new(Progress { next_key, ..Progress::default() }));
-            return Ok(None);
-        }
+        *next = key;
+        next.push(0);
+        ensure(!call.is_spent(), Stop::Pause)?;
     }
+    Ok(Reply::OK)
 }
 
 /// A string or a collection's root, with what moves with it.
@@ -114,7 +91,7 @@ fn write(store: &mut Store, key: &[u8], stored: Option<&Stored>) {
     };
     if *is_root {
         store.set_root(key, value, Some(*deadline));
-        store.log_event(key, b'g', "");
+        store.log_event(key, GENERIC_EVENT, "");
     } else {
         store.set(key, value, *deadline);
     }

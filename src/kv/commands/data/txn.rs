@@ -3,297 +3,81 @@
 //! It takes one round trip and one log position, so nothing runs between the comparisons and the
 //! commands. Like every write, it is applied exactly once.
 
-use super::scan;
-use super::transaction::{Statement, run_body};
-use crate::kv::commands;
-use crate::kv::commands::dispatch::{Executor, Progress, Resume, SliceResult};
-use crate::kv::commands::{
-    Access, Command, Flags, Group, Handler, Keys, ROW, Spec, Target, Visitor, WriteContext,
-    dispatch, manual,
-};
-use crate::kv::engine::work::Until;
-use crate::kv::error::CommandError;
-use crate::kv::state::store::Store;
-use crate::proto::args::Args;
-use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
-use crate::types::Revision;
+use super::transaction::{Statement, run_statements};
+use crate::kv::dispatch::clauses::{self, Clause};
+use crate::kv::dispatch::logged;
+use crate::kv::dispatch::prelude::*;
 
-/// Its code in the log.
-pub(in crate::kv) const CODE: u16 = 81;
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("txn", -4, Write(logged::TXN, SET_1, run))
+    .group(Group::Transactions)
+    .with(&[Flags::DENYOOM])
+    .marked(Trait::UnrestrictedOverHttp)
+    .doc(
+        "[IF VALUE key value | IF REV key revision | IF EXISTS key | IF MISSING key [IF ...]] \
+             [THEN numargs command [arg ...] [THEN ...]] [ELSE numargs command [arg ...] [ELSE \
+             ...]]",
+        "Atomically run one list of commands if all comparisons hold, otherwise another",
+        "`[1, [reply, ...]]` for the THEN commands if all comparisons hold, otherwise `[0, \
+             [reply, ...]]` for the ELSE commands. In the request, each command is preceded by its \
+             argument count.",
+    )
+    .complexity("Depends on commands in the transaction")
+    .errors(
+        "`ERR syntax error`, `ERR Command not allowed inside a transaction`, or a nested \
+             command's validation error. Nothing is executed in these cases.",
+    )
+    .own()];
 
-pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
-    name: "txn",
-    code: CODE,
-    arity: -4,
-    flags: Flags::WRITE.and(Flags::DENYOOM),
-    keys: Keys::NONE,
-    group: Group::Transactions,
-    since: "0.1.0",
-    complexity: "Depends on commands in the transaction",
-    summary: "Atomically run one list of commands if all comparisons hold, otherwise another",
-    usage: "[IF VALUE key value | IF REV key revision | IF EXISTS key | IF MISSING key [IF ...]] \
-            [THEN numargs command [arg ...] [THEN ...]] \
-            [ELSE numargs command [arg ...] [ELSE ...]]",
-    handler: Handler::Write { check, apply },
-    ..ROW
-}
-.replies(
-    "`[1, [reply, ...]]` for the THEN commands if all comparisons hold, otherwise `[0, [reply, \
-     ...]]` for the ELSE commands. In the request, each command is preceded by its argument count.",
-)
-.sliced(run)
-.errors(
-    "`ERR syntax error`, `ERR Command not allowed inside a transaction`, or a nested command's \
-         validation error. Nothing is executed in these cases.",
-)
-.differs(manual::NOT_IN_REDIS)
-.targets(targets)];
-
-/// What must be true of a key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Compare<'a> {
-    Value(&'a [u8], &'a [u8]),
-    /// Revision 0 is that of a key that does not exist.
-    Revision(&'a [u8], Revision),
-    Exists(&'a [u8]),
-    Missing(&'a [u8]),
+#[derive(Default, Clone, Copy)]
+struct Progress {
+    /// Whether a comparison has failed.
+    has_failed: bool,
+    /// Whether the comparisons are done and a branch is running.
+    is_running: bool,
 }
 
-impl<'a> Compare<'a> {
-    fn key(self) -> &'a [u8] {
-        let (Compare::Value(key, _)
-        | Compare::Revision(key, _)
-        | Compare::Exists(key)
-        | Compare::Missing(key)) = self;
-        key
-    }
-
-    fn holds(self, store: &Store) -> bool {
-        match self {
-            Compare::Value(key, value) => {
-                store.get(key).is_some_and(|item| item.value == value) && store.root(key).is_none()
-            }
-            Compare::Revision(key, revision) => store.revision_of(key) == revision,
-            Compare::Exists(key) => store.contains(key),
-            Compare::Missing(key) => !store.contains(key),
-        }
-    }
-}
-
-/// One clause of a TXN.
-enum Clause<'a> {
-    If(Compare<'a>),
-    /// A command, and whether it follows THEN rather than ELSE.
-    Branch(bool, Args<'a>),
-}
-
-/// Takes the next clause from `rest`, without validating the command in it.
-fn next_clause<'a>(rest: &mut Args<'a>) -> Result<Option<Clause<'a>>, CommandError> {
-    let Some(word) = rest.get(0) else { return Ok(None) };
-    let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
-    let (clause, taken) = if is(b"if") {
-        let (compare, taken) = parse_compare(*rest)?;
-        (Clause::If(compare), taken)
-    } else if is(b"then") || is(b"else") {
-        let count =
-            rest.get(1).and_then(parse_integer).and_then(|count| usize::try_from(count).ok());
-        let command = count
-            .filter(|count| *count > 0)
-            .and_then(|count| rest.behind(2).first(count))
-            .ok_or(CommandError::Syntax)?;
-        (Clause::Branch(is(b"then"), command), 2 + command.len())
-    } else {
-        return Err(CommandError::Syntax);
-    };
-    *rest = rest.behind(taken);
-    Ok(Some(clause))
-}
-
-/// The clauses, up to the first malformed one.
-fn clauses(args: Args<'_>) -> impl Iterator<Item = Clause<'_>> {
-    let mut rest = args.behind(1);
-    std::iter::from_fn(move || next_clause(&mut rest).ok()?)
-}
-
-/// The commands of both branches, each with whether it follows THEN.
-fn branches(args: Args<'_>) -> impl Iterator<Item = (bool, Args<'_>)> {
-    clauses(args).filter_map(|clause| match clause {
-        Clause::Branch(is_then, command) => Some((is_then, command)),
-        Clause::If(_) => None,
-    })
-}
-
-/// The key of each comparison, and whether its value is tested.
-pub(in crate::kv) fn conditions(args: Args<'_>) -> impl Iterator<Item = (&[u8], bool)> {
-    clauses(args).filter_map(|clause| match clause {
-        Clause::If(compare) => Some((compare.key(), matches!(compare, Compare::Value(..)))),
-        Clause::Branch(..) => None,
-    })
-}
-
-/// The rows of the commands that it carries.
-pub(in crate::kv) fn carried(args: Args<'_>) -> impl Iterator<Item = &'static Command> {
-    branches(args).filter_map(|(_, command)| commands::named(command).ok())
-}
-
-/// Whether one of the commands that it carries may make the store grow: one that only deletes is
-/// taken while there is no room.
-pub(in crate::kv) fn grows(args: Args<'_>) -> bool {
-    carried(args).any(|row| row.flags.contains(Flags::DENYOOM))
-}
-
-/// The compared keys, and everything that either branch accesses.
-fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
-    for clause in clauses(args) {
-        match clause {
-            Clause::If(compare) => visit(Target::Key(compare.key()), Access::Read),
-            Clause::Branch(_, args) => {
-                if let Some(command) =
-                    commands::named(args).ok().filter(|command| command.code != CODE)
-                {
-                    commands::visit_targets(command, args, visit);
-                }
-            }
-        }
-    }
-}
-
-/// The compare that these words begin with, and how many words it has.
-fn parse_compare(args: Args<'_>) -> Result<(Compare<'_>, usize), CommandError> {
-    let mut words = args.iter().skip(1);
-    let mut word = || words.next().ok_or(CommandError::Syntax);
-    let (kind, key) = (word()?, word()?);
-    Ok(match kind.to_ascii_lowercase().as_slice() {
-        b"value" => (Compare::Value(key, word()?), 4),
-        b"rev" => {
-            let revision = parse_integer(word()?).and_then(|revision| u64::try_from(revision).ok());
-            (Compare::Revision(key, Revision(revision.ok_or(CommandError::NotAnInteger)?)), 4)
-        }
-        b"exists" => (Compare::Exists(key), 3),
-        b"missing" => (Compare::Missing(key), 3),
-        _ => return Err(CommandError::Syntax),
-    })
-}
-
-/// Every command in it is right by itself, or nothing of it is done.
-fn check(args: Args<'_>) -> Result<(), CommandError> {
-    let mut rest = args.behind(1);
-    while let Some(clause) = next_clause(&mut rest)? {
-        let Clause::Branch(_, command) = clause else { continue };
-        let row = resolve_nested(command)?;
-        let is_of_store = matches!(row.handler, Handler::Write { .. } | Handler::Read { .. });
-        // KEYS over many keys takes turns, and so can't be done at one moment.
-        if !is_of_store || scan::is_listing(row) {
-            return Err(CommandError::NotInMulti);
-        }
-    }
-    Ok(())
-}
-
-/// `[1, [reply, ...]]` where all compares hold, else `[0, [reply, ...]]`.
-fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    dispatch::run_whole(run, &COMMANDS[0], Executor::for_log(context.store, Until::UNLIMITED), args)
-}
-
-/// Validates a nested command. A nested TXN is refused before its check can recurse.
-fn resolve_nested(args: Args<'_>) -> Result<&'static Command, CommandError> {
-    match commands::named(args)?.code {
-        CODE => Err(CommandError::NotInMulti),
-        _ => commands::resolve(args),
-    }
-}
-
-fn run(
-    executor: &mut Executor<'_>,
-    _: &'static Spec,
-    args: Args<'_>,
-    resume: &mut Resume,
-) -> SliceResult {
-    let mut progress = Progress::take(resume);
-    let mut rest = progress.rest_of(args.behind(1));
-    if progress.holds.is_none() {
-        // `total` becomes 1 at the first comparison that fails.
-        while let Some(clause) = next_clause(&mut rest)? {
-            if let Clause::If(compare) = clause
-                && progress.total == 0
+/// Replies `[1, [reply, ...]]` if all comparisons hold, and otherwise `[0, [reply, ...]]`.
+fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let mut rest = call.resume_args(args.skip(1));
+    let Progress { mut has_failed, is_running } = *call.job.state();
+    if !is_running {
+        while let Some(clause) = clauses::next(&mut rest)? {
+            if let Clause::If(key, test) = clause
+                && !has_failed
             {
-                progress.total = usize::from(!compare.holds(executor.store()));
-                if executor.is_spent() {
-                    return progress.pause(rest, resume);
+                has_failed = !test.holds(call.store(), key);
+                if call.is_spent() {
+                    *call.job.state() = Progress { has_failed, is_running };
+                    return call.pause_before(rest);
                 }
             }
         }
-        progress.holds = Some(std::mem::take(&mut progress.total) == 0);
-        rest = args.behind(1);
+        *call.job.state() = Progress { has_failed, is_running: true };
+        rest = args.skip(1);
     }
-    let holds = progress.holds == Some(true);
-    let replies = run_body(executor, progress, rest, resume, |rest| {
+    let table = call.table;
+    let replies = run_statements(call, rest, |rest| {
         loop {
-            if let Clause::Branch(is_then, args) = next_clause(rest).ok()??
-                && is_then == holds
+            if let Clause::Branch { is_then, command } = clauses::next(rest).ok()??
+                && is_then != has_failed
             {
-                let spec = resolve_nested(args).and_then(|command| {
-                    commands::spec_by_code(command.code).ok_or(CommandError::NotInMulti)
-                });
-                return Some(match spec {
-                    Ok(spec) => Statement::Run(spec, args),
+                return Some(match table.resolve_branch(command) {
+                    Ok(spec) => Statement::Run(spec, command),
                     Err(error) => Statement::Answered(error.reply()),
                 });
             }
         }
     })?;
-    Ok(replies.map(|replies| Reply::Array(vec![Reply::Integer(holds.into()), replies])))
-}
-
-/// Calls each command that was carried out with its reply.
-pub(in crate::kv) fn each_reply<'a>(
-    args: Args<'a>,
-    reply: &mut Reply,
-    call: &mut dyn FnMut(u16, Args<'a>, &mut Reply),
-) {
-    let Reply::Array(parts) = reply else { return };
-    let [Reply::Integer(holds), Reply::Array(replies)] = &mut parts[..] else { return };
-    let commands = branches(args).filter(|(is_then, _)| *is_then == (*holds == 1));
-    for ((_, args), reply) in commands.zip(replies) {
-        if let Ok(row) = commands::named(args) {
-            call(row.code, args, reply);
-        }
-    }
-}
-
-/// Calls each command in it, with its row, whether it would be carried out or not.
-pub(in crate::kv) fn each_command(
-    args: Args<'_>,
-    call: &mut dyn FnMut(&'static Command, Args<'_>),
-) {
-    // One that is malformed is answered with an error, which nobody keeps.
-    for (_, args) in branches(args) {
-        if let Some(row) = commands::named(args).ok().filter(|row| row.code != CODE) {
-            call(row, args);
-        }
-    }
+    Ok(Reply::Array(vec![Reply::Integer((!has_failed).into()), replies]))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::dispatch::logged::Owned;
+    use crate::kv::state::store::Store;
+    use crate::kv::table::{TABLE, run_for_test as txn};
     use crate::limits;
-    use crate::proto::args::push_arg;
-
-    fn with<T>(line: &str, run: impl FnOnce(Args<'_>) -> T) -> T {
-        let words: Vec<&str> = line.split(' ').collect();
-        let mut bytes = Vec::new();
-        words.iter().for_each(|word| push_arg(&mut bytes, word.as_bytes()));
-        run(Args::new(words.len() as u32, &bytes))
-    }
-
-    fn txn(store: &mut Store, line: &str) -> Reply {
-        with(line, |args| {
-            assert_eq!(commands::resolve(args).map(|row| row.name), Ok("txn"), "{line}");
-            apply(&mut WriteContext { store }, args).unwrap()
-        })
-    }
 
     fn done(holds: i64, replies: Vec<Reply>) -> Reply {
         Reply::Array(vec![Reply::Integer(holds), Reply::Array(replies)])
@@ -351,7 +135,7 @@ mod tests {
             "TXN IF MISSING a ELSE 1 FOO",
             "TXN IF MISSING a AND",
         ] {
-            let refused = with(line, |args| commands::resolve(args).is_err());
+            let refused = TABLE.resolve(Owned::new(&COMMANDS[0], line.split(' ')).args()).is_err();
             assert!(refused, "{line}");
         }
     }

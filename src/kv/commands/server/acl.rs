@@ -2,79 +2,82 @@
 
 use crate::config::PasswordHash;
 use crate::kv::acl::{CATEGORIES, DEFAULT, Denial, NO_FILE, User, Users};
-use crate::kv::commands::data::scoped::Owned;
-use crate::kv::commands::{
-    Command, Extension, Flags, Group, Handler, ROW, Spec, WriteContext, commands_of, introspection,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::Table;
+use crate::kv::dispatch::logged::Owned;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::dispatch::{Extension, Handler::Extended};
 use crate::kv::state::store::Store;
 use crate::kv::unsupported;
-use crate::proto::args::Args;
 use crate::proto::batch::ACL_CODE;
-use crate::proto::reply::Reply;
 
 const USERS: usize = 10_000;
 const USER_BYTES: usize = 64 * 1024;
 
-pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
-    name: "acl",
-    arity: -2,
-    group: Group::Server,
-    since: "6.0.0",
-    summary: "A container for access control commands",
-    complexity: "Depends on subcommand.",
-    subcommands: commands_of!(SUBCOMMANDS),
-    ..ROW
-}
-.spec()
-.subcommands(SUBCOMMANDS)];
-
-const fn admin(name: &'static str, arity: i32) -> Spec {
-    Spec::local(name, arity, Extension::Acl).with(Flags::ADMIN)
-}
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("acl", -2, Container)
+    .group(Group::Server)
+    .subcommands(SUBCOMMANDS)
+    .doc("", "A container for access control commands", "")
+    .since("6.0.0")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::local("acl|setuser", -3, Extension::AclChange)
-        .with(Flags::ADMIN)
+    Spec::new("acl|setuser", -3, Extended(Extension::AclChange))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("username [rule ...]", "Create or change a user on all nodes", "`OK`")
         .differs("Replicated. Not allowed in a transaction. Selectors are not supported."),
-    Spec::local("acl|deluser", -3, Extension::AclChange)
-        .with(Flags::ADMIN)
+    Spec::new("acl|deluser", -3, Extended(Extension::AclChange))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(
             "username [username ...]",
             "Delete users and close their connections",
             "The number deleted.",
         )
         .differs("Replicated. Not allowed in a transaction."),
-    admin("acl|getuser", 3).doc("username", "Get a user's rules", "A map, or nil."),
-    admin("acl|list", 2).doc("", "List the users with their rules", "An array of lines."),
-    admin("acl|users", 2).doc("", "List the user names", "An array of names."),
-    admin("acl|log", -2).doc(
-        "[count | RESET]",
-        "List this node's recent denials",
-        "An array of maps.",
-    ),
-    admin("acl|dryrun", -4).doc(
-        "username command [arg ...]",
-        "Check whether a user may run a command",
-        "`OK`, or the reason.",
-    ),
-    admin("acl|save", 2).doc("", "Do nothing: every change is already durable", "`OK`"),
-    Spec::local("acl|whoami", 2, Extension::Acl).doc("", "Get this connection's user", "The name."),
-    Spec::local("acl|cat", -2, Extension::Acl).doc(
-        "[category]",
-        "List the categories, or the commands of one",
-        "An array of names.",
-    ),
-    Spec::local("acl|genpass", -2, Extension::Acl).doc(
-        "[bits]",
-        "Generate a random password",
-        "Hexadecimal digits.",
-    ),
+    Spec::new("acl|getuser", 3, Extended(Extension::Acl))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("username", "Get a user's rules", "A map, or nil."),
+    Spec::new("acl|list", 2, Extended(Extension::Acl))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "List the users with their rules", "An array of lines."),
+    Spec::new("acl|users", 2, Extended(Extension::Acl))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "List the user names", "An array of names."),
+    Spec::new("acl|log", -2, Extended(Extension::Acl))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("[count | RESET]", "List this node's recent denials", "An array of maps."),
+    Spec::new("acl|dryrun", -4, Extended(Extension::Acl))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "username command [arg ...]",
+            "Check whether a user may run a command",
+            "`OK`, or the reason.",
+        ),
+    Spec::new("acl|save", 2, Extended(Extension::Acl))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "Do nothing: every change is already durable", "`OK`"),
+    Spec::new("acl|whoami", 2, Extended(Extension::Acl))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL])
+        .doc("", "Get this connection's user", "The name."),
+    Spec::new("acl|cat", -2, Extended(Extension::Acl))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL])
+        .doc("[category]", "List the categories, or the commands of one", "An array of names."),
+    Spec::new("acl|genpass", -2, Extended(Extension::Acl))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL])
+        .doc("[bits]", "Generate a random password", "Hexadecimal digits."),
 ];
 
 pub(in crate::kv) const INTERNAL: &[Spec] =
-    &[Spec::data("acl|apply", ACL_CODE, -3, Handler::Write { check: |_| Ok(()), apply })];
+    &[Spec::new("acl|apply", -3, Write(ACL_CODE, SET_3, apply))];
 
 fn rule_error(rule: &str, problem: &str) -> String {
     format!("ERR Error in ACL SETUSER modifier '{rule:.128}': {problem}")
@@ -83,7 +86,8 @@ fn rule_error(rule: &str, problem: &str) -> String {
 /// Converts `ACL SETUSER`, `ACL DELUSER` or `CONFIG SET requirepass` to its logged form: the
 /// command's name, its author, and the user with its rules or the users to delete.
 pub fn prepare(
-    command: &Command,
+    table: &Table,
+    command: &Spec,
     args: Args<'_>,
     author: &str,
     users: &Users,
@@ -120,7 +124,7 @@ pub fn prepare(
                     [b'<', password @ ..] => hashed('!', password),
                     _ => text(rule)?,
                 };
-                check_rule(&rule).map_err(|problem| rule_error(&rule, problem))?;
+                check_rule(table, &rule).map_err(|problem| rule_error(&rule, problem))?;
                 if let Some(file) =
                     file.as_deref().filter(|file| rule.strip_prefix('!') == Some(file))
                 {
@@ -130,7 +134,7 @@ pub fn prepare(
             }
         }
     }
-    let change = Owned::new(&INTERNAL[0].command, words);
+    let change = Owned::new(table.known(ACL_CODE), words);
     match change.args().encoded().len() <= USER_BYTES {
         true => Ok(change),
         false => Err("ERR the change exceeds 64 KiB".to_owned()),
@@ -138,9 +142,9 @@ pub fn prepare(
 }
 
 /// Names are checked before the log, because applying must not depend on a build's command table.
-fn check_rule(rule: &str) -> Result<(), &'static str> {
+fn check_rule(table: &Table, rule: &str) -> Result<(), &'static str> {
     // Whether it has subcommands; `None` if there is no such command.
-    let is_container = |name: &str| match introspection::find(name.as_bytes()) {
+    let is_container = |name: &str| match table.find(name.as_bytes()) {
         Some(command) => Some(!command.subcommands.is_empty()),
         None => unsupported::names().any(|known| known == name).then_some(name == "module"),
     };
@@ -159,17 +163,17 @@ fn check_rule(rule: &str) -> Result<(), &'static str> {
     }
 }
 
-fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
+fn apply(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let words: Vec<&str> = args.iter().filter_map(|word| str::from_utf8(word).ok()).collect();
-    let [name, author, operands @ ..] = &words[..] else { return Err(CommandError::Syntax) };
-    let command = introspection::find(name.as_bytes()).ok_or(CommandError::Syntax)?;
-    let store = &mut *context.store;
+    let [name, author, operands @ ..] = &words[..] else { return Err(CommandError::Syntax.into()) };
+    let command = call.table.find(name.as_bytes()).ok_or(CommandError::Syntax)?;
+    let store = call.store_mut();
     if !store
         .users()
         .get(author.as_bytes())
         .is_some_and(|author| author.is_enabled && author.may_run(command, None))
     {
-        return Ok(Denial { reason: "command", object: command.name.to_owned() }.reply());
+        return Err(Denial { reason: "command", object: command.name.to_owned() }.into());
     }
     let result = match (*name, operands) {
         ("acl|deluser", names) if names.contains(&DEFAULT) => {
@@ -181,9 +185,9 @@ fn apply(context: &mut WriteContext<'_>, args: Args<'_>) -> Result<Reply, Comman
             Ok(Reply::count(before - store.users().count()))
         }
         (_, [name, rules @ ..]) => set_user(store, name, rules),
-        _ => return Err(CommandError::Syntax),
+        _ => return Err(CommandError::Syntax.into()),
     };
-    Ok(result.unwrap_or_else(|error| Reply::Error(error.into())))
+    Ok(result?)
 }
 
 fn set_user(store: &mut Store, name: &str, rules: &[&str]) -> Result<Reply, String> {

@@ -4,211 +4,183 @@
 
 use std::collections::BTreeSet;
 
-use super::connection::{ADMIN, NOSCRIPT_LOADING_STALE};
 use super::general::timeout_ms;
-use crate::kv::commands::{Command, ConnectionCommand, Group, Handler, ROW, Spec, manual};
-use crate::kv::error::CommandError;
+pub use crate::kv::dispatch::ClientCommand;
+use crate::kv::dispatch::ConnectionCommand as C;
+use crate::kv::dispatch::prelude::*;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::escape_echo;
 
-/// Which of them it is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ClientCommand {
-    /// `CLIENT LIST [TYPE type | ID id ...]`: see [`list`].
-    List,
-    /// `CLIENT KILL ...`: see [`kill`].
-    Kill,
-    /// `CLIENT PAUSE timeout [WRITE | ALL]`: see [`pause`].
-    Pause,
-    /// `CLIENT UNPAUSE`
-    Unpause,
-    /// `CLIENT REPLY ON | OFF | SKIP`: see [`reply_mode`].
-    Reply,
-    /// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`: see [`unblock`].
-    Unblock,
-    /// `CLIENT NO-EVICT`, `CLIENT NO-TOUCH`: nothing is evicted here, and no use is noted.
-    Nothing,
-    /// `CLIENT GETREDIR`
-    GetRedir,
-    /// `CLIENT TRACKINGINFO`
-    TrackingInfo,
-    /// `CLIENT CAPA capability ...`: see [`redirects`].
-    Capa,
-}
+pub(in crate::kv) const LIST: Spec =
+    Spec::new("client|list", -2, Local(C::Client(ClientCommand::List)))
+        .check(|args| list(args).map(drop))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "[TYPE normal | master | replica | pubsub] [ID client-id ...]",
+            "Get the list of client connections",
+            "A line for each connection.",
+        )
+        .complexity("O(N) where N is the number of client connections")
+        .since("2.4.0")
+        .tips(&["nondeterministic_output"])
+        .errors("`ERR Unknown client type '...'`, `ERR Invalid client ID`")
+        .differs("Lists this node's clients, with only the fields that apply to raftkv.");
 
-const fn row(
-    name: &'static str,
-    check: crate::kv::commands::Check,
-    command: ClientCommand,
-) -> Command {
-    Command {
-        name,
-        group: Group::Connection,
-        flags: ADMIN,
-        handler: Handler::Connection { check, command: ConnectionCommand::Client(command) },
-        ..ROW
-    }
-}
-
-/// `CLIENT LIST`
-pub(in crate::kv) const LIST: Spec = Command {
-    arity: -2,
-    since: "2.4.0",
-    complexity: "O(N) where N is the number of client connections",
-    summary: "Get the list of client connections",
-    usage: "[TYPE normal | master | replica | pubsub] [ID client-id ...]",
-    tips: &["nondeterministic_output"],
-    ..row("client|list", |args| list(args).map(drop), ClientCommand::List)
-}
-.replies("A line for each connection.")
-.errors("`ERR Unknown client type '...'`, `ERR Invalid client ID`")
-.differs("Lists this node's clients, with only the fields that apply to raftkv.");
-
-/// `CLIENT KILL`
-pub(in crate::kv) const KILL: Spec = Command {
-    arity: -3,
-    since: "2.4.0",
-    complexity: "O(N) where N is the number of client connections",
-    summary: "Kill the connection of a client",
-    usage: "ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] \
-            [SKIPME yes | no]",
-    ..row("client|kill", |args| kill(args).map(drop), ClientCommand::Kill)
-}
-.replies("`OK` for the address form, otherwise the number of connections closed.")
-.errors(
-    "`ERR No such client`, `ERR No such user '...'`, `ERR client-id should be greater than \
-         0`",
+pub(in crate::kv) const KILL: Spec = Spec::new(
+    "client|kill",
+    -3,
+    Local(C::Client(ClientCommand::Kill)),
 )
+.check(|args| kill(args).map(drop))
+.group(Group::Connection)
+.with(&[Flags::LOCAL, Flags::ADMIN])
+.doc(
+    "ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] \
+         [SKIPME yes | no]",
+    "Kill the connection of a client",
+    "`OK` for the address form, otherwise the number of connections closed.",
+)
+.complexity("O(N) where N is the number of client connections")
+.since("2.4.0")
+.errors("`ERR No such client`, `ERR No such user '...'`, `ERR client-id should be greater than 0`")
 .differs("Affects only this node's clients. A write already sent may still be applied.");
 
-/// `CLIENT PAUSE`
-pub(in crate::kv) const PAUSE: Spec = Command {
-    arity: -3,
-    since: "3.0.0",
-    summary: "Stop processing commands from clients of this node for some time",
-    usage: "timeout [WRITE | ALL]",
-    ..row("client|pause", |args| pause(args).map(drop), ClientCommand::Pause)
-}
-.replies(manual::OK)
+pub(in crate::kv) const PAUSE: Spec = Spec::new(
+    "client|pause",
+    -3,
+    Local(C::Client(ClientCommand::Pause)),
+)
+.check(|args| pause(args).map(drop))
+.group(Group::Connection)
+.with(&[Flags::LOCAL, Flags::ADMIN])
+.doc(
+    "timeout [WRITE | ALL]",
+    "Stop processing commands from clients of this node for some time",
+    help::OK,
+)
+.since("3.0.0")
 .errors("`ERR timeout is negative`, `ERR CLIENT PAUSE mode must be WRITE or ALL`")
 .differs(
     "Affects only this node's clients; keys continue to expire. A packet that contains a write \
          is held in full.",
 );
 
-/// `CLIENT UNPAUSE`
-pub(in crate::kv) const UNPAUSE: Spec = Command {
-    arity: 2,
-    since: "6.2.0",
-    complexity: "O(N) where N is the number of paused clients",
-    summary: "Resume processing of clients that were paused",
-    ..row("client|unpause", |_| Ok(()), ClientCommand::Unpause)
-}
-.replies(manual::OK)
-.differs("An ALL pause also blocks this command, as in Redis.");
+pub(in crate::kv) const UNPAUSE: Spec =
+    Spec::new("client|unpause", 2, Local(C::Client(ClientCommand::Unpause)))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "Resume processing of clients that were paused", help::OK)
+        .complexity("O(N) where N is the number of paused clients")
+        .since("6.2.0")
+        .differs("An ALL pause also blocks this command, as in Redis.");
 
-/// `CLIENT REPLY`
-pub(in crate::kv) const REPLY: Spec = Command {
-    arity: 3,
-    flags: NOSCRIPT_LOADING_STALE,
-    since: "3.2.0",
-    summary: "Instruct the server whether to reply to commands",
-    usage: "ON | OFF | SKIP",
-    ..row("client|reply", |args| reply_mode(args).map(drop), ClientCommand::Reply)
-}
-.replies("`OK` for ON, nothing for OFF and SKIP.")
-.errors("`ERR syntax error`");
+pub(in crate::kv) const REPLY: Spec =
+    Spec::new("client|reply", 3, Local(C::Client(ClientCommand::Reply)))
+        .check(|args| reply_mode(args).map(drop))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc(
+            "ON | OFF | SKIP",
+            "Instruct the server whether to reply to commands",
+            "`OK` for ON, nothing for OFF and SKIP.",
+        )
+        .since("3.2.0")
+        .errors("`ERR syntax error`");
 
-/// `CLIENT UNBLOCK`
-pub(in crate::kv) const UNBLOCK: Spec = Command {
-    arity: -3,
-    since: "5.0.0",
-    complexity: "O(log N) where N is the number of client connections",
-    summary: "Unblock a client that is waiting in a blocking command",
-    usage: "client-id [TIMEOUT | ERROR]",
-    ..row("client|unblock", |args| unblock(args).map(drop), ClientCommand::Unblock)
-}
-.replies("1 if the client was blocked, otherwise 0.")
-.errors("`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`")
-.differs("Affects only this node's clients.");
+pub(in crate::kv) const UNBLOCK: Spec =
+    Spec::new("client|unblock", -3, Local(C::Client(ClientCommand::Unblock)))
+        .check(|args| unblock(args).map(drop))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "client-id [TIMEOUT | ERROR]",
+            "Unblock a client that is waiting in a blocking command",
+            "1 if the client was blocked, otherwise 0.",
+        )
+        .complexity("O(log N) where N is the number of client connections")
+        .since("5.0.0")
+        .errors("`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`")
+        .differs("Affects only this node's clients.");
 
-/// `CLIENT NO-EVICT`
-pub(in crate::kv) const NO_EVICT: Spec = Command {
-    arity: 3,
-    since: "7.0.0",
-    summary: "Set client eviction mode for the current connection; has no effect",
-    usage: "ON | OFF",
-    ..row("client|no-evict", check_switch, ClientCommand::Nothing)
-}
-.replies(manual::OK)
-.errors("`ERR syntax error`")
-.differs("Nothing is evicted.");
+pub(in crate::kv) const NO_EVICT: Spec =
+    Spec::new("client|no-evict", 3, Local(C::Client(ClientCommand::Nothing)))
+        .check(check_switch)
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "ON | OFF",
+            "Set client eviction mode for the current connection; has no effect",
+            help::OK,
+        )
+        .since("7.0.0")
+        .errors("`ERR syntax error`")
+        .differs("Nothing is evicted.");
 
-/// `CLIENT NO-TOUCH`
-pub(in crate::kv) const NO_TOUCH: Spec = Command {
-    arity: 3,
-    flags: NOSCRIPT_LOADING_STALE,
-    since: "7.2.0",
-    summary: "Set whether this connection updates key access times; has no effect",
-    usage: "ON | OFF",
-    ..row("client|no-touch", check_switch, ClientCommand::Nothing)
-}
-.replies(manual::OK)
-.errors("`ERR syntax error`")
-.differs("Access times are not tracked.");
+pub(in crate::kv) const NO_TOUCH: Spec =
+    Spec::new("client|no-touch", 3, Local(C::Client(ClientCommand::Nothing)))
+        .check(check_switch)
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc(
+            "ON | OFF",
+            "Set whether this connection updates key access times; has no effect",
+            help::OK,
+        )
+        .since("7.2.0")
+        .errors("`ERR syntax error`")
+        .differs("Access times are not tracked.");
 
-/// `CLIENT GETREDIR`
-pub(in crate::kv) const GETREDIR: Spec = Command {
-    arity: 2,
-    flags: NOSCRIPT_LOADING_STALE,
-    since: "6.0.0",
-    summary: "Get tracking notifications redirection client ID if any",
-    ..row("client|getredir", |_| Ok(()), ClientCommand::GetRedir)
-}
-.replies(
+pub(in crate::kv) const GETREDIR: Spec = Spec::new(
+    "client|getredir",
+    2,
+    Local(C::Client(ClientCommand::GetRedir)),
+)
+.group(Group::Connection)
+.with(&[Flags::LOCAL])
+.doc(
+    "",
+    "Get tracking notifications redirection client ID if any",
     "The ID of the client that receives invalidations; 0 if not redirected, -1 if tracking is \
          off.",
-);
+)
+.since("6.0.0");
 
-/// `CLIENT TRACKINGINFO`
-pub(in crate::kv) const TRACKINGINFO: Spec = Command {
-    arity: 2,
-    flags: NOSCRIPT_LOADING_STALE,
-    since: "6.2.0",
-    summary: "Return information about server assisted client side caching for the connection",
-    ..row("client|trackinginfo", |_| Ok(()), ClientCommand::TrackingInfo)
-}
-.replies("A map of flags, redirection and prefixes.");
+pub(in crate::kv) const TRACKINGINFO: Spec =
+    Spec::new("client|trackinginfo", 2, Local(C::Client(ClientCommand::TrackingInfo)))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc(
+            "",
+            "Return information about server assisted client side caching for the connection",
+            "A map of flags, redirection and prefixes.",
+        )
+        .since("6.2.0");
 
-/// `CLIENT CAPA`
-pub(in crate::kv) const CAPA: Spec = Command {
-    arity: -3,
-    flags: NOSCRIPT_LOADING_STALE,
-    since: "0.1.0",
-    summary: "Declare client capabilities; redirect enables redirection to the leader",
-    usage: "capability [capability ...]",
-    ..row("client|capa", |_| Ok(()), ClientCommand::Capa)
-}
-.replies(manual::OK)
-.differs(
-    "A Valkey command. With `redirect`, a non-leader returns `REDIRECT host:port` for this \
+pub(in crate::kv) const CAPA: Spec =
+    Spec::new("client|capa", -3, Local(C::Client(ClientCommand::Capa)))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc(
+            "capability [capability ...]",
+            "Declare client capabilities; redirect enables redirection to the leader",
+            help::OK,
+        )
+        .since("0.1.0")
+        .differs(
+            "A Valkey command. With `redirect`, a non-leader returns `REDIRECT host:port` for this \
          connection's key commands; after READONLY, only for writes.",
-);
+        );
 
 /// Whether a CLIENT CAPA names `redirect`. What is unknown is passed over, as in Valkey.
 pub fn redirects(args: Args<'_>) -> bool {
-    args.iter().skip(2).any(|word| is(word, b"redirect"))
-}
-
-fn is(word: &[u8], name: &[u8]) -> bool {
-    word.eq_ignore_ascii_case(name)
+    args.iter().skip(2).any(|word| is(word, "redirect"))
 }
 
 fn check_switch(args: Args<'_>) -> Result<(), CommandError> {
     let word = args.get(2).unwrap_or_default();
-    if is(word, b"on") || is(word, b"off") { Ok(()) } else { Err(CommandError::Syntax) }
+    if is(word, "on") || is(word, "off") { Ok(()) } else { Err(CommandError::Syntax) }
 }
 
 /// Redis's kinds of clients.
@@ -223,11 +195,11 @@ pub enum ClientKind {
 }
 
 fn kind(word: &[u8]) -> Result<ClientKind, CommandError> {
-    if is(word, b"normal") {
+    if is(word, "normal") {
         Ok(ClientKind::Normal)
-    } else if is(word, b"master") || is(word, b"replica") || is(word, b"slave") {
+    } else if is(word, "master") || is(word, "replica") || is(word, "slave") {
         Ok(ClientKind::Peer)
-    } else if is(word, b"pubsub") {
+    } else if is(word, "pubsub") {
         Ok(ClientKind::PubSub)
     } else {
         Err(CommandError::ClientType(escape_echo(word, limits::ECHO_BYTES)))
@@ -252,8 +224,8 @@ pub enum List {
 pub fn list(args: Args<'_>) -> Result<List, CommandError> {
     match (args.len(), args.get(2), args.get(3)) {
         (2, ..) => Ok(List::All),
-        (4, Some(word), Some(name)) if is(word, b"type") => kind(name).map(List::Kind),
-        (_, Some(word), Some(_)) if is(word, b"id") => {
+        (4, Some(word), Some(name)) if is(word, "type") => kind(name).map(List::Kind),
+        (_, Some(word), Some(_)) if is(word, "id") => {
             // Nobody has a number below 1; asking for one is no error, as in Redis.
             let id = |word| parse_integer(word).ok_or(CommandError::ClientId);
             let ids: Result<Vec<i64>, _> = args.iter().skip(3).map(id).collect();
@@ -293,20 +265,20 @@ pub fn kill(args: Args<'_>) -> Result<Kill<'_>, CommandError> {
     let mut words = args.iter().skip(2);
     while let Some(filter) = words.next() {
         let value = words.next().ok_or(CommandError::Syntax)?;
-        if is(filter, b"id") {
+        if is(filter, "id") {
             let id = parse_integer(value).and_then(|id| u64::try_from(id).ok());
             kill.id = Some(id.filter(|id| *id > 0).ok_or(CommandError::ClientIdPositive)?);
-        } else if is(filter, b"type") {
+        } else if is(filter, "type") {
             kill.kind = Some(kind(value)?);
-        } else if is(filter, b"addr") {
+        } else if is(filter, "addr") {
             kill.address = Some(value);
-        } else if is(filter, b"laddr") {
+        } else if is(filter, "laddr") {
             kill.local_address = Some(value);
-        } else if is(filter, b"user") {
+        } else if is(filter, "user") {
             // The node applies this filter, because it knows the users.
-        } else if is(filter, b"skipme") && is(value, b"yes") {
+        } else if is(filter, "skipme") && is(value, "yes") {
             kill.includes_self = false;
-        } else if is(filter, b"skipme") && is(value, b"no") {
+        } else if is(filter, "skipme") && is(value, "no") {
             kill.includes_self = true;
         } else {
             return Err(CommandError::Syntax);
@@ -331,8 +303,8 @@ pub enum Paused {
 pub fn pause(args: Args<'_>) -> Result<(u64, Paused), CommandError> {
     let whom = match (args.len(), args.get(3)) {
         (3, _) => Paused::All,
-        (4, Some(word)) if is(word, b"all") => Paused::All,
-        (4, Some(word)) if is(word, b"write") => Paused::Writes,
+        (4, Some(word)) if is(word, "all") => Paused::All,
+        (4, Some(word)) if is(word, "write") => Paused::Writes,
         (4, _) => return Err(CommandError::PauseMode),
         _ => return Err(CommandError::subcommand_syntax(args, "CLIENT")),
     };
@@ -357,11 +329,11 @@ pub enum ReplyMode {
 /// Any other word.
 pub fn reply_mode(args: Args<'_>) -> Result<ReplyMode, CommandError> {
     let word = args.get(2).unwrap_or_default();
-    if is(word, b"on") {
+    if is(word, "on") {
         Ok(ReplyMode::On)
-    } else if is(word, b"off") {
+    } else if is(word, "off") {
         Ok(ReplyMode::Off)
-    } else if is(word, b"skip") {
+    } else if is(word, "skip") {
         Ok(ReplyMode::Skip)
     } else {
         Err(CommandError::Syntax)
@@ -375,8 +347,8 @@ pub fn reply_mode(args: Args<'_>) -> Result<ReplyMode, CommandError> {
 pub fn unblock(args: Args<'_>) -> Result<(i64, bool), CommandError> {
     let is_error = match (args.len(), args.get(3)) {
         (3, _) => false,
-        (4, Some(word)) if is(word, b"timeout") => false,
-        (4, Some(word)) if is(word, b"error") => true,
+        (4, Some(word)) if is(word, "timeout") => false,
+        (4, Some(word)) if is(word, "error") => true,
         (4, _) => return Err(CommandError::UnblockReason),
         _ => return Err(CommandError::subcommand_syntax(args, "CLIENT")),
     };

@@ -3,186 +3,136 @@
 //! Any node serves any client, so discovery only saves a hop. With `redirect = "moved"`, CLUSTER
 //! reports the leader as master of all slots. SENTINEL reports it in any configuration.
 
-use super::connection::{ADMIN, LOADING_STALE};
-use crate::kv::commands::{
-    Command, ConnectionCommand, Group, Handler, ROW, Spec, commands_of, manual,
-};
-use crate::proto::args::Args;
+pub use crate::kv::dispatch::ClusterCommand;
+use crate::kv::dispatch::ConnectionCommand as C;
+use crate::kv::dispatch::prelude::*;
 
 /// How many hash slots Redis Cluster has.
 pub const SLOTS: u16 = 16_384;
 
-/// Which of them it is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ClusterCommand {
-    /// `CLUSTER INFO`
-    Info,
-    /// `CLUSTER MYID`
-    MyId,
-    /// `CLUSTER NODES`
-    Nodes,
-    /// `CLUSTER SLOTS`
-    Slots,
-    /// `CLUSTER SHARDS`
-    Shards,
-    /// `CLUSTER KEYSLOT key`
-    KeySlot,
-    /// `SENTINEL GET-MASTER-ADDR-BY-NAME name`
-    MasterAddress,
-    /// `SENTINEL MASTERS`
-    Masters,
-    /// `SENTINEL MASTER name`
-    Master,
-    /// `SENTINEL REPLICAS name`, `SENTINEL SLAVES name`
-    Replicas,
-    /// `SENTINEL SENTINELS name`
-    Sentinels,
-}
-
-impl ClusterCommand {
-    /// Whether it is one of CLUSTER's, which are refused where no client is redirected.
-    pub fn is_cluster(self) -> bool {
-        use ClusterCommand as C;
-        matches!(self, C::Info | C::MyId | C::Nodes | C::Slots | C::Shards | C::KeySlot)
-    }
-}
-
-const fn row(name: &'static str, arity: i32, command: ClusterCommand) -> Command {
-    let command = ConnectionCommand::Cluster(command);
-    let handler = Handler::Connection { check: |_: Args<'_>| Ok(()), command };
-    Command { name, arity, handler, group: Group::Cluster, flags: LOADING_STALE, ..ROW }
-}
-
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "cluster",
-        arity: -2,
-        group: Group::Cluster,
-        since: "3.0.0",
-        complexity: "Depends on subcommand.",
-        summary: "A container for cluster commands",
-        subcommands: commands_of!(CLUSTER),
-        ..ROW
-    }
-    .spec()
-    .subcommands(CLUSTER),
-    Command {
-        name: "sentinel",
-        arity: -2,
-        group: Group::Sentinel,
-        since: "2.8.4",
-        complexity: "Depends on subcommand.",
-        summary: "A container for Sentinel commands, for leader discovery",
-        subcommands: commands_of!(SENTINEL),
-        ..ROW
-    }
-    .spec()
-    .subcommands(SENTINEL),
+    Spec::new("cluster", -2, Container)
+        .group(Group::Cluster)
+        .subcommands(CLUSTER)
+        .doc("", "A container for cluster commands", "")
+        .since("3.0.0"),
+    Spec::new("sentinel", -2, Container)
+        .group(Group::Sentinel)
+        .subcommands(SENTINEL)
+        .doc("", "A container for Sentinel commands, for leader discovery", "")
+        .since("2.8.4"),
 ];
 
 const CLUSTER: &[Spec] = &[
-    Command {
-        since: "3.0.0",
-        summary: "Get the cluster state in Redis Cluster format",
-        ..row("cluster|info", 2, ClusterCommand::Info)
-    }
-    .replies("`name:value` lines.")
-    .errors(manual::CLUSTER_OFF)
-    .differs(manual::ONE_SHARD),
-    Command {
-        since: "3.0.0",
-        summary: "Return this node's ID in Redis Cluster format",
-        ..row("cluster|myid", 2, ClusterCommand::MyId)
-    }
-    .replies("Forty hexadecimal digits.")
-    .errors(manual::CLUSTER_OFF),
-    Command {
-        since: "3.0.0",
-        complexity: "O(N) where N is the total number of nodes",
-        summary: "List the members, with the leader as master of all slots",
-        ..row("cluster|nodes", 2, ClusterCommand::Nodes)
-    }
-    .replies("A line for each member.")
-    .errors(manual::CLUSTER_OFF)
-    .differs(manual::ONE_SHARD),
-    Command {
-        since: "3.0.0",
-        complexity: "O(N) where N is the total number of nodes",
-        summary: "Get the slot assignment; the leader owns all slots",
-        tips: &["nondeterministic_output"],
-        ..row("cluster|slots", 2, ClusterCommand::Slots)
-    }
-    .replies("One slot range, listing the leader first and then the other members.")
-    .errors(manual::CLUSTER_OFF)
-    .differs(manual::ONE_SHARD),
-    Command {
-        since: "7.0.0",
-        complexity: "O(N) where N is the total number of nodes",
-        summary: "Get the slots and nodes of the only shard",
-        tips: &["nondeterministic_output"],
-        ..row("cluster|shards", 2, ClusterCommand::Shards)
-    }
-    .replies("One shard.")
-    .errors(manual::CLUSTER_OFF)
-    .differs(manual::ONE_SHARD),
-    Command {
-        since: "3.0.0",
-        complexity: "O(N) where N is the number of bytes in the key",
-        summary: "Returns the hash slot of the specified key",
-        usage: "key",
-        ..row("cluster|keyslot", 3, ClusterCommand::KeySlot)
-    }
-    .replies("The key's slot.")
-    .errors(manual::CLUSTER_OFF),
+    Spec::new("cluster|info", 2, Local(C::Cluster(ClusterCommand::Info)))
+        .group(Group::Cluster)
+        .with(&[Flags::LOADING, Flags::STALE])
+        .doc("", "Get the cluster state in Redis Cluster format", "`name:value` lines.")
+        .since("3.0.0")
+        .errors(help::CLUSTER_OFF)
+        .differs(help::ONE_SHARD),
+    Spec::new("cluster|myid", 2, Local(C::Cluster(ClusterCommand::MyId)))
+        .group(Group::Cluster)
+        .with(&[Flags::LOADING, Flags::STALE])
+        .doc("", "Return this node's ID in Redis Cluster format", "Forty hexadecimal digits.")
+        .since("3.0.0")
+        .errors(help::CLUSTER_OFF),
+    Spec::new("cluster|nodes", 2, Local(C::Cluster(ClusterCommand::Nodes)))
+        .group(Group::Cluster)
+        .with(&[Flags::LOADING, Flags::STALE])
+        .doc(
+            "",
+            "List the members, with the leader as master of all slots",
+            "A line for each member.",
+        )
+        .complexity("O(N) where N is the total number of nodes")
+        .since("3.0.0")
+        .errors(help::CLUSTER_OFF)
+        .differs(help::ONE_SHARD),
+    Spec::new("cluster|slots", 2, Local(C::Cluster(ClusterCommand::Slots)))
+        .group(Group::Cluster)
+        .with(&[Flags::LOADING, Flags::STALE])
+        .doc(
+            "",
+            "Get the slot assignment; the leader owns all slots",
+            "One slot range, listing the leader first and then the other members.",
+        )
+        .complexity("O(N) where N is the total number of nodes")
+        .since("3.0.0")
+        .tips(&["nondeterministic_output"])
+        .errors(help::CLUSTER_OFF)
+        .differs(help::ONE_SHARD),
+    Spec::new("cluster|shards", 2, Local(C::Cluster(ClusterCommand::Shards)))
+        .group(Group::Cluster)
+        .with(&[Flags::LOADING, Flags::STALE])
+        .doc("", "Get the slots and nodes of the only shard", "One shard.")
+        .complexity("O(N) where N is the total number of nodes")
+        .since("7.0.0")
+        .tips(&["nondeterministic_output"])
+        .errors(help::CLUSTER_OFF)
+        .differs(help::ONE_SHARD),
+    Spec::new("cluster|keyslot", 3, Local(C::Cluster(ClusterCommand::KeySlot)))
+        .group(Group::Cluster)
+        .with(&[Flags::LOADING, Flags::STALE])
+        .doc("key", "Returns the hash slot of the specified key", "The key's slot.")
+        .complexity("O(N) where N is the number of bytes in the key")
+        .since("3.0.0")
+        .errors(help::CLUSTER_OFF),
 ];
 
-const fn sentinel(name: &'static str, arity: i32, command: ClusterCommand) -> Command {
-    let usage = if arity == 3 { "master-name" } else { "" };
-    let since = "2.8.4";
-    Command { group: Group::Sentinel, flags: ADMIN, usage, since, ..row(name, arity, command) }
-}
-
 const SENTINEL: &[Spec] = &[
-    Command {
-        summary: "Get the leader's client address, given the cluster name",
-        ..sentinel("sentinel|get-master-addr-by-name", 3, ClusterCommand::MasterAddress)
-    }
-    .replies("The leader's host and port, or nil.")
-    .differs(manual::ANY_NODE_IS_SENTINEL),
-    Command {
-        summary: "Show the leader as the only monitored master",
-        ..sentinel("sentinel|masters", 2, ClusterCommand::Masters)
-    }
-    .replies("An array of one map.")
-    .differs(manual::ANY_NODE_IS_SENTINEL),
-    Command {
-        summary: "Show the leader",
-        ..sentinel("sentinel|master", 3, ClusterCommand::Master)
-    }
-    .replies("A map.")
-    .errors("`ERR No such master with that name`")
-    .differs(manual::ANY_NODE_IS_SENTINEL),
-    Command {
-        summary: "Show the members other than the leader",
-        ..sentinel("sentinel|replicas", 3, ClusterCommand::Replicas)
-    }
-    .replies("An array of maps.")
-    .errors("`ERR No such master with that name`")
-    .differs(manual::ANY_NODE_IS_SENTINEL),
-    Command {
-        summary: "Show the members other than the leader",
-        ..sentinel("sentinel|slaves", 3, ClusterCommand::Replicas)
-    }
-    .replies("As SENTINEL REPLICAS.")
-    .errors("`ERR No such master with that name`")
-    .differs(manual::ANY_NODE_IS_SENTINEL),
-    Command {
-        summary: "Show the other members, which also act as Sentinels",
-        ..sentinel("sentinel|sentinels", 3, ClusterCommand::Sentinels)
-    }
-    .replies("An array of maps.")
-    .errors("`ERR No such master with that name`")
-    .differs(manual::ANY_NODE_IS_SENTINEL),
+    Spec::new(
+        "sentinel|get-master-addr-by-name",
+        3,
+        Local(C::Cluster(ClusterCommand::MasterAddress)),
+    )
+    .group(Group::Sentinel)
+    .with(&[Flags::LOCAL, Flags::ADMIN])
+    .doc(
+        "master-name",
+        "Get the leader's client address, given the cluster name",
+        "The leader's host and port, or nil.",
+    )
+    .since("2.8.4")
+    .differs(help::ANY_NODE_IS_SENTINEL),
+    Spec::new("sentinel|masters", 2, Local(C::Cluster(ClusterCommand::Masters)))
+        .group(Group::Sentinel)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "Show the leader as the only monitored master", "An array of one map.")
+        .since("2.8.4")
+        .differs(help::ANY_NODE_IS_SENTINEL),
+    Spec::new("sentinel|master", 3, Local(C::Cluster(ClusterCommand::Master)))
+        .group(Group::Sentinel)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("master-name", "Show the leader", "A map.")
+        .since("2.8.4")
+        .errors("`ERR No such master with that name`")
+        .differs(help::ANY_NODE_IS_SENTINEL),
+    Spec::new("sentinel|replicas", 3, Local(C::Cluster(ClusterCommand::Replicas)))
+        .group(Group::Sentinel)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("master-name", "Show the members other than the leader", "An array of maps.")
+        .since("2.8.4")
+        .errors("`ERR No such master with that name`")
+        .differs(help::ANY_NODE_IS_SENTINEL),
+    Spec::new("sentinel|slaves", 3, Local(C::Cluster(ClusterCommand::Replicas)))
+        .group(Group::Sentinel)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("master-name", "Show the members other than the leader", "As SENTINEL REPLICAS.")
+        .since("2.8.4")
+        .errors("`ERR No such master with that name`")
+        .differs(help::ANY_NODE_IS_SENTINEL),
+    Spec::new("sentinel|sentinels", 3, Local(C::Cluster(ClusterCommand::Sentinels)))
+        .group(Group::Sentinel)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "master-name",
+            "Show the other members, which also act as Sentinels",
+            "An array of maps.",
+        )
+        .since("2.8.4")
+        .errors("`ERR No such master with that name`")
+        .differs(help::ANY_NODE_IS_SENTINEL),
 ];
 
 /// A key's hash slot in Redis Cluster: CRC16 (XMODEM) of the key, or of what stands between the

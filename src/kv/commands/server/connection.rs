@@ -3,301 +3,205 @@
 //! The node handles these commands itself. They never enter the log, so they have no log code.
 
 use super::{clients, export, general, membership, tracking};
-use crate::kv::commands::{
-    Command, ConnectionCommand, Extension, Flags, Group, Handler, ROW, Spec, commands_of, manual,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::dispatch::{ConnectionCommand as C, Extension, Handler::Extended};
+use crate::kv::glob;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Protocol, escape_echo};
 
-pub(in crate::kv) const LOADING_STALE: Flags = Flags::LOADING.and(Flags::STALE);
-const LOADING_STALE_FAST: Flags = LOADING_STALE.and(Flags::FAST);
-pub(in crate::kv) const NOSCRIPT_LOADING_STALE: Flags = LOADING_STALE.and(Flags::NOSCRIPT);
-pub(in crate::kv) const ADMIN: Flags = NOSCRIPT_LOADING_STALE.and(Flags::ADMIN);
-/// What may be sent at any moment of a connection's life.
-const ALWAYS: Flags =
-    NOSCRIPT_LOADING_STALE.and(Flags::FAST).and(Flags::NO_AUTH).and(Flags::ALLOW_BUSY);
-
-/// A command whose arguments are always right once their number is.
-const fn plain(command: ConnectionCommand) -> Handler {
-    Handler::Connection { check: |_| Ok(()), command }
-}
-
-const CONNECTION: Command = Command { group: Group::Connection, ..ROW };
-const SERVER: Command = Command { group: Group::Server, flags: LOADING_STALE, ..ROW };
-const CLIENT: Command = Command { flags: NOSCRIPT_LOADING_STALE, arity: 2, ..CONNECTION };
-const COMMAND: Command = Command { flags: LOADING_STALE.and(Flags::CATEGORY_CONNECTION), ..SERVER };
-const RAFT: Command =
-    Command { group: Group::Raft, flags: NOSCRIPT_LOADING_STALE, arity: 2, since: "0.1.0", ..ROW };
-
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "ping",
-        arity: -1,
-        flags: Flags::FAST,
-        summary: "Ping the server",
-        usage: "[message]",
-        tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        handler: Handler::Connection { check: check_ping, command: ConnectionCommand::Ping },
-        ..CONNECTION
-    }
-    .replies("`PONG`, or the message.")
-    .differs("Succeeds even without a leader. Use RAFT HEALTH to check write availability."),
-    Command {
-        name: "echo",
-        arity: 2,
-        flags: LOADING_STALE_FAST,
-        summary: "Echo the given string",
-        usage: "message",
-        handler: plain(ConnectionCommand::Echo),
-        ..CONNECTION
-    }
-    .replies("The message."),
-    Command {
-        name: "quit",
-        arity: -1,
-        flags: ALWAYS,
-        summary: "Close the connection",
-        handler: plain(ConnectionCommand::Quit),
-        ..CONNECTION
-    }
-    .replies("`OK`, and the connection is closed."),
-    Command {
-        name: "select",
-        arity: 2,
-        flags: LOADING_STALE_FAST,
-        summary: "Change the selected database for the current connection",
-        usage: "index",
-        handler: Handler::Connection { check: check_select, command: ConnectionCommand::Select },
-        ..CONNECTION
-    }
-    .replies(manual::OK)
-    .errors("`ERR DB index is out of range`")
-    .differs("There are always 16 databases, numbered 0 to 15."),
-    Command {
-        name: "hello",
-        arity: -1,
-        flags: ALWAYS,
-        since: "6.0.0",
-        summary: "Handshake with Redis",
-        usage: "[protover [AUTH username password] [SETNAME clientname]]",
-        handler: Handler::Connection {
-            check: |args| hello(args).map(drop),
-            command: ConnectionCommand::Hello,
-        },
-        ..CONNECTION
-    }
-    .replies("A map that describes the server.")
-    .errors(
-        "`NOPROTO unsupported protocol version`, `WRONGPASS ...`, `ERR Syntax error in HELLO \
-         option '...'`",
-    )
-    .differs("AUTH checks the ACL users, which are replicated to all nodes."),
-    Command {
-        name: "command",
-        arity: -1,
-        since: "2.8.13",
-        complexity: "O(N) where N is the total number of Redis commands",
-        summary: "Get array of Redis command details",
-        tips: &["nondeterministic_output_order"],
-        subcommands: commands_of!(COMMAND_SUBCOMMANDS),
-        handler: plain(ConnectionCommand::Command),
-        ..COMMAND
-    }
-    .replies("An array of each command's fields.")
-    .subcommands(COMMAND_SUBCOMMANDS),
-    Command {
-        name: "client",
-        arity: -2,
-        flags: Flags::NONE,
-        since: "2.4.0",
-        complexity: "Depends on subcommand.",
-        summary: "A container for client connection commands",
-        subcommands: commands_of!(CLIENT_SUBCOMMANDS),
-        group: Group::Connection,
-        ..ROW
-    }
-    .spec()
-    .subcommands(CLIENT_SUBCOMMANDS),
-    Command {
-        name: "info",
-        arity: -1,
-        flags: LOADING_STALE.and(Flags::CATEGORY_DANGEROUS),
-        summary: "Get information and statistics about the server",
-        usage: "[section ...]",
-        tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-        handler: plain(ConnectionCommand::Info),
-        ..SERVER
-    }
-    .replies("Text in sections.")
-    .differs(
-        "Includes only the fields that apply to raftkv, plus a `raft` section. `latencystats` \
-         reports each command's p50, p99 and p99.9 as upper bounds of its LATENCY HISTOGRAM \
-         buckets.",
-    ),
-    Command {
-        name: "config",
-        arity: -2,
-        flags: Flags::NONE,
-        since: "2.0.0",
-        complexity: "Depends on subcommand.",
-        summary: "A container for server configuration commands",
-        subcommands: commands_of!(CONFIG_SUBCOMMANDS),
-        ..SERVER
-    }
-    .spec()
-    .subcommands(CONFIG_SUBCOMMANDS),
-    Command {
-        name: "role",
-        flags: NOSCRIPT_LOADING_STALE
-            .and(Flags::FAST)
-            .and(Flags::CATEGORY_ADMIN)
-            .and(Flags::CATEGORY_DANGEROUS),
-        since: "2.8.12",
-        summary: "Return the role of the instance in the context of replication",
-        handler: plain(ConnectionCommand::Role),
-        ..SERVER
-    }
-    .replies("As in Redis, with the leader as master and the other members as replicas.")
-    .differs("The offset is a log index."),
-    Command {
-        name: "readonly",
-        flags: LOADING_STALE_FAST.and(Flags::CATEGORY_CONNECTION),
-        group: Group::Cluster,
-        since: "3.0.0",
-        summary: "Enable stale local reads on this connection; writes are still allowed",
-        handler: plain(ConnectionCommand::ReadOnly),
-        ..ROW
-    }
-    .replies("`OK`; the connection now reads this node's local state.")
-    .differs("Writes are still allowed."),
-    Command {
-        name: "readwrite",
-        flags: LOADING_STALE_FAST.and(Flags::CATEGORY_CONNECTION),
-        group: Group::Cluster,
-        since: "3.0.0",
-        summary: "Restore linearizable reads on this connection",
-        handler: plain(ConnectionCommand::ReadWrite),
-        ..ROW
-    }
-    .replies("`OK`; reads are linearizable again."),
-    Command {
-        name: "raft",
-        arity: -2,
-        flags: Flags::NONE,
-        complexity: "Depends on subcommand.",
-        summary: "A container for Raft commands",
-        subcommands: commands_of!(RAFT_SUBCOMMANDS),
-        ..RAFT
-    }
-    .spec()
-    .subcommands(RAFT_SUBCOMMANDS),
+    Spec::new("ping", -1, Local(C::Ping))
+        .check(check_ping)
+        .group(Group::Connection)
+        .with(&[Flags::FAST])
+        .marked(Trait::InScripts)
+        .marked(Trait::UnrestrictedOverHttp)
+        .doc("[message]", "Ping the server", "`PONG`, or the message.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .differs("Succeeds even without a leader. Use RAFT HEALTH to check write availability."),
+    Spec::new("echo", 2, Local(C::Echo))
+        .group(Group::Connection)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::FAST])
+        .marked(Trait::InScripts)
+        .doc("message", "Echo the given string", "The message."),
+    Spec::new("quit", -1, Local(C::Quit))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY])
+        .doc("", "Close the connection", "`OK`, and the connection is closed."),
+    Spec::new("select", 2, Local(C::Select))
+        .check(check_select)
+        .group(Group::Connection)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::FAST])
+        .marked(Trait::InScripts)
+        .newer_form(SET_3, |args| args.get(1) != Some(b"0"))
+        .doc("index", "Change the selected database for the current connection", help::OK)
+        .errors("`ERR DB index is out of range`")
+        .differs("There are always 16 databases, numbered 0 to 15."),
+    Spec::new("hello", -1, Local(C::Hello))
+        .check(|args| hello(args).map(drop))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY])
+        .doc(
+            "[protover [AUTH username password] [SETNAME clientname]]",
+            "Handshake with Redis",
+            "A map that describes the server.",
+        )
+        .since("6.0.0")
+        .errors(
+            "`NOPROTO unsupported protocol version`, `WRONGPASS ...`, `ERR Syntax error in HELLO \
+             option '...'`",
+        )
+        .differs("AUTH checks the ACL users, which are replicated to all nodes."),
+    Spec::new("command", -1, Local(C::Command))
+        .group(Group::Server)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
+        .subcommands(COMMAND_SUBCOMMANDS)
+        .doc("", "Get array of Redis command details", "An array of each command's fields.")
+        .complexity("O(N) where N is the total number of Redis commands")
+        .since("2.8.13")
+        .tips(&["nondeterministic_output_order"]),
+    Spec::new("client", -2, Container)
+        .group(Group::Connection)
+        .subcommands(CLIENT_SUBCOMMANDS)
+        .doc("", "A container for client connection commands", "")
+        .since("2.4.0"),
+    Spec::new("info", -1, Local(C::Info))
+        .group(Group::Server)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_DANGEROUS])
+        .doc(
+            "[section ...]",
+            "Get information and statistics about the server",
+            "Text in sections.",
+        )
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+        .differs(
+            "Includes only the fields that apply to raftkv, plus a `raft` section. `latencystats` \
+             reports each command's p50, p99 and p99.9 as upper bounds of its LATENCY HISTOGRAM \
+             buckets.",
+        ),
+    Spec::new("config", -2, Container)
+        .group(Group::Server)
+        .subcommands(CONFIG_SUBCOMMANDS)
+        .doc("", "A container for server configuration commands", "")
+        .since("2.0.0"),
+    Spec::new("role", 1, Local(C::Role))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::FAST, Flags::CATEGORY_ADMIN, Flags::CATEGORY_DANGEROUS])
+        .doc(
+            "",
+            "Return the role of the instance in the context of replication",
+            "As in Redis, with the leader as master and the other members as replicas.",
+        )
+        .since("2.8.12")
+        .differs("The offset is a log index."),
+    Spec::new("readonly", 1, Local(C::ReadOnly))
+        .group(Group::Cluster)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::FAST, Flags::CATEGORY_CONNECTION])
+        .doc(
+            "",
+            "Enable stale local reads on this connection; writes are still allowed",
+            "`OK`; the connection now reads this node's local state.",
+        )
+        .since("3.0.0")
+        .differs("Writes are still allowed."),
+    Spec::new("readwrite", 1, Local(C::ReadWrite))
+        .group(Group::Cluster)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::FAST, Flags::CATEGORY_CONNECTION])
+        .doc(
+            "",
+            "Restore linearizable reads on this connection",
+            "`OK`; reads are linearizable again.",
+        )
+        .since("3.0.0"),
+    Spec::new("raft", -2, Container)
+        .group(Group::Raft)
+        .subcommands(RAFT_SUBCOMMANDS)
+        .doc("", "A container for Raft commands", "")
+        .since("0.1.0"),
 ];
 
 const COMMAND_SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "command|info",
-        arity: -2,
-        since: "2.8.13",
-        complexity: "O(N) where N is the number of commands to look up",
-        summary: "Get array of specific Redis command details, or all when no argument is given.",
-        usage: "[command-name ...]",
-        tips: &["nondeterministic_output_order"],
-        handler: Handler::Connection {
-            check: crate::kv::commands::introspection::check_names,
-            command: ConnectionCommand::CommandInfo,
-        },
-        ..COMMAND
-    }
-    .replies("An array of each command's fields, with nil for unknown commands.")
-    .errors("`ERR too many command names`"),
-    Command {
-        name: "command|getkeys",
-        arity: -4,
-        since: "2.8.13",
-        complexity: "O(N) where N is the number of arguments to the command",
-        summary: "Extract keys given a full Redis command",
-        usage: "command [arg ...]",
-        handler: plain(ConnectionCommand::CommandGetKeys),
-        ..COMMAND
-    }
-    .replies("An array of keys.")
-    .errors("`ERR Invalid command specified`, `ERR The command has no key arguments`"),
-    Command {
-        name: "command|count",
-        arity: 2,
-        since: "2.8.13",
-        summary: "Get total number of Redis commands",
-        handler: plain(ConnectionCommand::CommandCount),
-        ..COMMAND
-    }
-    .replies("The number of commands."),
-    Command {
-        name: "command|list",
-        arity: -2,
-        since: "7.0.0",
-        complexity: "O(N) where N is the total number of Redis commands",
-        summary: "Get an array of Redis command names",
-        usage: "[FILTERBY ACLCAT category | FILTERBY PATTERN pattern]",
-        tips: &["nondeterministic_output_order"],
-        handler: Handler::Connection {
-            check: crate::kv::commands::introspection::check_list,
-            command: ConnectionCommand::CommandList,
-        },
-        ..COMMAND
-    }
-    .replies("An array of names.")
-    .errors("`ERR syntax error`, `ERR the pattern is longer than 1024 bytes`"),
-    Command {
-        name: "command|docs",
-        arity: -2,
-        since: "7.0.0",
-        complexity: "O(N) where N is the number of commands to look up",
-        summary: "Get array of specific Redis command documentation",
-        usage: "[command-name ...]",
-        tips: &["nondeterministic_output_order"],
-        handler: Handler::Connection {
-            check: crate::kv::commands::introspection::check_names,
-            command: ConnectionCommand::CommandDocs,
-        },
-        ..COMMAND
-    }
-    .replies("A map from names to documentation.")
-    .errors("`ERR too many command names`")
-    .differs("A bracketed group is shown as one argument."),
+    Spec::new("command|info", -2, Local(C::CommandInfo))
+        .group(Group::Server)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
+        .marked(Trait::NamesCommands)
+        .doc(
+            "[command-name ...]",
+            "Get array of specific Redis command details, or all when no argument is given.",
+            "An array of each command's fields, with nil for unknown commands.",
+        )
+        .complexity("O(N) where N is the number of commands to look up")
+        .since("2.8.13")
+        .tips(&["nondeterministic_output_order"])
+        .errors("`ERR too many command names`"),
+    Spec::new("command|getkeys", -4, Local(C::CommandGetKeys))
+        .group(Group::Server)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
+        .doc("command [arg ...]", "Extract keys given a full Redis command", "An array of keys.")
+        .complexity("O(N) where N is the number of arguments to the command")
+        .since("2.8.13")
+        .errors("`ERR Invalid command specified`, `ERR The command has no key arguments`"),
+    Spec::new("command|count", 2, Local(C::CommandCount))
+        .group(Group::Server)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
+        .doc("", "Get total number of Redis commands", "The number of commands.")
+        .since("2.8.13"),
+    Spec::new("command|list", -2, Local(C::CommandList))
+        .check(check_command_list)
+        .group(Group::Server)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
+        .doc(
+            "[FILTERBY ACLCAT category | FILTERBY PATTERN pattern]",
+            "Get an array of Redis command names",
+            "An array of names.",
+        )
+        .complexity("O(N) where N is the total number of Redis commands")
+        .since("7.0.0")
+        .tips(&["nondeterministic_output_order"])
+        .errors("`ERR syntax error`, `ERR the pattern is longer than 1024 bytes`"),
+    Spec::new("command|docs", -2, Local(C::CommandDocs))
+        .group(Group::Server)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
+        .marked(Trait::NamesCommands)
+        .doc(
+            "[command-name ...]",
+            "Get array of specific Redis command documentation",
+            "A map from names to documentation.",
+        )
+        .complexity("O(N) where N is the number of commands to look up")
+        .since("7.0.0")
+        .tips(&["nondeterministic_output_order"])
+        .errors("`ERR too many command names`")
+        .differs("A bracketed group is shown as one argument."),
 ];
 
 const CONFIG_SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "config|get",
-        arity: -3,
-        flags: ADMIN,
-        since: "2.0.0",
-        complexity: "O(N) when N is the number of configuration parameters provided",
-        summary: "Get the values of configuration parameters",
-        usage: "parameter [parameter ...]",
-        handler: Handler::Connection {
-            check: |args| match args.encoded().len() <= limits::ADMIN_BYTES {
-                true => Ok(()),
-                false => Err(CommandError::RequestTooLong),
-            },
-            command: ConnectionCommand::ConfigGet,
-        },
-        ..SERVER
-    }
-    .replies("A map of parameters.")
-    .errors("`ERR the request is longer than 8192 bytes`")
-    .differs(
-        "Of Redis's parameters, only the few that clients and test harnesses request are \
-         supported.",
-    ),
+    Spec::new("config|get", -3, Local(C::ConfigGet))
+        .check(|args| match args.encoded().len() <= limits::ADMIN_BYTES {
+            true => Ok(()),
+            false => Err(CommandError::RequestTooLong),
+        })
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "parameter [parameter ...]",
+            "Get the values of configuration parameters",
+            "A map of parameters.",
+        )
+        .complexity("O(N) when N is the number of configuration parameters provided")
+        .since("2.0.0")
+        .errors("`ERR the request is longer than 8192 bytes`")
+        .differs(
+            "Of Redis's parameters, only the few that clients and test harnesses request are \
+             supported.",
+        ),
     general::CONFIG_SET,
     general::CONFIG_RESETSTAT,
     general::CONFIG_REWRITE,
-    Spec::local("config|reload", 2, Extension::Reload)
-        .with(Flags::ADMIN)
+    Spec::new("config|reload", 2, Extended(Extension::Reload))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(
             "",
             "Reload this node's configuration and certificates",
@@ -308,60 +212,45 @@ const CONFIG_SUBCOMMANDS: &[Spec] = &[
 ];
 
 const CLIENT_SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "client|id",
-        since: "5.0.0",
-        summary: "Returns the client ID for the current connection",
-        handler: plain(ConnectionCommand::ClientId),
-        ..CLIENT
-    }
-    .replies("The connection ID.")
-    .differs("IDs are local to each node."),
-    Command {
-        name: "client|setname",
-        arity: 3,
-        since: "2.6.9",
-        summary: "Set the current connection name",
-        usage: "connection-name",
-        handler: Handler::Connection {
-            check: |args| check_name(args.get(2).unwrap_or_default(), "Client names"),
-            command: ConnectionCommand::ClientSetName,
-        },
-        ..CLIENT
-    }
-    .replies(manual::OK)
-    .errors("`ERR Client names cannot contain spaces, newlines or special characters.`"),
-    Command {
-        name: "client|getname",
-        since: "2.6.9",
-        summary: "Get the current connection name",
-        handler: plain(ConnectionCommand::ClientGetName),
-        ..CLIENT
-    }
-    .replies("The name or nil."),
-    Command {
-        name: "client|setinfo",
-        arity: 4,
-        since: "7.2.0",
-        summary: "Set client or connection specific info",
-        usage: "LIB-NAME libname | LIB-VER libver",
-        handler: Handler::Connection {
-            check: |args| client_attribute(args).map(drop),
-            command: ConnectionCommand::ClientSetInfo,
-        },
-        ..CLIENT
-    }
-    .replies(manual::OK)
-    .errors("`ERR Unrecognized option '...'`"),
-    Command {
-        name: "client|info",
-        since: "6.2.0",
-        summary: "Returns information about the current client connection.",
-        tips: &["nondeterministic_output"],
-        handler: plain(ConnectionCommand::ClientInfo),
-        ..CLIENT
-    }
-    .replies("The connection's line of CLIENT LIST."),
+    Spec::new("client|id", 2, Local(C::ClientId))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc("", "Returns the client ID for the current connection", "The connection ID.")
+        .since("5.0.0")
+        .differs("IDs are local to each node."),
+    Spec::new("client|setname", 3, Local(C::ClientSetName))
+        .check(|args| check_name(args.get(2).unwrap_or_default(), "Client names"))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc("connection-name", "Set the current connection name", help::OK)
+        .since("2.6.9")
+        .errors("`ERR Client names cannot contain spaces, newlines or special characters.`"),
+    Spec::new("client|getname", 2, Local(C::ClientGetName))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc("", "Get the current connection name", "The name or nil.")
+        .since("2.6.9"),
+    Spec::new("client|setinfo", 4, Local(C::ClientSetInfo))
+        .check(|args| client_attribute(args).map(drop))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc(
+            "LIB-NAME libname | LIB-VER libver",
+            "Set client or connection specific info",
+            help::OK,
+        )
+        .since("7.2.0")
+        .errors("`ERR Unrecognized option '...'`"),
+    Spec::new("client|info", 2, Local(C::ClientInfo))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc(
+            "",
+            "Returns information about the current client connection.",
+            "The connection's line of CLIENT LIST.",
+        )
+        .since("6.2.0")
+        .tips(&["nondeterministic_output"]),
     clients::LIST,
     clients::KILL,
     clients::PAUSE,
@@ -373,72 +262,61 @@ const CLIENT_SUBCOMMANDS: &[Spec] = &[
     clients::GETREDIR,
     clients::TRACKINGINFO,
     clients::CAPA,
-    Command {
-        name: "client|readmode",
-        arity: 3,
-        since: "0.1.0",
-        summary: "Set this connection's read mode",
-        usage: "linearizable | lease | stale",
-        handler: Handler::Connection {
-            check: |args| read_mode(args).map(drop),
-            command: ConnectionCommand::ClientReadMode,
-        },
-        ..CLIENT
-    }
-    .replies(manual::OK)
-    .errors(
-        "`ERR read mode must be one of linearizable, lease, stale`, and `ERR lease reads are \
-         off: ...` without `raft.lease = true`",
-    )
-    .differs(manual::NOT_IN_REDIS),
+    Spec::new("client|readmode", 3, Local(C::ClientReadMode))
+        .check(|args| read_mode(args).map(drop))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL])
+        .doc("linearizable | lease | stale", "Set this connection's read mode", help::OK)
+        .errors(
+            "`ERR read mode must be one of linearizable, lease, stale`, and `ERR lease reads are \
+             off: ...` without `raft.lease = true`",
+        )
+        .own(),
     tracking::TRACKING,
     tracking::CACHING,
 ];
 
 const RAFT_SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "raft|info",
-        summary: "Show this node's Raft state as name:value lines",
-        handler: plain(ConnectionCommand::RaftInfo),
-        ..RAFT
-    }
-    .replies("`name:value` lines.")
-    .differs(manual::NOT_IN_REDIS),
-    Command {
-        name: "raft|nodes",
-        summary: "List the cluster members, one per line",
-        handler: plain(ConnectionCommand::RaftNodes),
-        ..RAFT
-    }
-    .replies("A line for each member.")
-    .differs(manual::NOT_IN_REDIS),
-    Command {
-        name: "raft|health",
-        summary: "Check whether this node can serve a linearizable write now",
-        handler: plain(ConnectionCommand::RaftHealth),
-        ..RAFT
-    }
-    .replies("`OK` if this node can serve a linearizable write now.")
-    .errors("`CLUSTERDOWN ...`, `LOADING ...`, `MISCONF ...` or `OOM ...`, with the reason.")
-    .differs(manual::NOT_IN_REDIS),
-    Spec::local("raft|report", 3, Extension::Report)
+    Spec::new("raft|info", 2, Local(C::RaftInfo))
         .group(Group::Raft)
+        .with(&[Flags::LOCAL])
+        .doc("", "Show this node's Raft state as name:value lines", "`name:value` lines.")
+        .own(),
+    Spec::new("raft|nodes", 2, Local(C::RaftNodes))
+        .group(Group::Raft)
+        .with(&[Flags::LOCAL])
+        .doc("", "List the cluster members, one per line", "A line for each member.")
+        .own(),
+    Spec::new("raft|health", 2, Local(C::RaftHealth))
+        .group(Group::Raft)
+        .with(&[Flags::LOCAL])
+        .marked(Trait::Unrestricted)
+        .doc(
+            "",
+            "Check whether this node can serve a linearizable write now",
+            "`OK` if this node can serve a linearizable write now.",
+        )
+        .errors("`CLUSTERDOWN ...`, `LOADING ...`, `MISCONF ...` or `OOM ...`, with the reason.")
+        .own(),
+    Spec::new("raft|report", 3, Extended(Extension::Report))
+        .group(Group::Raft)
+        .with(&[Flags::LOCAL])
         .doc(
             "METRICS | STATS | STATUS | CLUSTER",
             "Get this node's metrics or state",
             "The body of the HTTP route `/metrics`, `/stats`, `/status` or `/cluster/info`.",
         )
         .own(),
-    Command {
-        name: "raft|snapshot",
-        flags: RAFT.flags.and(Flags::CATEGORY_ADMIN).and(Flags::CATEGORY_DANGEROUS),
-        summary: "Start a snapshot on this node so that its log can be compacted",
-        handler: plain(ConnectionCommand::RaftSnapshot),
-        ..RAFT
-    }
-    .replies("`OK` once the snapshot has started.")
-    .errors("`ERR a snapshot at index ... is already in progress`")
-    .differs(manual::NOT_IN_REDIS),
+    Spec::new("raft|snapshot", 2, Local(C::RaftSnapshot))
+        .group(Group::Raft)
+        .with(&[Flags::LOCAL, Flags::CATEGORY_ADMIN, Flags::CATEGORY_DANGEROUS])
+        .doc(
+            "",
+            "Start a snapshot on this node so that its log can be compacted",
+            "`OK` once the snapshot has started.",
+        )
+        .errors("`ERR a snapshot at index ... is already in progress`")
+        .own(),
     export::EXPORT,
     membership::ADD,
     membership::REMOVE,
@@ -448,33 +326,17 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
     membership::TRANSFER,
 ];
 
-/// `HELP` of every command with subcommands; in no list of them.
-static HELP: Command = Command {
-    name: "help",
-    arity: 2,
-    summary: "Show the subcommands",
-    handler: plain(ConnectionCommand::Help),
-    ..SERVER
-};
-
-/// The row of a command's subcommand, in whatever case it is written.
-pub(in crate::kv) fn subcommand(
-    command: &'static Command,
-    word: &[u8],
-) -> Result<&'static Command, CommandError> {
-    if word.eq_ignore_ascii_case(b"help") {
-        return Ok(&HELP);
+/// Checks the filter of `COMMAND LIST`. `MODULE` is valid, and matches nothing.
+fn check_command_list(args: Args<'_>) -> Result<(), CommandError> {
+    let mut operands = args.iter().skip(2);
+    let is_filter = |by| ["aclcat", "pattern", "module"].iter().any(|name| is(by, name));
+    match (operands.next(), operands.next(), operands.next(), operands.next()) {
+        (None, ..) => Ok(()),
+        (Some(keyword), Some(by), Some(_), None) if is(keyword, "filterby") && is_filter(by) => {
+            glob::check(args.iter().skip(4))
+        }
+        _ => Err(CommandError::Syntax),
     }
-    let wanted = |row: &&Command| subcommand_name(row).as_bytes().eq_ignore_ascii_case(word);
-    command.subcommands.iter().find(wanted).ok_or_else(|| CommandError::UnknownSubcommand {
-        name: escape_echo(word, limits::ECHO_BYTES),
-        command: command.name,
-    })
-}
-
-/// A subcommand's own name: what stands behind `container|`.
-pub(in crate::kv) fn subcommand_name(row: &Command) -> &'static str {
-    row.name.split_once('|').map_or(row.name, |(_, name)| name)
 }
 
 fn check_ping(args: Args<'_>) -> Result<(), CommandError> {

@@ -1,31 +1,23 @@
 //! Declaration and parser for `RAFT EXPORT`, with which a client pulls a backup in chunks.
 
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, manual};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::ConnectionCommand as C;
+use crate::kv::dispatch::prelude::*;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::types::{LogIndex, SnapshotId, Term};
 
-pub(in crate::kv) const EXPORT: Spec = Command {
-    name: "raft|export",
-    arity: 6,
-    group: Group::Raft,
-    flags: Flags::ADMIN.and(Flags::NOSCRIPT).and(Flags::STALE),
-    since: "0.1.0",
-    summary: "Read a chunk of a durable snapshot file, or nil if it no longer exists",
-    usage: "index term offset length",
-    handler: Handler::Connection {
-        check: |args| parse(args).map(drop),
-        command: ConnectionCommand::RaftExport,
-    },
-    ..ROW
-}
-.replies(
-    "Chunks of a snapshot file, for `rkv-cli snapshot save FILE`; nil if the snapshot no \
+pub(in crate::kv) const EXPORT: Spec = Spec::new("raft|export", 6, Local(C::RaftExport))
+    .check(|args| parse(args).map(drop))
+    .group(Group::Raft)
+    .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
+    .doc(
+        "index term offset length",
+        "Read a chunk of a durable snapshot file, or nil if it no longer exists",
+        "Chunks of a snapshot file, for `rkv-cli snapshot save FILE`; nil if the snapshot no \
          longer exists.",
-)
-.differs(manual::NOT_IN_REDIS);
+    )
+    .own();
 
 /// A piece of a snapshot's file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -2,459 +2,299 @@
 //!
 //! They follow Redis 7 as far as it applies to a replicated string store, and never enter the log.
 
-use super::connection::{ADMIN, LOADING_STALE, NOSCRIPT_LOADING_STALE};
-use crate::kv::commands::{
-    Command, ConnectionCommand, Extension, Flags, Group, Handler, ROW, Spec, commands_of, manual,
-};
-use crate::kv::error::CommandError;
+pub use crate::kv::dispatch::ServerCommand;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::dispatch::{ConnectionCommand as C, Extension, Handler::Extended};
 use crate::kv::script::commands as script;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 
-/// Which of them it is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ServerCommand {
-    /// `TIME`
-    Time,
-    /// `WAIT numreplicas timeout`: see [`wait`].
-    Wait,
-    /// `AUTH [username] password`
-    Auth,
-    /// `RESET`
-    Reset,
-    /// `CONFIG SET parameter value ...`
-    ConfigSet,
-    /// `CONFIG RESETSTAT`
-    ConfigResetStat,
-    /// `CONFIG REWRITE`
-    ConfigRewrite,
-    /// `DEBUG subcommand ...`: see [`debug`].
-    Debug,
-    /// `SHUTDOWN`
-    Shutdown,
-    /// `LASTSAVE`
-    LastSave,
-    /// `BGSAVE`
-    BackgroundSave,
-    /// `SAVE`
-    Save,
-    /// `SWAPDB 0 0`, `FUNCTION FLUSH`, `SCRIPT FLUSH`: there is nothing to do.
-    Nothing,
-    /// `FUNCTION LIST`: there are none.
-    NoFunctions,
-    /// `FUNCTION STATS`
-    FunctionStats,
-    /// `SCRIPT EXISTS sha1 ...`: none does.
-    ScriptExists,
-    /// `SLOWLOG GET [count]`
-    SlowlogGet,
-    /// `SLOWLOG LEN`
-    SlowlogLen,
-    /// `SLOWLOG RESET`
-    SlowlogReset,
-    /// `LATENCY LATEST`
-    LatencyLatest,
-    /// `LATENCY HISTORY event`
-    LatencyHistory,
-    /// `LATENCY RESET [event ...]`
-    LatencyReset,
-    /// `LATENCY DOCTOR`
-    LatencyDoctor,
-    /// `LATENCY HISTOGRAM [command ...]`
-    LatencyHistogram,
-    /// `MEMORY DOCTOR`
-    MemoryDoctor,
-    /// `MEMORY STATS`
-    MemoryStats,
-}
-
-/// A command that needs no look at its arguments.
-pub(in crate::kv) const fn plain(command: ServerCommand) -> Handler {
-    checked(|_| Ok(()), command)
-}
-
-pub(in crate::kv) const fn checked(
-    check: crate::kv::commands::Check,
-    command: ServerCommand,
-) -> Handler {
-    Handler::Connection { check, command: ConnectionCommand::Server(command) }
-}
-
-const SERVER: Command = Command { group: Group::Server, flags: LOADING_STALE, ..ROW };
-const SCRIPTING: Command =
-    Command { group: Group::Scripting, flags: Flags::NOSCRIPT, arity: 2, ..ROW };
-const SLOWLOG: Command = Command { flags: ADMIN, arity: 2, since: "2.2.12", ..SERVER };
-
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "time",
-        flags: LOADING_STALE.and(Flags::FAST),
-        since: "2.6.0",
-        summary: "Return this node's view of the cluster time",
-        tips: &["nondeterministic_output"],
-        handler: plain(ServerCommand::Time),
-        ..SERVER
-    }
-    .replies("An array of seconds and microseconds.")
-    .differs("Returns the time that the cluster has agreed on, at millisecond resolution."),
-    Command {
-        name: "wait",
-        arity: 3,
-        flags: Flags::NOSCRIPT.and(Flags::CATEGORY_CONNECTION),
-        since: "3.0.0",
-        summary: "Wait until this connection's last write is durable on N other nodes",
-        usage: "numreplicas timeout",
-        tips: &["request_policy:all_shards", "response_policy:agg_min"],
-        handler: checked(|args| wait(args).map(drop), ServerCommand::Wait),
-        ..ROW
-    }
-    .replies(
-        "The number of nodes, excluding the leader, known to have this connection's last write on \
-         disk (or the leader's whole log, if the connection has not written).",
-    )
-    .errors("`ERR timeout is not an integer or out of range`, `ERR timeout is negative`")
-    .differs(
-        "Writes are durable on a majority before they are acknowledged, so WAIT is needed only for \
-         more copies. Any node accepts it. The leader's count is exact. A follower reports only \
-         the majority it knows of; if more is requested, it replies after the full timeout, or \
-         immediately if the timeout is 0.",
-    ),
-    Command {
-        name: "auth",
-        arity: -2,
-        flags: NOSCRIPT_LOADING_STALE.and(Flags::FAST).and(Flags::NO_AUTH).and(Flags::ALLOW_BUSY),
-        group: Group::Connection,
-        complexity: "O(N) where N is the number of passwords defined for the user",
-        summary: "Authenticate to the server",
-        usage: "[username] password",
-        handler: checked(check_auth, ServerCommand::Auth),
-        ..ROW
-    }
-    .replies(manual::OK)
-    .errors(
-        "`ERR AUTH <password> called without any password configured for the default user. \
-         ...`, `WRONGPASS ...`",
-    )
-    .differs("Users and passwords set with ACL SETUSER are replicated to all nodes."),
-    Command {
-        name: "reset",
-        flags: NOSCRIPT_LOADING_STALE.and(Flags::FAST).and(Flags::NO_AUTH).and(Flags::ALLOW_BUSY),
-        group: Group::Connection,
-        since: "6.2.0",
-        summary: "Reset the connection",
-        handler: plain(ServerCommand::Reset),
-        ..ROW
-    }
-    .replies("`RESET`.")
-    .differs("Also cancels watches, subscriptions and tracking."),
-    Command {
-        name: "shutdown",
-        arity: -1,
-        flags: ADMIN.and(Flags::ALLOW_BUSY),
-        complexity: "O(1), plus the time to transfer leadership",
-        summary: "Transfer leadership, finish in-flight requests and stop this node",
-        usage: "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
-        handler: checked(check_shutdown, ServerCommand::Shutdown),
-        ..SERVER
-    }
-    .replies("None: the connection is closed.")
-    .errors("`ERR No shutdown in progress.`, `ERR syntax error`")
-    .differs(
-        "The node transfers leadership, finishes in-flight requests and exits. Options are ignored \
-         because nothing needs saving.",
-    ),
-    Command {
-        name: "lastsave",
-        flags: LOADING_STALE
-            .and(Flags::FAST)
-            .and(Flags::CATEGORY_ADMIN)
-            .and(Flags::CATEGORY_DANGEROUS),
-        summary: "Return the time of the last snapshot that this process has completed",
-        tips: &["nondeterministic_output"],
-        handler: plain(ServerCommand::LastSave),
-        ..SERVER
-    }
-    .replies("Unix time of this process's last snapshot, 0 if it took none."),
-    Command {
-        name: "save",
-        flags: Flags::ADMIN.and(Flags::NOSCRIPT),
-        complexity: "O(N) where N is the number of keys",
-        summary: "Take a snapshot on this node and wait until it is durable",
-        handler: plain(ServerCommand::Save),
-        ..SERVER
-    }
-    .replies("`OK`, once the snapshot is durable.")
-    .errors("`ERR a snapshot at index ... is already in progress`")
-    .differs(
-        "Snapshots this node without blocking other clients. Write durability does not depend on \
-         it.",
-    ),
-    Command {
-        name: "bgsave",
-        arity: -1,
-        flags: Flags::ADMIN.and(Flags::NOSCRIPT),
-        summary: "Start a snapshot on this node, like RAFT SNAPSHOT",
-        usage: "[SCHEDULE]",
-        handler: checked(check_save, ServerCommand::BackgroundSave),
-        ..SERVER
-    }
-    .replies("`Background saving started`.")
-    .errors("`ERR a snapshot at index ... is already in progress`")
-    .differs("Like SAVE, but replies immediately."),
-    Command {
-        name: "debug",
-        arity: -2,
-        flags: ADMIN,
-        complexity: "Depends on subcommand.",
-        summary: "Testing commands; requires client.debug_commands",
-        usage: "subcommand [argument ...]",
-        handler: plain(ServerCommand::Debug),
-        ..SERVER
-    }
-    .replies("Depends on the subcommand: SLEEP, PROTOCOL, ERROR, LOG, SET-ACTIVE-EXPIRE.")
-    .errors("`ERR DEBUG command not allowed. ...`")
-    .differs(
-        "Requires `client.debug_commands`. SLEEP blocks this node's clients, but Raft keeps \
-         running. SET-ACTIVE-EXPIRE has no effect because the log drives expiry.",
-    ),
-    Command {
-        name: "slowlog",
-        flags: Flags::NONE,
-        arity: -2,
-        complexity: "Depends on subcommand.",
-        summary: "A container for slow log commands",
-        subcommands: commands_of!(SLOWLOG_SUBCOMMANDS),
-        ..SLOWLOG
-    }
-    .spec()
-    .subcommands(SLOWLOG_SUBCOMMANDS),
-    Command {
-        name: "function",
-        flags: Flags::NONE,
-        arity: -2,
-        since: "7.0.0",
-        complexity: "Depends on subcommand.",
-        summary: "A container for function commands; functions are unsupported",
-        subcommands: commands_of!(FUNCTION_SUBCOMMANDS),
-        ..SCRIPTING
-    }
-    .spec()
-    .subcommands(FUNCTION_SUBCOMMANDS),
-    Command {
-        name: "script",
-        flags: Flags::NONE,
-        arity: -2,
-        since: "2.6.0",
-        complexity: "Depends on subcommand.",
-        summary: "A container for Lua script management commands",
-        subcommands: commands_of!(SCRIPT_SUBCOMMANDS),
-        ..SCRIPTING
-    }
-    .spec()
-    .subcommands(SCRIPT_SUBCOMMANDS),
+    Spec::new("time", 1, Local(C::Server(ServerCommand::Time)))
+        .group(Group::Server)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::FAST])
+        .marked(Trait::InScripts)
+        .doc(
+            "",
+            "Return this node's view of the cluster time",
+            "An array of seconds and microseconds.",
+        )
+        .since("2.6.0")
+        .tips(&["nondeterministic_output"])
+        .differs("Returns the time that the cluster has agreed on, at millisecond resolution."),
+    Spec::new("wait", 3, Local(C::Server(ServerCommand::Wait)))
+        .check(|args| wait(args).map(drop))
+        .with(&[Flags::NOSCRIPT, Flags::CATEGORY_CONNECTION])
+        .marked(Trait::Waits)
+        .doc(
+            "numreplicas timeout",
+            "Wait until this connection's last write is durable on N other nodes",
+            "The number of nodes, excluding the leader, known to have this connection's last write \
+             on disk (or the leader's whole log, if the connection has not written).",
+        )
+        .since("3.0.0")
+        .tips(&["request_policy:all_shards", "response_policy:agg_min"])
+        .errors("`ERR timeout is not an integer or out of range`, `ERR timeout is negative`")
+        .differs(
+            "Writes are durable on a majority before they are acknowledged, so WAIT is needed only \
+             for more copies. Any node accepts it. The leader's count is exact. A follower reports \
+             only the majority it knows of; if more is requested, it replies after the full \
+             timeout, or immediately if the timeout is 0.",
+        ),
+    Spec::new("auth", -2, Local(C::Server(ServerCommand::Auth)))
+        .check(check_auth)
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY])
+        .doc("[username] password", "Authenticate to the server", help::OK)
+        .complexity("O(N) where N is the number of passwords defined for the user")
+        .errors(
+            "`ERR AUTH <password> called without any password configured for the default user. \
+             ...`, `WRONGPASS ...`",
+        )
+        .differs("Users and passwords set with ACL SETUSER are replicated to all nodes."),
+    Spec::new("reset", 1, Local(C::Server(ServerCommand::Reset)))
+        .group(Group::Connection)
+        .with(&[Flags::LOCAL, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY])
+        .doc("", "Reset the connection", "`RESET`.")
+        .since("6.2.0")
+        .differs("Also cancels watches, subscriptions and tracking."),
+    Spec::new("shutdown", -1, Local(C::Server(ServerCommand::Shutdown)))
+        .check(check_shutdown)
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN, Flags::ALLOW_BUSY])
+        .doc(
+            "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
+            "Transfer leadership, finish in-flight requests and stop this node",
+            "None: the connection is closed.",
+        )
+        .complexity("O(1), plus the time to transfer leadership")
+        .errors("`ERR No shutdown in progress.`, `ERR syntax error`")
+        .differs(
+            "The node transfers leadership, finishes in-flight requests and exits. Options are \
+             ignored because nothing needs saving.",
+        ),
+    Spec::new("lastsave", 1, Local(C::Server(ServerCommand::LastSave)))
+        .group(Group::Server)
+        .with(&[
+            Flags::LOADING,
+            Flags::STALE,
+            Flags::FAST,
+            Flags::CATEGORY_ADMIN,
+            Flags::CATEGORY_DANGEROUS,
+        ])
+        .doc(
+            "",
+            "Return the time of the last snapshot that this process has completed",
+            "Unix time of this process's last snapshot, 0 if it took none.",
+        )
+        .tips(&["nondeterministic_output"]),
+    Spec::new("save", 1, Local(C::Server(ServerCommand::Save)))
+        .group(Group::Server)
+        .with(&[Flags::ADMIN, Flags::NOSCRIPT])
+        .doc(
+            "",
+            "Take a snapshot on this node and wait until it is durable",
+            "`OK`, once the snapshot is durable.",
+        )
+        .complexity("O(N) where N is the number of keys")
+        .errors("`ERR a snapshot at index ... is already in progress`")
+        .differs(
+            "Snapshots this node without blocking other clients. Write durability does not depend \
+             on it.",
+        ),
+    Spec::new("bgsave", -1, Local(C::Server(ServerCommand::BackgroundSave)))
+        .check(check_save)
+        .group(Group::Server)
+        .with(&[Flags::ADMIN, Flags::NOSCRIPT])
+        .doc(
+            "[SCHEDULE]",
+            "Start a snapshot on this node, like RAFT SNAPSHOT",
+            "`Background saving started`.",
+        )
+        .errors("`ERR a snapshot at index ... is already in progress`")
+        .differs("Like SAVE, but replies immediately."),
+    Spec::new("debug", -2, Local(C::Server(ServerCommand::Debug)))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "subcommand [argument ...]",
+            "Testing commands; requires client.debug_commands",
+            "Depends on the subcommand: SLEEP, PROTOCOL, ERROR, LOG, SET-ACTIVE-EXPIRE.",
+        )
+        .complexity("Depends on subcommand.")
+        .errors("`ERR DEBUG command not allowed. ...`")
+        .differs(
+            "Requires `client.debug_commands`. SLEEP blocks this node's clients, but Raft keeps \
+             running. SET-ACTIVE-EXPIRE has no effect because the log drives expiry.",
+        ),
+    Spec::new("slowlog", -2, Container)
+        .group(Group::Server)
+        .subcommands(SLOWLOG_SUBCOMMANDS)
+        .doc("", "A container for slow log commands", "")
+        .since("2.2.12"),
+    Spec::new("function", -2, Container)
+        .group(Group::Scripting)
+        .subcommands(FUNCTION_SUBCOMMANDS)
+        .doc("", "A container for function commands; functions are unsupported", "")
+        .since("7.0.0"),
+    Spec::new("script", -2, Container)
+        .group(Group::Scripting)
+        .subcommands(SCRIPT_SUBCOMMANDS)
+        .doc("", "A container for Lua script management commands", "")
+        .since("2.6.0"),
 ];
 
 const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "slowlog|get",
-        arity: -2,
-        complexity: "O(N) where N is the number of entries returned",
-        summary: "Get the slow log's entries, timed from arrival to reply",
-        usage: "[count]",
-        tips: &["request_policy:all_nodes", "nondeterministic_output"],
-        handler: checked(|args| slowlog_count(args).map(drop), ServerCommand::SlowlogGet),
-        ..SLOWLOG
-    }
-    .replies("An array of entries: ID, Unix time, microseconds, arguments, address, name.")
-    .errors("`ERR count should be greater than or equal to -1`")
-    .differs(
-        "Commands are timed from arrival to reply, including replication and disk writes on a \
-         majority. Node-local commands are not logged.",
-    ),
-    Command {
-        name: "slowlog|len",
-        summary: "Get the slow log's length",
-        tips: &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"],
-        handler: plain(ServerCommand::SlowlogLen),
-        ..SLOWLOG
-    }
-    .replies("The number of entries.")
-    .differs(manual::PER_NODE),
-    Command {
-        name: "slowlog|reset",
-        complexity: "O(N) where N is the number of entries in the slowlog",
-        summary: "Clear all entries from the slow log",
-        tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-        handler: plain(ServerCommand::SlowlogReset),
-        ..SLOWLOG
-    }
-    .replies(manual::OK)
-    .differs(manual::PER_NODE),
+    Spec::new("slowlog|get", -2, Local(C::Server(ServerCommand::SlowlogGet)))
+        .check(|args| slowlog_count(args).map(drop))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
+        .doc(
+            "[count]",
+            "Get the slow log's entries, timed from arrival to reply",
+            "An array of entries: ID, Unix time, microseconds, arguments, address, name.",
+        )
+        .complexity("O(N) where N is the number of entries returned")
+        .since("2.2.12")
+        .tips(&["request_policy:all_nodes", "nondeterministic_output"])
+        .errors("`ERR count should be greater than or equal to -1`")
+        .differs(
+            "Commands are timed from arrival to reply, including replication and disk writes on a \
+             majority. Node-local commands are not logged.",
+        ),
+    Spec::new("slowlog|len", 2, Local(C::Server(ServerCommand::SlowlogLen)))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "Get the slow log's length", "The number of entries.")
+        .since("2.2.12")
+        .tips(&["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"])
+        .differs(help::PER_NODE),
+    Spec::new("slowlog|reset", 2, Local(C::Server(ServerCommand::SlowlogReset)))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "Clear all entries from the slow log", help::OK)
+        .complexity("O(N) where N is the number of entries in the slowlog")
+        .since("2.2.12")
+        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .differs(help::PER_NODE),
 ];
 
 const FUNCTION_SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "function|flush",
-        flags: SCRIPTING.flags.and(Flags::CATEGORY_WRITE),
-        arity: -2,
-        since: "7.0.0",
-        summary: "Delete all functions; has no effect",
-        usage: "[ASYNC | SYNC]",
-        tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        handler: checked(check_function_flush, ServerCommand::Nothing),
-        ..SCRIPTING
-    }
-    .replies(manual::OK)
-    .errors("`ERR FUNCTION FLUSH only supports SYNC|ASYNC option`")
-    .differs("Functions are unsupported; the command is accepted because test harnesses send it."),
-    Command {
-        name: "function|list",
-        arity: -2,
-        since: "7.0.0",
-        summary: "List all functions; always empty",
-        usage: "[LIBRARYNAME library-name-pattern] [WITHCODE]",
-        tips: &["nondeterministic_output_order"],
-        handler: plain(ServerCommand::NoFunctions),
-        ..SCRIPTING
-    }
-    .replies("An empty array.")
-    .differs("Functions are unsupported."),
-    Command {
-        name: "function|stats",
-        since: "7.0.0",
-        flags: Flags::NOSCRIPT.and(Flags::ALLOW_BUSY),
-        summary: "Report that no function is running",
-        tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-        handler: plain(ServerCommand::FunctionStats),
-        ..SCRIPTING
-    }
-    .replies("A map.")
-    .differs("Functions are unsupported."),
-    Command {
-        name: "function|kill",
-        since: "7.0.0",
-        flags: Flags::NOSCRIPT.and(Flags::ALLOW_BUSY),
-        summary: "Always fails: no function is running",
-        handler: checked(|_| Err(CommandError::NotBusy), ServerCommand::Nothing),
-        ..SCRIPTING
-    }
-    .replies("")
-    .errors("`NOTBUSY No scripts in execution right now.`")
-    .differs("Functions are unsupported."),
+    Spec::new("function|flush", -2, Local(C::Server(ServerCommand::Nothing)))
+        .check(check_function_flush)
+        .group(Group::Scripting)
+        .with(&[Flags::NOSCRIPT, Flags::CATEGORY_WRITE])
+        .doc("[ASYNC | SYNC]", "Delete all functions; has no effect", help::OK)
+        .since("7.0.0")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .errors("`ERR FUNCTION FLUSH only supports SYNC|ASYNC option`")
+        .differs(
+            "Functions are unsupported; the command is accepted because test harnesses send it.",
+        ),
+    Spec::new("function|list", -2, Local(C::Server(ServerCommand::NoFunctions)))
+        .group(Group::Scripting)
+        .with(&[Flags::NOSCRIPT])
+        .doc(
+            "[LIBRARYNAME library-name-pattern] [WITHCODE]",
+            "List all functions; always empty",
+            "An empty array.",
+        )
+        .since("7.0.0")
+        .tips(&["nondeterministic_output_order"])
+        .differs("Functions are unsupported."),
+    Spec::new("function|stats", 2, Local(C::Server(ServerCommand::FunctionStats)))
+        .group(Group::Scripting)
+        .with(&[Flags::NOSCRIPT, Flags::ALLOW_BUSY])
+        .doc("", "Report that no function is running", "A map.")
+        .since("7.0.0")
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+        .differs("Functions are unsupported."),
+    Spec::new("function|kill", 2, Local(C::Server(ServerCommand::Nothing)))
+        .check(|_| Err(CommandError::NotBusy))
+        .group(Group::Scripting)
+        .with(&[Flags::NOSCRIPT, Flags::ALLOW_BUSY])
+        .doc("", "Always fails: no function is running", "")
+        .since("7.0.0")
+        .errors("`NOTBUSY No scripts in execution right now.`")
+        .differs("Functions are unsupported."),
 ];
 
 const SCRIPT_SUBCOMMANDS: &[Spec] = &[
     script::LOAD,
     script::EXISTS,
     script::FLUSH,
-    Spec {
-        extension: Some(Extension::ScriptKill),
-        ..Command {
-            name: "script|kill",
-            since: "2.6.0",
-            flags: Flags::NOSCRIPT.and(Flags::ALLOW_BUSY),
-            summary: "Stop the script that runs on this node or on the leader",
-            handler: plain(ServerCommand::Nothing),
-            ..SCRIPTING
-        }
-        .replies(manual::OK)
+    Spec::new("script|kill", 2, Extended(Extension::ScriptKill))
+        .group(Group::Scripting)
+        .with(&[Flags::NOSCRIPT, Flags::ALLOW_BUSY])
+        .doc("", "Stop the script that runs on this node or on the leader", help::OK)
+        .since("2.6.0")
         .errors("`NOTBUSY No scripts in execution right now.`")
-        .differs("Also stops a script that has written, which then has no effect.")
-    },
+        .differs("Also stops a script that has written, which then has no effect."),
 ];
 
-/// `CONFIG SET`
-pub(in crate::kv) const CONFIG_SET: Spec = Command {
-    name: "config|set",
-    arity: -4,
-    flags: ADMIN,
-    since: "2.0.0",
-    complexity: "O(N) when N is the number of configuration parameters provided",
-    summary: "Set parameters on this node until it restarts",
-    usage: "parameter value [parameter value ...]",
-    tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-    handler: checked(
-        |args| match args.len() % 2 {
+pub(in crate::kv) const CONFIG_SET: Spec =
+    Spec::new("config|set", -4, Local(C::Server(ServerCommand::ConfigSet)))
+        .check(|args| match args.len() % 2 {
             0 => Ok(()),
             _ => Err(CommandError::Syntax),
-        },
-        ServerCommand::ConfigSet,
-    ),
-    ..SERVER
-}
-.replies(manual::OK)
-.errors(
-    "`ERR Unknown option or number of arguments for CONFIG SET - '...'`, `ERR CONFIG SET \
+        })
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "parameter value [parameter value ...]",
+            "Set parameters on this node until it restarts",
+            help::OK,
+        )
+        .complexity("O(N) when N is the number of configuration parameters provided")
+        .since("2.0.0")
+        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .errors(
+            "`ERR Unknown option or number of arguments for CONFIG SET - '...'`, `ERR CONFIG SET \
          failed (possibly related to argument '...') - ...`",
-)
-.differs(
-    "Changes apply to this node until it restarts. `maxmemory`, `notify-keyspace-events`, \
+        )
+        .differs(
+            "Changes apply to this node until it restarts. `maxmemory`, `notify-keyspace-events`, \
          `slowlog-log-slower-than`, `slowlog-max-len`, `latency-monitor-threshold`, `timeout` and \
          `maxclients` can change; `maxclients` cannot exceed its startup value. A client is \
          subject to both the leader's `maxmemory` and its own node's, so set it on every node. \
          Other parameters accept only their current value.",
-);
+        );
 
-/// `CONFIG RESETSTAT`
-pub(in crate::kv) const CONFIG_RESETSTAT: Spec = Command {
-    name: "config|resetstat",
-    arity: 2,
-    flags: ADMIN,
-    since: "2.0.0",
-    summary: "Reset the INFO stats counters and raft_longest_turn_us",
-    tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-    handler: plain(ServerCommand::ConfigResetStat),
-    ..SERVER
-}
-.replies(manual::OK)
-.differs(manual::PER_NODE);
+pub(in crate::kv) const CONFIG_RESETSTAT: Spec =
+    Spec::new("config|resetstat", 2, Local(C::Server(ServerCommand::ConfigResetStat)))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "Reset the INFO stats counters and raft_longest_turn_us", help::OK)
+        .since("2.0.0")
+        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .differs(help::PER_NODE);
 
-/// `CONFIG REWRITE`
-pub(in crate::kv) const CONFIG_REWRITE: Spec = Command {
-    name: "config|rewrite",
-    arity: 2,
-    flags: ADMIN,
-    since: "2.8.0",
-    summary: "Unsupported: the server never rewrites node.toml",
-    handler: checked(|_| Err(CommandError::NoRewrite), ServerCommand::ConfigRewrite),
-    ..SERVER
-}
-.replies("")
-.errors("`ERR node.toml is never written by the server: ...`")
-.differs("Always fails.");
+pub(in crate::kv) const CONFIG_REWRITE: Spec =
+    Spec::new("config|rewrite", 2, Local(C::Server(ServerCommand::ConfigRewrite)))
+        .check(|_| Err(CommandError::NoRewrite))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "Unsupported: the server never rewrites node.toml", "")
+        .since("2.8.0")
+        .errors("`ERR node.toml is never written by the server: ...`")
+        .differs("Always fails.");
 
-/// `MEMORY DOCTOR`
-pub(in crate::kv) const MEMORY_DOCTOR: Spec = Command {
-    name: "memory|doctor",
-    arity: 2,
-    flags: Flags::NONE,
-    since: "4.0.0",
-    summary: "Outputs memory problems report",
-    tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-    handler: plain(ServerCommand::MemoryDoctor),
-    ..SERVER
-}
-.replies("A human-readable report.")
-.differs(manual::PER_NODE);
+pub(in crate::kv) const MEMORY_DOCTOR: Spec =
+    Spec::new("memory|doctor", 2, Local(C::Server(ServerCommand::MemoryDoctor)))
+        .group(Group::Server)
+        .doc("", "Outputs memory problems report", "A human-readable report.")
+        .since("4.0.0")
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+        .differs(help::PER_NODE);
 
-/// `MEMORY STATS`
-pub(in crate::kv) const MEMORY_STATS: Spec = Command {
-    name: "memory|stats",
-    arity: 2,
-    flags: Flags::NONE,
-    since: "4.0.0",
-    summary: "Show memory usage details",
-    tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-    handler: plain(ServerCommand::MemoryStats),
-    ..SERVER
-}
-.replies("A map of statistics.")
-.differs("Includes only a few of Redis's fields.");
-
-fn is(word: &[u8], name: &[u8]) -> bool {
-    word.eq_ignore_ascii_case(name)
-}
+pub(in crate::kv) const MEMORY_STATS: Spec =
+    Spec::new("memory|stats", 2, Local(C::Server(ServerCommand::MemoryStats)))
+        .group(Group::Server)
+        .doc("", "Show memory usage details", "A map of statistics.")
+        .since("4.0.0")
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+        .differs("Includes only a few of Redis's fields.");
 
 /// What a WAIT asks for: how many other nodes, and for how many milliseconds at most, 0 for ever.
 ///
@@ -484,14 +324,14 @@ fn check_auth(args: Args<'_>) -> Result<(), CommandError> {
 fn check_shutdown(args: Args<'_>) -> Result<(), CommandError> {
     let (mut saves, mut aborts) = (None, false);
     for word in args.iter().skip(1) {
-        if is(word, b"save") || is(word, b"nosave") {
-            let wants = is(word, b"save");
+        if is(word, "save") || is(word, "nosave") {
+            let wants = is(word, "save");
             if saves.replace(wants).is_some_and(|before| before != wants) {
                 return Err(CommandError::Syntax);
             }
-        } else if is(word, b"abort") {
+        } else if is(word, "abort") {
             aborts = true;
-        } else if !is(word, b"now") && !is(word, b"force") {
+        } else if !is(word, "now") && !is(word, "force") {
             return Err(CommandError::Syntax);
         }
     }
@@ -505,7 +345,7 @@ fn check_shutdown(args: Args<'_>) -> Result<(), CommandError> {
 fn check_save(args: Args<'_>) -> Result<(), CommandError> {
     match (args.len(), args.get(1)) {
         (1, _) => Ok(()),
-        (2, Some(word)) if is(word, b"schedule") => Ok(()),
+        (2, Some(word)) if is(word, "schedule") => Ok(()),
         _ => Err(CommandError::Syntax),
     }
 }
@@ -513,7 +353,7 @@ fn check_save(args: Args<'_>) -> Result<(), CommandError> {
 fn takes_async(args: Args<'_>) -> bool {
     match (args.len(), args.get(2)) {
         (2, _) => true,
-        (3, Some(word)) => is(word, b"async") || is(word, b"sync"),
+        (3, Some(word)) => is(word, "async") || is(word, "sync"),
         _ => false,
     }
 }
@@ -560,21 +400,21 @@ pub fn debug(args: Args<'_>) -> Result<Debug<'_>, CommandError> {
     let unknown = || CommandError::subcommand_syntax(args, "DEBUG");
     let argument = if args.len() == 3 { args.get(2) } else { None };
     let argument = argument.ok_or_else(unknown)?;
-    if is(name, b"sleep") {
+    if is(name, "sleep") {
         let seconds = std::str::from_utf8(argument).ok().and_then(|text| text.parse::<f64>().ok());
         let seconds = seconds.filter(|seconds| (0.0..=limits::DEBUG_SLEEP_S).contains(seconds));
         return Ok(Debug::Sleep((seconds.ok_or(CommandError::NotAFloat)? * 1000.0) as u64));
     }
-    if is(name, b"set-active-expire") {
+    if is(name, "set-active-expire") {
         return Ok(Debug::SetActiveExpire);
     }
-    if is(name, b"protocol") {
+    if is(name, "protocol") {
         return Ok(Debug::Protocol(argument));
     }
-    if is(name, b"error") {
+    if is(name, "error") {
         return Ok(Debug::Error(argument));
     }
-    if is(name, b"log") {
+    if is(name, "log") {
         return Ok(Debug::Log(argument));
     }
     Err(unknown())

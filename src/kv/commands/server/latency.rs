@@ -2,84 +2,72 @@
 
 use std::time::Duration;
 
-use super::connection::ADMIN;
-use super::general::{ServerCommand, plain};
-use crate::kv::commands::{Command, Flags, Group, ROW, Spec, commands_of};
+use crate::kv::dispatch::prelude::*;
+use crate::kv::dispatch::{ConnectionCommand as C, ServerCommand};
 
-const LATENCY: Command =
-    Command { group: Group::Server, flags: ADMIN, arity: 2, since: "2.8.13", ..ROW };
-
-pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
-    name: "latency",
-    flags: Flags::NONE,
-    arity: -2,
-    complexity: "Depends on subcommand.",
-    summary: "A container for latency diagnostics commands",
-    subcommands: commands_of!(LATENCY_SUBCOMMANDS),
-    ..LATENCY
-}
-.spec()
-.subcommands(LATENCY_SUBCOMMANDS)];
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("latency", -2, Container)
+    .group(Group::Server)
+    .subcommands(LATENCY_SUBCOMMANDS)
+    .doc("", "A container for latency diagnostics commands", "")
+    .since("2.8.13")];
 
 const LATENCY_SUBCOMMANDS: &[Spec] = &[
-    Command {
-        name: "latency|latest",
-        summary: "Return the latest latency samples for all events",
-        tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
-        handler: plain(ServerCommand::LatencyLatest),
-        ..LATENCY
-    }
-    .replies("An array: event, Unix time, latest and maximum latency in milliseconds.")
-    .differs("The only event is `command`."),
-    Command {
-        name: "latency|history",
-        arity: 3,
-        summary: "Return timestamp-latency samples for the event",
-        usage: "event",
-        tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
-        handler: plain(ServerCommand::LatencyHistory),
-        ..LATENCY
-    }
-    .replies("An array of pairs: Unix time and milliseconds.")
-    .differs("The only event is `command`."),
-    Command {
-        name: "latency|reset",
-        arity: -2,
-        summary: "Reset latency data for one or more events.",
-        usage: "[event ...]",
-        tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-        handler: plain(ServerCommand::LatencyReset),
-        ..LATENCY
-    }
-    .replies("The number of events reset."),
-    Command {
-        name: "latency|doctor",
-        summary: "Return a human readable latency analysis report.",
-        tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
-        handler: plain(ServerCommand::LatencyDoctor),
-        ..LATENCY
-    }
-    .replies("A human-readable report."),
-    Command {
-        name: "latency|histogram",
-        arity: -2,
-        since: "7.0.0",
-        complexity: "O(N) where N is the number of commands with latency information being \
-                     retrieved.",
-        summary: "Return the cumulative distribution of latencies of a subset of or all commands.",
-        usage: "[command ...]",
-        tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
-        handler: plain(ServerCommand::LatencyHistogram),
-        ..LATENCY
-    }
-    .replies(
-        "A map from each command used to its call count and cumulative histogram (microseconds to \
-         the number of calls that took at most that long).",
-    )
-    .differs(
-        "Commands are timed from arrival to reply, including replication and disk writes on a \
-         majority. Node-local commands are not counted.",
-    ),
+    Spec::new("latency|latest", 2, Local(C::Server(ServerCommand::LatencyLatest)))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "",
+            "Return the latest latency samples for all events",
+            "An array: event, Unix time, latest and maximum latency in milliseconds.",
+        )
+        .since("2.8.13")
+        .tips(&["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"])
+        .differs("The only event is `command`."),
+    Spec::new("latency|history", 3, Local(C::Server(ServerCommand::LatencyHistory)))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "event",
+            "Return timestamp-latency samples for the event",
+            "An array of pairs: Unix time and milliseconds.",
+        )
+        .since("2.8.13")
+        .tips(&["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"])
+        .differs("The only event is `command`."),
+    Spec::new("latency|reset", -2, Local(C::Server(ServerCommand::LatencyReset)))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "[event ...]",
+            "Reset latency data for one or more events.",
+            "The number of events reset.",
+        )
+        .since("2.8.13")
+        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"]),
+    Spec::new("latency|doctor", 2, Local(C::Server(ServerCommand::LatencyDoctor)))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc("", "Return a human readable latency analysis report.", "A human-readable report.")
+        .since("2.8.13")
+        .tips(&["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"]),
+    Spec::new("latency|histogram", -2, Local(C::Server(ServerCommand::LatencyHistogram)))
+        .group(Group::Server)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "[command ...]",
+            "Return the cumulative distribution of latencies of a subset of or all commands.",
+            "A map from each command used to its call count and cumulative histogram (microseconds \
+             to the number of calls that took at most that long).",
+        )
+        .complexity(
+            "O(N) where N is the number of commands with latency information being retrieved.",
+        )
+        .since("7.0.0")
+        .tips(&["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"])
+        .differs(
+            "Commands are timed from arrival to reply, including replication and disk writes on a \
+             majority. Node-local commands are not counted.",
+        ),
 ];
 
 /// How many buckets there are; the last one has what took longer than all others, 36 minutes.

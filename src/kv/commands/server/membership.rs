@@ -1,100 +1,95 @@
 //! Declarations and parsers for the RAFT membership commands, which execute on the leader.
 
 use crate::config::address_problem;
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, manual};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::ConnectionCommand as C;
+use crate::kv::dispatch::prelude::*;
 use crate::limits;
 use crate::proto::admin::{Addresses, Admin, AdminRequest};
-use crate::proto::args::{Args, ArgsIter};
+use crate::proto::args::ArgsIter;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::escape_echo;
 use crate::types::ServerId;
 
-const ADMIN: Command = Command {
-    group: Group::Raft,
-    flags: Flags::ADMIN.and(Flags::NOSCRIPT).and(Flags::STALE),
-    since: "0.1.0",
-    handler: Handler::Connection {
-        check: |args| parse(args).map(drop),
-        command: ConnectionCommand::RaftAdmin,
-    },
-    ..ROW
-};
+pub(in crate::kv) const ADD: Spec = Spec::new("raft|add", -3, Local(C::RaftAdmin))
+    .check(|args| parse(args).map(drop))
+    .group(Group::Raft)
+    .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .doc(
+        "id [peer-address client-address [http-address]] [LEARNER] [DRYRUN]",
+        "Add a member as a learner, promoted automatically once it has caught up",
+        "`OK` once the member is in the log; with DRYRUN, the planned change.",
+    )
+    .errors("The reason the membership change was rejected.")
+    .own();
 
-pub(in crate::kv) const ADD: Spec = Command {
-    name: "raft|add",
-    arity: -3,
-    summary: "Add a member as a learner, promoted automatically once it has caught up",
-    usage: "id [peer-address client-address [http-address]] [LEARNER] [DRYRUN]",
-    ..ADMIN
-}
-.replies("`OK` once the member is in the log; with DRYRUN, the planned change.")
-.errors("The reason the membership change was rejected.")
-.differs(manual::NOT_IN_REDIS);
-
-pub(in crate::kv) const REMOVE: Spec = Command {
-    name: "raft|remove",
-    arity: -3,
-    summary: "Remove a member",
-    usage: "id [FORCE] [DRYRUN]",
-    ..ADMIN
-}
-.replies(
-    "`OK` once the node is removed, or if it was not a member; with DRYRUN, the planned \
+pub(in crate::kv) const REMOVE: Spec = Spec::new("raft|remove", -3, Local(C::RaftAdmin))
+    .check(|args| parse(args).map(drop))
+    .group(Group::Raft)
+    .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .doc(
+        "id [FORCE] [DRYRUN]",
+        "Remove a member",
+        "`OK` once the node is removed, or if it was not a member; with DRYRUN, the planned \
          change.",
-)
-.errors("The reason the membership change was rejected.")
-.differs(manual::NOT_IN_REDIS);
+    )
+    .errors("The reason the membership change was rejected.")
+    .own();
 
-pub(in crate::kv) const PROMOTE: Spec = Command {
-    name: "raft|promote",
-    arity: -3,
-    summary: "Promote a learner to voter once it has caught up",
-    usage: "id [DRYRUN]",
-    ..ADMIN
-}
-.replies("`OK` once the request is in the log; with DRYRUN, the planned change.")
-.errors("The reason the membership change was rejected.")
-.differs(
-    "Not in Redis. The learner becomes a voter only after it catches up; RAFT NODES then shows \
+pub(in crate::kv) const PROMOTE: Spec = Spec::new("raft|promote", -3, Local(C::RaftAdmin))
+    .check(|args| parse(args).map(drop))
+    .group(Group::Raft)
+    .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .doc(
+        "id [DRYRUN]",
+        "Promote a learner to voter once it has caught up",
+        "`OK` once the request is in the log; with DRYRUN, the planned change.",
+    )
+    .since("0.1.0")
+    .errors("The reason the membership change was rejected.")
+    .differs(
+        "Not in Redis. The learner becomes a voter only after it catches up; RAFT NODES then shows \
          `vote=yes`.",
-);
+    );
 
-pub(in crate::kv) const REPLACE: Spec = Command {
-    name: "raft|replace",
-    arity: -6,
-    summary: "Replace a member once its replacement has caught up",
-    usage: "old-id new-id peer-address client-address [http-address] [DRYRUN]",
-    ..ADMIN
-}
-.replies("`OK` once the new member is in the log; with DRYRUN, the planned change.")
-.errors("The reason the membership change was rejected.")
-.differs(
-    "Not in Redis. The old member votes until the new one has caught up: keep it running until \
+pub(in crate::kv) const REPLACE: Spec = Spec::new("raft|replace", -6, Local(C::RaftAdmin))
+    .check(|args| parse(args).map(drop))
+    .group(Group::Raft)
+    .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .doc(
+        "old-id new-id peer-address client-address [http-address] [DRYRUN]",
+        "Replace a member once its replacement has caught up",
+        "`OK` once the new member is in the log; with DRYRUN, the planned change.",
+    )
+    .since("0.1.0")
+    .errors("The reason the membership change was rejected.")
+    .differs(
+        "Not in Redis. The old member votes until the new one has caught up: keep it running until \
          RAFT NODES no longer lists it.",
-);
+    );
 
-pub(in crate::kv) const MOVE: Spec = Command {
-    name: "raft|move",
-    arity: -5,
-    summary: "Change the addresses of a member",
-    usage: "id peer-address client-address [http-address] [DRYRUN]",
-    ..ADMIN
-}
-.replies("`OK` once the address is in the log; with DRYRUN, the planned change.")
-.errors("The reason the membership change was rejected.")
-.differs(manual::NOT_IN_REDIS);
+pub(in crate::kv) const MOVE: Spec = Spec::new("raft|move", -5, Local(C::RaftAdmin))
+    .check(|args| parse(args).map(drop))
+    .group(Group::Raft)
+    .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .doc(
+        "id peer-address client-address [http-address] [DRYRUN]",
+        "Change the addresses of a member",
+        "`OK` once the address is in the log; with DRYRUN, the planned change.",
+    )
+    .errors("The reason the membership change was rejected.")
+    .own();
 
-pub(in crate::kv) const TRANSFER: Spec = Command {
-    name: "raft|transfer",
-    arity: -2,
-    summary: "Transfer leadership to another voter",
-    usage: "[id] [DRYRUN]",
-    ..ADMIN
-}
-.replies("`OK` once another node is leader.")
-.errors("The reason no node can take over.")
-.differs(manual::NOT_IN_REDIS);
+pub(in crate::kv) const TRANSFER: Spec = Spec::new("raft|transfer", -2, Local(C::RaftAdmin))
+    .check(|args| parse(args).map(drop))
+    .group(Group::Raft)
+    .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .doc(
+        "[id] [DRYRUN]",
+        "Transfer leadership to another voter",
+        "`OK` once another node is leader.",
+    )
+    .errors("The reason no node can take over.")
+    .own();
 
 /// The words behind the fixed ones, each an option or, in their order, an address.
 #[derive(Default)]
@@ -112,7 +107,7 @@ pub fn parse(args: Args<'_>) -> Result<Admin, CommandError> {
     }
     let mut words = args.iter().skip(1);
     let name = words.next().unwrap_or_default().to_ascii_lowercase();
-    let mut words = args.behind(2).iter();
+    let mut words = args.skip(2).iter();
     let request = match name.as_slice() {
         b"add" => {
             let id = server_id(words.next())?;

@@ -7,7 +7,6 @@ pub mod connection;
 pub mod export;
 pub mod general;
 pub mod latency;
-pub(super) mod local;
 pub mod membership;
 pub mod monitor;
 pub mod pubsub;

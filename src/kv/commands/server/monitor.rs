@@ -5,46 +5,40 @@
 use std::io::Write as _;
 use std::net::SocketAddr;
 
-use super::connection::ADMIN;
-use crate::kv::commands::{Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec};
-use crate::proto::args::Args;
+use crate::kv::dispatch::ConnectionCommand as C;
+use crate::kv::dispatch::ServerCommand;
+use crate::kv::dispatch::prelude::*;
 use crate::types::ClusterTime;
 
-pub(in crate::kv) const COMMANDS: &[Spec] = &[Command {
-    name: "monitor",
-    flags: ADMIN,
-    group: Group::Server,
-    summary: "Stream every command that this node accepts from its clients",
-    handler: Handler::Connection { check: |_| Ok(()), command: ConnectionCommand::Monitor },
-    ..ROW
-}
-.replies(
-    "`OK`, then one line per accepted command: `+1700000000.123000 [0 127.0.0.1:5000] \"SET\" \
-         \"a\" \"1\"`.",
-)
-.errors("`ERR too many monitors on this node`: at most 8")
-.differs(
-    "Shows commands from this node's clients when they are accepted, before the outcome is \
-         known. Queued commands therefore appear at EXEC even if WATCH aborts the transaction. A \
-         monitor with 8 MiB of unread output is disconnected.",
-)];
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("monitor", 1, Local(C::Monitor))
+    .group(Group::Server)
+    .with(&[Flags::LOCAL, Flags::ADMIN])
+    .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
+    .doc(
+        "",
+        "Stream every command that this node accepts from its clients",
+        "`OK`, then one line per accepted command: `+1700000000.123000 [0 127.0.0.1:5000] \
+             \"SET\" \"a\" \"1\"`.",
+    )
+    .errors("`ERR too many monitors on this node`: at most 8")
+    .differs(
+        "Shows commands from this node's clients when they are accepted, before the outcome is \
+             known. Queued commands therefore appear at EXEC even if WATCH aborts the transaction. \
+             A monitor with 8 MiB of unread output is disconnected.",
+    )];
 
 /// Whether monitors are shown this command: not those of administrators, which may hold what only
 /// they should know.
-pub fn is_shown(command: &Command) -> bool {
+pub fn is_shown(command: &Spec) -> bool {
     !command.flags.contains(Flags::ADMIN)
 }
 
 /// What monitors are shown, in RESP: `+1700000000.123000 [0 127.0.0.1:5000] "SET" "a" "1"`.
-pub fn line(at: ClusterTime, address: SocketAddr, command: &Command, args: Args<'_>) -> Vec<u8> {
-    line_in(0, at, address, command, args)
-}
-
-pub(crate) fn line_in(
+pub fn line(
     database: u8,
     at: ClusterTime,
     address: SocketAddr,
-    command: &Command,
+    command: &Spec,
     args: Args<'_>,
 ) -> Vec<u8> {
     let mut out = Vec::with_capacity(64 + args.encoded().len());
@@ -66,7 +60,7 @@ pub(crate) fn line_in(
 /// Which words of a command are a name and a password: all of AUTH's, and two behind HELLO's AUTH,
 /// also where the command is wrong in another way.
 struct Secrets {
-    name: &'static str,
+    command: Option<C>,
     /// How many of the next words are secret.
     hidden: usize,
     /// The next word is a name that SETNAME gives, whatever it is.
@@ -74,8 +68,8 @@ struct Secrets {
 }
 
 impl Secrets {
-    fn of(command: &Command) -> Secrets {
-        Secrets { name: command.name, hidden: 0, is_name: true }
+    fn of(command: &Spec) -> Secrets {
+        Secrets { command: command.local(), hidden: 0, is_name: true }
     }
 
     /// Whether the next word is one. It is called for each, in order; the first one, the command's
@@ -86,9 +80,9 @@ impl Secrets {
             self.hidden -= 1;
             return true;
         }
-        if is_first && self.name == "auth" {
+        if is_first && self.command == Some(C::Server(ServerCommand::Auth)) {
             self.hidden = usize::MAX;
-        } else if !is_first && self.name == "hello" {
+        } else if !is_first && self.command == Some(C::Hello) {
             self.hidden = if word.eq_ignore_ascii_case(b"auth") { 2 } else { 0 };
             self.is_name = word.eq_ignore_ascii_case(b"setname");
         }
@@ -117,7 +111,7 @@ fn push_quoted(out: &mut Vec<u8>, word: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::commands::lookup;
+    use crate::kv::table::TABLE;
     use crate::proto::args::push_arg;
 
     fn shown(words: &[&[u8]]) -> String {
@@ -126,9 +120,9 @@ mod tests {
             push_arg(&mut encoded, word);
         }
         let args = Args::new(words.len() as u32, &encoded);
-        let command = lookup(words[0]).expect("it is a command");
+        let command = TABLE.lookup(words[0]).expect("it is a command");
         let address = SocketAddr::from(([127, 0, 0, 1], 5000));
-        let line = line(ClusterTime(1_700_000_000_042), address, command, args);
+        let line = line(0, ClusterTime(1_700_000_000_042), address, command, args);
         String::from_utf8(line).expect("it is ASCII")
     }
 

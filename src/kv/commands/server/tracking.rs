@@ -1,62 +1,44 @@
 //! Declarations and parsers for client-side caching: `CLIENT TRACKING` and `CLIENT CACHING`.
 
-use crate::kv::commands::data::{transaction, txn};
-use crate::kv::commands::{
-    Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, Target, manual,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::ConnectionCommand as C;
+use crate::kv::dispatch::Table;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::escape_echo;
 
-const CLIENT: Command = Command {
-    group: Group::Connection,
-    flags: Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE),
-    since: "6.0.0",
-    ..ROW
-};
-
-pub(in crate::kv) const TRACKING: Spec = Command {
-    name: "client|tracking",
-    arity: -3,
-    complexity: "O(1). Some options may introduce additional complexity.",
-    summary: "Enable or disable server assisted client side caching support",
-    usage: "ON | OFF [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] \
-            [OPTOUT] [NOLOOP]",
-    handler: Handler::Connection {
-        check: |args| parse(args).map(drop),
-        command: ConnectionCommand::ClientTracking,
-    },
-    ..CLIENT
-}
-.replies(manual::OK)
-.errors(
-    "`ERR syntax error`, `ERR The client ID you want redirect to does not exist`, and Redis's \
+pub(in crate::kv) const TRACKING: Spec = Spec::new("client|tracking", -3, Local(C::ClientTracking))
+    .check(|args| parse(args).map(drop))
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL])
+    .permissions(permissions)
+    .doc(
+        "ON | OFF [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] \
+         [OPTOUT] [NOLOOP]",
+        "Enable or disable server assisted client side caching support",
+        help::OK,
+    )
+    .complexity("O(1). Some options may introduce additional complexity.")
+    .since("6.0.0")
+    .errors(
+        "`ERR syntax error`, `ERR The client ID you want redirect to does not exist`, and Redis's \
          errors for incompatible options",
-)
-.differs(
-    "Each node notifies its own clients of writes made through any node. At most 64 prefixes. \
+    )
+    .differs(
+        "Each node notifies its own clients of writes made through any node. At most 64 prefixes. \
          Installing a snapshot from the leader invalidates all keys.",
-);
+    );
 
-pub(in crate::kv) const CACHING: Spec = Command {
-    name: "client|caching",
-    arity: 3,
-    summary: "Instruct the server about tracking or not keys in the next request",
-    usage: "YES | NO",
-    handler: Handler::Connection {
-        // Whether it may be said at all comes first, and only the node knows.
-        check: |_| Ok(()),
-        command: ConnectionCommand::ClientCaching,
-    },
-    ..CLIENT
-}
-.replies(manual::OK)
-.errors(
-    "`ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN \
-         or OPTOUT mode enabled`",
-);
+pub(in crate::kv) const CACHING: Spec = Spec::new("client|caching", 3, Local(C::ClientCaching))
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL])
+    .doc("YES | NO", "Instruct the server about tracking or not keys in the next request", help::OK)
+    .since("6.0.0")
+    .errors(
+        "`ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or \
+         OPTOUT mode enabled`",
+    );
 
 /// Which reads are tracked.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -182,18 +164,26 @@ pub fn caching(args: Args<'_>) -> Result<bool, CommandError> {
     }
 }
 
-/// Calls each key whose value a command answers with: those of a read, and of the reads in a
-/// transaction. As in Redis a write's keys are not among them, nor what SCAN and its like find.
-pub fn read_keys(command: &Command, args: Args<'_>, note: &mut dyn FnMut(&[u8])) {
-    if transaction::is_composite(command.code) {
-        transaction::each_command(args, &mut |row, args| read_keys(row, args, note));
-    } else if command.code == txn::CODE {
-        txn::each_command(args, &mut |row, args| read_keys(row, args, note));
-    } else if command.flags.contains(Flags::READONLY) {
-        crate::kv::commands::visit_targets(command, args, &mut |target, _| {
-            if let Target::Key(key) = target {
-                note(key)
-            }
-        });
+/// Broadcasts reveal the names of all keys with the prefixes.
+fn permissions(_: &Store, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Access)) {
+    if let Ok(Some(Tracking { mode: Mode::Broadcast, prefixes, .. })) = parse(args) {
+        prefixes.iter().for_each(|prefix| visit(Target::Prefix(prefix), Access::Read));
+        if prefixes.is_empty() {
+            visit(Target::EVERYTHING, Access::Read);
+        }
     }
+}
+
+/// Visits the keys that a read names, alone or in a transaction. As in Redis, the keys of writes
+/// and those that SCAN finds are not tracked.
+pub fn read_keys(table: &Table, spec: &Spec, args: Args<'_>, note: &mut dyn FnMut(&[u8])) {
+    table.visit_sent(spec.logged(args), &mut |spec, args| {
+        if spec.flags.contains(Flags::READONLY) {
+            table.visit_targets(spec, args, &mut |target, _| {
+                if let Target::Key(key) = target {
+                    note(key)
+                }
+            });
+        }
+    });
 }

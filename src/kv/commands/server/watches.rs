@@ -3,66 +3,52 @@
 //! As in etcd, a watcher receives every change after a revision, in order, and is notified if some
 //! have already left [`crate::kv::state::history`].
 
-use crate::kv::commands::{
-    Access, Command, ConnectionCommand, Flags, Group, Handler, ROW, Spec, Target, manual,
-};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::ConnectionCommand as C;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::history::{Change, ChangeKind};
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{push_bulk, push_count, push_number};
 use crate::types::Revision;
 
-const WATCHING: Command = Command {
-    group: Group::PubSub,
-    flags: Flags::NOSCRIPT.and(Flags::STALE),
-    since: "0.1.0",
-    ..ROW
-};
-
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Command {
-        name: "kwatch",
-        arity: -2,
-        summary: "Stream changes to keys with a prefix, in order, starting from a revision",
-        usage: "prefix [FROM revision]",
-        handler: Handler::Connection {
-            check: |args| parse(args).map(drop),
-            command: ConnectionCommand::KWatch,
-        },
-        ..WATCHING
-    }
-    .replies(
-        "The starting revision, then the changes after it. In RESP2 each is an array: `kwatch`, \
-         the prefix, the event (`set`, `append`, `expire`, `persist`, `del`, `expired`, `clear`, \
-         `update` for a collection, \
-         `progress`, `compacted`), the revision and, depending on the event, key, value and \
-         deadline in milliseconds.",
-    )
-    .errors(
-        "`COMPACTED revision ...`: changes up to that revision were discarded; `CLUSTERDOWN ...`: \
-         this node receives no updates because it was removed or lost its disk; `ERR too many \
-         watches on this node`, `... for this client`: at most 16,384",
-    )
-    .differs(
-        "Not in Redis. Each change is delivered once, in order. To resume on any node, pass the \
-         last revision received to `FROM`. A node sends `progress` after five seconds without a \
-         change, unless it has lost contact with the cluster and may be stale; after a longer \
-         silence, switch nodes. In RESP2 the connection accepts only subscriber commands and \
-         KUNWATCH.",
-    )
-    .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read)),
-    Command {
-        name: "kunwatch",
-        arity: -1,
-        summary: "Cancel this connection's watches on the given prefixes, or all of them",
-        usage: "[prefix ...]",
-        handler: Handler::Connection { check: |_| Ok(()), command: ConnectionCommand::KUnwatch },
-        ..WATCHING
-    }
-    .replies("The number of watches cancelled.")
-    .differs(manual::NOT_IN_REDIS),
+    Spec::new("kwatch", -2, Local(C::KWatch))
+        .check(|args| parse(args).map(drop))
+        .group(Group::PubSub)
+        .with(&[Flags::NOSCRIPT, Flags::STALE])
+        .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read))
+        .marked(Trait::WatchesKeys)
+        .doc(
+            "prefix [FROM revision]",
+            "Stream changes to keys with a prefix, in order, starting from a revision",
+            "The starting revision, then the changes after it. In RESP2 each is an array: \
+             `kwatch`, the prefix, the event (`set`, `append`, `expire`, `persist`, `del`, \
+             `expired`, `clear`, `update` for a collection, `progress`, `compacted`), the revision \
+             and, depending on the event, key, value and deadline in milliseconds.",
+        )
+        .since("0.1.0")
+        .errors(
+            "`COMPACTED revision ...`: changes up to that revision were discarded; `CLUSTERDOWN \
+             ...`: this node receives no updates because it was removed or lost its disk; `ERR too \
+             many watches on this node`, `... for this client`: at most 16,384",
+        )
+        .differs(
+            "Not in Redis. Each change is delivered once, in order. To resume on any node, pass \
+             the last revision received to `FROM`. A node sends `progress` after five seconds \
+             without a change, unless it has lost contact with the cluster and may be stale; after \
+             a longer silence, switch nodes. In RESP2 the connection accepts only subscriber \
+             commands and KUNWATCH.",
+        ),
+    Spec::new("kunwatch", -1, Local(C::KUnwatch))
+        .group(Group::PubSub)
+        .with(&[Flags::NOSCRIPT, Flags::STALE])
+        .marked(Trait::WatchesKeys)
+        .doc(
+            "[prefix ...]",
+            "Cancel this connection's watches on the given prefixes, or all of them",
+            "The number of watches cancelled.",
+        )
+        .own(),
 ];
 
 /// What a KWATCH asks for.

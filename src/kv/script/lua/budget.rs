@@ -4,7 +4,7 @@
 use mlua::Lua;
 
 use super::run::{Event, Shared};
-use crate::kv::script::Stop;
+use crate::kv::script::Halt;
 
 /// Calls of [`tick`] that take about as long as the instructions between two hooks.
 const TICKS_PER_STEP: u32 = 16;
@@ -25,10 +25,10 @@ pub fn tick() -> mlua::Result<()> {
 
 /// Also checks a buffer that is built outside Lua's heap.
 pub fn tick_with(bytes: usize) -> mlua::Result<()> {
-    if bytes > Shared::current().memory_bytes.get() { Err(exceed(Stop::Memory)) } else { tick() }
+    if bytes > Shared::current().memory_bytes.get() { Err(exceed(Halt::Memory)) } else { tick() }
 }
 
-pub fn exceed(limit: Stop) -> mlua::Error {
+pub fn exceed(limit: Halt) -> mlua::Error {
     let shared = Shared::current();
     shared.report(Event::Exceeded(limit));
     shared.check().expect_err("the host stops a script at a limit")
@@ -39,7 +39,7 @@ pub fn collect_if_needed(lua: &Lua) -> mlua::Result<()> {
     let shared = Shared::current();
     if lua.used_memory() > shared.collect_at.get() {
         let live = collect(lua);
-        let free = shared.heap_limit.get().checked_sub(live).ok_or_else(|| exceed(Stop::Memory))?;
+        let free = shared.heap_limit.get().checked_sub(live).ok_or_else(|| exceed(Halt::Memory))?;
         shared.collect_at.set(live + free / 4);
     }
     Ok(())

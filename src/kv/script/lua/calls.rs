@@ -4,8 +4,8 @@ use mlua::{Lua, MultiValue, Result, Table, Value};
 
 use super::run::Shared;
 use super::{budget, fail, values};
-use crate::kv::commands::output::format_double;
-use crate::kv::script::Stop;
+use crate::kv::dispatch::format_double;
+use crate::kv::script::Halt;
 use crate::kv::script::host::Request;
 use crate::proto::args::push_arg;
 use crate::proto::reply::Reply;
@@ -63,7 +63,7 @@ fn encode(shared: &Shared, mut words: Words) -> Result<std::result::Result<Reque
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }
         if encoded.len() > shared.room.get() {
-            return Err(budget::exceed(Stop::Effects));
+            return Err(budget::exceed(Halt::Effects));
         }
         if encoded.len() > 64 * 1024 {
             budget::tick()?;

@@ -18,7 +18,7 @@ use mlua::{
 use run::Shared;
 pub use run::{Event, Run, Ticket};
 
-use super::Stop;
+use super::Halt;
 use super::cache::SHA1;
 use super::host::Script;
 use crate::kv::rng::Luck;
@@ -78,7 +78,7 @@ fn start_hook(lua: &Lua) -> mlua::Result<()> {
 fn message(error: &mlua::Error) -> String {
     match error {
         mlua::Error::CallbackError { cause, .. } => message(cause),
-        mlua::Error::MemoryError(_) => message(&budget::exceed(Stop::Memory)),
+        mlua::Error::MemoryError(_) => message(&budget::exceed(Halt::Memory)),
         mlua::Error::RuntimeError(text) | mlua::Error::SyntaxError { message: text, .. } => {
             text.clone()
         }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use super::{Interpreter, fail};
 use crate::fiber::{self, Fiber};
 use crate::kv::rng::Luck;
-use crate::kv::script::Stop;
+use crate::kv::script::Halt;
 use crate::kv::script::host::{Request, Script};
 use crate::proto::reply::Reply;
 
@@ -23,7 +23,7 @@ pub enum Event {
     Pause,
     /// It waits for [`Run::answer`].
     Call(Request),
-    Exceeded(Stop),
+    Exceeded(Halt),
     /// `Err` means that it did not compile.
     Done(Result<Reply, String>),
 }

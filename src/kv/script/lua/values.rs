@@ -3,8 +3,8 @@
 use mlua::{IntoLua, Lua, Table, Value};
 
 use super::{budget, fail};
-use crate::kv::commands::output::Output;
-use crate::kv::script::Stop;
+use crate::kv::dispatch::Output;
+use crate::kv::script::Halt;
 use crate::proto::reply::{Protocol, Reply, push_count};
 
 const DEPTH: usize = 1000;
@@ -123,7 +123,7 @@ impl Encoder {
     fn push(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
         budget::tick()?;
         if self.out.len() > self.room {
-            return Err(budget::exceed(Stop::Effects));
+            return Err(budget::exceed(Halt::Effects));
         }
         let reply = match value {
             Value::String(text) => {
@@ -155,7 +155,7 @@ impl Encoder {
                 ("err", Value::String(text)) => Some(error(&text.as_bytes())),
                 ("ok", Value::String(text)) => Some(line(b'+', &text.as_bytes())),
                 ("double", value @ (Value::Number(_) | Value::Integer(_))) => {
-                    number(&value).map(|number| Output::new(self.is_resp3).double(number))
+                    number(&value).map(|number| Output::new(self.is_resp3, 0).double(number))
                 }
                 ("big_number", Value::String(text)) if self.is_resp3 => {
                     Some(line(b'(', &text.as_bytes()))

@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::Store;
-use crate::kv::acl::{User, Users};
 use crate::kv::engine::record::{NEVER, Record, RecordRef, known_deadline};
 use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{self, Scope};
+use crate::kv::state::user::{User, Users};
 use crate::limits;
 use crate::types::{ClusterTime, CommandSet, LeaseId, Revision};
 

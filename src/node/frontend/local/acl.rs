@@ -1,12 +1,13 @@
 //! The `ACL` commands on the node that receives them.
 
-use crate::kv::acl::{CATEGORIES, User};
+use crate::kv::acl::{CATEGORIES, Context, User};
 use crate::kv::commands::data::session;
 use crate::kv::commands::server::acl;
-use crate::kv::commands::{self, introspection};
+use crate::kv::dispatch::{ConnectionCommand, Extension, ServerCommand};
 use crate::kv::error::CommandError;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::auth::LoggedDenial;
 use crate::node::backend::Backend;
@@ -20,8 +21,8 @@ use crate::proto::reply::{Reply, escape_echo};
 use crate::types::{ClientId, CommandSet, Instant};
 
 pub fn is_change((command, args): Call<'_>) -> bool {
-    matches!(command.name, "acl|setuser" | "acl|deluser")
-        || command.name == "config|set"
+    command.extension() == Some(Extension::AclChange)
+        || command.local() == Some(ConnectionCommand::Server(ServerCommand::ConfigSet))
             && args.iter().step_by(2).any(|name| name.eq_ignore_ascii_case(b"requirepass"))
 }
 
@@ -36,6 +37,7 @@ impl Frontend {
     ) {
         let Some(client) = backend.clients.find(origin.client) else { return };
         let change = acl::prepare(
+            &TABLE,
             command,
             args,
             client.user(),
@@ -54,7 +56,7 @@ impl Frontend {
                 backend.clients.note_write(origin);
                 // Alone in its batch, because no trial may contain it.
                 self.gateway.end_batch();
-                self.gateway.push_write(now, origin, change.command, change.args());
+                self.gateway.push_write(now, origin, change.spec, change.args());
                 self.gateway.end_batch();
                 return;
             }
@@ -139,9 +141,9 @@ fn category(name: &str) -> Reply {
     let Some(name) = CATEGORIES.iter().find(|known| known.eq_ignore_ascii_case(name)) else {
         return error(format!("ERR Unknown category '{name}'"));
     };
-    let all = commands::all().flat_map(|command| command.subcommands.iter().chain([command]));
+    let all = TABLE.all().flat_map(|command| command.subcommands.iter().chain([command]));
     list(
-        all.filter(|command| introspection::categories(command).any(|own| own[1..] == **name))
+        all.filter(|command| command.categories().any(|own| own[1..] == **name))
             .map(|command| command.name),
     )
 }
@@ -181,14 +183,15 @@ fn dry_run(store: &Store, args: Args<'_>) -> Reply {
         return missing("User", 2);
     };
     let call = session::parse_do(args.behind(3)).map_or(args.behind(3), |(_, inner)| inner);
-    let Ok(command) = commands::named(call) else {
+    let Ok(command) = TABLE.named(call) else {
         return missing("Command", args.len() - call.len());
     };
     if !command.takes(call.len()) {
         return CommandError::WrongArity(command.name).reply();
     }
-    let verdict = user.check(store, Scope::default(), command, call);
-    let Err(denial) = verdict.and_then(|()| user.check_session_use(command)) else {
+    let verdict =
+        Context { table: &TABLE, store, scope: Scope::default() }.check(user, command, call);
+    let Err(denial) = verdict.and_then(|()| user.check_session_use(&TABLE, command)) else {
         return Reply::OK;
     };
     let verb = if denial.reason == "command" { "run" } else { "access" };

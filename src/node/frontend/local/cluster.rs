@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::config::Redirect;
 use crate::kv::commands::server::cluster::{ClusterCommand, SLOTS, key_slot};
 use crate::kv::commands::server::connection::ReadMode;
-use crate::kv::commands::{Command, Handler};
+use crate::kv::dispatch::{Handler, Spec};
 use crate::kv::error::CommandError;
 use crate::node::backend::Backend;
 use crate::node::replies::split_address;
@@ -24,10 +24,10 @@ use crate::types::{ClientId, Incarnation, ServerId};
 pub(in crate::node::frontend) fn redirection(
     backend: &mut Backend,
     id: ClientId,
-    command: &Command,
+    command: &Spec,
     args: Args<'_>,
 ) -> Option<CommandError> {
-    let uses_store = matches!(command.handler, Handler::Write { .. } | Handler::Read { .. });
+    let uses_store = matches!(command.handler, Handler::Write(..) | Handler::Read(..));
     if !uses_store || backend.replica.raft().is_leader() {
         return None;
     }

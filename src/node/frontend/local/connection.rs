@@ -9,8 +9,9 @@ use crate::config::Redirect;
 use crate::kv::commands::server::connection::{
     ClientAttribute, ReadMode, client_attribute, hello, hello_with_credentials, read_mode,
 };
-use crate::kv::commands::{ConnectionCommand, introspection};
+use crate::kv::dispatch::ConnectionCommand;
 use crate::kv::error::CommandError;
+use crate::kv::introspection;
 use crate::node::backend::Backend;
 use crate::node::clients::Client;
 use crate::node::effect::Effect;

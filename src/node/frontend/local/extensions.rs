@@ -1,6 +1,6 @@
 //! Dispatch of the local commands that are declared as an [`Extension`].
 
-use crate::kv::commands::Extension;
+use crate::kv::dispatch::Extension;
 use crate::kv::error::CommandError;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
@@ -37,7 +37,7 @@ impl Frontend {
         backend.clients.answer(origin, reply, effects);
     }
 
-    pub(super) fn extension_command(
+    pub(in crate::node::frontend) fn extension_command(
         &mut self,
         backend: &mut Backend,
         now: Instant,

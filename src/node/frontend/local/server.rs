@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::kv::commands;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::commands::server::general;
 use crate::kv::commands::server::general::{Debug, ServerCommand};
 use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Login, Origin};
@@ -65,10 +65,7 @@ impl Frontend {
             }
             S::Wait => replicas_now(backend, id),
             S::Auth => access::auth(backend, now, id, args),
-            S::Nothing => match commands::named(args).ok().and_then(commands::extension) {
-                Some(extension) => self.extension_command(backend, now, id, extension, args),
-                None => Reply::OK,
-            },
+            S::Nothing => Reply::OK,
             S::Reset => reset(backend, id),
             S::ConfigSet => self.config_set(backend, args).unwrap_or_else(|error| error.reply()),
             S::ConfigResetStat => {
@@ -110,7 +107,7 @@ impl Frontend {
             S::LatencyReset => slowlog.reset_latency(args.iter().skip(2)),
             S::LatencyDoctor => Reply::Text(Bytes::from(slowlog.diagnosis())),
             S::LatencyHistogram => {
-                backend.replica.store().work().add(commands::all().count() * limits::PASSED_WORK);
+                backend.replica.store().work().add(TABLE.all().count() * limits::PASSED_WORK);
                 slowlog.latencies.histogram(args)
             }
             S::MemoryDoctor => memory_doctor(backend),

@@ -1,10 +1,8 @@
 //! Adding, reading and removing the entries of a stream.
 
 use super::layout::{self, Extent, Id, Meta, entry_key, parse_bound, parse_id, show, show_entry};
-use crate::kv::commands::call::{Call, Open, Outcome, SYNTAX, Words, ensure, integer, is, operand};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind::Stream;
-use crate::proto::reply::Reply;
 
 /// How many entries a trim with `~` removes at most, unless it has a LIMIT.
 const APPROXIMATE_LIMIT: usize = 10_000;
@@ -24,7 +22,7 @@ struct Options {
 
 impl Options {
     /// Leaves `rest` at the first word that is no option.
-    fn parse(rest: &mut Words<'_>) -> Outcome<Options> {
+    fn parse(rest: &mut ArgSlice<'_>) -> Outcome<Options> {
         const BOTH: &str =
             "ERR syntax error, MAXLEN and MINID options at the same time are not compatible";
         const NO_STRATEGY: &str =
@@ -66,7 +64,7 @@ impl Options {
         Ok(options)
     }
 
-    fn trim(&self, call: &mut Call<'_, '_>, stream: &mut Open<'_>) -> Outcome<usize> {
+    fn trim(&self, call: &mut Call<'_>, stream: &mut Open<'_>) -> Outcome<usize> {
         let from = |first| layout::entries(call.store(), stream, first, Id::MAX).len();
         let surplus = match self.keep {
             None => 0,
@@ -75,19 +73,21 @@ impl Options {
         };
         let removed =
             call.remove_runs(stream, 0..surplus.min(self.limit.unwrap_or(usize::MAX)), |_| {
-                (1, usize::MAX)
+                (layout::FIRST_ENTRY_RANK, usize::MAX)
             })?;
         call.save(stream, "xtrim");
         Ok(removed)
     }
 }
 
-pub fn add(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `XADD`. It adds the entry in its first slice, and may pause while it trims.
+pub fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let mut rest = &args[1..];
     let options = Options::parse(&mut rest)?;
     // The lowest and the highest acceptable ID.
     let [low, high] = match rest.split_off_first().copied().unwrap_or(b"*") {
-        b"*" => [Id::from(call.unix_ms()) << 64, Id::MAX],
+        b"*" => [layout::id(call.unix_ms(), 0), Id::MAX],
         [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => [parse_id(ms, 0)?, parse_id(ms, u64::MAX)?],
         id => [parse_id(id, 0)?; 2],
     };
@@ -119,7 +119,9 @@ pub fn add(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(show(meta.last))
 }
 
-pub fn trim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `XTRIM`
+pub fn trim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let mut rest = &args[1..];
     let options = Options::parse(&mut rest)?;
     ensure(rest.is_empty() && !options.must_exist, SYNTAX)?;
@@ -127,7 +129,8 @@ pub fn trim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     options.trim(call, &mut stream).map(Reply::count)
 }
 
-pub fn check_ids(call: &Call<'_, '_>, words: Words<'_>) -> Outcome<()> {
+/// Validates IDs before a loop that must not fail halfway.
+pub fn check_ids(call: &Call<'_>, words: ArgSlice<'_>) -> Outcome<()> {
     if call.job.is_resumed {
         Ok(())
     } else {
@@ -135,7 +138,9 @@ pub fn check_ids(call: &Call<'_, '_>, words: Words<'_>) -> Outcome<()> {
     }
 }
 
-pub fn delete(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `XDEL`
+pub fn delete(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let mut stream = call.open(args[0], Stream)?;
     if stream.count() > 0 {
         check_ids(call, &args[1..])?;
@@ -152,8 +157,9 @@ pub fn delete(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::count(deleted))
 }
 
-pub fn range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let is_reverse = call.name == "xrevrange";
+/// `XRANGE` and `XREVRANGE`.
+pub fn range(call: &mut Call<'_>, args: Args<'_>, is_reverse: bool) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (start, end) = if is_reverse { (args[2], args[1]) } else { (args[1], args[2]) };
     let (first, last) = (parse_bound(start, false)?, parse_bound(end, true)?);
     let count = match args[3..] {
@@ -179,7 +185,9 @@ pub fn range(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(call.job.out.array())
 }
 
-pub fn set_id(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `XSETID`
+pub fn set_id(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let smaller = |than| format!("ERR The ID specified in XSETID is smaller than {than}");
     let (last, mut added, mut max_deleted, mut rest) = (parse_id(args[1], 0)?, None, 0, &args[2..]);
     while let Some(option) = rest.split_off_first() {

@@ -1,22 +1,21 @@
 //! `XGROUP`. The arguments start with the subcommand.
 
 use super::layout::{self, ALL, Group, Meta, open_group, parse_bound, parse_id};
-use crate::kv::commands::call::{Call, Open, Outcome, SYNTAX, Words, ensure, integer, operand};
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::Stream;
 use crate::kv::state::store::Store;
-use crate::proto::reply::Reply;
 
-fn existing<'a>(call: &Call<'_, '_>, key: &'a [u8]) -> Outcome<Open<'a>> {
+fn existing<'a>(call: &Call<'_>, key: &'a [u8]) -> Outcome<Open<'a>> {
     const NO_KEY: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for \
         CREATE you may want to use the MKSTREAM option to create an empty stream automatically.";
     Ok(Some(call.open(key, Stream)?).filter(|stream| stream.count() > 0).ok_or(NO_KEY)?)
 }
 
 /// `CREATE` and `SETID`.
-pub fn position(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let (creates, mut makes_stream, mut entries_read, mut rest) =
-        (call.name == "xgroup|create", false, -1, &args[4..]);
+pub fn position(call: &mut Call<'_>, args: Args<'_>, creates: bool) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (mut makes_stream, mut entries_read, mut rest) = (false, -1, &args[4..]);
     while let Some(option) = rest.split_off_first() {
         match &option.to_ascii_lowercase()[..] {
             b"mkstream" if creates => makes_stream = true,
@@ -46,19 +45,23 @@ pub fn position(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::OK)
 }
 
-pub fn destroy(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `DESTROY`
+pub fn destroy(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let mut stream = existing(call, args[1])?;
     let Some(group) = Group::find(call.store(), &stream, args[2]) else {
         return Ok(Reply::Integer(0));
     };
-    let contents = group.contents(call.store(), &stream, 3);
+    let contents = group.contents(call.store(), &stream);
     call.remove_runs(&mut stream, contents, |job| (job.first, usize::MAX))?;
     stream.remove(call.store_mut(), &Group::key(args[2]));
     call.save(&stream, "xgroup-destroy");
     Ok(Reply::Integer(1))
 }
 
-pub fn create_consumer(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `CREATECONSUMER`
+pub fn create_consumer(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     layout::check_name(args[3])?;
     let (mut stream, group) = existing(call, args[1]).and(open_group(call, args[1], args[2]))?;
     let is_new = stream.get(call.store(), &group.consumer_key(args[3])).is_none()
@@ -67,7 +70,9 @@ pub fn create_consumer(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::Integer(is_new.into()))
 }
 
-pub fn delete_consumer(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `DELCONSUMER`, which also ends the consumer's deliveries.
+pub fn delete_consumer(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (mut stream, group) = existing(call, args[1]).and(open_group(call, args[1], args[2]))?;
     let pending =
         |store: &Store, stream: &Collection| group.pending(store, stream, Some(args[3]), ALL);

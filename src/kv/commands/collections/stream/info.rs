@@ -1,13 +1,11 @@
 //! `XINFO`. The arguments start with the subcommand.
 
 use super::layout::{self, ALL, Extent, Group, Id, open_group, show, show_entry};
-use crate::kv::commands::call::{Call, Open, Outcome, SYNTAX, Words, ensure, integer, is};
-use crate::kv::error::CommandError;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::Stream;
 use crate::kv::state::store::Store;
 use crate::proto::kept_reply::stable_size;
-use crate::proto::reply::Reply;
 
 /// `XINFO STREAM FULL` runs in one piece, so it is bounded.
 const FULL_ITEMS: usize = 20_000;
@@ -18,7 +16,7 @@ fn map(fields: Fields) -> Reply {
     Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Word(name), value)).collect())
 }
 
-fn existing<'a>(call: &Call<'_, '_>, key: &'a [u8]) -> Outcome<Open<'a>> {
+fn existing<'a>(call: &Call<'_>, key: &'a [u8]) -> Outcome<Open<'a>> {
     Ok(Some(call.open(key, Stream)?)
         .filter(|stream| stream.count() > 0)
         .ok_or(CommandError::NoSuchKey)?)
@@ -32,7 +30,9 @@ fn progress(extent: &Extent, group: &Group) -> Fields {
     vec![("last-delivered-id", show(group.last)), ("entries-read", read), ("lag", lag)]
 }
 
-pub fn groups(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `GROUPS`
+pub fn groups(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let mut stream = existing(call, args[1])?;
     let (extent, ranks) = (Extent::of(call.store(), &stream), Group::all(call.store(), &stream));
     call.steps(&mut stream, ranks, |call, stream, rank| {
@@ -40,7 +40,7 @@ pub fn groups(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
         let group = Group::decode(stream.at(store, rank));
         let counts = vec![
             ("name", Reply::bulk(&group.name)),
-            ("consumers", Reply::count(group.contents(store, stream, 1).len())),
+            ("consumers", Reply::count(group.consumers(store, stream).len())),
             ("pending", Reply::count(group.pending(store, stream, None, ALL).len())),
         ];
         out.push(&map([counts, progress(&extent, &group)].concat()));
@@ -49,9 +49,11 @@ pub fn groups(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(call.job.out.array())
 }
 
-pub fn consumers(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `CONSUMERS`
+pub fn consumers(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (mut stream, group) = existing(call, args[1]).and(open_group(call, args[1], args[2]))?;
-    let (now, ranks) = (call.unix_ms() as i64, group.contents(call.store(), &stream, 1));
+    let (now, ranks) = (call.unix_ms() as i64, group.consumers(call.store(), &stream));
     call.steps(&mut stream, ranks, |call, stream, rank| {
         let (store, out) = call.io();
         let (name, times) = group.consumer(stream.at(store, rank));
@@ -68,7 +70,9 @@ pub fn consumers(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(call.job.out.array())
 }
 
-pub fn stream(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `STREAM`
+pub fn stream(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (store, stream) = (call.store(), &*existing(call, args[1])?);
     let limit = match args[2..] {
         [] => None,
@@ -154,7 +158,7 @@ impl Full<'_> {
     }
 
     fn group(&self, extent: &Extent, group: &Group) -> Outcome {
-        let consumers = self.list(group.contents(self.store, self.stream, 1), |rank| {
+        let consumers = self.list(group.consumers(self.store, self.stream), |rank| {
             let (name, [seen, active]) = group.consumer(self.stream.at(self.store, rank));
             let fields = vec![
                 ("name", Reply::bulk(name)),

@@ -1,27 +1,49 @@
 //! A stream as the entries of one collection. Names inside a key are prefixed with their length.
 //!
+//! IDs and other numbers are big-endian.
+//!
 //! | key | value |
 //! |---|---|
-//! | 0 | [`Meta`] |
-//! | 1, ID | fields and values |
-//! | 2, group | last delivered ID, entries read |
-//! | 3, group, 0, consumer | when it was last seen and last active |
-//! | 3, group, 1, ID | [`Delivery`] |
-//! | 3, group, 2, consumer, ID | nothing: the index of a consumer's pending entries |
+//! | `META` | last ID, highest deleted ID, entries added |
+//! | `ENTRY`, ID | fields and values, each prefixed with its length |
+//! | `GROUP`, group | entries read, last delivered ID |
+//! | `IN_GROUP`, group, `CONSUMER`, consumer | when it was last seen and last active |
+//! | `IN_GROUP`, group, `DELIVERY`, ID | time, count, consumer |
+//! | `IN_GROUP`, group, `BY_CONSUMER`, consumer, ID | nothing: it indexes a consumer's deliveries |
 
 use std::ops::Range;
 
 use byteorder::{BigEndian, ByteOrder as _};
 
-use crate::kv::commands::call::{Call, Open, Outcome, Words, ensure};
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, Kind, Pair};
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::reply::{Reply, escape_echo};
+use crate::proto::reply::escape_echo;
 use crate::proto::varint;
+
+const META: u8 = 0;
+const ENTRY: u8 = 1;
+const GROUP: u8 = 2;
+const IN_GROUP: u8 = 3;
+
+const CONSUMER: u8 = 0;
+const DELIVERY: u8 = 1;
+const BY_CONSUMER: u8 = 2;
+
+const ID_BYTES: usize = size_of::<Id>();
+const NUMBER_BYTES: usize = size_of::<i64>();
+
+/// Only `META` precedes the entries.
+pub const FIRST_ENTRY_RANK: usize = 1;
 
 /// Milliseconds in the upper half, and a sequence number in the lower.
 pub type Id = u128;
+
+/// The ID `ms-sequence`.
+pub fn id(ms: u64, sequence: u64) -> Id {
+    Id::from(ms) << 64 | Id::from(sequence)
+}
 
 /// A stream command's ID; `sequence` completes one that has only milliseconds.
 pub fn parse_id(word: &[u8], sequence: u64) -> Outcome<Id> {
@@ -34,7 +56,7 @@ pub fn parse_id(word: &[u8], sequence: u64) -> Outcome<Id> {
         .ok()
         .zip(sequence.ok())
         .ok_or("ERR Invalid stream ID specified as stream command argument")?;
-    Ok(Id::from(ms) << 64 | Id::from(sequence))
+    Ok(id(ms, sequence))
 }
 
 /// The inclusive form of a range's bound.
@@ -52,24 +74,28 @@ pub fn parse_bound(word: &[u8], is_end: bool) -> Outcome<Id> {
     }
 }
 
+/// `ms-sequence`
 pub fn format_id(id: Id) -> String {
     format!("{}-{}", id >> 64, id as u64)
 }
 
+/// An ID as a reply.
 pub fn show(id: Id) -> Reply {
     Reply::Bulk(format_id(id).into())
 }
 
+/// The ID that ends a key or a value.
 pub fn id_of(key: &[u8]) -> Id {
-    BigEndian::read_u128(&key[key.len() - 16..])
+    BigEndian::read_u128(&key[key.len() - ID_BYTES..])
 }
 
 fn with_id(prefix: &[u8], id: Id) -> Vec<u8> {
     [prefix, &id.to_be_bytes()].concat()
 }
 
+/// The key of the entry with this ID.
 pub fn entry_key(id: Id) -> Vec<u8> {
-    with_id(&[1], id)
+    with_id(&[ENTRY], id)
 }
 
 fn id_range(
@@ -84,15 +110,18 @@ fn id_range(
     start..start.max(end + usize::from(found.is_some()))
 }
 
+/// The ranks of the entries from `first` to `last`, both included.
 pub fn entries(store: &Store, stream: &Collection, first: Id, last: Id) -> Range<usize> {
-    id_range(store, stream, &[1], first, last)
+    id_range(store, stream, &[ENTRY], first, last)
 }
 
+/// The ranks of the entries with higher IDs.
 pub fn entries_after(store: &Store, stream: &Collection, id: Id) -> Range<usize> {
     id.checked_add(1).map_or(0..0, |first| entries(store, stream, first, Id::MAX))
 }
 
-pub fn pack(words: Words<'_>) -> Vec<u8> {
+/// Joins byte strings, each prefixed with its length.
+pub fn pack(words: ArgSlice<'_>) -> Vec<u8> {
     let mut packed = Vec::new();
     for word in words {
         varint::push(&mut packed, word.len());
@@ -101,6 +130,7 @@ pub fn pack(words: Words<'_>) -> Vec<u8> {
     packed
 }
 
+/// The inverse of [`pack`], as replies.
 pub fn fields(mut packed: &[u8]) -> impl Iterator<Item = Reply> {
     std::iter::from_fn(move || {
         let length = varint::take(&mut packed)?;
@@ -108,10 +138,12 @@ pub fn fields(mut packed: &[u8]) -> impl Iterator<Item = Reply> {
     })
 }
 
+/// An entry as `[ID, [field, value, ...]]`.
 pub fn show_entry((key, value): Pair<'_>) -> Reply {
     Reply::Array(vec![show(id_of(key)), Reply::Array(fields(value).collect())])
 }
 
+/// What a stream remembers even when it has no entries.
 #[derive(Default, Clone, Copy)]
 pub struct Meta {
     pub last: Id,
@@ -120,18 +152,20 @@ pub struct Meta {
 }
 
 impl Meta {
+    /// Reads it; all zero for a new stream.
     pub fn of(store: &Store, stream: &Collection) -> Meta {
-        stream.get(store, &[0]).map_or(Meta::default(), |value| Meta {
-            last: id_of(&value[..16]),
-            max_deleted: id_of(&value[..32]),
-            added: BigEndian::read_i64(&value[32..]),
+        stream.get(store, &[META]).map_or(Meta::default(), |value| Meta {
+            last: id_of(&value[..ID_BYTES]),
+            max_deleted: id_of(&value[..2 * ID_BYTES]),
+            added: BigEndian::read_i64(&value[2 * ID_BYTES..]),
         })
     }
 
+    /// Writes it, which creates the stream.
     pub fn put(self, store: &mut Store, stream: &mut Collection) {
         stream.put(
             store,
-            &[0],
+            &[META],
             &[
                 &self.last.to_be_bytes()[..],
                 &self.max_deleted.to_be_bytes(),
@@ -150,6 +184,7 @@ pub struct Extent {
 }
 
 impl Extent {
+    /// Reads it from the stream.
     pub fn of(store: &Store, stream: &Collection) -> Extent {
         let mut all = entries(store, stream, 0, Id::MAX);
         Extent {
@@ -179,12 +214,14 @@ impl Extent {
     }
 }
 
+/// A pending entry: when it was last delivered, how often, and to which consumer.
 pub struct Delivery {
     pub time: i64,
     pub count: i64,
     pub consumer: Vec<u8>,
 }
 
+/// A consumer group. `last` is the last ID delivered to it.
 pub struct Group {
     pub name: Vec<u8>,
     pub last: Id,
@@ -192,10 +229,12 @@ pub struct Group {
 }
 
 impl Group {
+    /// The key of the group with this name.
     pub fn key(name: &[u8]) -> Vec<u8> {
-        [&[2], name].concat()
+        [&[GROUP], name].concat()
     }
 
+    /// Reads a group from its entry.
     pub fn decode((key, value): Pair<'_>) -> Group {
         Group {
             name: key[1..].to_vec(),
@@ -204,15 +243,18 @@ impl Group {
         }
     }
 
+    /// The group with this name.
     pub fn find(store: &Store, stream: &Collection, name: &[u8]) -> Option<Group> {
         let key = Group::key(name);
         Some(Group::decode((&key, stream.get(store, &key)?)))
     }
 
+    /// The ranks of all groups.
     pub fn all(store: &Store, stream: &Collection) -> Range<usize> {
-        stream.seek(store, &[2]).0..stream.seek(store, &[3]).0
+        stream.seek(store, &[GROUP]).0..stream.seek(store, &[IN_GROUP]).0
     }
 
+    /// Writes its position, which creates the group.
     pub fn put(&self, store: &mut Store, stream: &mut Collection) {
         stream.put(
             store,
@@ -222,27 +264,41 @@ impl Group {
     }
 
     fn inner(&self, section: u8, rest: &[u8]) -> Vec<u8> {
-        [&[3][..], &pack(&[&self.name]), &[section], rest].concat()
+        [&[IN_GROUP][..], &pack(&[&self.name]), &[section], rest].concat()
     }
 
-    /// The ranks of the group's first `sections`: 1 for its consumers, 3 for everything.
-    pub fn contents(&self, store: &Store, stream: &Collection, sections: u8) -> Range<usize> {
-        stream.seek(store, &self.inner(0, b"")).0..stream.seek(store, &self.inner(sections, b"")).0
+    /// The ranks of its consumers.
+    pub fn consumers(&self, store: &Store, stream: &Collection) -> Range<usize> {
+        self.before(store, stream, DELIVERY)
     }
 
+    /// The ranks of its consumers and deliveries.
+    pub fn contents(&self, store: &Store, stream: &Collection) -> Range<usize> {
+        self.before(store, stream, BY_CONSUMER + 1)
+    }
+
+    fn before(&self, store: &Store, stream: &Collection, section: u8) -> Range<usize> {
+        stream.seek(store, &self.inner(CONSUMER, b"")).0
+            ..stream.seek(store, &self.inner(section, b"")).0
+    }
+
+    /// The key of one of its consumers.
     pub fn consumer_key(&self, consumer: &[u8]) -> Vec<u8> {
-        self.inner(0, consumer)
+        self.inner(CONSUMER, consumer)
     }
 
     /// A consumer's name, and when it was last seen and last active.
     pub fn consumer<'a>(&self, (key, value): Pair<'a>) -> (&'a [u8], [i64; 2]) {
-        (&key[self.inner(0, b"").len()..], [0, 8].map(|at| BigEndian::read_i64(&value[at..])))
+        (
+            &key[self.inner(CONSUMER, b"").len()..],
+            [0, NUMBER_BYTES].map(|at| BigEndian::read_i64(&value[at..])),
+        )
     }
 
     /// Returns whether the consumer is new.
     pub fn touch(
         &self,
-        call: &mut Call<'_, '_>,
+        call: &mut Call<'_>,
         stream: &mut Collection,
         consumer: &[u8],
         is_active: bool,
@@ -257,7 +313,9 @@ impl Group {
     }
 
     fn pending_prefix(&self, consumer: Option<&[u8]>) -> Vec<u8> {
-        consumer.map_or(self.inner(1, b""), |consumer| self.inner(2, &pack(&[consumer])))
+        consumer.map_or(self.inner(DELIVERY, b""), |consumer| {
+            self.inner(BY_CONSUMER, &pack(&[consumer]))
+        })
     }
 
     /// Ranks whose keys end in the pending IDs of the group or of one consumer.
@@ -271,15 +329,17 @@ impl Group {
         id_range(store, stream, &self.pending_prefix(consumer), first, last)
     }
 
+    /// The delivery of an entry, if it is pending.
     pub fn delivery(&self, store: &Store, stream: &Collection, id: Id) -> Option<Delivery> {
         let value = stream.get(store, &with_id(&self.pending_prefix(None), id))?;
         Some(Delivery {
             time: BigEndian::read_i64(value),
-            count: BigEndian::read_i64(&value[8..]),
-            consumer: value[16..].to_vec(),
+            count: BigEndian::read_i64(&value[NUMBER_BYTES..]),
+            consumer: value[2 * NUMBER_BYTES..].to_vec(),
         })
     }
 
+    /// The delivery at a rank from [`Group::pending`].
     pub fn pending_at(&self, store: &Store, stream: &Collection, rank: usize) -> (Id, Delivery) {
         let id = id_of(stream.at(store, rank).0);
         (id, self.delivery(store, stream, id).expect("a pending ID has a delivery"))
@@ -315,18 +375,16 @@ impl Group {
 pub const ALL: [Id; 2] = [0, Id::MAX];
 
 /// Opens a stream with one of its groups. Redis words the error differently per command.
-pub fn open_group<'a>(
-    call: &Call<'_, '_>,
-    key: &'a [u8],
-    name: &[u8],
-) -> Outcome<(Open<'a>, Group)> {
+pub fn open_group<'a>(call: &Call<'_>, key: &'a [u8], name: &[u8]) -> Outcome<(Open<'a>, Group)> {
     let stream = call.open(key, Kind::Stream)?;
     if let Some(group) = Group::find(call.store(), &stream, name) {
         return Ok((stream, group));
     }
     let [key, name] = [key, name].map(|word| escape_echo(word, limits::ECHO_BYTES));
-    let suffix = if call.name == "xreadgroup" { " in XREADGROUP with GROUP option" } else { "" };
-    Err(match call.name.contains('|') {
+    let is_read = call.spec.flags.contains(Flags::BLOCKING);
+    let suffix = if is_read { " in XREADGROUP with GROUP option" } else { "" };
+    let is_subcommand = call.spec.short_name() != call.spec.name;
+    Err(match is_subcommand {
         true => format!("NOGROUP No such consumer group '{name}' for key name '{key}'"),
         false => format!("NOGROUP No such key '{key}' or consumer group '{name}'{suffix}"),
     }

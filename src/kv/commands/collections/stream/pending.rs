@@ -4,16 +4,16 @@ use super::layout::{
     self, ALL, Delivery, Group, Id, entry_key, id_of, open_group, parse_bound, parse_id, show,
     show_entry,
 };
-use crate::kv::commands::call::{
-    Call, Open, Outcome, SYNTAX, Words, at_least, ensure, integer, is, operand,
-};
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::Stream;
 use crate::limits;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::{Reply, escape_echo};
+use crate::proto::reply::escape_echo;
 
-pub fn acknowledge(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `XACK`
+pub fn acknowledge(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let mut stream = call.open(args[0], Stream)?;
     let Some(group) = Group::find(call.store(), &stream, args[1]) else {
         return Ok(Reply::Integer(0));
@@ -26,10 +26,10 @@ pub fn acknowledge(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::count(count))
 }
 
-fn summary(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+fn summary(call: &mut Call<'_>, args: ArgSlice<'_>) -> Outcome {
     let (mut stream, group) = open_group(call, args[0], args[1])?;
     let (all, consumers) =
-        (group.pending(call.store(), &stream, None, ALL), group.contents(call.store(), &stream, 1));
+        (group.pending(call.store(), &stream, None, ALL), group.consumers(call.store(), &stream));
     if all.is_empty() {
         return Ok(Reply::Array(vec![Reply::Integer(0), Reply::Nil, Reply::Nil, Reply::NilArray]));
     }
@@ -46,7 +46,9 @@ fn summary(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(Reply::Array(vec![Reply::count(all.len()), first, last, call.job.out.array()]))
 }
 
-pub fn list(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `XPENDING`
+pub fn list(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (min_idle, rest) = match &args[2..] {
         [] => return summary(call, args),
         [option, ms, rest @ ..] if is(option, "idle") => (integer(ms)?, rest),
@@ -89,10 +91,10 @@ struct Claim<'a> {
 }
 
 impl<'a> Claim<'a> {
-    fn new(call: &Call<'_, '_>, args: Words<'a>) -> Outcome<Claim<'a>> {
+    fn new(call: &Call<'_>, args: ArgSlice<'a>) -> Outcome<Claim<'a>> {
         layout::check_name(args[2])?;
         let invalid =
-            || format!("ERR Invalid min-idle-time argument for {}", call.name.to_uppercase());
+            || format!("ERR Invalid min-idle-time argument for {}", call.spec.name.to_uppercase());
         Ok(Claim {
             consumer: args[2],
             min_idle: parse_integer(args[3]).ok_or_else(invalid)?,
@@ -101,7 +103,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Outputs the entry if it is taken over. A deleted entry goes to `job.parts`.
-    fn take(&self, call: &mut Call<'_, '_>, stream: &mut Collection, group: &Group, id: Id) {
+    fn take(&self, call: &mut Call<'_>, stream: &mut Collection, group: &Group, id: Id) {
         let (key, now) = (entry_key(id), call.unix_ms() as i64);
         let (store, out) = call.io();
         let Some(value) = stream.get(store, &key) else {
@@ -128,14 +130,16 @@ impl<'a> Claim<'a> {
         call.stop_if(call.job.out.is_full());
     }
 
-    fn finish(&self, call: &mut Call<'_, '_>, stream: &mut Open<'_>, group: &Group) -> Reply {
+    fn finish(&self, call: &mut Call<'_>, stream: &mut Open<'_>, group: &Group) -> Reply {
         let is_new = group.touch(call, stream, self.consumer, call.job.out.count > 0);
         call.save(stream, if is_new { "xgroup-createconsumer" } else { "" });
         call.job.out.array()
     }
 }
 
-pub fn claim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `XCLAIM`
+pub fn claim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     let (mut stream, mut group) = open_group(call, args[0], args[1])?;
     let mut claim = Claim::new(call, args)?;
     let ids: Vec<Id> = args[4..].iter().map_while(|word| parse_id(word, 0).ok()).collect();
@@ -166,7 +170,9 @@ pub fn claim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     Ok(claim.finish(call, &mut stream, &group))
 }
 
-pub fn auto_claim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
+/// `XAUTOCLAIM`
+pub fn auto_claim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
     const BAD_COUNT: &str = "ERR COUNT must be > 0";
     let (mut claim, start, mut count, mut rest) =
         (Claim::new(call, args)?, parse_bound(args[4], false)?, 100, &args[5..]);
@@ -180,7 +186,7 @@ pub fn auto_claim(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
     ensure(count <= i64::MAX as usize / 16, BAD_COUNT)?;
     let (mut stream, group) = open_group(call, args[0], args[1])?;
     // `job.total` counts the attempts. Deleted entries have left the list.
-    let next = |call: &Call<'_, '_>, stream: &Collection| {
+    let next = |call: &Call<'_>, stream: &Collection| {
         let rank = group
             .pending(call.store(), stream, None, [start, Id::MAX])
             .nth(call.job.total - call.job.parts.len())?;

@@ -6,33 +6,34 @@ use super::layout::{
     self, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
     show_entry,
 };
-use crate::kv::commands::call::{Call, Open, Outcome, SYNTAX, Words, ensure, integer, is, operand};
-use crate::kv::commands::{Access, Target, Visitor};
+use crate::kv::commands::collections::blocking::Retry;
+use crate::kv::dispatch::Wait;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind::Stream;
 use crate::kv::state::collection::Pair;
 use crate::limits;
-use crate::proto::admin::pack_words;
-use crate::proto::args::{Args, push_arg};
+use crate::proto::args::push_arg;
 use crate::proto::integer::parse_integer;
-use crate::proto::reply::Reply;
 
 /// The entries of one step.
 const STEP_ENTRIES: usize = 64;
 
+/// The arguments of either command.
 #[derive(Default)]
 pub struct Request<'a> {
     /// The group and the consumer.
     reader: Option<Pair<'a>>,
     count: usize,
-    pub block_ms: Option<u64>,
+    block_ms: Option<u64>,
     skips_ack: bool,
-    pub keys: Words<'a>,
-    ids: Words<'a>,
+    keys: ArgSlice<'a>,
+    ids: ArgSlice<'a>,
 }
 
 impl<'a> Request<'a> {
-    pub fn parse(name: &str, mut rest: Words<'a>) -> Outcome<Request<'a>> {
-        let (mut request, has_group) = (Request::default(), name == "xreadgroup");
+    /// Parses the arguments after the name; `has_group` is for `XREADGROUP`.
+    pub fn parse(mut rest: ArgSlice<'a>, has_group: bool) -> Outcome<Request<'a>> {
+        let mut request = Request::default();
         loop {
             match &operand(&mut rest)?.to_ascii_lowercase()[..] {
                 b"streams" if !rest.is_empty() => break,
@@ -50,12 +51,11 @@ impl<'a> Request<'a> {
             }
         }
         if !rest.len().is_multiple_of(2) {
-            let rule =
-                format!("an ID or '{}' must be specified.", if has_group { '>' } else { '$' });
-            return Err(format!(
-                "ERR Unbalanced '{name}' list of streams: for each stream key {rule}"
-            )
-            .into());
+            let (name, id) = if has_group { ("xreadgroup", '>') } else { ("xread", '$') };
+            Err(format!(
+                "ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{id}' must \
+                 be specified."
+            ))?;
         }
         ensure(request.reader.is_some() == has_group, "ERR Missing GROUP option for XREADGROUP")?;
         layout::check_name(request.reader.unwrap_or_default().1)?;
@@ -65,7 +65,7 @@ impl<'a> Request<'a> {
     }
 
     /// Opens a stream, and finds the ID after which to read.
-    fn open(&self, call: &Call<'_, '_>, at: usize) -> Outcome<(Open<'a>, Option<Group>, Id)> {
+    fn open(&self, call: &Call<'_>, at: usize) -> Outcome<(Open<'a>, Option<Group>, Id)> {
         let (stream, group) = match self.reader {
             Some((name, _)) => open_group(call, self.keys[at], name)
                 .map(|(stream, group)| (stream, Some(group)))?,
@@ -99,12 +99,13 @@ impl<'a> Request<'a> {
         positions
     }
 
+    /// The consumer group's name.
     pub fn group(&self) -> Option<&'a [u8]> {
         self.reader.map(|(group, _)| group)
     }
 
     /// Outputs some more entries of one stream, and returns whether that stream is done.
-    fn step(&self, call: &mut Call<'_, '_>, at: usize) -> Outcome<bool> {
+    fn step(&self, call: &mut Call<'_>, at: usize) -> Outcome<bool> {
         let (mut stream, group, after) = self.open(call, at)?;
         let (done, now) = (call.job.out.count, call.unix_ms() as i64);
         let wanted = STEP_ENTRIES.min(self.count - done);
@@ -170,17 +171,26 @@ impl<'a> Request<'a> {
     }
 }
 
+/// The streams that a request with `BLOCK` waits for.
+pub fn wait(args: ArgSlice<'_>, has_group: bool) -> Option<Wait<'_>> {
+    let Request { keys, block_ms, .. } = Request::parse(args, has_group).ok()?;
+    Some(Wait { keys, timeout_ms: block_ms?, only_misses: false })
+}
+
+/// Visits the keys after `STREAMS`.
 pub fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
     let words: Vec<_> = args.iter().collect();
-    let name = if is(words[0], "xread") { "xread" } else { "xreadgroup" };
-    let count = Request::parse(name, &words[1..]).map_or(0, |request| request.keys.len());
+    let count =
+        Request::parse(&words[1..], !is(words[0], "xread")).map_or(0, |request| request.keys.len());
     words[words.len() - 2 * count..][..count]
         .iter()
         .for_each(|key| visit(Target::Key(key), Access::Read));
 }
 
-pub fn run(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
-    let request = Request::parse(call.name, args)?;
+/// One attempt, which does not wait.
+pub fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let request = Request::parse(args, call.spec.is_write())?;
     let streams = 0..request.keys.len();
     if !call.job.is_resumed {
         streams.clone().try_for_each(|at| request.open(call, at).map(drop))?;
@@ -209,7 +219,7 @@ pub fn run(call: &mut Call<'_, '_>, args: Words<'_>) -> Outcome {
             for at in streams {
                 push_arg(&mut encoded, layout::format_id(request.open(call, at)?.2).as_bytes());
             }
-            Reply::Text(pack_words(Args::new(args.len() as u32 + 1, &encoded)))
+            Retry(Args::new(args.len() as u32 + 1, &encoded)).into_reply()
         }
         (0, _) => Reply::NilArray,
         (_, true) => Reply::Map(pairs.map(Into::into).collect()),

@@ -3,10 +3,8 @@
 //! The version in force is replicated state. A log entry raises it only once every member supports
 //! the new version, so no node finds a command in the log that it cannot execute.
 
-use super::data::{session, txn};
-use super::table::SPECS;
-use super::{Command, Spec};
-use crate::kv::commands;
+use super::dispatch::{Spec, logged};
+use super::table::{SPECS, TABLE};
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
 use crate::types::CommandSet;
@@ -30,7 +28,7 @@ const NEWER: ([(&str, CommandSet); SPECS.len()], usize) = {
     let mut specs: &[&Spec] = &SPECS;
     while let [spec, rest @ ..] = specs {
         if spec.version.0 > CommandSet::FIRST.0 {
-            newer[count] = (spec.command.name, spec.version);
+            newer[count] = (spec.name, spec.version);
             count += 1;
         }
         specs = rest;
@@ -44,31 +42,23 @@ impl Build {
         self.newer.iter().map(|(_, set)| *set).max().unwrap_or_default()
     }
 
-    /// The version that a command needs, with all that it carries.
-    pub fn needed(&self, row: &Command, args: Args<'_>) -> CommandSet {
-        let own =
-            if uses_third_set_option(row, args) { CommandSet::THIRD } else { self.brought_by(row) };
-        match row.code {
-            txn::CODE => {
-                let mut needed = own;
-                txn::each_command(args, &mut |row, args| {
-                    needed = needed.max(self.needed(row, args))
-                });
-                needed
-            }
-            _ => own,
+    /// The version that a command needs, with the commands that a `TXN` carries.
+    pub(crate) fn needed_by(&self, spec: &Spec, args: Args<'_>) -> CommandSet {
+        let listed = self.newer.iter().find(|(name, _)| *name == spec.name);
+        let mut needed = listed.map_or(CommandSet::FIRST, |(_, set)| *set);
+        needed = spec.newer_version(args).unwrap_or(needed);
+        if spec.code == logged::TXN {
+            TABLE.visit_carried(spec.logged(args), &mut |spec, args| {
+                needed = needed.max(self.needed_by(spec, args))
+            });
         }
+        needed
     }
 
-    /// The version that a command of the log needs; `None` where this build doesn't know it.
+    /// The version that a logged command needs; `None` if this build does not know the command.
     pub fn needed_in_log(&self, command: BatchCommand<'_>) -> Option<CommandSet> {
-        let sent = session::sent(command);
-        commands::by_code(sent.code).map(|row| self.needed(row, sent.args))
-    }
-
-    fn brought_by(&self, row: &Command) -> CommandSet {
-        let found = self.newer.iter().find(|(name, _)| *name == row.name);
-        found.map_or(CommandSet::FIRST, |(_, set)| *set)
+        let sent = logged::sent(command);
+        TABLE.by_code(sent.code).map(|spec| self.needed_by(spec, sent.args))
     }
 }
 
@@ -82,17 +72,6 @@ pub fn decode(payload: &[u8]) -> Option<CommandSet> {
     Some(CommandSet(u32::from_le_bytes(payload.try_into().ok()?)))
 }
 
-/// Options that command set 3 added to older commands.
-fn uses_third_set_option(command: &Command, args: Args<'_>) -> bool {
-    let mut options = args.iter().zip(args.iter().skip(1)).skip(3);
-    match command.name {
-        "select" => args.get(1) != Some(b"0"),
-        "copy" => options.any(|(name, value)| name.eq_ignore_ascii_case(b"db") && value != b"0"),
-        "set" => super::data::set::has_third_set_condition(args),
-        _ => false,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -104,7 +83,7 @@ mod tests {
     fn this_build_names_commands_that_exist_and_versions_that_it_knows() {
         for (name, set) in THIS.newer {
             assert!(
-                (0..=u16::MAX).filter_map(commands::by_code).any(|row| row.name == *name),
+                (0..=u16::MAX).filter_map(|code| TABLE.by_code(code)).any(|row| row.name == *name),
                 "there is no {name}"
             );
             assert!(CommandSet::FIRST < *set && *set <= THIS.known, "{name}");
@@ -118,7 +97,7 @@ mod tests {
             let mut bytes = Vec::new();
             words.iter().for_each(|word| push_arg(&mut bytes, word));
             let args = Args::new(words.len() as u32, &bytes);
-            LATER.needed(commands::resolve(args).unwrap(), args)
+            LATER.needed_by(TABLE.resolve(args).unwrap(), args)
         };
         assert_eq!(LATER.newest(), CommandSet(2));
         assert_eq!(needed("SET a 1"), CommandSet::FIRST);

@@ -1,39 +1,45 @@
-//! The context of a command that may work on many elements.
+//! The context of a handler, and the one way to pause.
 //!
-//! A handler has at most one long loop, [`Call::steps`] or [`Call::emit`]. When the turn's budget is
-//! spent, the loop returns [`Stop::Pause`], and the next turn runs the handler again from its start:
-//! [`Call::open`] then returns the collection as it was left, and the loop continues with its
-//! original range. So a handler must write nothing before its loop, and must not fail after a write.
+//! When the turn's budget is spent, a handler returns [`Stop::Pause`]. Its [`Job`] is kept, and the
+//! next turn runs the handler again from its start with that job.
+//!
+//! Most handlers leave this to their one long loop, [`Call::steps`] or [`Call::emit`]. After a pause,
+//! [`Call::open`] returns the collection as it was left, and the loop continues with its original
+//! range. So a handler must write nothing before its loop, and must not fail after a write.
 
+use std::any::Any;
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Deref, DerefMut, Range};
 
-use super::dispatch::{Executor, Progress, Resume, SliceResult, Sliced};
-use super::output::Output;
-use super::{Flags, Handler, Keys, Spec};
+use super::args::ensure;
+use super::{Executor, Output, Spec};
 use crate::kv::engine::work::Until;
 use crate::kv::error::{CommandError, OUT_OF_MEMORY};
-use crate::kv::rng::Luck;
+use crate::kv::rng::Rng;
 use crate::kv::state::collection::{Collection, Kind, Pair};
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
-use crate::proto::integer::parse_integer;
+use crate::proto::args::{Args, Suffix};
 use crate::proto::reply::Reply;
 
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
-pub const SYNTAX: Stop = Stop::Error(Cow::Borrowed("ERR syntax error"));
+pub const SYNTAX: Stop = Stop::Invalid(CommandError::Syntax);
 
 /// The work of walking one argument, once per slice.
 const ARG_WORK: u64 = 16;
 /// A resumed loop runs this many times as long as it took to reach it, which keeps the total linear.
 const SLICE_RATIO: u64 = 3;
-/// The memory of an entry in one of a job's maps, without its key.
+/// The memory of an entry in a map of a job's state, without its key.
 const MAP_ENTRY_BYTES: usize = 96;
 
+/// Why a handler returns without a reply. Errors convert into it with `?`.
+#[derive(Debug)]
 pub enum Stop {
+    /// An error that the released [`CommandError`] has a variant for.
+    Invalid(CommandError),
+    /// Any other error line, starting with its code.
     Error(Cow<'static, str>),
+    /// The turn's budget is spent.
     Pause,
 }
 
@@ -51,70 +57,14 @@ impl From<String> for Stop {
 
 impl From<CommandError> for Stop {
     fn from(error: CommandError) -> Stop {
-        if let Reply::Error(text) = error.reply() { Stop::Error(text) } else { SYNTAX }
+        Stop::Invalid(error)
     }
 }
 
 pub type Outcome<T = Reply> = Result<T, Stop>;
-pub type Words<'a> = &'a [&'a [u8]];
-/// A handler. It gets the arguments after the command's name.
-pub type Body = fn(&mut Call<'_, '_>, Words<'_>) -> Outcome;
 
-pub const fn write(name: &'static str, code: u16, arity: i32, body: Body) -> Spec {
-    Spec { body: Some(body), ..sliced_write(name, code, arity, run) }
-}
-
-pub const fn grow(name: &'static str, code: u16, arity: i32, body: Body) -> Spec {
-    write(name, code, arity, body).with(Flags::DENYOOM).keys(Keys::one(&["RW", "insert"]))
-}
-
-pub const fn read(name: &'static str, code: u16, arity: i32, body: Body) -> Spec {
-    Spec { body: Some(body), ..sliced_read(name, code, arity, run) }
-}
-
-/// Like [`write`], for a handler that keeps its own progress.
-pub const fn sliced_write(name: &'static str, code: u16, arity: i32, sliced: Sliced) -> Spec {
-    let mut spec = Spec::wrapper(name, code, sliced)
-        .keys(Keys::one(&["RW", "access", "delete"]))
-        .complexity("O(log N) per element.");
-    spec.command.handler = Handler::Write {
-        check: |_| Ok(()),
-        apply: |context, args| run_named(Executor::for_log(context.store, Until::UNLIMITED), args),
-    };
-    spec.command.arity = arity;
-    spec
-}
-
-pub const fn sliced_read(name: &'static str, code: u16, arity: i32, sliced: Sliced) -> Spec {
-    let mut spec = sliced_write(name, code, arity, sliced).keys(Keys::one(&["RO", "access"]));
-    spec.command.handler = Handler::Read {
-        check: |_| Ok(()),
-        run: |context, args| run_named(Executor::for_read(context, Until::UNLIMITED), args),
-    };
-    spec.command.flags = Flags::READONLY;
-    spec
-}
-
-pub fn is(word: &[u8], name: &str) -> bool {
-    word.eq_ignore_ascii_case(name.as_bytes())
-}
-
-pub fn ensure(holds: bool, error: impl Into<Stop>) -> Outcome<()> {
-    if holds { Ok(()) } else { Err(error.into()) }
-}
-
-pub fn integer(word: &[u8]) -> Outcome<i64> {
-    Ok(parse_integer(word).ok_or(CommandError::NotAnInteger)?)
-}
-
-pub fn at_least(word: &[u8], least: i64, error: &'static str) -> Outcome<usize> {
-    Ok(parse_integer(word).filter(|number| *number >= least).ok_or(error)? as usize)
-}
-
-/// Takes an option's operand.
-pub fn operand<'a>(rest: &mut Words<'a>) -> Outcome<&'a [u8]> {
-    rest.split_off_first().copied().ok_or(SYNTAX)
-}
+/// The job of a paused command; `None` for a command that has not started.
+pub type Resume = Option<Box<Job>>;
 
 /// A collection and its key. A missing key opens as an empty collection.
 #[derive(Debug, Clone)]
@@ -140,100 +90,105 @@ impl DerefMut for Open<'_> {
 }
 
 /// What survives a pause.
-#[derive(Debug, Default, Clone)]
+#[derive(Debug, Default)]
 pub struct Job {
+    /// Whether the command has paused before.
+    pub is_resumed: bool,
     /// The loop's first step, and those that remain.
     pub first: usize,
     pub left: Range<usize>,
     /// The handler's own count, such as of added elements.
     pub total: usize,
+    /// The reply that is being written.
     pub out: Output,
     /// Replies that are complete, or a second list.
     pub parts: Vec<Reply>,
-    pub sorted: BTreeSet<Vec<u8>>,
-    pub swaps: BTreeMap<usize, usize>,
-    /// `SORT`: the ranks of the elements with each weight.
-    pub by_weight: BTreeMap<Box<[u8]>, VecDeque<usize>>,
-    /// A merge of sets: the next member of each, with the set's number and the member's rank.
-    pub cursors: BTreeSet<(Vec<u8>, usize, usize)>,
+    /// The size of `parts`, if they are a transaction's replies.
+    pub held_bytes: usize,
+    /// See [`Call::pause_before`].
+    rest: Option<Suffix>,
+    /// See [`Call::run_nested`].
+    nested: Resume,
+    /// See [`Job::state`].
+    state: Option<Box<dyn Any + Send>>,
     /// See [`Call::reserve`].
     reserved_bytes: u64,
-    pub is_resumed: bool,
-    seed: u64,
+    seed: Option<u64>,
+    /// The collection that the loop was changing, and its key unless it is a new one.
     edited: Option<(Option<Vec<u8>>, Collection)>,
 }
 
-pub struct Call<'e, 's> {
-    pub executor: &'e mut Executor<'s>,
-    pub name: &'static str,
+impl Job {
+    /// The handler's own state, which starts as the default. A handler has one such type.
+    pub fn state<T: Default + Any + Send>(&mut self) -> &mut T {
+        let state = self.state.get_or_insert_with(|| Box::new(T::default()));
+        state.downcast_mut().expect("a handler has one type of state")
+    }
+
+    /// The size of the replies that a paused transaction holds.
+    pub fn reply_bytes(&self) -> usize {
+        self.held_bytes + self.nested.as_ref().map_or(0, |nested| nested.reply_bytes())
+    }
+}
+
+/// One slice of a command: its executor, its declaration and its job.
+pub struct Call<'s> {
+    pub executor: Executor<'s>,
+    pub spec: &'static Spec,
     pub job: Job,
     /// When this slice began, and the work of walking the arguments, which the store does not count.
     started: Until,
     parsing_work: u64,
 }
 
-fn run(
-    executor: &mut Executor<'_>,
-    spec: &'static Spec,
-    args: Args<'_>,
-    resume: &mut Resume,
-) -> SliceResult {
-    run_body(spec.body.expect("declared with a body"), executor, spec, args, resume)
+impl<'s> Deref for Call<'s> {
+    type Target = Executor<'s>;
+
+    fn deref(&self) -> &Executor<'s> {
+        &self.executor
+    }
 }
 
-/// For callers of the public [`Handler`].
-fn run_named(executor: Executor<'_>, args: Args<'_>) -> Result<Reply, CommandError> {
-    let spec = super::spec_by_code(super::named(args)?.code)
-        .filter(|spec| spec.body.is_some() || spec.command.group == super::Group::Scripting)
-        .ok_or(CommandError::Syntax)?;
-    let sliced = if spec.body.is_some() { run } else { spec.sliced.ok_or(CommandError::Syntax)? };
-    super::dispatch::run_whole(sliced, spec, executor, args)
+impl DerefMut for Call<'_> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.executor
+    }
 }
 
-pub fn run_body(
-    body: Body,
-    executor: &mut Executor<'_>,
-    spec: &'static Spec,
-    args: Args<'_>,
-    resume: &mut Resume,
-) -> SliceResult {
-    if !spec.command.takes(args.len()) {
-        return Err(CommandError::WrongArity(spec.command.name));
+impl<'s> Call<'s> {
+    #[inline]
+    pub fn new(executor: Executor<'s>, spec: &'static Spec) -> Call<'s> {
+        let out = Output::new(executor.store().scope().is_resp3, executor.extra_reply_bytes);
+        let (job, started) = (Job { out, ..Job::default() }, executor.store().work().until(0));
+        Call { executor, spec, job, started, parsing_work: 0 }
     }
-    if spec.command.is_write() {
-        executor.store_mut()?.begin_command(spec.command.code);
-    }
-    let mut job = match resume.take().and_then(|progress| progress.job) {
-        Some(job) => Job { is_resumed: true, ..*job },
-        None => Job {
-            seed: executor.seed(),
-            out: Output::new(executor.store().scope().is_resp3),
-            ..Job::default()
-        },
-    };
-    job.out.extra_bytes = executor.extra_reply_bytes;
-    let mut words = Vec::with_capacity(args.len());
-    words.extend(args.iter().skip(1));
-    let (started, parsing_work) = (executor.store().work().until(0), args.len() as u64 * ARG_WORK);
-    let mut call = Call { executor, name: spec.command.name, job, started, parsing_work };
-    Ok(match body(&mut call, &words) {
-        Ok(reply) => Some(reply),
-        Err(Stop::Error(text)) => Some(Reply::Error(text)),
-        Err(Stop::Pause) => {
-            *resume =
-                Some(Box::new(Progress { job: Some(Box::new(call.job)), ..Progress::default() }));
-            None
+
+    /// The arguments after the command's name, for indexing. The declared arity holds for them.
+    pub fn operands<'a>(&mut self, args: Args<'a>) -> Outcome<Vec<&'a [u8]>> {
+        if !self.spec.takes(args.len()) {
+            return Err(self.wrong_arity());
         }
-    })
-}
-
-impl Call<'_, '_> {
-    pub fn store(&self) -> &Store {
-        self.executor.store()
+        self.parsing_work = args.len() as u64 * ARG_WORK;
+        let mut operands = Vec::with_capacity(args.len());
+        operands.extend(args.iter().skip(1));
+        Ok(operands)
     }
 
-    pub fn store_mut(&mut self) -> &mut Store {
-        self.executor.store_mut().expect("a write runs from the log")
+    /// Pauses a pass over more arguments than each slice could walk again.
+    pub fn pause_before<T>(&mut self, rest: Args<'_>) -> Outcome<T> {
+        self.job.rest = Some(rest.as_suffix());
+        Err(Stop::Pause)
+    }
+
+    /// The arguments that [`Call::pause_before`] left of `all`, or else all of them.
+    pub fn resume_args<'a>(&mut self, all: Args<'a>) -> Args<'a> {
+        self.job.rest.take().map_or(all, |rest| all.suffix(rest))
+    }
+
+    /// Runs a command inside this one. Its errors are replies, so this fails only with
+    /// [`Stop::Pause`], after which the next slice must pass the same command.
+    pub fn run_nested(&mut self, spec: &'static Spec, args: Args<'_>) -> Outcome {
+        self.executor.nested().run(spec, args, &mut self.job.nested).ok_or(Stop::Pause)
     }
 
     /// The store and the reply's items, borrowed together.
@@ -241,16 +196,13 @@ impl Call<'_, '_> {
         (self.executor.store(), &mut self.job.out)
     }
 
-    pub fn unix_ms(&self) -> u64 {
-        self.store().unix_time(self.executor.now())
-    }
-
+    /// A random number. In the log, it is the same on every node.
     pub fn random_below(&mut self, bound: usize) -> usize {
-        self.job.seed = Luck::new(self.job.seed).draw();
-        (self.job.seed % bound as u64) as usize
+        let seed = self.job.seed.unwrap_or_else(|| self.seed());
+        (*self.job.seed.insert(Rng::new(seed).draw()) % bound as u64) as usize
     }
 
-    /// Accounts for a new entry in one of the job's maps. Call it only before the first write.
+    /// Accounts for a new entry in a map of the job's state. Call it only before the first write.
     pub fn reserve(&mut self, key_bytes: usize) -> Outcome<()> {
         self.job.reserved_bytes += (key_bytes + MAP_ENTRY_BYTES) as u64;
         let allowance = self.store().allowance().max(limits::MEMORY_OVERSHOOT_BYTES);
@@ -258,9 +210,10 @@ impl Call<'_, '_> {
     }
 
     pub fn wrong_arity(&self) -> Stop {
-        CommandError::WrongArity(self.name).into()
+        CommandError::WrongArity(self.spec.name).into()
     }
 
+    /// Opens the collection at `key`, or fails if the key holds another type.
     pub fn open<'a>(&self, key: &'a [u8], kind: Kind) -> Outcome<Open<'a>> {
         let tree = match (&self.job.edited, self.store().look_up_root(key)) {
             (Some((Some(edited), tree)), _) if edited == key && tree.kind == kind => tree.clone(),
@@ -289,7 +242,7 @@ impl Call<'_, '_> {
         if tree.is_changed {
             self.store_mut().set_root(key, &tree.encode(), is_new.then_some(None));
             if !event.is_empty() {
-                self.store_mut().log_event(key, b"hlszt"[tree.kind as usize], event);
+                self.store_mut().log_event(key, tree.kind.event_class(), event);
             }
         }
         if tree.count() == 0 && (tree.is_changed || *is_new) {
@@ -350,8 +303,8 @@ impl Call<'_, '_> {
         })
     }
 
-    /// Removes as many entries as `range` is long, a leaf at a time. `next`
-    /// returns where to go on and how many to remove there at most.
+    /// Removes as many entries as `range` is long, a leaf at a time. `next` returns the rank at
+    /// which to continue, and how many to remove there at most.
     pub fn remove_runs(
         &mut self,
         open: &mut Open<'_>,

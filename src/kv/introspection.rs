@@ -2,11 +2,10 @@
 //!
 //! The format is Redis 7's: ten fields per command, and maps for documentation.
 
-use super::server::connection;
-use super::{Command, Flags, Group, Keys, Target};
+use super::dispatch::{Flags, Keys, Spec, Target};
+use super::table::TABLE;
 use crate::kv::error::CommandError;
-use crate::kv::state::collection::Kind;
-use crate::kv::{commands, glob};
+use crate::kv::glob;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -29,19 +28,12 @@ const SHOWN_FLAGS: [(Flags, &str); 12] = [
 
 /// `COMMAND`: every command's ten fields.
 pub fn commands() -> Reply {
-    Reply::Array(commands::all().map(fields).collect())
+    Reply::Array(TABLE.all().map(fields).collect())
 }
 
 /// `COMMAND COUNT`
 pub fn count() -> Reply {
-    integer(commands::all().count())
-}
-
-/// Refuses more names for `COMMAND INFO` and `COMMAND DOCS` than there are commands: each takes
-/// some microseconds.
-pub(in crate::kv) fn check_names(args: Args<'_>) -> Result<(), CommandError> {
-    let most: usize = commands::all().map(|row| 1 + row.subcommands.len()).sum();
-    if args.len() <= 2 + most { Ok(()) } else { Err(CommandError::TooManyNames) }
+    integer(TABLE.all().count())
 }
 
 /// `COMMAND INFO [name ...]`: the fields of each, nil for a name that is unknown.
@@ -49,32 +41,17 @@ pub fn info(args: Args<'_>) -> Reply {
     if args.len() <= 2 {
         return commands();
     }
-    let found = args.iter().skip(2).map(find);
-    Reply::Array(found.map(|row| row.map_or(Reply::Nil, fields)).collect())
+    let found = args.iter().skip(2).map(|name| TABLE.find(name));
+    Reply::Array(found.map(|spec| spec.map_or(Reply::Nil, fields)).collect())
 }
 
 /// `COMMAND DOCS [name ...]`: a map from each name to what people read; unknown names are left out.
 pub fn docs(args: Args<'_>) -> Reply {
-    let documented = |row: &'static Command| (Reply::Word(row.name), documentation(row));
+    let documented = |spec: &'static Spec| (Reply::Word(spec.name), documentation(spec));
     if args.len() <= 2 {
-        return Reply::Map(commands::all().map(documented).collect());
+        return Reply::Map(TABLE.all().map(documented).collect());
     }
-    Reply::Map(args.iter().skip(2).filter_map(find).map(documented).collect())
-}
-
-/// Refuses what `COMMAND LIST` does not take. Modules are a filter too, in Redis: it has no
-/// commands here, as with a module that isn't loaded.
-pub(in crate::kv) fn check_list(args: Args<'_>) -> Result<(), CommandError> {
-    let mut words = args.iter().skip(2);
-    match (words.next(), words.next(), words.next(), words.next()) {
-        (None, ..) => Ok(()),
-        (Some(filter), Some(by), Some(_), None) if filter.eq_ignore_ascii_case(b"filterby") => {
-            let known = [&b"aclcat"[..], b"pattern", b"module"];
-            let known = known.into_iter().any(|name| by.eq_ignore_ascii_case(name));
-            if known { glob::check(args.iter().skip(4)) } else { Err(CommandError::Syntax) }
-        }
-        _ => Err(CommandError::Syntax),
-    }
+    Reply::Map(args.iter().skip(2).filter_map(|name| TABLE.find(name)).map(documented).collect())
 }
 
 /// `COMMAND LIST [FILTERBY ACLCAT category | FILTERBY PATTERN pattern]`: names. The check has
@@ -82,35 +59,35 @@ pub(in crate::kv) fn check_list(args: Args<'_>) -> Result<(), CommandError> {
 pub fn list(args: Args<'_>, steps: &mut usize) -> Reply {
     let by = args.get(3).unwrap_or_default();
     let wanted = args.get(4).unwrap_or_default();
-    let listed = |row: &&Command| {
+    let listed = |spec: &&Spec| {
         *steps += limits::PASSED_WORK;
         if args.len() <= 2 {
             true
         } else if by.eq_ignore_ascii_case(b"aclcat") {
-            categories(row).any(|category| category.as_bytes()[1..].eq_ignore_ascii_case(wanted))
+            spec.categories().any(|category| category.as_bytes()[1..].eq_ignore_ascii_case(wanted))
         } else if by.eq_ignore_ascii_case(b"pattern") {
-            glob::matches_counted(wanted, row.name.as_bytes(), steps)
+            glob::matches_counted(wanted, spec.name.as_bytes(), steps)
         } else {
             false
         }
     };
-    let with_subcommands =
-        commands::all().flat_map(|row| std::iter::once(row).chain(row.subcommands));
-    Reply::Array(with_subcommands.filter(listed).map(|row| Reply::Word(row.name)).collect())
+    Reply::Array(
+        TABLE.with_subcommands().filter(listed).map(|spec| Reply::Word(spec.name)).collect(),
+    )
 }
 
 /// `HELP` of the command that the arguments begin with: a line for each subcommand and one for what
 /// it is there for, laid out as Redis does.
 pub fn help(args: Args<'_>) -> Reply {
     let name = args.get(0).unwrap_or_default();
-    let Some(row) = commands::lookup(name) else {
+    let Some(spec) = TABLE.lookup(name) else {
         return CommandError::InvalidCommand.reply();
     };
-    let container = row.name.to_ascii_uppercase();
+    let container = spec.name.to_ascii_uppercase();
     let mut lines =
         vec![format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:")];
-    for subcommand in row.subcommands {
-        let name = connection::subcommand_name(subcommand).to_ascii_uppercase();
+    for subcommand in spec.subcommands {
+        let name = subcommand.short_name().to_ascii_uppercase();
         lines.push(format!("{name} {}", subcommand.usage).trim_end().to_owned());
         lines.push(format!("    {}", subcommand.summary));
     }
@@ -122,128 +99,54 @@ pub fn help(args: Args<'_>) -> Reply {
 
 /// `COMMAND GETKEYS command [arg ...]`: the keys in it.
 pub fn get_keys(args: Args<'_>) -> Result<Reply, CommandError> {
-    let command = args.behind(2);
-    let row = commands::named(command).map_err(|_| CommandError::InvalidCommand)?;
+    let command = args.skip(2);
+    let spec = TABLE.named(command).map_err(|_| CommandError::InvalidCommand)?;
     let mut keys = Vec::new();
-    super::visit_targets(row, command, &mut |target, _| {
+    TABLE.visit_targets(spec, command, &mut |target, _| {
         if let Target::Key(key) = target {
             keys.push(Reply::bulk(key));
         }
     });
-    if row.keys.first == 0 && keys.is_empty() {
+    if spec.keys.first == 0 && keys.is_empty() {
         return Err(CommandError::NoKeys);
     }
-    if !row.takes(command.len()) {
+    if !spec.takes(command.len()) {
         return Err(CommandError::InvalidArgumentCount);
     }
     Ok(Reply::Array(keys))
 }
 
-/// The row of `name` or `container|name`.
-pub(crate) fn find(name: &[u8]) -> Option<&'static Command> {
-    let Some(bar) = name.iter().position(|byte| *byte == b'|') else {
-        return commands::lookup(name);
-    };
-    let container = commands::lookup(&name[..bar])?;
-    container.subcommands.iter().find(|row| row.name.as_bytes().eq_ignore_ascii_case(name))
-}
-
 /// The ten fields of `COMMAND INFO`.
-fn fields(row: &'static Command) -> Reply {
-    let shown = SHOWN_FLAGS.iter().filter(|(flag, _)| row.flags.contains(*flag));
+fn fields(spec: &'static Spec) -> Reply {
+    let shown = SHOWN_FLAGS.iter().filter(|(flag, _)| spec.flags.contains(*flag));
     let statuses = |words: &mut dyn Iterator<Item = &'static str>| {
         Reply::Set(words.map(Reply::Simple).collect())
     };
     Reply::Array(vec![
-        Reply::Word(row.name),
-        Reply::Integer(i64::from(row.arity)),
+        Reply::Word(spec.name),
+        Reply::Integer(i64::from(spec.arity)),
         statuses(&mut shown.map(|(_, name)| *name)),
-        integer(row.keys.first),
-        Reply::Integer(i64::from(row.keys.last)),
-        integer(row.keys.step),
-        statuses(&mut categories(row)),
-        Reply::Set(row.tips.iter().map(|tip| Reply::Word(tip)).collect()),
-        Reply::Set(key_specifications(row)),
-        subcommand_fields(row),
+        integer(spec.keys.first),
+        Reply::Integer(i64::from(spec.keys.last)),
+        integer(spec.keys.step),
+        statuses(&mut spec.categories()),
+        Reply::Set(spec.tips.iter().map(|tip| Reply::Word(tip)).collect()),
+        Reply::Set(key_specifications(spec)),
+        subcommand_fields(spec),
     ])
 }
 
 /// Redis writes an array here, and an empty set where there are no subcommands.
-fn subcommand_fields(row: &'static Command) -> Reply {
-    if row.subcommands.is_empty() {
+fn subcommand_fields(spec: &'static Spec) -> Reply {
+    if spec.subcommands.is_empty() {
         return Reply::Set(Vec::new());
     }
-    Reply::Array(row.subcommands.iter().map(fields).collect())
-}
-
-/// The ACL categories, in Redis's order, which it makes from flags and group in this way too.
-pub(crate) fn categories(row: &Command) -> impl Iterator<Item = &'static str> {
-    let has = |flag| row.flags.contains(flag);
-    let admin = has(Flags::ADMIN);
-    let kind = super::spec_by_code(row.code).and_then(|spec| spec.kind);
-    // These go through the log, but Redis does not count them as writes.
-    let is_stateless = matches!(row.group, Group::Scripting | Group::PubSub);
-    // Watches deliver messages like subscriptions do, but those contain keys and values.
-    let is_watch = matches!(row.name, "kwatch" | "kunwatch");
-    let (sorts, is_session) = (
-        matches!(row.name, "sort" | "sort_ro"),
-        matches!(row.name, "session|open" | "session|close"),
-    );
-    [
-        ("@keyspace", is_generic(row) && kind.is_none() || has(Flags::CATEGORY_KEYSPACE)),
-        ("@read", has(Flags::READONLY) && row.group != Group::Scripting || is_watch),
-        ("@write", has(Flags::WRITE) && !is_stateless || has(Flags::CATEGORY_WRITE)),
-        ("@set", kind == Some(Kind::Set) || sorts),
-        ("@sortedset", kind == Some(Kind::SortedSet) || sorts),
-        ("@list", kind == Some(Kind::List)),
-        ("@hash", kind == Some(Kind::Hash)),
-        ("@string", row.group == Group::String),
-        ("@bitmap", row.group == Group::Bitmap),
-        ("@stream", kind == Some(Kind::Stream)),
-        ("@pubsub", runs(row) && row.group == Group::PubSub && !is_watch),
-        ("@admin", admin || has(Flags::CATEGORY_ADMIN)),
-        ("@fast", has(Flags::FAST)),
-        ("@slow", !has(Flags::FAST)),
-        ("@blocking", has(Flags::BLOCKING) || row.name == "wait"),
-        // A client must be able to find the leader.
-        ("@dangerous", admin && row.group != Group::Sentinel || has(Flags::CATEGORY_DANGEROUS)),
-        ("@connection", is_connection(row) && !is_session),
-        ("@transaction", row.group == Group::Transactions),
-        ("@scripting", runs(row) && row.group == Group::Scripting),
-    ]
-    .into_iter()
-    .filter_map(|(name, belongs)| belongs.then_some(name))
-}
-
-/// The ACL categories of `container|help`.
-pub(crate) fn help_categories(name: &str) -> impl Iterator<Item = &'static str> {
-    let own = match name.split('|').next() {
-        Some("client" | "command" | "session") => Some("@connection"),
-        Some("object" | "lease") => Some("@keyspace"),
-        Some("xgroup" | "xinfo") => Some("@stream"),
-        Some("script" | "function") => Some("@scripting"),
-        _ => None,
-    };
-    own.into_iter().chain(["@slow"])
-}
-
-/// A container alone can't be run, and has no category of its group.
-fn runs(row: &Command) -> bool {
-    !matches!(row.handler, commands::Handler::Container)
-}
-
-fn is_generic(row: &Command) -> bool {
-    let is_other = row.flags.contains(Flags::CATEGORY_CONNECTION);
-    runs(row) && row.group == Group::Generic && !is_other
-}
-
-fn is_connection(row: &Command) -> bool {
-    runs(row) && (row.group == Group::Connection || row.flags.contains(Flags::CATEGORY_CONNECTION))
+    Reply::Array(spec.subcommands.iter().map(fields).collect())
 }
 
 /// Redis's key specifications of a command: one for all its keys, or one for each of two.
-fn key_specifications(row: &Command) -> Vec<Reply> {
-    let Keys { first, last, step, access, second } = row.keys;
+fn key_specifications(spec: &Spec) -> Vec<Reply> {
+    let Keys { first, last, step, access, second } = spec.keys;
     if first == 0 {
         return Vec::new();
     }
@@ -254,7 +157,7 @@ fn key_specifications(row: &Command) -> Vec<Reply> {
         ];
     }
     // Counted from the first key, where the field `last` counts from the name.
-    let first_too = i32::try_from(first).expect("a row's position is small");
+    let first_too = i32::try_from(first).expect("a spec's position is small");
     let last = if last < 0 { last } else { last - first_too };
     vec![key_specification(access, first, last, step)]
 }
@@ -276,19 +179,20 @@ fn key_specification(access: &[&'static str], first: usize, last: i32, step: usi
     ])
 }
 
-fn documentation(row: &'static Command) -> Reply {
+fn documentation(spec: &'static Spec) -> Reply {
     let mut pairs = vec![
-        (Reply::Word("summary"), Reply::Word(row.summary)),
-        (Reply::Word("since"), Reply::Word(row.since)),
-        (Reply::Word("group"), Reply::Word(row.group.name())),
-        (Reply::Word("complexity"), Reply::Word(row.complexity)),
+        (Reply::Word("summary"), Reply::Word(spec.summary)),
+        (Reply::Word("since"), Reply::Word(spec.since)),
+        (Reply::Word("group"), Reply::Word(spec.group.name())),
+        (Reply::Word("complexity"), Reply::Word(spec.complexity)),
     ];
-    if !row.usage.is_empty() {
-        let arguments = split_usage(row.usage).map(argument).collect();
+    if !spec.usage.is_empty() {
+        let arguments = split_usage(spec.usage).map(argument).collect();
         pairs.push((Reply::Word("arguments"), Reply::Array(arguments)));
     }
-    if !row.subcommands.is_empty() {
-        let each = row.subcommands.iter().map(|row| (Reply::Word(row.name), documentation(row)));
+    if !spec.subcommands.is_empty() {
+        let each =
+            spec.subcommands.iter().map(|spec| (Reply::Word(spec.name), documentation(spec)));
         pairs.push((Reply::Word("subcommands"), Reply::Map(each.collect())));
     }
     Reply::Map(pairs)
@@ -378,9 +282,9 @@ mod tests {
             lines[0].contains("MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:")
         );
         assert!(lines[1].contains("USAGE key [SAMPLES count]"), "{}", lines[1]);
-        for row in commands::all().filter(|row| !row.subcommands.is_empty()) {
-            let bytes = encoded(&[row.name, "HELP"]);
-            assert!(commands::resolve(Args::new(2, &bytes)).is_ok(), "{}", row.name);
+        for spec in TABLE.all().filter(|spec| !spec.subcommands.is_empty()) {
+            let bytes = encoded(&[spec.name, "HELP"]);
+            assert!(TABLE.resolve(Args::new(2, &bytes)).is_ok(), "{}", spec.name);
         }
     }
 
@@ -401,17 +305,17 @@ mod tests {
 
     #[test]
     fn check_names_takes_each_command_once() {
-        let row_names = |row: &'static Command| {
-            std::iter::once(row.name).chain(row.subcommands.iter().map(|row| row.name))
+        let row_names = |spec: &'static Spec| {
+            std::iter::once(spec.name).chain(spec.subcommands.iter().map(|spec| spec.name))
         };
         for word in ["INFO", "DOCS"] {
             let mut words = vec!["COMMAND", word];
-            words.extend(commands::all().flat_map(row_names));
+            words.extend(TABLE.all().flat_map(row_names));
             let bytes = encoded(&words);
-            assert!(commands::resolve(Args::new(words.len() as u32, &bytes)).is_ok());
+            assert!(TABLE.resolve(Args::new(words.len() as u32, &bytes)).is_ok());
             words.push("get");
             let bytes = encoded(&words);
-            let resolved = commands::resolve(Args::new(words.len() as u32, &bytes));
+            let resolved = TABLE.resolve(Args::new(words.len() as u32, &bytes));
             assert_eq!(resolved.err(), Some(CommandError::TooManyNames));
         }
     }

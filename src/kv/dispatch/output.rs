@@ -12,13 +12,14 @@ pub struct Output {
     pub is_resp3: bool,
     pub count: usize,
     /// Raises the limit of [`Output::check_size`].
-    pub extra_bytes: usize,
+    extra_bytes: usize,
     bytes: Vec<u8>,
 }
 
 impl Output {
-    pub fn new(is_resp3: bool) -> Output {
-        Output { is_resp3, ..Output::default() }
+    #[inline]
+    pub fn new(is_resp3: bool, extra_bytes: usize) -> Output {
+        Output { is_resp3, extra_bytes, ..Output::default() }
     }
 
     pub fn bulk(&mut self, bytes: &[u8]) {
@@ -32,16 +33,23 @@ impl Output {
             .encode(if self.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut self.bytes);
     }
 
-    /// Two items, or one array of both.
-    pub fn pair(&mut self, first: &[u8], second: &Reply, is_nested: bool) {
-        if is_nested {
-            push_count(&mut self.bytes, b'*', 2);
-        }
-        self.bulk(first);
-        self.push(second);
-        self.count -= usize::from(is_nested);
+    /// One item that is an array of `length` items, which `write` adds.
+    pub fn nested(&mut self, length: usize, write: impl FnOnce(&mut Output)) {
+        push_count(&mut self.bytes, b'*', length);
+        write(self);
+        self.count -= length - 1;
     }
 
+    /// Two items, or one array of both.
+    pub fn pair(&mut self, first: &[u8], second: &Reply, is_nested: bool) {
+        let write = |out: &mut Output| {
+            out.bulk(first);
+            out.push(second);
+        };
+        if is_nested { self.nested(2, write) } else { write(self) }
+    }
+
+    /// A float in the client's protocol.
     pub fn double(&self, value: f64) -> Reply {
         match self.is_resp3 {
             true => Reply::Encoded(format!(",{}\r\n", format_double(value)).into()),
@@ -49,10 +57,12 @@ impl Output {
         }
     }
 
+    /// Whether a command that removes what it returns should stop.
     pub fn is_full(&self) -> bool {
         self.bytes.len() > POP_BYTES
     }
 
+    /// Fails if the reply is too large to send.
     pub fn check_size(&self) -> Result<(), &'static str> {
         if self.bytes.len() <= limits::CLIENT_OUTPUT_BYTES + self.extra_bytes {
             Ok(())
@@ -61,6 +71,7 @@ impl Output {
         }
     }
 
+    /// Takes the items as an array.
     pub fn array(&mut self) -> Reply {
         Reply::Items {
             count: std::mem::take(&mut self.count),
@@ -68,10 +79,12 @@ impl Output {
         }
     }
 
+    /// Takes the items as a set, which is an array in RESP2.
     pub fn set(&mut self) -> Reply {
         self.aggregate(b'~', self.count)
     }
 
+    /// Takes the items as a map of alternating keys and values, which is an array in RESP2.
     pub fn map(&mut self) -> Reply {
         self.aggregate(b'%', self.count / 2)
     }

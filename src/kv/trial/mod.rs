@@ -3,22 +3,24 @@
 //! A trial starts at the applied state and first replays the entries that are not applied yet, so a
 //! script need not wait for them to commit. The store is hidden until all of it is rolled back.
 
+mod growth;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+pub use growth::Growth;
 
-use super::commands::{CODES, COMMANDS, INTERNAL};
-use super::{Outcomes, Recording, Refusal};
-use crate::kv::commands::Command;
-use crate::kv::commands::data::scoped::Owned;
-use crate::kv::commands::data::{session, transaction, txn};
+use crate::kv::dispatch::Trait;
+use crate::kv::dispatch::logged::{self, Logged, Owned};
 use crate::kv::engine::work::Until;
 use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::machine::StateMachine;
+use crate::kv::script::commands::EVAL;
 use crate::kv::state::dedup::{Gateways, Verdict};
+use crate::kv::state::scripts::{Outcomes, Recording, Refusal};
 use crate::kv::state::store::Store;
+use crate::kv::table::TABLE;
 use crate::limits;
-use crate::proto::args::Args;
 use crate::proto::batch::{
     Batch, BatchBuilder, BatchCommand, Standing, changes_users, commands_of,
 };
@@ -32,27 +34,10 @@ const ENTRY_BYTES: usize = limits::FRAME_BYTES - 1024 * 1024;
 /// The limit on a batch's outcomes while disks are full.
 const FULL_DISK_BYTES: usize = limits::LOG_SCARCE_BYTES as usize / 3;
 
-/// Visits what a client has sent in a logged command: the command itself, and those inside it.
-pub(super) fn visit_nested(command: BatchCommand<'_>, visit: &mut dyn FnMut(BatchCommand<'_>)) {
-    let sent = session::sent(command);
-    visit(sent);
-    let mut nested = |command: &Command, args: Args<'_>| {
-        visit_nested(BatchCommand { code: command.code, args }, visit)
-    };
-    if transaction::is_composite(sent.code) {
-        transaction::each_command(sent.args, &mut nested);
-    } else if sent.code == txn::CODE {
-        txn::each_command(sent.args, &mut nested);
-    }
-}
-
 #[inline]
 pub fn has_script(command: BatchCommand<'_>) -> bool {
-    // The plain string and key commands have the lowest codes.
     let mut found = false;
-    if command.code >= transaction::INTERNAL[0].command.code {
-        visit_nested(command, &mut |command| found |= CODES.contains(&command.code));
-    }
+    TABLE.visit_sent(command, &mut |spec, _| found |= spec.has(Trait::RunsScript));
     found
 }
 
@@ -243,7 +228,7 @@ impl Running {
             let command = self.substitutes.get(&position).map_or(command, Owned::logged);
             let reply = machine.execute_slice(command, until);
             // The replies of pops are never dropped, so they can exceed the limit on replies.
-            let replies = machine.unfinished.as_ref().map_or(0, |progress| progress.reply_bytes());
+            let replies = machine.unfinished.as_ref().map_or(0, |job| job.reply_bytes());
             let excess = replies.saturating_sub(limits::TRANSACTION_REPLY_BYTES);
             if (machine.store.used_bytes() + excess) as u64 > self.ceiling {
                 return Step::Void(position, OUT_OF_MEMORY.to_owned());
@@ -292,8 +277,8 @@ impl Running {
             if is_inline && self.outcome_bytes[position] > 0 {
                 let mut own = Vec::new();
                 outcomes.drain_into(self.outcome_bytes[position], &mut own);
-                let wrapped = Owned::wrapping(&INTERNAL[0].command, [&own, b""], command);
-                builder.push(wrapped.command.code, &wrapped.args());
+                let wrapped = Logged::Resolved { outcomes: &own, inner: command }.encode(&TABLE);
+                builder.push(wrapped.spec.code, &wrapped.args());
             } else {
                 builder.push(command.code, &command.args);
             }
@@ -309,7 +294,7 @@ impl Running {
 }
 
 fn is_transaction(command: BatchCommand<'_>) -> bool {
-    !CODES.contains(&session::sent(command).code)
+    !TABLE.by_code(logged::sent(command).code).is_some_and(|spec| spec.has(Trait::RunsScript))
 }
 
 fn void_error(command: BatchCommand<'_>, error: String) -> String {
@@ -321,13 +306,12 @@ fn void_error(command: BatchCommand<'_>, error: String) -> String {
 }
 
 fn empty_script() -> Owned {
-    Owned::new(&COMMANDS[0].command, ["EVAL", "", "0"])
+    Owned::new(TABLE.known(EVAL), ["EVAL", "", "0"])
 }
 
 /// An empty script, which takes the place of a void command and its number in a session.
 fn substitute(command: BatchCommand<'_>) -> Owned {
     let script = empty_script();
-    let Some(mark) = session::mark(command) else { return script };
-    let marked = session::InSession::new(mark, script.command, script.args());
-    Owned::new(marked.row(), marked.args().iter())
+    let Some(mark) = logged::mark(command) else { return script };
+    Logged::InSession { mark, inner: script.logged() }.encode(&TABLE)
 }

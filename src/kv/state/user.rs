@@ -35,7 +35,7 @@ pub const CATEGORIES: [&str; 21] = [
 ];
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct KeyPattern {
+pub(in crate::kv) struct KeyPattern {
     pub reads: bool,
     pub writes: bool,
     pub glob: String,
@@ -50,10 +50,10 @@ pub struct User {
     pub uses_file: bool,
     pub passwords: Vec<PasswordHash>,
     /// The last matching `+` or `-` rule decides, or else `has_all_commands`.
-    pub(super) commands: Vec<String>,
-    pub(super) has_all_commands: bool,
-    pub(super) keys: Vec<KeyPattern>,
-    pub(super) channels: Vec<String>,
+    pub(in crate::kv) commands: Vec<String>,
+    pub(in crate::kv) has_all_commands: bool,
+    pub(in crate::kv) keys: Vec<KeyPattern>,
+    pub(in crate::kv) channels: Vec<String>,
 }
 
 impl User {
@@ -147,7 +147,7 @@ impl User {
         Ok(())
     }
 
-    pub(super) fn has_all_keys(&self) -> bool {
+    pub(in crate::kv) fn has_all_keys(&self) -> bool {
         matches!(&self.keys[..], [KeyPattern { reads: true, writes: true, glob }] if glob == "*")
     }
 

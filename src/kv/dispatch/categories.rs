@@ -1,0 +1,57 @@
+//! Derives a command's ACL categories from its declaration.
+
+use super::{Flags, Group, Handler, Spec, Trait};
+use crate::kv::state::collection::Kind;
+
+impl Spec {
+    /// Its categories, in Redis's order.
+    pub fn categories(&self) -> impl Iterator<Item = &'static str> + use<> {
+        let has = |flag| self.flags.contains(flag);
+        // A container cannot run, so it has no category of its group.
+        let is_in = |group| self.group == group && !matches!(self.handler, Handler::Container);
+        let is_of = |kind| self.kind == Some(kind);
+        let (is_admin, is_watch) = (has(Flags::ADMIN), self.has(Trait::WatchesKeys));
+        // These go through the log, but Redis does not count them as writes.
+        let is_stateless = matches!(self.group, Group::Scripting | Group::PubSub);
+        let is_generic =
+            is_in(Group::Generic) && self.kind.is_none() && !has(Flags::CATEGORY_CONNECTION);
+        let is_connection =
+            is_in(Group::Connection) || is_in(self.group) && has(Flags::CATEGORY_CONNECTION);
+        [
+            ("@keyspace", is_generic || has(Flags::CATEGORY_KEYSPACE)),
+            ("@read", has(Flags::READONLY) && self.group != Group::Scripting || is_watch),
+            ("@write", has(Flags::WRITE) && !is_stateless || has(Flags::CATEGORY_WRITE)),
+            ("@set", is_of(Kind::Set) || self.has(Trait::Sorts)),
+            ("@sortedset", is_of(Kind::SortedSet) || self.has(Trait::Sorts)),
+            ("@list", is_of(Kind::List)),
+            ("@hash", is_of(Kind::Hash)),
+            ("@string", self.group == Group::String),
+            ("@bitmap", self.group == Group::Bitmap),
+            ("@stream", is_of(Kind::Stream)),
+            ("@pubsub", is_in(Group::PubSub) && !is_watch),
+            ("@admin", is_admin || has(Flags::CATEGORY_ADMIN)),
+            ("@fast", has(Flags::FAST)),
+            ("@slow", !has(Flags::FAST)),
+            ("@blocking", has(Flags::BLOCKING) || self.has(Trait::Waits)),
+            // A client must be able to find the leader.
+            ("@dangerous", is_admin && !is_in(Group::Sentinel) || has(Flags::CATEGORY_DANGEROUS)),
+            ("@connection", is_connection && !self.has(Trait::ManagesSessions)),
+            ("@transaction", self.group == Group::Transactions),
+            ("@scripting", is_in(Group::Scripting)),
+        ]
+        .into_iter()
+        .filter_map(|(name, belongs)| belongs.then_some(name))
+    }
+
+    pub fn is_in_category(&self, category: &str) -> bool {
+        self.categories().any(|own| own == category)
+    }
+
+    /// Whether this container's `HELP` is in a category. As in Redis, it shares only its topic with
+    /// the other subcommands.
+    pub fn is_help_in_category(&self, category: &str) -> bool {
+        category == "@slow"
+            || matches!(category, "@connection" | "@keyspace" | "@stream" | "@scripting")
+                && self.subcommands.iter().any(|spec| spec.is_in_category(category))
+    }
+}

@@ -1,0 +1,97 @@
+//! The syntax of `TXN`, whose arguments carry other commands.
+
+use super::args::is;
+use crate::kv::error::CommandError;
+use crate::kv::state::store::Store;
+use crate::proto::args::Args;
+use crate::proto::integer::parse_integer;
+use crate::types::Revision;
+
+/// What an `IF` clause requires of its key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Test<'a> {
+    Value(&'a [u8]),
+    /// A missing key has revision 0.
+    Revision(Revision),
+    Exists,
+    Missing,
+}
+
+impl Test<'_> {
+    pub fn holds(self, store: &Store, key: &[u8]) -> bool {
+        match self {
+            Test::Value(value) => {
+                store.get(key).is_some_and(|item| item.value == value) && store.root(key).is_none()
+            }
+            Test::Revision(revision) => store.revision_of(key) == revision,
+            Test::Exists => store.contains(key),
+            Test::Missing => !store.contains(key),
+        }
+    }
+}
+
+pub enum Clause<'a> {
+    If(&'a [u8], Test<'a>),
+    /// A command after `THEN` or `ELSE`.
+    Branch {
+        is_then: bool,
+        command: Args<'a>,
+    },
+}
+
+/// Takes the next clause from `rest`, without validating the command in it.
+pub fn next<'a>(rest: &mut Args<'a>) -> Result<Option<Clause<'a>>, CommandError> {
+    let Some(keyword) = rest.get(0) else { return Ok(None) };
+    let (clause, taken) = if is(keyword, "if") {
+        parse_condition(*rest)?
+    } else if is(keyword, "then") || is(keyword, "else") {
+        let count = rest.get(1).and_then(parse_integer).filter(|count| *count > 0);
+        let command = count.and_then(|count| rest.skip(2).first(count as usize));
+        let command = command.ok_or(CommandError::Syntax)?;
+        (Clause::Branch { is_then: is(keyword, "then"), command }, 2 + command.len())
+    } else {
+        return Err(CommandError::Syntax);
+    };
+    *rest = rest.skip(taken);
+    Ok(Some(clause))
+}
+
+/// The `IF` clause at the start of `args`, and its number of arguments.
+fn parse_condition(args: Args<'_>) -> Result<(Clause<'_>, usize), CommandError> {
+    let mut operands = args.iter().skip(1);
+    let mut operand = || operands.next().ok_or(CommandError::Syntax);
+    let (kind, key) = (operand()?, operand()?);
+    let (test, taken) = match kind.to_ascii_lowercase().as_slice() {
+        b"value" => (Test::Value(operand()?), 4),
+        b"rev" => {
+            let revision = parse_integer(operand()?).and_then(|number| u64::try_from(number).ok());
+            (Test::Revision(Revision(revision.ok_or(CommandError::NotAnInteger)?)), 4)
+        }
+        b"exists" => (Test::Exists, 3),
+        b"missing" => (Test::Missing, 3),
+        _ => return Err(CommandError::Syntax),
+    };
+    Ok((Clause::If(key, test), taken))
+}
+
+/// The clauses of a `TXN`, up to the first malformed one.
+pub fn all(args: Args<'_>) -> impl Iterator<Item = Clause<'_>> {
+    let mut rest = args.skip(1);
+    std::iter::from_fn(move || next(&mut rest).ok()?)
+}
+
+/// The commands of both branches, each with whether it follows `THEN`.
+pub fn branches(args: Args<'_>) -> impl Iterator<Item = (bool, Args<'_>)> {
+    all(args).filter_map(|clause| match clause {
+        Clause::Branch { is_then, command } => Some((is_then, command)),
+        Clause::If(..) => None,
+    })
+}
+
+/// The key and the test of each `IF`.
+pub fn conditions(args: Args<'_>) -> impl Iterator<Item = (&[u8], Test<'_>)> {
+    all(args).filter_map(|clause| match clause {
+        Clause::If(key, test) => Some((key, test)),
+        Clause::Branch { .. } => None,
+    })
+}

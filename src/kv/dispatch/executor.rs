@@ -1,0 +1,204 @@
+//! Runs data commands in slices of bounded work.
+//!
+//! A long command pauses when the budget is spent, so that heartbeats continue, and resumes in a
+//! later turn. Until it ends the caller must neither change the store nor show it to anyone. The
+//! result never depends on where the slices end.
+
+use std::sync::Arc;
+
+use super::{Call, Group, Handler, Outcome, Resume, SYNTAX, Spec, Stop, Table, WRONG_TYPE, logged};
+use crate::kv::engine::work::Until;
+use crate::kv::rng::Rng;
+use crate::kv::state::store::Store;
+use crate::kv::state::user::User;
+use crate::limits;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{ClusterTime, CommandSet};
+
+/// What a read needs that one node evaluates.
+#[derive(Debug)]
+pub struct ReadContext<'a> {
+    /// The store. Its clock alone decides which keys have expired.
+    pub store: &'a Store,
+    /// This node's estimate of the cluster clock, not below the store's. TTLs count from it.
+    pub now: ClusterTime,
+    /// Random numbers, for commands with several valid replies.
+    pub luck: &'a Rng,
+    /// Whether the read is part of a logged transaction. Its result must then be the same on every
+    /// node.
+    pub is_logged: bool,
+}
+
+enum Mode<'a> {
+    Log(&'a mut Store),
+    Read(&'a ReadContext<'a>),
+}
+
+/// A store, the commands that can run on it, and the work budget of one slice.
+pub struct Executor<'a> {
+    pub table: &'static Table,
+    mode: Mode<'a>,
+    until: Until,
+    /// The calling user; `None` if the cluster has no users.
+    pub user: Option<Arc<User>>,
+    /// Raises the limit on the size of a reply, for a script's reads.
+    pub extra_reply_bytes: usize,
+}
+
+impl<'a> Executor<'a> {
+    /// For commands from the log.
+    #[inline]
+    pub fn for_log(table: &'static Table, store: &'a mut Store, until: Until) -> Executor<'a> {
+        // Under command set 1 a transaction's result depends on the work counter, which local
+        // commands would advance between slices.
+        let until = if store.command_set() == CommandSet::FIRST { Until::UNLIMITED } else { until };
+        Executor { table, mode: Mode::Log(store), until, user: None, extra_reply_bytes: 0 }
+    }
+
+    /// For reads that one node evaluates.
+    #[inline]
+    pub fn for_read(
+        table: &'static Table,
+        context: &'a ReadContext<'a>,
+        until: Until,
+    ) -> Executor<'a> {
+        Executor { table, mode: Mode::Read(context), until, user: None, extra_reply_bytes: 0 }
+    }
+
+    #[inline]
+    pub fn as_user(self, user: Option<Arc<User>>) -> Executor<'a> {
+        Executor { user, ..self }
+    }
+
+    /// An executor for a command inside the running one.
+    pub fn nested(&mut self) -> Executor<'_> {
+        let mode = match &mut self.mode {
+            Mode::Log(store) => Mode::Log(store),
+            Mode::Read(context) => Mode::Read(context),
+        };
+        Executor { mode, user: self.user.clone(), ..*self }
+    }
+
+    #[inline]
+    pub fn store(&self) -> &Store {
+        match &self.mode {
+            Mode::Log(store) => store,
+            Mode::Read(context) => context.store,
+        }
+    }
+
+    /// The store, if the command comes from the log.
+    #[inline]
+    pub fn logged_store(&mut self) -> Option<&mut Store> {
+        match &mut self.mode {
+            Mode::Log(store) => Some(store),
+            Mode::Read(_) => None,
+        }
+    }
+
+    /// The store, for the handler of a write.
+    #[inline]
+    pub fn store_mut(&mut self) -> &mut Store {
+        self.logged_store().expect("a write runs from the log")
+    }
+
+    /// Whether the result must be the same on every node.
+    pub fn is_logged(&self) -> bool {
+        !matches!(self.mode, Mode::Read(ReadContext { is_logged: false, .. }))
+    }
+
+    /// Whether it applies the log under command set 1.
+    pub fn is_legacy(&self) -> bool {
+        matches!(&self.mode, Mode::Log(store) if store.command_set() == CommandSet::FIRST)
+    }
+
+    /// Whether the slice's budget is used up.
+    pub fn is_spent(&self) -> bool {
+        self.store().work().is_over(self.until)
+    }
+
+    /// The time that the command sees.
+    pub fn now(&self) -> ClusterTime {
+        match &self.mode {
+            Mode::Log(store) => store.clock(),
+            Mode::Read(context) => context.now,
+        }
+    }
+
+    pub fn unix_ms(&self) -> u64 {
+        self.store().unix_time(self.now())
+    }
+
+    /// The node's own generator, unless the command comes from the log.
+    pub fn local_rng(&self) -> Option<&Rng> {
+        if let Mode::Read(context) = self.mode { Some(context.luck) } else { None }
+    }
+
+    /// A random seed. In the log, it is the same on every node.
+    pub fn seed(&self) -> u64 {
+        let logged = || self.store().revision().0 ^ self.store().clock().0 << 20;
+        self.local_rng().map_or_else(logged, Rng::draw)
+    }
+
+    /// Runs one slice of a command. Returns its reply if it has ended; otherwise the next slice must
+    /// pass the same command and `resume`.
+    #[inline]
+    pub fn run(self, spec: &'static Spec, args: Args<'_>, resume: &mut Resume) -> Option<Reply> {
+        let mut call = Call::new(self, spec);
+        if let Some(job) = resume.take() {
+            call.job = *job;
+        }
+        match call.run_handler(args) {
+            Ok(reply) => Some(reply),
+            Err(Stop::Invalid(error)) => Some(error.reply_under(call.store().command_set())),
+            Err(Stop::Error(text)) => Some(Reply::Error(text)),
+            Err(Stop::Pause) => {
+                call.job.is_resumed = true;
+                *resume = Some(Box::new(call.job));
+                None
+            }
+        }
+    }
+}
+
+impl Call<'_> {
+    /// The only caller of handlers.
+    #[inline]
+    pub(in crate::kv) fn run_handler(&mut self, args: Args<'_>) -> Outcome {
+        if self.store().has_collections() && self.misuses_collection(args) {
+            return Err(WRONG_TYPE.into());
+        }
+        match (self.spec.handler, self.executor.logged_store()) {
+            (Handler::Write(code, _, run), Some(store)) => {
+                store.begin_command(code);
+                run(self, args)
+            }
+            // A transaction without writes uses this wrapper to select a database.
+            (Handler::Write(logged::SCOPED, _, run), None) | (Handler::Read(_, _, run), _) => {
+                run(self, args)
+            }
+            _ => Err(SYNTAX),
+        }
+    }
+
+    /// Whether a string command would read the value of a collection.
+    fn misuses_collection(&self, args: Args<'_>) -> bool {
+        matches!(self.spec.group, Group::String | Group::Bitmap)
+            && !self.spec.accepts_any_type.is_some_and(|accepts| accepts(args))
+            && self.spec.keys.of(args).any(|key| self.store().root(key).is_some())
+    }
+}
+
+/// Prefetches the first [`limits::WARMED_KEYS`] keys of commands that will run in database 0.
+#[inline]
+pub fn prefetch_keys<'a>(store: &Store, calls: impl Iterator<Item = (&'a Spec, Args<'a>)>) {
+    let (mut keys, mut count) = ([&[][..]; limits::WARMED_KEYS], 0);
+    for (spec, args) in calls {
+        for key in spec.keys.of(args).take(limits::WARMED_KEYS - count) {
+            keys[count] = key;
+            count += 1;
+        }
+    }
+    store.warm(&keys[..count]);
+}

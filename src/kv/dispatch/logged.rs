@@ -1,0 +1,283 @@
+//! The form of commands in the log: wrappers around a command, and transactions.
+//!
+//! A wrapper is a command whose first argument is a header, and whose other arguments are those of
+//! the inner command. Numbers are little-endian.
+//!
+//! | wrapper | header |
+//! |---|---|
+//! | [`Logged::Scoped`] | inner code u16, scope u8, user name |
+//! | [`Logged::InSession`] | session u64, number u64, lowest awaited number u64, inner code u16 |
+//! | [`Logged::Resolved`] | inner code u16, outcomes |
+//!
+//! A `_GROWS` code marks a wrapper or transaction that is refused when memory or disk is short.
+
+use std::collections::BTreeMap;
+
+use super::{NEVER_LOGGED, Spec, Table};
+use crate::kv::state::scope::Scope;
+use crate::proto::args::{Args, push_arg};
+use crate::proto::batch::BatchCommand;
+use crate::proto::frame::SessionMark;
+use crate::types::{RequestSeq, Revision, SessionId};
+
+pub const EXEC_READS: u16 = 61;
+pub const EXEC_WRITES: u16 = 62;
+pub const EXEC_GROWS: u16 = 63;
+pub const TXN: u16 = 81;
+pub const IN_SESSION: u16 = 92;
+pub const IN_SESSION_GROWS: u16 = 93;
+pub const SCOPED: u16 = 102;
+pub const SCOPED_GROWS: u16 = 103;
+pub const RESOLVED: u16 = 117;
+
+/// A decoded command of the log. Wrappers nest in the order of the variants.
+#[derive(Clone, Copy)]
+pub enum Logged<'a> {
+    /// A command with the outcomes of its scripts.
+    Resolved { outcomes: &'a [u8], inner: BatchCommand<'a> },
+    /// A command with its database, protocol and user. An empty name keeps the enclosing user.
+    Scoped { scope: Scope, user: &'a [u8], inner: BatchCommand<'a> },
+    /// A command of a client session.
+    InSession { mark: SessionMark, inner: BatchCommand<'a> },
+    /// Any other command, or a malformed wrapper, which its handler refuses.
+    Plain,
+}
+
+impl<'a> Logged<'a> {
+    #[inline]
+    pub fn decode(command: BatchCommand<'a>) -> Logged<'a> {
+        match command.code {
+            RESOLVED | SCOPED | SCOPED_GROWS | IN_SESSION | IN_SESSION_GROWS => {
+                Logged::decode_wrapper(command).unwrap_or(Logged::Plain)
+            }
+            _ => Logged::Plain,
+        }
+    }
+
+    fn decode_wrapper(BatchCommand { code, args }: BatchCommand<'a>) -> Option<Logged<'a>> {
+        let header = args.get(0)?;
+        let inner = |code| BatchCommand { code: u16::from_le_bytes(code), args: args.skip(1) };
+        if let IN_SESSION | IN_SESSION_GROWS = code {
+            let (&[session, number, awaited], &[low, high]) = header.as_chunks() else {
+                return None;
+            };
+            let mark = SessionMark {
+                session: SessionId(u64::from_le_bytes(session)),
+                number: RequestSeq(u64::from_le_bytes(number)),
+                awaited: RequestSeq(u64::from_le_bytes(awaited)),
+            };
+            let is_valid = mark.number > RequestSeq::ZERO && args.len() > 1;
+            return is_valid.then(|| Logged::InSession { mark, inner: inner([low, high]) });
+        }
+        let (inner, rest) = header.split_first_chunk().map(|(code, rest)| (inner(*code), rest))?;
+        if code == RESOLVED {
+            return Some(Logged::Resolved { outcomes: rest, inner });
+        }
+        let (scope, user) = rest.split_first()?;
+        Some(Logged::Scoped { scope: Scope::from_byte(*scope), user, inner })
+    }
+
+    /// The inverse of [`Logged::decode`], for a wrapper.
+    pub fn encode(self, table: &Table) -> Owned {
+        let wrap = |[plain, growing]: [u16; 2], header: &[&[u8]], inner: BatchCommand<'_>| {
+            let grows = table.by_code(inner.code).is_some_and(|it| table.grows(it, inner.args));
+            let length: usize = header.iter().map(|part| part.len()).sum();
+            let mut bytes = Vec::with_capacity(4 + length + inner.args.encoded().len());
+            bytes.extend((length as u32).to_le_bytes());
+            header.iter().for_each(|part| bytes.extend_from_slice(part));
+            bytes.extend_from_slice(inner.args.encoded());
+            let spec = table.known(if grows { growing } else { plain });
+            Owned { spec, count: inner.args.len() as u32 + 1, bytes }
+        };
+        match self {
+            Logged::Resolved { outcomes, inner } => {
+                wrap([RESOLVED; 2], &[&inner.code.to_le_bytes(), outcomes], inner)
+            }
+            Logged::Scoped { scope, user, inner } => {
+                let header = [&inner.code.to_le_bytes()[..], &[scope.to_byte()], user];
+                wrap([SCOPED, SCOPED_GROWS], &header, inner)
+            }
+            Logged::InSession { mark, inner } => {
+                let numbers = [mark.session.0, mark.number.0, mark.awaited.0].map(u64::to_le_bytes);
+                let header = [numbers.as_flattened(), &inner.code.to_le_bytes()];
+                wrap([IN_SESSION, IN_SESSION_GROWS], &header, inner)
+            }
+            Logged::Plain => unreachable!("a plain command is logged as it is"),
+        }
+    }
+}
+
+/// The command inside its outcomes and its scope.
+#[inline]
+fn unscoped(mut command: BatchCommand<'_>) -> BatchCommand<'_> {
+    while let Logged::Resolved { inner, .. } | Logged::Scoped { inner, .. } =
+        Logged::decode(command)
+    {
+        command = inner;
+    }
+    command
+}
+
+/// The command that the client sent, without any wrapper.
+#[inline]
+pub fn sent(command: BatchCommand<'_>) -> BatchCommand<'_> {
+    let command = unscoped(command);
+    if let Logged::InSession { inner, .. } = Logged::decode(command) { inner } else { command }
+}
+
+/// The session and number of a logged command, if it has them.
+pub fn mark(command: BatchCommand<'_>) -> Option<SessionMark> {
+    match Logged::decode(unscoped(command)) {
+        Logged::InSession { mark, .. } => Some(mark),
+        _ => None,
+    }
+}
+
+/// The database that a logged command starts in.
+#[inline]
+pub fn database(command: BatchCommand<'_>) -> u8 {
+    if let Logged::Scoped { scope, .. } = Logged::decode(command) { scope.database } else { 0 }
+}
+
+/// A command that owns its arguments.
+#[derive(Debug, Clone)]
+pub struct Owned {
+    pub spec: &'static Spec,
+    count: u32,
+    bytes: Vec<u8>,
+}
+
+impl Owned {
+    pub fn new(spec: &'static Spec, args: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Owned {
+        let mut bytes = Vec::new();
+        let count = args.into_iter().map(|arg| push_arg(&mut bytes, arg.as_ref())).count() as u32;
+        Owned { spec, count, bytes }
+    }
+
+    pub fn args(&self) -> Args<'_> {
+        Args::new(self.count, &self.bytes)
+    }
+
+    pub fn logged(&self) -> BatchCommand<'_> {
+        self.spec.logged(self.args())
+    }
+}
+
+impl Spec {
+    /// This command as the log carries it.
+    pub fn logged<'a>(&self, args: Args<'a>) -> BatchCommand<'a> {
+        BatchCommand { code: self.code, args }
+    }
+}
+
+/// Whether a code is that of a `MULTI` transaction.
+pub fn is_exec(code: u16) -> bool {
+    matches!(code, EXEC_READS | EXEC_WRITES | EXEC_GROWS)
+}
+
+/// What a transaction does to the store.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub enum Effect {
+    /// It only reads.
+    #[default]
+    Reads,
+    /// It writes, but cannot make the store grow.
+    Writes,
+    /// It can make the store grow.
+    Grows,
+}
+
+impl Table {
+    pub fn effect_of(&self, spec: &Spec, args: Args<'_>) -> Effect {
+        match (spec.is_write(), self.grows(spec, args)) {
+            (false, _) => Effect::Reads,
+            (true, false) => Effect::Writes,
+            (true, true) => Effect::Grows,
+        }
+    }
+
+    /// The command that runs a [`Composite`] with this effect.
+    pub fn exec(&self, effect: Effect) -> &'static Spec {
+        self.known([EXEC_READS, EXEC_WRITES, EXEC_GROWS][effect as usize])
+    }
+}
+
+/// A `MULTI` transaction as the arguments of one command: `exec`, the number of watched keys (u64),
+/// each key and its revision (u64), and then the statements. A statement is a header, with its code
+/// (u16) and its number of arguments (u32), followed by those arguments.
+#[derive(Debug)]
+pub struct Composite {
+    count: u32,
+    bytes: Vec<u8>,
+}
+
+/// The code of a statement that the receiving node has answered. Its argument is the reply.
+pub const ANSWERED: u16 = NEVER_LOGGED;
+
+impl Composite {
+    /// A transaction that runs only if these keys still have these revisions. A missing key has 0.
+    pub fn new(watched: &BTreeMap<Box<[u8]>, Revision>) -> Composite {
+        let mut composite = Composite { count: 0, bytes: Vec::new() };
+        composite.push_arg(b"exec");
+        composite.push_arg(&(watched.len() as u64).to_le_bytes());
+        for (key, revision) in watched {
+            composite.push_arg(key);
+            composite.push_arg(&revision.0.to_le_bytes());
+        }
+        composite
+    }
+
+    /// Adds a data command.
+    pub(crate) fn push(&mut self, BatchCommand { code, args }: BatchCommand<'_>) {
+        self.push_header(code, args.len() as u32);
+        self.bytes.extend_from_slice(args.encoded());
+        self.count += args.len() as u32;
+    }
+
+    /// Adds a reply, encoded in the connection's protocol.
+    pub fn push_reply(&mut self, encoded: &[u8]) {
+        self.push_header(ANSWERED, 1);
+        self.push_arg(encoded);
+    }
+
+    /// The whole transaction.
+    pub fn args(&self) -> Args<'_> {
+        Args::new(self.count, &self.bytes)
+    }
+
+    fn push_header(&mut self, code: u16, count: u32) {
+        let ([a, b], [c, d, e, f]) = (code.to_le_bytes(), count.to_le_bytes());
+        self.push_arg(&[a, b, c, d, e, f]);
+    }
+
+    fn push_arg(&mut self, arg: &[u8]) {
+        push_arg(&mut self.bytes, arg);
+        self.count += 1;
+    }
+}
+
+/// Visits the watched keys of a [`Composite`], and returns its statements; `None` if malformed.
+pub fn visit_watched(args: Args<'_>, mut visit: impl FnMut(&[u8], Revision)) -> Option<Args<'_>> {
+    let number = |arg: Option<&[u8]>| Some(u64::from_le_bytes(arg?.try_into().ok()?));
+    let mut rest = args.skip(2);
+    for _ in 0..number(args.get(1))? {
+        visit(rest.get(0)?, Revision(number(rest.get(1))?));
+        rest = rest.skip(2);
+    }
+    Some(rest)
+}
+
+/// Takes the next statement from `rest`; `None` at the end or if it is malformed.
+pub fn next_statement<'a>(rest: &mut Args<'a>) -> Option<BatchCommand<'a>> {
+    let (code, count) = rest.get(0)?.split_first_chunk()?;
+    let count = u32::from_le_bytes(count.try_into().ok()?) as usize;
+    let args = rest.skip(1).first(count)?;
+    *rest = rest.skip(1 + count);
+    Some(BatchCommand { code: u16::from_le_bytes(*code), args })
+}
+
+/// The statements of a [`Composite`], without their scopes.
+pub(super) fn statements(args: Args<'_>) -> impl Iterator<Item = BatchCommand<'_>> {
+    let mut rest = visit_watched(args, |_, _| {});
+    std::iter::from_fn(move || next_statement(rest.as_mut()?)).map(unscoped)
+}

@@ -1,0 +1,380 @@
+//! The declaration of a command. Whatever differs between commands is a field here, so that no
+//! other code has to test a command's name.
+
+use super::args::ArgSlice;
+use super::{Call, ConnectionCommand, Extension, Flags, Group, Keys, NEVER_LOGGED, Outcome, help};
+use crate::config::NotifyFlags;
+use crate::kv::error::CommandError;
+use crate::kv::state::collection::Kind;
+use crate::kv::state::store::Store;
+use crate::proto::args::Args;
+use crate::types::CommandSet;
+
+/// The handler of a data command. The arguments start with the command's name. In the log it must
+/// be deterministic: the same store and arguments give the same result on every node.
+pub type Run = fn(&mut Call<'_>, Args<'_>) -> Outcome;
+
+/// Finds errors in the arguments before the command is queued or logged. The argument count has
+/// been checked already.
+pub type Check = fn(Args<'_>) -> Result<(), CommandError>;
+
+/// What runs a command.
+#[derive(Clone, Copy, Debug)]
+pub enum Handler {
+    /// Changes the store, so it goes through the log. The number identifies the command there and
+    /// must never change or be reused. The command is refused until its set is in force.
+    Write(u16, CommandSet, Run),
+    /// Reads the store. It has a code too, because a transaction can take it into the log.
+    Read(u16, CommandSet, Run),
+    /// The receiving node answers it.
+    Local(ConnectionCommand),
+    /// The receiving node answers it, and the released [`ConnectionCommand`] has no variant for it.
+    Extended(Extension),
+    /// Only its subcommands can run.
+    Container,
+}
+
+/// A property that Redis has no flag for.
+#[derive(Clone, Copy, Debug)]
+pub enum Trait {
+    /// Its reply has removed elements, so a transaction never drops the reply for its size.
+    Pops,
+    /// It runs or loads a script, so the leader logs an outcome for it.
+    RunsScript,
+    /// A local command that scripts may call.
+    InScripts,
+    /// `KEYS`: over many keys, the node runs it incrementally beside other commands.
+    ListsKeys,
+    /// Its arguments are command names, at most as many as the table has.
+    NamesCommands,
+    /// It opens or closes a session, which every user who can write may do.
+    ManagesSessions,
+    /// Its operand is a session, which must belong to the user.
+    NamesSession,
+    /// It delivers keys and values as messages, so it is in `@read` and not in `@pubsub`.
+    WatchesKeys,
+    /// It accepts sets and sorted sets too, and is in their categories.
+    Sorts,
+    /// It waits, but not for data: it is in `@blocking`.
+    Waits,
+    /// It needs no permission.
+    Unrestricted,
+    /// The HTTP API uses it internally, and there it needs no permission.
+    UnrestrictedOverHttp,
+    /// The HTTP API uses it to get a key, and there it needs the permission of `GET`.
+    GetOverHttp,
+}
+
+/// A part of the keyspace.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Target<'a> {
+    Key(&'a [u8]),
+    /// From the first key up to, but excluding, the second. An empty end is unbounded.
+    Range(&'a [u8], &'a [u8]),
+    Prefix(&'a [u8]),
+}
+
+impl Target<'_> {
+    pub const EVERYTHING: Target<'static> = Target::Prefix(b"");
+}
+
+/// How a command uses a [`Target`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Access {
+    /// Learns at most whether the key exists, its type and its size.
+    Metadata,
+    Read,
+    Write,
+    ReadWrite,
+}
+
+impl Access {
+    /// From the flags of a Redis key specification.
+    pub fn from_key_flags(flags: &[&str]) -> Access {
+        match (flags.contains(&"RO"), flags.contains(&"access")) {
+            (true, true) => Access::Read,
+            (true, false) => Access::Metadata,
+            (false, true) => Access::ReadWrite,
+            (false, false) => Access::Write,
+        }
+    }
+}
+
+pub type Visitor<'a, 'f> = dyn FnMut(Target<'a>, Access) + 'f;
+type Targets = for<'a> fn(Args<'a>, &mut Visitor<'a, '_>);
+type Permissions = fn(&Store, Args<'_>, &mut dyn FnMut(Target<'_>, Access));
+type Implied = fn(Args<'_>) -> Option<&'static str>;
+type Predicate = fn(Args<'_>) -> bool;
+
+/// How a command uses the channels that it names.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Channels {
+    /// It publishes to its first operand.
+    Publish,
+    PublishShard,
+    /// It subscribes to all its operands.
+    Subscribe,
+    SubscribeShard,
+    SubscribePattern,
+}
+
+/// The keyspace notifications for a command's changes.
+#[derive(Clone, Copy, Debug)]
+pub struct Events {
+    pub on_set: (&'static str, NotifyFlags),
+    pub on_delete: &'static str,
+    /// Whether setting a value with a TTL also emits `expire`.
+    pub expire_on_set: bool,
+}
+
+impl Events {
+    pub const DEFAULT: Events =
+        Events { on_set: ("set", NotifyFlags::STRING), on_delete: "del", expire_on_set: false };
+}
+
+/// How much more data a command can add than it carries.
+#[derive(Clone, Copy, Debug)]
+pub enum Expansion {
+    None,
+    /// It can extend a value with so many zero bytes.
+    Padding(u64),
+    /// It can store a copy of existing data.
+    Copy,
+    Unbounded,
+}
+
+/// What a blocking command waits for.
+pub struct Wait<'a> {
+    pub keys: ArgSlice<'a>,
+    /// 0 means no timeout.
+    pub timeout_ms: u64,
+    /// Whether an attempt on empty keys would do nothing but miss, so that the client can join
+    /// their queues without one.
+    pub only_misses: bool,
+}
+
+/// Everything that is declared about a command. The builder methods describe the fields; those that
+/// `COMMAND` shows mean what they do in Redis.
+#[derive(Clone, Copy, Debug)]
+pub struct Spec {
+    /// In lower case; a subcommand's is `container|name`.
+    pub name: &'static str,
+    /// The number of arguments, the name included. A negative number is a minimum.
+    pub arity: i32,
+    pub handler: Handler,
+    /// The handler's code, or [`NEVER_LOGGED`].
+    pub code: u16,
+    pub version: CommandSet,
+    pub check: Check,
+    pub flags: Flags,
+    traits: u32,
+    pub keys: Keys,
+    pub group: Group,
+    pub kind: Option<Kind>,
+    pub subcommands: &'static [Spec],
+    pub(super) targets: Option<Targets>,
+    pub permissions: Option<Permissions>,
+    pub implied: Option<Implied>,
+    pub channels: Option<Channels>,
+    pub(super) accepts_any_type: Option<Predicate>,
+    newer_form: Option<(CommandSet, Predicate)>,
+    pub expansion: Option<fn(Args<'_>) -> Expansion>,
+    pub wait: Option<fn(ArgSlice<'_>) -> Option<Wait<'_>>>,
+    pub events: Events,
+    pub since: &'static str,
+    pub complexity: &'static str,
+    pub usage: &'static str,
+    pub summary: &'static str,
+    pub replies: &'static str,
+    pub errors: &'static str,
+    pub differs: &'static str,
+    pub tips: &'static [&'static str],
+}
+
+/// Builder methods that set the field of the same name.
+macro_rules! setters {
+    ($($(#[$doc:meta])* $field:ident: $type:ty $(=> $wrap:path)?;)*) => {$(
+        $(#[$doc])*
+        pub const fn $field(self, $field: $type) -> Spec {
+            Spec { $field: $($wrap)?($field), ..self }
+        }
+    )*};
+}
+
+impl Spec {
+    /// Declares a command that has no keys and no help text yet.
+    pub const fn new(name: &'static str, arity: i32, handler: Handler) -> Spec {
+        let (code, version, flags) = match handler {
+            Handler::Write(code, version, _) => (code, version, Flags::WRITE),
+            Handler::Read(code, version, _) => (code, version, Flags::READONLY),
+            _ => (NEVER_LOGGED, CommandSet::FIRST, Flags::NONE),
+        };
+        let is_container = matches!(handler, Handler::Container);
+        Spec {
+            name,
+            arity,
+            handler,
+            code,
+            version,
+            check: |_| Ok(()),
+            flags,
+            traits: 0,
+            keys: Keys::NONE,
+            group: Group::Generic,
+            kind: None,
+            subcommands: &[],
+            targets: None,
+            permissions: None,
+            implied: None,
+            channels: None,
+            accepts_any_type: None,
+            newer_form: None,
+            expansion: None,
+            wait: None,
+            events: Events::DEFAULT,
+            since: "1.0.0",
+            complexity: if is_container { "Depends on subcommand." } else { "O(1)" },
+            usage: "",
+            summary: "",
+            replies: "",
+            errors: "",
+            differs: "",
+            tips: &[],
+        }
+    }
+
+    setters! {
+        /// Rejects invalid arguments. A transaction reports such an error at `EXEC`, a `TXN` is
+        /// refused whole, and a session's sequence number is not used.
+        check: Check;
+        /// The positions of its keys.
+        keys: Keys;
+        /// Its group in `COMMAND DOCS`, which implies ACL categories. A command of the string or
+        /// bitmap group is refused if one of its keys holds a collection.
+        group: Group;
+        subcommands: &'static [Spec];
+        /// Lists the keys, ranges and prefixes that it names, if `keys` cannot express them.
+        targets: Targets => Some;
+        /// Lists the key permissions that it needs, if they differ from what it names.
+        permissions: Permissions => Some;
+        /// Names another command whose work these arguments can do. That permission is needed too.
+        implied: Implied => Some;
+        channels: Channels => Some;
+        /// Exempts a string command from the type check, for the arguments that pass the test.
+        accepts_any_type: Predicate => Some;
+        /// For a command that can add far more data than it carries.
+        expansion: fn(Args<'_>) -> Expansion => Some;
+        /// The release of Redis that introduced it.
+        since: &'static str;
+        complexity: &'static str;
+        /// The errors that are specific to this command.
+        errors: &'static str;
+        /// How it differs from Redis.
+        differs: &'static str;
+        /// Redis's hints for proxies.
+        tips: &'static [&'static str];
+    }
+
+    /// Adds flags. `WRITE` and `READONLY` follow from the handler.
+    pub const fn with(mut self, mut flags: &[Flags]) -> Spec {
+        while let [flag, rest @ ..] = flags {
+            (self.flags, flags) = (self.flags.and(*flag), rest);
+        }
+        self
+    }
+
+    pub const fn marked(self, added: Trait) -> Spec {
+        Spec { traits: self.traits | 1 << added as u32, ..self }
+    }
+
+    /// The collection type that it belongs to.
+    pub const fn of(self, kind: Kind) -> Spec {
+        Spec { kind: Some(kind), complexity: help::PER_ELEMENT, ..self }
+    }
+
+    /// Makes it wait for data outside transactions and scripts. `wait` gets the arguments after the
+    /// name, and returns `None` if they are invalid or do not ask to wait.
+    pub const fn blocks(self, wait: fn(ArgSlice<'_>) -> Option<Wait<'_>>) -> Spec {
+        Spec { wait: Some(wait), ..self.with(&[Flags::BLOCKING]) }
+    }
+
+    /// Arguments that pass the test need a later command set than the command itself.
+    pub const fn newer_form(self, version: CommandSet, is_used: Predicate) -> Spec {
+        Spec { newer_form: Some((version, is_used)), ..self }
+    }
+
+    /// The arguments as in `key value [EX seconds]`, a one-line summary, and the reply.
+    pub const fn doc(
+        self,
+        usage: &'static str,
+        summary: &'static str,
+        replies: &'static str,
+    ) -> Spec {
+        Spec { usage, summary, replies, ..self }
+    }
+
+    /// Marks a command that Redis does not have.
+    pub const fn own(self) -> Spec {
+        self.since("0.1.0").differs("Not in Redis.")
+    }
+
+    /// The keyspace event for a string value that it sets.
+    pub const fn notifies(mut self, event: &'static str, class: NotifyFlags) -> Spec {
+        self.events.on_set = (event, class);
+        self
+    }
+
+    pub const fn notifies_on_delete(mut self, event: &'static str) -> Spec {
+        self.events.on_delete = event;
+        self
+    }
+
+    pub const fn notifies_expire(mut self) -> Spec {
+        self.events.expire_on_set = true;
+        self
+    }
+
+    pub fn has(&self, wanted: Trait) -> bool {
+        self.traits & 1 << wanted as u32 != 0
+    }
+
+    /// Whether it changes the store, and so goes through the log.
+    pub fn is_write(&self) -> bool {
+        matches!(self.handler, Handler::Write(..))
+    }
+
+    /// Whether it reads or writes the store.
+    pub fn is_data(&self) -> bool {
+        self.code != NEVER_LOGGED
+    }
+
+    pub fn local(&self) -> Option<ConnectionCommand> {
+        if let Handler::Local(command) = self.handler { Some(command) } else { None }
+    }
+
+    pub fn extension(&self) -> Option<Extension> {
+        if let Handler::Extended(extension) = self.handler { Some(extension) } else { None }
+    }
+
+    /// Whether it starts or ends subscriptions to shard channels.
+    pub fn changes_shard_subscriptions(&self) -> bool {
+        use ConnectionCommand::{Subscribe, Unsubscribe};
+        matches!(self.handler, Handler::Extended(Extension::Sharded(Subscribe | Unsubscribe)))
+    }
+
+    /// Whether it accepts `count` arguments, the name included.
+    pub fn takes(&self, count: usize) -> bool {
+        let wanted = self.arity.unsigned_abs() as usize;
+        if self.arity < 0 { count >= wanted } else { count == wanted }
+    }
+
+    /// The later command set that these arguments need; see [`Spec::newer_form`].
+    pub fn newer_version(&self, args: Args<'_>) -> Option<CommandSet> {
+        self.newer_form.filter(|(_, is_used)| is_used(args)).map(|(version, _)| version)
+    }
+
+    /// The name without its container.
+    pub fn short_name(&self) -> &'static str {
+        self.name.split_once('|').map_or(self.name, |(_, name)| name)
+    }
+}

@@ -1,0 +1,325 @@
+//! Finds commands by name and by log code, and looks into commands that carry others.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use super::clauses::{self, Clause};
+use super::{
+    Access, ConnectionCommand, Flags, Group, Handler, Keys, NEVER_LOGGED, Spec, Target, Trait,
+    Visitor, logged,
+};
+use crate::kv::error::CommandError;
+use crate::limits;
+use crate::proto::args::Args;
+use crate::proto::batch::BatchCommand;
+use crate::proto::reply::{Reply, escape_echo};
+
+/// Every log code is below this.
+pub const CODE_LIMIT: usize = 1024;
+
+/// Slots of the name index: more than twice the commands, so that a search takes a step or two.
+const SLOTS: usize = 1024;
+
+/// The `HELP` subcommand of every container.
+pub static HELP: Spec = Spec::new("help", 2, Handler::Local(ConnectionCommand::Help))
+    .group(Group::Server)
+    .with(&[Flags::LOADING, Flags::STALE])
+    .doc("", "Show the subcommands", "");
+
+/// All commands, indexed at compile time.
+pub struct Table {
+    named: &'static [&'static [Spec]],
+    /// A hash table with open addressing.
+    by_name: [Option<&'static Spec>; SLOTS],
+    by_code: [Option<&'static Spec>; CODE_LIMIT],
+}
+
+/// Stores the specs of `groups` and their subcommands in `out` from `count` on, as far as they fit.
+/// Returns the new count.
+pub const fn flatten(
+    mut groups: &[&'static [Spec]],
+    out: &mut [&'static Spec],
+    mut count: usize,
+) -> usize {
+    while let [group, later @ ..] = groups {
+        let mut specs = *group;
+        while let [spec, rest @ ..] = specs {
+            if count < out.len() {
+                out[count] = spec;
+            }
+            count = flatten(&[spec.subcommands], out, count + 1);
+            specs = rest;
+        }
+        groups = later;
+    }
+    count
+}
+
+impl Table {
+    /// `named` are the commands that clients can send. `all` includes subcommands and the commands
+    /// that exist only in the log.
+    pub const fn new(named: &'static [&'static [Spec]], mut all: &[&'static Spec]) -> Table {
+        let mut table = Table { named, by_name: [None; SLOTS], by_code: [None; CODE_LIMIT] };
+        let (mut used, mut groups) = (0, named);
+        while let [group, later @ ..] = groups {
+            let mut specs = *group;
+            while let [spec, rest @ ..] = specs {
+                let mut slot = hash(spec.name.as_bytes());
+                while table.by_name[slot].is_some() {
+                    slot = (slot + 1) % SLOTS;
+                }
+                table.by_name[slot] = Some(spec);
+                (used, specs) = (used + 1, rest);
+            }
+            groups = later;
+        }
+        assert!(used * 2 < SLOTS, "the index is too full: double SLOTS");
+        while let [spec, rest @ ..] = all {
+            if let Handler::Write(code, ..) | Handler::Read(code, ..) = spec.handler {
+                assert!(code != NEVER_LOGGED, "a data command needs a code");
+                assert!(table.by_code[code as usize].is_none(), "a code is used twice");
+                table.by_code[code as usize] = Some(*spec);
+            }
+            all = rest;
+        }
+        table
+    }
+
+    /// Every command, without subcommands, in the order that `COMMAND` lists them.
+    pub fn all(&self) -> impl Iterator<Item = &'static Spec> + use<> {
+        self.named.iter().copied().flatten()
+    }
+
+    /// Every command, each followed by its subcommands.
+    pub fn with_subcommands(&self) -> impl Iterator<Item = &'static Spec> + use<> {
+        self.all().flat_map(|spec| std::iter::once(spec).chain(spec.subcommands))
+    }
+
+    /// The command of this name, in any case.
+    #[inline]
+    pub fn lookup(&self, name: &[u8]) -> Option<&'static Spec> {
+        let mut slot = hash(name);
+        while let Some(spec) = self.by_name[slot] {
+            if spec.name.as_bytes().eq_ignore_ascii_case(name) {
+                return Some(spec);
+            }
+            slot = (slot + 1) % SLOTS;
+        }
+        None
+    }
+
+    /// The command `name` or `container|name`.
+    pub fn find(&self, name: &[u8]) -> Option<&'static Spec> {
+        let Some(bar) = name.iter().position(|byte| *byte == b'|') else {
+            return self.lookup(name);
+        };
+        let subcommands = self.lookup(&name[..bar])?.subcommands;
+        subcommands.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
+    }
+
+    #[inline]
+    pub fn by_code(&self, code: u16) -> Option<&'static Spec> {
+        *self.by_code.get(usize::from(code))?
+    }
+
+    /// The command with a code that this build declares.
+    pub fn known(&self, code: u16) -> &'static Spec {
+        self.by_code(code).expect("the code is declared")
+    }
+
+    /// The command or subcommand that the arguments name.
+    #[inline]
+    pub fn named(&self, args: Args<'_>) -> Result<&'static Spec, CommandError> {
+        let mut names = args.iter();
+        let spec = self.lookup(names.next().unwrap_or_default());
+        let spec = spec.ok_or_else(|| CommandError::unknown_command(args))?;
+        match names.next().filter(|_| !spec.subcommands.is_empty()) {
+            Some(name) => subcommand(spec, name),
+            None => Ok(spec),
+        }
+    }
+
+    /// The name for messages and permissions, which for [`HELP`] is `container|help`.
+    #[cold]
+    pub fn full_name(&self, spec: &Spec, args: Args<'_>) -> &'static str {
+        static NAMES: OnceLock<BTreeMap<&str, String>> = OnceLock::new();
+        let names = NAMES.get_or_init(|| {
+            self.all().map(|spec| (spec.name, format!("{}|help", spec.name))).collect()
+        });
+        let container = args.get(0).and_then(|name| self.lookup(name));
+        let container = container.filter(|_| std::ptr::eq(spec, &HELP));
+        container.and_then(|container| names.get(container.name)).map_or(spec.name, String::as_str)
+    }
+
+    /// Finds the command that a client asks for, and checks its arguments.
+    pub fn resolve(&self, args: Args<'_>) -> Result<&'static Spec, CommandError> {
+        let spec = self.named(args)?;
+        if args.len() > limits::LOCAL_COMMAND_ARGS && (!spec.is_data() || args.len() > limits::ARGS)
+        {
+            return Err(CommandError::TooManyArguments(args.len()));
+        }
+        if !spec.takes(args.len()) || matches!(spec.handler, Handler::Container) {
+            return Err(CommandError::WrongArity(self.full_name(spec, args)));
+        }
+        if spec.keys.of(args).any(|key| key.len() > limits::KEY_BYTES) {
+            return Err(CommandError::KeyTooLong);
+        }
+        self.check(spec, args).map(|()| spec)
+    }
+
+    /// The command's own check, and the checks that need the table.
+    #[inline]
+    pub fn check(&self, spec: &Spec, args: Args<'_>) -> Result<(), CommandError> {
+        if spec.code == logged::TXN {
+            return self.check_txn(args);
+        }
+        if spec.has(Trait::NamesCommands) && args.len() > 2 + self.with_subcommands().count() {
+            return Err(CommandError::TooManyNames);
+        }
+        (spec.check)(args)
+    }
+
+    /// A `TXN` is refused whole unless each of its commands is valid.
+    fn check_txn(&self, args: Args<'_>) -> Result<(), CommandError> {
+        let mut rest = args.skip(1);
+        while let Some(clause) = clauses::next(&mut rest)? {
+            if let Clause::Branch { command, .. } = clause
+                && self.resolve_branch(command)?.has(Trait::ListsKeys)
+            {
+                return Err(CommandError::NotInMulti);
+            }
+        }
+        Ok(())
+    }
+
+    /// Resolves a command in a `TXN`. A nested `TXN` is refused before its check can recurse.
+    pub fn resolve_branch(&self, args: Args<'_>) -> Result<&'static Spec, CommandError> {
+        if self.named(args)?.code == logged::TXN {
+            return Err(CommandError::NotInMulti);
+        }
+        Some(self.resolve(args)?).filter(|spec| spec.is_data()).ok_or(CommandError::NotInMulti)
+    }
+
+    /// Whether a command can make the store grow. A `TXN` that only deletes cannot.
+    #[inline]
+    pub fn grows(&self, spec: &Spec, args: Args<'_>) -> bool {
+        let grows = |spec: &Spec| spec.flags.contains(Flags::DENYOOM);
+        grows(spec)
+            && (spec.code != logged::TXN
+                || clauses::branches(args).any(|(_, args)| self.named(args).is_ok_and(grows)))
+    }
+
+    /// Visits every key, range and prefix that a command names.
+    pub fn visit_targets<'a>(&self, spec: &Spec, args: Args<'a>, visit: &mut Visitor<'a, '_>) {
+        if let Some(targets) = spec.targets {
+            return targets(args, visit);
+        }
+        if spec.code == logged::TXN {
+            return clauses::all(args).for_each(|clause| match clause {
+                Clause::If(key, _) => visit(Target::Key(key), Access::Read),
+                Clause::Branch { command, .. } => {
+                    if let Some(spec) = self.branch(command) {
+                        self.visit_targets(spec, command, visit);
+                    }
+                }
+            });
+        }
+        let Keys { access, second, .. } = spec.keys;
+        for (position, key) in spec.keys.of(args).enumerate() {
+            let flags = if position == 1 && !second.is_empty() { second } else { access };
+            visit(Target::Key(key), Access::from_key_flags(flags));
+        }
+    }
+
+    fn branch(&self, args: Args<'_>) -> Option<&'static Spec> {
+        self.named(args).ok().filter(|spec| spec.code != logged::TXN)
+    }
+
+    /// Visits the commands directly inside a `MULTI` transaction or a `TXN`, whether or not they
+    /// would run. Malformed ones are skipped.
+    #[inline]
+    pub fn visit_carried<'a>(
+        &self,
+        BatchCommand { code, args }: BatchCommand<'a>,
+        visit: &mut dyn FnMut(&'static Spec, Args<'a>),
+    ) {
+        if logged::is_exec(code) {
+            for inner in logged::statements(args).filter(|inner| !logged::is_exec(inner.code)) {
+                self.by_code(inner.code).into_iter().for_each(|spec| visit(spec, inner.args));
+            }
+        } else if code == logged::TXN {
+            for (_, args) in clauses::branches(args) {
+                self.branch(args).into_iter().for_each(|spec| visit(spec, args));
+            }
+        }
+    }
+
+    /// Visits all that a client has sent in a logged command, at any depth.
+    #[inline]
+    pub fn visit_sent(
+        &self,
+        command: BatchCommand<'_>,
+        visit: &mut impl FnMut(&'static Spec, Args<'_>),
+    ) {
+        let sent = logged::sent(command);
+        self.by_code(sent.code).into_iter().for_each(|spec| visit(spec, sent.args));
+        if logged::is_exec(sent.code) || sent.code == logged::TXN {
+            self.visit_descendants(sent, visit);
+        }
+    }
+
+    fn visit_descendants(
+        &self,
+        command: BatchCommand<'_>,
+        visit: &mut dyn FnMut(&'static Spec, Args<'_>),
+    ) {
+        self.visit_carried(command, &mut |spec, args| {
+            self.visit_sent(spec.logged(args), &mut &mut *visit);
+        });
+    }
+
+    /// Visits each command that has run, alone or in a transaction, with its part of the reply.
+    pub fn visit_replies(
+        &self,
+        BatchCommand { code, args }: BatchCommand<'_>,
+        reply: &mut Reply,
+        visit: &mut dyn FnMut(&'static Spec, Args<'_>, &mut Reply),
+    ) {
+        match reply {
+            Reply::Array(replies) if logged::is_exec(code) => logged::statements(args)
+                .zip(replies)
+                .for_each(|(inner, reply)| self.visit_replies(inner, reply, visit)),
+            Reply::Array(parts) if code == logged::TXN => {
+                let [Reply::Integer(holds), Reply::Array(replies)] = &mut parts[..] else { return };
+                let ran = clauses::branches(args).filter(|(is_then, _)| *is_then == (*holds == 1));
+                for ((_, args), reply) in ran.zip(replies) {
+                    self.branch(args).into_iter().for_each(|spec| visit(spec, args, reply));
+                }
+            }
+            _ => self.by_code(code).into_iter().for_each(|spec| visit(spec, args, reply)),
+        }
+    }
+}
+
+fn subcommand(container: &'static Spec, name: &[u8]) -> Result<&'static Spec, CommandError> {
+    let mut candidates = std::iter::once(&HELP).chain(container.subcommands);
+    candidates.find(|spec| spec.short_name().as_bytes().eq_ignore_ascii_case(name)).ok_or_else(
+        || CommandError::UnknownSubcommand {
+            name: escape_echo(name, limits::ECHO_BYTES),
+            command: container.name,
+        },
+    )
+}
+
+/// FNV-1a over the first bytes of the name in lower case. Bounded, because a name comes from
+/// outside and may be 8 MiB long.
+const fn hash(name: &[u8]) -> usize {
+    let mut hash: u32 = 0x811c_9dc5;
+    let mut at = 0;
+    while at < name.len() && at < 16 {
+        hash ^= (name[at] | 0x20) as u32;
+        hash = hash.wrapping_mul(0x0100_0193);
+        at += 1;
+    }
+    (hash ^ (hash >> 16)) as usize % SLOTS
+}

@@ -1,0 +1,181 @@
+//! What running scripts need besides the replicated state: limits, usage and recorded outcomes.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+
+use crate::limits;
+use crate::proto::reply::Reply;
+use crate::types::Revision;
+
+/// The limits of one command's scripts together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    pub time: Duration,
+    pub memory_bytes: usize,
+    /// Writes and replies, as they are logged.
+    pub effects_bytes: usize,
+}
+
+/// How the time that a script takes is measured.
+#[derive(Debug, Clone, Copy)]
+pub enum Timer {
+    /// By a monotonic clock.
+    Clock(fn() -> Duration),
+    /// Deterministically: each step of the interpreter counts as this long.
+    Steps(Duration),
+}
+
+/// Why the running command's scripts must have no effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Halt {
+    Time,
+    #[cfg_attr(not(feature = "lua"), allow(dead_code))]
+    Memory,
+    Effects,
+    DiskFull,
+    Killed,
+}
+
+/// What the scripts of the running command have used.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Usage {
+    pub has_script: bool,
+    pub time: Duration,
+    pub stop: Option<Halt>,
+}
+
+/// Growth that the leader refuses at present, with the error for it.
+#[derive(Debug, Clone)]
+pub struct Refusal {
+    pub is_disk_full: bool,
+    pub reply: Reply,
+}
+
+/// The state of a trial run that scripts add their outcomes to.
+#[derive(Debug, Clone)]
+pub struct Recording {
+    pub outcomes: Outcomes,
+    /// The limit on `outcomes`.
+    pub room: usize,
+    pub refusal: Option<Refusal>,
+    /// The error that the next script gets without running.
+    pub forced_error: Option<String>,
+}
+
+/// What the scripts of the running command need besides the replicated state.
+#[derive(Debug, Clone)]
+pub struct Environment {
+    pub limits: Limits,
+    pub timer: Timer,
+    pub usage: Cell<Usage>,
+    pub recording: Option<Recording>,
+    /// The outcomes that are still to be replayed.
+    pub outcomes: Bytes,
+    /// When `EVAL` last added a script to the cache. Only a hint, so it is not replicated.
+    pub last_cached: Revision,
+}
+
+impl Default for Environment {
+    fn default() -> Environment {
+        Environment {
+            limits: Limits {
+                time: limits::SCRIPT_TIME,
+                memory_bytes: limits::SCRIPT_MEMORY_BYTES,
+                effects_bytes: limits::SCRIPT_EFFECTS_BYTES,
+            },
+            timer: Timer::Steps(Duration::from_micros(1)),
+            usage: Cell::default(),
+            recording: None,
+            outcomes: Bytes::new(),
+            last_cached: Revision::ZERO,
+        }
+    }
+}
+
+impl Environment {
+    /// Starts the budget that the scripts of a command or transaction share.
+    #[inline]
+    pub fn begin_command(&self) {
+        self.usage.take();
+    }
+
+    /// Whether the last command that began has started a script.
+    pub fn has_script(&self) -> bool {
+        self.usage.get().has_script
+    }
+
+    /// Stops the running command's scripts, unless something else already has.
+    pub fn stop(&self, reason: Halt) {
+        self.usage.update(|usage| Usage { stop: usage.stop.or(Some(reason)), ..usage });
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        self.usage.get().stop.is_some()
+    }
+
+    pub fn refusal(&self) -> Option<&Refusal> {
+        self.recording.as_ref()?.refusal.as_ref()
+    }
+
+    /// The error of a command whose scripts were stopped.
+    pub fn stop_error(&self) -> Option<String> {
+        let Limits { time, memory_bytes, effects_bytes } = self.limits;
+        let room = self.recording.as_ref().map_or(effects_bytes, |recording| recording.room);
+        let limit = match (self.usage.get().stop?, self.refusal()) {
+            (Halt::Killed, _) => {
+                return Some("ERR Script killed by user with SCRIPT KILL; it had no effect".into());
+            }
+            (Halt::Time, _) => format!("scripts.time_limit_ms ({})", time.as_millis()),
+            (Halt::Memory, _) => format!("scripts.max_memory ({memory_bytes} bytes)"),
+            (_, Some(Refusal { is_disk_full: true, reply: Reply::Error(text) })) => {
+                return Some(text.to_string());
+            }
+            _ if room < effects_bytes => {
+                "the output limit (15 MiB until every node is upgraded)".to_owned()
+            }
+            _ => format!("the output limit (scripts.max_effects, {effects_bytes} bytes)"),
+        };
+        Some(format!("ERR the script exceeded {limit} and had no effect"))
+    }
+}
+
+/// Encoded outcomes. They stay in chunks, because one copy of a large one would block the loop.
+#[derive(Debug, Default, Clone)]
+pub struct Outcomes {
+    chunks: VecDeque<Bytes>,
+    bytes: usize,
+}
+
+impl Outcomes {
+    pub fn len(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    pub fn push(&mut self, chunk: Bytes) {
+        self.bytes += chunk.len();
+        self.chunks.extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
+    }
+
+    /// Moves the first `count` bytes to `out`, or all if there are fewer.
+    pub fn drain_into(&mut self, count: usize, out: &mut Vec<u8>) {
+        let left = self.bytes.saturating_sub(count);
+        out.reserve(self.bytes - left);
+        while self.bytes > left {
+            let chunk = self.chunks.front_mut().expect("bytes counts the chunks");
+            let taken = chunk.len().min(self.bytes - left);
+            out.extend_from_slice(&chunk[..taken]);
+            chunk.advance(taken);
+            self.bytes -= taken;
+            if chunk.is_empty() {
+                self.chunks.pop_front();
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Joins the command declarations into one table.
+
+use super::commands::collections;
+use super::commands::data::{
+    bits, compare, conditional, counters, describe, expiry, get_and_modify, keys, lcs, lease,
+    object, range, rename, scan, scoped, session, strings, substrings, swap, transaction, txn,
+};
+use super::commands::server::{
+    acl, cluster, connection, general, latency, monitor, pubsub, watches,
+};
+use super::dispatch::{Spec, Table, flatten};
+use super::script;
+
+/// The commands that clients can name, in the order that `COMMAND` lists them.
+static NAMED: &[&[Spec]] = &[
+    strings::COMMANDS,
+    get_and_modify::COMMANDS,
+    substrings::COMMANDS,
+    bits::COMMANDS,
+    lcs::COMMANDS,
+    counters::COMMANDS,
+    compare::COMMANDS,
+    keys::COMMANDS,
+    rename::COMMANDS,
+    swap::COMMANDS,
+    scan::COMMANDS,
+    range::COMMANDS,
+    script::commands::COMMANDS,
+    collections::hash::COMMANDS,
+    collections::list::COMMANDS,
+    collections::set::COMMANDS,
+    collections::sorted_set::COMMANDS,
+    collections::sorted_ranges::COMMANDS,
+    collections::algebra::COMMANDS,
+    collections::sort::COMMANDS,
+    collections::stream::COMMANDS,
+    conditional::COMMANDS,
+    describe::COMMANDS,
+    object::COMMANDS,
+    expiry::COMMANDS,
+    lease::COMMANDS,
+    transaction::COMMANDS,
+    txn::COMMANDS,
+    watches::COMMANDS,
+    pubsub::COMMANDS,
+    monitor::COMMANDS,
+    connection::COMMANDS,
+    general::COMMANDS,
+    latency::COMMANDS,
+    cluster::COMMANDS,
+    acl::COMMANDS,
+    session::COMMANDS,
+];
+
+/// Commands that exist only in the log.
+static INTERNAL: &[&[Spec]] = &[
+    transaction::INTERNAL,
+    session::INTERNAL,
+    script::commands::INTERNAL,
+    scoped::INTERNAL,
+    acl::INTERNAL,
+];
+
+const SPEC_COUNT: usize = flatten(INTERNAL, &mut [], flatten(NAMED, &mut [], 0));
+
+/// Every command and subcommand.
+pub(super) static SPECS: [&Spec; SPEC_COUNT] = {
+    let mut specs = [&NAMED[0][0]; SPEC_COUNT];
+    let named = flatten(NAMED, &mut specs, 0);
+    flatten(INTERNAL, &mut specs, named);
+    specs
+};
+
+pub static TABLE: Table = Table::new(NAMED, &SPECS);
+
+/// Runs a valid command as the log would.
+#[cfg(test)]
+pub fn run_for_test(
+    store: &mut super::state::store::Store,
+    line: &str,
+) -> crate::proto::reply::Reply {
+    use super::dispatch::{Executor, HELP, logged::Owned};
+
+    let command = Owned::new(&HELP, line.split(' '));
+    let spec = TABLE.resolve(command.args()).expect("the command is valid");
+    let executor = Executor::for_log(&TABLE, store, super::engine::work::Until::UNLIMITED);
+    executor.run(spec, command.args(), &mut None).expect("the budget is unlimited")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::dispatch::{Access, Target};
+    use crate::proto::args::{Args, push_arg};
+
+    #[track_caller]
+    fn assert_targets(line: &str, expected: &[(Target<'_>, Access)]) {
+        let mut bytes = Vec::new();
+        line.split(' ').for_each(|word| push_arg(&mut bytes, word.as_bytes()));
+        let args = Args::new(line.split(' ').count() as u32, &bytes);
+        let mut found = Vec::new();
+        TABLE.visit_targets(TABLE.resolve(args).unwrap(), args, &mut |target, access| {
+            found.push((target, access))
+        });
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn commands_declare_the_keys_and_ranges_they_access() {
+        use Access::{Read, ReadWrite, Write};
+        use Target::{Key, Prefix, Range};
+        assert_targets("COPY a b", &[(Key(b"a"), Read), (Key(b"b"), Write)]);
+        assert_targets("KRANGE a b LIMIT 1", &[(Range(b"a", b"b"), Read)]);
+        assert_targets("KWATCH a FROM 1", &[(Prefix(b"a"), Read)]);
+        assert_targets(
+            "TXN IF EXISTS a THEN 2 INCR b ELSE 3 KDEL c d",
+            &[(Key(b"a"), Read), (Key(b"b"), ReadWrite), (Range(b"c", b"d"), Write)],
+        );
+    }
+}
