@@ -1,8 +1,8 @@
 //! Log replication, the follower's side (§3.5).
 //!
-//! Called by `server.rs`. A follower answers with what is the same *and durable*, so an answer is a
-//! report of its state rather than a reply to one request; it is sent at the end of the turn, and
-//! again when the disk has caught up.
+//! A follower acknowledges only entries that match the leader's log *and are durable*. A response
+//! therefore reports the follower's state rather than answering one request. It is sent at the end
+//! of the turn, and again when the disk has caught up.
 
 use super::log::entry_bytes;
 use super::membership::Membership;
@@ -14,41 +14,43 @@ use crate::proto::message::{
     Message,
 };
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::{ClusterTime, Instant, LogIndex, ReadRound, Room, ServerId, SnapshotId, Term};
+use crate::types::{
+    ClusterTime, DiskSpace, Instant, LogIndex, ReadRound, ServerId, SnapshotId, Term,
+};
 
-/// For so many election timeouts the parts of one message are taken for signs of life: a path on which
-/// it takes longer is no path for a leader.
+/// For how many election timeouts the parts of one incomplete message count as contact. A link that
+/// needs longer is too slow for a leader.
 const PART_TIMEOUTS: u32 = 16;
 
-/// What a server knows only while it follows one leader.
+/// A follower's state for its current leader.
 #[derive(Default, Debug)]
 pub(super) struct Following {
-    /// Our log is the leader's up to here.
+    /// The last index known to match the leader's log.
     verified_index: LogIndex,
-    /// What we last acknowledged.
+    /// The last index acknowledged to the leader.
     acknowledged_index: LogIndex,
-    /// Whether the leader awaits an answer even if nothing new is durable.
+    /// Whether the leader expects a response even if nothing new is durable.
     owes_answer: bool,
-    /// When the leader was last answered because a part of a message had come.
+    /// When a partial message last triggered a response.
     answered_part: Instant,
-    /// Whether the next answer is only such a one.
+    /// Whether the pending response was triggered only by a partial message.
     answers_part: bool,
-    /// Whether the leader knows, by this link, that our log is its own so far: else it waits for an
-    /// answer to whatever it sends, before it sends more.
-    is_followed: bool,
-    /// A request that didn't fit our log, to be answered instead.
+    /// Whether the leader has received a match over this connection. Until then it is probing, and
+    /// waits for a response to each message before it sends more.
+    match_reported: bool,
+    /// A failed consistency check, reported instead of a match.
     conflict: Option<Conflict>,
-    /// The newest read round that the leader named.
+    /// The latest read round received from the leader.
     read_round: ReadRound,
-    /// The leader's commit index, as far as it was told; our log may end before it.
+    /// The leader's last announced commit index. This log may end before it.
     pub leader_commit: LogIndex,
-    /// What the leader's next entry takes, where it didn't fit our log.
+    /// The size of the leader's next entry, if it was refused for lack of disk space.
     pub refused_bytes: u64,
-    /// What is to be said of the leader's snapshot.
+    /// The pending response to an InstallSnapshot.
     pub install_answer: Option<InstallAnswer>,
 }
 
-/// How far we are with the leader's snapshot.
+/// The follower's progress in receiving the leader's snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InstallAnswer {
     pub snapshot: SnapshotId,
@@ -57,15 +59,16 @@ pub(super) struct InstallAnswer {
 }
 
 impl Following {
-    /// Our log is the leader's up to `index`, and the leader is to be told so.
+    /// Records that the log matches the leader's up to `index`, and schedules a response.
     pub fn verified(&mut self, index: LogIndex) {
         self.verified_index = self.verified_index.max(index);
         self.owes_answer = true;
     }
 
-    /// A link is new, perhaps the one to the leader: what was said by the old one may be lost.
-    pub fn link_is_new(&mut self) {
-        self.is_followed = false;
+    /// Handles a new connection. If it is the leader's, responses on the old one may have been
+    /// lost.
+    pub fn on_reconnect(&mut self) {
+        self.match_reported = false;
     }
 }
 
@@ -77,7 +80,7 @@ struct Conflict {
 }
 
 impl Raft {
-    /// AppendEntries, receiver.
+    /// Handles an AppendEntries.
     pub(super) fn receive_append_entries(
         &mut self,
         now: Instant,
@@ -85,12 +88,12 @@ impl Raft {
         request: AppendEntries,
     ) {
         if request.term < self.current_term {
-            // The sender was deposed and doesn't know: our term tells it.
+            // The sender is a deposed leader; our term makes it step down.
             reached(Mark::DeposedLeaderTold);
             let outcome = AppendOutcome::Match { match_index: LogIndex::ZERO };
             let read_round = ReadRound::ZERO;
             let term = self.current_term;
-            let room = self.room.state;
+            let room = self.disk_space.state;
             let response = AppendEntriesResponse { term, read_round, room, outcome };
             return self.withhold(from, Message::AppendEntriesResponse(response));
         }
@@ -98,7 +101,7 @@ impl Raft {
             self.refused_messages += 1;
             return;
         }
-        self.hear_leader(now, from, request.term, request.cluster_time);
+        self.record_leader_contact(now, from, request.term, request.cluster_time);
         self.leader_refuses_growth = request.refuses_growth;
         let leader_commit = request.leader_commit;
         self.append_from_leader(request);
@@ -109,8 +112,8 @@ impl Raft {
         }
     }
 
-    /// `from` leads in `term`, which is not behind ours, and says what time it is.
-    pub(super) fn hear_leader(
+    /// Records contact with `from` as the leader of `term`, which is at least the current term.
+    pub(super) fn record_leader_contact(
         &mut self,
         now: Instant,
         from: ServerId,
@@ -122,46 +125,46 @@ impl Raft {
             self.become_follower(now, term, Some(from));
         }
         self.leader_heard = Some(now);
-        self.leader_spoke = now;
+        self.leader_last_message = now;
         self.leader_contact = now;
-        self.hurry_until = Instant::ZERO;
+        self.fast_election_until = Instant::ZERO;
         self.leader_seen = self.leader_seen.max(Some(cluster_time));
-        // Without an estimate only the log can tell that words are old, however well they agree.
+        // Without an estimate, only the log can reveal that consistent timestamps are stale.
         if self.clock.estimate(now).is_some() || cluster_time >= self.log.last_time() {
             self.clock.hear(now, term, cluster_time);
         }
         self.reset_election_timer(now);
     }
 
-    /// More of a message of `from` has come, and not yet all of it. On a slow path a large one takes
-    /// longer than an election timeout, and no heartbeat overtakes it: without this a write of some
-    /// megabytes would cost each leader its place that tries to replicate it.
+    /// Counts part of an incomplete message from `from` as contact. On a slow link a large message
+    /// takes longer than an election timeout, and heartbeats queue after it. Without this, a write
+    /// of a few megabytes would depose every leader that tried to replicate it.
     pub fn receive_part(&mut self, now: Instant, from: ServerId) {
-        let patience = self.config.election_timeout.1 * PART_TIMEOUTS;
+        let timeout = self.config.election_timeout.1 * PART_TIMEOUTS;
         match &mut self.role {
             Role::Leader(leading) => {
                 if let Some(progress) = leading.followers.get_mut(&from) {
-                    progress.heard_part(now, patience);
+                    progress.heard_part(now, timeout);
                 }
             }
             Role::Follower(_) => {
-                let is_new = now.since(self.leader_spoke) < patience;
-                if is_new && self.leader == Some(from) {
-                    self.hear_part_of_leader(now);
+                let is_recent = now.since(self.leader_last_message) < timeout;
+                if is_recent && self.leader == Some(from) {
+                    self.receive_leader_part(now);
                 }
             }
             _ => {}
         }
     }
 
-    /// The leader is at a message that takes long. It awaits answers to heartbeats that stand behind
-    /// that, and is given some.
-    fn hear_part_of_leader(&mut self, now: Instant) {
+    /// Responds periodically while a large message from the leader arrives, in place of the
+    /// responses to the heartbeats queued after it.
+    fn receive_leader_part(&mut self, now: Instant) {
         self.leader_heard = Some(now);
         self.leader_contact = now;
         self.reset_election_timer(now);
         let heartbeat = self.config.heartbeat;
-        let silent_since = self.leader_spoke;
+        let silent_since = self.leader_last_message;
         let following = self.following();
         if now.since(following.answered_part.max(silent_since)) >= heartbeat {
             reached(Mark::PartAnswered);
@@ -171,13 +174,13 @@ impl Raft {
         }
     }
 
-    /// Whether somebody else, perhaps this server, leads in that term: then the sender can't have
-    /// been elected in it (election-safety), and to follow it would mix two logs.
+    /// Whether another node, possibly this one, is the leader of `term`. By election safety `from`
+    /// cannot be, and following it would mix two logs.
     pub(super) fn knows_another_leader(&self, from: ServerId, term: Term) -> bool {
         term == self.current_term && self.leader.is_some_and(|leader| leader != from)
     }
 
-    /// Makes our log the leader's, as far as the request goes.
+    /// Runs the consistency check and appends the request's entries.
     fn append_from_leader(&mut self, request: AppendEntries) {
         let AppendEntries { prev_log_index, prev_log_term, leader_commit, read_round, .. } =
             request;
@@ -186,15 +189,15 @@ impl Raft {
             self.commit_index = self.commit_index.max(known_index);
         }
         if self.log_is_full() && prev_log_index > self.log.last_index() {
-            // To ask for what doesn't fit would have it sent in vain, again and again. Once there
-            // is room, the next heartbeat is rejected, and the leader goes back.
+            // A rejection would make the leader resend entries that do not fit, over and over. Once
+            // there is space, the next heartbeat is rejected and the leader backs up.
             reached(Mark::FullLogRefusesEntry);
             let following = self.following();
             following.read_round = following.read_round.max(read_round);
             following.owes_answer = true;
             return;
         }
-        // What a snapshot replaced was committed, so every leader has it too (§3.6.3).
+        // Compacted entries are committed, so every leader has them too (§3.6.3).
         let SnapshotId { index: base_index, term: base_term } = self.log.base().last;
         let is_in_base = prev_log_index < base_index;
         if !is_in_base
@@ -221,16 +224,16 @@ impl Raft {
             if own_term == Some(entry.term) && !is_on(Mutation::TruncatesOnDuplicate) {
                 reached(Mark::DuplicateEntry);
             } else {
-                if !self.room.fits(&entry) && !self.begins_term(&entry) {
-                    // What doesn't fit isn't taken; the leader sees a follower that lags.
+                if !self.disk_space.fits(&entry) && !self.begins_term(&entry) {
+                    // Skip entries that do not fit on disk. The leader sees a lagging follower.
                     reached(Mark::FullLogRefusesEntry);
                     self.following().refused_bytes = entry_bytes(&entry) as u64;
                     break;
                 }
                 let contradicts_base = index.prev() == base_index && entry.term < base_term;
                 if index <= self.commit_index || contradicts_base {
-                    // No leader lacks a committed entry (§3.6.3). A peer that contradicts one is
-                    // broken; that must not take this server down with it.
+                    // Every leader has all committed entries (§3.6.3). A peer that contradicts one
+                    // is faulty, which must not crash this node.
                     break;
                 }
                 if own_term.is_some() {
@@ -243,20 +246,18 @@ impl Raft {
             }
             verified_index = index;
         }
-        let is_commit_news = is_empty && leader_commit.min(verified_index) > self.commit_index;
+        let is_commit_update = is_empty && leader_commit.min(verified_index) > self.commit_index;
         self.commit_index = self.commit_index.max(leader_commit.min(verified_index));
         let following = self.following();
         following.verified_index = following.verified_index.max(verified_index);
-        // New entries are answered when they are durable; a read round or a heartbeat doesn't wait
-        // for the disk. That more is committed is no question: an answer to it would only wake a
-        // leader that has better things to do.
-        let is_told_only = has_appended || (is_commit_news && following.is_followed);
-        following.owes_answer |= !is_told_only || read_round > following.read_round;
+        // New entries are acknowledged once durable; read rounds and heartbeats don't wait for the
+        // disk. A commit index update needs no response, which would only wake the leader.
+        let needs_no_answer = has_appended || (is_commit_update && following.match_reported);
+        following.owes_answer |= !needs_no_answer || read_round > following.read_round;
         following.read_round = following.read_round.max(read_round);
     }
 
-    /// Answers the leader if there is something to say, and the term it would be said in is
-    /// durable.
+    /// Sends any pending response to the leader, once the current term is durable.
     pub(super) fn acknowledge(&mut self) {
         if !self.durability.is_hard_state_persisted() {
             return;
@@ -270,7 +271,7 @@ impl Raft {
         };
         let following = self.following();
         if let Some(InstallAnswer { snapshot, asked, outcome }) = following.install_answer.take() {
-            following.is_followed = false;
+            following.match_reported = false;
             let response = InstallSnapshotResponse { term, snapshot, asked, outcome };
             self.outbox.push((leader, Message::InstallSnapshotResponse(response)));
         }
@@ -284,25 +285,26 @@ impl Raft {
         }
         let following = self.following();
         let outcome = if let Some(conflict) = following.conflict.take() {
-            following.is_followed = false;
+            following.match_reported = false;
             let Conflict { rejected_index, hint_index, hint_term } = conflict;
             AppendOutcome::Conflict { rejected_index, hint_index, hint_term }
         } else if following.owes_answer || match_index > following.acknowledged_index {
             following.owes_answer = false;
-            following.is_followed |= !std::mem::take(&mut following.answers_part);
+            following.match_reported |= !std::mem::take(&mut following.answers_part);
             following.acknowledged_index = match_index;
             AppendOutcome::Match { match_index }
         } else {
             return;
         };
         let read_round = following.read_round;
-        let room = if self.log_is_full() { Room::Exhausted } else { self.room.state };
+        let room = if self.log_is_full() { DiskSpace::Exhausted } else { self.disk_space.state };
         let response = AppendEntriesResponse { term, read_round, room, outcome };
         self.outbox.push((leader, Message::AppendEntriesResponse(response)));
     }
 
-    /// Whether this is a leader's empty first entry. There are no more of them than of terms, so it
-    /// fits where terms and votes do; without it a full cluster's new leader could serve no read.
+    /// Whether this is a leader's empty first entry. There is at most one per term, so it may use
+    /// the space reserved for terms and votes. Without it, a new leader could not serve reads when
+    /// the disks are full.
     fn begins_term(&self, entry: &Entry) -> bool {
         let before = self.log.term_at(entry.index.prev());
         let is_empty = entry.kind == EntryKind::Empty && entry.payload.is_empty()
@@ -313,14 +315,14 @@ impl Raft {
     pub(super) fn following(&mut self) -> &mut Following {
         match &mut self.role {
             Role::Follower(following) => following,
-            _ => unreachable!("only a follower takes a leader's entries"),
+            _ => unreachable!("only a follower accepts a leader's entries"),
         }
     }
 }
 
-/// Whether the entries follow on each other and could have been appended by that leader. The
-/// decoder can't know; a request that isn't is dropped like a lost one. Nobody leads, or appends,
-/// in term 0: it is the term before the first election.
+/// Whether the entries are consecutive and could come from a leader of the request's term. The
+/// decoder cannot check this. A malformed request is dropped as if it had been lost. Term 0
+/// precedes the first election, so it has no leader and no entries.
 fn is_well_formed(request: &AppendEntries) -> bool {
     if request.term == Term::ZERO {
         return false;
@@ -330,9 +332,9 @@ fn is_well_formed(request: &AppendEntries) -> bool {
     for entry in &request.entries {
         let follows = entry.index.prev() == index && entry.index > index;
         let is_membership = entry.kind == EntryKind::Membership;
-        let is_sound = !is_membership || Membership::decode(&entry.payload).is_some();
+        let is_valid = !is_membership || Membership::decode(&entry.payload).is_some();
         let has_term = entry.term > Term::ZERO && entry.term >= term;
-        if !follows || !has_term || !is_sound {
+        if !follows || !has_term || !is_valid {
             return false;
         }
         index = entry.index;

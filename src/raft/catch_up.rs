@@ -1,9 +1,9 @@
-//! What follows on a membership change by itself, on whoever leads (§4.2.1, §4.2.2, §4.3).
+//! The steps of a membership change that the leader takes automatically (§4.2.1, §4.2.2, §4.3).
 //!
-//! A new leader finds all of it in its log, so that a change goes on where the last leader left it:
-//! the joint membership is left, a new member's data directory is recorded, a learner that has
-//! caught up is promoted, and a leader that is no voter any more hands over. Called by `server.rs`
-//! at the end of each turn; does at most one step, because each waits for the one before.
+//! The leader exits the joint membership, records a new member's incarnation, promotes a learner
+//! that has caught up, and transfers leadership if it is no longer a voter. Each step follows from
+//! the log, so a new leader continues where the previous one stopped. A turn takes at most one
+//! step, because each must commit before the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,44 +14,43 @@ use super::server::{Raft, Role};
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{Incarnation, Instant, LogIndex, ServerId};
 
-/// A member that left is told so much longer, in election timeouts, that its leaving is committed.
+/// For how many election timeouts the leader tries to notify a removed member of its removal.
 const FAREWELL_ELECTION_TIMEOUTS: u32 = 10;
 
-/// The newest round of a learner's catching up (§4.2.1): it has to reach where the log ended when
-/// the round began.
+/// A learner's current catch-up round (§4.2.1). `target` is where the log ended when it started.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Round {
     target: LogIndex,
     since: Instant,
 }
 
-/// A member that has left.
+/// A removed member that the leader still replicates to.
 #[derive(Clone, Copy, Debug)]
 struct Farewell {
-    /// The entry by which it did.
+    /// The index of the entry that removed it.
     index: LogIndex,
-    /// When it is let go in any case.
+    /// When the leader gives up on notifying it.
     until: Instant,
-    /// When it was told that the entry is committed.
-    told: Option<Instant>,
+    /// When it was notified that the entry is committed.
+    notified: Option<Instant>,
 }
 
-/// What the leader keeps for members that come and go.
+/// The leader's state for members that are joining or leaving.
 #[derive(Default, Debug)]
 pub(super) struct Turnover {
-    /// The round of each learner that is to be promoted.
+    /// The round of each learner that awaits promotion.
     rounds: BTreeMap<ServerId, Round>,
-    /// Members that have left and are still to be told so.
+    /// Removed members that have yet to learn of their removal.
     farewells: BTreeMap<ServerId, Farewell>,
-    /// Whether this leader has begun to hand over because it has left.
+    /// Whether this leader has started a transfer because it was removed.
     is_leaving: bool,
-    /// Members that may come back on another data directory, because nobody answers on the old one. A
-    /// process that hangs still has its connection: only a new hello says on which they are now.
+    /// Members being readmitted because their old incarnation does not respond. A hung process
+    /// keeps its connection open, so only a new handshake reveals their current incarnation.
     dismissed: BTreeSet<ServerId>,
 }
 
 impl Raft {
-    /// Goes on with whatever change is under way, as far as it can in this turn.
+    /// Takes the next step of the membership change in progress, if any.
     pub(super) fn progress_change(&mut self, now: Instant) {
         self.end_farewells(now);
         let Role::Leader(leading) = &self.role else {
@@ -73,17 +72,18 @@ impl Raft {
             return;
         }
         if !membership.is_voter(self.id) {
-            return self.leave_office(now);
+            return self.resign(now);
         }
         if self.may_change().is_ok()
-            && let Some(next) = self.first_met().or_else(|| self.first_caught_up(now))
+            && let Some(next) =
+                self.next_with_incarnation().or_else(|| self.next_with_promotion(now))
         {
-            self.enter(now, &next);
+            self.start_change(now, &next);
         }
     }
 
-    /// The leader's own leaving is committed (§4.2.2): the others take over.
-    fn leave_office(&mut self, now: Instant) {
+    /// Transfers leadership or steps down, once this leader's removal is committed (§4.2.2).
+    fn resign(&mut self, now: Instant) {
         let Role::Leader(leading) = &mut self.role else {
             return;
         };
@@ -97,19 +97,18 @@ impl Raft {
         }
     }
 
-    /// The membership that records the data directory of a member which has said its first hello,
-    /// if there is one.
-    fn first_met(&self) -> Option<Membership> {
+    /// If a member without a recorded incarnation has connected, the membership that records it.
+    fn next_with_incarnation(&self) -> Option<Membership> {
         let membership = self.membership();
         let index = self.log.last_index().next();
-        let is_nobodys = |incarnation: Incarnation| {
+        let is_unused = |incarnation: Incarnation| {
             membership.members().iter().all(|member| member.incarnation != incarnation)
         };
-        let unmet = membership.members().iter().filter(|member| !member.is_met());
-        let unmet = unmet.filter(|member| !self.is_dismissed(member.id));
+        let pending = membership.members().iter().filter(|member| !member.has_incarnation());
+        let pending = pending.filter(|member| !self.is_dismissed(member.id));
         let (id, incarnation) =
-            unmet.filter_map(|member| Some((member.id, *self.links.get(&member.id)?))).find(
-                |(_, incarnation)| *incarnation != Incarnation::ZERO && is_nobodys(*incarnation),
+            pending.filter_map(|member| Some((member.id, *self.links.get(&member.id)?))).find(
+                |(_, incarnation)| *incarnation != Incarnation::ZERO && is_unused(*incarnation),
             )?;
         let mut next = membership.clone();
         let member = next.members_mut().iter_mut().find(|member| member.id == id)?;
@@ -119,7 +118,7 @@ impl Raft {
         Some(next)
     }
 
-    /// A member is to be let in again, on whichever directory its next hello names.
+    /// Marks a member for readmission with the incarnation of its next handshake.
     pub(super) fn dismiss(&mut self, id: ServerId) {
         if self.links.contains_key(&id)
             && let Role::Leader(leading) = &mut self.role
@@ -128,21 +127,21 @@ impl Raft {
         }
     }
 
-    /// Its connection is another one.
+    /// Clears that mark, because the old connection is gone.
     pub(super) fn end_dismissal(&mut self, id: ServerId) {
         if let Role::Leader(leading) = &mut self.role {
             leading.turnover.dismissed.remove(&id);
         }
     }
 
-    /// Whether the connection with `id` is to end, so that a new one shows where it is.
+    /// Whether the connection to `id` must close, so that a new handshake reveals its incarnation.
     pub fn is_dismissed(&self, id: ServerId) -> bool {
         matches!(&self.role, Role::Leader(leading) if leading.turnover.dismissed.contains(&id))
     }
 
-    /// The membership that promotes a learner which has caught up, if there is one, and if the
-    /// voters that are heard would be a majority of the new ones.
-    fn first_caught_up(&mut self, now: Instant) -> Option<Membership> {
+    /// The membership that promotes a caught-up learner, if there is one and a majority of the
+    /// resulting voters is reachable.
+    fn next_with_promotion(&mut self, now: Instant) -> Option<Membership> {
         let candidates: Vec<Member> = {
             let members = self.membership().members().iter();
             members.filter(|member| member.is_awaiting_promotion()).cloned().collect()
@@ -152,15 +151,14 @@ impl Raft {
         };
         leading.turnover.rounds.retain(|id, _| candidates.iter().any(|one| one.id == *id));
         candidates.iter().find_map(|learner| {
-            let is_ready = self.has_caught_up(now, learner) && self.is_heard(now, learner.id);
+            let is_ready = self.has_caught_up(now, learner) && self.is_reachable(now, learner.id);
             if is_ready { self.promotion(now, learner) } else { None }
         })
     }
 
-    /// Whether a learner's last round was short (§4.2.1): then the cluster would not wait long for its
-    /// vote. Four election timeouts are enough for a far link, or a slow disk, on which no round is
-    /// shorter than one however well the learner keeps up. A round of its time before it was removed and
-    /// added again counts for nothing.
+    /// Whether a learner's last round was short (§4.2.1), so that as a voter it would not delay
+    /// commits. The limit is four election timeouts, because with a distant link or a slow disk no
+    /// round is shorter than one. Progress from before a removal and re-addition does not count.
     fn has_caught_up(&mut self, now: Instant, learner: &Member) -> bool {
         let last_index = self.log.last_index();
         let most: Duration = 4 * self.config.election_timeout.1;
@@ -189,7 +187,7 @@ impl Raft {
             reached(Mark::MemberReplaced);
             let members = next.members_mut();
             members.retain(|member| member.id != replaced);
-            // Another that was to replace it too must not remove whoever gets its id later.
+            // Another learner that was to replace it must not remove a later member with that ID.
             for member in members.iter_mut().filter(|member| member.replaces == Some(replaced)) {
                 member.replaces = None;
             }
@@ -199,12 +197,12 @@ impl Raft {
         member.promote = false;
         member.replaces = None;
         reached(Mark::LearnerPromoted);
-        let heard = next.voters().filter(|id| self.is_heard(now, *id)).count();
-        (heard > next.voters().count() / 2).then_some(next)
+        let reachable = next.voters().filter(|id| self.is_reachable(now, *id)).count();
+        (reachable > next.voters().count() / 2).then_some(next)
     }
 
-    /// Follows the progress of every other member that was met. One that has left is followed until
-    /// it knows: else it would call elections, for want of anyone who tells it.
+    /// Tracks the progress of every other member with a known incarnation. A removed member is
+    /// tracked until it learns of its removal; otherwise it would keep starting elections.
     pub(super) fn track_members(&mut self, now: Instant) {
         let last_index = self.log.last_index();
         let until = now.after(self.config.election_timeout.1 * FAREWELL_ELECTION_TIMEOUTS);
@@ -212,26 +210,26 @@ impl Raft {
         let Role::Leader(leading) = &mut self.role else {
             return;
         };
-        let met = membership.members().iter().filter(|member| member.is_met());
-        for id in met.map(|member| member.id).filter(|id| *id != self.id) {
-            // The first message carries this term's first entry along.
+        let admitted = membership.members().iter().filter(|member| member.has_incarnation());
+        for id in admitted.map(|member| member.id).filter(|id| *id != self.id) {
+            // The first message includes this term's first entry.
             let before = leading.term_start.prev().min(last_index);
             leading.followers.entry(id).or_insert_with(|| Progress::new(before, now));
             leading.turnover.farewells.remove(&id);
         }
         for id in leading.followers.keys().filter(|id| membership.member(**id).is_none()) {
-            let farewell = Farewell { index: *index, until, told: None };
+            let farewell = Farewell { index: *index, until, notified: None };
             leading.turnover.farewells.entry(*id).or_insert(farewell);
         }
-        // Who lost its disk is followed anew once its new one is known.
-        let is_known = |id: &ServerId| membership.member(*id).is_none_or(Member::is_met);
+        // A member that lost its disk is tracked from scratch once its new incarnation is known.
+        let is_known = |id: &ServerId| membership.member(*id).is_none_or(Member::has_incarnation);
         leading.followers.retain(|id, _| is_known(id));
     }
 
-    /// Members that have left and know it, or can't be told, are no longer followed.
+    /// Stops tracking removed members that have been notified or cannot be reached.
     fn end_farewells(&mut self, now: Instant) {
         let commit_index = self.commit_index;
-        // What was said last is to arrive before the connection ends.
+        // Give the last message time to arrive before the connection closes.
         let pause = self.config.election_timeout.0;
         let Role::Leader(leading) = &mut self.role else {
             return;
@@ -239,14 +237,14 @@ impl Raft {
         let followers = &mut leading.followers;
         let links = &self.links;
         leading.turnover.farewells.retain(|id, farewell| {
-            let is_told = followers.get(id).is_some_and(|progress| {
+            let is_notified = followers.get(id).is_some_and(|progress| {
                 progress.match_index >= farewell.index && progress.commit_told >= farewell.index
             });
-            if is_told {
+            if is_notified {
                 reached(Mark::FarewellTold);
-                farewell.told.get_or_insert(now);
+                farewell.notified.get_or_insert(now);
             }
-            let is_past = farewell.told.is_some_and(|told| now >= told.after(pause));
+            let is_past = farewell.notified.is_some_and(|notified| now >= notified.after(pause));
             let is_over = is_past || now >= farewell.until || !links.contains_key(id);
             let is_settled = is_over && commit_index >= farewell.index;
             if is_settled {
@@ -256,7 +254,7 @@ impl Raft {
         });
     }
 
-    /// The index of the entry of the membership in force; 0 until the cluster was founded.
+    /// The index of the membership in effect; 0 until the cluster has bootstrapped.
     pub fn membership_index(&self) -> LogIndex {
         self.memberships.last().map_or(LogIndex::ZERO, |(index, _)| *index)
     }
@@ -267,24 +265,24 @@ impl Raft {
         newest.find(|index| *index <= self.commit_index).unwrap_or_default()
     }
 
-    /// The data directory of `peer`: by the membership, else by its connection's hello.
+    /// The incarnation of `peer` according to the membership, or else to its handshake.
     pub fn incarnation_of(&self, peer: ServerId) -> Option<Incarnation> {
-        let member = self.membership().member(peer).filter(|member| member.is_met());
+        let member = self.membership().member(peer).filter(|member| member.has_incarnation());
         let member = member.map(|member| member.incarnation);
         member.or_else(|| self.links.get(&peer).copied())
     }
 
-    /// The data directory that `peer` runs on, by its hello, while a connection stands.
+    /// The incarnation from the handshake of `peer`, if it is connected.
     pub fn link(&self, peer: ServerId) -> Option<Incarnation> {
         self.links.get(&peer).copied()
     }
 
-    /// The cluster knows this server on its data directory: it takes part again.
-    pub fn take_part_again(&mut self) {
+    /// Resumes participation, because the cluster has admitted this node's data directory.
+    pub fn finish_recovery(&mut self) {
         self.recovering = false;
     }
 
-    /// Members that have left and are still being told so; empty where this server doesn't lead.
+    /// Removed members that are still being notified; empty unless this node is the leader.
     pub fn farewells(&self) -> Vec<ServerId> {
         match &self.role {
             Role::Leader(leading) => leading.turnover.farewells.keys().copied().collect(),
@@ -292,26 +290,25 @@ impl Raft {
         }
     }
 
-    /// Everyone whom this server has to be able to talk with: the members by the newest membership
-    /// in its log and, as long as that isn't committed, by those before it. A leader that leaves
-    /// leads until then.
-    pub fn concerned(&self) -> Vec<&Member> {
-        let mut concerned: Vec<&Member> = Vec::new();
+    /// The members that this node must be able to reach: those of the latest membership and, until
+    /// that is committed, those of its predecessors. A removed leader keeps leading until then.
+    pub fn relevant_members(&self) -> Vec<&Member> {
+        let mut relevant: Vec<&Member> = Vec::new();
         for (index, membership) in self.memberships.iter().rev() {
             for member in membership.members() {
-                if !concerned.iter().any(|known| known.id == member.id) {
-                    concerned.push(member);
+                if !relevant.iter().any(|known| known.id == member.id) {
+                    relevant.push(member);
                 }
             }
             if *index <= self.commit_index {
                 break;
             }
         }
-        concerned
+        relevant
     }
 
-    /// Whether this server may stand for election: it votes, or did until its leaving, of which it
-    /// doesn't know that it is committed (§4.2.2: it may be the only one that holds that entry).
+    /// Whether this node may campaign: it is a voter, or a removed voter that does not know whether
+    /// its removal is committed (§4.2.2: it may be the only node that has that entry).
     pub fn may_campaign(&self) -> bool {
         let mut newest = self.memberships.iter().rev();
         let Some((index, membership)) = newest.next() else {

@@ -1,8 +1,8 @@
-//! Membership changes: what the leader is asked for, and whether it can be done (chapter 4).
+//! Validating and starting membership changes (chapter 4).
 //!
-//! One at a time, and only once an entry of the leader's own term is committed (§4.1, and the
-//! correction to it: without that, two leaders' changes could miss each other's majorities). What
-//! then follows by itself, up to the end of the change, is in `catch_up.rs`. Called by `node/`.
+//! A leader makes one change at a time, and only after it has committed an entry of its own term
+//! (§4.1 and its erratum: otherwise two leaders' changes could have disjoint majorities).
+//! `catch_up.rs` takes the remaining steps of a change.
 
 use std::time::Duration;
 
@@ -14,85 +14,83 @@ use crate::proto::entry::EntryKind;
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{Incarnation, Instant, LogIndex, ServerId};
 
-/// What may be asked for. Asking for what is so already changes nothing and is no mistake.
+/// A membership change. Requesting a change that is already in effect succeeds and does nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// A new learner, to be promoted once it has caught up if `promote`, and then to take the place
-    /// of `replaces`.
+    /// Add a learner, optionally to be promoted once it has caught up.
     Add {
-        /// Its id.
+        /// The new member's ID.
         id: ServerId,
-        /// Where it is reached.
+        /// Its addresses.
         addresses: Addresses,
-        /// Whether it is to vote.
+        /// Whether to promote it to voter.
         promote: bool,
-        /// Whose place it takes.
+        /// The member to remove on promotion.
         replaces: Option<ServerId>,
     },
-    /// A member on a new data directory: it becomes a learner that is awaited, and is promoted
-    /// once it has caught up.
+    /// Readmit a member with a new data directory. It is a learner until it has caught up.
     Readmit {
-        /// Its id.
+        /// The member's ID.
         id: ServerId,
     },
-    /// A member less.
+    /// Remove a member.
     Remove {
-        /// Its id.
+        /// The member's ID.
         id: ServerId,
     },
-    /// A learner is to vote once it has caught up.
+    /// Promote a learner once it has caught up.
     Promote {
-        /// Its id.
+        /// The learner's ID.
         id: ServerId,
     },
-    /// Other addresses.
+    /// Change a member's addresses.
     Move {
-        /// The member's id.
+        /// The member's ID.
         id: ServerId,
         /// Its new addresses.
         addresses: Addresses,
     },
 }
 
-/// Why a change is not made; nothing has happened.
+/// Why a change was refused. Nothing has changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ChangeRefused {
-    /// This server doesn't lead.
+    /// This node is not the leader.
     NotLeader,
     /// No entry of this leader's own term is committed yet.
     NotReady,
-    /// Another change is not concluded yet.
+    /// Another change is in progress.
     Underway,
-    /// Leadership is being handed over.
+    /// A leadership transfer is in progress.
     Transferring,
-    /// The log can take nothing but terms and votes.
+    /// The log has space only for terms and votes.
     LogFull,
-    /// Nobody has this id: ids begin at 1.
+    /// The ID is 0; IDs start at 1.
     BadId,
-    /// The cluster has all the members that it may have.
+    /// The cluster already has the maximum number of members.
     TooMany,
-    /// A member has this id already, at other addresses.
+    /// A member with different addresses already has this ID.
     IdTaken(Addresses),
-    /// A member is at this address already.
+    /// Another member already has this address.
     AddressTaken(String, ServerId),
     /// There is no such member.
     NotMember(ServerId),
-    /// Nobody would vote any more.
+    /// The change would leave no voters.
     LastVoter,
-    /// Too few of those who would vote are heard: a majority would be missing.
+    /// A majority of the resulting voters is not reachable.
     QuorumAtRisk {
-        /// Who would vote.
+        /// The resulting voters.
         voters: Vec<ServerId>,
-        /// Which of them are heard.
+        /// Those that are reachable.
         in_touch: Vec<ServerId>,
     },
-    /// The server is no voter that leadership could be handed to.
+    /// The node is not a voter that can take over leadership.
     NotSuccessor(ServerId),
 }
 
 impl ChangeRefused {
-    /// Whether the same request may succeed in a moment, with nothing done about it.
-    pub fn is_passing(&self) -> bool {
+    /// Whether the same request may succeed shortly, without intervention.
+    pub fn is_retryable(&self) -> bool {
         use ChangeRefused as R;
         matches!(self, R::NotReady | R::Underway | R::Transferring | R::LogFull)
     }
@@ -101,26 +99,26 @@ impl ChangeRefused {
 /// What a change would do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// The membership in the end; `None` where it is so already.
+    /// The resulting membership; `None` if nothing would change.
     pub target: Option<Membership>,
-    /// Who votes in the end.
+    /// The resulting voters.
     pub voters: Vec<ServerId>,
-    /// Which of them are heard.
+    /// Those that are reachable.
     pub in_touch: Vec<ServerId>,
 }
 
 impl Plan {
-    /// Whether those who are heard would be a majority of the voters.
+    /// Whether a majority of the resulting voters is reachable.
     pub fn keeps_quorum(&self) -> bool {
         self.in_touch.len() > self.voters.len() / 2
     }
 }
 
 impl Raft {
-    /// What `change` would lead to from the membership in force, whoever leads.
+    /// Computes the effect of `change` on the current membership. Works on any node.
     ///
     /// # Errors
-    /// The change can't be made, now or ever; see [`ChangeRefused::is_passing`].
+    /// The change is invalid or must wait; see [`ChangeRefused::is_retryable`].
     pub fn plan_change(&self, now: Instant, change: &Change) -> Result<Plan, ChangeRefused> {
         let current = self.membership();
         if current.is_joint() {
@@ -128,25 +126,25 @@ impl Raft {
         }
         let mut target = current.clone();
         match change {
-            // It is here, on the data directory that it was admitted with.
-            Change::Readmit { id } if self.is_heard(now, *id) => {}
+            // The member is reachable with its admitted incarnation, so there is nothing to do.
+            Change::Readmit { id } if self.is_reachable(now, *id) => {}
             _ => edit(&mut target, change)?,
         }
         let voters: Vec<ServerId> = target.voters().collect();
         if voters.is_empty() {
             return Err(ChangeRefused::LastVoter);
         }
-        let in_touch = voters.iter().copied().filter(|id| self.is_heard(now, *id)).collect();
+        let in_touch = voters.iter().copied().filter(|id| self.is_reachable(now, *id)).collect();
         let target = (target != *current).then_some(target);
         Ok(Plan { target, voters, in_touch })
     }
 
-    /// Begins `change`. Returns the index of its first entry, or `None` where there is nothing to
-    /// change; [`change_concluded`](Raft::change_concluded) tells when it is done. `force` takes
-    /// the risk of a membership without a majority.
+    /// Starts `change`. Returns the index of its first entry, or `None` if there is nothing to
+    /// change; [`change_concluded`](Raft::change_concluded) reports completion. `force` allows a
+    /// membership whose majority is unreachable.
     ///
     /// # Errors
-    /// Nothing has happened.
+    /// The change was refused, and nothing has changed.
     pub fn propose_change(
         &mut self,
         now: Instant,
@@ -168,18 +166,18 @@ impl Raft {
             reached(Mark::MemberReadmitted);
             self.dismiss(*id);
         }
-        Ok(Some(self.enter(now, &target)))
+        Ok(Some(self.start_change(now, &target)))
     }
 
     /// Whether the change whose first entry is at `index` is done: its last entry is committed.
     pub fn change_concluded(&self, index: LogIndex) -> bool {
-        let behind = self.memberships.iter().filter(|(at, _)| *at >= index);
-        let last = behind.map(|(at, membership)| (*at, membership.is_joint()));
+        let later = self.memberships.iter().filter(|(at, _)| *at >= index);
+        let last = later.map(|(at, membership)| (*at, membership.is_joint()));
         let last = last.into_iter().find(|(_, is_joint)| !is_joint);
         last.is_some_and(|(at, _)| at <= self.commit_index)
     }
 
-    /// How long ago `id` last answered this leader; `None` where it isn't followed.
+    /// The time since `id` last responded to this leader; `None` if it is not a tracked follower.
     pub fn last_contact(&self, now: Instant, id: ServerId) -> Option<Duration> {
         match &self.role {
             Role::Leader(leading) => {
@@ -211,9 +209,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Appends what leads from the membership in force to `target`: where the voters change, the
-    /// joint one, which is left once it is committed (§4.3).
-    pub(super) fn enter(&mut self, now: Instant, target: &Membership) -> LogIndex {
+    /// Appends the first entry of the change to `target`. If the voters change, that is a joint
+    /// membership, which the leader exits once it is committed (§4.3).
+    pub(super) fn start_change(&mut self, now: Instant, target: &Membership) -> LogIndex {
         let current = self.membership();
         let changes_voters = !target.voters().eq(current.voters());
         let is_joint = changes_voters && !is_on(Mutation::SkipsJoint);
@@ -221,27 +219,27 @@ impl Raft {
         self.append_membership(now, &next)
     }
 
-    /// Appends a membership, which is in force at once.
+    /// Appends a membership, which takes effect immediately.
     pub(super) fn append_membership(&mut self, now: Instant, next: &Membership) -> LogIndex {
         let index = self.append_own(now, EntryKind::Membership, next.encode());
         let uncommitted = self.memberships.iter().filter(|(at, _)| *at > self.commit_index);
         let is_one = uncommitted.count() <= 1 || is_on(Mutation::ChangesTwice);
-        assert!(is_one, "one-change: the one before is committed");
+        assert!(is_one, "one-change: the previous change is committed");
         self.track_members(now);
         index
     }
 
-    /// Whether `id` could vote now, as far as this leader can tell: it answered within an election
-    /// timeout over a connection that stands, on the data directory that was admitted.
-    pub fn is_heard(&self, now: Instant, id: ServerId) -> bool {
+    /// Whether `id` could vote now, as far as this leader knows: it is connected with its admitted
+    /// incarnation and has responded within an election timeout.
+    pub fn is_reachable(&self, now: Instant, id: ServerId) -> bool {
         if id == self.id {
             return true;
         }
         let Role::Leader(leading) = &self.role else {
             return self.links.contains_key(&id);
         };
-        // A new leader has heard nobody: the connection of a server that died while it was cut off
-        // may stand for seconds yet.
+        // Require a response to this leader: the connection of a node that died during a partition
+        // may stay open for several more seconds.
         let answered = leading.followers.get(&id).filter(|progress| progress.has_answered);
         let heard = answered.map(|progress| progress.last_heard);
         let member = self.membership().member(id).map(|member| member.incarnation);
@@ -250,7 +248,7 @@ impl Raft {
     }
 }
 
-/// Makes `membership` what `change` asks for.
+/// Applies `change` to `membership`.
 fn edit(membership: &mut Membership, change: &Change) -> Result<(), ChangeRefused> {
     match change {
         Change::Add { id, addresses, promote, replaces } => {
@@ -258,7 +256,7 @@ fn edit(membership: &mut Membership, change: &Change) -> Result<(), ChangeRefuse
         }
         Change::Readmit { id } => {
             let member = find(membership, *id)?;
-            // Who was a learner by wish stays one.
+            // A member that was added as a permanent learner stays one.
             member.promote |= member.voter;
             member.voter = false;
             member.incarnation = Incarnation::ZERO;
@@ -298,7 +296,7 @@ fn add(
     if id == ServerId::ZERO {
         return Err(ChangeRefused::BadId);
     }
-    // A replacement that is over asks for nothing more.
+    // Ignore `replaces` if that member has already been removed.
     let replaces = replaces.filter(|old| membership.member(*old).is_some());
     check_addresses(membership, id, addresses)?;
     if let Ok(member) = find(membership, id) {
@@ -307,7 +305,7 @@ fn add(
             return Err(ChangeRefused::IdTaken(known));
         }
         if member.voter {
-            // Nobody is to be left in its place behind its back: that is REMOVE's to say.
+            // Don't report success while the member to replace remains; removing it takes REMOVE.
             return replaces.map_or(Ok(()), |_| Err(ChangeRefused::IdTaken(known)));
         }
         member.promote |= promote;
@@ -353,7 +351,7 @@ fn set_addresses(member: &mut Member, addresses: &Addresses) {
     member.http.clone_from(&addresses.http);
 }
 
-/// Whether nobody but `id` is at one of the addresses.
+/// Checks that no member other than `id` has one of the addresses.
 fn check_addresses(
     membership: &Membership,
     id: ServerId,

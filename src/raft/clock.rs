@@ -1,53 +1,55 @@
-//! The cluster clock: milliseconds that the leader sets and the log carries.
+//! The cluster clock: a time in milliseconds that the leader stamps on log entries.
 //!
-//! Expiry is decided by the log, never by a replica's own clock. Each server keeps a running
-//! estimate, the last cluster time it received plus what its monotonic clock has counted since; a
-//! new leader continues from the highest estimate of its majority. So a wrong or jumping wall clock
-//! never expires a key early and never brings one back. Called by `raft/`.
+//! Keys expire by the log, never by a replica's own clock. Each node keeps a running estimate: the
+//! last cluster time it received plus the monotonic time elapsed since. A new leader continues from
+//! the highest estimate among its voters. A wrong or jumping wall clock therefore never expires a
+//! key early and never revives one.
 
 use std::time::Duration;
 
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, Term, WallClock};
 
-/// A leader moves towards its wall clock by one part in this many: 0.05 %.
+/// A leader slews towards its wall clock by one part in this many (0.05%).
 const SLEW: u64 = 2000;
 
-/// Two clocks' rates differ by less than one part in this many, lease bounds included.
+/// Two clocks' rates differ by less than one part in this many. This covers the drift that leases
+/// allow.
 const RATE_SHARE: u64 = 4;
 
-/// One server's knowledge of the cluster clock.
+/// One node's estimate of the cluster clock.
 #[derive(Debug)]
 pub struct ClusterClock {
-    /// The cluster time at `since`, if this server has heard a leader (or led) since its start.
+    /// The cluster time at `since`, if this node has led or heard from a leader since it started.
     base: Option<ClusterTime>,
     since: Instant,
-    /// Whose word that was: the leader's of that term.
+    /// The term of the leader that `base` came from.
     term: Term,
-    /// The newest reading of this machine's wall clock, and when it was read.
+    /// The latest reading of this machine's wall clock, and when it was taken.
     wall: WallClock,
     wall_since: Instant,
     /// When the leader last slewed.
     slewed: Instant,
-    /// A leader's word that no later one has borne out yet.
-    unproven: Option<Word>,
-    /// How much later that has to be.
-    proof: Duration,
-    /// The cluster clock minus a correct wall clock, and the log index that says so.
+    /// A leader's timestamp that no later one has confirmed yet.
+    unconfirmed: Option<Timestamp>,
+    /// The minimum time between a timestamp and the one that confirms it.
+    confirm_after: Duration,
+    /// The cluster clock minus a correct wall clock, with the log index that recorded it.
     offset: (LogIndex, i64),
 }
 
-/// What time it was by the leader of a term, and when that was heard.
+/// A leader's timestamp, and when it was received.
 #[derive(Clone, Copy, Debug)]
-struct Word {
+struct Timestamp {
     term: Term,
     time: ClusterTime,
-    heard: Instant,
+    received: Instant,
 }
 
 impl ClusterClock {
-    /// A clock that knows nothing yet. It takes a leader's word once another, `proof` later, agrees.
-    pub fn new(now: Instant, proof: Duration) -> ClusterClock {
+    /// A clock with no estimate. It trusts a new leader's timestamp once a second one, at least
+    /// `confirm_after` later, agrees with it.
+    pub fn new(now: Instant, confirm_after: Duration) -> ClusterClock {
         ClusterClock {
             base: None,
             since: now,
@@ -55,8 +57,8 @@ impl ClusterClock {
             wall: WallClock::ZERO,
             wall_since: now,
             slewed: now,
-            unproven: None,
-            proof,
+            unconfirmed: None,
+            confirm_after,
             offset: (LogIndex::ZERO, 0),
         }
     }
@@ -67,11 +69,13 @@ impl ClusterClock {
         self.base.map(|base| base.plus_ms(elapsed_ms))
     }
 
-    /// The leader of `term` says what time it is. Its word may have been under way for long, or have
-    /// waited in the socket of a process that stood still: what lags by more than clock rates explain
-    /// would let keys live on for as long as that, and says nothing. If it is right all the same, later
-    /// words say so too, until so much time has passed that rates do explain it.
-    pub fn hear(&mut self, now: Instant, term: Term, time: ClusterTime) {
+    /// Handles a timestamp from the leader of `term`.
+    ///
+    /// The timestamp may have been delayed in the network or in a paused process's socket. One that
+    /// lags by more than clock drift explains is ignored, because it would extend the lives of
+    /// keys. If it was right after all, later ones are accepted once enough time has passed for
+    /// drift to explain the lag.
+    pub fn observe_leader(&mut self, now: Instant, term: Term, time: ClusterTime) {
         match self.estimate(now) {
             Some(estimate) if term == self.term => {
                 let tolerance_ms = now.since(self.since).as_millis() as u64 / RATE_SHARE;
@@ -79,27 +83,27 @@ impl ClusterClock {
                     self.set(now, time);
                 }
             }
-            _ => self.hear_first(now, term, time),
+            _ => self.observe_new_leader(now, term, time),
         }
     }
 
-    /// The first words of a leader, for which there is nothing to compare them with. It may be long
-    /// dead, and its time would come back with this server's vote: so they count once one that comes
-    /// later agrees with one before it. Until then the estimate, if there is one, runs on.
-    fn hear_first(&mut self, now: Instant, term: Term, time: ClusterTime) {
-        let Some(first) = self.unproven.filter(|first| first.term == term) else {
-            self.unproven = Some(Word { term, time, heard: now });
+    /// Handles a new leader's first timestamps, which have no baseline. The leader may be long
+    /// dead, and this node's vote would pass its stale time on. So a timestamp counts only once a
+    /// later one agrees with it. Until then any existing estimate keeps running.
+    fn observe_new_leader(&mut self, now: Instant, term: Term, time: ClusterTime) {
+        let Some(first) = self.unconfirmed.filter(|first| first.term == term) else {
+            self.unconfirmed = Some(Timestamp { term, time, received: now });
             return;
         };
-        let passed = now.since(first.heard);
+        let passed = now.since(first.received);
         let tolerance_ms = passed.as_millis() as u64 / RATE_SHARE;
         let expected = first.time.plus_ms(passed.as_millis() as u64);
         if time > expected.plus_ms(tolerance_ms) {
-            // The first one was under way for longer than this one.
+            // The first timestamp was delayed more than this one.
             reached(Mark::ClockWordLate);
-            self.unproven = Some(Word { term, time, heard: now });
-        } else if time.plus_ms(tolerance_ms) >= expected && passed >= self.proof {
-            self.unproven = None;
+            self.unconfirmed = Some(Timestamp { term, time, received: now });
+        } else if time.plus_ms(tolerance_ms) >= expected && passed >= self.confirm_after {
+            self.unconfirmed = None;
             self.term = term;
             self.set(now, time.max(ClusterTime(expected.0 - tolerance_ms)));
         }
@@ -110,13 +114,13 @@ impl ClusterClock {
         self.since = now;
     }
 
-    /// A reading of this machine's wall clock.
+    /// Records a reading of this machine's wall clock.
     pub fn observe_wall(&mut self, now: Instant, wall: WallClock) {
         self.wall = wall;
         self.wall_since = now;
     }
 
-    /// This machine's wall clock, once it was read.
+    /// This machine's wall clock, once it has been read.
     pub fn wall(&self, now: Instant) -> Option<WallClock> {
         let elapsed_ms = now.since(self.wall_since).as_millis() as u64;
         (self.wall > WallClock::ZERO).then(|| WallClock(self.wall.0.saturating_add(elapsed_ms)))
@@ -138,11 +142,12 @@ impl ClusterClock {
         }
     }
 
-    /// This server leads from now on. `voted` is the highest estimate among its votes, `walls` are the
-    /// wall clocks of the voters that had none, `logged` is the time of its last entry.
+    /// Sets the clock when this node becomes leader. `voted` is the highest estimate among its
+    /// votes, `walls` are the wall clocks of voters without one, and `logged` is the time of its
+    /// last entry.
     ///
-    /// Where nobody has an estimate the middle one of the wall clocks counts, and of two in the middle
-    /// the earlier one: one machine whose clock is fast must not have keys expire, for good.
+    /// If no node has an estimate, the lower median of the wall clocks is used: one fast clock must
+    /// not expire keys irreversibly.
     pub fn lead(
         &mut self,
         now: Instant,
@@ -165,7 +170,7 @@ impl ClusterClock {
         self.slewed = now;
     }
 
-    /// The leader moves a little towards its wall clock.
+    /// Moves the leader's cluster clock slightly towards its wall clock.
     pub fn slew(&mut self, now: Instant) {
         let Some(time) = self.estimate(now) else {
             return;
@@ -181,7 +186,7 @@ impl ClusterClock {
         self.set(now, ClusterTime(time));
     }
 
-    /// How long from `now` until the clock surely shows `time`.
+    /// The time from `now` until the clock is certain to have reached `time`.
     pub fn until(&self, now: Instant, time: ClusterTime) -> Duration {
         let estimate = self.estimate(now).unwrap_or(time);
         // The estimate was rounded down to a millisecond, and so may be the wait.
@@ -196,7 +201,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn lead_takes_the_wall_clock_only_where_nobody_knows_the_time() {
+    fn lead_uses_the_wall_clock_only_without_an_estimate() {
         let now = Instant(0).after(SECOND);
         let mut clock = ClusterClock::new(now, SECOND);
         clock.observe_wall(now, WallClock(9_000));
@@ -210,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn lead_takes_no_wall_clock_that_most_are_behind() {
+    fn lead_uses_the_lower_median_of_the_wall_clocks() {
         for (own, others, expected) in [
             (3_600_000, &[1000][..], 1000),
             (1000, &[3_600_000], 1000),
@@ -226,9 +231,9 @@ mod tests {
     }
 
     #[test]
-    fn lead_does_not_make_up_for_the_time_before_it() {
+    fn slew_ignores_time_spent_as_a_follower() {
         let mut clock = ClusterClock::new(Instant(0), SECOND);
-        // A month as a follower, beside a wall clock that is an hour ahead.
+        // A month as a follower, with a wall clock that is an hour ahead.
         let now = Instant(0).after(30 * 24 * 3600 * SECOND);
         clock.observe_wall(now, WallClock(3_700_000));
         clock.lead(now, Some(ClusterTime(100_000)), Vec::new(), ClusterTime(0));
@@ -236,56 +241,56 @@ mod tests {
         assert_eq!(clock.estimate(now), Some(ClusterTime(100_000)));
     }
 
-    /// A clock that has heard the leader of term 1 say, in the end, that it is `time_ms`.
-    fn heard(at: Instant, time_ms: u64) -> ClusterClock {
+    /// A clock whose last confirmed timestamp is `time_ms`, from the leader of term 1.
+    fn confirmed_clock(at: Instant, time_ms: u64) -> ClusterClock {
         let mut clock = ClusterClock::new(Instant(0), SECOND);
-        clock.hear(Instant(at.0 - 1_000_000_000), Term(1), ClusterTime(time_ms - 1000));
-        clock.hear(at, Term(1), ClusterTime(time_ms));
+        clock.observe_leader(Instant(at.0 - 1_000_000_000), Term(1), ClusterTime(time_ms - 1000));
+        clock.observe_leader(at, Term(1), ClusterTime(time_ms));
         assert_eq!(clock.estimate(at), Some(ClusterTime(time_ms)));
         clock
     }
 
     #[test]
-    fn hear_takes_no_word_that_was_under_way_for_long() {
+    fn delayed_timestamps_are_ignored() {
         let begin = Instant(0).after(SECOND);
-        let mut clock = heard(begin, 1_000_000);
+        let mut clock = confirmed_clock(begin, 1_000_000);
         let later = begin.after(1000 * SECOND);
-        // 1. Everybody stood still, and then read what had come before that.
+        // 1. All nodes paused, then read timestamps sent before the pause.
         for late_ms in [1_000_050, 1_000_100, 1_749_999] {
-            clock.hear(later, Term(1), ClusterTime(late_ms));
+            clock.observe_leader(later, Term(1), ClusterTime(late_ms));
             assert_eq!(clock.estimate(later), Some(ClusterTime(2_000_000)));
         }
         // 2. The same leader's clock may run slower, but not by more than this.
-        clock.hear(later, Term(1), ClusterTime(1_750_000));
+        clock.observe_leader(later, Term(1), ClusterTime(1_750_000));
         assert_eq!(clock.estimate(later), Some(ClusterTime(1_750_000)));
-        // 3. Another leader's time holds, whatever it is, once it has said so twice.
-        clock.hear(later, Term(2), ClusterTime(1_000_200));
+        // 3. A new leader's time is accepted, whatever it is, once a second timestamp confirms it.
+        clock.observe_leader(later, Term(2), ClusterTime(1_000_200));
         assert_eq!(clock.estimate(later), Some(ClusterTime(1_750_000)));
         let again = later.after(SECOND);
-        clock.hear(again, Term(2), ClusterTime(1_001_200));
+        clock.observe_leader(again, Term(2), ClusterTime(1_001_200));
         assert_eq!(clock.estimate(again), Some(ClusterTime(1_001_200)));
     }
 
     #[test]
-    fn hear_takes_no_first_words_that_waited_and_that_no_other_follows() {
+    fn unconfirmed_first_timestamps_give_no_estimate() {
         let later = Instant(0).after(1000 * SECOND);
         let mut clock = ClusterClock::new(Instant(0), SECOND);
-        // 1. A dead leader's last words, read one after the other, give no estimate to vote with.
+        // 1. A dead leader's last timestamps, read in one burst, give no estimate.
         for ms in 0..100 {
-            clock.hear(later, Term(2), ClusterTime(1_000_000 + 50 * ms));
+            clock.observe_leader(later, Term(2), ClusterTime(1_000_000 + 50 * ms));
         }
         assert_eq!(clock.estimate(later.after(SECOND)), None);
-        // 2. Nor does one that comes later still, and was under way for as much longer.
-        clock.hear(later.after(SECOND), Term(2), ClusterTime(1_000_100));
+        // 2. Neither does a later one that was delayed correspondingly longer.
+        clock.observe_leader(later.after(SECOND), Term(2), ClusterTime(1_000_100));
         assert_eq!(clock.estimate(later.after(SECOND)), None);
-        // 3. A leader that lives goes on, and counts; what it says first was late as well.
-        clock.hear(later.after(2 * SECOND), Term(2), ClusterTime(2_000_000));
-        clock.hear(later.after(3 * SECOND), Term(2), ClusterTime(2_001_000));
+        // 3. A live leader's timestamps are accepted, even though its first ones were delayed.
+        clock.observe_leader(later.after(2 * SECOND), Term(2), ClusterTime(2_000_000));
+        clock.observe_leader(later.after(3 * SECOND), Term(2), ClusterTime(2_001_000));
         assert_eq!(clock.estimate(later.after(3 * SECOND)), Some(ClusterTime(2_001_000)));
     }
 
     #[test]
-    fn lead_never_goes_behind_the_log() {
+    fn lead_never_starts_before_the_last_entry() {
         let mut clock = ClusterClock::new(Instant(0), SECOND);
         clock.observe_wall(Instant(0), WallClock(1_000));
         clock.lead(Instant(0), None, Vec::new(), ClusterTime(5_000));

@@ -1,10 +1,8 @@
-//! What of the log is durable on this server, while writes are still under way.
+//! Tracks which log entries are durable on this node while writes are in flight (§10.2.1).
 //!
-//! Dissertation §10.2.1 (writing to the leader's disk in parallel). The danger is the ABA problem
-//! of asynchronous writes: entry 7 is written, replaced by another entry 7, and then the first
-//! write's completion arrives. [`WalSeq`] is never reused and truncation clamps every older record,
-//! so a late completion can never vouch for an entry that was replaced meanwhile. Called by
-//! `raft/`; does no writing itself.
+//! Asynchronous writes have an ABA problem: entry 7 is written, another entry 7 replaces it, and
+//! then the first write completes. A [`WalSeq`] is never reused, and a truncation clamps every
+//! write in flight, so a late completion never marks a replaced entry as durable.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,9 +11,9 @@ use crate::proto::entry::{Entry, HardState, LogWrite};
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{Instant, LogIndex, SnapshotId, WalSeq};
 
-/// A write that was handed out and is not reported durable yet.
+/// A write that was handed to the driver and has not been reported durable yet.
 #[derive(Clone, Copy, Debug)]
-struct UnderWay {
+struct InFlightWrite {
     seq: WalSeq,
     /// The last index whose entry it makes durable.
     last_index: LogIndex,
@@ -25,32 +23,32 @@ struct UnderWay {
 /// The writes that were handed to the driver, and what their completion proves.
 #[derive(Debug)]
 pub struct Durability {
-    /// What will be written next.
-    gathering: LogWrite,
-    /// The number of the newest write that was handed out.
+    /// The changes for the next write.
+    pending: LogWrite,
+    /// The sequence number of the latest write that was handed out.
     last_seq: WalSeq,
-    /// The newest number that the driver reported durable.
+    /// The latest sequence number that the driver reported durable.
     persisted: WalSeq,
-    /// Writes under way, oldest first.
-    under_way: VecDeque<UnderWay>,
-    /// How long the last one took that ended.
+    /// Writes in flight, oldest first.
+    in_flight: VecDeque<InFlightWrite>,
+    /// How long the last completed write took.
     took: Duration,
     /// The last index that was handed out and not truncated since.
     handed_out_index: LogIndex,
-    /// Entries up to here are durable.
+    /// The last durable index.
     durable_index: LogIndex,
     /// The write that carries the newest hard state.
     hard_state_seq: WalSeq,
 }
 
 impl Durability {
-    /// A log that was recovered from disk: all of it is durable up to `last_index`.
+    /// The state of a recovered log, which is durable up to `last_index`.
     pub fn new(last_index: LogIndex) -> Durability {
         Durability {
-            gathering: LogWrite::default(),
+            pending: LogWrite::default(),
             last_seq: WalSeq::ZERO,
             persisted: WalSeq::ZERO,
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             took: Duration::ZERO,
             handed_out_index: last_index,
             durable_index: last_index,
@@ -58,7 +56,7 @@ impl Durability {
         }
     }
 
-    /// Entries up to here are durable.
+    /// The last durable index.
     pub fn durable_index(&self) -> LogIndex {
         self.durable_index
     }
@@ -78,31 +76,31 @@ impl Durability {
         self.is_persisted(self.hard_state_seq)
     }
 
-    /// How long the disk has been at the oldest write that it has not finished.
+    /// How long the oldest unfinished write has been in flight.
     pub fn stall(&self, now: Instant) -> Duration {
-        self.under_way.front().map_or(Duration::ZERO, |write| now.since(write.since))
+        self.in_flight.front().map_or(Duration::ZERO, |write| now.since(write.since))
     }
 
-    /// How long the disk took for the last write that it has finished: it may be always so slow.
+    /// How long the last completed write took, as an estimate of the disk's usual latency.
     pub fn took(&self) -> Duration {
         self.took
     }
 
-    /// An entry was appended to the log.
+    /// Queues an appended entry for the next write.
     pub fn append(&mut self, entry: Entry) {
-        self.gathering.entries.push(entry);
+        self.pending.entries.push(entry);
     }
 
-    /// Entries at `from` and above were removed from the log.
+    /// Records that the entries from `from` onwards were removed from the log.
     pub fn truncate_from(&mut self, from: LogIndex) {
         let last_kept = from.prev();
-        self.gathering.entries.retain(|entry| entry.index < from);
+        self.pending.entries.retain(|entry| entry.index < from);
         if from <= self.handed_out_index {
             // The disk holds, or is about to hold, entries that are no longer part of the log.
-            self.gathering.truncate_from = Some(from);
+            self.pending.truncate_from = Some(from);
             self.handed_out_index = last_kept;
         }
-        for write in &mut self.under_way {
+        for write in &mut self.in_flight {
             if write.last_index >= from {
                 reached(Mark::TruncatedWhileWriting);
             }
@@ -114,55 +112,55 @@ impl Durability {
         self.durable_index = last_kept.min(self.durable_index);
     }
 
-    /// The log was discarded, and begins behind a snapshot that is durable under its name: what
-    /// was under way vouches for nothing any more, and the snapshot for everything up to its end.
+    /// Records that a durable snapshot has replaced the log. Everything up to its index is durable,
+    /// and writes in flight prove nothing beyond it.
     pub fn reset(&mut self, snapshot: SnapshotId) {
-        self.gathering.reset = Some(snapshot);
-        self.gathering.truncate_from = None;
-        self.gathering.entries.clear();
+        self.pending.reset = Some(snapshot);
+        self.pending.truncate_from = None;
+        self.pending.entries.clear();
         self.handed_out_index = snapshot.index;
-        for write in &mut self.under_way {
+        for write in &mut self.in_flight {
             write.last_index = snapshot.index.min(write.last_index);
         }
         self.durable_index = snapshot.index;
     }
 
-    /// Term or vote changed.
+    /// Queues a new term or vote for the next write.
     pub fn save_hard_state(&mut self, hard_state: HardState) {
-        self.gathering.hard_state = Some(hard_state);
+        self.pending.hard_state = Some(hard_state);
         self.hard_state_seq = self.last_seq.next();
     }
 
-    /// Takes what gathered since the last call, as one write with a number of its own.
+    /// Takes the changes queued since the last call, as one write with a new sequence number.
     pub fn take_write(&mut self, now: Instant) -> Option<(WalSeq, LogWrite)> {
-        if self.gathering.is_empty() {
+        if self.pending.is_empty() {
             return None;
         }
-        let write = std::mem::take(&mut self.gathering);
+        let write = std::mem::take(&mut self.pending);
         self.last_seq = self.last_seq.next();
         if let Some(last) = write.entries.last() {
             assert_eq!(
                 write.entries[0].index,
                 self.handed_out_index.next(),
-                "writes follow on each other without gaps"
+                "consecutive writes have no gaps"
             );
             self.handed_out_index = last.index;
         }
         let (seq, last_index) = (self.last_seq, self.handed_out_index);
-        self.under_way.push_back(UnderWay { seq, last_index, since: now });
+        self.in_flight.push_back(InFlightWrite { seq, last_index, since: now });
         Some((self.last_seq, write))
     }
 
-    /// The driver reports everything up to `through` durable.
+    /// Records that all writes up to `through` are durable.
     pub fn persisted(&mut self, now: Instant, through: WalSeq) {
-        assert!(through <= self.last_seq, "only what was handed out can be durable");
+        assert!(through <= self.last_seq, "only a submitted write can be durable");
         self.persisted = self.persisted.max(through);
-        while let Some(write) = self.under_way.front()
+        while let Some(write) = self.in_flight.front()
             && write.seq <= through
         {
             self.durable_index = self.durable_index.max(write.last_index);
             self.took = now.since(write.since);
-            self.under_way.pop_front();
+            self.in_flight.pop_front();
         }
     }
 }
@@ -185,15 +183,15 @@ mod tests {
     }
 
     #[test]
-    fn persisted_late_completion_does_not_vouch_for_replaced_entries() {
+    fn late_completion_does_not_mark_replaced_entries_durable() {
         let mut durability = Durability::new(LogIndex(5));
         durability.append(entry(6, 1));
         durability.append(entry(7, 1));
-        let (first, _) = durability.take_write(Instant::ZERO).expect("two entries gathered");
+        let (first, _) = durability.take_write(Instant::ZERO).expect("two entries queued");
 
         durability.truncate_from(LogIndex(6));
         durability.append(entry(6, 2));
-        let (second, write) = durability.take_write(Instant::ZERO).expect("a replacement gathered");
+        let (second, write) = durability.take_write(Instant::ZERO).expect("a replacement queued");
         assert_eq!(write.truncate_from, Some(LogIndex(6)));
 
         durability.persisted(Instant::ZERO, first);
@@ -203,13 +201,13 @@ mod tests {
     }
 
     #[test]
-    fn truncate_from_of_gathering_entries_writes_no_truncation() {
+    fn truncating_unsubmitted_entries_writes_no_truncation() {
         let mut durability = Durability::new(LogIndex(2));
         durability.append(entry(3, 1));
         durability.append(entry(4, 1));
         durability.truncate_from(LogIndex(4));
         durability.append(entry(4, 2));
-        let (_, write) = durability.take_write(Instant::ZERO).expect("entries gathered");
+        let (_, write) = durability.take_write(Instant::ZERO).expect("entries queued");
         assert_eq!(write.truncate_from, None);
         assert_eq!(write.entries.len(), 2);
     }
@@ -218,27 +216,27 @@ mod tests {
     fn save_hard_state_waits_for_its_own_write() {
         let mut durability = Durability::new(LogIndex(0));
         durability.append(entry(1, 1));
-        let (first, _) = durability.take_write(Instant::ZERO).expect("an entry gathered");
+        let (first, _) = durability.take_write(Instant::ZERO).expect("an entry queued");
         durability.save_hard_state(HardState { current_term: Term(2), voted_for: None });
         durability.persisted(Instant::ZERO, first);
         assert!(!durability.is_hard_state_persisted());
-        let (second, _) = durability.take_write(Instant::ZERO).expect("a hard state gathered");
+        let (second, _) = durability.take_write(Instant::ZERO).expect("a hard state queued");
         durability.persisted(Instant::ZERO, second);
         assert!(durability.is_hard_state_persisted());
     }
 
     #[test]
-    fn reset_leaves_nothing_for_a_late_completion_to_vouch_for() {
+    fn late_completion_after_reset_marks_nothing_durable() {
         let mut durability = Durability::new(LogIndex(5));
         for index in 6..=12 {
             durability.append(entry(index, 1));
         }
-        let (first, _) = durability.take_write(Instant::ZERO).expect("entries gathered");
+        let (first, _) = durability.take_write(Instant::ZERO).expect("entries queued");
         durability.append(entry(13, 1));
         durability.reset(SnapshotId { index: LogIndex(10), term: Term(2) });
-        assert_eq!(durability.durable_index(), LogIndex(10), "by the snapshot");
+        assert_eq!(durability.durable_index(), LogIndex(10), "the snapshot is durable");
         durability.append(entry(11, 2));
-        let (second, write) = durability.take_write(Instant::ZERO).expect("a reset gathered");
+        let (second, write) = durability.take_write(Instant::ZERO).expect("a reset queued");
         assert_eq!(write.reset, Some(SnapshotId { index: LogIndex(10), term: Term(2) }));
         assert_eq!((write.truncate_from, write.entries.len()), (None, 1));
         durability.persisted(Instant::ZERO, first);

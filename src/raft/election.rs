@@ -1,7 +1,26 @@
-//! Leader election (§3.4), pre-vote (§9.6), and the closed connection as a failure detector.
+//! Leader election (§3.4) with pre-vote (§9.6). Section numbers refer to Ongaro's dissertation.
 //!
-//! Called by `server.rs`. A vote, and the request for one, leaves only once the term and vote it
-//! rests on are durable; a pre-vote promises nothing and leaves at once.
+//! When its election timer expires, a follower becomes a pre-candidate and asks the voters whether
+//! they would elect it. With a majority of pre-votes it increments its term and campaigns, and with
+//! a majority of votes it becomes leader.
+//!
+//! Votes and vote requests are sent only once the term and vote they depend on are durable
+//! (`withhold`). A pre-vote changes no persistent state, so it is sent at once (`outbox`).
+//!
+//! This implementation adds four things to the dissertation:
+//!
+//! - **Fast election.** A follower whose connection to the leader closes starts a pre-vote within
+//!   milliseconds instead of waiting for the election timeout.
+//! - **Bootstrap.** A new cluster has no membership in its log. Its first election needs the vote
+//!   of every configured initial member, and the winner appends the first membership.
+//! - **Incarnations.** Each data directory has a random ID, its incarnation. The first membership
+//!   records the incarnation of each voter. A node that later loses its disk is thereby detected,
+//!   and takes no part in elections (`recovering`) until it is admitted again.
+//! - **Cluster clock.** Keys expire by a clock that the leader maintains. Votes carry each voter's
+//!   estimate of it, so that the winner can continue it.
+//!
+//! `reached(Mark::..)` records test coverage, and `is_on(Mutation::..)` injects a bug for the
+//! simulator to catch. In shipped builds the first does nothing and the second is always false.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,110 +36,120 @@ use crate::proto::message::{Message, RequestVote, Vote};
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{ClusterTime, Incarnation, Instant, LogIndex, ServerId, Term, WallClock};
 
-/// After the leader's connection closed, the first pre-vote waits for a random time up to this:
-/// long enough that one of the followers is usually alone, short against a client's patience.
-const HURRY_DELAY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(8));
+/// The range of the random delay between losing the leader's connection and the first pre-vote. It
+/// is wide enough that one follower usually goes first, and short compared to client timeouts.
+const FAST_PRE_VOTE_DELAY: (Duration, Duration) =
+    (Duration::from_millis(1), Duration::from_millis(8));
 
-/// A pre-vote that was refused in a hurry is tried again after this.
-const HURRY_RETRY: (Duration, Duration) = (Duration::from_millis(8), Duration::from_millis(24));
+/// The delay before a failed pre-vote is retried in a fast election.
+const FAST_PRE_VOTE_RETRY: (Duration, Duration) =
+    (Duration::from_millis(8), Duration::from_millis(24));
 
-/// A vote that was split in a hurry is tried again after this: longer, because the voters' disks
-/// have to write before they answer, and who moves on too soon finds every answer too late.
-const HURRY_CAMPAIGN: (Duration, Duration) = (Duration::from_millis(40), Duration::from_millis(90));
+/// The delay before a split vote is retried in a fast election. It is longer because voters must
+/// write to disk before they respond, and a candidate that retries too soon only gets stale votes.
+const FAST_CAMPAIGN_RETRY: (Duration, Duration) =
+    (Duration::from_millis(40), Duration::from_millis(90));
 
-/// The votes for one candidacy.
+/// The votes or pre-votes collected in one campaign.
 #[derive(Default, Debug)]
 pub(super) struct Ballot {
-    /// Who granted, and on which data directory.
+    /// The nodes that granted their vote, each with its incarnation.
     granted: BTreeMap<ServerId, Incarnation>,
-    /// The highest estimate of the cluster clock among them.
+    /// The highest cluster clock estimate among those nodes.
     time: Option<ClusterTime>,
-    /// The wall clocks of those that have none.
+    /// The wall clocks of the nodes that have no estimate.
     walls: Vec<WallClock>,
-    /// Whether the leader asked for this campaign (§3.10).
+    /// Whether the leader requested this campaign to transfer leadership (§3.10).
     transfer: bool,
 }
 
 impl Raft {
-    /// Whether this server may take part in founding the cluster: it has nothing, and is listed.
-    pub(super) fn is_founding(&self) -> bool {
-        let has_nothing = self.log.last_index() == LogIndex::ZERO && self.membership().is_empty();
-        has_nothing && self.founders.iter().any(|founder| founder.id == self.id)
+    /// Whether this node may help bootstrap the cluster: it is an initial member and has no state.
+    pub(super) fn is_bootstrapping(&self) -> bool {
+        let is_empty = self.log.last_index() == LogIndex::ZERO && self.membership().is_empty();
+        is_empty && self.initial_members.iter().any(|member| member.id == self.id)
     }
 
     /// Why the cluster cannot bootstrap yet, if initial members are not connected.
     pub(crate) fn bootstrap_problem(&self) -> Option<String> {
-        let missing = self.founders.iter().filter(|founder| {
-            self.is_founding()
+        let missing = self.initial_members.iter().filter(|member| {
+            self.is_bootstrapping()
                 && !self.recovering
-                && founder.id != self.id
-                && !self.links.contains_key(&founder.id)
+                && member.id != self.id
+                && !self.links.contains_key(&member.id)
         });
         let missing: Vec<_> =
-            missing.map(|founder| format!("node {} at {}", founder.id, founder.peer)).collect();
+            missing.map(|member| format!("node {} at {}", member.id, member.peer)).collect();
         (!missing.is_empty()).then(|| {
             format!("the first start needs all members; waiting for {}", missing.join(", "))
         })
     }
 
-    /// Somebody knows a membership of this cluster. Whom its own vote would make a leader has founded it
-    /// before, and lost that: it founds no second one, whoever dies while it is brought up to date.
-    pub fn founds_not_alone(&mut self, now: Instant) {
-        if self.founders.len() != 1 {
+    /// Prevents a single-node bootstrap after a peer has shown that the cluster already exists.
+    ///
+    /// A sole initial member can elect itself. If the cluster exists, this node bootstrapped it
+    /// earlier and then lost its disk. It must not create a second cluster, even if other nodes
+    /// fail while it catches up.
+    pub fn cancel_solo_bootstrap(&mut self, now: Instant) {
+        if self.initial_members.len() != 1 {
             return;
         }
-        self.founders.clear();
+        self.initial_members.clear();
         if self.memberships.is_empty() {
-            // Its own vote may be on its way to the disk.
+            // Abandon any campaign: this node's own vote may be about to become durable.
             self.become_follower(now, self.current_term, None);
         }
     }
 
-    /// A server starts. Where its own vote would found a cluster it waits a little: it may have done
-    /// so before, and lost its disk since, and who knows it will say so (`lost_disk`).
+    /// Sets the first election deadline after start-up. A sole initial member waits longer: it may
+    /// have bootstrapped a cluster before and lost its disk, and the members of that cluster need
+    /// time to connect and report this (see `lost_disk`).
     pub(super) fn start_election_timer(&mut self, now: Instant) {
         self.reset_election_timer(now);
-        if self.is_founding() && self.founders.len() == 1 {
-            let earliest = now.after(limits::FOUNDING_ALONE);
+        if self.is_bootstrapping() && self.initial_members.len() == 1 {
+            let earliest = now.after(limits::SOLO_BOOTSTRAP_DELAY);
             self.election_deadline = self.election_deadline.max(earliest);
         }
     }
 
-    /// The election timer ran out: ask whether a campaign would succeed.
+    /// Handles an expired election timer by starting a pre-vote, if this node may campaign.
     pub(super) fn election_timed_out(&mut self, now: Instant) {
-        if self.recovering || !(self.may_campaign() || self.is_founding()) {
+        if self.recovering || !(self.may_campaign() || self.is_bootstrapping()) {
             self.leader = None;
             self.reset_election_timer(now);
             return;
         }
         if !self.durability.is_hard_state_persisted() {
-            // A slow disk: nobody was asked yet, and another campaign would wait for it as long. Or
-            // it is the vote for another candidate that is being written: that one waits for it.
+            // The disk is slow. If it is writing our own vote, no request has been sent yet and a
+            // new campaign would wait just as long. If it is writing our vote for another
+            // candidate, that candidate is still waiting for it.
             reached(Mark::CandidateAwaitsDisk);
             self.reset_candidate_timer(now);
             return;
         }
-        if !self.is_founding() && !self.membership().is_voter(self.id) {
+        if !self.is_bootstrapping() && !self.membership().is_voter(self.id) {
             reached(Mark::LeftCandidate);
         }
         self.leader = None;
         self.leader_heard = None;
-        if is_on(Mutation::SkipsPreVote) && !self.is_founding() {
+        if is_on(Mutation::SkipsPreVote) && !self.is_bootstrapping() {
             return self.campaign(now, false);
         }
         self.role = Role::PreCandidate(Ballot::default());
         self.reset_candidate_timer(now);
-        for peer in self.electorate() {
+        for peer in self.other_voters() {
             let request = self.vote_request();
             self.outbox.push((peer, Message::RequestVote(request)));
         }
-        self.grant(now, self.id, self.incarnation, None);
+        self.record_vote(now, self.id, self.incarnation, None);
     }
 
-    /// The connection to `peer` closed. If it led, that is news: its process is gone, and the
-    /// kernel says so within a millisecond. The pre-vote keeps acting on it safe and calm: whoever
-    /// still hears the leader refuses. Silent death is left to the election timeout, and so is
-    /// everything where leases are on, because a lease leans on nobody voting early.
+    /// Starts a fast election if `peer`, whose connection has closed, was the leader.
+    ///
+    /// The kernel reports a dead process's closed connection within a millisecond. A false alarm
+    /// does not disrupt the cluster, because nodes that still hear from the leader refuse the
+    /// pre-vote. Silent failures are left to the election timeout. So are all failures when leader
+    /// leases are enabled, because a lease relies on no node voting early.
     pub(super) fn leader_link_closed(&mut self, now: Instant, peer: ServerId) {
         if self.leader != Some(peer) || self.config.lease {
             return;
@@ -128,14 +157,14 @@ impl Raft {
         self.leader = None;
         self.leader_heard = None;
         reached(Mark::HurriedPreVote);
-        self.hurry_until = now.after(self.config.election_timeout.1);
-        let delay = self.random_between(HURRY_DELAY.0, HURRY_DELAY.1);
+        self.fast_election_until = now.after(self.config.election_timeout.1);
+        let delay = self.random_between(FAST_PRE_VOTE_DELAY.0, FAST_PRE_VOTE_DELAY.1);
         self.election_deadline = self.election_deadline.min(now.after(delay));
     }
 
-    /// A connection came up while this server asks for votes: it missed the question.
-    pub(super) fn ask_vote_again(&mut self, peer: ServerId) {
-        if !self.electorate().contains(&peer) {
+    /// Resends the current vote request, if any, to a peer that has just connected.
+    pub(super) fn resend_vote_request(&mut self, peer: ServerId) {
+        if !self.other_voters().contains(&peer) {
             return;
         }
         let request = self.vote_request();
@@ -149,7 +178,7 @@ impl Raft {
         }
     }
 
-    /// RequestVote, receiver (§3.4, §3.6.1, §9.6).
+    /// Handles a RequestVote (§3.4, §3.6.1, §9.6).
     pub(super) fn receive_request_vote(
         &mut self,
         now: Instant,
@@ -187,36 +216,36 @@ impl Raft {
         self.withhold(from, vote);
     }
 
-    /// A pre-vote promises nothing, so it changes nothing; a question of a lower term is answered
-    /// too, or its asker would stay behind forever.
+    /// Answers a pre-vote request without changing the term or vote. A request with a stale term is
+    /// answered too, or its sender would never learn the current term.
     fn receive_pre_vote_request(&mut self, now: Instant, from: ServerId, request: RequestVote) {
         let is_later = request.term > self.current_term;
         let would_follow = self.would_follow(&request) || is_on(Mutation::PreVoteIgnoresLog);
-        let hears_leader = self.hears_leader(now);
-        let granted = is_later && would_follow && !hears_leader && !self.lease_may_hold(now);
+        let has_leader_contact = self.has_leader_contact(now);
+        let granted = is_later && would_follow && !has_leader_contact && !self.lease_may_hold(now);
         if is_later && !would_follow {
             reached(Mark::PreVoteLogBehind);
-        } else if is_later && hears_leader {
+        } else if is_later && has_leader_contact {
             reached(Mark::PreVoteLeaderHeard);
         }
         let term = if granted { request.term } else { self.current_term };
         let vote = self.vote(now, term, true, granted);
         self.outbox.push((from, vote));
         if granted && matches!(self.role, Role::Follower(_) | Role::PreCandidate(_)) {
-            // Let the other go first: two candidates at once would split the vote.
-            let patience = self.random_between(HURRY_RETRY.0, HURRY_RETRY.1);
-            self.election_deadline = self.election_deadline.max(now.after(patience));
+            // Let the other node campaign first: two simultaneous candidates would split the vote.
+            let delay = self.random_between(FAST_PRE_VOTE_RETRY.0, FAST_PRE_VOTE_RETRY.1);
+            self.election_deadline = self.election_deadline.max(now.after(delay));
         }
     }
 
-    /// The answer to one of our questions.
+    /// Handles the response to a vote or pre-vote request.
     pub(super) fn receive_vote(&mut self, now: Instant, from: ServerId, vote: Vote) {
         let is_granted_pre_vote = vote.pre_vote && vote.granted;
         if vote.term > self.current_term && !is_granted_pre_vote {
             self.become_follower(now, vote.term, None);
             return;
         }
-        let answers_us = match &self.role {
+        let is_for_this_campaign = match &self.role {
             Role::PreCandidate(_) => vote.pre_vote && vote.term == self.current_term.next(),
             Role::Candidate(_) => !vote.pre_vote && vote.term == self.current_term,
             Role::Follower(_) | Role::Leader(_) => false,
@@ -224,13 +253,13 @@ impl Raft {
         let Some(incarnation) = self.incarnation_of(from) else {
             return;
         };
-        if answers_us && vote.granted {
-            self.grant(now, from, incarnation, Some(vote));
+        if is_for_this_campaign && vote.granted {
+            self.record_vote(now, from, incarnation, Some(vote));
         }
     }
 
-    /// A candidate votes for itself, once that vote is durable. Only then the others are asked, whose
-    /// disks may be as slow: it waits for their answers from here on, and for as long as that takes.
+    /// Counts a candidate's own vote once it is durable. The vote requests are sent only now, so
+    /// the timer restarts here. It is extended because the voters' disks may be as slow as ours.
     pub(super) fn count_own_vote(&mut self, now: Instant) {
         let Role::Candidate(ballot) = &self.role else { return };
         if !self.durability.is_hard_state_persisted() {
@@ -238,18 +267,19 @@ impl Raft {
         }
         if !ballot.granted.contains_key(&self.id) {
             self.reset_candidate_timer(now);
-            let as_long = (2 * self.durability.took()).min(8 * self.config.election_timeout.1);
-            self.election_deadline = self.election_deadline.after(as_long);
+            let disk_allowance =
+                (2 * self.durability.took()).min(8 * self.config.election_timeout.1);
+            self.election_deadline = self.election_deadline.after(disk_allowance);
         }
-        self.grant(now, self.id, self.incarnation, None);
+        self.record_vote(now, self.id, self.incarnation, None);
     }
 
-    /// §3.4: a new term, a vote for oneself, and a question to everyone else.
+    /// Becomes a candidate: increments the term, votes for itself and requests votes (§3.4).
     pub(super) fn campaign(&mut self, now: Instant, transfer: bool) {
         let term = self.current_term.next();
         if term == self.current_term {
-            // Somebody named the last term that there is. To vote in it twice would break
-            // election-safety; without another term there are no more elections.
+            // The term has reached its maximum. Voting in it twice would violate election safety,
+            // so no further election is possible.
             return self.step_down(now);
         }
         self.drop_withheld();
@@ -257,14 +287,15 @@ impl Raft {
         self.leader = None;
         self.role = Role::Candidate(Ballot { transfer, ..Ballot::default() });
         self.reset_candidate_timer(now);
-        for peer in self.electorate() {
+        for peer in self.other_voters() {
             let request = self.vote_request();
             self.withhold(peer, Message::RequestVote(request));
         }
     }
 
-    /// Counts a vote, and acts if it was the decisive one.
-    fn grant(
+    /// Records a granted vote. If that wins the ballot, a pre-candidate campaigns and a candidate
+    /// becomes leader.
+    fn record_vote(
         &mut self,
         now: Instant,
         voter: ServerId,
@@ -274,16 +305,16 @@ impl Raft {
         let (Role::PreCandidate(ballot) | Role::Candidate(ballot)) = &mut self.role else {
             return;
         };
-        let is_news = ballot.granted.insert(voter, incarnation).is_none();
+        let is_new = ballot.granted.insert(voter, incarnation).is_none();
         ballot.time = ballot.time.max(vote.and_then(|vote| vote.cluster_time));
-        ballot.walls.extend(vote.and_then(|vote| vote.wall).filter(|_| is_news));
+        ballot.walls.extend(vote.and_then(|vote| vote.wall).filter(|_| is_new));
         let granted = &ballot.granted;
         let has_won = if self.memberships.is_empty() {
-            // The first election of a new cluster needs everyone, so that wiped servers can never
-            // found a second, empty one.
-            self.founders.iter().all(|founder| granted.contains_key(&founder.id))
+            // The bootstrap election must be unanimous, so that a majority of wiped nodes can never
+            // create a second, empty cluster.
+            self.initial_members.iter().all(|member| granted.contains_key(&member.id))
         } else {
-            let (_, membership) = self.memberships.last().expect("just seen not to be empty");
+            let (_, membership) = self.memberships.last().expect("checked above");
             membership.is_quorum(|id| granted.contains_key(&id))
         };
         match &mut self.role {
@@ -296,20 +327,21 @@ impl Raft {
         }
     }
 
-    /// §3.4, §6.4: leads, and appends an entry of its own term at once, because only that can
-    /// commit what earlier terms left (§3.6.2).
+    /// Becomes leader and immediately appends an entry of the new term (§3.4, §6.4), because only
+    /// such an entry can commit those left by earlier terms (§3.6.2).
     fn become_leader(&mut self, now: Instant, ballot: Ballot) {
         self.clock.lead(now, ballot.time, ballot.walls, self.log.last_time());
         self.leader = Some(self.id);
         self.drop_withheld();
-        let is_founding = self.is_founding();
+        let is_bootstrapping = self.is_bootstrapping();
         let term_start = self.log.last_index().next();
         self.role = Role::Leader(Box::new(Leading::new(term_start, now)));
-        if is_founding {
+        if is_bootstrapping {
             reached(Mark::FoundingElection);
-            let membership = self.founding_membership(&ballot.granted);
+            let membership = self.initial_membership(&ballot.granted);
             self.append_own(now, EntryKind::Membership, membership.encode());
         } else if !is_on(Mutation::LeadsWithoutEntry) {
+            // Log when a leader was last serving, so that clients' leases outlive the outage.
             let seen = self.leader_seen.filter(|_| self.logs_leader_seen);
             let note = seen.map(|time| ClockNote::LeaderLastSeen(time).encode());
             self.append_own(now, EntryKind::Empty, note.unwrap_or_default());
@@ -317,28 +349,27 @@ impl Raft {
         self.track_members(now);
     }
 
-    /// The membership that a new cluster begins with: the founders, each on the data directory that
-    /// voted.
-    fn founding_membership(&self, granted: &BTreeMap<ServerId, Incarnation>) -> Membership {
-        let member = |founder: &super::server::Founder| Member {
-            id: founder.id,
-            incarnation: granted[&founder.id],
+    /// A new cluster's first membership: the initial members, with the incarnations that voted.
+    fn initial_membership(&self, granted: &BTreeMap<ServerId, Incarnation>) -> Membership {
+        let to_member = |member: &super::server::InitialMember| Member {
+            id: member.id,
+            incarnation: granted[&member.id],
             admitted: LogIndex::ZERO.next(),
             voter: true,
             outgoing_voter: false,
             promote: false,
             replaces: None,
-            peer: founder.peer.clone(),
-            client: founder.client.clone(),
-            http: founder.http.clone(),
+            peer: member.peer.clone(),
+            client: member.client.clone(),
+            http: member.http.clone(),
         };
-        Membership::new(self.founders.iter().map(member).collect())
+        Membership::new(self.initial_members.iter().map(to_member).collect())
     }
 
-    /// Whose votes count, this server's aside.
-    fn electorate(&self) -> Vec<ServerId> {
+    /// The voters other than this node.
+    fn other_voters(&self) -> Vec<ServerId> {
         let ids: Vec<ServerId> = if self.memberships.is_empty() {
-            self.founders.iter().map(|founder| founder.id).collect()
+            self.initial_members.iter().map(|member| member.id).collect()
         } else {
             let members = self.membership().members().iter();
             members.map(|m| m.id).filter(|id| self.membership().is_voter(*id)).collect()
@@ -346,9 +377,10 @@ impl Raft {
         ids.into_iter().filter(|id| *id != self.id).collect()
     }
 
-    /// Asks `peer` for a sign of life: for a vote that nobody gives, and that everybody answers.
-    pub fn ask_for_life(&mut self, peer: ServerId) {
-        assert!(!self.recovering, "fail-stop: whoever lost its disk says nothing");
+    /// Checks that `peer` is alive with a pre-vote for term 0, which every node answers and
+    /// refuses.
+    pub fn probe_liveness(&mut self, peer: ServerId) {
+        assert!(!self.recovering, "fail-stop: a node that lost its disk sends nothing");
         let request = RequestVote {
             term: Term::ZERO,
             pre_vote: true,
@@ -360,7 +392,7 @@ impl Raft {
         self.outbox.push((peer, Message::RequestVote(request)));
     }
 
-    /// The question that this server's candidacy asks.
+    /// The RequestVote for the current pre-vote or campaign.
     fn vote_request(&self) -> RequestVote {
         let pre_vote = matches!(self.role, Role::PreCandidate(_));
         let term = if pre_vote { self.current_term.next() } else { self.current_term };
@@ -369,63 +401,64 @@ impl Raft {
             term,
             pre_vote,
             transfer,
-            bootstrap: self.is_founding(),
+            bootstrap: self.is_bootstrapping(),
             last_log_index: self.log.last_index(),
             last_log_term: self.log.last_term(),
         }
     }
 
+    /// Builds a vote response. It carries the cluster clock estimate, or else the wall clock.
     pub(super) fn vote(&self, now: Instant, term: Term, pre_vote: bool, granted: bool) -> Message {
         let cluster_time = self.clock.estimate(now);
         let wall = self.clock.wall(now).filter(|_| cluster_time.is_none());
         Message::Vote(Vote { term, pre_vote, granted, cluster_time, wall })
     }
 
-    /// Whether the candidate's log would do (§3.6.1). A founder asks only those who have nothing
-    /// either; whoever knows a membership is asked by members alone, because the envelope names the
-    /// data directory that the membership admitted.
+    /// Whether the candidate's log is up to date (§3.6.1). A bootstrap request is acceptable only
+    /// to a node that is bootstrapping too. The sender's membership needs no check here: a node
+    /// with a membership only receives messages whose envelope names an admitted incarnation.
     fn would_follow(&self, request: &RequestVote) -> bool {
-        let may_found = !request.bootstrap || self.is_founding();
-        may_found && self.log.is_up_to_date(request.last_log_index, request.last_log_term)
+        let bootstrap_allowed = !request.bootstrap || self.is_bootstrapping();
+        bootstrap_allowed && self.log.is_up_to_date(request.last_log_index, request.last_log_term)
     }
 
-    /// Whether a leader was heard within the minimum election timeout, or is this server itself.
-    fn hears_leader(&self, now: Instant) -> bool {
-        let least = self.config.election_timeout.0;
-        self.is_leader() || self.leader_heard.is_some_and(|heard| now.since(heard) < least)
+    /// Whether this node is the leader, or has heard from it within the minimum election timeout.
+    fn has_leader_contact(&self, now: Instant) -> bool {
+        let min = self.config.election_timeout.0;
+        self.is_leader() || self.leader_heard.is_some_and(|heard| now.since(heard) < min)
     }
 
-    /// Whether some leader's lease may hold, as far as this server can tell (§6.4.1): a lease leans
-    /// on nobody voting for the minimum election timeout after it last heard a leader, or started,
-    /// because it may have heard one just before. A higher term in between changes nothing.
+    /// Whether any leader's lease may still hold (§6.4.1). A lease relies on no node voting within
+    /// the minimum election timeout of its last contact with a leader. A restart counts as contact,
+    /// because there may have been one just before it. Seeing a higher term does not end the wait.
     fn lease_may_hold(&self, now: Instant) -> bool {
-        let least = self.config.election_timeout.0;
-        let is_recent = now.since(self.leader_contact) < least;
+        let min = self.config.election_timeout.0;
+        let is_recent = now.since(self.leader_contact) < min;
         self.config.lease && (self.is_leader() || is_recent) && !is_on(Mutation::VotesInLease)
     }
 
-    /// Draws a new election timeout (§3.4). With each term that came to nothing it is twice as long, up
-    /// to eight times: somebody's disk or link may need longer than a timeout to answer.
+    /// Picks a new random election timeout (§3.4). After repeated terms without a leader it doubles
+    /// per term, up to eight times its length, because a slow disk or link may need that long.
     pub(super) fn reset_election_timer(&mut self, now: Instant) {
-        let (least, most) = self.config.election_timeout;
-        let fruitless = self.current_term.0.saturating_sub(self.log.last_term().0);
-        let fruitless = fruitless.saturating_sub(2);
-        let doublings = if self.leader.is_none() { fruitless.min(3) } else { 0 };
-        self.election_deadline = now.after(self.random_between(least, most) * (1 << doublings));
+        let (min, max) = self.config.election_timeout;
+        let failed_terms = self.current_term.0.saturating_sub(self.log.last_term().0);
+        let failed_terms = failed_terms.saturating_sub(2);
+        let doublings = if self.leader.is_none() { failed_terms.min(3) } else { 0 };
+        self.election_deadline = now.after(self.random_between(min, max) * (1 << doublings));
     }
 
-    /// A candidate tries again after an election timeout, or after milliseconds in a hurry.
+    /// Schedules a candidate's retry: after an election timeout, or sooner in a fast election.
     fn reset_candidate_timer(&mut self, now: Instant) {
-        if now < self.hurry_until {
+        if now < self.fast_election_until {
             let is_campaign = matches!(self.role, Role::Candidate(_));
-            let (least, most) = if is_campaign { HURRY_CAMPAIGN } else { HURRY_RETRY };
-            self.election_deadline = now.after(self.random_between(least, most));
+            let (min, max) = if is_campaign { FAST_CAMPAIGN_RETRY } else { FAST_PRE_VOTE_RETRY };
+            self.election_deadline = now.after(self.random_between(min, max));
         } else {
             self.reset_election_timer(now);
         }
     }
 
-    /// A leader that gives up, or a candidate that lost, is a follower of nobody.
+    /// Becomes a follower with no known leader, in the same term.
     pub(super) fn step_down(&mut self, now: Instant) {
         self.leader = None;
         self.leader_heard = None;

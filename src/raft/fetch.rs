@@ -23,10 +23,9 @@ impl Raft {
             Role::Leader(leading) => Some(&leading.followers),
             _ => None,
         };
-        let fed = followers
-            .into_iter()
-            .flatten()
-            .filter(|(id, progress)| progress.is_sent().is_none() && self.links.contains_key(id));
+        let fed = followers.into_iter().flatten().filter(|(id, progress)| {
+            progress.snapshot_in_flight().is_none() && self.links.contains_key(id)
+        });
         let last_stored = self.log.memory_base().last.index;
         fed.map(|(_, progress)| progress.next_index)
             .chain([applied.next()])
@@ -60,8 +59,8 @@ impl Raft {
         }
     }
 
-    /// Bounds the log's memory by eviction, and discards what a snapshot covers and no follower
-    /// still takes. `needed` is the last entry that the slowest active follower has.
+    /// Bounds the log's memory by eviction, and discards entries that a snapshot covers and no
+    /// follower still needs. `needed` is the last entry that the slowest active follower has.
     pub(super) fn evict(&mut self, applied: LogIndex, needed: Option<LogIndex>) {
         let snapshot = self.snapshots.newest.map_or(LogIndex::ZERO, |(id, _)| id.index);
         let consumed = needed.map_or(applied, |needed| needed.min(applied));

@@ -1,41 +1,40 @@
-//! How much of a snapshot may be under way to one follower: little on a slow link, where heartbeats
-//! stand behind it; much on a fast one.
+//! Congestion control for sending a snapshot to one follower. The window is small on a slow link,
+//! where heartbeats queue after the snapshot's chunks, and large on a fast one.
 //!
-//! After LEDBAT (RFC 6817): what a byte has waited is how much longer its answer took than the
-//! quickest one. While that is a small part of a heartbeat's time the window doubles with each round
-//! trip; when it is more, the window shrinks to what would have waited for less. A path whose delay
-//! jumps about looks slow now and then, a slow one always: so it is the least wait of several that
-//! counts (RFC 6817's current filter), but for one that is too long to wait for others. Called by
-//! `sending.rs`; reads no clock.
+//! The algorithm follows LEDBAT (RFC 6817). Queueing delay is a round trip's time minus the
+//! shortest one seen. While it is a small fraction of the heartbeat interval, the window doubles
+//! with each round trip; above that, the window shrinks in proportion. A jittery link looks slow
+//! occasionally and a slow link always, so the minimum of several samples decides (the RFC's
+//! current delay filter), unless a single delay is extreme.
 
 use std::time::Duration;
 
 use crate::limits;
 use crate::types::Instant;
 
-/// Answers in a row that have waited for too long make the window smaller.
+/// The number of consecutive late responses that shrinks the window.
 const LATE_ANSWERS: u32 = 16;
 
-/// One that has waited for so many times what is too long does so by itself: heartbeats that wait as
-/// long come late enough for an election.
+/// A single delay of this many times the target shrinks the window at once, because heartbeats that
+/// late could trigger an election.
 const FAR_TOO_LONG: u32 = 4;
 
 /// The window of one transfer.
 #[derive(Debug)]
 pub struct Flow {
-    /// Bytes that may be under way.
+    /// The bytes that may be in flight.
     window: u64,
-    /// The quickest answer so far.
+    /// The shortest round trip so far.
     quickest: Option<Duration>,
-    /// The piece whose answer is awaited: where it ends, and when it was sent. One at a time.
+    /// The end offset and send time of the one chunk that is being timed.
     timed: Option<(u64, Instant)>,
-    /// How many answers in a row have waited for too long, and the least that one of them has.
+    /// The number of consecutive late responses, and their smallest queueing delay.
     late: u32,
     least_late: Duration,
 }
 
 impl Flow {
-    /// Of a path of which nothing is known: one small piece.
+    /// The state for an unknown link: a window of one small chunk.
     pub fn new() -> Flow {
         Flow {
             window: limits::SNAPSHOT_WINDOW_BYTES_MIN,
@@ -46,19 +45,19 @@ impl Flow {
         }
     }
 
-    /// Bytes that may be under way.
+    /// The bytes that may be in flight.
     pub fn window(&self) -> u64 {
         self.window
     }
 
-    /// Bytes of the next piece: at least two fill a window, so that the link isn't idle between them.
-    pub fn piece(&self) -> u64 {
+    /// The size of the next chunk. A window holds at least two, so that the link is never idle.
+    pub fn chunk_bytes(&self) -> u64 {
         let half = self.window / 2;
         half.clamp(limits::SNAPSHOT_WINDOW_BYTES_MIN, limits::SNAPSHOT_CHUNK_BYTES as u64)
     }
 
-    /// A piece that ends at `through` is on its way. Of those that leave at once the last is timed,
-    /// which waits behind the others.
+    /// Records that a chunk ending at `through` was sent. Of chunks sent together the last is
+    /// timed, because it queues after the others.
     pub fn sent(&mut self, now: Instant, through: u64) {
         match &mut self.timed {
             Some((end, sent_at)) if *sent_at == now => *end = through,
@@ -67,9 +66,9 @@ impl Flow {
         }
     }
 
-    /// The follower has written everything before `through`. Nothing is to wait for longer than
-    /// `most`.
-    pub fn acknowledged(&mut self, now: Instant, through: u64, most: Duration) {
+    /// Adjusts the window after the follower has written everything before `through`. `target` is
+    /// the longest acceptable queueing delay.
+    pub fn acknowledged(&mut self, now: Instant, through: u64, target: Duration) {
         let Some((_, sent_at)) = self.timed.take_if(|(end, _)| *end <= through) else {
             return;
         };
@@ -77,29 +76,29 @@ impl Flow {
         let quickest = self.quickest.map_or(took, |quickest| quickest.min(took));
         self.quickest = Some(quickest);
         let waited = took - quickest;
-        if waited <= most {
-            // Twice as much would wait for twice as long.
-            let factor = if waited <= most / 2 { 2 } else { 1 };
+        if waited <= target {
+            // Doubling the window doubles the delay.
+            let factor = if waited <= target / 2 { 2 } else { 1 };
             return self.resize(self.window * factor);
         }
         self.late += 1;
         self.least_late = self.least_late.min(waited);
-        let telling = if waited > FAR_TOO_LONG * most {
+        let delay = if waited > FAR_TOO_LONG * target {
             waited
         } else if self.late == LATE_ANSWERS {
             self.least_late
         } else {
             return;
         };
-        let fitting = u128::from(self.window) * most.as_nanos() / telling.as_nanos();
+        let fitting = u128::from(self.window) * target.as_nanos() / delay.as_nanos();
         self.resize((fitting as u64).min(self.window / 2));
     }
 
-    /// What answers have waited says nothing of another window.
+    /// Sets the window and discards the samples, which describe the old one.
     fn resize(&mut self, window: u64) {
         (self.late, self.least_late) = (0, Duration::MAX);
-        let (least, most) = (limits::SNAPSHOT_WINDOW_BYTES_MIN, limits::SNAPSHOT_WINDOW_BYTES);
-        self.window = window.clamp(least, most);
+        let (min, max) = (limits::SNAPSHOT_WINDOW_BYTES_MIN, limits::SNAPSHOT_WINDOW_BYTES);
+        self.window = window.clamp(min, max);
     }
 }
 
@@ -110,16 +109,16 @@ mod tests {
 
     use super::*;
 
-    const MOST: Duration = Duration::from_millis(25);
+    const TARGET: Duration = Duration::from_millis(25);
     const LEAST: u64 = limits::SNAPSHOT_WINDOW_BYTES_MIN;
 
-    /// Sends for so long over a link with this delay and rate. Returns the bytes that arrived, and
-    /// the longest that any of them has waited behind others, but for the first second.
+    /// Simulates a link with this delay and rate for `duration`. Returns the bytes delivered and
+    /// the longest queueing delay after the first second.
     fn send(flow: &mut Flow, duration: Duration, delay_ms: u64, rate: u64) -> (u64, Duration) {
         send_by(flow, duration, || delay_ms, rate)
     }
 
-    /// The same with another delay for each piece and each answer; none overtakes another.
+    /// Like `send`, with a separate delay for each chunk and response. Order is preserved.
     fn send_by(
         flow: &mut Flow,
         duration: Duration,
@@ -134,9 +133,9 @@ mod tests {
         let mut longest = Duration::ZERO;
         while now.since(start) < duration {
             while sent - acknowledged < flow.window() {
-                sent += flow.piece();
+                sent += flow.chunk_bytes();
                 flow.sent(now, sent);
-                let takes = Duration::from_nanos(flow.piece() * 1_000_000_000 / rate);
+                let takes = Duration::from_nanos(flow.chunk_bytes() * 1_000_000_000 / rate);
                 free_at = free_at.max(now).after(takes);
                 if now.since(start) > Duration::from_secs(1) {
                     longest = longest.max(free_at.since(now));
@@ -145,10 +144,10 @@ mod tests {
                     last_at.max(free_at.after(Duration::from_millis(delay_ms() + delay_ms())));
                 answers.push_back((last_at, sent));
             }
-            let (at, through) = answers.pop_front().expect("something is under way");
+            let (at, through) = answers.pop_front().expect("a chunk is in flight");
             now = at;
             acknowledged = through;
-            flow.acknowledged(now, through, MOST);
+            flow.acknowledged(now, through, TARGET);
         }
         (acknowledged, longest)
     }
@@ -160,25 +159,25 @@ mod tests {
             let second = Duration::from_secs(5);
             let (bytes, _) = send(&mut flow, second, delay_ms, 1_000_000_000);
             assert_eq!(flow.window(), limits::SNAPSHOT_WINDOW_BYTES, "{delay_ms} ms");
-            assert_eq!(flow.piece(), limits::SNAPSHOT_CHUNK_BYTES as u64);
+            assert_eq!(flow.chunk_bytes(), limits::SNAPSHOT_CHUNK_BYTES as u64);
             assert!(bytes > 20 * limits::SNAPSHOT_WINDOW_BYTES, "{delay_ms} ms: {bytes}");
         }
     }
 
     #[test]
-    fn a_slow_link_is_used_and_nothing_waits_for_long_behind_it() {
+    fn a_slow_link_is_saturated_with_little_queueing() {
         for rate in [20, 50, 100, 400, 4000] {
             let mut flow = Flow::new();
             let duration = Duration::from_secs(20);
             let (bytes, longest) = send(&mut flow, duration, 0, rate * 1024);
-            let piece = Duration::from_nanos(LEAST * 1_000_000_000 / (rate * 1024));
-            assert!(longest <= 2 * (MOST + piece), "{rate} KiB/s: {longest:?}");
+            let chunk_time = Duration::from_nanos(LEAST * 1_000_000_000 / (rate * 1024));
+            assert!(longest <= 2 * (TARGET + chunk_time), "{rate} KiB/s: {longest:?}");
             assert!(bytes >= 20 * rate * 1024 * 9 / 10, "{rate} KiB/s: {bytes}");
         }
     }
 
     #[test]
-    fn a_jittery_link_is_no_slow_one() {
+    fn a_jittery_link_is_not_treated_as_slow() {
         for most_ms in [5, 25, 40] {
             let mut random = Xoshiro256PlusPlus::seed_from_u64(most_ms);
             let mut flow = Flow::new();
@@ -189,14 +188,14 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_gets_slow_gets_less() {
+    fn window_shrinks_when_the_link_slows_down() {
         let mut flow = Flow::new();
         send(&mut flow, Duration::from_secs(1), 1, 1_000_000_000);
         assert_eq!(flow.window(), limits::SNAPSHOT_WINDOW_BYTES);
-        // One answer of the first window is enough.
+        // One response to the first window is enough.
         send(&mut flow, Duration::from_secs(25), 1, 50 * 1024);
         let (_, longest) = send(&mut flow, Duration::from_secs(10), 1, 50 * 1024);
         assert!(flow.window() <= 4 * LEAST, "{}", flow.window());
-        assert!(longest <= 2 * MOST + Duration::from_millis(20), "{longest:?}");
+        assert!(longest <= 2 * TARGET + Duration::from_millis(20), "{longest:?}");
     }
 }

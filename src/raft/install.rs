@@ -1,9 +1,9 @@
 //! InstallSnapshot (§5.1; figure 13 of the Raft paper), the leader's side.
 //!
-//! A follower whose next entry was discarded is sent the newest snapshot, piece by piece, straight
-//! from its file: this asks for a piece ([`Action::ReadSnapshot`]), the driver reads it, and
-//! [`Raft::snapshot_read`] sends it. Heartbeats go on meanwhile. Called by `replication.rs` and
-//! `node/`; which piece is next is [`super::sending`]'s.
+//! A follower whose next entry was compacted receives the newest snapshot in chunks, straight from
+//! its file. This module requests a chunk ([`Action::ReadSnapshot`]), the driver reads it, and
+//! [`Raft::snapshot_read`] sends it. Heartbeats continue meanwhile. [`super::sending`] chooses the
+//! next chunk.
 //!
 //! [`Action::ReadSnapshot`]: super::Action::ReadSnapshot
 
@@ -13,9 +13,9 @@ use super::server::{Raft, Role};
 use crate::proto::message::{InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message};
 use crate::types::{Instant, ServerId, SnapshotId};
 
-/// A piece of a snapshot's file that is to be read for a follower.
+/// A chunk of a snapshot file to read for a follower.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct PieceWanted {
+pub(super) struct ChunkRead {
     pub to: ServerId,
     pub snapshot: SnapshotId,
     pub offset: u64,
@@ -23,14 +23,14 @@ pub(super) struct PieceWanted {
 }
 
 impl Raft {
-    /// Whether `to` needs a snapshot before it can take entries; begins to send it one.
+    /// Whether `to` needs a snapshot before it can accept entries. If so, starts sending one.
     pub(super) fn needs_snapshot(&mut self, now: Instant, to: ServerId) -> bool {
         let first_index = self.log.first_index();
         let newest = self.snapshots.newest;
         let Role::Leader(leading) = &mut self.role else {
             return false;
         };
-        let progress = leading.followers.get_mut(&to).expect("the caller walks the followers");
+        let progress = leading.followers.get_mut(&to).expect("the caller iterates over followers");
         if progress.sending().is_some() {
             return true;
         }
@@ -38,36 +38,36 @@ impl Raft {
             return false;
         }
         match newest {
-            // What follows on it must still be there.
+            // The entries after the snapshot must still be in the log.
             Some((snapshot, bytes)) if snapshot.index.next() >= first_index => {
                 if progress.takes_snapshot(now) {
                     progress.send_snapshot(now, snapshot, bytes);
                 }
             }
-            _ => self.snapshots.is_outrun(),
+            _ => self.snapshots.mark_outdated(),
         }
         true
     }
 
-    /// Asks for the pieces that may be sent to `to` now.
-    pub(super) fn want_pieces(&mut self, now: Instant, to: ServerId) {
+    /// Requests reads of the chunks that may be sent to `to` now.
+    pub(super) fn request_chunks(&mut self, now: Instant, to: ServerId) {
         let Role::Leader(leading) = &mut self.role else {
             return;
         };
-        let progress = leading.followers.get_mut(&to).expect("the caller walks the followers");
+        let progress = leading.followers.get_mut(&to).expect("the caller iterates over followers");
         let Some(sending) = progress.sending() else {
             return;
         };
         let snapshot = sending.snapshot();
-        while let Some((offset, length)) = sending.next_piece(now) {
-            self.pieces_wanted.push(PieceWanted { to, snapshot, offset, length });
+        while let Some((offset, length)) = sending.next_chunk(now) {
+            self.chunk_reads.push(ChunkRead { to, snapshot, offset, length });
         }
     }
 
-    /// A heartbeat is due: who was silent for an election timeout is asked what it has. Who has taken
-    /// nothing for long begins with the newest snapshot, if that is another one.
-    pub(super) fn look_after_installs(&mut self, now: Instant) {
-        let patience = self.config.election_timeout.1;
+    /// Runs with each heartbeat. Queries followers that have been silent for an election timeout,
+    /// and restarts a stalled transfer if there is a newer snapshot.
+    pub(super) fn check_install_timeouts(&mut self, now: Instant) {
+        let timeout = self.config.election_timeout.1;
         let newest = self.snapshots.newest.map(|(newest, _)| newest);
         let Role::Leader(leading) = &mut self.role else {
             return;
@@ -78,13 +78,13 @@ impl Raft {
             {
                 progress.restart_without_snapshot();
             } else {
-                sending.look_after(now, patience);
+                sending.check_timeout(now, timeout);
             }
         }
     }
 
-    /// The piece that was asked for; `None` where the file is gone or shorter than it was, and
-    /// another snapshot has to be sent.
+    /// Sends a chunk that the driver has read. `bytes` is `None` if the file is missing or
+    /// truncated, in which case another snapshot must be sent.
     pub fn snapshot_read(
         &mut self,
         now: Instant,
@@ -107,18 +107,18 @@ impl Raft {
         let total = sending.total();
         let Some(bytes) = bytes.filter(|bytes| offset + bytes.len() as u64 <= total) else {
             progress.restart_without_snapshot();
-            self.snapshots.is_lost(snapshot);
+            self.snapshots.mark_lost(snapshot);
             return;
         };
         if !self.links.contains_key(&to) {
             return;
         }
-        let cluster_time = self.clock.estimate(now).expect("a leader knows the time");
+        let cluster_time = self.clock.estimate(now).expect("a leader has a clock estimate");
         let request = InstallSnapshot { term, snapshot, offset, total, cluster_time, bytes };
         self.outbox.push((to, Message::InstallSnapshot(request)));
     }
 
-    /// InstallSnapshot, the answer.
+    /// Handles the response to an InstallSnapshot.
     pub(super) fn receive_install_response(
         &mut self,
         now: Instant,
@@ -128,7 +128,7 @@ impl Raft {
         if !self.answers_this_term(now, response.term) {
             return;
         }
-        let Some((progress, _)) = self.role.hear(now, from) else {
+        let Some((progress, _)) = self.role.record_response(now, from) else {
             return;
         };
         let heartbeat = self.config.heartbeat;
@@ -142,9 +142,9 @@ impl Raft {
                 sending.answered(now, response.asked, offset, heartbeat);
             }
             InstallOutcome::Refused => {
-                // What is on our disk is damaged, or was on the way: another snapshot will do.
+                // The snapshot is corrupt on our disk or was corrupted in transit; take another.
                 progress.refused_snapshot(now);
-                self.snapshots.is_doubted(snapshot);
+                self.snapshots.mark_corrupt(snapshot);
             }
         }
     }

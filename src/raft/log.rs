@@ -1,8 +1,7 @@
-//! The replicated log in memory (§3.5), which begins behind what a snapshot replaced (§5).
+//! The in-memory replicated log (§3.5), with compaction (§5).
 //!
-//! Called by the rest of `raft/`; never touches the disk: what is durable is
-//! [`super::durability`]'s business. Entries begin behind the *base*, the last entry that was
-//! discarded: index 0 and term 0 as long as none was.
+//! Entries start after the *base*, the last compacted entry (index 0 and term 0 if there is none).
+//! This module never touches the disk; [`super::durability`] tracks what is durable.
 
 use std::collections::VecDeque;
 
@@ -11,12 +10,12 @@ use crate::proto::entry::Entry;
 use crate::proto::stored_log::StoredLog;
 use crate::types::{ClusterTime, LogIndex, SnapshotId, Term};
 
-/// The last entry that is no longer there: a snapshot includes it.
+/// The last compacted entry, which a snapshot includes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Base {
     /// Its index and term.
     pub last: SnapshotId,
-    /// The cluster clock when it was appended, or a later time that the snapshot knows.
+    /// Its cluster time, or a later time from the snapshot.
     pub time: ClusterTime,
 }
 
@@ -30,14 +29,14 @@ pub struct Log {
     fetched: Vec<Vec<Entry>>,
     /// The entries after `stored`.
     entries: VecDeque<Entry>,
-    /// What they take in memory.
+    /// Their size in memory.
     bytes: usize,
-    /// What the largest one took that was ever there.
+    /// The size of the largest entry ever appended.
     largest: usize,
 }
 
 impl Log {
-    /// A log that holds `entries`, which begin behind `base` and have no gaps.
+    /// A log of `entries`, which must start right after `base` and have no gaps.
     pub fn new(base: Base, entries: Vec<Entry>) -> Log {
         Log::with_stored(base, StoredLog::default(), entries)
     }
@@ -50,22 +49,22 @@ impl Log {
         log
     }
 
-    /// What the log begins behind.
+    /// The last compacted entry.
     pub fn base(&self) -> Base {
         self.base
     }
 
-    /// What the entries that are there take in memory, in bytes; an estimate.
+    /// The estimated memory use of the entries, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// What the largest entry took that was ever there, in bytes.
+    /// The size of the largest entry ever appended, in bytes.
     pub fn largest_bytes(&self) -> usize {
         self.largest
     }
 
-    /// The index of the first entry that is there, or would be.
+    /// The first index after the base.
     pub fn first_index(&self) -> LogIndex {
         self.base.last.index.next()
     }
@@ -85,12 +84,12 @@ impl Log {
         self.entries.back().map_or_else(|| self.memory_base().time, |entry| entry.time)
     }
 
-    /// The last entry, if it is there.
+    /// The last entry, if it is in memory.
     pub fn last(&self) -> Option<&Entry> {
         self.entries.back()
     }
 
-    /// The entry at `index`, if it is there.
+    /// The entry at `index`, if it is in memory.
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
         let Some(position) = index.0.checked_sub(self.memory_base().last.index.next().0) else {
             return self.fetched_from(index).first();
@@ -107,25 +106,25 @@ impl Log {
         self.entry(index).map(|entry| entry.term).or_else(|| self.stored.term_at(index))
     }
 
-    /// Whether the log has the entry that ends this snapshot: then what it has up to there is what
-    /// the snapshot includes (§3.5, log matching).
+    /// Whether the log contains the snapshot's last entry. If so, the log matches the snapshot up
+    /// to that entry (§3.5, log matching).
     pub fn includes(&self, snapshot: SnapshotId) -> bool {
         self.term_at(snapshot.index) == Some(snapshot.term)
     }
 
-    /// Appends the entry that follows on the last one.
+    /// Appends an entry, which must have the next index.
     pub fn append(&mut self, entry: Entry) {
         assert_eq!(entry.index, self.last_index().next(), "the log has no gaps");
-        assert!(entry.term >= self.last_term(), "terms never fall along the log");
+        assert!(entry.term >= self.last_term(), "terms never decrease along the log");
         let bytes = entry_bytes(&entry);
         self.bytes += bytes;
         self.largest = self.largest.max(bytes);
         self.entries.push_back(entry);
     }
 
-    /// Removes the entry at `from` and all behind it.
+    /// Removes the entries from `from` onwards.
     pub fn truncate_from(&mut self, from: LogIndex) {
-        assert!(from >= self.first_index(), "what a snapshot includes was committed, and stays");
+        assert!(from >= self.first_index(), "compacted entries are never truncated");
         let kept = from.prev().0.saturating_sub(self.memory_base().last.index.0);
         self.stored.truncate_from(from);
         self.fetched.clear();
@@ -133,13 +132,13 @@ impl Log {
         self.bytes -= removed.map(|entry| entry_bytes(&entry)).sum::<usize>();
     }
 
-    /// Discards the entries up to `through`, which a snapshot includes. Nothing happens where they
-    /// are gone already.
+    /// Discards the entries up to `through`, which a snapshot includes, unless they are already
+    /// gone.
     pub fn compact(&mut self, through: LogIndex) {
         if through <= self.base.last.index {
             return;
         }
-        let term = self.term_at(through).expect("a snapshot replaces entries that were there");
+        let term = self.term_at(through).expect("a snapshot covers entries of this log");
         self.evict(through);
         self.stored.discard_through(through);
         self.base = Base { last: SnapshotId { index: through, term }, time: self.stored.time() };
@@ -190,13 +189,13 @@ impl Log {
         found.filter(|_| index >= self.first_index()).unwrap_or_default()
     }
 
-    /// Discards everything: the log begins anew behind a snapshot.
+    /// Discards all entries and restarts the log after a snapshot.
     pub fn reset(&mut self, base: Base) {
         *self = Log { base, ..Log::default() };
     }
 
-    /// The lowest index such that the entries up to it take at least `bytes` of memory, or are
-    /// `max_entries`; the base where that is 0.
+    /// The lowest index such that the entries up to it use at least `bytes` of memory or number
+    /// `max_entries`. Returns the base if either is 0.
     pub fn index_past(&self, bytes: usize, max_entries: u64) -> LogIndex {
         let base = self.memory_base().last.index;
         let (mut index, mut passed) = (base, 0);
@@ -213,7 +212,7 @@ impl Log {
     /// Copies of the entries from `from` on: at least one if there is one, then as many as fit in
     /// `max_bytes` of payload and `max_entries`. The payloads are shared, not copied.
     pub fn slice(&self, from: LogIndex, max_bytes: usize, max_entries: usize) -> Vec<Entry> {
-        assert!(from >= self.first_index(), "only what is there is sent");
+        assert!(from >= self.first_index(), "compacted entries cannot be sent");
         let start = from
             .prev()
             .0
@@ -235,10 +234,10 @@ impl Log {
         slice
     }
 
-    /// The last index, at most `index`, whose term is at most `term`: where a log that has `term`
-    /// at `index` may still agree with this one. Used on both sides of a rejected AppendEntries, so
-    /// that one round trip skips a whole run of terms (§3.5, the conflict hint). Below the base
-    /// where nothing that is left may agree.
+    /// The last index up to `index` whose term is at most `term`. A log that has `term` at `index`
+    /// can match this one no further. Both sides of a rejected AppendEntries use this, so that one
+    /// round trip skips whole terms (§3.5, the conflict hint). The result is below the base if no
+    /// remaining entry can match.
     pub fn last_possible_match(&self, index: LogIndex, term: Term) -> LogIndex {
         let mut candidate = index.min(self.last_index());
         while self.term_at(candidate).is_some_and(|own| own > term) {
@@ -254,7 +253,7 @@ impl Log {
     }
 }
 
-/// What an entry counts, in memory and on disk.
+/// An entry's accounted size, in memory and on disk.
 pub(super) fn entry_bytes(entry: &Entry) -> usize {
     limits::LOG_ENTRY_BYTES + entry.payload.len()
 }
@@ -273,10 +272,10 @@ mod tests {
     use bytes::Bytes;
 
     fn log(terms: &[u64]) -> Log {
-        log_behind(Base::default(), terms)
+        log_after(Base::default(), terms)
     }
 
-    fn log_behind(base: Base, terms: &[u64]) -> Log {
+    fn log_after(base: Base, terms: &[u64]) -> Log {
         let entry = |(position, term): (usize, &u64)| Entry {
             index: base.last.index.plus(position as u64 + 1),
             term: Term(*term),
@@ -321,7 +320,7 @@ mod tests {
 
     #[test]
     fn term_at_is_known_for_the_base_and_not_below() {
-        let log = log_behind(base(5, 2), &[2, 3]);
+        let log = log_after(base(5, 2), &[2, 3]);
         assert_eq!(log.first_index(), LogIndex(6));
         assert_eq!(log.last_index(), LogIndex(7));
         let terms = [4, 5, 6, 7, 8].map(|index| log.term_at(LogIndex(index)));
@@ -330,13 +329,13 @@ mod tests {
     }
 
     #[test]
-    fn compact_leaves_what_stands_behind() {
+    fn compact_keeps_later_entries() {
         let mut log = log(&[1, 1, 2, 3]);
         log.compact(LogIndex(3));
         assert_eq!(log.base(), base(3, 2));
         assert_eq!((log.last_index(), log.last_term()), (LogIndex(4), Term(3)));
         log.compact(LogIndex(2));
-        assert_eq!(log.base(), base(3, 2), "it doesn't come back");
+        assert_eq!(log.base(), base(3, 2), "the base never moves back");
         log.compact(LogIndex(4));
         assert_eq!((log.base(), log.last()), (base(4, 3), None));
         assert_eq!((log.last_index(), log.last_term()), (LogIndex(4), Term(3)));
@@ -345,7 +344,7 @@ mod tests {
 
     #[test]
     fn index_past_counts_from_the_base() {
-        let log = log_behind(base(10, 1), &[1; 10]);
+        let log = log_after(base(10, 1), &[1; 10]);
         let each = limits::LOG_ENTRY_BYTES + 10;
         let past = [0, 1, each + 1, 100 * each].map(|bytes| log.index_past(bytes, 100).0);
         assert_eq!(past, [10, 11, 12, 20]);
@@ -354,8 +353,8 @@ mod tests {
 
     #[test]
     fn index_past_counts_entries_without_a_payload() {
-        // A log of empty entries, as a leader writes for keys that expire, takes memory all the
-        // same: what a MiB holds must not be a million of them.
+        // Empty entries, which a leader appends to expire keys, still use memory: a MiB must not
+        // hold a million of them.
         let mut log = Log::default();
         for index in 1..=100_000 {
             let (index, term, payload) = (LogIndex(index), Term(1), Bytes::new());
@@ -372,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_those_of_the_entries_that_are_there() {
+    fn bytes_counts_only_remaining_entries() {
         let each = limits::LOG_ENTRY_BYTES + 10;
         let mut log = log(&[1, 1, 2, 3, 3]);
         assert_eq!(log.bytes(), 5 * each);
@@ -385,7 +384,7 @@ mod tests {
 
     #[test]
     fn last_possible_match_may_be_below_the_base() {
-        let log = log_behind(base(5, 4), &[4, 6]);
+        let log = log_after(base(5, 4), &[4, 6]);
         assert_eq!(log.last_possible_match(LogIndex(7), Term(5)), LogIndex(6));
         assert_eq!(log.last_possible_match(LogIndex(7), Term(3)), LogIndex(4));
         assert_eq!(log.last_possible_match(LogIndex(2), Term(9)), LogIndex(2));

@@ -1,8 +1,8 @@
-//! Who is a member, and what counts as a majority (§4.1, §4.3).
+//! Cluster membership and quorums (§4.1, §4.3).
 //!
-//! A membership is an entry of the log, and the newest one in the log is in force, committed or
-//! not. Called by the rest of `raft/` and by `node/`. While a change of voters is under way the
-//! membership is *joint*: a majority of the old and one of the new voters are needed.
+//! A membership is a log entry, and the latest one in the log is in effect whether or not it is
+//! committed. While the voters change, the membership is *joint*: a quorum needs a majority of the
+//! old voters and a majority of the new ones.
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
@@ -14,32 +14,32 @@ use crate::types::{Incarnation, LogIndex, ServerId};
 /// One member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Its id.
+    /// The member's ID.
     pub id: ServerId,
-    /// The data directory that was admitted under this id; 0 where the member has yet to say its
-    /// first hello. Nothing is replicated to it before that, and a voter's is never 0.
+    /// The ID of the admitted data directory; 0 until the member's first handshake. Nothing is
+    /// replicated to it before then. A voter's incarnation is never 0.
     pub incarnation: Incarnation,
-    /// The log index of the entry that admitted that directory; 0 with the incarnation.
+    /// The index of the entry that admitted the incarnation; 0 while the incarnation is 0.
     pub admitted: LogIndex,
     /// Whether it votes (in the new set, while joint).
     pub voter: bool,
     /// Whether it votes in the old set, while joint.
     pub outgoing_voter: bool,
-    /// Whether it is to vote as soon as it has caught up (§4.2.1).
+    /// Whether to promote it once it has caught up (§4.2.1).
     pub promote: bool,
-    /// Whose place it takes when it is promoted.
+    /// The member to remove when this one is promoted.
     pub replaces: Option<ServerId>,
-    /// Where peers reach it.
+    /// Its peer address.
     pub peer: String,
-    /// Where clients reach it.
+    /// Its client address.
     pub client: String,
-    /// Where it serves HTTP; empty where it doesn't.
+    /// Its HTTP address, or empty.
     pub http: String,
 }
 
 impl Member {
-    /// Whether its data directory is known: it has said hello since it was added.
-    pub fn is_met(&self) -> bool {
+    /// Whether its incarnation has been recorded, which follows its first handshake.
+    pub fn has_incarnation(&self) -> bool {
         self.incarnation != Incarnation::ZERO
     }
 
@@ -50,7 +50,7 @@ impl Member {
 
     /// Whether it is a learner that only has to catch up to become a voter.
     pub fn is_awaiting_promotion(&self) -> bool {
-        self.promote && !self.voter && self.is_met()
+        self.promote && !self.voter && self.has_incarnation()
     }
 }
 
@@ -65,7 +65,7 @@ const VERSION: u8 = 1;
 const VOTER: u8 = 1;
 const OUTGOING_VOTER: u8 = 2;
 const PROMOTE: u8 = 4;
-/// The id of the server that it replaces follows on the other numbers.
+/// The ID of the replaced member follows the other numbers.
 const REPLACES: u8 = 8;
 const FLAGS: u8 = VOTER | OUTGOING_VOTER | PROMOTE | REPLACES;
 
@@ -76,17 +76,17 @@ impl Membership {
         Membership { members, joint: false }
     }
 
-    /// Nobody: the membership before the cluster was founded.
-    pub const fn nobody() -> Membership {
+    /// The empty membership, in effect before the cluster bootstraps.
+    pub const fn empty() -> Membership {
         Membership { members: Vec::new(), joint: false }
     }
 
-    /// Whether there is nobody: the cluster has not been founded yet.
+    /// Whether there are no members, as before the cluster bootstraps.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// Everyone, ordered by id.
+    /// All members, ordered by ID.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
@@ -96,27 +96,26 @@ impl Membership {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// The same, to be changed. Whoever changes an id has to keep the order.
+    /// Mutable access to the members. The caller must keep them ordered by ID.
     pub(super) fn members_mut(&mut self) -> &mut Vec<Member> {
         &mut self.members
     }
 
-    /// Whether a change of voters is under way.
+    /// Whether a change of voters is in progress.
     pub fn is_joint(&self) -> bool {
         self.joint
     }
 
-    /// Who votes once no change is under way.
+    /// The voters; in a joint membership, the new ones.
     pub fn voters(&self) -> impl Iterator<Item = ServerId> {
         self.members.iter().filter(|member| member.voter).map(|member| member.id)
     }
 
-    /// The way from this membership to `target`, neither of them joint (§4.3): while it is in
-    /// force, a majority of the old voters and one of the new ones are needed. A voter that
-    /// `target` demotes keeps its data directory until [`leave_joint`](Membership::leave_joint),
-    /// because until then it is that directory's vote that counts.
+    /// The joint membership between this one and `target`, neither of which may be joint (§4.3). A
+    /// voter that `target` demotes keeps its incarnation until
+    /// [`leave_joint`](Membership::leave_joint), because until then that incarnation's vote counts.
     pub(super) fn joint_with(&self, target: &Membership) -> Membership {
-        assert!(!self.joint && !target.joint, "one-change: the way begins and ends in one set");
+        assert!(!self.joint && !target.joint, "one-change: neither membership is joint");
         let mut joint = target.clone();
         joint.joint = true;
         for old in self.members.iter().filter(|old| old.voter) {
@@ -136,10 +135,10 @@ impl Membership {
         joint
     }
 
-    /// Where a joint membership leads to. Who voted and doesn't any more has left, unless it is to
-    /// be promoted again: then it lost its disk, and is awaited on a new one.
+    /// The membership that follows this joint one. Outgoing voters are removed, unless they await
+    /// promotion: those have lost their disk, and will return with a new incarnation.
     pub(super) fn leave_joint(&self) -> Membership {
-        assert!(self.joint, "only a joint membership is left");
+        assert!(self.joint, "the membership must be joint");
         let stays = |member: &&Member| member.voter || !member.outgoing_voter || member.promote;
         let settled = |member: &Member| {
             let lost_disk = member.outgoing_voter && !member.voter;
@@ -158,16 +157,16 @@ impl Membership {
         self.member(id).is_some_and(|member| member.voter || member.outgoing_voter)
     }
 
-    /// Whether those for whom `holds` is true are enough to decide.
+    /// Whether the voters for which `holds` is true form a quorum.
     pub fn is_quorum(&self, holds: impl Fn(ServerId) -> bool) -> bool {
         self.quorum_value(|id| u8::from(holds(id))) == Some(1)
     }
 
-    /// The highest value that a majority has reached or passed, by each voter's `value`. `None`
-    /// where nobody votes.
+    /// The highest value that a quorum of voters has reached. `None` if there are no voters.
     pub fn quorum_value<T: Ord + Copy>(&self, value: impl Fn(ServerId) -> T) -> Option<T> {
-        let votes =
-            |m: &&Member| m.voter || (is_on(Mutation::LearnerCounts) && m.is_met() && !self.joint);
+        let votes = |m: &&Member| {
+            m.voter || (is_on(Mutation::LearnerCounts) && m.has_incarnation() && !self.joint)
+        };
         let new = majority_value(self.members.iter().filter(votes), &value)?;
         if !self.joint || is_on(Mutation::JointCountsNewHalf) {
             return Some(new);
@@ -200,7 +199,7 @@ impl Membership {
         Bytes::from(out)
     }
 
-    /// The membership of a payload, or `None` where it isn't one.
+    /// Decodes the payload of a membership entry; `None` if it is invalid.
     pub fn decode(payload: &[u8]) -> Option<Membership> {
         let [version, joint, count, rest @ ..] = payload else {
             return None;
@@ -254,13 +253,13 @@ fn majority_value<'a, T: Ord + Copy>(
 ) -> Option<T> {
     let mut values: Vec<T> = voters.map(|member| value(member.id)).collect();
     values.sort_unstable();
-    // Of 2f+1 or 2f+2 sorted values, f+1 or f+2 are at least the one at this place.
+    // Of 2f+1 or 2f+2 sorted values, f+1 or f+2 are at least the one at this position.
     let last = values.len().checked_sub(1)?;
-    let place = match is_on(Mutation::MajorityTooSmall) {
+    let position = match is_on(Mutation::MajorityTooSmall) {
         true => last.min(last / 2 + 1),
         false => last / 2,
     };
-    Some(values[place])
+    Some(values[position])
 }
 
 #[cfg(test)]
@@ -331,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn leave_joint_ends_where_joint_with_led_to() {
+    fn leave_joint_yields_the_target_of_joint_with() {
         let old = Membership::new(vec![
             member(1, true, false),
             member(2, true, false),
@@ -350,7 +349,7 @@ mod tests {
         assert_eq!(joint.voters().collect::<Vec<_>>(), [ServerId(1), ServerId(4)]);
         let demoted = joint.member(ServerId(3)).expect("it is still needed");
         assert_eq!((demoted.incarnation, demoted.outgoing_voter), (Incarnation(33), true));
-        assert!(!joint.is_quorum(|id| id.0 == 1 || id.0 == 4), "of the old ones only server 1");
+        assert!(!joint.is_quorum(|id| id.0 == 1 || id.0 == 4), "node 1 is the only old voter");
         assert_eq!(joint.leave_joint(), target);
     }
 }

@@ -1,21 +1,27 @@
-//! Consensus: the Raft of Ongaro's dissertation, with pre-vote and check-quorum. PURE.
+//! Raft consensus as in Ongaro's dissertation, with pre-vote and check-quorum. This module does no
+//! I/O and reads no clock. Section numbers (§) refer to the dissertation.
 //!
-//! Read in this order: [`membership`] (what is a majority), [`log`] (the entries), [`durability`]
-//! (which of them are on disk), [`server`](Raft) (the state, and becoming), `election`,
-//! `replication` (the leader's side), `append` (the follower's), [`progress`] (one follower as the
-//! leader sees it), `snapshot` (what they replace, and the follower's side of installing one),
-//! `install` with [`sending`] and `flow` (the leader's side), `read` (linearizable reads),
-//! `transfer` (handing over), `room` (full disks), [`change`] and `catch_up` (members come and go),
-//! [`clock`].
+//! Suggested reading order:
 //!
-//! Nothing is sent while an input is handled: inputs change the state, and [`Raft::flush`] at the
-//! end of a turn derives from it one write and what each peer has to be told. So a turn with a
-//! hundred inputs costs one write and one message a peer.
+//! 1. [`membership`] (quorums), [`log`] (entries) and [`durability`] (which entries are on disk).
+//! 2. [`server`](Raft) (the state and role changes) and `election`.
+//! 3. `replication` (the leader's side), `append` (the follower's side) and [`progress`] (the
+//!    leader's view of one follower).
+//! 4. `snapshot` (compaction, and receiving a snapshot), then `install`, [`sending`] and `flow`
+//!    (sending one).
+//! 5. `read` (linearizable reads), `transfer` (leadership transfer), `disk_space` (full disks),
+//!    [`change`] and `catch_up` (membership changes), and [`clock`] (the cluster clock).
+//!
+//! Handling an input only changes state. At the end of each turn (one event loop iteration),
+//! [`Raft::flush`] derives one disk write and each peer's messages from that state. A turn with a
+//! hundred inputs therefore costs one write and one message per peer.
 
 mod append;
 mod catch_up;
 pub mod change;
 pub mod clock;
+mod compat;
+mod disk_space;
 pub mod durability;
 mod election;
 mod fetch;
@@ -26,11 +32,16 @@ pub mod membership;
 pub mod progress;
 mod read;
 mod replication;
-mod room;
 pub mod sending;
 mod server;
 mod snapshot;
 mod transfer;
 
-pub use server::{Action, Founder, Raft, RoleName, Setup};
-pub use snapshot::{Piece, Snapshot};
+pub use server::{Action, InitialMember, Raft, RoleName, Setup};
+pub use snapshot::{Snapshot, SnapshotChunk};
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+pub use self::InitialMember as Founder;
+#[doc(hidden)]
+pub use self::SnapshotChunk as Piece;

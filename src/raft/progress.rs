@@ -1,8 +1,8 @@
-//! What the leader knows of one follower's log, and what is under way to it (§3.5, §10.2.1).
+//! The leader's view of one follower's log and of the messages in flight to it (§3.5, §10.2.1).
 //!
-//! A follower is *probed* with one message at a time until a first match is known, then fed through
-//! a window bounded in messages and bytes; or sent a snapshot, where its next entry was discarded.
-//! Called by `replication.rs` and `install.rs`; sends nothing itself.
+//! A follower is *probed* with one message at a time until a match is found. Entries are then
+//! pipelined through a window that is bounded in messages and bytes. If the follower's next entry
+//! was compacted, it is sent a snapshot instead.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use std::time::Duration;
 use super::sending::Sending;
 use crate::limits;
 use crate::testing::{Mark, reached};
-use crate::types::{Instant, LogIndex, ReadRound, Room, SnapshotId};
+use crate::types::{DiskSpace, Instant, LogIndex, ReadRound, SnapshotId};
 
 /// How entries are sent.
 #[derive(Debug)]
 enum Mode {
-    /// Where the logs agree isn't known: one message, then wait for its answer.
+    /// The match point is unknown: send one message and wait for its response.
     Probe {
-        /// Whether a message is under way.
+        /// Whether a probe is in flight.
         waiting: bool,
-        /// The entry before what it brings: only a match there, or behind it, is its answer.
+        /// The probe's `prevLogIndex`. Only a match at or after it answers the probe.
         after: LogIndex,
     },
-    /// Messages follow each other without waiting.
+    /// Messages are pipelined.
     Replicate,
     /// No entries are sent before this snapshot is installed (§5.1).
     Snapshot(Sending),
@@ -31,39 +31,39 @@ enum Mode {
 /// One follower, as its leader sees it.
 #[derive(Debug)]
 pub struct Progress {
-    /// `matchIndex`: the logs are known to be the same, and durable there, up to here.
+    /// `matchIndex`: the last index known to match and to be durable on the follower.
     pub match_index: LogIndex,
     /// `nextIndex`: the next entry to send.
     pub next_index: LogIndex,
-    /// What that began with: the end of the log, when nothing was known of the follower's.
+    /// The initial `next_index`: just after the leader's log when tracking started.
     first_probe: LogIndex,
-    /// When it last answered in this term, or more of an answer came.
+    /// When a response in this term, or part of one, last arrived.
     pub last_heard: Instant,
-    /// When it last answered.
+    /// When a complete response last arrived.
     last_answer: Instant,
     /// Whether it has answered this leader at all.
     pub has_answered: bool,
-    /// What its log has room for, by its last answer.
-    pub room: Room,
+    /// The follower's disk space, as of its last response.
+    pub room: DiskSpace,
     /// The newest read round it has echoed in this term.
     pub read_round: ReadRound,
-    /// The commit index that it was last told.
+    /// The commit index last sent to it.
     pub commit_told: LogIndex,
-    /// The read round that it was last told.
+    /// The read round last sent to it.
     pub round_told: ReadRound,
     mode: Mode,
     /// When its log last grew.
     moved_at: Option<Instant>,
-    /// How often in a row it has refused a snapshot, and until when it is sent none.
+    /// The number of consecutive refused snapshots, and when the next may be sent.
     refusals: u32,
     retry_at: Instant,
-    /// Messages with entries under way: the last index of each, and its bytes.
+    /// The last index and size of each message with entries that is in flight.
     in_flight: VecDeque<(LogIndex, usize)>,
     in_flight_bytes: usize,
 }
 
 impl Progress {
-    /// A follower of whose log nothing is known; the leader's ends at `last_index`.
+    /// The state for a follower whose log is unknown. The leader's log ends at `last_index`.
     pub fn new(last_index: LogIndex, now: Instant) -> Progress {
         Progress {
             match_index: LogIndex::ZERO,
@@ -72,7 +72,7 @@ impl Progress {
             last_heard: now,
             last_answer: now,
             has_answered: false,
-            room: Room::Ample,
+            room: DiskSpace::Ample,
             read_round: ReadRound::ZERO,
             commit_told: LogIndex::ZERO,
             round_told: ReadRound::ZERO,
@@ -85,21 +85,21 @@ impl Progress {
         }
     }
 
-    /// It has answered.
+    /// Records a response.
     pub fn answered(&mut self, now: Instant) {
         (self.last_heard, self.last_answer) = (now, now);
         self.has_answered = true;
     }
 
-    /// More of a message has come, and not yet all of it; that counts for so long.
-    pub fn heard_part(&mut self, now: Instant, patience: Duration) {
-        if now.since(self.last_answer) < patience {
+    /// Counts part of a message as contact, for up to `timeout` after the last complete response.
+    pub fn heard_part(&mut self, now: Instant, timeout: Duration) {
+        if now.since(self.last_answer) < timeout {
             self.last_heard = now;
         }
     }
 
-    /// Messages with entries that are under way, and their bytes.
-    pub fn under_way(&self) -> (usize, usize) {
+    /// The number of messages with entries in flight, and their bytes.
+    pub fn in_flight(&self) -> (usize, usize) {
         (self.in_flight.len(), self.in_flight_bytes)
     }
 
@@ -112,20 +112,20 @@ impl Progress {
         }
     }
 
-    /// Whether where the logs agree isn't known.
+    /// Whether the follower is being probed.
     pub fn is_probed(&self) -> bool {
         matches!(self.mode, Mode::Probe { .. })
     }
 
-    /// Whether as much is under way as may be.
+    /// Whether the window is full.
     pub fn is_full(&self) -> bool {
         self.in_flight.len() >= limits::PEER_WINDOW_MESSAGES
             || self.in_flight_bytes >= limits::PEER_WINDOW_BYTES
     }
 
-    /// Entries up to `last_index`, of `bytes`, are now under way.
+    /// Records that `bytes` of entries, ending at `last_index`, were sent.
     pub fn sent(&mut self, last_index: LogIndex, bytes: usize) {
-        assert!(last_index >= self.next_index, "entries are sent forwards");
+        assert!(last_index >= self.next_index, "entries are sent in order");
         self.next_index = last_index.next();
         self.in_flight.push_back((last_index, bytes));
         self.in_flight_bytes += bytes;
@@ -134,18 +134,17 @@ impl Progress {
         }
     }
 
-    /// A probe without entries is under way.
+    /// Records that a probe without entries was sent.
     pub fn probed(&mut self) {
         if let Mode::Probe { waiting, .. } = &mut self.mode {
             *waiting = true;
         }
     }
 
-    /// The follower's log is the same, and durable, up to `match_index`. Returns whether that is
-    /// news.
+    /// Records a durable match up to `match_index`. Returns whether the match index advanced.
     pub fn matched(&mut self, match_index: LogIndex) -> bool {
-        let is_news = match_index > self.match_index;
-        if is_news {
+        let has_advanced = match_index > self.match_index;
+        if has_advanced {
             self.moved_at = Some(self.last_heard);
         }
         self.match_index = self.match_index.max(match_index);
@@ -157,37 +156,36 @@ impl Progress {
             self.in_flight.pop_front();
             self.in_flight_bytes -= bytes;
         }
-        // The answer to a heartbeat, or to a part of a message, is no end of either.
+        // A response to a heartbeat or a partial message ends neither a probe nor a snapshot.
         let is_answer = match &self.mode {
             Mode::Probe { after, .. } => match_index >= *after,
             Mode::Replicate => true,
             Mode::Snapshot(sending) => self.match_index >= sending.snapshot().index,
         };
         if is_answer {
-            if self.is_sent().is_some() {
+            if self.snapshot_in_flight().is_some() {
                 self.refusals = 0;
             }
             self.mode = Mode::Replicate;
         }
-        is_news
+        has_advanced
     }
 
-    /// The follower rejected `rejected_index` as the entry before what it was sent; the logs may
-    /// agree up to `possible_match`. Returns whether that was news: an answer to an older request
-    /// than the last is not.
+    /// Handles a rejection of `rejected_index` as `prevLogIndex`; the logs may match up to
+    /// `possible_match`. Returns false, and does nothing, if the rejection is stale.
     pub fn conflicted(&mut self, rejected_index: LogIndex, possible_match: LogIndex) -> bool {
         let is_stale = rejected_index <= self.match_index || rejected_index >= self.next_index;
         reached(if is_stale { Mark::ConflictStale } else { Mark::ConflictHint });
-        if is_stale || self.is_sent().is_some() {
+        if is_stale || self.snapshot_in_flight().is_some() {
             return false;
         }
         self.probe_from(possible_match.next().max(self.match_index.next()));
         true
     }
 
-    /// What was under way is lost (the connection closed): begin again behind what is known. Where
-    /// that is nothing its log may well end where ours did: to begin with the first entry would be to
-    /// send a snapshot to who lacks a few.
+    /// Probes again after a closed connection lost the messages in flight. Without a known match it
+    /// returns to the first probe, because starting at index 1 would send a snapshot to a follower
+    /// that may lack only a few entries.
     pub fn restart(&mut self) {
         let next_index = match self.match_index {
             LogIndex::ZERO => self.first_probe,
@@ -201,20 +199,19 @@ impl Progress {
         self.round_told = ReadRound::ZERO;
     }
 
-    /// The entries from `next_index` on were discarded: the follower is sent a snapshot whose file
-    /// is `bytes` long.
+    /// Starts sending a snapshot of `bytes` bytes, because the entry at `next_index` was compacted.
     pub fn send_snapshot(&mut self, now: Instant, snapshot: SnapshotId, bytes: u64) {
         self.probe_from(self.match_index.next());
         self.mode = Mode::Snapshot(Sending::new(snapshot, bytes, now));
     }
 
-    /// The snapshot that was being sent can't be: begin again behind what is known.
+    /// Abandons the snapshot transfer and probes again after the match index.
     pub fn restart_without_snapshot(&mut self) {
         self.probe_from(self.match_index.next());
     }
 
-    /// The follower refused the snapshot. What it refuses now it may refuse again: it is sent none
-    /// for a while, which grows.
+    /// Handles a refused snapshot. The follower may refuse the next one too, so retries back off
+    /// exponentially.
     pub fn refused_snapshot(&mut self, now: Instant) {
         let pause = limits::INSTALL_RETRY_MIN * 2_u32.saturating_pow(self.refusals.min(16));
         self.retry_at = now.after(pause.min(limits::INSTALL_RETRY_MAX));
@@ -227,21 +224,21 @@ impl Progress {
         now >= self.retry_at
     }
 
-    /// Behind which entry the log should stay for it: where it takes something still, be it a
-    /// snapshot, which may just have begun, or what follows on one.
-    pub fn needs_behind(&self, now: Instant) -> Option<LogIndex> {
+    /// The index after which the leader should retain entries for this follower. `None` unless it
+    /// is catching up, from a snapshot (even one that has just started) or from the log.
+    pub fn retain_after(&self, now: Instant) -> Option<LogIndex> {
         match &self.mode {
             Mode::Snapshot(sending) => {
                 (!sending.is_stalled(now)).then_some(sending.snapshot().index)
             }
             Mode::Probe { .. } | Mode::Replicate => {
-                let is_moving = |at: Instant| now.since(at) < limits::INSTALL_PATIENCE;
+                let is_moving = |at: Instant| now.since(at) < limits::INSTALL_STALL_TIMEOUT;
                 self.moved_at.is_some_and(is_moving).then_some(self.match_index)
             }
         }
     }
 
-    /// The snapshot that the follower is being sent.
+    /// The snapshot transfer to this follower, if any.
     pub fn sending(&mut self) -> Option<&mut Sending> {
         match &mut self.mode {
             Mode::Snapshot(sending) => Some(sending),
@@ -249,7 +246,7 @@ impl Progress {
         }
     }
 
-    /// The snapshot that the follower is taking.
+    /// The snapshot being sent, if the transfer is making progress.
     pub fn is_taking(&self, now: Instant) -> Option<SnapshotId> {
         match &self.mode {
             Mode::Snapshot(sending) => sending.is_moving(now).then_some(sending.snapshot()),
@@ -257,8 +254,8 @@ impl Progress {
         }
     }
 
-    /// Which snapshot the follower is being sent.
-    pub fn is_sent(&self) -> Option<SnapshotId> {
+    /// The snapshot being sent, if any.
+    pub fn snapshot_in_flight(&self) -> Option<SnapshotId> {
         match &self.mode {
             Mode::Snapshot(sending) => Some(sending.snapshot()),
             Mode::Probe { .. } | Mode::Replicate => None,
@@ -304,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_begins_behind_what_is_known_or_where_it_began() {
+    fn restart_probes_after_the_match_or_at_the_first_probe() {
         let mut progress = Progress::new(LogIndex(10), Instant(0));
         progress.conflicted(LogIndex(10), LogIndex(4));
         progress.restart();

@@ -1,21 +1,21 @@
 //! Linearizable reads without a log entry (§6.4), and lease reads (§6.4.1).
 //!
-//! Every AppendEntries carries a growing round number and every answer echoes it. A read that
-//! arrives asks for a round that begins after it; once a majority has echoed that round in this
-//! term, nobody else led when the read arrived, so the commit index of that moment covers every
-//! write that was acknowledged before it. Called by `node/`.
+//! Every AppendEntries carries an increasing round number, which the response echoes. A new read
+//! requests a round that starts after the read arrived. Once a majority has echoed that round in
+//! this term, no other leader existed when the read arrived. The commit index at that moment
+//! therefore covers every write that was acknowledged before the read.
 
 use super::server::{Raft, Role};
 use crate::testing::{Mutation, is_on};
 use crate::types::{Instant, LogIndex, ReadRound, ServerId};
 
-/// The lease is shorter than the minimum election timeout by this share, in percent: clocks may run
-/// at rates that differ by that much.
+/// The lease's length as a percentage of the minimum election timeout. The margin allows for clocks
+/// that run at different rates.
 const LEASE_PERCENT: u32 = 80;
 
 impl Raft {
-    /// Whether this server leads and has committed an entry of its own term: before that it can't
-    /// know what is committed.
+    /// Whether this node is the leader and has committed an entry of its own term. Until then it
+    /// does not know the true commit index.
     pub fn is_ready(&self) -> bool {
         match &self.role {
             Role::Leader(leading) => self.commit_index >= leading.term_start,
@@ -23,9 +23,9 @@ impl Raft {
         }
     }
 
-    /// Asks for a round that begins with the next flush. Returns its number and the read index:
-    /// once the round is confirmed, whoever has applied that far may serve the read. `None` where
-    /// this server isn't [ready](Raft::is_ready).
+    /// Requests a round that starts with the next flush, and returns its number and the read index.
+    /// Once the round is confirmed, any node that has applied the read index may serve the read.
+    /// Returns `None` unless this node is [ready](Raft::is_ready).
     pub fn request_read(&mut self) -> Option<(ReadRound, LogIndex)> {
         if !self.is_ready() && !is_on(Mutation::ReadBeforeTermCommits) {
             return None;
@@ -37,9 +37,9 @@ impl Raft {
         Some((leading.read_round.next(), self.commit_index))
     }
 
-    /// The read index for `asker`'s question, where the question itself is echo enough: whoever asks
-    /// follows this server, so it had voted in no later term when the read came. If the two are a
-    /// majority, nobody else led then. `None` where a round has to tell.
+    /// The read index for a request from the follower `asker`, if no round is needed. The request
+    /// shows that `asker` had not voted in a later term when the read arrived. If `asker` and this
+    /// node form a majority, no other leader existed then. Otherwise returns `None`.
     pub fn read_index_for(&self, asker: ServerId) -> Option<LogIndex> {
         let is_either = |id: ServerId| id == self.id || id == asker;
         let is_quorum =
@@ -47,7 +47,7 @@ impl Raft {
         (self.is_ready() && is_quorum).then_some(self.commit_index)
     }
 
-    /// The newest round that a majority has echoed in this term; 0 where this server doesn't lead.
+    /// The latest round that a majority has echoed in this term; 0 unless this node is the leader.
     pub fn confirmed_round(&self) -> ReadRound {
         let Role::Leader(leading) = &self.role else {
             return ReadRound::ZERO;
@@ -64,7 +64,7 @@ impl Raft {
         self.membership().quorum_value(echoed).unwrap_or(ReadRound::ZERO)
     }
 
-    /// Whether this server's lease holds: no other can have been elected yet.
+    /// Whether this leader's lease holds, so that no other leader can have been elected yet.
     pub fn has_lease(&self, now: Instant) -> bool {
         match &self.role {
             Role::Leader(leading) => {
@@ -78,7 +78,7 @@ impl Raft {
         }
     }
 
-    /// The lease counts from the moment the newest confirmed round was sent.
+    /// Extends the lease, which counts from when the latest confirmed round was sent.
     pub(super) fn extend_lease(&mut self, now: Instant) {
         if !self.config.lease {
             return;

@@ -1,7 +1,7 @@
 //! Log replication, the leader's side (§3.5, §3.6.2, §10.2.1), and check-quorum (§6.2).
 //!
-//! Called by `server.rs`. Entries are sent before the leader's own disk has them; its own match
-//! index counts only once it has.
+//! The leader sends entries before they are durable on its own disk, but counts itself towards a
+//! majority only once they are.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,33 +17,33 @@ use crate::proto::message::{AppendEntries, AppendEntriesResponse, AppendOutcome,
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, ReadRound, ServerId, Term};
 
-/// What a server knows only while it leads.
+/// A leader's state for its term.
 #[derive(Debug)]
 pub(super) struct Leading {
-    /// Everyone else, learners included.
+    /// All other members, including learners.
     pub followers: BTreeMap<ServerId, Progress>,
     /// The index of this term's first entry: reads wait until it is committed (§6.4).
     pub term_start: LogIndex,
     pub heartbeat_deadline: Instant,
-    /// Who is to hear of us in the next flush, whether there is news or not.
+    /// The followers that get a heartbeat in the next flush.
     pub heartbeat_due: BTreeSet<ServerId>,
     /// The newest read round.
     pub read_round: ReadRound,
     /// Whether reads wait for a round that begins with the next flush.
     pub round_requested: bool,
-    /// When each round that isn't confirmed yet began; kept only where leases are on.
+    /// The start time of each unconfirmed round; kept only if leases are enabled.
     pub rounds_sent: VecDeque<(ReadRound, Instant)>,
-    /// Until when the lease holds.
+    /// When the lease expires.
     pub lease_until: Instant,
-    /// Whether a successor was told to campaign in this term: its order may be late, and votes for
-    /// it wait for no lease.
+    /// Whether TimeoutNow was sent in this term. It may arrive late, and votes in the resulting
+    /// election do not wait for the lease.
     pub lease_forfeited: bool,
     pub transfer: Option<Transfer>,
-    /// Whether no majority's disks have room for what grows.
-    pub lacks_room: bool,
-    /// When a leader whose disk is full may hand over again, if it has tried to.
-    pub room_retry_at: Option<Instant>,
-    /// Members that come and go.
+    /// Whether too few voters have disk space to commit writes that grow the store.
+    pub lacks_space: bool,
+    /// When a leader with a full disk may retry a transfer, if it has tried one.
+    pub space_retry_at: Option<Instant>,
+    /// Members that are joining or leaving.
     pub turnover: Turnover,
 }
 
@@ -60,17 +60,17 @@ impl Leading {
             lease_until: Instant::ZERO,
             lease_forfeited: false,
             transfer: None,
-            lacks_room: false,
-            room_retry_at: None,
+            lacks_space: false,
+            space_retry_at: None,
             turnover: Turnover::default(),
         }
     }
 }
 
 impl Role {
-    /// A leader has heard from a follower: what it knows of that one, and the newest read round.
-    /// Nothing where we don't lead, or not it.
-    pub(super) fn hear(
+    /// Records a follower's response, and returns its progress and the latest read round. Returns
+    /// `None` unless this node is the leader and tracks that follower.
+    pub(super) fn record_response(
         &mut self,
         now: Instant,
         from: ServerId,
@@ -85,7 +85,7 @@ impl Role {
 }
 
 impl Raft {
-    /// Appends an entry if this server leads and can take one; else `None`, and nothing happened.
+    /// Appends an entry and returns its index, or `None` if this node cannot accept proposals.
     pub fn propose(&mut self, now: Instant, kind: EntryKind, payload: Bytes) -> Option<LogIndex> {
         let Role::Leader(leading) = &self.role else {
             return None;
@@ -96,14 +96,14 @@ impl Raft {
         Some(self.append_own(now, kind, payload))
     }
 
-    /// Appends an entry whose effects were computed for `time`. This server must accept proposals.
+    /// Appends an entry whose effects were computed for `time`. This node must accept proposals.
     pub(crate) fn append_at(&mut self, time: ClusterTime, kind: EntryKind, payload: Bytes) {
         assert!(self.is_leader() && time >= self.log.last_time());
         let (index, term) = (self.log.last_index().next(), self.current_term);
         self.append(Entry { index, term, time, kind, payload });
     }
 
-    /// Whether [`propose`](Raft::propose) would take an entry.
+    /// Whether [`propose`](Raft::propose) would accept an entry.
     pub fn accepts_proposals(&self) -> bool {
         matches!(&self.role, Role::Leader(leading) if leading.transfer.is_none())
             && !self.log_is_full()
@@ -121,19 +121,18 @@ impl Raft {
         }
         leading.heartbeat_deadline = now.after(self.config.heartbeat);
         leading.heartbeat_due.extend(leading.followers.keys());
-        // A heartbeat is a round too where a lease is to be kept alive.
+        // With leases, every heartbeat starts a read round to renew the lease.
         leading.round_requested |= self.config.lease;
-        if !self.is_in_touch(now) && !is_on(Mutation::LeadsUnheard) {
+        if !self.has_quorum_contact(now) && !is_on(Mutation::LeadsUnheard) {
             reached(Mark::LeaderLostQuorum);
             self.step_down(now);
         } else {
-            self.look_after_installs(now);
+            self.check_install_timeouts(now);
             self.hand_over_stalled(now);
         }
     }
 
-    /// Tells every follower what it doesn't know yet: entries, the commit index, a read round, or
-    /// only that we are there.
+    /// Sends each follower its new entries, commit index and read round, or a heartbeat.
     pub(super) fn replicate(&mut self, now: Instant) {
         let Role::Leader(leading) = &mut self.role else {
             return;
@@ -149,38 +148,40 @@ impl Raft {
             if self.links.contains_key(&id) {
                 let is_installing = self.needs_snapshot(now, id);
                 self.replicate_to(now, id, is_installing);
-                self.want_pieces(now, id);
+                self.request_chunks(now, id);
             }
         }
-        // Where this server is its own majority nobody's answer does it.
+        // A leader that is a quorum by itself needs no response to renew its lease.
         if self.config.lease && self.membership().is_quorum(|id| id == self.id) {
             self.extend_lease(now);
         }
     }
 
-    /// Sends what there is to say; nothing but heartbeats to a follower that needs a snapshot first.
+    /// Sends the pending messages to one follower. One that needs a snapshot gets only heartbeats.
     fn replicate_to(&mut self, now: Instant, to: ServerId, is_installing: bool) {
         let commit_index = self.commit_index;
         let refuses_growth = self.growth_refusal();
-        let mut said_bytes = 0;
+        let mut sent_bytes = 0;
         loop {
             let Role::Leader(leading) = &mut self.role else {
                 return;
             };
             let read_round = leading.read_round;
-            let progress = leading.followers.get_mut(&to).expect("the caller walks the followers");
+            let progress =
+                leading.followers.get_mut(&to).expect("the caller iterates over followers");
             let has_entries = !is_installing && progress.next_index <= self.log.last_index();
-            // The rest is for the next turns: each answer brings one.
-            let has_time = said_bytes < limits::APPEND_TURN_BYTES;
+            // The rest waits for later turns; each response triggers one.
+            let has_budget = sent_bytes < limits::APPEND_TURN_BYTES;
             let has_more = has_entries
                 && progress.is_open()
-                && has_time
+                && has_budget
                 && !self.log.needs_fetch(progress.next_index);
             if has_entries && progress.is_full() {
                 reached(Mark::WindowClosed);
             }
-            let has_news = progress.commit_told < commit_index || progress.round_told < read_round;
-            if !has_more && !has_news && !leading.heartbeat_due.contains(&to) {
+            let has_update =
+                progress.commit_told < commit_index || progress.round_told < read_round;
+            if !has_more && !has_update && !leading.heartbeat_due.contains(&to) {
                 return;
             }
             let mut entries = match has_more {
@@ -190,20 +191,22 @@ impl Raft {
                 }
                 false => Vec::new(),
             };
-            // Who doesn't know yet that we lead can't take the parts of a large message for signs of life.
+            // A follower that does not know the leader yet cannot count the parts of a large
+            // message as contact, so send an empty one first.
             let is_due = progress.is_probed() && leading.heartbeat_due.contains(&to);
             if is_due && payload_bytes(&entries) > limits::FIRST_PROBE_BYTES {
                 entries.clear();
             }
-            // What brings entries is answered when they are durable, and what says that more is
-            // committed not at all: so a heartbeat is a message of its own.
+            // Entries are acknowledged only once durable, and commit index updates not at all. A
+            // heartbeat must therefore be a separate message.
             let is_bare = entries.is_empty() && progress.commit_told == commit_index;
-            // Every log agrees with ours before its first entry.
+            // Every log matches at index 0.
             let (prev_log_index, prev_log_term) = match is_installing {
                 true => (LogIndex::ZERO, Term::ZERO),
                 false => {
                     let prev_log_index = progress.next_index.prev();
-                    let term = self.log.term_at(prev_log_index).expect("sent entries are ours");
+                    let term =
+                        self.log.term_at(prev_log_index).expect("sent entries are in the log");
                     (prev_log_index, term)
                 }
             };
@@ -211,7 +214,7 @@ impl Raft {
                 Some(last) => progress.sent(last.index, payload_bytes(&entries)),
                 None => progress.probed(),
             }
-            said_bytes += payload_bytes(&entries) + entries.len() * limits::ENTRY_WORK;
+            sent_bytes += payload_bytes(&entries) + entries.len() * limits::ENTRY_WORK;
             progress.commit_told = commit_index;
             progress.round_told = read_round;
             if is_bare {
@@ -223,7 +226,7 @@ impl Raft {
                 prev_log_term,
                 leader_commit: commit_index,
                 read_round,
-                cluster_time: self.clock.estimate(now).expect("a leader knows the time"),
+                cluster_time: self.clock.estimate(now).expect("a leader has a clock estimate"),
                 refuses_growth,
                 entries,
             };
@@ -231,7 +234,7 @@ impl Raft {
         }
     }
 
-    /// Whether what a follower answers in `term` was asked in ours. A later term ends ours.
+    /// Whether a response with `term` belongs to the current term. Steps down on a later term.
     pub(super) fn answers_this_term(&mut self, now: Instant, term: Term) -> bool {
         let is_older = term < self.current_term;
         let is_ours = term == self.current_term || is_older && is_on(Mutation::OldTermAcksCount);
@@ -241,7 +244,7 @@ impl Raft {
         is_ours
     }
 
-    /// AppendEntries, the answer.
+    /// Handles the response to an AppendEntries.
     pub(super) fn receive_append_response(
         &mut self,
         now: Instant,
@@ -251,11 +254,11 @@ impl Raft {
         if !self.answers_this_term(now, response.term) {
             return;
         }
-        let Some((progress, read_round)) = self.role.hear(now, from) else {
+        let Some((progress, read_round)) = self.role.record_response(now, from) else {
             return;
         };
         progress.room = response.room;
-        // Nobody can have seen a round that has not begun.
+        // Ignore a round that has not started yet.
         if response.read_round <= read_round {
             progress.read_round = progress.read_round.max(response.read_round);
         }
@@ -274,8 +277,8 @@ impl Raft {
         self.extend_lease(now);
     }
 
-    /// §3.6.2: an entry of this term that a majority has on disk is committed, and all before it.
-    /// An entry of an older term is never committed by counting.
+    /// Commits up to the last entry of this term that is durable on a majority. An entry of an
+    /// earlier term is never committed by counting replicas (§3.6.2).
     pub(super) fn advance_commit(&mut self) {
         let Role::Leader(leading) = &self.role else {
             return;

@@ -1,9 +1,8 @@
-//! One snapshot on its way from the leader to one follower (§5.1): which piece is next.
+//! The leader's state for sending one snapshot to one follower (§5.1).
 //!
-//! Pieces follow each other through a window of bytes ([`super::flow`]); the follower answers how far
-//! it has *written*. Where that isn't known (at first, after a connection closed, after a silence), one
-//! piece asks, and its answer says where to go on. Called by `progress.rs` and `install.rs`; reads
-//! no file and sends nothing itself.
+//! Chunks are pipelined through a byte window ([`super::flow`]), and the follower reports how much
+//! it has *written*. When that is unknown (at the start, after a reconnect or after a timeout), a
+//! single chunk acts as a probe, and its response gives the offset to continue from.
 
 use std::time::Duration;
 
@@ -11,44 +10,44 @@ use super::flow::Flow;
 use crate::limits;
 use crate::types::{Instant, SnapshotId};
 
-/// Whether the leader knows what the follower has.
+/// Whether the leader knows the follower's offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Standing {
-    /// It has to ask.
+enum OffsetState {
+    /// A probe must be sent.
     Unknown,
-    /// It asked with the piece at this offset.
+    /// The chunk at this offset was sent as a probe.
     Asked { offset: u64 },
-    /// It does, and pieces follow each other without waiting.
+    /// The offset is known, and chunks are pipelined.
     Known,
 }
 
-/// A snapshot that a follower is being sent.
+/// A snapshot transfer to a follower.
 #[derive(Debug)]
 pub struct Sending {
     snapshot: SnapshotId,
     total: u64,
-    standing: Standing,
-    /// The follower has written the file up to here.
+    state: OffsetState,
+    /// The bytes that the follower has written.
     acknowledged: u64,
-    /// Up to here it was sent.
+    /// The bytes sent.
     sent: u64,
-    /// When the follower's last news came, or it was last asked.
+    /// When the follower last reported progress or was probed.
     since: Instant,
-    /// The most that the follower ever had, and when it came to that; or the beginning.
+    /// The highest offset that the follower has reached, and when (initially the transfer's start).
     furthest: u64,
     moved_at: Instant,
-    /// How often it was asked after a silence since its last news.
+    /// The number of timeouts since the follower last made progress.
     asks: u32,
     flow: Flow,
 }
 
 impl Sending {
-    /// Begins to send a snapshot whose file is `total` bytes long.
+    /// Starts sending a snapshot whose file is `total` bytes long.
     pub fn new(snapshot: SnapshotId, total: u64, now: Instant) -> Sending {
         Sending {
             snapshot,
             total,
-            standing: Standing::Unknown,
+            state: OffsetState::Unknown,
             acknowledged: 0,
             sent: 0,
             since: now,
@@ -59,7 +58,7 @@ impl Sending {
         }
     }
 
-    /// Which snapshot.
+    /// The snapshot being sent.
     pub fn snapshot(&self) -> SnapshotId {
         self.snapshot
     }
@@ -69,17 +68,17 @@ impl Sending {
         self.total
     }
 
-    /// The piece to be sent now, if any: its offset and its length, which is 0 where the follower
-    /// has everything and is only asked about it.
-    pub fn next_piece(&mut self, now: Instant) -> Option<(u64, usize)> {
-        match self.standing {
-            Standing::Asked { .. } => return None,
-            Standing::Unknown => {
-                self.standing = Standing::Asked { offset: self.acknowledged };
+    /// The offset and length of the next chunk, if one may be sent now. The length is 0 in a probe
+    /// of a follower that has the whole file.
+    pub fn next_chunk(&mut self, now: Instant) -> Option<(u64, usize)> {
+        match self.state {
+            OffsetState::Asked { .. } => return None,
+            OffsetState::Unknown => {
+                self.state = OffsetState::Asked { offset: self.acknowledged };
                 self.sent = self.acknowledged;
                 self.since = now;
             }
-            Standing::Known => {
+            OffsetState::Known => {
                 let is_full = self.sent - self.acknowledged >= self.flow.window();
                 if is_full || self.sent == self.total {
                     return None;
@@ -87,22 +86,22 @@ impl Sending {
             }
         }
         let offset = self.sent;
-        let length = (self.total - offset).min(self.flow.piece());
+        let length = (self.total - offset).min(self.flow.chunk_bytes());
         self.sent += length;
         self.flow.sent(now, self.sent);
         Some((offset, length as usize))
     }
 
-    /// The follower got the piece at `asked`, and has written the file up to `offset`. Answers may
-    /// come late: only the one to a question can take anything back. A heartbeat is to wait for half
-    /// of `heartbeat` at most behind what is under way.
+    /// Handles the response to the chunk at `asked`: the follower has written the file up to
+    /// `offset`. Responses may arrive late, so only the response to a probe can move the offset
+    /// back. The window is sized to delay heartbeats by at most half of `heartbeat`.
     pub fn answered(&mut self, now: Instant, asked: u64, offset: u64, heartbeat: Duration) {
         if offset > self.total {
             return;
         }
         self.flow.acknowledged(now, offset, heartbeat / 2);
-        if self.standing == (Standing::Asked { offset: asked }) {
-            self.standing = Standing::Known;
+        if self.state == (OffsetState::Asked { offset: asked }) {
+            self.state = OffsetState::Known;
             self.acknowledged = offset;
             self.sent = offset;
             self.since = now;
@@ -118,33 +117,32 @@ impl Sending {
         }
     }
 
-    /// Whether the follower has taken something of it, and not too long ago: then the file and the
-    /// log behind it are worth their space.
+    /// Whether the follower has made progress recently. If so, the file and the entries after it
+    /// are worth retaining.
     pub fn is_moving(&self, now: Instant) -> bool {
         self.furthest > 0 && !self.is_stalled(now)
     }
 
-    /// Whether the follower has taken nothing for too long. To ask it again, or to begin again, is
-    /// no progress.
+    /// Whether the follower has made no progress for too long. Probes and restarts are not
+    /// progress.
     pub fn is_stalled(&self, now: Instant) -> bool {
-        now.since(self.moved_at) >= limits::INSTALL_PATIENCE
+        now.since(self.moved_at) >= limits::INSTALL_STALL_TIMEOUT
     }
 
-    /// Time has passed: a follower that was silent for `patience` is asked what it has; then for
-    /// twice as long, and so on, up to a bound. A slow link would else carry nothing but questions,
-    /// each of them a piece long.
-    pub fn look_after(&mut self, now: Instant, patience: Duration) {
-        let patience = patience * 2_u32.pow(self.asks.min(limits::INSTALL_ASK_DOUBLINGS));
-        if now.since(self.since) >= patience {
+    /// Probes a follower that has been silent for `timeout`. The timeout doubles each time, up to a
+    /// limit; otherwise a slow link would carry nothing but probes, each a whole chunk.
+    pub fn check_timeout(&mut self, now: Instant, timeout: Duration) {
+        let timeout = timeout * 2_u32.pow(self.asks.min(limits::INSTALL_ASK_DOUBLINGS));
+        if now.since(self.since) >= timeout {
             self.asks += 1;
             self.ask();
         }
     }
 
-    /// What was under way may be lost: the follower is asked what it has. What was known of the
-    /// path to it may be so no more.
+    /// Schedules a probe and resets the window, because chunks in flight may have been lost and the
+    /// link may have changed.
     pub fn ask(&mut self) {
-        self.standing = Standing::Unknown;
+        self.state = OffsetState::Unknown;
         self.flow = Flow::new();
     }
 }
@@ -163,16 +161,16 @@ mod tests {
         Sending::new(SnapshotId { index: LogIndex(9), term: Term(2) }, total, NOW)
     }
 
-    /// The offsets of what may be sent now.
-    fn pieces(sending: &mut Sending) -> Vec<u64> {
-        std::iter::from_fn(|| sending.next_piece(NOW)).map(|(offset, _)| offset).collect()
+    /// The offsets of the chunks that may be sent now.
+    fn chunks(sending: &mut Sending) -> Vec<u64> {
+        std::iter::from_fn(|| sending.next_chunk(NOW)).map(|(offset, _)| offset).collect()
     }
 
-    /// Answers everything at once, until a whole window is under way. Returns where that begins.
+    /// Acknowledges chunks immediately until a full window is in flight. Returns its start offset.
     fn open_window(sending: &mut Sending) -> u64 {
         let mut through = 0;
         loop {
-            let offsets = pieces(sending);
+            let offsets = chunks(sending);
             if sending.sent - sending.acknowledged >= limits::SNAPSHOT_WINDOW_BYTES {
                 return through;
             }
@@ -182,17 +180,17 @@ mod tests {
     }
 
     #[test]
-    fn next_piece_asks_first_and_keeps_the_window() {
+    fn next_chunk_probes_first_and_respects_the_window() {
         let mut sending = sending(1000 * CHUNK + 7);
-        assert_eq!(pieces(&mut sending), [0], "one piece asks");
-        assert_eq!(sending.sent, LEAST, "a small one");
+        assert_eq!(chunks(&mut sending), [0], "the first chunk is a probe");
+        assert_eq!(sending.sent, LEAST, "the probe is small");
         sending.answered(NOW, 0, LEAST, HEARTBEAT);
-        assert_eq!(pieces(&mut sending), [LEAST, 2 * LEAST], "twice as much");
+        assert_eq!(chunks(&mut sending), [LEAST, 2 * LEAST], "the window doubles");
         sending.answered(NOW, LEAST, 3 * LEAST, HEARTBEAT);
         let begin = open_window(&mut sending);
         assert_eq!(sending.sent, begin + limits::SNAPSHOT_WINDOW_BYTES);
         sending.answered(NOW, begin, begin + CHUNK, HEARTBEAT);
-        assert_eq!(pieces(&mut sending), [begin + limits::SNAPSHOT_WINDOW_BYTES]);
+        assert_eq!(chunks(&mut sending), [begin + limits::SNAPSHOT_WINDOW_BYTES]);
     }
 
     #[test]
@@ -200,32 +198,32 @@ mod tests {
         let mut sending = sending(1000 * CHUNK + 7);
         let begin = open_window(&mut sending);
         sending.answered(NOW, begin, 998 * CHUNK, HEARTBEAT);
-        let last: Vec<_> = std::iter::from_fn(|| sending.next_piece(NOW)).collect();
+        let last: Vec<_> = std::iter::from_fn(|| sending.next_chunk(NOW)).collect();
         let chunk = CHUNK as usize;
         assert_eq!(last, [(998 * CHUNK, chunk), (999 * CHUNK, chunk), (1000 * CHUNK, 7)]);
-        // 2. The connection closes: what it has is asked anew, and it may be less.
+        // After a reconnect the follower is probed again, and may have less than before.
         sending.ask();
-        assert_eq!(pieces(&mut sending), [998 * CHUNK]);
-        assert_eq!(sending.sent, 998 * CHUNK + LEAST, "it begins small again");
+        assert_eq!(chunks(&mut sending), [998 * CHUNK]);
+        assert_eq!(sending.sent, 998 * CHUNK + LEAST, "the window is reset");
         sending.answered(NOW, 999 * CHUNK, 0, HEARTBEAT);
-        assert_eq!(pieces(&mut sending), [0_u64; 0], "that answers no question");
+        assert_eq!(chunks(&mut sending), [0_u64; 0], "not the probe's response");
         sending.answered(NOW, 998 * CHUNK, 0, HEARTBEAT);
-        assert_eq!(pieces(&mut sending)[0], 0);
+        assert_eq!(chunks(&mut sending)[0], 0);
     }
 
     #[test]
-    fn is_moving_while_the_follower_takes_more_than_it_ever_had() {
+    fn is_moving_only_while_the_furthest_offset_advances() {
         let mut sending = sending(100 * CHUNK);
-        assert!(!sending.is_moving(NOW), "nobody has said that it takes it");
-        pieces(&mut sending);
+        assert!(!sending.is_moving(NOW), "no progress reported yet");
+        chunks(&mut sending);
         sending.answered(NOW, 0, CHUNK, HEARTBEAT);
-        let later = NOW.after(limits::INSTALL_PATIENCE / 2);
+        let later = NOW.after(limits::INSTALL_STALL_TIMEOUT / 2);
         assert!(sending.is_moving(later));
         sending.answered(later, CHUNK, 2 * CHUNK, HEARTBEAT);
-        // It lost what it had, and comes as far as before: again and again that is no progress.
-        let end = later.after(limits::INSTALL_PATIENCE);
+        // The follower lost its data and reaches the same offset again, which is not progress.
+        let end = later.after(limits::INSTALL_STALL_TIMEOUT);
         sending.ask();
-        pieces(&mut sending);
+        chunks(&mut sending);
         sending.answered(end, 2 * CHUNK, 0, HEARTBEAT);
         sending.answered(end, 0, 2 * CHUNK, HEARTBEAT);
         assert!(sending.is_stalled(end) && !sending.is_moving(end));
@@ -234,19 +232,19 @@ mod tests {
     }
 
     #[test]
-    fn look_after_asks_again_after_a_silence() {
+    fn check_timeout_probes_a_silent_follower() {
         let mut sending = sending(5);
-        assert_eq!(pieces(&mut sending), [0]);
-        let patience = Duration::from_millis(300);
-        sending.look_after(NOW.after(patience / 2), patience);
-        assert_eq!(pieces(&mut sending), [0_u64; 0]);
-        sending.look_after(NOW.after(patience), patience);
-        assert_eq!(pieces(&mut sending), [0]);
+        assert_eq!(chunks(&mut sending), [0]);
+        let timeout = Duration::from_millis(300);
+        sending.check_timeout(NOW.after(timeout / 2), timeout);
+        assert_eq!(chunks(&mut sending), [0_u64; 0]);
+        sending.check_timeout(NOW.after(timeout), timeout);
+        assert_eq!(chunks(&mut sending), [0]);
         sending.answered(NOW, 0, 5, HEARTBEAT);
-        assert_eq!(pieces(&mut sending), [0_u64; 0], "it has everything");
+        assert_eq!(chunks(&mut sending), [0_u64; 0], "it has everything");
         sending.ask();
-        assert_eq!(sending.next_piece(NOW), Some((5, 0)), "is it installed?");
+        assert_eq!(sending.next_chunk(NOW), Some((5, 0)), "an empty probe");
         sending.answered(NOW, 5, 6, HEARTBEAT);
-        assert_eq!(sending.acknowledged, 5, "nobody has more than there is");
+        assert_eq!(sending.acknowledged, 5, "an offset past the end is ignored");
     }
 }

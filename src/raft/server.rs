@@ -1,7 +1,7 @@
-//! One server's consensus state (§3.3, figure 3.1), and the changes of role.
+//! One node's consensus state (§3.3, figure 3.1) and its role changes.
 //!
-//! Called by `node/`. The other files of `raft/` are this type's methods, one file for each part of
-//! the dissertation. Never sends, writes or reads a clock: see [`Raft::flush`].
+//! The other files in `raft/` add methods to [`Raft`], one file per part of the dissertation. None
+//! of them does I/O or reads a clock: [`Raft::flush`] returns the I/O as [`Action`]s.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,15 +12,15 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::append::Following;
 use super::clock::ClusterClock;
+use super::disk_space::LocalSpace;
 use super::durability::Durability;
 use super::election::Ballot;
 use super::fetch::Fetches;
-use super::install::PieceWanted;
+use super::install::ChunkRead;
 use super::log::Log;
 use super::membership::Membership;
 use super::replication::Leading;
-use super::room::OwnRoom;
-use super::snapshot::{Piece, Snapshot, Snapshots};
+use super::snapshot::{Snapshot, SnapshotChunk, Snapshots};
 use crate::config::RaftConfig;
 use crate::limits;
 use crate::proto::entry::{Entry, EntryKind, HardState, LogWrite};
@@ -31,79 +31,79 @@ use crate::types::{
     ClusterTime, Incarnation, Instant, LogIndex, ServerId, SnapshotId, Term, WalSeq, WallClock,
 };
 
-/// What consensus wants done, in this order.
+/// I/O that Raft requests. Actions must be executed in order.
 #[derive(Debug)]
 pub enum Action {
     /// Make this durable, then call [`Raft::persisted`].
     Persist {
-        /// The write's number.
+        /// The write's sequence number.
         seq: WalSeq,
         /// The write.
         write: LogWrite,
     },
-    /// Send this.
+    /// Send a message.
     Send {
-        /// To whom.
+        /// The recipient.
         to: ServerId,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// Read this piece of a snapshot's file, then call [`Raft::snapshot_read`].
+    /// Read a chunk of a snapshot file, then call [`Raft::snapshot_read`].
     ReadSnapshot {
-        /// For whom.
+        /// The follower that will receive the chunk.
         to: ServerId,
-        /// Which snapshot.
+        /// The snapshot to read.
         snapshot: SnapshotId,
-        /// Where the piece begins.
+        /// The chunk's offset in the file.
         offset: u64,
-        /// Its length in bytes; 0 where the follower is only asked what it has.
+        /// The chunk's length in bytes; 0 to only query the follower's progress.
         length: usize,
     },
-    /// Append this to the snapshot that is being received, and call [`Raft::piece_written`]. Once
-    /// it is whole, verify it and make it durable under its name, then call [`Raft::install`]; or
-    /// [`Raft::snapshot_refused`] or [`Raft::snapshot_full`].
-    WriteSnapshot(Piece),
-    /// The snapshot that is being received is of no use any more.
+    /// Append a chunk to the incoming snapshot, then call [`Raft::chunk_written`]. Once the file is
+    /// complete, verify it, make it durable under its final name and call [`Raft::install`]. On
+    /// failure, call [`Raft::snapshot_refused`] or [`Raft::snapshot_full`].
+    WriteSnapshot(SnapshotChunk),
+    /// Discard the incoming snapshot, which is no longer needed.
     AbandonSnapshot,
 }
 
-/// A server that a new cluster begins with.
+/// A member of a new cluster's first membership.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Founder {
-    /// Its id.
+pub struct InitialMember {
+    /// The node's ID.
     pub id: ServerId,
-    /// Where peers reach it.
+    /// Its peer address.
     pub peer: String,
-    /// Where clients reach it.
+    /// Its client address.
     pub client: String,
-    /// Where it serves HTTP, or empty.
+    /// Its HTTP address, or empty.
     pub http: String,
 }
 
-/// What a server starts from.
+/// The configuration and recovered state that a node starts with.
 #[derive(Debug)]
 pub struct Setup {
-    /// This server.
+    /// This node's ID.
     pub id: ServerId,
-    /// Its data directory.
+    /// The random ID of its data directory.
     pub incarnation: Incarnation,
-    /// Timing.
+    /// Timing settings.
     pub config: RaftConfig,
-    /// The servers that a new cluster begins with.
-    pub founders: Vec<Founder>,
-    /// Term and vote, as the disk has them.
+    /// The initial members, used to bootstrap a new cluster.
+    pub founders: Vec<InitialMember>,
+    /// The persisted term and vote.
     pub hard_state: HardState,
     /// The newest snapshot, if there is one.
     pub snapshot: Option<Snapshot>,
-    /// Bytes of the log that stay in memory in front of a snapshot's end.
+    /// Bytes of log to keep in memory although a snapshot covers them.
     pub log_tail_bytes: usize,
-    /// The log behind it, as the disk has it.
+    /// The persisted entries after the snapshot.
     pub entries: Vec<Entry>,
-    /// The seed of this server's random numbers.
+    /// The RNG seed.
     pub seed: u64,
 }
 
-/// A server's role, without what belongs to it.
+/// A node's role, without the role's state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RoleName {
     /// §3.2
@@ -116,7 +116,7 @@ pub enum RoleName {
     Leader,
 }
 
-/// A server's role, and the state that lives as long as the role does.
+/// A node's role, with the state that exists only in that role.
 #[derive(Debug)]
 pub(super) enum Role {
     Follower(Following),
@@ -125,7 +125,7 @@ pub(super) enum Role {
     Leader(Box<Leading>),
 }
 
-/// A message that must not leave before a write is durable.
+/// A message that must not be sent until the write `until` is durable.
 #[derive(Debug)]
 pub(super) struct Withheld {
     pub until: WalSeq,
@@ -133,13 +133,13 @@ pub(super) struct Withheld {
     pub message: Message,
 }
 
-/// One server of the cluster.
+/// One node's Raft state machine.
 #[derive(Debug)]
 pub struct Raft {
     pub(super) id: ServerId,
     pub(super) incarnation: Incarnation,
     pub(super) config: RaftConfig,
-    pub(super) founders: Vec<Founder>,
+    pub(super) initial_members: Vec<InitialMember>,
     pub(super) random: Xoshiro256PlusPlus,
 
     pub(super) current_term: Term,
@@ -150,7 +150,7 @@ pub struct Raft {
     pub(super) commit_index: LogIndex,
     pub(super) role: Role,
     pub(super) leader: Option<ServerId>,
-    /// Memberships in the log, oldest first; the last one is in force.
+    /// The memberships in the log, oldest first. The last one is in effect.
     pub(super) memberships: Vec<(LogIndex, Membership)>,
 
     pub(crate) clock: ClusterClock,
@@ -159,19 +159,19 @@ pub struct Raft {
     /// Whether a new leader logs `leader_seen`. Leases need it, from command set 2.
     pub(crate) logs_leader_seen: bool,
     pub(super) election_deadline: Instant,
-    /// When the current leader was last heard; `None` once its connection closed.
+    /// The last contact with the current leader; `None` once its connection has closed.
     pub(super) leader_heard: Option<Instant>,
-    /// When the current leader last said something whole.
-    pub(super) leader_spoke: Instant,
-    /// When any leader was last heard, or this server started. Never forgotten, unlike
-    /// `leader_heard`: a lease that was confirmed then may still hold (§6.4.1).
+    /// When the last complete message from the current leader arrived.
+    pub(super) leader_last_message: Instant,
+    /// The last contact with any leader, or this node's start. Unlike `leader_heard` it is never
+    /// cleared, because a lease confirmed at that time may still hold (§6.4.1).
     pub(super) leader_contact: Instant,
-    /// When this server last had all that its leader said was committed, or when it started.
+    /// When this node last had every entry that its leader reported as committed, or its start.
     pub(super) up_to_date: Instant,
-    /// Until then, refused pre-votes are asked again after milliseconds: the leader's connection
-    /// closed, and the others will notice any moment.
-    pub(super) hurry_until: Instant,
-    /// Standing connections, and the peer's data directory by its hello.
+    /// Until then, failed elections are retried within milliseconds: the leader's connection has
+    /// closed, and the other nodes are about to notice that too.
+    pub(super) fast_election_until: Instant,
+    /// The connected peers, each with the incarnation from its handshake.
     pub(super) links: BTreeMap<ServerId, Incarnation>,
     pub(super) withheld: VecDeque<Withheld>,
     /// Messages that need not wait for the disk.
@@ -180,27 +180,28 @@ pub struct Raft {
     pub(super) log_tail_bytes: usize,
     /// `None` if the driver cannot read the log back.
     pub(super) fetches: Option<Fetches>,
-    /// Pieces of snapshots that followers are to be sent.
-    pub(super) pieces_wanted: Vec<PieceWanted>,
-    /// Whether the cluster knows this id under another data directory.
+    /// Snapshot chunks to read and send to followers.
+    pub(super) chunk_reads: Vec<ChunkRead>,
+    /// Whether the cluster knows this node's ID under a different data directory.
     pub(super) recovering: bool,
-    /// What this server's log has room for.
-    pub(super) room: OwnRoom,
-    /// Whether this server's store has all the memory that it may take.
+    /// The disk space available to this node's log.
+    pub(super) disk_space: LocalSpace,
+    /// Whether this node's store has reached its memory limit.
     pub(super) is_over_quota: bool,
-    /// What the leader cannot take, by its last AppendEntries.
+    /// Why the leader refuses writes that grow the store, as of its last AppendEntries.
     pub(super) leader_refuses_growth: Option<GrowthRefusal>,
-    /// Requests that no leader of this cluster can have sent.
+    /// The number of requests that no valid leader of this cluster can have sent.
     pub(super) refused_messages: u64,
 }
 
 impl Raft {
-    /// A server that starts, or starts again, as a follower.
+    /// Starts or restarts a node as a follower.
     pub fn new(setup: Setup, now: Instant) -> Raft {
         Raft::with_prefix(setup, None, now)
     }
 
-    /// With a `prefix`, entries are evicted from memory and the driver must serve [`Raft::next_fetch`].
+    /// With a `prefix`, entries are evicted from memory and the driver must serve
+    /// [`Raft::next_fetch`].
     pub(crate) fn with_prefix(setup: Setup, prefix: Option<RecoveredPrefix>, now: Instant) -> Raft {
         let fetches = prefix.is_some().then(Fetches::default);
         let RecoveredPrefix { stored, markers } = prefix.unwrap_or_default();
@@ -221,13 +222,13 @@ impl Raft {
             id: setup.id,
             incarnation: setup.incarnation,
             config: setup.config,
-            founders: setup.founders,
+            initial_members: setup.founders,
             random: Xoshiro256PlusPlus::seed_from_u64(setup.seed),
             current_term: setup.hard_state.current_term,
             voted_for: setup.hard_state.voted_for,
             durability: Durability::new(log.last_index()),
             memberships: Vec::new(),
-            // What a snapshot includes was committed.
+            // Everything in a snapshot is committed.
             commit_index: log.base().last.index,
             log,
             role: Role::Follower(Following::default()),
@@ -236,25 +237,25 @@ impl Raft {
             leader_heard: None,
             leader_seen: None,
             logs_leader_seen: false,
-            leader_spoke: now,
+            leader_last_message: now,
             leader_contact: now,
             up_to_date: now,
-            hurry_until: Instant::ZERO,
+            fast_election_until: Instant::ZERO,
             links: BTreeMap::new(),
             withheld: VecDeque::new(),
             outbox: Vec::new(),
             snapshots: Snapshots::new(snapshot.map(|snapshot| (snapshot.id, snapshot.bytes))),
-            pieces_wanted: Vec::new(),
+            chunk_reads: Vec::new(),
             log_tail_bytes: setup.log_tail_bytes,
             fetches,
             recovering: false,
-            room: OwnRoom::default(),
+            disk_space: LocalSpace::default(),
             is_over_quota: false,
             leader_refuses_growth: None,
             refused_messages: 0,
         };
         let is_later = raft.log.last_term() > raft.current_term && !is_on(Mutation::TermNotSaved);
-        assert!(!is_later, "a term is saved before its votes and entries: a bug of ours");
+        assert!(!is_later, "internal error: the log has a later term than the saved one");
         if let Some(snapshot) = setup.snapshot {
             raft.memberships.push((snapshot.membership_index, snapshot.membership));
         }
@@ -265,7 +266,7 @@ impl Raft {
         raft
     }
 
-    /// This server.
+    /// This node's ID.
     pub fn id(&self) -> ServerId {
         self.id
     }
@@ -298,7 +299,7 @@ impl Raft {
         &self.log
     }
 
-    /// Entries up to here are durable on this server.
+    /// The last index that is durable on this node.
     pub fn durable_index(&self) -> LogIndex {
         self.durability.durable_index()
     }
@@ -308,18 +309,18 @@ impl Raft {
         self.durability.took()
     }
 
-    /// The membership in force; empty until the cluster was founded.
+    /// The membership in effect; empty until the cluster has bootstrapped.
     pub fn membership(&self) -> &Membership {
-        static NOBODY: Membership = Membership::nobody();
-        self.memberships.last().map_or(&NOBODY, |(_, membership)| membership)
+        static EMPTY: Membership = Membership::empty();
+        self.memberships.last().map_or(&EMPTY, |(_, membership)| membership)
     }
 
-    /// Who leads, as far as this server knows.
+    /// The current leader, if this node knows it.
     pub fn leader(&self) -> Option<ServerId> {
         self.leader
     }
 
-    /// This server's role.
+    /// This node's role.
     pub fn role(&self) -> RoleName {
         match self.role {
             Role::Follower(_) => RoleName::Follower,
@@ -329,37 +330,37 @@ impl Raft {
         }
     }
 
-    /// Whether this server leads.
+    /// Whether this node is the leader.
     pub fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// How many requests came that no leader of this cluster can have sent.
+    /// The number of requests received that no valid leader of this cluster can have sent.
     pub fn refused_messages(&self) -> u64 {
         self.refused_messages
     }
 
-    /// Whether the cluster knows this id under another data directory.
+    /// Whether the cluster knows this node's ID under a different data directory.
     pub fn is_recovering(&self) -> bool {
         self.recovering
     }
 
-    /// The running estimate of the cluster clock, once a leader was heard.
+    /// The running estimate of the cluster clock, once a leader has provided one.
     pub fn cluster_time(&self, now: Instant) -> Option<ClusterTime> {
         self.clock.estimate(now)
     }
 
-    /// How long until the cluster clock shows `time`.
+    /// The time until the cluster clock reaches `time`.
     pub fn until(&self, now: Instant, time: ClusterTime) -> Duration {
         self.clock.until(now, time)
     }
 
-    /// Whether a connection to `peer` stands.
+    /// Whether `peer` is connected.
     pub fn has_link(&self, peer: ServerId) -> bool {
         self.links.contains_key(&peer)
     }
 
-    /// How far each other member's log is known to match; empty where this server doesn't lead.
+    /// The `matchIndex` of every other member; empty unless this node is the leader.
     pub fn match_indexes(&self) -> BTreeMap<ServerId, LogIndex> {
         let Role::Leader(leading) = &self.role else {
             return BTreeMap::new();
@@ -378,21 +379,21 @@ impl Raft {
         Some(self.commit_index.0.saturating_sub(held.0))
     }
 
-    /// Messages that wait for the disk; and messages and bytes under way to the follower that has
-    /// the most.
+    /// Queue sizes: the messages that wait for the disk, then the most messages and the most bytes
+    /// in flight to any one follower.
     pub fn held(&self) -> (usize, usize, usize) {
         let Role::Leader(leading) = &self.role else {
             return (self.withheld.len(), 0, 0);
         };
-        let under_way = leading.followers.values().map(|progress| progress.under_way());
+        let in_flight = leading.followers.values().map(|progress| progress.in_flight());
         let most = |a: (usize, usize), b: (usize, usize)| (a.0.max(b.0), a.1.max(b.1));
-        let (messages, bytes) = under_way.reduce(most).unwrap_or_default();
+        let (messages, bytes) = in_flight.reduce(most).unwrap_or_default();
         (self.withheld.len(), messages, bytes)
     }
 
-    /// Whether a majority answered this leader, or this follower heard its leader, within an
-    /// election timeout.
-    pub fn is_in_touch(&self, now: Instant) -> bool {
+    /// Whether, within the last election timeout, this leader has heard from a majority or this
+    /// follower has heard from its leader.
+    pub fn has_quorum_contact(&self, now: Instant) -> bool {
         let most = self.config.election_timeout.1;
         match &self.role {
             Role::Leader(leading) => self.membership().is_quorum(|id| {
@@ -403,30 +404,29 @@ impl Raft {
         }
     }
 
-    /// How long ago this server had all that was committed, as a leader told it; 0 where a leader's
-    /// majority answers it. What a stale read may miss is younger than that.
+    /// The time since this node last had every entry that a leader reported as committed; 0 on a
+    /// leader in contact with a majority. A stale read can only miss writes newer than that.
     pub fn staleness(&self, now: Instant) -> Duration {
-        if self.is_leader() && self.is_in_touch(now) {
+        if self.is_leader() && self.has_quorum_contact(now) {
             return Duration::ZERO;
         }
         now.since(self.up_to_date)
     }
 
-    /// The cluster knows this id under another data directory: from now on this server takes part
-    /// in nothing, until it was admitted again.
+    /// Handles the discovery that the cluster knows this node's ID under a different data
+    /// directory. The node stops participating until it is admitted again.
     pub fn lost_disk(&mut self, now: Instant) {
-        self.founds_not_alone(now);
+        self.cancel_solo_bootstrap(now);
         if !self.recovering {
             self.recovering = true;
             self.become_follower(now, self.current_term, None);
-            // A vote that waits for the disk would be one of a server that may have forgotten
-            // another vote in the same term.
+            // Don't send a pending vote: this node may have forgotten another vote in that term.
             self.withheld.clear();
             self.outbox.clear();
         }
     }
 
-    /// When [`tick`](Raft::tick) has something to do.
+    /// When [`tick`](Raft::tick) is next due.
     pub fn deadline(&self) -> Instant {
         match &self.role {
             Role::Leader(leading) => leading.heartbeat_deadline,
@@ -434,7 +434,7 @@ impl Raft {
         }
     }
 
-    /// Time has passed.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, now: Instant, wall: WallClock) {
         self.clock.observe_wall(now, wall);
         if self.is_leader() {
@@ -445,12 +445,12 @@ impl Raft {
         }
     }
 
-    /// A connection to `peer` stands.
+    /// Handles a new connection to `peer`.
     pub fn peer_up(&mut self, peer: ServerId, incarnation: Incarnation) {
         self.links.insert(peer, incarnation);
         self.end_dismissal(peer);
         if let Role::Follower(following) = &mut self.role {
-            following.link_is_new();
+            following.on_reconnect();
         }
         if let Role::Leader(leading) = &mut self.role
             && let Some(progress) = leading.followers.get_mut(&peer)
@@ -458,10 +458,10 @@ impl Raft {
             progress.restart();
             leading.heartbeat_due.insert(peer);
         }
-        self.ask_vote_again(peer);
+        self.resend_vote_request(peer);
     }
 
-    /// The connection to `peer` is gone.
+    /// Handles the loss of the connection to `peer`.
     pub fn peer_down(&mut self, now: Instant, peer: ServerId) {
         self.links.remove(&peer);
         self.end_dismissal(peer);
@@ -473,7 +473,7 @@ impl Raft {
         self.leader_link_closed(now, peer);
     }
 
-    /// A message from `from`, whose envelope was found to be in order.
+    /// Handles a message from `from`. The caller has validated its envelope.
     pub fn receive(&mut self, now: Instant, from: ServerId, message: Message) {
         if self.recovering {
             return;
@@ -496,32 +496,32 @@ impl Raft {
             | Message::ReadIndex { .. }
             | Message::ReadIndexResponse { .. }
             | Message::Checkpoint { .. } => {
-                unreachable!("the node keeps the gateways' mail to itself")
+                unreachable!("the node handles non-Raft messages itself")
             }
         }
     }
 
-    /// Everything up to `through` is durable.
+    /// Records that all writes up to `through` are durable.
     pub fn persisted(&mut self, now: Instant, through: WalSeq) {
         self.durability.persisted(now, through);
         self.count_own_vote(now);
         self.advance_commit();
     }
 
-    /// Derives from the state what has to be written and sent: the end of a turn.
+    /// Ends a turn: appends the writes and messages that the current state requires to `actions`.
     pub fn flush(&mut self, now: Instant, actions: &mut Vec<Action>) {
         self.progress_change(now);
         self.progress_transfer(now);
-        // What is replicated goes out before this server's own write is durable (§10.2.1). In which
-        // order the driver flushes its sockets and begins the write is its own business.
+        // Entries are replicated before this node's own write is durable (§10.2.1). The driver may
+        // flush its sockets and start the write in either order.
         if let Some((seq, write)) = self.durability.take_write(now) {
             actions.push(Action::Persist { seq, write });
         }
         while let Some(front) = self.withheld.front()
             && self.durability.is_persisted(front.until)
         {
-            let Withheld { to, message, .. } = self.withheld.pop_front().expect("just seen");
-            // The winner continues the cluster clock from its votes, so their times must be current.
+            let Withheld { to, message, .. } = self.withheld.pop_front().expect("checked above");
+            // The winner continues the cluster clock from its votes, so refresh their times.
             let message = match message {
                 Message::Vote(vote) => self.vote(now, vote.term, vote.pre_vote, vote.granted),
                 other => other,
@@ -537,19 +537,19 @@ impl Raft {
         self.flush_snapshots(actions);
     }
 
-    /// What has to be read and written for snapshots.
+    /// Emits the pending snapshot reads and writes.
     fn flush_snapshots(&mut self, actions: &mut Vec<Action>) {
         if self.abandons_receiving() {
             actions.push(Action::AbandonSnapshot);
         }
-        actions.extend(self.snapshots.pieces.drain(..).map(Action::WriteSnapshot));
-        let wanted = self.pieces_wanted.drain(..);
-        actions.extend(wanted.map(|PieceWanted { to, snapshot, offset, length }| {
+        actions.extend(self.snapshots.chunks.drain(..).map(Action::WriteSnapshot));
+        let wanted = self.chunk_reads.drain(..);
+        actions.extend(wanted.map(|ChunkRead { to, snapshot, offset, length }| {
             Action::ReadSnapshot { to, snapshot, offset, length }
         }));
     }
 
-    /// Adopts a term, as a follower of `leader`.
+    /// Adopts `term` and becomes a follower of `leader`.
     pub(super) fn become_follower(&mut self, now: Instant, term: Term, leader: Option<ServerId>) {
         assert!(term >= self.current_term, "hard-state: a term never falls");
         if term > self.current_term {
@@ -567,7 +567,7 @@ impl Raft {
         self.role = Role::Follower(Following::default());
     }
 
-    /// Sets term and vote; what depends on them is withheld until they are durable.
+    /// Sets the term and vote. Messages that depend on them are withheld until they are durable.
     pub(super) fn save_hard_state(&mut self, current_term: Term, voted_for: Option<ServerId>) {
         let is_new_term = current_term > self.current_term;
         let is_first_vote = current_term == self.current_term && self.voted_for.is_none();
@@ -581,7 +581,7 @@ impl Raft {
         self.durability.save_hard_state(HardState { current_term, voted_for });
     }
 
-    /// What waits for the disk was said in a term, or by a candidate, that is no more.
+    /// Drops the withheld messages, because their term or candidacy has ended.
     pub(super) fn drop_withheld(&mut self) {
         if !self.withheld.is_empty() {
             reached(Mark::WithheldDropped);
@@ -589,8 +589,8 @@ impl Raft {
         }
     }
 
-    /// Sends `message` once the newest term and vote are durable. At the bound it is dropped: the
-    /// disk hangs, and whoever waits for it asks again.
+    /// Sends `message` once the latest term and vote are durable. If the queue is full (the disk is
+    /// stalled), the message is dropped and the requester will retry.
     pub(super) fn withhold(&mut self, to: ServerId, message: Message) {
         if self.withheld.len() >= limits::WITHHELD_MESSAGES {
             return;
@@ -602,18 +602,18 @@ impl Raft {
         self.withheld.push_back(Withheld { until, to, message });
     }
 
-    /// Appends an entry of this server's own term to its log.
+    /// Appends an entry with the current term and cluster time.
     pub(super) fn append_own(&mut self, now: Instant, kind: EntryKind, payload: Bytes) -> LogIndex {
-        let estimate = self.clock.estimate(now).expect("a leader knows the time");
+        let estimate = self.clock.estimate(now).expect("a leader has a clock estimate");
         let time = estimate.max(self.log.last_time());
         let index = self.log.last_index().next();
         self.append(Entry { index, term: self.current_term, time, kind, payload });
         index
     }
 
-    /// Appends an entry, on disk too.
+    /// Appends an entry to the log and queues it for the disk.
     pub(super) fn append(&mut self, entry: Entry) {
-        self.room.note_appended(&entry);
+        self.disk_space.note_appended(&entry);
         self.durability.append(entry.clone());
         if entry.kind == EntryKind::Membership {
             self.adopt_membership(entry.index, &entry.payload);
@@ -621,7 +621,7 @@ impl Raft {
         self.log.append(entry);
     }
 
-    /// Removes the entries from `from` on, on disk too.
+    /// Removes the entries from `from` onwards, in memory and on disk.
     pub(super) fn truncate_from(&mut self, from: LogIndex) {
         assert!(from > self.commit_index, "leader-completeness: a committed entry stays");
         self.durability.truncate_from(from);
@@ -629,14 +629,14 @@ impl Raft {
         self.memberships.retain(|(index, _)| *index < from);
     }
 
-    /// The membership of the entry at `index` is in force from now on.
+    /// Puts the membership in the entry at `index` into effect.
     fn adopt_membership(&mut self, index: LogIndex, payload: &[u8]) {
         let membership = Membership::decode(payload)
-            .expect("a membership entry was made by a leader and guarded by checksums since");
+            .expect("a membership entry is encoded by a leader and protected by checksums");
         self.memberships.push((index, membership));
     }
 
-    /// A random duration, both ends included.
+    /// A random duration in `least..=most`.
     pub(super) fn random_between(&mut self, least: Duration, most: Duration) -> Duration {
         let nanos = self.random.random_range(least.as_nanos() as u64..=most.as_nanos() as u64);
         Duration::from_nanos(nanos)

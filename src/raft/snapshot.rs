@@ -1,9 +1,9 @@
-//! Snapshots as consensus sees them: what they allow to be discarded (§5), and what installing one
-//! replaces (§5.1; figure 13 of the Raft paper), the follower's side.
+//! Log compaction (§5), and the follower's side of InstallSnapshot (§5.1; figure 13 of the Raft
+//! paper).
 //!
-//! Called by `server.rs` and `node/`. The file itself is the node's and the driver's business: a
-//! piece that arrives is handed on ([`Action::WriteSnapshot`]), and nothing is replaced before the
-//! whole file is verified and durable under its name.
+//! The node and the driver manage the snapshot file. Incoming chunks are passed on to them
+//! ([`Action::WriteSnapshot`]), and the log is not replaced until the whole file is verified and
+//! durable under its final name.
 //!
 //! [`Action::WriteSnapshot`]: super::Action::WriteSnapshot
 
@@ -18,74 +18,74 @@ use crate::proto::message::{InstallOutcome, InstallSnapshot, InstallSnapshotResp
 use crate::testing::{Mark, Mutation, is_on, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, ServerId, SnapshotId, Term};
 
-/// A snapshot that is durable under its name.
+/// A snapshot that is durable under its final name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Snapshot {
     /// The last entry that it includes.
     pub id: SnapshotId,
     /// Its file's length in bytes.
     pub bytes: u64,
-    /// The state machine's clock there.
+    /// The cluster time at that entry.
     pub time: ClusterTime,
-    /// The membership in force there, and the index of its entry.
+    /// The index of the entry that holds `membership`.
     pub membership_index: LogIndex,
-    /// See `membership_index`.
+    /// The membership in effect at the snapshot's last entry.
     pub membership: Membership,
 }
 
 impl Snapshot {
-    /// What a log that was replaced by it begins behind.
+    /// The base of a log that this snapshot has replaced.
     pub(super) fn base(&self) -> Base {
         Base { last: self.id, time: self.time }
     }
 }
 
-/// A piece of a snapshot from the leader, to be appended to the file that is being received.
+/// A chunk of the leader's snapshot, to be appended to the incoming file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Piece {
-    /// Which snapshot.
+pub struct SnapshotChunk {
+    /// The snapshot that it belongs to.
     pub snapshot: SnapshotId,
-    /// The file's length in bytes, once it is whole.
+    /// The length of the complete file in bytes.
     pub total: u64,
-    /// Where the piece belongs: 0 begins a new file.
+    /// The chunk's offset; 0 starts a new file.
     pub offset: u64,
-    /// What it holds.
+    /// The chunk's data.
     pub bytes: Bytes,
 }
 
-/// What a server knows of its snapshots.
+/// A node's snapshot state.
 #[derive(Default, Debug)]
 pub(super) struct Snapshots {
-    /// The newest durable one, and its file's length.
+    /// The newest durable snapshot, and its file's length.
     pub newest: Option<(SnapshotId, u64)>,
     /// The file that is being received.
     receiving: Option<Receiving>,
-    /// Pieces of it that came in this turn.
-    pub pieces: Vec<Piece>,
-    /// Whether the newest one cannot be sent: another should be taken soon.
+    /// The chunks received in this turn.
+    pub chunks: Vec<SnapshotChunk>,
+    /// Whether a new snapshot is needed soon, because the newest one cannot be sent.
     wants_another: bool,
-    /// After a full disk: no piece is taken before this.
+    /// After the disk was full, chunks are ignored until this time.
     pause_until: Instant,
 }
 
 #[derive(Debug)]
 struct Receiving {
-    /// Whose file it is. Two servers' snapshots of one index are the same state in different bytes.
+    /// The sender. Two nodes' snapshots of one index hold the same state in different bytes.
     from: ServerId,
-    /// The term in which its last piece came.
+    /// The term of the last chunk.
     term: Term,
     snapshot: SnapshotId,
     total: u64,
-    /// Up to here it was handed on.
+    /// The bytes passed on for writing.
     received: u64,
-    /// Up to here it was written.
+    /// The bytes written.
     written: u64,
-    /// The offset of the last piece that came, whether it was news or not.
+    /// The offset of the last chunk received, even if it was a duplicate.
     asked: u64,
 }
 
 impl Receiving {
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.received == self.total
     }
 }
@@ -95,21 +95,21 @@ impl Snapshots {
         Snapshots { newest, ..Snapshots::default() }
     }
 
-    /// The file of a snapshot is gone.
-    pub fn is_lost(&mut self, snapshot: SnapshotId) {
+    /// Records that a snapshot's file is missing.
+    pub fn mark_lost(&mut self, snapshot: SnapshotId) {
         if self.newest.is_some_and(|(newest, _)| newest == snapshot) {
             self.newest = None;
             self.wants_another = true;
         }
     }
 
-    /// A follower needs a snapshot, and what follows on the newest one was discarded.
-    pub fn is_outrun(&mut self) {
+    /// Records that a follower needs a snapshot, but the entries after the newest one are gone.
+    pub fn mark_outdated(&mut self) {
         self.wants_another = true;
     }
 
-    /// A follower found a snapshot damaged.
-    pub fn is_doubted(&mut self, snapshot: SnapshotId) {
+    /// Records that a follower rejected a snapshot as corrupt.
+    pub fn mark_corrupt(&mut self, snapshot: SnapshotId) {
         self.wants_another |= self.newest.is_some_and(|(newest, _)| newest == snapshot);
     }
 
@@ -127,8 +127,8 @@ impl Raft {
         self.snapshots.newest
     }
 
-    /// The membership in force at `index` of the log, and the index of its entry; `None` where that
-    /// is before the log's beginning, or the cluster was not founded yet.
+    /// The membership in effect at `index`, and the index of its entry. `None` if `index` precedes
+    /// the log or the cluster has not bootstrapped.
     pub fn membership_at(&self, index: LogIndex) -> Option<(LogIndex, &Membership)> {
         let mut before = self.memberships.iter().rev().filter(|(at, _)| *at <= index);
         before.next().map(|(at, membership)| (*at, membership))
@@ -139,13 +139,13 @@ impl Raft {
         self.memberships.first().map(|(at, membership)| (*at, membership))
     }
 
-    /// Whether a follower was offered a snapshot that can't be sent: the next one is urgent.
+    /// Whether a new snapshot is urgent, because a follower needs one and the newest cannot be
+    /// sent.
     pub fn wants_snapshot(&self) -> bool {
         self.snapshots.wants_another
     }
 
-    /// The snapshot that is being received from a leader: how many of its bytes came, and how many
-    /// there are.
+    /// The incoming snapshot, with the bytes received and its total size.
     pub fn receiving(&self) -> Option<(SnapshotId, u64, u64)> {
         let receiving = self.snapshots.receiving.as_ref()?;
         Some((receiving.snapshot, receiving.received, receiving.total))
@@ -157,14 +157,14 @@ impl Raft {
         self.snapshots.receiving.as_ref().map_or(0, held)
     }
 
-    /// A snapshot of this server's own is durable under its name.
+    /// Records that this node's own snapshot is durable under its final name.
     pub fn snapshot_taken(&mut self, snapshot: SnapshotId, bytes: u64) {
-        assert!(snapshot.index <= self.commit_index, "what isn't committed is in no snapshot");
+        assert!(snapshot.index <= self.commit_index, "a snapshot includes only committed entries");
         self.snapshots.note(snapshot, bytes);
     }
 
-    /// The oldest snapshot that a follower is taking, while the log has room to wait for it: should
-    /// another be taken meanwhile, its file would go, or what the follower needs behind it.
+    /// The oldest snapshot that a follower is receiving, while the log may still grow to wait for
+    /// it. Taking a new snapshot would delete that file or the entries after it.
     pub fn pinned_snapshot(&self, now: Instant) -> Option<SnapshotId> {
         let Role::Leader(leading) = &self.role else {
             return None;
@@ -173,7 +173,7 @@ impl Raft {
         taken.min().filter(|_| self.log.total_bytes() < self.most_log_bytes())
     }
 
-    /// What stays in memory for followers at most, in bytes.
+    /// The most bytes of log that are kept for followers.
     pub fn most_log_bytes(&self) -> usize {
         let snapshot_bytes = self.snapshots.newest.map_or(0, |(_, bytes)| bytes);
         self.most_tail_bytes().max(usize::try_from(snapshot_bytes).unwrap_or(usize::MAX))
@@ -181,25 +181,25 @@ impl Raft {
 
     /// The bound on the log's memory if entries can be read back from disk.
     pub(super) fn most_tail_bytes(&self) -> usize {
-        // Where snapshots are taken early the tail is short, and an entry may be longer than all of it.
+        // With frequent snapshots the tail is short, and a single entry may exceed it.
         let some = limits::LOG_TAIL_ENTRIES * self.log.largest_bytes();
         let tail_bytes = self.log_tail_bytes.max(some.min(limits::LOG_TAIL_BYTES as usize));
         limits::LOG_INSTALL_TAILS.saturating_mul(tail_bytes)
     }
 
-    /// Discards entries from memory that this server has applied and its disk has, but for the last
-    /// ones: they stay for followers that lag. The disk keeps what the newest snapshot doesn't
-    /// include; a follower that needs what was discarded is sent a snapshot. `taking` is the last
-    /// entry of the snapshot that is being made. A bounded number in each turn.
+    /// Drops a bounded number of applied, durable entries from memory, keeping a tail for lagging
+    /// followers. The disk keeps the entries after the newest snapshot, and a follower that needs
+    /// discarded entries is sent a snapshot. `taking` is the last index of the snapshot being
+    /// taken.
     pub fn compact(&mut self, now: Instant, last_applied: LogIndex, taking: Option<LogIndex>) {
         if self.fetches.is_some() {
-            return self.evict(last_applied, self.needed_behind(now, taking));
+            return self.evict(last_applied, self.needed_after(now, taking));
         }
         let bytes = self.log.bytes();
         if bytes <= self.least_log_bytes() {
             return;
         }
-        let needed = self.needed_behind(now, taking);
+        let needed = self.needed_after(now, taking);
         let is_pinned = needed.is_some_and(|needed| needed <= self.log.base().last.index);
         if is_pinned && bytes <= self.most_log_bytes() {
             return;
@@ -224,16 +224,17 @@ impl Raft {
         }
     }
 
-    /// What stays in memory in any case, in bytes: of a large state a snapshot is sent less lightly.
+    /// The bytes of log that always stay in memory. More stays for a large state, whose snapshot is
+    /// more expensive to send.
     fn least_log_bytes(&self) -> usize {
         let snapshot_bytes = self.snapshots.newest.map_or(0, |(_, bytes)| bytes);
         let share = usize::try_from(snapshot_bytes / limits::LOG_STATE_SHARE);
         self.log_tail_bytes.max(share.unwrap_or(usize::MAX))
     }
 
-    /// Behind which entry the log is still needed: by followers that take something, be it entries
-    /// or a snapshot, or that wait for the one that is being made.
-    fn needed_behind(&self, now: Instant, taking: Option<LogIndex>) -> Option<LogIndex> {
+    /// The index after which entries are still needed by followers that are catching up from the
+    /// log or a snapshot, or are waiting for the snapshot being taken.
+    fn needed_after(&self, now: Instant, taking: Option<LogIndex>) -> Option<LogIndex> {
         let Role::Leader(leading) = &self.role else {
             return None;
         };
@@ -241,16 +242,16 @@ impl Raft {
         let first_index = self.log.first_index();
         let needs = leading.followers.iter().filter_map(|(id, follower)| {
             let lacks = follower.next_index < first_index;
-            match (lacks, follower.is_sent()) {
+            match (lacks, follower.snapshot_in_flight()) {
                 (true, _) if !self.links.contains_key(id) => None,
                 (true, None) => taking.or(newest),
-                _ => follower.needs_behind(now),
+                _ => follower.retain_after(now),
             }
         });
         needs.min()
     }
 
-    /// InstallSnapshot, receiver.
+    /// Handles an InstallSnapshot.
     pub(super) fn receive_install_snapshot(
         &mut self,
         now: Instant,
@@ -259,47 +260,47 @@ impl Raft {
     ) {
         let InstallSnapshot { term, snapshot, offset, total, cluster_time, .. } = request;
         if term < self.current_term && !is_on(Mutation::InstallIgnoresTerm) {
-            // The sender was deposed and doesn't know: our term tells it.
+            // The sender is a deposed leader; our term makes it step down.
             let outcome = InstallOutcome::Next { offset: 0 };
             let term = self.current_term;
             let response = InstallSnapshotResponse { term, snapshot, asked: offset, outcome };
             return self.withhold(from, Message::InstallSnapshotResponse(response));
         }
-        let is_sound = snapshot.index > LogIndex::ZERO && snapshot.term <= term && total > 0;
-        if !is_sound || self.knows_another_leader(from, term) {
+        let is_valid = snapshot.index > LogIndex::ZERO && snapshot.term <= term && total > 0;
+        if !is_valid || self.knows_another_leader(from, term) {
             self.refused_messages += 1;
             return;
         }
-        self.hear_leader(now, from, term, cluster_time);
+        self.record_leader_contact(now, from, term, cluster_time);
         if snapshot.index <= self.commit_index || self.log.includes(snapshot) {
-            // We have what it includes, and it includes only what is committed (§5.1).
+            // We already have the snapshot's entries, and all of them are committed (§5.1).
             reached(Mark::InstallNotNeeded);
             self.commit_index = self.commit_index.max(snapshot.index);
             self.following().verified(snapshot.index);
             return;
         }
-        // A full disk is not asked again with each piece; the leader asks now and then.
+        // Don't retry a full disk with every chunk. The leader probes periodically.
         if now >= self.snapshots.pause_until {
-            self.receive_piece(from, request);
+            self.receive_chunk(from, request);
         }
     }
 
-    /// A piece in its turn is handed on; any other is answered with what we have.
-    fn receive_piece(&mut self, from: ServerId, request: InstallSnapshot) {
+    /// Queues the next expected chunk for writing, and answers any other with the current offset.
+    fn receive_chunk(&mut self, from: ServerId, request: InstallSnapshot) {
         let InstallSnapshot { term, snapshot, offset, total, bytes, .. } = request;
         let is_same = |receiving: &Receiving| {
             (receiving.from, receiving.snapshot, receiving.total) == (from, snapshot, total)
         };
         match &self.snapshots.receiving {
             Some(receiving) if is_same(receiving) => {}
-            // A whole file is about to become durable, or an older one's piece came late.
-            Some(receiving) if receiving.is_whole() => return,
+            // A complete file is about to become durable, or this is a late chunk of an older one.
+            Some(receiving) if receiving.is_complete() => return,
             Some(receiving) if receiving.term == term && receiving.snapshot > snapshot => return,
             _ if offset > 0 => {
                 let outcome = InstallOutcome::Next { offset: 0 };
                 let answer = InstallAnswer { snapshot, asked: offset, outcome };
                 let following = self.following();
-                // What was under way when it was refused must not hide that.
+                // Chunks that were in flight during a refusal must not overwrite that response.
                 let is_refused = |held: &InstallAnswer| {
                     held.snapshot == snapshot && held.outcome == InstallOutcome::Refused
                 };
@@ -309,7 +310,7 @@ impl Raft {
                 return;
             }
             _ => {
-                self.snapshots.pieces.clear();
+                self.snapshots.chunks.clear();
                 self.snapshots.receiving = Some(Receiving {
                     from,
                     term,
@@ -321,29 +322,31 @@ impl Raft {
                 });
             }
         }
-        let receiving = self.snapshots.receiving.as_mut().expect("just seen or set");
+        let receiving = self.snapshots.receiving.as_mut().expect("checked or set above");
         receiving.term = term;
         receiving.asked = offset;
         let waiting = receiving.received - receiving.written;
         let known = receiving.received.checked_sub(offset);
-        let news = known.and_then(|known| bytes.get(usize::try_from(known).ok()?..));
-        match news {
-            Some(news) if !news.is_empty() && waiting <= limits::SNAPSHOT_WINDOW_BYTES => {
-                let piece = Piece {
+        let new_bytes = known.and_then(|known| bytes.get(usize::try_from(known).ok()?..));
+        match new_bytes {
+            Some(new_bytes)
+                if !new_bytes.is_empty() && waiting <= limits::SNAPSHOT_WINDOW_BYTES =>
+            {
+                let chunk = SnapshotChunk {
                     snapshot,
                     total,
                     offset: receiving.received,
-                    bytes: bytes.slice_ref(news),
+                    bytes: bytes.slice_ref(new_bytes),
                 };
-                receiving.received += news.len() as u64;
-                self.snapshots.pieces.push(piece);
+                receiving.received += new_bytes.len() as u64;
+                self.snapshots.chunks.push(chunk);
             }
             _ => self.answer_install(),
         }
     }
 
-    /// The file that is being received was written up to `through`.
-    pub fn piece_written(&mut self, snapshot: SnapshotId, through: u64) {
+    /// Records that the incoming file has been written up to `through`.
+    pub fn chunk_written(&mut self, snapshot: SnapshotId, through: u64) {
         let receiving = self.snapshots.receiving.as_mut();
         let Some(receiving) = receiving.filter(|receiving| receiving.snapshot == snapshot) else {
             return;
@@ -352,7 +355,7 @@ impl Raft {
         self.answer_install();
     }
 
-    /// The leader whose file it is awaits an answer.
+    /// Schedules a progress report, if the file's sender is still the leader.
     fn answer_install(&mut self) {
         let Some(receiving) = &self.snapshots.receiving else {
             return;
@@ -366,22 +369,22 @@ impl Raft {
         }
     }
 
-    /// The disk has no room for the file that was being received: the leader, who isn't told, goes
-    /// on asking what we have.
+    /// Abandons the incoming snapshot because the disk is full. The leader is not notified, and
+    /// keeps probing.
     pub fn snapshot_full(&mut self, now: Instant, snapshot: SnapshotId) {
         if self.snapshots.receiving.take_if(|held| held.snapshot == snapshot).is_some() {
-            self.snapshots.pieces.clear();
+            self.snapshots.chunks.clear();
             self.snapshots.pause_until = now.after(limits::INSTALL_FULL_PAUSE);
         }
     }
 
-    /// The file that was being received is damaged, or not what it was called.
+    /// Rejects the incoming snapshot because it is corrupt or does not match its ID.
     pub fn snapshot_refused(&mut self, snapshot: SnapshotId) {
         let receiving = self.snapshots.receiving.take_if(|held| held.snapshot == snapshot);
         let Some(Receiving { from, asked, .. }) = receiving else {
             return;
         };
-        self.snapshots.pieces.clear();
+        self.snapshots.chunks.clear();
         let outcome = InstallOutcome::Refused;
         if self.leader == Some(from)
             && let Role::Follower(following) = &mut self.role
@@ -390,21 +393,22 @@ impl Raft {
         }
     }
 
-    /// Whether what was being received isn't needed any more, as the log has it by now.
+    /// Abandons an incomplete incoming snapshot that the log has caught up with. Returns whether it
+    /// did.
     pub(super) fn abandons_receiving(&mut self) -> bool {
         let commit_index = self.commit_index;
         let is_stale =
-            |held: &mut Receiving| held.snapshot.index <= commit_index && !held.is_whole();
+            |held: &mut Receiving| held.snapshot.index <= commit_index && !held.is_complete();
         let is_abandoned = self.snapshots.receiving.take_if(is_stale).is_some();
         if is_abandoned {
-            self.snapshots.pieces.clear();
+            self.snapshots.chunks.clear();
         }
         is_abandoned
     }
 
-    /// The snapshot that was received is verified and durable under its name. Where the log has its
-    /// last entry, what follows on it is kept; else the whole log is replaced. Returns whether it
-    /// was: then the state machine has to be made from the snapshot.
+    /// Installs a received snapshot that is verified and durable. If the log contains the
+    /// snapshot's last entry, the log is kept; otherwise it is replaced. Returns whether it was
+    /// replaced, in which case the state machine must be loaded from the snapshot.
     pub fn install(&mut self, now: Instant, snapshot: &Snapshot) -> bool {
         self.snapshots.receiving.take_if(|held| held.snapshot == snapshot.id);
         self.snapshots.note(snapshot.id, snapshot.bytes);
@@ -413,7 +417,7 @@ impl Raft {
         if replaces {
             reached(Mark::SnapshotInstalled);
             if !matches!(self.role, Role::Follower(_)) {
-                // Whoever lacks what is committed can't lead; nor does its candidacy make sense.
+                // A node that lacks committed entries can neither lead nor win an election.
                 self.step_down(now);
             }
             self.log.reset(snapshot.base());

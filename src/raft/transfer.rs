@@ -1,8 +1,8 @@
-//! Leadership transfer (§3.10): every clean shutdown of a leader, and one whose disk has stalled or
-//! is full.
+//! Leadership transfer (§3.10), used when a leader shuts down cleanly or its disk is stalled or
+//! full.
 //!
-//! Called by `server.rs` and `node/`. While a transfer is under way nothing new is appended; should
-//! the successor not take over within an election timeout, the leader goes on.
+//! The leader appends no new entries during a transfer. If the successor has not taken over within
+//! an election timeout, the transfer is aborted.
 
 use std::cmp::Reverse;
 
@@ -13,28 +13,28 @@ use crate::proto::message::Message;
 use crate::testing::{Mark, reached};
 use crate::types::{Instant, ServerId, Term};
 
-/// A transfer under way.
+/// A transfer in progress.
 #[derive(Debug)]
 pub(super) struct Transfer {
     to: ServerId,
     deadline: Instant,
-    /// Whether the successor was told to campaign.
-    is_told: bool,
+    /// Whether TimeoutNow has been sent to the successor.
+    timeout_now_sent: bool,
 }
 
 impl Raft {
-    /// Hands leadership to the connected voter that is furthest along. Returns whether there is
-    /// one; nothing happens on a server that doesn't lead.
+    /// Starts a transfer to the most up-to-date connected voter, and returns whether there is one.
+    /// Does nothing unless this node is the leader.
     pub fn hand_over(&mut self, now: Instant) -> bool {
         self.hand_over_where(now, |_| true)
     }
 
-    /// Begins to hand leadership to `successor`, or to the voter that is furthest along. Whether it
-    /// took over shows in [`leader`](Raft::leader), and that it did not in
-    /// [`is_handing_over`](Raft::is_handing_over), within an election timeout.
+    /// Starts a transfer to `successor`, or by default to the most up-to-date voter. Within an
+    /// election timeout, either [`leader`](Raft::leader) changes or
+    /// [`is_handing_over`](Raft::is_handing_over) becomes false.
     ///
     /// # Errors
-    /// Nothing has happened.
+    /// The transfer was refused, and nothing has changed.
     pub fn hand_over_to(
         &mut self,
         now: Instant,
@@ -52,22 +52,22 @@ impl Raft {
             return if has_successor { Ok(()) } else { Err(ChangeRefused::NotSuccessor(self.id)) };
         };
         let member = self.membership().member(to).ok_or(ChangeRefused::NotMember(to))?;
-        if to == self.id || !member.voter || !self.is_heard(now, to) {
+        if to == self.id || !member.voter || !self.is_reachable(now, to) {
             return Err(ChangeRefused::NotSuccessor(to));
         }
         if let Role::Leader(leading) = &mut self.role {
-            leading.transfer = Some(Transfer { to, deadline, is_told: false });
+            leading.transfer = Some(Transfer { to, deadline, timeout_now_sent: false });
         }
         Ok(())
     }
 
-    /// Whether a transfer is under way.
+    /// Whether a transfer is in progress.
     pub fn is_handing_over(&self) -> bool {
         matches!(&self.role, Role::Leader(leading) if leading.transfer.is_some())
     }
 
-    /// Whether the disk has been at one write for longer than an election timeout, and for much longer
-    /// than is usual with it, of two writes of which one waits for the other.
+    /// Whether the oldest write in flight has taken longer than an election timeout, and much
+    /// longer than usual for this disk. The factor allows for one write queueing after another.
     pub fn is_disk_stalled(&self, now: Instant) -> bool {
         let usual = 4 * self.durability.took();
         self.durability.stall(now) > usual.max(self.config.election_timeout.1)
@@ -78,21 +78,21 @@ impl Raft {
         self.durability.stall(now)
     }
 
-    /// A leader whose disk has stalled hands over to a voter that has on disk what it has not itself: that
-    /// one's disk does better. (Where all disks are slow each would hand over to the next.)
+    /// If the leader's disk has stalled, transfers leadership to a voter that has persisted more
+    /// than the leader. Without that condition, leadership would circulate when all disks are slow.
     pub(super) fn hand_over_stalled(&mut self, now: Instant) {
         if self.is_disk_stalled(now) {
             let durable_index = self.durability.durable_index();
-            let is_under_way =
+            let is_transferring =
                 self.hand_over_where(now, |progress| progress.match_index > durable_index);
-            if is_under_way {
+            if is_transferring {
                 reached(Mark::StalledDiskHandsOver);
             }
         }
     }
 
-    /// Chooses among the connected voters that are `fit` the one that is furthest along; of several,
-    /// one that has most room.
+    /// Starts a transfer to the most up-to-date connected voter that satisfies `fit`. Ties go to
+    /// the voter with the most disk space.
     pub(super) fn hand_over_where(
         &mut self,
         now: Instant,
@@ -113,11 +113,11 @@ impl Raft {
             .max_by_key(|(_, progress)| (progress.match_index, Reverse(progress.room)))
             .map(|(id, _)| *id);
         let Some(to) = successor else { return false };
-        leading.transfer = Some(Transfer { to, deadline, is_told: false });
+        leading.transfer = Some(Transfer { to, deadline, timeout_now_sent: false });
         true
     }
 
-    /// Tells the successor to campaign once it has everything.
+    /// Sends TimeoutNow once the successor has caught up, or aborts an overdue transfer.
     pub(super) fn progress_transfer(&mut self, now: Instant) {
         let term = self.current_term;
         let last_index = self.log.last_index();
@@ -134,15 +134,15 @@ impl Raft {
         }
         let progress = leading.followers.get(&transfer.to);
         let is_caught_up = progress.is_some_and(|progress| progress.match_index == last_index);
-        if is_caught_up && !transfer.is_told {
-            transfer.is_told = true;
+        if is_caught_up && !transfer.timeout_now_sent {
+            transfer.timeout_now_sent = true;
             leading.lease_forfeited = true;
             self.outbox.push((transfer.to, Message::TimeoutNow { term }));
         }
     }
 
-    /// The leader asks us to take over: campaign at once, without a pre-vote, because everyone
-    /// still hears the leader.
+    /// Handles TimeoutNow by campaigning at once. A pre-vote would fail, because the other nodes
+    /// still hear from the leader.
     pub(super) fn receive_timeout_now(&mut self, now: Instant, from: ServerId, term: Term) {
         let is_leader_asking = self.leader == Some(from) && term == self.current_term;
         let is_follower = matches!(self.role, Role::Follower(_));
