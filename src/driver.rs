@@ -1,9 +1,8 @@
-//! What every driver of a node does alike: its effects on snapshot files, what they come to, what a
-//! hello asks to be remembered, and when a peer is dialled.
+//! Code shared by the two drivers of a node, the server's event loop and the simulator, so that the
+//! simulator tests what the server runs.
 //!
-//! The order of a turn is in [`turn`], what connections say in [`conversation`] and [`peers`].
-//! Called by `loop/` and by `sim/`, so that the simulator runs what the server runs. Nothing here
-//! blocks but [`remember`]. Decides nothing.
+//! [`turn`] fixes the order of a turn; [`conversation`] and [`peers`] decode client and peer
+//! connections. This file connects the node to storage. Only [`persist_handshake`] blocks.
 
 pub mod conversation;
 pub(crate) mod http;
@@ -14,12 +13,11 @@ use crate::node::{Effect, Input, Node, Verdict};
 use crate::proto::hello::HelloRefused;
 use crate::storage::{PieceRead, SnapshotEvent, Storage, StorageError};
 
-/// Carries out an effect on snapshot files or the log's beginning. What it comes to is an event of
-/// the storage.
+/// Executes a storage effect other than a log write. The result arrives as a storage event.
 ///
 /// # Errors
-/// The disk's: the process ends.
-pub fn carry_out(effect: Effect, storage: &mut Storage) -> Result<(), StorageError> {
+/// A disk error, which is fatal.
+pub fn execute_effect(effect: Effect, storage: &mut Storage) -> Result<(), StorageError> {
     match effect {
         Effect::WriteSnapshot { kind, id, offset, bytes } => {
             storage.write_snapshot(kind, id, offset, bytes)
@@ -36,15 +34,16 @@ pub fn carry_out(effect: Effect, storage: &mut Storage) -> Result<(), StorageErr
         | Effect::Send { .. }
         | Effect::Reply { .. }
         | Effect::Push { .. }
-        | Effect::Close { .. } => unreachable!("each driver carries these out itself"),
+        | Effect::Close { .. } => unreachable!("each driver executes these effects itself"),
     }
 }
 
-/// Makes durable what a hello asks to be remembered, before it counts; or says why it doesn't.
+/// Persists the lineage and peer identity that a handshake must record before it is accepted.
+/// Returns a refusal if the peer could not be recorded.
 ///
 /// # Errors
-/// The disk's: the process ends. A full disk is none.
-pub fn remember(
+/// A disk error, which is fatal. A full disk is not an error.
+pub fn persist_handshake(
     verdict: &Verdict,
     node: &mut Node,
     storage: &mut Storage,
@@ -52,14 +51,14 @@ pub fn remember(
     if let Some(lineage) = verdict.adopt {
         storage.adopt_lineage(lineage)?;
     }
-    let is_kept = match verdict.record {
+    let is_recorded = match verdict.record {
         Some(identity) => storage.record_peer(identity)?,
         None => true,
     };
-    Ok((!is_kept).then(|| node.take_back(verdict)))
+    Ok((!is_recorded).then(|| node.take_back(verdict)))
 }
 
-/// What the node is told of a snapshot's file.
+/// Converts a snapshot event from storage to the node's input.
 pub fn input(event: SnapshotEvent) -> Input {
     match event {
         SnapshotEvent::Written { kind, id, through } => {
@@ -83,3 +82,9 @@ pub(crate) fn align(node: &mut Node, storage: &mut Storage) {
         storage.read_log(from);
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+pub use self::execute_effect as carry_out;
+#[doc(hidden)]
+pub use self::persist_handshake as remember;

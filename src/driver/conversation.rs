@@ -1,8 +1,7 @@
-//! What one client connection says and is told: bytes in, commands out; replies in, bytes out.
+//! The protocol state of one client connection: decodes commands and encodes replies, without I/O.
 //!
-//! The first byte tells frames from text. Commands go straight into the turn's [`Requests`],
-//! replies straight into the connection's output. Called by `loop/client.rs` and
-//! `sim/world/link.rs`; never touches the socket.
+//! The first byte distinguishes the framed protocol from text (RESP). Commands go straight into the
+//! turn's [`Requests`], and replies straight into the connection's output buffer.
 
 use std::collections::VecDeque;
 
@@ -19,36 +18,36 @@ use crate::proto::reply::{Protocol, Reply};
 use crate::proto::resp::{Decoded, RequestDecoder};
 use crate::types::{ClientId, RequestSeq, ServerId, SessionId};
 
-/// What the connection's further fate is after some bytes of it.
+/// The state of a connection after some input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Flow {
-    /// More may follow.
+    /// More input may follow.
     Open,
-    /// The stream makes no sense from here on. The core was told and answers it in its turn.
+    /// No more input is decoded. After a protocol error, the node sends the error reply in order.
     Ended,
-    /// The frames make no sense. The core knows nothing of it; what is in the output is written,
-    /// and the connection is closed.
+    /// A framing error, of which the node is not notified. The pending output is written and the
+    /// connection is closed.
     Violated,
 }
 
-/// The codec's state of one client connection.
+/// The codec state of one client connection.
 #[derive(Default, Debug)]
 pub(crate) struct Conversation {
     wire: Wire,
     commands: RequestDecoder,
-    /// Commands that the core was given and has not answered.
+    /// The number of commands passed to the node and not yet answered.
     awaited: u32,
 }
 
-/// How the connection's bytes are to be read.
+/// The connection's wire protocol.
 #[derive(Default, Debug)]
 enum Wire {
-    /// Nothing has come yet.
+    /// No bytes have arrived yet.
     #[default]
     Fresh,
-    /// Redis's protocol, or lines.
+    /// RESP or inline commands.
     Text,
-    /// Frames. Boxed: most connections are of the other kind and should stay small.
+    /// The framed protocol. Boxed to keep the more common text connections small.
     Framed(Box<Framed>),
     Http(Box<Session>),
 }
@@ -57,17 +56,17 @@ enum Wire {
 struct Framed {
     frames: FrameDecoder,
     greeted: bool,
-    /// Of the requests that were not answered, the oldest first.
+    /// The tags of the unanswered requests, oldest first.
     tags: VecDeque<ClientTag>,
 }
 
-/// Whom the commands of one connection go to, and in whose name.
+/// The destination and context for one connection's commands.
 pub(crate) struct Inbox<'a> {
     /// The connection.
     pub(crate) client: ClientId,
     /// This turn's commands.
     pub(crate) requests: &'a mut Requests,
-    /// What this server says of itself to a framed client.
+    /// The handshake that this node sends to a framed client.
     pub(crate) host: &'a Hello,
     pub(crate) policy: &'a Policy,
 }
@@ -101,7 +100,7 @@ impl Conversation {
         }
     }
 
-    /// Takes the connection's next bytes. An answer to a hello is appended to `output`.
+    /// Decodes the connection's next bytes. A handshake response is appended to `output`.
     pub(crate) fn receive(
         &mut self,
         bytes: &[u8],
@@ -130,7 +129,7 @@ impl Conversation {
 
     /// Appends the reply to the oldest unanswered command.
     pub(crate) fn answer(&mut self, protocol: Protocol, reply: &Reply, output: &mut Vec<u8>) {
-        assert!(self.awaited > 0, "the core answers each command once");
+        assert!(self.awaited > 0, "the node answers each command once");
         self.awaited -= 1;
         if let Wire::Http(session) = &mut self.wire {
             return session.answer(reply, output);
@@ -139,12 +138,11 @@ impl Conversation {
             reply.encode(protocol, output);
             return;
         };
-        let tag = framed.tags.pop_front().expect("each framed request left its tag");
+        let tag = framed.tags.pop_front().expect("each framed request queued its tag");
         encode_client_reply(tag, output, |out| reply.encode(protocol, out));
     }
 
-    /// Appends whole messages that no command asked for. In a frame their number is 0, which no
-    /// request has.
+    /// Appends complete push messages. Their frame has sequence number 0, which no request uses.
     pub(crate) fn push(&mut self, messages: &[u8], output: &mut Vec<u8>) {
         match &mut self.wire {
             Wire::Http(session) => session.push(messages, output),
@@ -156,12 +154,12 @@ impl Conversation {
         }
     }
 
-    /// Commands that the core was given and has not answered.
+    /// The number of commands passed to the node and not yet answered.
     pub(crate) fn awaited(&self) -> u32 {
         self.awaited
     }
 
-    /// Whether the connection is still to say who it is.
+    /// Whether a framed client has yet to send its handshake.
     pub(crate) fn awaits_hello(&self) -> bool {
         matches!(&self.wire, Wire::Framed(framed) if !framed.greeted)
     }
@@ -204,7 +202,7 @@ impl Conversation {
             let (consumed, decoded) = self.commands.decode(bytes, inbox.requests.arena());
             bytes = &bytes[consumed..];
             let error = match decoded {
-                // The decoder keeps the beginning of a command, and all bytes are used up.
+                // All bytes are consumed; the decoder keeps the partial command.
                 Decoded::Incomplete => return Flow::Open,
                 Decoded::Command { count } => {
                     inbox.requests.push_command(inbox.client, count);
@@ -228,7 +226,7 @@ impl Conversation {
     }
 }
 
-/// The line of an error reply, as the core is given it.
+/// The text of an error reply.
 fn error_text(reply: &Reply) -> &str {
     let Reply::Error(text) = reply else { unreachable!("decoders refuse with errors") };
     text
@@ -250,7 +248,7 @@ impl Framed {
                 Err(_) => return Flow::Violated,
             };
             if !self.greeted {
-                if !greet(&frame, inbox.host, output) {
+                if !answer_hello(&frame, inbox.host, output) {
                     return Flow::Violated;
                 }
                 self.greeted = true;
@@ -261,14 +259,14 @@ impl Framed {
             };
             self.tags.push_back(tag);
             *awaited += 1;
-            if !take_one_command(command, mark, commands, inbox) {
+            if !decode_one_command(command, mark, commands, inbox) {
                 return Flow::Ended;
             }
         }
     }
 }
 
-/// A request's tag, what it is in its session if it is of one, and its command.
+/// Splits a request into its tag, its session mark (if any) and its command.
 fn parse_request<'a>(frame: &Frame<'a>) -> Option<(ClientTag, Option<SessionMark>, &'a [u8])> {
     match (frame.kind, frame.flags) {
         (FrameKind::ClientRequest, 0) => {
@@ -283,9 +281,9 @@ fn parse_request<'a>(frame: &Frame<'a>) -> Option<(ClientTag, Option<SessionMark
     }
 }
 
-/// A frame holds exactly one command. If it does not, the core is told to refuse and close, and
-/// the answer is no: which reply would belong to which request could not be told any more.
-fn take_one_command(
+/// Decodes a frame's single command. For any other payload it queues a protocol error and returns
+/// false, because replies could no longer be matched to requests.
+fn decode_one_command(
     bytes: &[u8],
     mark: Option<SessionMark>,
     commands: &mut RequestDecoder,
@@ -310,17 +308,17 @@ fn take_one_command(
         }
         _ => {}
     }
-    // Whatever of it was decoded is taken back.
+    // Discard any partly decoded arguments.
     inbox.requests.arena().truncate(start);
     let error = "ERR Protocol error: a frame must contain exactly one command";
     inbox.requests.push_malformed(inbox.client, error);
     false
 }
 
-/// Judges a client's first frame and answers it.
-fn greet(frame: &Frame<'_>, host: &Hello, output: &mut Vec<u8>) -> bool {
+/// Validates and answers a client's handshake. Returns whether it was accepted.
+fn answer_hello(frame: &Frame<'_>, host: &Hello, output: &mut Vec<u8>) -> bool {
     output.extend_from_slice(&PREFACE);
-    match judge(frame, host) {
+    match check_hello(frame, host) {
         Ok(()) => {
             encode_frame(FrameKind::Hello, 0, output, |out| host.encode(out));
             true
@@ -333,7 +331,7 @@ fn greet(frame: &Frame<'_>, host: &Hello, output: &mut Vec<u8>) -> bool {
     }
 }
 
-fn judge(frame: &Frame<'_>, host: &Hello) -> Result<(), (Refusal, &'static str)> {
+fn check_hello(frame: &Frame<'_>, host: &Hello) -> Result<(), (Refusal, &'static str)> {
     if frame.kind != FrameKind::Hello {
         return Err((Refusal::Malformed, "the first frame must be a handshake"));
     }
@@ -365,7 +363,7 @@ mod tests {
         Hello { cluster: "main".to_owned(), sender: ServerId(1), ..Hello::client() }
     }
 
-    /// Feeds `bytes` as one read; what came out is the flow, the requests and the output.
+    /// Feeds `bytes` as one read, and returns the flow, the requests and the output.
     fn feed(conversation: &mut Conversation, bytes: &[u8]) -> (Flow, Requests, Vec<u8>) {
         let (mut requests, mut output, host) = (Requests::default(), Vec::new(), host());
         let policy = &Policy::default();
@@ -397,12 +395,12 @@ mod tests {
         let mut conversation = Conversation::default();
         let (flow, requests, output) = feed(&mut conversation, &hello(&Hello::client()));
         assert_eq!((flow, requests.len()), (Flow::Open, 0));
-        assert!(output.starts_with(&PREFACE), "the server greets in its turn");
+        assert!(output.starts_with(&PREFACE), "the server sends its handshake");
         conversation
     }
 
     #[test]
-    fn text_commands_come_out_however_the_bytes_are_cut() {
+    fn text_commands_decode_byte_by_byte() {
         let bytes = [PING, b"GET key\r\n", PING].concat();
         let mut conversation = Conversation::default();
         let mut commands = Vec::new();
@@ -421,18 +419,18 @@ mod tests {
     }
 
     #[test]
-    fn text_ends_at_nonsense_and_owes_the_replies_before_it() {
+    fn text_protocol_error_ends_input_but_earlier_commands_are_answered() {
         let mut conversation = Conversation::default();
         let (flow, requests, _) = feed(&mut conversation, b"PING\r\n*1\r\n:4\r\nPING\r\n");
         assert_eq!(flow, Flow::Ended);
-        assert_eq!(requests.len(), 2, "nothing behind the nonsense is run");
+        assert_eq!(requests.len(), 2, "nothing after the protocol error is run");
         assert!(matches!(requests.get(1), Some((_, Request::Malformed(text)))
             if text == "ERR Protocol error: expected '$', got ':'"));
         assert_eq!(conversation.awaited(), 2);
     }
 
     #[test]
-    fn framed_replies_bear_their_requests_tags_in_order() {
+    fn framed_replies_carry_their_request_tags_in_order() {
         let mut conversation = framed();
         let bytes = [request(1, PING), request(5, b"GET key\r\n")].concat();
         let (flow, requests, _) = feed(&mut conversation, &bytes);
@@ -450,9 +448,9 @@ mod tests {
         assert_eq!(output, expected);
     }
 
-    /// `rkv-cli CLIENT REPLY OFF` ended the process that it was sent to.
+    /// `CLIENT REPLY OFF` on a framed connection must not crash the server.
     #[test]
-    fn framed_command_without_an_answer_gets_none_and_leaves_its_tag_to_nobody() {
+    fn suppressed_framed_reply_consumes_its_tag() {
         let mut conversation = framed();
         let (_, requests, _) =
             feed(&mut conversation, &[request(1, PING), request(2, PING)].concat());
@@ -467,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn framed_command_of_a_session_bears_its_mark_and_its_reply_the_tag() {
+    fn framed_session_command_carries_its_mark_and_its_reply_the_tag() {
         let mark =
             SessionMark { session: SessionId(7), number: RequestSeq(3), awaited: RequestSeq(2) };
         let framed_as = |flags: u8, mark: SessionMark| {
@@ -486,7 +484,7 @@ mod tests {
         conversation.answer(Protocol::Resp2, &Reply::Integer(4), &mut output);
         encode_client_reply(mark.tag(), &mut expected, |out| out.extend_from_slice(b":4\r\n"));
         assert_eq!(output, expected);
-        // A flag that nobody knows, and a mark that names nothing.
+        // An unknown flag, and session marks with a zero ID or sequence number.
         let nameless = SessionMark { session: SessionId::ZERO, ..mark };
         let numberless = SessionMark { number: RequestSeq::ZERO, ..mark };
         for bytes in [
@@ -506,21 +504,21 @@ mod tests {
             let bytes = [request(1, &payload), request(2, PING)].concat();
             let (flow, requests, _) = feed(&mut conversation, &bytes);
             assert_eq!(flow, Flow::Ended);
-            assert_eq!(requests.len(), 1, "nothing of it and nothing behind it is run");
+            assert_eq!(requests.len(), 1, "neither it nor later commands are run");
             assert!(matches!(requests.get(0), Some((_, Request::Malformed(_)))));
             assert_eq!(conversation.awaited(), 1);
         }
     }
 
     #[test]
-    fn framed_violations_reach_no_core() {
+    fn framing_violations_do_not_reach_the_node() {
         let other = Hello { cluster: "other".to_owned(), ..Hello::client() };
-        let stranger = Hello { receiver: ServerId(2), ..Hello::client() };
+        let misaddressed = Hello { receiver: ServerId(2), ..Hello::client() };
         let peer = Hello { role: Role::Peer, ..Hello::client() };
-        for bytes in [hello(&other), hello(&stranger), hello(&peer)] {
+        for bytes in [hello(&other), hello(&misaddressed), hello(&peer)] {
             let (flow, requests, output) = feed(&mut Conversation::default(), &bytes);
             assert_eq!((flow, requests.len()), (Flow::Violated, 0));
-            assert!(output.len() > PREFACE.len(), "it is said why");
+            assert!(output.len() > PREFACE.len(), "the refusal has a reason");
         }
         let unannounced = [PREFACE.to_vec(), request(1, PING)].concat();
         let (flow, requests, _) = feed(&mut Conversation::default(), &unannounced);

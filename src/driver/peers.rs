@@ -1,7 +1,7 @@
-//! What a connection between servers says, when one is dialled, and which of two gives way.
+//! Decoding of peer connections, and the rules for dialling and for duplicate connections.
 //!
-//! Checks what can be checked without the node (frames, checksums, the order hello before
-//! messages). Called by `loop/` and `sim/`. Judges no hello; holds no connection.
+//! The decoder checks what it can without the node: framing, checksums, and that the handshake
+//! precedes all messages. The node validates the handshake's contents.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,132 +15,148 @@ use crate::proto::message::Packet;
 use crate::proto::peer_message::{self, PeerError};
 use crate::types::{Instant, ServerId};
 
-/// What a peer said, in the order it came.
+/// Something received from a peer.
 #[derive(Debug)]
-pub enum News {
-    /// Its first frame.
+pub enum PeerEvent {
+    /// The peer's handshake.
     Hello(Hello),
-    /// It does not accept ours.
+    /// The peer refused our handshake.
     Refused(HelloRefused),
     /// A message.
     Packet(Packet),
-    /// More of a message, and not yet all of it.
+    /// Part of a message that is still incomplete.
     Part,
 }
 
-/// Why a peer's bytes make no sense.
+/// A peer's violation of the wire protocol.
 #[derive(Debug)]
-pub enum Nonsense {
-    /// They are no frames.
+pub enum PeerProtocolError {
+    /// A frame is invalid.
     Frame(FrameError),
-    /// The first frame cannot be read as what it says it is.
+    /// A handshake or a refusal cannot be decoded.
     Hello(HelloError),
-    /// A message cannot be read.
+    /// A message cannot be decoded.
     Message(PeerError),
-    /// A frame that has no place here, by its kind.
+    /// A frame of this kind is not allowed at this point.
     Misplaced(FrameKind),
 }
 
-impl fmt::Display for Nonsense {
+impl fmt::Display for PeerProtocolError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Nonsense::Frame(error) => write!(f, "{error}"),
-            Nonsense::Hello(error) => write!(f, "{error}"),
-            Nonsense::Message(error) => write!(f, "{error}"),
-            Nonsense::Misplaced(kind) => write!(f, "unexpected {kind:?} frame"),
+            PeerProtocolError::Frame(error) => write!(f, "{error}"),
+            PeerProtocolError::Hello(error) => write!(f, "{error}"),
+            PeerProtocolError::Message(error) => write!(f, "{error}"),
+            PeerProtocolError::Misplaced(kind) => write!(f, "unexpected {kind:?} frame"),
         }
     }
 }
 
-/// The decoder's state of one connection with a peer.
+/// The decoder for one peer connection.
 #[derive(Debug)]
-pub struct Hearing {
+pub struct PeerDecoder {
     frames: FrameDecoder,
-    /// The other side's hello has come; whether it is acceptable is not said by this.
+    /// Whether the peer's handshake has arrived. It may still be refused.
     greeted: bool,
 }
 
-impl Hearing {
-    /// Of a connection on which nothing has come.
-    pub fn new() -> Hearing {
-        Hearing { frames: FrameDecoder::new(), greeted: false }
+impl PeerDecoder {
+    /// A decoder for a new connection.
+    pub fn new() -> PeerDecoder {
+        PeerDecoder { frames: FrameDecoder::new(), greeted: false }
     }
 
-    /// Of one whose hello has come; the next byte is the preface.
-    pub fn greeted() -> Hearing {
-        Hearing { greeted: true, ..Hearing::new() }
+    /// A decoder for a connection whose handshake is already done. It still expects the preface.
+    pub fn greeted() -> PeerDecoder {
+        PeerDecoder { greeted: true, ..PeerDecoder::new() }
     }
 
-    /// Takes the connection's next bytes, and appends what they say to `news`.
+    /// Decodes the connection's next bytes and appends the results to `events`.
     ///
     /// # Errors
-    /// They make no sense; what came before that was said all the same.
-    pub fn receive(&mut self, mut bytes: &[u8], news: &mut Vec<News>) -> Result<(), Nonsense> {
-        while let Some(frame) = self.frames.decode(&mut bytes).map_err(Nonsense::Frame)? {
+    /// The bytes violate the protocol. The events before the violation are still appended.
+    pub fn receive(
+        &mut self,
+        mut bytes: &[u8],
+        events: &mut Vec<PeerEvent>,
+    ) -> Result<(), PeerProtocolError> {
+        while let Some(frame) = self.frames.decode(&mut bytes).map_err(PeerProtocolError::Frame)? {
             match (frame.kind, self.greeted) {
                 (FrameKind::Hello, false) => {
-                    let hello = Hello::decode(frame.payload).map_err(Nonsense::Hello)?;
+                    let hello = Hello::decode(frame.payload).map_err(PeerProtocolError::Hello)?;
                     self.greeted = true;
-                    news.push(News::Hello(hello));
+                    events.push(PeerEvent::Hello(hello));
                 }
                 (FrameKind::HelloRefused, _) => {
-                    let refused = HelloRefused::decode(frame.payload).map_err(Nonsense::Hello)?;
-                    news.push(News::Refused(refused));
+                    let refused =
+                        HelloRefused::decode(frame.payload).map_err(PeerProtocolError::Hello)?;
+                    events.push(PeerEvent::Refused(refused));
                 }
                 (FrameKind::Peer, true) => {
-                    // The one copy: all entries of the message share it, in memory and on disk.
+                    // The only copy: the message's entries share it, in memory and for the disk
+                    // write.
                     let payload = Bytes::copy_from_slice(frame.payload);
-                    let packet = peer_message::decode(&payload).map_err(Nonsense::Message)?;
-                    news.push(News::Packet(packet));
+                    let packet =
+                        peer_message::decode(&payload).map_err(PeerProtocolError::Message)?;
+                    events.push(PeerEvent::Packet(packet));
                 }
-                (kind, _) => return Err(Nonsense::Misplaced(kind)),
+                (kind, _) => return Err(PeerProtocolError::Misplaced(kind)),
             }
         }
         if self.greeted && self.frames.pending_bytes() > 0 {
-            news.push(News::Part);
+            events.push(PeerEvent::Part);
         }
         Ok(())
     }
 }
 
-impl Default for Hearing {
-    fn default() -> Hearing {
-        Hearing::new()
+impl Default for PeerDecoder {
+    fn default() -> PeerDecoder {
+        PeerDecoder::new()
     }
 }
 
-/// When a peer that is to be dialled from now on is dialled first. As a rule the smaller id dials;
-/// the larger one waits, so that the two don't meet halfway.
+/// When to dial a peer for the first time. Normally the node with the smaller ID dials; the other
+/// waits, so that they do not both connect at once.
 pub fn first_dial(own: ServerId, peer: ServerId, now: Instant) -> Instant {
     if own < peer { now } else { now.after(limits::DIAL_BY_LARGER) }
 }
 
-/// How long to wait with the next attempt behind `failures` that failed: soon at first, more seldom
-/// while it goes on failing. The clock's last digits are chance enough to keep two servers from
-/// calling in step. `is_stranger`: the last one was ended because one is no member for the other.
-pub fn dial_pause(failures: u32, is_stranger: bool, now: Instant) -> Duration {
+/// The backoff after `failures` failed attempts. The clock's low bits provide enough jitter to keep
+/// two nodes out of step. `is_non_member` means that the last attempt failed because one node is
+/// not in the other's membership.
+pub fn dial_pause(failures: u32, is_non_member: bool, now: Instant) -> Duration {
     let pause = limits::DIAL_RETRY_MIN * (1 << failures.min(8));
-    let pause = match is_stranger {
-        true => limits::DIAL_RETRY_STRANGER,
+    let pause = match is_non_member {
+        true => limits::DIAL_RETRY_NON_MEMBER,
         false => pause.min(limits::DIAL_RETRY_MAX),
     };
     pause + pause * (now.0 % 256) as u32 / 1024
 }
 
-/// Whether a new connection with `peer` gives way to one that stands (`older_dialled`, if there is
-/// one: whether this server has dialled it). Where both have dialled, the smaller id's connection is
-/// kept, so that both keep the same one. To a process that is not known yet (`is_news`) it never
-/// does: the older connection is that of a process that is no more.
+/// Whether a new connection to `peer` is dropped in favour of an existing one.
+///
+/// `dialled` and `older_dialled` are whether this node dialled the new and the existing connection.
+/// If both nodes dialled, both keep the one dialled by the smaller ID. A connection to a newly seen
+/// process (`is_new_process`) always wins, because the older one belongs to a dead process.
 pub fn gives_way(
     own: ServerId,
     peer: ServerId,
-    is_news: bool,
+    is_new_process: bool,
     dialled: bool,
     older_dialled: Option<bool>,
 ) -> bool {
     let by_smaller = |dialled: bool| dialled == (own < peer);
-    !is_news && older_dialled.is_some_and(by_smaller) && !by_smaller(dialled)
+    !is_new_process && older_dialled.is_some_and(by_smaller) && !by_smaller(dialled)
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+pub use self::PeerDecoder as Hearing;
+#[doc(hidden)]
+pub use self::PeerEvent as News;
+#[doc(hidden)]
+pub use self::PeerProtocolError as Nonsense;
 
 #[cfg(test)]
 mod tests {
@@ -151,19 +167,19 @@ mod tests {
 
     #[test]
     fn gives_way_keeps_the_connection_of_the_smaller_id_at_both_ends() {
-        // The smaller one has dialled the older one, and the larger one the newer.
+        // The smaller ID dialled the older connection, and the larger ID the newer one.
         assert!(gives_way(SMALL, LARGE, false, false, Some(true)));
         assert!(gives_way(LARGE, SMALL, false, true, Some(false)));
-        // The other way round the newer one is kept.
+        // In the opposite case the newer connection is kept.
         assert!(!gives_way(SMALL, LARGE, false, true, Some(false)));
         assert!(!gives_way(LARGE, SMALL, false, false, Some(true)));
-        // One of the same kind takes the older one's place.
+        // A newer connection in the same direction replaces the older one.
         assert!(!gives_way(SMALL, LARGE, false, true, Some(true)));
         assert!(!gives_way(SMALL, LARGE, false, false, None));
     }
 
     #[test]
-    fn gives_way_never_where_the_process_at_the_other_end_is_another() {
+    fn connection_to_a_new_process_never_gives_way() {
         assert!(!gives_way(SMALL, LARGE, true, false, Some(true)));
         assert!(!gives_way(LARGE, SMALL, true, true, Some(false)));
     }
@@ -174,6 +190,6 @@ mod tests {
         assert_eq!(dial_pause(0, false, now), limits::DIAL_RETRY_MIN);
         assert_eq!(dial_pause(1, false, now), 2 * limits::DIAL_RETRY_MIN);
         assert_eq!(dial_pause(u32::MAX, false, now), limits::DIAL_RETRY_MAX);
-        assert_eq!(dial_pause(0, true, now), limits::DIAL_RETRY_STRANGER);
+        assert_eq!(dial_pause(0, true, now), limits::DIAL_RETRY_NON_MEMBER);
     }
 }

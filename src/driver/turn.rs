@@ -1,122 +1,136 @@
-//! The order of a turn, for the server's loop and for the simulator: what is heard before time is
-//! acted upon, when the clock is read, and what leaves before what.
+//! The order of the steps in a turn (one event loop iteration), shared by the server and the
+//! simulator.
 //!
-//! See dissertation §6.4.1 for the clock. Called by `loop/turn.rs` and `sim/world/process/`, which
-//! do the steps. Does none of them itself, and reads no clock.
+//! A turn is [`poll_inputs`], [`process_inputs`], the driver's execution of the resulting effects,
+//! and [`flush_outputs`]. The points at which the clock is read keep leader leases safe
+//! (dissertation §6.4.1).
 
 use crate::testing::{Mutation, is_on};
 use crate::types::Instant;
 
-/// The steps of a turn, as its driver does them.
+/// The steps of a turn, as implemented by a driver.
 pub trait Steps {
-    /// Why a turn ends the process.
+    /// A fatal error.
     type Error;
 
-    /// From here on the turn's time is what the clock shows now.
+    /// Sets the turn's current time from the clock.
     fn read_clock(&mut self);
-    /// What peers said; behind each piece that is read, and before it is acted upon, comes
-    /// [`has_read`].
+    /// Reads and handles peer messages. Must call [`after_peer_read`] between each read and the
+    /// handling of its messages.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk error.
     fn read_peers(&mut self) -> Result<(), Self::Error>;
-    /// What clients said, which is only gathered.
+    /// Reads client commands into a batch, without executing them.
     fn read_clients(&mut self);
-    /// What the disk has finished.
+    /// Collects completed disk operations.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk error.
     fn complete_writes(&mut self) -> Result<(), Self::Error>;
-    /// What is due.
+    /// Runs the timers that are due.
     fn tick(&mut self);
-    /// All commands of the turn, and that this was all.
+    /// Passes the turn's commands to the node, then signals the end of the turn.
     fn hand_over_requests(&mut self);
-    /// Whether the disk has failed in this turn, where no error could be returned.
+    /// Checks for a disk failure in a step of this turn that could not return an error.
     ///
     /// # Errors
-    /// That it has.
+    /// That disk error.
     fn check_storage(&mut self) -> Result<(), Self::Error>;
-    /// Begins the turn's disk write.
+    /// Starts the turn's disk write.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk error.
     fn submit(&mut self) -> Result<(), Self::Error>;
-    /// Sends to peers what their sockets take.
+    /// Writes as much as the peer sockets accept.
     fn flush_peers(&mut self);
-    /// Sends to clients what their sockets take.
+    /// Writes as much as the client sockets accept.
     fn flush_clients(&mut self);
 }
 
-/// A piece of what a peer said was read. It is heard now: the process may have stood still since its
-/// poll, and the piece may have been sent meanwhile. A follower that took it for older would vote
-/// while the lease still holds that rests on its answer (§6.4.1), and its election timer would run
-/// out though it has just heard its leader. To be late is safe: a lease counts from before its round
-/// was sent.
-pub fn has_read(steps: &mut impl Steps) {
+/// Refreshes the time after a read from a peer, because the process may have paused since the poll
+/// and the data may be newer than that.
+///
+/// A follower that dated a leader's message too early could vote while the lease based on its
+/// response still holds (§6.4.1), or time out on a leader that it has just heard from. Dating a
+/// message too late is safe, because a lease counts from before its round was sent.
+pub fn after_peer_read(steps: &mut impl Steps) {
     if !is_on(Mutation::ContactStampedBeforeRead) {
         steps.read_clock();
     }
 }
 
-/// Everything that waited in the sockets is heard, and what the disk has finished.
+/// Reads from peers, then from clients, then collects disk completions.
 ///
 /// # Errors
-/// The disk's: the process ends.
-pub fn hear<S: Steps>(steps: &mut S) -> Result<(), S::Error> {
+/// A disk error, which is fatal.
+pub fn poll_inputs<S: Steps>(steps: &mut S) -> Result<(), S::Error> {
     steps.read_peers()?;
     steps.read_clients();
     steps.complete_writes()
 }
 
-/// Time, and the commands. The clock is read behind the last command and before the first one is
-/// judged: a lease that holds at that moment held while the command was under way.
-pub fn decide(steps: &mut impl Steps) {
+/// Runs timers, then the turn's commands. The clock is read after the last command arrived and
+/// before the first is processed, so a lease that holds then held while each command was pending.
+pub fn process_inputs(steps: &mut impl Steps) {
     steps.read_clock();
     steps.tick();
     steps.hand_over_requests();
 }
 
-/// Whether it is time for something that what a peer says could put off, like an election: only if
-/// it was when the sockets were last looked at. If the process stood still since then, what came
-/// meanwhile is heard first, in the next turn. `deadline` says when it is time, as far as can be said
-/// at a given moment: to ask as of now would find what is counted from now always ahead.
-pub fn is_due(looked_at: Instant, deadline: impl FnOnce(Instant) -> Instant) -> bool {
-    deadline(looked_at) <= looked_at
+/// Whether a timer that a peer's message could reset, such as the election timer, should fire.
+///
+/// It fires only if it was already due at the last poll. If the process has paused since, the next
+/// turn first reads what arrived meanwhile. `deadline` computes the deadline as of a given time: as
+/// of now, a deadline that is relative to the current time would never be reached.
+pub fn is_due(polled_at: Instant, deadline: impl FnOnce(Instant) -> Instant) -> bool {
+    deadline(polled_at) <= polled_at
 }
 
-/// One disk write is begun, and every socket that has something is flushed once. Nothing leaves a
-/// process whose disk has failed. Who waits is served first: new entries have to be on a follower's
-/// disk as well as on ours (§10.2.1), and a leader waits for its followers' answers. Only what a
-/// leader says without new entries, that more is committed (`peers_can_wait`), can wait until its
-/// clients have their replies. Those are many system calls, and the disk never waits for them: what
-/// gathered behind its last write is written meanwhile.
+/// Starts one disk write and flushes each socket with pending output. Nothing is sent after a disk
+/// failure.
+///
+/// Peers are flushed first, so that followers write new entries in parallel with the leader
+/// (§10.2.1) and the leader gets its responses promptly. A leader without new entries has only a
+/// commit index to announce (`peers_can_wait`), so its clients' replies go first. Those take many
+/// system calls, so the disk write always starts before them.
 ///
 /// # Errors
-/// The disk's: the process ends.
-pub fn send_out<S: Steps>(steps: &mut S, peers_can_wait: bool) -> Result<(), S::Error> {
+/// A disk error, which is fatal.
+pub fn flush_outputs<S: Steps>(steps: &mut S, peers_can_wait: bool) -> Result<(), S::Error> {
     steps.check_storage()?;
     if !peers_can_wait {
         steps.flush_peers();
     }
     steps.submit()?;
     steps.flush_clients();
-    // Nothing is left where that was done above.
+    // This does nothing if the peers were flushed above.
     steps.flush_peers();
     Ok(())
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+pub use self::after_peer_read as has_read;
+#[doc(hidden)]
+pub use self::flush_outputs as send_out;
+#[doc(hidden)]
+pub use self::poll_inputs as hear;
+#[doc(hidden)]
+pub use self::process_inputs as decide;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Writes down what it is asked for; its disk may have failed.
+    /// Records the steps that are called, and can simulate a failed disk.
     #[derive(Default)]
-    struct Notes {
+    struct Recorder {
         steps: Vec<&'static str>,
         has_failed: bool,
     }
 
-    impl Steps for Notes {
+    impl Steps for Recorder {
         type Error = ();
 
         fn read_clock(&mut self) {
@@ -124,7 +138,7 @@ mod tests {
         }
         fn read_peers(&mut self) -> Result<(), ()> {
             self.steps.push("peers");
-            has_read(self);
+            after_peer_read(self);
             Ok(())
         }
         fn read_clients(&mut self) {
@@ -156,37 +170,37 @@ mod tests {
     }
 
     #[test]
-    fn clock_is_read_behind_every_piece_and_behind_the_last_command() {
-        let mut notes = Notes::default();
-        hear(&mut notes).unwrap();
-        decide(&mut notes);
+    fn clock_is_read_after_each_peer_read_and_after_the_last_command() {
+        let mut recorder = Recorder::default();
+        poll_inputs(&mut recorder).unwrap();
+        process_inputs(&mut recorder);
         assert_eq!(
-            notes.steps,
+            recorder.steps,
             ["peers", "clock", "clients", "disk", "clock", "tick", "commands"],
-            "a contact is never older than its message, nor a lease's judgement than its command"
+            "the clock is read after each peer read and before commands are processed"
         );
     }
 
     #[test]
-    fn is_due_only_if_it_was_when_the_sockets_were_looked_at() {
-        let looked_at = Instant(100);
-        assert!(is_due(looked_at, |_| Instant(100)));
-        assert!(!is_due(looked_at, |_| Instant(101)), "the process may have stood still since");
-        assert!(is_due(looked_at, |then| then), "due by a clock that is counted from now");
+    fn timer_fires_only_if_it_was_due_at_the_poll() {
+        let polled_at = Instant(100);
+        assert!(is_due(polled_at, |_| Instant(100)));
+        assert!(!is_due(polled_at, |_| Instant(101)), "the process may have paused since");
+        assert!(is_due(polled_at, |then| then), "a deadline relative to the given time");
     }
 
     #[test]
-    fn send_out_sends_nothing_behind_a_disk_that_has_failed() {
+    fn nothing_is_sent_after_a_disk_failure() {
         for peers_can_wait in [true, false] {
-            let mut notes = Notes { has_failed: true, ..Notes::default() };
-            assert_eq!(send_out(&mut notes, peers_can_wait), Err(()));
-            assert!(notes.steps.is_empty(), "fail-stop: {:?}", notes.steps);
+            let mut recorder = Recorder { has_failed: true, ..Recorder::default() };
+            assert_eq!(flush_outputs(&mut recorder, peers_can_wait), Err(()));
+            assert!(recorder.steps.is_empty(), "fail-stop: {:?}", recorder.steps);
         }
-        let mut notes = Notes::default();
-        send_out(&mut notes, false).unwrap();
-        assert_eq!(notes.steps, ["to peers", "submit", "to clients", "to peers"]);
-        let mut notes = Notes::default();
-        send_out(&mut notes, true).unwrap();
-        assert_eq!(notes.steps, ["submit", "to clients", "to peers"]);
+        let mut recorder = Recorder::default();
+        flush_outputs(&mut recorder, false).unwrap();
+        assert_eq!(recorder.steps, ["to peers", "submit", "to clients", "to peers"]);
+        let mut recorder = Recorder::default();
+        flush_outputs(&mut recorder, true).unwrap();
+        assert_eq!(recorder.steps, ["submit", "to clients", "to peers"]);
     }
 }

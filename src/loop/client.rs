@@ -1,7 +1,7 @@
-//! One client connection: its socket, what it is waiting for, and how it ends.
+//! One client connection: its socket, buffers, timeouts and closing sequence.
 //!
-//! Called by `clients`, which decides when to read. Redis's names: `read_query` takes the bytes of
-//! one turn, `flush` is its `writeToClient`. Never reads past its budget, never blocks.
+//! `read_query` and `flush` correspond to Redis's `readQueryFromClient` and `writeToClient`. A
+//! connection never blocks, and never reads more than its budget for one turn.
 
 use std::borrow::Cow;
 use std::io::{ErrorKind, Read};
@@ -43,20 +43,20 @@ static REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
 ));
 const _: () = assert!(limits::CLIENT_OUTPUT_BYTES == 64 << 20, "REPLY_DROPPED names it");
 
-/// How far a connection is on its way from open to closed.
+/// A connection's progress from open to closed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Phase {
     /// Commands are read.
     Open,
-    /// No more is read: the client closed its sending side, or sent nonsense. What it is still
-    /// owed is delivered.
+    /// Reading has ended, after a half-close or a protocol error. Outstanding replies are
+    /// delivered.
     Finishing,
-    /// What is in the output is written, for as long as it is being read, and no more is added.
+    /// No more output is added. The rest is written for as long as the client keeps reading.
     Closing,
-    /// Our sending side is closed. What still comes is thrown away until the client closes too:
-    /// closing with unread bytes would reset the connection and take our last reply with it.
+    /// Our sending side is closed. Input is discarded until the client closes too, because closing
+    /// with unread input would reset the connection and lose our last reply.
     Lingering,
-    /// The socket is dead; to be forgotten at the turn's end.
+    /// The connection is dead, and is removed at the end of the turn.
     Gone,
 }
 
@@ -74,34 +74,34 @@ pub(super) struct Client {
     /// Its part of the total that is checked against the budget.
     pub(super) counted_bytes: usize,
     phase: Phase,
-    /// The kernel may have bytes for us: readiness is reported once, and kept here.
+    /// The socket may have input. Readiness is edge-triggered, so it is remembered here.
     pub(super) readable: bool,
-    /// The client has closed its sending side; bytes before that may be unread.
+    /// The client has closed its sending side; some input may still be unread.
     pub(super) read_closed: bool,
-    /// All it sent was read, and its sending side is closed.
+    /// All input has been read, up to the end of the stream.
     read_ended: bool,
-    /// It stands in the list of those to read.
+    /// Whether it is in the `ready` queue.
     pub(super) in_ready: bool,
-    /// It stands in the list of those to flush.
+    /// Whether it is in the `dirty` queue.
     pub(super) in_dirty: bool,
-    /// It stands in the list of those that were told what they didn't ask for.
-    pub(super) in_told: bool,
-    /// It stands in the list of those to forget.
+    /// Whether it is in the `pushed` queue.
+    pub(super) in_pushed: bool,
+    /// Whether it is in the `gone` list.
     pub(super) in_gone: bool,
-    /// The poll tells when the socket takes bytes again.
+    /// Whether the socket is registered for writability.
     waits_writable: bool,
-    /// Bytes of pushes of which the core was not told that the socket has taken them.
+    /// Pushed bytes that have not yet been reported to the node as written.
     pushed_bytes: usize,
-    /// The core was last told that the output is too much for more reads.
+    /// Whether the node was last told that this client has too much unread output.
     is_behind: bool,
     last_active: Instant,
-    /// When it is closed whatever happens.
+    /// When the connection is closed unconditionally.
     deadline: Instant,
     /// Since when the connection has lacked a handshake or a login.
     untrusted_since: Option<Instant>,
 }
 
-/// What all connections share during a turn.
+/// State shared by all client connections.
 #[derive(Default, Debug)]
 pub(super) struct Shared {
     pub(super) spares: Spares,
@@ -111,7 +111,7 @@ pub(super) struct Shared {
     pub(super) output_bytes: u64,
     /// Framed connections that were closed for a violation since the start.
     pub(super) violations: u64,
-    /// Whether somebody still says something to whom our side is closed.
+    /// Whether input has been discarded from a lingering connection.
     pub(super) has_discarded: bool,
     pub(super) refusals: Refusals,
     /// Clients that have closed their side while a reply is outstanding.
@@ -134,13 +134,13 @@ impl Client {
             skipped: None,
             counted_bytes: 0,
             phase: Phase::Open,
-            // Bytes may have come before the socket was registered; the first read tells.
+            // Input may have arrived before the socket was registered.
             readable: true,
             read_closed: false,
             read_ended: false,
             in_ready: false,
             in_dirty: false,
-            in_told: false,
+            in_pushed: false,
             in_gone: false,
             waits_writable: false,
             pushed_bytes: 0,
@@ -237,7 +237,7 @@ impl Client {
     }
 
     /// Handles input that was read earlier. Returns its cost in bytes, or `None` if none is due.
-    fn work_off_backlog(
+    fn process_backlog(
         &mut self,
         now: Instant,
         inbox: &mut Inbox<'_>,
@@ -268,7 +268,7 @@ impl Client {
             || self.conversation.http().is_some_and(Session::has_input)
     }
 
-    /// Whether a flush would bring something about. While the socket takes no bytes it would not.
+    /// Whether a flush would make progress. It would not while the socket is full.
     pub(super) fn wants_flush(&self) -> bool {
         let ends = match self.phase {
             Phase::Open => false,
@@ -279,7 +279,7 @@ impl Client {
         !self.waits_writable && (ends || !self.is_flushed())
     }
 
-    /// Reads what is there, within the budget of a turn.
+    /// Reads available input, up to one turn's budget.
     pub(super) fn read_query(
         &mut self,
         now: Instant,
@@ -298,7 +298,7 @@ impl Client {
             UNTRUSTED_READ_BYTES
         };
         while budget > 0 && self.wants_read() {
-            if let Some(cost) = self.work_off_backlog(now, inbox, shared) {
+            if let Some(cost) = self.process_backlog(now, inbox, shared) {
                 budget = budget.saturating_sub(cost);
                 continue;
             }
@@ -319,8 +319,8 @@ impl Client {
                 Ok(count) => {
                     budget -= count;
                     shared.input_bytes += count as u64;
-                    // A short read of a stream has emptied it (epoll(7)); its end, if that is
-                    // known to have come, still wants to be read.
+                    // A short read has drained the socket (epoll(7)), but a reported end of stream
+                    // must still be read.
                     self.readable = count == window || self.read_closed;
                     match self.phase {
                         Phase::Open if self.skipped.is_none() && self.is_paused() => {
@@ -374,7 +374,7 @@ impl Client {
             self.last_active = now;
         }
         match (awaited_hello, self.conversation.awaits_hello()) {
-            _ if self.conversation.http().is_some() => self.follow_http(incomplete, now),
+            _ if self.conversation.http().is_some() => self.update_http_state(incomplete, now),
             (false, true) => self.deadline = now.after(limits::HELLO_TIMEOUT),
             (_, false) => self.deadline = Instant::NEVER,
             (true, true) => {}
@@ -389,17 +389,17 @@ impl Client {
         }
     }
 
-    /// No more is read. It may wait for what it is owed, or it may have given up, behind a CLIENT PAUSE
-    /// perhaps: then what it sent should not be done any more.
+    /// Stops reading. The client may be waiting for its replies, or may have given up, for example
+    /// during CLIENT PAUSE. Keepalive detects the latter, so that its commands can be cancelled.
     fn finish_reading(&mut self) {
         self.phase = Phase::Finishing;
         if self.conversation.awaited() > 0 {
-            sockets::watch_closely(&self.stream.socket);
+            sockets::shorten_keepalive(&self.stream.socket);
         }
     }
 
     /// Ends a finished HTTP connection, and starts the time limit for each part of a request.
-    fn follow_http(&mut self, before: Option<(u64, bool)>, now: Instant) {
+    fn update_http_state(&mut self, before: Option<(u64, bool)>, now: Instant) {
         let Some(session) = self.conversation.http() else { return };
         if session.is_closed() {
             self.phase = self.phase.max(Phase::Finishing);
@@ -425,7 +425,8 @@ impl Client {
         }
     }
 
-    /// Answers the oldest unanswered command. A client that lets too much wait is cut off.
+    /// Answers the oldest unanswered command. A large reply is replaced by an error if too much
+    /// output is unread.
     pub(super) fn reply(
         &mut self,
         now: Instant,
@@ -443,43 +444,43 @@ impl Client {
         let reply = if is_dropped { &REPLY_DROPPED } else { reply };
         let output = self.output.buffer(&mut shared.spares);
         self.conversation.answer(protocol, reply, output);
-        self.follow_http(None, now);
+        self.update_http_state(None, now);
     }
 
-    /// Tells it something that it didn't ask for.
+    /// Appends push messages.
     pub(super) fn push(&mut self, now: Instant, bytes: &[u8], shared: &mut Shared) {
         if self.phase >= Phase::Closing {
             return;
         }
-        // Who only listens isn't idle as long as there is something to hear.
+        // A subscriber is not idle while it receives messages.
         self.last_active = now;
         self.pushed_bytes += bytes.len();
         let output = self.output.buffer(&mut shared.spares);
         self.conversation.push(bytes, output);
-        self.follow_http(None, now);
+        self.update_http_state(None, now);
     }
 
-    /// How many bytes of what it was told its socket has taken since the last call, where that is
-    /// all of it or much.
+    /// The pushed bytes that the socket has accepted since the last report, once that is all of
+    /// them or half a window.
     pub(super) fn take_drained(&mut self) -> Option<usize> {
         let left = self.pushed_bytes.min(self.output.pending_bytes());
         let taken = self.pushed_bytes - left;
-        let is_news = taken > 0 && (left == 0 || taken >= limits::PUSH_WINDOW_BYTES / 2);
-        is_news.then(|| {
+        let should_report = taken > 0 && (left == 0 || taken >= limits::PUSH_WINDOW_BYTES / 2);
+        should_report.then(|| {
             self.pushed_bytes = left;
             taken
         })
     }
 
-    /// Whether its output has come to be so much that its reads should wait, or little again; `None`
-    /// where that is as it was.
-    pub(super) fn take_behind(&mut self, most: usize) -> Option<bool> {
-        let most = if self.is_behind { most / 2 } else { most };
-        let is_behind = self.output.pending_bytes() > most;
+    /// Whether the client is now behind (its unread output exceeds `limit`) or has caught up (to
+    /// half of `limit`). `None` if that has not changed.
+    pub(super) fn take_behind(&mut self, limit: usize) -> Option<bool> {
+        let limit = if self.is_behind { limit / 2 } else { limit };
+        let is_behind = self.output.pending_bytes() > limit;
         (std::mem::replace(&mut self.is_behind, is_behind) != is_behind).then_some(is_behind)
     }
 
-    /// Begins to close: what was answered is still written.
+    /// Starts closing. Replies that are already buffered are still written.
     pub(super) fn close(&mut self, now: Instant) {
         if self.phase < Phase::Closing {
             self.phase = Phase::Closing;
@@ -506,7 +507,7 @@ impl Client {
         self.phase = Phase::Gone;
     }
 
-    /// Writes once, and goes on with closing if that was the last of it.
+    /// Writes pending output, and continues closing once all of it is written.
     pub(super) fn flush(
         &mut self,
         now: Instant,
@@ -521,7 +522,7 @@ impl Client {
         let flushed =
             self.output.flush(&mut self.stream, &mut shared.spares, &mut shared.output_bytes);
         if self.output.pending_bytes() < before {
-            // It reads: a slow link is no reason to keep half of a reply from it.
+            // The client is still reading, so don't truncate a reply because its link is slow.
             self.last_active = now;
             if self.phase == Phase::Closing {
                 self.deadline = now.after(limits::CLIENT_CLOSE_TIMEOUT);
@@ -550,7 +551,8 @@ impl Client {
         }
     }
 
-    /// Everything is written: if nothing is owed any more, the end begins.
+    /// Runs once all output is written, and shuts down a closing connection that is owed no
+    /// replies.
     fn finish(&mut self, now: Instant) {
         if self.skipped.is_some() && !self.has_backlog() && self.conversation.awaited() == 0 {
             self.deadline = self.deadline.min(now.after(limits::CLIENT_CLOSE_TIMEOUT));
@@ -567,7 +569,7 @@ impl Client {
         self.deadline = self.deadline.min(now.after(limits::CLIENT_CLOSE_TIMEOUT));
     }
 
-    /// Whether its time is up: a deadline has passed.
+    /// Whether a deadline has passed.
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
         // An HTTP connection has no login: each request brings its own.
         let is_http = self.conversation.http().is_some();
@@ -580,8 +582,9 @@ impl Client {
             })
     }
 
-    /// Whether it has said nothing for so long, with nothing owed to it. After zero nobody idles.
-    pub(super) fn idles(&self, now: Instant, after: Duration) -> bool {
+    /// Whether it has been inactive for `after` with no reply outstanding. Zero disables the
+    /// timeout, except for HTTP.
+    pub(super) fn is_idle_for(&self, now: Instant, after: Duration) -> bool {
         let after = if after.is_zero() && self.conversation.http().is_some() {
             HTTP_IDLE_TIMEOUT
         } else {

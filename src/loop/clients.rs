@@ -1,7 +1,7 @@
-//! All client connections: who is to be read, who is to be flushed, who is to be forgotten.
+//! All client connections, with the queues of those to read, flush and remove.
 //!
-//! Provides fairness and backpressure; 10,000 idle connections cost memory only. Called by the
-//! turn. Never walks all connections at once: each list holds only those it concerns.
+//! This module provides fairness and backpressure. Each queue holds only the connections that need
+//! work, and a normal turn does not scan the others, so 10,000 idle connections cost only memory.
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -29,7 +29,7 @@ use crate::sys::sockets;
 use crate::tls::{NodeTls, Transport};
 use crate::types::{ClientId, Instant, Lineage};
 
-/// What Redis says to one client too many.
+/// Redis's error for a connection over the limit.
 const TOO_MANY: Invalid = Invalid(503, "overloaded", "max number of clients reached");
 
 /// All client connections.
@@ -43,25 +43,25 @@ pub(super) struct Clients {
     buffered_bytes: usize,
     budget_bytes: usize,
     idle_timeout: Duration,
-    /// What this server says to a framed client.
+    /// The handshake that this node sends to a framed client.
     host: Hello,
-    /// Connections so far; the newest one's number.
+    /// The number of connections accepted, which is also the newest one's ID.
     accepted: u64,
     refused: u64,
-    /// To be read, the longest waiting first.
+    /// Connections to read, longest waiting first.
     ready: VecDeque<ClientId>,
-    /// To be flushed at the turn's end, the longest waiting first: so many in each turn.
+    /// Connections to flush, longest waiting first. Each turn flushes a bounded number.
     dirty: VecDeque<ClientId>,
-    /// Those that have only been told what they didn't ask for, the longest waiting first: some of
-    /// them are flushed in each turn. A thousand watchers must not stand before the next command.
-    told: VecDeque<ClientId>,
-    /// Dead, to be told to the core.
+    /// Connections whose only output is push messages, longest waiting first. Each turn flushes a
+    /// few, so that a thousand watchers do not delay the next command.
+    pushed: VecDeque<ClientId>,
+    /// Dead connections, to be reported to the node.
     gone: Vec<ClientId>,
-    /// They have taken so many bytes of what they were told, which the core is to know.
+    /// The pushed bytes that each socket has accepted, to be reported to the node.
     drained: Vec<(ClientId, usize)>,
-    /// They have come to have much to take, or no longer have, which the core is to know.
+    /// Clients that have fallen behind on their output or caught up, to be reported to the node.
     behind: Vec<(ClientId, bool)>,
-    /// Whether somebody may be waiting for that.
+    /// Whether the node may be waiting for one of those reports.
     has_drained_much: bool,
     shared: Shared,
     sweep_at: Instant,
@@ -70,12 +70,12 @@ pub(super) struct Clients {
     pub(super) tls: Option<Arc<NodeTls>>,
 }
 
-/// Since the process began.
+/// Connection counters since the process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Figures {
-    /// Connections that were taken in.
+pub(super) struct ClientStats {
+    /// Connections accepted.
     pub(super) accepted: u64,
-    /// Connections that were one too many.
+    /// Connections refused because of the limit.
     pub(super) refused: u64,
     /// Bytes read.
     pub(super) input_bytes: u64,
@@ -101,7 +101,7 @@ impl Clients {
             refused: 0,
             ready: VecDeque::new(),
             dirty: VecDeque::new(),
-            told: VecDeque::new(),
+            pushed: VecDeque::new(),
             gone: Vec::new(),
             drained: Vec::new(),
             behind: Vec::new(),
@@ -147,7 +147,7 @@ impl Clients {
         }
     }
 
-    /// Takes a new connection in, or refuses it because there are too many.
+    /// Registers a new connection, or refuses it if there are too many.
     pub(super) fn admit(
         &mut self,
         port: Port,
@@ -165,11 +165,11 @@ impl Clients {
             let mut refusal = Vec::new();
             conversation.abort(TOO_MANY, &mut refusal);
             self.refused += 1;
-            // Best effort: an empty send buffer takes so short a line.
+            // Best effort: such a short message fits in an empty send buffer.
             let _ = stream.write(&refusal);
             return None;
         }
-        // A connection that is already reset has no address any more.
+        // A connection that was already reset has no address, and was dropped above.
 
         sockets::tune_client(&stream);
         let slot = self.slots.vacant_key();
@@ -194,7 +194,7 @@ impl Clients {
         Some((id, ClientInfo { id: self.accepted, address, local_address }))
     }
 
-    /// What the poll says of the connection in a slot.
+    /// Handles a poll event for the connection in `slot`.
     pub(super) fn on_event(&mut self, slot: usize, event: &Event) {
         let Some(client) = self.slots.get_mut(slot) else {
             return;
@@ -217,38 +217,38 @@ impl Clients {
         !self.ready.is_empty()
     }
 
-    /// Whether there is somebody to flush whom the last turn has left.
+    /// Whether the last turn left connections unflushed.
     pub(super) fn has_unflushed(&self) -> bool {
-        !self.dirty.is_empty() || !self.told.is_empty()
+        !self.dirty.is_empty() || !self.pushed.is_empty()
     }
 
-    /// Whether the core has yet to be told of a dead connection.
+    /// Whether a dead connection has yet to be reported to the node.
     pub(super) fn has_gone(&self) -> bool {
         !self.gone.is_empty()
     }
 
-    /// Whether the core has yet to be told that a connection can be told more.
+    /// Whether the node has yet to learn that a connection can accept more output.
     pub(super) fn has_drained(&self) -> bool {
         self.has_drained_much
     }
 
-    /// Calls those that have taken what they were told, each with how many bytes of it.
-    pub(super) fn tell_drained(&mut self, mut tell: impl FnMut(ClientId, usize)) {
+    /// Reports how many pushed bytes each socket has accepted.
+    pub(super) fn report_drained(&mut self, mut report: impl FnMut(ClientId, usize)) {
         self.has_drained_much = false;
-        self.drained.drain(..).for_each(|(id, bytes)| tell(id, bytes));
+        self.drained.drain(..).for_each(|(id, bytes)| report(id, bytes));
     }
 
-    /// Calls those that have come to have much to take (true) or no longer have.
-    pub(super) fn tell_behind(&mut self, mut tell: impl FnMut(ClientId, bool)) {
-        self.behind.drain(..).for_each(|(id, is_behind)| tell(id, is_behind));
+    /// Reports the clients that have fallen behind on their output (`true`) or caught up.
+    pub(super) fn report_behind(&mut self, mut report: impl FnMut(ClientId, bool)) {
+        self.behind.drain(..).for_each(|(id, is_behind)| report(id, is_behind));
     }
 
     pub(super) fn take_half_closed(&mut self) -> Vec<ClientId> {
         std::mem::take(&mut self.shared.half_closed)
     }
 
-    /// Reads each connection that has bytes once, until the turn's commands are enough. Who was not
-    /// read is the first in the next turn. With `is_rationed`, reads only a little of idle connections.
+    /// Reads each ready connection once, until the turn's budget is used; the rest go first in the
+    /// next turn. With `is_rationed`, reads only a little, and only from idle connections.
     pub(super) fn read_queries(
         &mut self,
         now: Instant,
@@ -260,7 +260,7 @@ impl Clients {
         let mut handshakes = 0;
         let before = self.shared.input_bytes;
         for _ in 0..self.ready.len() {
-            // Also parts of commands take their time.
+            // Incomplete commands count towards the budget too.
             let read = self.shared.input_bytes - before;
             if requests.cost() >= limits::TURN_BYTES || read >= limits::TURN_BYTES as u64 {
                 return;
@@ -296,14 +296,14 @@ impl Clients {
         }
     }
 
-    /// Answers a client's oldest unanswered command; a client that has gone is owed nothing.
+    /// Answers a client's oldest unanswered command, unless the client is gone.
     pub(super) fn reply(&mut self, id: ClientId, protocol: Protocol, reply: &Reply, now: Instant) {
         let pause_bytes = self.pause_bytes();
         if let Some(client) = lookup(&mut self.slots, id) {
             client.reply(now, protocol, reply, &mut self.shared);
-            // Its socket may take nothing, so that no flush would find out.
+            // Check here, because a full socket is never flushed.
             self.behind.extend(client.take_behind(pause_bytes).map(|is_behind| (id, is_behind)));
-            // Who is owed a reply waits with nobody.
+            // A reply does not wait in the `pushed` queue.
             if client.wants_flush() && !client.in_dirty {
                 client.in_dirty = true;
                 self.dirty.push_back(id);
@@ -312,20 +312,20 @@ impl Clients {
         }
     }
 
-    /// Tells a client something that it didn't ask for.
+    /// Appends push messages to a client's output.
     pub(super) fn push(&mut self, id: ClientId, bytes: &[u8], now: Instant) {
         if let Some(client) = lookup(&mut self.slots, id) {
             client.push(now, bytes, &mut self.shared);
-            if client.wants_flush() && !client.in_dirty && !client.in_told {
-                client.in_told = true;
-                self.told.push_back(id);
+            if client.wants_flush() && !client.in_dirty && !client.in_pushed {
+                client.in_pushed = true;
+                self.pushed.push_back(id);
             }
             self.settle(id);
             self.enforce_budget(now);
         }
     }
 
-    /// Closes a connection once what was answered is written.
+    /// Closes a connection once its buffered replies are written.
     pub(super) fn close(&mut self, id: ClientId, now: Instant) {
         if let Some(client) = lookup(&mut self.slots, id) {
             client.close(now);
@@ -333,9 +333,8 @@ impl Clients {
         }
     }
 
-    /// The server ends, and owes nobody anything: all connections are closed in such a way that nobody
-    /// loses a reply that is still on its way.
-    pub(super) fn say_goodbye(&mut self, now: Instant) {
+    /// Closes all connections at shutdown, without losing replies that are still in transit.
+    pub(super) fn close_all(&mut self, now: Instant) {
         let ids: Vec<ClientId> = self.slots.iter().map(|(_, client)| client.id).collect();
         ids.into_iter().for_each(|id| self.close(id, now));
     }
@@ -349,39 +348,38 @@ impl Clients {
         }
     }
 
-    /// Whether somebody has gone on talking since the last call though our side was closed.
+    /// Whether a lingering connection has sent input since the last call.
     pub(super) fn take_discarded(&mut self) -> bool {
         std::mem::take(&mut self.shared.has_discarded)
     }
 
-    /// Whether nobody is left.
+    /// Whether there are no connections.
     pub(super) fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    /// Writes once to each connection that has something to be written, as far as a turn has time for
-    /// them: ten thousand that are answered together would take a hundred milliseconds. Of those that
-    /// have only been told something it has less.
+    /// Flushes a bounded number of connections, because ten thousand would take 100 ms. Connections
+    /// with only push messages have a lower bound.
     pub(super) fn flush(&mut self, now: Instant, registry: &Registry) {
         let left = self.dirty.len().saturating_sub(limits::FLUSHED_CLIENTS);
         for _ in left..self.dirty.len() {
-            let id = self.dirty.pop_front().expect("as many as there were");
+            let id = self.dirty.pop_front().expect("bounded by the queue's length");
             if let Some(client) = lookup(&mut self.slots, id) {
                 client.in_dirty = false;
                 self.flush_client(id, now, registry);
             }
         }
-        // Where there are very many, more of them: see `TOLD_SHARE`.
-        let share = self.told.len() / limits::TOLD_SHARE;
-        let due = self.told.len().min(limits::TOLD_CLIENTS.max(share));
-        let told: Vec<ClientId> = self.told.drain(..due).collect();
-        for id in told {
+        // The bound grows with the queue; see `PUSH_FLUSH_SHARE`.
+        let share = self.pushed.len() / limits::PUSH_FLUSH_SHARE;
+        let due = self.pushed.len().min(limits::PUSH_FLUSH_CLIENTS.max(share));
+        let batch: Vec<ClientId> = self.pushed.drain(..due).collect();
+        for id in batch {
             if let Some(client) = lookup(&mut self.slots, id) {
-                client.in_told = false;
+                client.in_pushed = false;
                 self.flush_client(id, now, registry);
             }
         }
-        assert_eq!(self.dirty.len(), left, "a flush leaves nothing that it could have written");
+        assert_eq!(self.dirty.len(), left, "a flush never requeues a connection");
     }
 
     fn flush_client(&mut self, id: ClientId, now: Instant, registry: &Registry) {
@@ -393,7 +391,7 @@ impl Clients {
         client.flush(now, registry, token, &mut self.shared);
         if let Some(taken) = client.take_drained() {
             self.drained.push((id, taken));
-            // What is less leaves the core's window open.
+            // A smaller amount cannot have filled the node's push window.
             self.has_drained_much |= taken >= limits::PUSH_WINDOW_BYTES / 2;
         }
         if let Some(is_behind) = client.take_behind(pause_bytes) {
@@ -403,24 +401,24 @@ impl Clients {
         self.settle(id);
     }
 
-    /// Forgets the dead connections, and calls each by its name.
-    pub(super) fn forget_gone(&mut self, mut tell: impl FnMut(ClientId)) {
+    /// Removes the dead connections and reports each one.
+    pub(super) fn remove_gone(&mut self, mut report: impl FnMut(ClientId)) {
         for id in self.gone.drain(..) {
             let client = self.slots.remove(id.slot as usize);
-            assert_eq!(client.id, id, "a slot is given away only after its user was forgotten");
-            tell(id);
+            assert_eq!(client.id, id, "a slot is reused only after removal");
+            report(id);
         }
     }
 
-    /// How many there may be, and how long one may be idle, zero being for ever. Fewer than there
-    /// are already closes none of them.
+    /// Sets the connection limit and the idle timeout (zero for none). Lowering the limit closes no
+    /// existing connection.
     pub(super) fn set_bounds(&mut self, (max_clients, idle_timeout): (usize, Duration)) {
         self.max_clients = max_clients;
         self.idle_timeout = idle_timeout;
     }
 
-    /// Looks for connections whose time is up, at some of them each time. Who listens, as `listens`
-    /// says, is never idle: it has no reason to say anything.
+    /// Checks a slice of the connections for timeouts. A client for which `listens` is true, such
+    /// as a subscriber, is never idle.
     pub(super) fn sweep(
         &mut self,
         now: Instant,
@@ -446,14 +444,14 @@ impl Clients {
         self.sweep_from = if end == self.slots.capacity() { 0 } else { end };
     }
 
-    /// When [`sweep`](Clients::sweep) wants to be called.
+    /// When [`sweep`](Clients::sweep) is next due.
     pub(super) fn deadline(&self) -> Instant {
         if self.slots.is_empty() { Instant::NEVER } else { self.sweep_at }
     }
 
-    /// What `INFO` shows.
-    pub(super) fn figures(&self) -> Figures {
-        Figures {
+    /// The counters for `INFO`.
+    pub(super) fn stats(&self) -> ClientStats {
+        ClientStats {
             accepted: self.accepted,
             refused: self.refused,
             input_bytes: self.shared.input_bytes,
@@ -462,13 +460,13 @@ impl Clients {
         }
     }
 
-    /// Whether no reply waits for a socket, and nobody to be closed for its turn. Walks all
-    /// connections: asked only at the end.
+    /// Whether all output is written and no close is queued. This scans every connection, so it is
+    /// used only at shutdown.
     pub(super) fn all_flushed(&self) -> bool {
         self.dirty.is_empty() && self.slots.iter().all(|(_, client)| client.is_flushed())
     }
 
-    /// Puts a connection into the lists that its state asks for.
+    /// Updates a connection's buffer accounting and adds it to the queues that its state requires.
     fn settle(&mut self, id: ClientId) {
         let Some(client) = lookup(&mut self.slots, id) else {
             return;
@@ -487,14 +485,14 @@ impl Clients {
             client.in_ready = true;
             self.ready.push_back(id);
         }
-        if client.wants_flush() && !client.in_dirty && !client.in_told {
+        if client.wants_flush() && !client.in_dirty && !client.in_pushed {
             client.in_dirty = true;
             self.dirty.push_back(id);
         }
     }
 }
 
-/// The connection of that name, unless its slot is empty or has another user by now.
+/// The connection with this ID, unless its slot is empty or has been reused.
 fn lookup(slots: &mut Slab<Client>, id: ClientId) -> Option<&mut Client> {
     slots.get_mut(id.slot as usize).filter(|client| client.id == id)
 }

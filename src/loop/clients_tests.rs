@@ -1,5 +1,5 @@
-//! Client connections over real sockets: limits, half-closed ends, idleness. Without a node: the
-//! tests themselves answer.
+//! Client connections over real sockets: limits, half-closes and idle timeouts. The tests write the
+//! replies themselves, without a node.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -51,7 +51,7 @@ impl Bench {
         }
     }
 
-    /// A client's own end, and its name here unless it was refused.
+    /// Returns the client's socket, and its ID unless it was refused.
     fn connect(&mut self) -> (std::net::TcpStream, Option<ClientId>) {
         let outer = std::net::TcpStream::connect(self.listener.local_addr().unwrap()).unwrap();
         outer.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
@@ -63,7 +63,7 @@ impl Bench {
         (outer, admitted.map(|(id, _)| id))
     }
 
-    /// Polls and reads until `count` commands came, or for a while if there should be none.
+    /// Polls and reads until `count` commands have arrived, or for a while if `count` is 0.
     fn commands(&mut self, count: usize) -> Requests {
         let mut requests = Requests::default();
         for _ in 0..100 {
@@ -90,13 +90,13 @@ impl Bench {
 
     fn gone(&mut self) -> Vec<ClientId> {
         let mut gone = Vec::new();
-        self.clients.forget_gone(|id| gone.push(id));
+        self.clients.remove_gone(|id| gone.push(id));
         gone
     }
 }
 
 #[test]
-fn half_closed_client_gets_what_it_is_owed_and_then_the_end() {
+fn half_closed_client_gets_its_replies_before_the_close() {
     // 1. `printf ... | nc`: two commands, and the sending side is closed.
     let mut bench = Bench::new(10, Duration::ZERO);
     let (mut outer, id) = bench.connect();
@@ -108,27 +108,27 @@ fn half_closed_client_gets_what_it_is_owed_and_then_the_end() {
     bench.flush();
     assert_eq!(bench.gone(), [], "two replies are owed");
 
-    // 2. One reply does not end it, the second one does.
+    // 2. The connection ends only after the second reply.
     bench.answer(id, Reply::OK);
     assert_eq!(bench.gone(), []);
     bench.answer(id, Reply::Integer(1));
     assert_eq!(bench.gone(), [id]);
 
-    // 3. The end: both replies, and the connection is closed without a reset.
+    // 3. Both replies arrive, and the connection closes without a reset.
     let mut replies = String::new();
     outer.read_to_string(&mut replies).unwrap();
     assert_eq!(replies, "+OK\r\n:1\r\n");
 }
 
 #[test]
-fn one_client_too_many_is_told_so_and_a_free_place_is_given_again() {
+fn client_over_the_limit_is_refused_and_free_slots_are_reused() {
     let mut bench = Bench::new(1, Duration::ZERO);
     let (first, id) = bench.connect();
     let (mut second, refused) = bench.connect();
     assert_eq!(refused, None);
-    let mut said = String::new();
-    second.read_to_string(&mut said).unwrap();
-    assert_eq!(said, "-ERR max number of clients reached\r\n");
+    let mut refusal = String::new();
+    second.read_to_string(&mut refusal).unwrap();
+    assert_eq!(refusal, "-ERR max number of clients reached\r\n");
 
     drop(first);
     bench.commands(0);
@@ -137,7 +137,7 @@ fn one_client_too_many_is_told_so_and_a_free_place_is_given_again() {
     let (_third, next) = bench.connect();
     let (id, next) = (id.unwrap(), next.unwrap());
     assert_eq!(next.slot, id.slot);
-    assert!(next.generation > id.generation, "two users of a slot are told apart");
+    assert!(next.generation > id.generation, "a reused slot has a new generation");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn client_that_does_not_read_is_paused_and_past_the_limit_cut_off() {
     outer.write_all(b"PING\r\n").unwrap();
     assert_eq!(bench.commands(0).len(), 0);
 
-    // 2. It reads: it is read again, by itself.
+    // 2. Once the client reads, its commands resume.
     let mut taken = vec![0; 3 * (limits::VALUE_BYTES + "$8388608\r\n\r\n".len())];
     let reader = std::thread::spawn(move || {
         outer.read_exact(&mut taken).unwrap();
@@ -169,7 +169,7 @@ fn client_that_does_not_read_is_paused_and_past_the_limit_cut_off() {
     let _outer = reader.join().unwrap();
     assert_eq!(resumed, 1);
 
-    // 3. It never reads again: the limit ends it.
+    // 3. It stops reading for good, and the buffer budget evicts it.
     bench.clients.budget_bytes = limits::CLIENT_OUTPUT_BYTES;
     for _ in 0..13 {
         bench.answer(id, reply.clone());
@@ -179,8 +179,8 @@ fn client_that_does_not_read_is_paused_and_past_the_limit_cut_off() {
 }
 
 #[test]
-fn closing_client_has_time_for_as_long_as_it_reads() {
-    // 1. QUIT behind a large reply: more than the kernel takes at once.
+fn closing_client_does_not_time_out_while_it_reads() {
+    // 1. QUIT after a reply that is larger than the socket buffer.
     let mut bench = Bench::new(10, Duration::ZERO);
     let (mut outer, id) = bench.connect();
     let id = id.unwrap();
@@ -193,8 +193,8 @@ fn closing_client_has_time_for_as_long_as_it_reads() {
     bench.clients.close(id, bench.now);
     bench.flush();
 
-    // 2. It reads a little each second, and gets everything, however long that takes. (Once all of
-    // it is with the kernel, the connection may be forgotten here.)
+    // 2. The client reads a little each second and gets everything, however long that takes. The
+    // connection may be removed once the kernel has all of the output.
     let mut left = 2 * (limits::VALUE_BYTES + "$8388608\r\n\r\n".len());
     let mut chunk = vec![0; 2 * 1024 * 1024];
     while left > 0 {
@@ -208,7 +208,7 @@ fn closing_client_has_time_for_as_long_as_it_reads() {
         bench.gone();
     }
 
-    // 3. It stops reading: now its time runs out.
+    // 3. A client that stops reading times out.
     let (outer, id) = bench.connect();
     let (mut outer, id) = (outer, id.unwrap());
     outer.write_all(b"GET a\r\nQUIT\r\n").unwrap();
@@ -223,7 +223,7 @@ fn closing_client_has_time_for_as_long_as_it_reads() {
 }
 
 #[test]
-fn idle_clients_are_closed_and_dripping_bytes_are_idleness() {
+fn idle_clients_are_closed_even_if_they_trickle_bytes() {
     let idle = Duration::from_secs(10);
     let mut bench = Bench::new(10, idle);
     let (mut dripping, dripping_id) = bench.connect();
@@ -232,7 +232,7 @@ fn idle_clients_are_closed_and_dripping_bytes_are_idleness() {
     waiting.write_all(b"GET a\r\n").unwrap();
     assert_eq!(bench.commands(1).len(), 1);
 
-    // 1. Just before the limit one sends a command, and one a byte of it.
+    // 1. Just before the timeout, one client sends a command and another sends a single byte.
     bench.now = Instant(1).after(idle - Duration::from_secs(1));
     dripping.write_all(b"P").unwrap();
     busy.write_all(b"PING\r\n").unwrap();
@@ -241,12 +241,12 @@ fn idle_clients_are_closed_and_dripping_bytes_are_idleness() {
     bench.clients.sweep(bench.now, |_| false, |_| true);
     assert_eq!(bench.gone(), []);
 
-    // 2. At the limit: who sent no whole command goes; who waits for its answer stays.
+    // 2. The client without a complete command times out; the one awaiting a reply does not.
     bench.now = Instant(1).after(idle);
     bench.clients.sweep(bench.now, |_| false, |_| true);
     assert_eq!(bench.gone(), [dripping_id.unwrap()]);
 
-    // 3. Who listens has no reason to say anything.
+    // 3. A subscriber is never idle.
     bench.now = Instant(1).after(3 * idle);
     bench.clients.sweep(bench.now, |id| Some(id) == busy_id, |_| true);
     assert_eq!(bench.gone(), []);
@@ -258,16 +258,17 @@ fn idle_clients_are_closed_and_dripping_bytes_are_idleness() {
 #[test]
 fn replies_go_out_before_pushes_and_each_turn_pushes_to_some() {
     let mut bench = Bench::new(1000, Duration::ZERO);
-    let watchers: Vec<_> = (0..2 * limits::TOLD_CLIENTS + 1).map(|_| bench.connect()).collect();
+    let watchers: Vec<_> =
+        (0..2 * limits::PUSH_FLUSH_CLIENTS + 1).map(|_| bench.connect()).collect();
     let (mut asker, asker_id) = bench.connect();
     asker.write_all(b"PING\r\n").unwrap();
     assert_eq!(bench.commands(1).len(), 1);
-    let has_heard = |watcher: &std::net::TcpStream| {
-        let is_told = |()| watcher.peek(&mut [0]).is_ok();
-        watcher.set_nonblocking(true).map(is_told).unwrap()
+    let has_received = |watcher: &std::net::TcpStream| {
+        let has_input = |()| watcher.peek(&mut [0]).is_ok();
+        watcher.set_nonblocking(true).map(has_input).unwrap()
     };
 
-    // 1. All watchers are told something, and then there is a reply, for the last watcher too.
+    // 1. Every watcher gets a push message, then another client gets a reply and a push message.
     let last = watchers.len() - 1;
     for (_, id) in &watchers {
         bench.clients.push(id.unwrap(), b"+told\r\n", bench.now);
@@ -277,30 +278,30 @@ fn replies_go_out_before_pushes_and_each_turn_pushes_to_some() {
     bench.flush();
     let mut answer = [0; 18];
     asker.read_exact(&mut answer).unwrap();
-    assert_eq!(&answer, b"+PONG\r\n+and told\r\n", "what one client gets keeps its order");
-    let heard = |range: std::ops::Range<usize>| {
-        watchers[range].iter().filter(|(watcher, _)| has_heard(watcher)).count()
+    assert_eq!(&answer, b"+PONG\r\n+and told\r\n", "one client's output stays in order");
+    let received = |range: std::ops::Range<usize>| {
+        watchers[range].iter().filter(|(watcher, _)| has_received(watcher)).count()
     };
-    assert_eq!(heard(0..last + 1), limits::TOLD_CLIENTS, "some of them in this turn");
+    assert_eq!(received(0..last + 1), limits::PUSH_FLUSH_CLIENTS, "some of them in this turn");
     assert!(bench.clients.has_unflushed(), "the rest makes another turn due");
 
-    // 2. They are served in their order, and whoever is told more meanwhile keeps its place.
+    // 2. Watchers are flushed in order, and a further push does not change their position.
     bench.clients.push(watchers[last].1.unwrap(), b"+more\r\n", bench.now);
     bench.clients.push(watchers[0].1.unwrap(), b"+more\r\n", bench.now);
     bench.flush();
-    assert_eq!(heard(0..last), 2 * limits::TOLD_CLIENTS);
+    assert_eq!(received(0..last), 2 * limits::PUSH_FLUSH_CLIENTS);
     bench.flush();
     assert!(!bench.clients.has_unflushed());
-    let mut told = [0; 14];
+    let mut messages = [0; 14];
     let mut watcher = &watchers[last].0;
     watcher.set_nonblocking(false).unwrap();
-    watcher.read_exact(&mut told).unwrap();
-    assert_eq!(&told, b"+told\r\n+more\r\n");
+    watcher.read_exact(&mut messages).unwrap();
+    assert_eq!(&messages, b"+told\r\n+more\r\n");
 }
 
 #[test]
-fn clients_that_are_answered_together_are_flushed_in_their_order_so_many_a_turn() {
-    // 1. One more than a turn flushes is answered, and one of the last is to be closed.
+fn each_turn_flushes_a_bounded_number_of_clients_in_order() {
+    // 1. One client more than a turn can flush is answered, and another is closed.
     let most = limits::FLUSHED_CLIENTS;
     let mut bench = Bench::new(2 * most, Duration::ZERO);
     let mut clients: Vec<_> = (0..most + 2).map(|_| bench.connect()).collect();
@@ -314,20 +315,20 @@ fn clients_that_are_answered_together_are_flushed_in_their_order_so_many_a_turn(
     }
     bench.clients.close(closed_id.unwrap(), bench.now);
 
-    // 2. The last ones wait: there is another turn at once, and a process that stops has one more.
+    // 2. The last two wait for the next turn, which is due at once and also delays a shutdown.
     bench.flush();
-    let has_heard = |outer: &std::net::TcpStream| {
+    let has_received = |outer: &std::net::TcpStream| {
         outer.set_nonblocking(true).unwrap();
         outer.peek(&mut [0]).is_ok()
     };
-    let heard = clients.iter().filter(|(outer, _)| has_heard(outer)).count();
-    assert_eq!(heard, most);
+    let received = clients.iter().filter(|(outer, _)| has_received(outer)).count();
+    assert_eq!(received, most);
     assert!(bench.clients.has_unflushed() && !bench.clients.all_flushed());
-    assert!(!has_heard(&clients[most].0) && !has_heard(&closed));
+    assert!(!has_received(&clients[most].0) && !has_received(&closed));
 
-    // 3. There they are served, and nothing is left.
+    // 3. That turn flushes them.
     bench.flush();
-    assert!(has_heard(&clients[most].0));
-    assert!(has_heard(&closed), "its end");
+    assert!(has_received(&clients[most].0));
+    assert!(has_received(&closed), "the end of the stream");
     assert!(!bench.clients.has_unflushed() && bench.clients.all_flushed());
 }

@@ -1,8 +1,8 @@
 //! Moves clients to other nodes before this one stops.
 //!
-//! For `client.drain_ms` the node only fails its health checks, so that load balancers stop choosing
-//! it. Then it closes each connection together with a reply. That is the one moment at which a client
-//! that waits for its replies cannot have a command in flight.
+//! For `client.drain_ms` the node only fails its health checks, so that load balancers stop
+//! choosing it. Then it closes each connection together with a reply. That is the one moment at
+//! which a client that waits for its replies cannot have a command in flight.
 
 use super::Server;
 use crate::limits;
@@ -16,7 +16,7 @@ pub(super) enum Drain {
 
 impl Server {
     /// Returns `false` if the node should stop at once.
-    pub(super) fn begin_to_drain(&mut self) -> bool {
+    pub(super) fn begin_drain(&mut self) -> bool {
         let time = self.node.settings().drain;
         if time.is_zero() || self.node.raft().membership().members().len() < 2 {
             return false;
@@ -44,7 +44,7 @@ impl Server {
                 self.clients.policy.is_closing = true;
                 self.node.end_waits(&mut self.effects);
             }
-            Some(Drain::Closing { .. }) => self.begin_to_stop(),
+            Some(Drain::Closing { .. }) => self.begin_shutdown(),
             None => {}
         }
     }

@@ -1,7 +1,7 @@
-//! Asking to be let into a cluster: the connections of a server that was started with `--join`.
+//! Connections to the addresses given with `--join`.
 //!
-//! It knows peer addresses, but not whose they are. Whoever answers either takes it for a member,
-//! or says why not; once the membership is known, nobody is asked any more. Part of `peers`.
+//! A joining node knows these addresses but not their node IDs. A node that answers either accepts
+//! it as a member or sends a reason for refusing. Dialling stops once the membership is known.
 
 use std::fmt::Display;
 
@@ -15,58 +15,58 @@ use crate::sys::sockets;
 use crate::tls::Transport;
 use crate::types::Instant;
 
-/// An address that is asked.
+/// An address through which this node tries to join.
 #[derive(Debug)]
-pub(super) struct Ask {
+pub(super) struct JoinTarget {
     pub(super) name: String,
-    /// The attempt under way, or the connection that came of it.
+    /// The slot of the connection or connection attempt.
     slot: Option<usize>,
     retry_at: Instant,
-    /// Whether it was logged that nobody answers.
-    complained: bool,
+    /// Whether a failure has been logged.
+    failure_logged: bool,
 }
 
-impl Ask {
-    fn complain(&mut self, why: &dyn Display) {
-        if !std::mem::replace(&mut self.complained, true) {
+impl JoinTarget {
+    fn log_failure(&mut self, why: &dyn Display) {
+        if !std::mem::replace(&mut self.failure_logged, true) {
             log::warn!("cannot reach a server at {}: {why}; retrying", self.name);
         }
     }
 }
 
 impl Peers {
-    /// Takes over where this server is to ask; nowhere once it knows the membership.
-    pub(in crate::event_loop) fn ask_at(&mut self, names: &[String]) {
-        if self.asks.iter().map(|ask| &ask.name).eq(names) {
+    /// Sets the addresses to join through. The list is empty once the membership is known.
+    pub(in crate::event_loop) fn set_join_targets(&mut self, names: &[String]) {
+        if self.join_targets.iter().map(|target| &target.name).eq(names) {
             return;
         }
-        let ask = |name: &String| Ask {
+        let target = |name: &String| JoinTarget {
             name: name.clone(),
             slot: None,
             retry_at: Instant::ZERO,
-            complained: false,
+            failure_logged: false,
         };
-        self.asks = names.iter().map(ask).collect();
+        self.join_targets = names.iter().map(target).collect();
     }
 
     /// Dials every address that isn't connected and is due.
-    pub(super) fn keep_asking(&mut self, registry: &Registry, now: Instant) {
-        for place in 0..self.asks.len() {
-            let ask = &mut self.asks[place];
-            if ask.slot.is_some() || ask.retry_at > now {
+    pub(super) fn dial_join_targets(&mut self, registry: &Registry, now: Instant) {
+        for index in 0..self.join_targets.len() {
+            let target = &mut self.join_targets[index];
+            if target.slot.is_some() || target.retry_at > now {
                 continue;
             }
-            let Some(address) = self.names.address(&ask.name, now) else {
-                ask.retry_at = now.after(limits::DIAL_RETRY_MAX);
+            let Some(address) = self.names.address(&target.name, now) else {
+                target.retry_at = now.after(limits::DIAL_RETRY_MAX);
                 continue;
             };
-            ask.retry_at = now.after(limits::JOIN_RETRY);
+            target.retry_at = now.after(limits::JOIN_RETRY);
             let slot = self.slots.vacant_key();
             let token = Token(self.first_token + slot);
             let connection = TcpStream::connect(address).and_then(|stream| {
                 sockets::tune_peer(&stream);
-                let mut connection = PeerConnection::to_anyone(
-                    Transport::dialled(stream, super::connector(&self.tls), &ask.name)?,
+                let mut connection = PeerConnection::to_join_target(
+                    Transport::dialled(stream, super::connector(&self.tls), &target.name)?,
                     now,
                 );
                 connection.register(registry, token)?;
@@ -75,32 +75,32 @@ impl Peers {
             match connection {
                 Ok(connection) => {
                     self.slots.insert(connection);
-                    ask.slot = Some(slot);
+                    target.slot = Some(slot);
                 }
                 Err(error) => {
-                    ask.complain(&error);
-                    self.names.in_vain(&ask.name);
+                    target.log_failure(&error);
+                    self.names.dial_failed(&target.name);
                 }
             }
         }
     }
 
-    /// When [`keep_asking`](Peers::keep_asking) wants to be called.
-    pub(super) fn asking_deadline(&self) -> Instant {
-        let due = self.asks.iter().filter(|ask| ask.slot.is_none());
-        due.map(|ask| ask.retry_at).min().unwrap_or(Instant::NEVER)
+    /// When [`dial_join_targets`](Peers::dial_join_targets) is next due.
+    pub(super) fn join_deadline(&self) -> Instant {
+        let due = self.join_targets.iter().filter(|target| target.slot.is_none());
+        due.map(|target| target.retry_at).min().unwrap_or(Instant::NEVER)
     }
 
-    /// The connection in a slot is gone.
-    pub(super) fn stop_asking(&mut self, slot: usize, fault: &Fault, now: Instant) {
-        for ask in self.asks.iter_mut().filter(|ask| ask.slot == Some(slot)) {
-            // A server that lets nobody in says why, and the node says so.
-            if !matches!(fault, Fault::Stranger | Fault::NotAccepted(_) | Fault::Replaced) {
-                ask.complain(fault);
+    /// Schedules a retry if the closed connection in `slot` was to a join target.
+    pub(super) fn on_join_connection_closed(&mut self, slot: usize, fault: &Fault, now: Instant) {
+        for target in self.join_targets.iter_mut().filter(|target| target.slot == Some(slot)) {
+            // A refusal comes with a reason, which the node logs itself.
+            if !matches!(fault, Fault::NonMember | Fault::NotAccepted(_) | Fault::Replaced) {
+                target.log_failure(fault);
             }
-            self.names.in_vain(&ask.name);
-            ask.slot = None;
-            ask.retry_at = now.after(limits::JOIN_RETRY);
+            self.names.dial_failed(&target.name);
+            target.slot = None;
+            target.retry_at = now.after(limits::JOIN_RETRY);
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Listening sockets that go on accepting, come what may.
+//! Listening sockets.
 //!
-//! Accept errors (EMFILE, aborted connections) never stop the accepting. Called by the turn. Never
-//! spins: what cannot be accepted now is tried again after a pause, and what cannot be served is
-//! closed at once.
+//! Accept errors (EMFILE, aborted connections) never stop a listener and never make it spin. It
+//! retries after a pause, or immediately closes a connection that it cannot serve.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -36,18 +35,18 @@ pub(super) enum Port {
 /// One listening socket.
 #[derive(Debug)]
 pub(super) struct Listener {
-    /// Nothing once it was closed.
+    /// `None` once closed.
     socket: Option<TcpListener>,
     address: SocketAddr,
-    /// Given up when descriptors run out, so that the waiting connection can be accepted and
-    /// closed: left in the queue it would stay for ever and hide all later ones.
+    /// A spare descriptor, released when descriptors run out so that a waiting connection can be
+    /// accepted and closed. Otherwise that connection would block the queue indefinitely.
     reserve: Option<File>,
-    /// The kernel may have connections for us.
+    /// Whether connections may be waiting.
     ready: bool,
-    /// Not before this.
+    /// When accepting resumes after an error.
     resume_at: Instant,
-    /// Whether the shortage was logged, once for each that comes.
-    complained: bool,
+    /// Whether the current run of errors has been logged.
+    failure_logged: bool,
 }
 
 impl Listeners {
@@ -62,7 +61,7 @@ impl Listeners {
         for (key, configured, listener) in
             [("client", client, &listeners.client), ("peer", peer, &listeners.peer)]
         {
-            if is_hidden(configured, listener.address) {
+            if is_loopback_alias(configured, listener.address) {
                 log::warn!(
                     "{configured} resolves to {}, which other machines cannot reach: set \
                      listen.{key} = \"0.0.0.0:{}\"",
@@ -117,13 +116,13 @@ impl Listener {
                 reserve: Some(File::open("/dev/null")?),
                 ready: true,
                 resume_at: Instant::ZERO,
-                complained: false,
+                failure_logged: false,
             })
         });
         listener.map_err(|error| LoopError::Bind { address: address.to_owned(), error })
     }
 
-    /// Where it listens.
+    /// The bound address.
     pub(super) fn address(&self) -> SocketAddr {
         self.address
     }
@@ -133,7 +132,7 @@ impl Listener {
         registry.register(socket, token, Interest::READABLE)
     }
 
-    /// Accepts no more.
+    /// Stops accepting connections.
     pub(super) fn close(&mut self) {
         self.socket = None;
         self.ready = false;
@@ -143,7 +142,7 @@ impl Listener {
         self.ready = true;
     }
 
-    /// When it wants to be called without an event.
+    /// When `accept` is due even without a poll event.
     pub(super) fn deadline(&self) -> Instant {
         if self.ready { self.resume_at } else { Instant::NEVER }
     }
@@ -159,7 +158,7 @@ impl Listener {
             };
             match socket.accept() {
                 Ok((stream, address)) => {
-                    self.complained = false;
+                    self.failure_logged = false;
                     admit(stream, address);
                 }
                 Err(error) => self.on_error(&error, now),
@@ -173,33 +172,33 @@ impl Listener {
     fn on_error(&mut self, error: &io::Error, now: Instant) {
         match error.kind() {
             ErrorKind::WouldBlock => self.ready = false,
-            // The connection died in the queue, or a signal came: the next one may be well.
+            // The connection died in the queue, or a signal arrived. Try the next one.
             ErrorKind::ConnectionAborted | ErrorKind::Interrupted => {}
             _ => {
-                if !self.complained {
+                if !self.failure_logged {
                     log::warn!("cannot accept on {}: {error}", self.address);
-                    self.complained = true;
+                    self.failure_logged = true;
                 }
                 let code = error.raw_os_error();
                 let exhausted = [Errno::MFILE, Errno::NFILE].map(|errno| errno.raw_os_error());
                 let descriptors = code.is_some_and(|code| exhausted.contains(&code));
-                if !(descriptors && self.turn_one_away()) {
+                if !(descriptors && self.reject_one()) {
                     self.resume_at = now.after(limits::ACCEPT_RETRY);
                 }
             }
         }
     }
 
-    /// Accepts one connection on the reserved descriptor and closes it. Whether that went well and
-    /// the reserve stands again. The kernel looks for a descriptor before it looks at the queue, so
-    /// that nobody may have been waiting: that is seen here, or accepting would be tried on and on.
-    fn turn_one_away(&mut self) -> bool {
-        // Closed before the attempt, or its descriptor would not be free for it.
+    /// Accepts and closes one connection using the spare descriptor. Returns whether that worked
+    /// and the spare was reopened. The kernel reports EMFILE even if the queue is empty, so that
+    /// case is detected here to avoid spinning.
+    fn reject_one(&mut self) -> bool {
+        // Close the spare first, to free its descriptor.
         drop(self.reserve.take());
         let Some(socket) = &self.socket else {
             return false;
         };
-        let was_turned_away = match socket.accept() {
+        let was_rejected = match socket.accept() {
             Ok(connection) => {
                 drop(connection);
                 true
@@ -211,12 +210,12 @@ impl Listener {
             Err(_) => false,
         };
         self.reserve = File::open("/dev/null").ok();
-        was_turned_away && self.reserve.is_some()
+        was_rejected && self.reserve.is_some()
     }
 }
 
-/// A name may have several addresses; the first one that can be bound is taken, of IPv4 before IPv6:
-/// who says 127.0.0.1 should reach what is called localhost.
+/// Binds the first usable address of a name. IPv4 comes first, so that a client of 127.0.0.1
+/// reaches a node that listens on `localhost`.
 fn bind_first(address: &str) -> io::Result<TcpListener> {
     let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
     let mut candidates: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
@@ -224,7 +223,7 @@ fn bind_first(address: &str) -> io::Result<TcpListener> {
     for candidate in candidates {
         match TcpListener::bind(candidate) {
             Ok(listener) => {
-                // As many as come at once when another node stops; the library's own number is 128.
+                // mio's backlog of 128 is too small when another node's clients all reconnect.
                 rustix::net::listen(&listener, limits::LISTEN_BACKLOG)?;
                 return Ok(listener);
             }
@@ -234,9 +233,9 @@ fn bind_first(address: &str) -> io::Result<TcpListener> {
     Err(last)
 }
 
-/// Whether a host's name, by which others are to reach it, is one of the loopback here: Debian gives
-/// a machine's own name 127.0.1.1.
-fn is_hidden(configured: &str, bound: SocketAddr) -> bool {
+/// Whether a host name that other machines must reach resolves to loopback here. Debian maps the
+/// machine's own name to 127.0.1.1.
+fn is_loopback_alias(configured: &str, bound: SocketAddr) -> bool {
     let host = configured.rsplit_once(':').map_or(configured, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     bound.ip().is_loopback() && host != "localhost" && host.parse::<IpAddr>().is_err()
@@ -257,18 +256,18 @@ mod tests {
     }
 
     #[test]
-    fn is_hidden_where_a_machine_calls_itself_by_a_name_of_the_loopback() {
+    fn host_name_that_resolves_to_loopback_is_detected() {
         let loopback = "127.0.1.1:7201".parse().unwrap();
-        assert!(is_hidden("node1:7201", loopback));
-        assert!(!is_hidden("node1:7201", "10.0.0.1:7201".parse().unwrap()));
+        assert!(is_loopback_alias("node1:7201", loopback));
+        assert!(!is_loopback_alias("node1:7201", "10.0.0.1:7201".parse().unwrap()));
         for own in ["localhost:7201", "127.0.1.1:7201", "[::1]:7201"] {
-            assert!(!is_hidden(own, loopback), "{own}");
+            assert!(!is_loopback_alias(own, loopback), "{own}");
         }
         assert!(Listener::bind("localhost:0").unwrap().address().is_ipv4());
     }
 
     #[test]
-    fn accept_takes_what_waits_and_then_rests() {
+    fn accept_drains_the_queue_and_then_waits() {
         let mut listener = Listener::bind("127.0.0.1:0").unwrap();
         let (_outer, accepted) = connect(&mut listener);
         assert!(accepted.is_some());
@@ -276,14 +275,14 @@ mod tests {
     }
 
     #[test]
-    fn accept_without_descriptors_closes_the_connection_and_goes_on() {
-        // 1. A connection waits, and the kernel says EMFILE.
+    fn accept_without_descriptors_closes_the_connection_and_continues() {
+        // 1. A connection is waiting, and accept fails with EMFILE.
         let mut listener = Listener::bind("127.0.0.1:0").unwrap();
         let mut outer = std::net::TcpStream::connect(listener.address()).unwrap();
         let error = io::Error::from_raw_os_error(Errno::MFILE.raw_os_error());
         listener.on_error(&error, Instant(1));
 
-        // 2. It was accepted on the reserve and closed: the client sees the end.
+        // 2. It is accepted with the spare descriptor and closed, so the client sees EOF.
         let mut rest = Vec::new();
         assert_eq!(outer.read_to_end(&mut rest).unwrap_or(0), 0);
         assert!(listener.reserve.is_some());
@@ -295,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn accept_without_descriptors_and_without_connections_rests() {
+    fn accept_without_descriptors_or_connections_does_not_spin() {
         let mut listener = Listener::bind("127.0.0.1:0").unwrap();
         let error = io::Error::from_raw_os_error(Errno::MFILE.raw_os_error());
         listener.on_error(&error, Instant(1));
@@ -315,7 +314,7 @@ mod tests {
         let _outer = std::net::TcpStream::connect(listener.address()).unwrap();
         let mut accepted = 0;
         listener.accept(Instant(2), |_, _| accepted += 1);
-        assert_eq!(accepted, 0, "it rests");
+        assert_eq!(accepted, 0, "accepting is paused");
         listener.accept(resume_at, |_, _| accepted += 1);
         assert_eq!(accepted, 1, "it resumes by itself");
     }

@@ -1,8 +1,7 @@
-//! The real server: one thread that owns all sockets, timers and files, and one [`Node`].
+//! The server's event loop: one thread that owns all sockets, timers and files, and one [`Node`].
 //!
-//! `main` binds the [`Listeners`], recovers the node and calls [`Server::run`]; `turn` is what
-//! happens again and again from there on. Nothing here decides anything that the simulator would
-//! have to repeat: what a message or a command means is the node's.
+//! [`Server::run`] repeats the iteration in `turn.rs`. This module only does I/O. The node
+//! interprets all messages and commands, so the simulator has no logic to duplicate.
 
 mod backlog;
 mod client;
@@ -35,7 +34,7 @@ pub use self::listener::Listeners;
 use self::peers::Peers;
 use self::snapshots::SnapshotLines;
 use crate::config::{Config, Settings};
-use crate::driver::peers::News;
+use crate::driver::peers::PeerEvent;
 use crate::limits;
 use crate::node::{Effect, Node, PeersStamp, Requests, Role};
 use crate::proto::hello;
@@ -44,33 +43,33 @@ pub use crate::sys::clock::Clock;
 pub use crate::sys::process::ignores_hangup;
 #[doc(hidden)]
 pub use crate::sys::process::memory_limit_bytes;
-use crate::types::{Instant, LogRoom, Room, ServerId, Term};
+use crate::types::{DiskSpace, Instant, LogSpace, ServerId, Term};
 
 const STORAGE: Token = Token(3);
 const SIGNALS: Token = Token(4);
-/// Peers' connections have the tokens from here on, a bounded number of them ...
+/// The first token of the bounded range for peer connections.
 const FIRST_PEER: usize = 16;
-/// ... and clients' connections all the others.
+/// Client connections use all tokens from here on.
 const FIRST_CLIENT: usize = FIRST_PEER + limits::PEER_CONNECTIONS + limits::MEMBERS;
 
-/// Readiness reports taken from the kernel at once; what is left is taken in the next turn.
+/// The most readiness events that one poll returns.
 const EVENTS: usize = 1024;
 
-/// Why the loop ended, other than by being asked to.
+/// An error that ends the loop.
 #[derive(Debug)]
 pub enum LoopError {
     /// An address of the configuration cannot be listened on.
     Bind {
         /// The address as configured.
         address: String,
-        /// What the kernel says.
+        /// The operating system's error.
         error: io::Error,
     },
-    /// The poll itself failed, or its set-up.
+    /// Polling, or setting up the poll, failed.
     Poll(io::Error),
     /// A write, a sync or the directory failed; nothing was acknowledged after it.
     Storage(StorageError),
-    /// A second signal came while the first one's clean stop was under way.
+    /// A second signal arrived during a graceful shutdown.
     Interrupted,
 }
 
@@ -101,17 +100,17 @@ impl From<StorageError> for LoopError {
     }
 }
 
-/// How a server ended that nothing has gone wrong with.
+/// Why the loop ended without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ended {
-    /// It was asked to.
+    /// A shutdown was requested.
     Stopped,
-    /// A peer said that its directory is an old copy, which is noted there: opened once more, it is
-    /// set aside, and the server can be admitted again.
+    /// A peer reported that the data directory is an outdated copy. The directory is marked, so
+    /// that the next open quarantines it and the node can be admitted again.
     OldCopy,
 }
 
-/// A node and everything around it.
+/// A node with its sockets, storage and timers.
 pub struct Server {
     clients: Clients,
     peers: Peers,
@@ -122,50 +121,50 @@ pub struct Server {
     poll: Poll,
     events: Events,
     signals: Signals,
-    /// All sockets are read through it.
+    /// The read buffer for all sockets.
     scratch: Vec<u8>,
-    /// What a peer's connection brought in one read.
-    news: Vec<News>,
+    /// The events decoded from one read of a peer connection.
+    peer_events: Vec<PeerEvent>,
     /// This turn's commands.
     requests: Requests,
-    /// What the node wants done, in order.
+    /// The effects that the node has requested, in order.
     effects: Vec<Effect>,
     snapshot_lines: SnapshotLines,
-    /// The time of this turn.
+    /// The latest clock reading in this turn.
     now: Instant,
-    /// What had come by then was reported by this turn's poll.
-    looked_at: Instant,
-    /// The storage has finished something.
+    /// This turn's poll reported all input that had arrived by this time.
+    polled_at: Instant,
+    /// Whether storage may have completions.
     storage_ready: bool,
-    /// A signal has come.
+    /// Whether a signal may be pending.
     signals_ready: bool,
-    /// The room that the node knows of.
-    room: LogRoom,
+    /// The log's disk space, as last reported to the node.
+    log_space: LogSpace,
     observe_at: Instant,
     longest_turn: Duration,
-    /// The same since the node was last told.
-    longest_turn_lately: Duration,
-    /// Whether the log was written since the last time that figures were taken.
+    /// The longest turn since the last report to the node.
+    longest_recent_turn: Duration,
+    /// Whether the log was written since the last `observe`.
     has_appended: bool,
-    /// Whether memory may have been freed since it last went back.
+    /// Whether there may be freed memory to return to the operating system.
     has_freed: bool,
     dropped_log_lines: fn() -> u64,
-    /// The state of the node for which the peers were taken over.
+    /// The version of the node's peer list that `peers` reflects.
     peers_stamp: PeersStamp,
     /// Set between a signal and the stop, if `client.drain_ms` asks for that.
     drain: Option<drain::Drain>,
-    /// A signal asked for the end, and by this instant it comes in any case.
-    stop: Option<Instant>,
-    /// It owes nobody an answer any more, and waits for the clients' ends: until then, if they say
-    /// nothing more.
-    goodbye: Option<Instant>,
-    /// SIGTERM or SIGINT has asked it to; the next one ends the process.
+    /// The deadline of a shutdown in progress.
+    stop_deadline: Option<Instant>,
+    /// In the last phase of a shutdown, when all requests are answered: how long to wait for
+    /// clients to close. Client activity extends it.
+    linger_until: Option<Instant>,
+    /// Whether SIGTERM or SIGINT has arrived. A second one ends the process at once.
     is_signalled: bool,
-    /// A peer has met a later process of this directory.
+    /// Whether a peer has seen a later start of this data directory.
     is_old_copy: bool,
-    /// What was last logged about who leads.
+    /// The leadership state that was last logged.
     leadership: Leadership,
-    /// Whether the log says last that the disk has stalled.
+    /// Whether a disk stall was logged and has not cleared.
     disk_is_stalled: bool,
     stops_on_hangup: bool,
     loader: Option<reload::Loader>,
@@ -174,7 +173,7 @@ pub struct Server {
     bootstrap_problem: Option<String>,
 }
 
-/// Who leads, as far as the log lines tell.
+/// The leadership state that appears in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Leadership {
     role: Role,
@@ -188,7 +187,7 @@ impl Leadership {
         Leadership { role: status.role, leader: status.leader, term: status.current_term }
     }
 
-    /// Whether this is worth a line after `other`: campaigns that come to nothing are not.
+    /// Whether the change from `other` is worth logging. Failed campaigns are not.
     fn differs(self, other: Leadership) -> bool {
         let settled =
             |role| matches!(role, Role::Leader | Role::Recovering | Role::Removed | Role::Learner);
@@ -198,7 +197,7 @@ impl Leadership {
 }
 
 impl Server {
-    /// Puts a recovered node and its files, whose clock is `clock`, into a loop of its own.
+    /// Creates the loop for a recovered node and its storage. `clock` must be the node's clock.
     pub fn new(
         config: &Config,
         clock: Clock,
@@ -237,26 +236,26 @@ impl Server {
             listeners,
             signals,
             scratch: vec![0; limits::READ_SCRATCH_BYTES],
-            news: Vec::new(),
+            peer_events: Vec::new(),
             requests: Requests::default(),
             effects: Vec::new(),
             snapshot_lines: SnapshotLines::default(),
             now,
-            looked_at: now,
-            // Whatever happened before the registration is looked at in the first turn.
+            polled_at: now,
+            // The first turn checks for events from before the registration.
             storage_ready: true,
             signals_ready: true,
-            room: Room::Ample.into(),
+            log_space: DiskSpace::Ample.into(),
             observe_at: now,
             longest_turn: Duration::ZERO,
-            longest_turn_lately: Duration::ZERO,
+            longest_recent_turn: Duration::ZERO,
             has_appended: false,
             has_freed: true,
             dropped_log_lines: || 0,
             peers_stamp: PeersStamp::default(),
             drain: None,
-            stop: None,
-            goodbye: None,
+            stop_deadline: None,
+            linger_until: None,
             is_signalled: false,
             is_old_copy: false,
             stops_on_hangup,
@@ -299,8 +298,7 @@ impl Server {
         Server { dropped_log_lines: count, ..self }
     }
 
-    /// Turns until a signal asks for the end and the node had its chance to leave well. Returns the
-    /// storage, for the caller to close.
+    /// Runs the loop until the node has shut down. Returns the storage, for the caller to close.
     ///
     /// # Errors
     ///
@@ -311,18 +309,19 @@ impl Server {
                 break ended;
             }
         };
-        // Whoever waits for this server hears at once that it is no more, and not when its memory is
-        // given back or a disk has let go of the last operation.
+        // Close the sockets first, so that peers and clients notice at once and not after memory is
+        // freed or the last disk operation finishes.
         let Server { clients, peers, listeners, node, storage, .. } = self;
         drop((clients, peers, listeners));
         if !matches!(ended, Ok(Ended::OldCopy)) {
-            // The process ends, and gives it back at once.
+            // The process is about to exit, which frees the memory faster.
             std::mem::forget(node);
         }
         match ended {
             Ok(ended) => Ok((ended, storage)),
             Err(error) => {
-                // To wait for what a failed disk still works on would only put off saying why.
+                // Waiting for a failed disk's pending operations would only delay the error
+                // message.
                 std::mem::forget(storage);
                 Err(error)
             }
@@ -347,7 +346,7 @@ impl Server {
         }
     }
 
-    /// Says who leads if that has changed.
+    /// Logs a change of leadership.
     fn log_leadership(&mut self) {
         let current = Leadership::of(&self.node);
         if !current.differs(self.leadership) {
@@ -373,7 +372,7 @@ impl Server {
         self.leadership = current;
     }
 
-    /// Says that the disk has stalled, and that it goes on.
+    /// Logs the start and the end of a disk stall.
     fn log_disk(&mut self) {
         let is_stalled = self.node.is_disk_stalled(self.now);
         if is_stalled == self.disk_is_stalled {

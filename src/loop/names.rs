@@ -1,9 +1,8 @@
-//! What the names of other servers mean at the moment.
+//! Non-blocking DNS resolution of peer addresses.
 //!
-//! A lookup may take as long as the resolver is patient, so each has a thread of its own, and the loop
-//! sees later what came of it. Where nobody answers at any address of a name it is looked up anew: a
-//! container gets another address with each start, and after a power cut the servers may be there before
-//! their names are. Called by `peers.rs` and `join.rs`. Never blocks.
+//! A lookup can take as long as the resolver's timeout, so each runs on its own thread and the loop
+//! collects the result later. A name is resolved again when all of its addresses fail: a container
+//! gets a new address with each start, and after a power cut nodes may start before DNS does.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,37 +13,37 @@ use std::thread;
 use crate::limits;
 use crate::types::Instant;
 
-/// All names that this server dials.
+/// All names that this node dials.
 #[derive(Default, Debug)]
 pub(super) struct Names {
     known: BTreeMap<String, Name>,
 }
 
-/// Tries at an address where somebody was reached before, one behind the other, until the name's other
-/// addresses have their turn: some seconds where it refuses, a minute where nothing comes back.
+/// The attempts at an address that has worked before, until the name's other addresses are tried.
+/// They take a few seconds if connections are refused, and a minute if they time out.
 const PROVEN_TRIES: usize = 60;
 
 type Answer = io::Result<Vec<SocketAddr>>;
 
 #[derive(Default, Debug)]
 struct Name {
-    /// What it was last looked up to be; the first one is to be dialled.
+    /// The result of the last lookup. The first address is dialled next.
     addresses: Vec<SocketAddr>,
-    /// Whether somebody was reached there: then the others, which may cost a second each, are only tried
-    /// after [`PROVEN_TRIES`].
+    /// Whether the first address has worked. If so, the others, which may cost a second each, are
+    /// tried only after [`PROVEN_TRIES`] failures.
     is_proven: bool,
-    /// How often that was in vain since.
-    in_vain: usize,
-    /// The lookup that is under way.
+    /// Failed attempts since the last success or new address list.
+    failures: usize,
+    /// The lookup in progress.
     answer: Option<Receiver<Answer>>,
-    /// When the next one may begin.
+    /// When the next lookup may start.
     again_at: Instant,
-    /// Whether it was logged that there is no address; once for each absence.
-    complained: bool,
+    /// Whether the current run of failed lookups has been logged.
+    failure_logged: bool,
 }
 
 impl Names {
-    /// Where to dial `name`, a host and a port. `None` while that isn't known.
+    /// The address to dial for `name` (`host:port`), or `None` if it is not resolved yet.
     pub fn address(&mut self, name: &str, now: Instant) -> Option<SocketAddr> {
         if let Ok(address) = name.parse() {
             return Some(address);
@@ -52,44 +51,46 @@ impl Names {
         if !self.known.contains_key(name) {
             self.known.insert(name.to_owned(), Name::default());
         }
-        let known = self.known.get_mut(name).expect("just seen to");
+        let known = self.known.get_mut(name).expect("inserted above");
         known.take_answer(name);
         let is_new = known.addresses.is_empty();
-        if is_new || known.is_proven && known.in_vain > 0 || known.in_vain >= known.addresses.len()
+        if is_new
+            || known.is_proven && known.failures > 0
+            || known.failures >= known.addresses.len()
         {
             known.look_up(name, now);
         }
         known.addresses.first().copied()
     }
 
-    /// Nobody can be reached at the address that was said last.
-    pub fn in_vain(&mut self, name: &str) {
+    /// Records a failure to connect to the address that was returned last.
+    pub fn dial_failed(&mut self, name: &str) {
         let Some(known) = self.known.get_mut(name).filter(|known| !known.addresses.is_empty())
         else {
             return;
         };
-        known.in_vain += 1;
-        known.is_proven &= known.in_vain < PROVEN_TRIES;
+        known.failures += 1;
+        known.is_proven &= known.failures < PROVEN_TRIES;
         if !known.is_proven {
             known.addresses.rotate_left(1);
         }
     }
 
-    /// Who was looked for was reached there. The name may mean something else since.
+    /// Records that the peer was reached at `address`. The name may have been resolved again since.
     pub fn reached(&mut self, name: &str, address: SocketAddr) {
         let Some(known) = self.known.get_mut(name) else {
             return;
         };
-        if let Some(place) = known.addresses.iter().position(|one| *one == address) {
-            known.addresses.swap(0, place);
-            (known.is_proven, known.in_vain) = (true, 0);
+        if let Some(index) = known.addresses.iter().position(|one| *one == address) {
+            known.addresses.swap(0, index);
+            (known.is_proven, known.failures) = (true, 0);
         }
     }
 
-    /// Whoever is meant by the name is connected, be it that he has dialled: nobody is looked for.
+    /// Records that the peer is connected, whichever side dialled, so that lookups stop.
     pub fn connected(&mut self, name: &str) {
         if let Some(known) = self.known.get_mut(name) {
-            known.in_vain = 0;
+            known.failures = 0;
         }
     }
 
@@ -109,12 +110,12 @@ impl Name {
         let asked = name.to_owned();
         let thread = thread::Builder::new().name("lookup".to_owned()).spawn(move || {
             let found = asked.to_socket_addrs().map(Iterator::collect);
-            // Nobody waits any more for a name that was forgotten.
+            // The receiver is gone if the name has been forgotten.
             let _ = sender.send(found);
         });
         match thread {
             Ok(_) => self.answer = Some(answer),
-            Err(error) => self.complain(name, &error),
+            Err(error) => self.log_failure(name, &error),
         }
     }
 
@@ -132,17 +133,17 @@ impl Name {
                 self.is_proven = known.is_some();
                 self.addresses = addresses;
                 self.addresses.swap(0, known.unwrap_or(0));
-                self.complained = false;
-                self.in_vain = if self.is_proven { self.in_vain } else { 0 };
+                self.failure_logged = false;
+                self.failures = if self.is_proven { self.failures } else { 0 };
             }
-            Ok(_) => self.complain(name, &io::Error::other("it has no address")),
-            // What it meant before is tried on.
-            Err(error) => self.complain(name, &error),
+            Ok(_) => self.log_failure(name, &io::Error::other("it has no address")),
+            // Keep using the previous addresses.
+            Err(error) => self.log_failure(name, &error),
         }
     }
 
-    fn complain(&mut self, name: &str, error: &io::Error) {
-        if !std::mem::replace(&mut self.complained, true) {
+    fn log_failure(&mut self, name: &str, error: &io::Error) {
+        if !std::mem::replace(&mut self.failure_logged, true) {
             log::error!("cannot resolve {name}: {error}; retrying");
         }
     }
@@ -154,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    /// Asks until there is an answer, or for so long.
+    /// Polls until the lookup has finished.
     fn wait_for(names: &mut Names, name: &str, now: Instant) -> Option<SocketAddr> {
         for _ in 0..1000 {
             let address = names.address(name, now);
@@ -163,7 +164,7 @@ mod tests {
             }
             thread::sleep(Duration::from_millis(5));
         }
-        panic!("no lookup of {name} ends");
+        panic!("the lookup of {name} did not finish");
     }
 
     #[test]
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_looked_up_beside_the_loop() {
+    fn lookup_does_not_block() {
         let mut names = Names::default();
         let now = Instant(1);
         assert_eq!(names.address("localhost:7101", now), None, "not yet");
@@ -188,7 +189,7 @@ mod tests {
     #[test]
     fn a_name_without_an_address_is_looked_up_again_later() {
         let mut names = Names::default();
-        // No host of that name: the port alone is wrong, so that nobody is asked.
+        // An invalid port makes the lookup fail without a DNS query.
         let name = "localhost:none";
         let now = Instant(1);
         assert_eq!(wait_for(&mut names, name, now), None);
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn all_addresses_are_tried_before_the_name_is_looked_up_anew() {
+    fn all_addresses_are_tried_before_the_next_lookup() {
         let mut names = Names::default();
         let (name, now) = ("localhost:7101", Instant(1));
         wait_for(&mut names, name, now).unwrap();
@@ -208,11 +209,11 @@ mod tests {
         let later = now.after(limits::LOOKUP_RETRY);
 
         assert_eq!(names.address(name, later), Some(old));
-        names.in_vain(name);
+        names.dial_failed(name);
         assert_eq!(names.address(name, later), Some(other));
         assert!(names.known[name].answer.is_none());
-        names.in_vain(name);
-        assert_eq!(names.address(name, later), Some(old), "what is known is tried meanwhile");
+        names.dial_failed(name);
+        assert_eq!(names.address(name, later), Some(old), "old addresses are tried meanwhile");
         let mut address = Some(old);
         for _ in 0..1000 {
             if address != Some(old) {
@@ -224,22 +225,22 @@ mod tests {
         assert_eq!(
             address.map(|address| address.port()),
             Some(7101),
-            "it means something else now"
+            "the name resolves to a new address"
         );
     }
 
     #[test]
-    fn the_address_where_somebody_was_reached_is_kept_while_the_name_has_it() {
+    fn working_address_is_preferred_while_the_name_resolves_to_it() {
         let (name, now) = ("localhost:7101", Instant(1));
         let mut names = Names::default();
         let proven = wait_for(&mut names, name, now).unwrap();
         let other = "127.0.0.9:1".parse().unwrap();
-        // While it was dialled, another address came to stand first.
+        // Another address moved to the front while this one was being dialled.
         names.known.get_mut(name).unwrap().addresses.insert(0, other);
         names.reached(name, proven);
         let mut now = now;
         for _ in 0..3 {
-            names.in_vain(name);
+            names.dial_failed(name);
             now = now.after(limits::LOOKUP_RETRY);
             assert_eq!(names.address(name, now), Some(proven));
             assert!(names.known[name].answer.is_some(), "it may have moved");
@@ -248,13 +249,13 @@ mod tests {
                 assert_eq!(names.address(name, now), Some(proven));
             }
         }
-        // It was given up there.
-        (0..PROVEN_TRIES).for_each(|_| names.in_vain(name));
+        // After enough failures the address is no longer preferred.
+        (0..PROVEN_TRIES).for_each(|_| names.dial_failed(name));
         assert!(!names.known[name].is_proven);
         names.reached(name, proven);
-        // It has moved: the name has another address now.
+        // The peer has moved, and the name resolves to another address.
         names.known.get_mut(name).unwrap().addresses = vec![other];
-        names.in_vain(name);
+        names.dial_failed(name);
         now = now.after(limits::LOOKUP_RETRY);
         while names.address(name, now) == Some(other) {
             thread::sleep(Duration::from_millis(5));

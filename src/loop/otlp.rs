@@ -1,6 +1,6 @@
 //! Exports traces as OTLP over HTTP from a thread. A slow or dead collector only loses spans.
 //!
-//! Retries follow the OTLP specification: after 429, 502, 503, 504 or no response, and nothing else.
+//! Retries follow the OTLP specification: only after 429, 502, 503, 504 or no response.
 
 use std::io::Read as _;
 use std::sync::Arc;

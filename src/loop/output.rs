@@ -1,30 +1,30 @@
-//! Bytes that wait for a socket: a client's replies, a peer's frames.
+//! Output buffers for client replies and peer frames.
 //!
-//! Encoders append to [`Output::buffer`]; the turn's end writes once. Called by the connections.
-//! Never holds memory while empty: buffers go round between the connections that need one.
+//! Encoders append to [`Output::buffer`], which is flushed at the end of the turn. An empty output
+//! holds no memory: its buffer returns to a shared pool.
 
 use std::io::{self, ErrorKind, Write};
 
 use crate::limits;
 
-/// What waits for one socket.
+/// The pending output of one socket.
 #[derive(Default, Debug)]
 pub(super) struct Output {
     bytes: Vec<u8>,
-    /// How much of `bytes` the socket has taken.
+    /// How much of `bytes` has been written.
     written: usize,
 }
 
-/// How far a flush came.
+/// The result of a flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Flushed {
-    /// Nothing is left.
+    /// Everything was written.
     All,
-    /// The socket takes no more for now.
+    /// The socket is full.
     Partly,
 }
 
-/// Emptied buffers for the next connection that has something to say.
+/// A pool of empty buffers.
 #[derive(Default, Debug)]
 pub(super) struct Spares {
     buffers: Vec<Vec<u8>>,
@@ -45,7 +45,7 @@ impl Spares {
 }
 
 impl Output {
-    /// Where an encoder appends.
+    /// The buffer that encoders append to.
     pub(super) fn buffer(&mut self, spares: &mut Spares) -> &mut Vec<u8> {
         if self.bytes.capacity() == 0 {
             self.bytes = spares.take();
@@ -63,7 +63,7 @@ impl Output {
         self.bytes.len()
     }
 
-    /// Writes until nothing is left or the socket takes no more. `counted` grows by what it took.
+    /// Writes until the buffer is empty or the socket is full, and adds the bytes to `counted`.
     pub(super) fn flush(
         &mut self,
         socket: &mut impl Write,
@@ -77,15 +77,15 @@ impl Output {
                 Ok(count) => {
                     self.written += count;
                     *counted += count as u64;
-                    // A short write means that the socket's buffer is full: asking again only to
-                    // hear so would cost a system call, and the kernel reports when it drains.
+                    // A short write means that the socket is full. Retrying would waste a system
+                    // call, and the poll reports when it drains.
                     if count < pending {
-                        self.forget_written();
+                        self.compact();
                         return Ok(Flushed::Partly);
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.forget_written();
+                    self.compact();
                     return Ok(Flushed::Partly);
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -99,7 +99,7 @@ impl Output {
         }
     }
 
-    /// Forgets everything and gives the buffer back.
+    /// Discards all output and returns the buffer to the pool.
     pub(super) fn discard(&mut self, spares: &mut Spares) {
         self.written = 0;
         if self.bytes.capacity() > 0 {
@@ -107,9 +107,9 @@ impl Output {
         }
     }
 
-    /// Moves what is left to the front once it is the smaller half, so that a slow reader's buffer
-    /// doesn't grow by what it has long read, and each byte is moved once on average.
-    fn forget_written(&mut self) {
+    /// Compacts the buffer once more than half of it is written. A slow reader's buffer then does
+    /// not keep old bytes, and each byte is moved once on average.
+    fn compact(&mut self) {
         if self.written > self.bytes.len() / 2 {
             self.bytes.drain(..self.written);
             self.written = 0;
@@ -121,19 +121,19 @@ impl Output {
 mod tests {
     use super::*;
 
-    /// Takes `room` bytes, then would block.
-    struct Narrow {
+    /// Accepts `capacity` bytes, then would block.
+    struct LimitedSocket {
         taken: Vec<u8>,
-        room: usize,
+        capacity: usize,
     }
 
-    impl Write for Narrow {
+    impl Write for LimitedSocket {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let count = bytes.len().min(self.room);
+            let count = bytes.len().min(self.capacity);
             if count == 0 {
                 return Err(ErrorKind::WouldBlock.into());
             }
-            self.room -= count;
+            self.capacity -= count;
             self.taken.extend_from_slice(&bytes[..count]);
             Ok(count)
         }
@@ -148,29 +148,29 @@ mod tests {
         let mut spares = Spares::default();
         let mut output = Output::default();
         let mut counted = 0;
-        let mut socket = Narrow { taken: Vec::new(), room: 7 };
+        let mut socket = LimitedSocket { taken: Vec::new(), capacity: 7 };
 
         // 1. Ten bytes for a socket that takes seven.
         output.buffer(&mut spares).extend_from_slice(b"0123456789");
         let flushed = output.flush(&mut socket, &mut spares, &mut counted).unwrap();
         assert_eq!((flushed, output.pending_bytes(), counted), (Flushed::Partly, 3, 7));
 
-        // 2. More is appended behind what is left.
+        // 2. More is appended after the unwritten bytes.
         output.buffer(&mut spares).extend_from_slice(b"abc");
         assert_eq!(output.pending_bytes(), 6);
 
-        // 3. The end: everything arrived once, and in order.
-        socket.room = 100;
+        // 3. Everything arrives once, and in order.
+        socket.capacity = 100;
         let flushed = output.flush(&mut socket, &mut spares, &mut counted).unwrap();
         assert_eq!((flushed, output.pending_bytes(), counted), (Flushed::All, 0, 13));
         assert_eq!(socket.taken, b"0123456789abc");
     }
 
     #[test]
-    fn flush_gives_buffers_back_but_no_large_ones() {
+    fn flush_pools_only_small_buffers() {
         let mut spares = Spares::default();
         let mut counted = 0;
-        let mut socket = Narrow { taken: Vec::new(), room: usize::MAX };
+        let mut socket = LimitedSocket { taken: Vec::new(), capacity: usize::MAX };
 
         let mut output = Output::default();
         output.buffer(&mut spares).extend_from_slice(b"small");

@@ -1,7 +1,7 @@
-//! One connection on the peer port: being dialled, greeting, established.
+//! One peer connection, from dialling through the handshake to established.
 //!
-//! What the bytes say is `driver/peers.rs`'s; what a hello means is the node's to judge. Called by
-//! `peers`. A violation closes the connection and changes no state.
+//! `driver/peers.rs` decodes its bytes, and the node validates the handshake. A protocol violation
+//! closes the connection and changes no other state.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read};
@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use mio::{Interest, Registry, Token};
 
 use super::output::{Flushed, Output, Spares};
-use crate::driver::peers::{Hearing, News, Nonsense};
+use crate::driver::peers::{PeerDecoder, PeerEvent, PeerProtocolError};
 use crate::limits;
 use crate::proto::frame::{FrameKind, PREFACE, encode_frame};
 use crate::proto::hello::{Hello, HelloRefused};
@@ -19,31 +19,31 @@ use crate::proto::peer_message;
 use crate::tls::Transport;
 use crate::types::{Instant, ServerId};
 
-/// How far a connection is.
+/// A connection's progress towards being established.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
-    /// We dialled; the kernels have not met yet.
+    /// The outgoing TCP connection is not complete yet.
     Dialling,
-    /// The other side's hello is awaited.
-    Greeting,
-    /// Both hellos were accepted.
+    /// Waiting for the peer's handshake.
+    Handshaking,
+    /// Both handshakes were accepted.
     Established,
 }
 
-/// One connection between servers.
+/// One connection between nodes.
 #[derive(Debug)]
 pub(super) struct PeerConnection {
     pub(super) stream: Transport,
     pub(super) stage: Stage,
-    /// Whom we dialled, or who said hello; unknown on an accepted connection before that.
+    /// The peer that was dialled or sent the handshake; `None` until it is known.
     pub(super) peer: Option<ServerId>,
     /// Whether we dialled.
     pub(super) dialled: bool,
-    /// When it is given up unless it is established by then.
+    /// When the connection is closed unless it is established.
     pub(super) deadline: Instant,
-    hearing: Hearing,
+    decoder: PeerDecoder,
     output: Output,
-    /// The kernel may have bytes for us.
+    /// Whether the socket may have input.
     readable: bool,
     /// The other side has closed; bytes before that may be unread.
     read_closed: bool,
@@ -59,33 +59,33 @@ pub(super) enum Fault {
     Io(io::Error),
     /// The other side closed it.
     Closed,
-    /// The bytes make no sense.
-    Nonsense(Nonsense),
-    /// A message in another server's name.
+    /// The peer violated the wire protocol.
+    Protocol(PeerProtocolError),
+    /// A message named another node as its sender.
     WrongSender(ServerId),
     /// It was not established in time.
     TimedOut,
-    /// It does not read what it is sent.
+    /// The peer does not read its messages.
     Overflow,
-    /// A newer connection of the same peer takes its place.
+    /// Another connection to the same peer replaces it.
     Replaced,
-    /// One of both sides did not accept the other's hello, for this reason.
+    /// One side refused the other's handshake, for this reason.
     NotAccepted(String),
-    /// One of both is no member for the other, or the other is to dial.
-    Stranger,
+    /// One node is not in the other's membership, or the other side is the one that should dial.
+    NonMember,
 }
 
 impl Fault {
-    /// Whether the other side broke the protocol; such ends are counted.
+    /// Whether the peer violated the protocol. Violations are counted.
     pub(super) fn is_violation(&self) -> bool {
         match self {
-            Fault::Nonsense(_) | Fault::WrongSender(_) | Fault::NotAccepted(_) => true,
+            Fault::Protocol(_) | Fault::WrongSender(_) | Fault::NotAccepted(_) => true,
             Fault::Io(_)
             | Fault::Closed
             | Fault::TimedOut
             | Fault::Overflow
             | Fault::Replaced
-            | Fault::Stranger => false,
+            | Fault::NonMember => false,
         }
     }
 }
@@ -95,13 +95,15 @@ impl fmt::Display for Fault {
         match self {
             Fault::Io(error) => write!(f, "{error}"),
             Fault::Closed => write!(f, "the peer closed the connection"),
-            Fault::Nonsense(nonsense) => write!(f, "{nonsense}"),
+            Fault::Protocol(error) => write!(f, "{error}"),
             Fault::WrongSender(id) => write!(f, "message has the wrong sender: server {id}"),
             Fault::TimedOut => write!(f, "connection or handshake timed out"),
             Fault::Overflow => write!(f, "the peer is not reading its messages"),
             Fault::Replaced => write!(f, "the peer reconnected"),
             Fault::NotAccepted(why) => write!(f, "handshake rejected: {why}"),
-            Fault::Stranger => write!(f, "connection rejected or dropped by this node or the peer"),
+            Fault::NonMember => {
+                write!(f, "connection rejected or dropped by this node or the peer")
+            }
         }
     }
 }
@@ -112,8 +114,8 @@ impl PeerConnection {
         PeerConnection::begin(stream, peer, peer.is_some(), now)
     }
 
-    /// A connection that was dialled to ask whoever answers to be let in.
-    pub(super) fn to_anyone(stream: Transport, now: Instant) -> PeerConnection {
+    /// A connection dialled to a `--join` address, whose node ID is unknown.
+    pub(super) fn to_join_target(stream: Transport, now: Instant) -> PeerConnection {
         PeerConnection::begin(stream, None, true, now)
     }
 
@@ -125,7 +127,7 @@ impl PeerConnection {
     ) -> PeerConnection {
         let (stage, timeout) = match dialled {
             true => (Stage::Dialling, limits::DIAL_TIMEOUT),
-            false => (Stage::Greeting, limits::HELLO_TIMEOUT),
+            false => (Stage::Handshaking, limits::HELLO_TIMEOUT),
         };
         PeerConnection {
             stream,
@@ -133,12 +135,11 @@ impl PeerConnection {
             peer,
             dialled,
             deadline: now.after(timeout),
-            hearing: Hearing::new(),
+            decoder: PeerDecoder::new(),
             output: Output::default(),
             readable: true,
             read_closed: false,
-            // A dialled socket is registered for both: being writable is how it says that it is
-            // connected.
+            // A dialled socket signals that it is connected by becoming writable.
             waits_writable: dialled,
             in_ready: false,
             in_dirty: false,
@@ -154,17 +155,17 @@ impl PeerConnection {
         self.read_closed |= read_closed;
     }
 
-    /// Where the other end is; unknown once it is gone.
+    /// The remote address, while the socket is connected.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         self.stream.socket.peer_addr().ok()
     }
 
-    /// Whether reading it now would bring something.
+    /// Whether a read could return input.
     pub(super) fn wants_read(&self) -> bool {
         self.readable && self.stage != Stage::Dialling
     }
 
-    /// Looks whether the dialled connection stands by now, and says hello if it does.
+    /// Checks whether the TCP connection is complete, and if so queues the handshake.
     pub(super) fn finish_dialling(
         &mut self,
         hello: &Hello,
@@ -177,9 +178,9 @@ impl PeerConnection {
         }
         match self.stream.socket.peer_addr() {
             Ok(_) => {
-                self.stage = Stage::Greeting;
+                self.stage = Stage::Handshaking;
                 self.deadline = now.after(limits::HELLO_TIMEOUT);
-                self.say_hello(hello, spares);
+                self.send_hello(hello, spares);
                 Ok(())
             }
             Err(error) if error.kind() == ErrorKind::NotConnected => Ok(()),
@@ -187,15 +188,15 @@ impl PeerConnection {
         }
     }
 
-    /// Appends the preface and our hello: at once when we dialled, as the answer when we did not.
-    pub(super) fn say_hello(&mut self, hello: &Hello, spares: &mut Spares) {
+    /// Queues the preface and our handshake. The side that dialled sends first.
+    pub(super) fn send_hello(&mut self, hello: &Hello, spares: &mut Spares) {
         let out = self.output.buffer(spares);
         out.extend_from_slice(&PREFACE);
         encode_frame(FrameKind::Hello, 0, out, |out| hello.encode(out));
     }
 
-    /// Appends what the other side's hello lacked; the caller closes after a flush.
-    pub(super) fn say_refused(&mut self, refused: &HelloRefused, spares: &mut Spares) {
+    /// Queues a refusal of the peer's handshake. The caller flushes and then closes.
+    pub(super) fn send_refusal(&mut self, refused: &HelloRefused, spares: &mut Spares) {
         let out = self.output.buffer(spares);
         if !self.dialled {
             out.extend_from_slice(&PREFACE);
@@ -213,12 +214,12 @@ impl PeerConnection {
         }
     }
 
-    /// Reads once and appends what was said to `news`. Returns how many bytes came; zero when
-    /// there is nothing more to be read now.
+    /// Reads once and appends the decoded events to `events`. Returns the bytes read, or zero if
+    /// there is no more input for now.
     pub(super) fn read(
         &mut self,
         scratch: &mut [u8],
-        news: &mut Vec<News>,
+        events: &mut Vec<PeerEvent>,
     ) -> Result<usize, Fault> {
         if !self.wants_read() {
             return Ok(0);
@@ -226,9 +227,9 @@ impl PeerConnection {
         match self.stream.read(scratch) {
             Ok(0) => Err(Fault::Closed),
             Ok(count) => {
-                // As in client.rs: a short read has emptied the stream, its end excepted.
+                // A short read has drained the socket, except for a reported end of stream.
                 self.readable = count == scratch.len() || self.read_closed;
-                self.hearing.receive(&scratch[..count], news).map_err(Fault::Nonsense)?;
+                self.decoder.receive(&scratch[..count], events).map_err(Fault::Protocol)?;
                 Ok(count)
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -240,7 +241,7 @@ impl PeerConnection {
         }
     }
 
-    /// Whether a flush would bring something about.
+    /// Whether a flush would make progress.
     pub(super) fn wants_flush(&self) -> bool {
         self.stage != Stage::Dialling
             && !self.waits_writable
@@ -267,7 +268,7 @@ impl PeerConnection {
         Ok(())
     }
 
-    /// Gives its memory back before it is dropped.
+    /// Returns the output buffer to the pool, before the connection is dropped.
     pub(super) fn discard_output(&mut self, spares: &mut Spares) {
         self.output.discard(spares);
     }

@@ -1,7 +1,7 @@
-//! The connections with the other servers: one for each pair, dialled as a rule by the smaller id.
+//! All peer connections: one per pair of nodes, normally dialled by the smaller ID.
 //!
-//! A closed connection is a failure detector, so every end of an established one is told to the
-//! caller at once. Called by the turn. Never logs a peer's absence twice.
+//! Raft uses a closed connection as a failure detector, so the loss of an established connection is
+//! reported to the caller immediately. Each outage of a peer is logged only once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -16,13 +16,13 @@ use slab::Slab;
 #[path = "join.rs"]
 mod join;
 
-use self::join::Ask;
+use self::join::JoinTarget;
 use super::names::Names;
 use super::output::Spares;
 use super::peer::{Fault, PeerConnection, Stage};
 use super::security::{HANDSHAKES_PER_TURN, Refusals};
 use crate::config::TlsMode;
-use crate::driver::peers::{self as rules, News};
+use crate::driver::peers::{self as rules, PeerEvent};
 use crate::limits;
 use crate::node::{Peer, PeerTraffic};
 use crate::proto::hello::{Hello, HelloRefused};
@@ -31,7 +31,7 @@ use crate::sys::sockets;
 use crate::tls::{NodeTls, Transport};
 use crate::types::{Instant, ServerId};
 
-/// All connections with other servers.
+/// All connections to other nodes.
 #[derive(Debug)]
 pub(super) struct Peers {
     own: ServerId,
@@ -40,23 +40,23 @@ pub(super) struct Peers {
     first_token: usize,
     /// The established connection of each peer.
     established: BTreeMap<ServerId, usize>,
-    /// Those whom this node dials.
+    /// The peers that this node dials.
     dials: BTreeMap<ServerId, Dial>,
-    /// When those whom it misses are dialled first. That stays while leaders come and go, and with
-    /// them the wish to dial: the wait of a larger id would otherwise begin anew each time.
+    /// When each disconnected peer is first dialled. This outlives `dials`, which changes with the
+    /// leader; otherwise the larger ID's initial delay would restart each time.
     first_dials: BTreeMap<ServerId, Instant>,
     names: Names,
-    /// Where this server asks to be let in.
-    asks: Vec<Ask>,
+    /// The addresses through which this node tries to join.
+    join_targets: Vec<JoinTarget>,
     /// Slots to be read, the longest waiting first.
     ready: VecDeque<usize>,
     /// Slots to be flushed at the turn's end.
     dirty: Vec<usize>,
-    /// Peers whose connection ended while effects were carried out; to be told to the core.
+    /// Peers whose connection ended outside of a read, to be reported to the node.
     lost: Vec<ServerId>,
-    /// Peers that did not accept our last hello: they come and go several times a second, which is
-    /// logged once.
-    unwelcoming: BTreeSet<ServerId>,
+    /// Peers that refused our last handshake. They reconnect several times a second, which is
+    /// logged only once.
+    refusing: BTreeSet<ServerId>,
     spares: Spares,
     /// Connections that were closed for a violation since the start.
     violations: u64,
@@ -69,13 +69,13 @@ pub(super) struct Peers {
 #[derive(Debug)]
 struct Dial {
     name: String,
-    /// The attempt under way, or the connection that came of it.
+    /// The slot of the connection or connection attempt.
     slot: Option<usize>,
     retry_at: Instant,
     /// Attempts that failed since the last success.
     failures: u32,
-    /// Whether the failure was logged; once for each absence.
-    complained: bool,
+    /// Whether the current outage has been logged.
+    failure_logged: bool,
 }
 
 impl Peers {
@@ -88,11 +88,11 @@ impl Peers {
             dials: BTreeMap::new(),
             first_dials: BTreeMap::new(),
             names: Names::default(),
-            asks: Vec::new(),
+            join_targets: Vec::new(),
             ready: VecDeque::new(),
             dirty: Vec::new(),
             lost: Vec::new(),
-            unwelcoming: BTreeSet::new(),
+            refusing: BTreeSet::new(),
             spares: Spares::default(),
             violations: 0,
             tls: None,
@@ -101,17 +101,17 @@ impl Peers {
         }
     }
 
-    /// Takes over whom the node wants connections with. A peer that is new or has moved is looked up by
-    /// name at once, whether it is to be dialled or not.
+    /// Sets the peers that the node wants connections to. A new or changed address is resolved at
+    /// once, even if this node does not dial it.
     pub(super) fn update(&mut self, peers: &[Peer], now: Instant) {
         let dialled = |peer: &&Peer| peer.dial;
         self.dials.retain(|id, _| peers.iter().filter(dialled).any(|peer| peer.id == *id));
         self.first_dials.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
         self.traffic.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
-        let asks = &self.asks;
+        let join_targets = &self.join_targets;
         self.names.retain(|name| {
-            let is_asked = asks.iter().any(|ask| ask.name == name);
-            is_asked || peers.iter().any(|peer| peer.address == name)
+            let is_join_target = join_targets.iter().any(|target| target.name == name);
+            is_join_target || peers.iter().any(|peer| peer.address == name)
         });
         for peer in peers.iter().filter(|peer| !peer.address.is_empty()) {
             self.names.address(&peer.address, now);
@@ -125,13 +125,18 @@ impl Peers {
                 Some(dial) => (dial.slot, Instant::ZERO),
                 None => (None, self.first_dial(peer.id, now)),
             };
-            let dial =
-                Dial { name: peer.address.clone(), slot, retry_at, failures: 0, complained: false };
+            let dial = Dial {
+                name: peer.address.clone(),
+                slot,
+                retry_at,
+                failures: 0,
+                failure_logged: false,
+            };
             self.dials.insert(peer.id, dial);
         }
     }
 
-    /// The membership has changed: who was a stranger may be one no more.
+    /// Shortens the backoff after a membership change, which may have made a refused node a member.
     pub(super) fn dial_soon(&mut self, now: Instant) {
         let soon = now.after(limits::DIAL_RETRY_MIN);
         for dial in self.dials.values_mut().filter(|dial| dial.failures > 0) {
@@ -147,8 +152,8 @@ impl Peers {
         }
     }
 
-    /// Dials whoever is missing and due, and gives up what has taken too long.
-    pub(super) fn keep_up(&mut self, registry: &Registry, now: Instant) {
+    /// Closes overdue connection attempts, and dials the disconnected peers that are due.
+    pub(super) fn maintain(&mut self, registry: &Registry, now: Instant) {
         let overdue: Vec<usize> = self
             .slots
             .iter()
@@ -159,8 +164,8 @@ impl Peers {
             let peer = self.close(slot, Fault::TimedOut, now);
             assert_eq!(peer, None, "an established connection has no deadline");
         }
-        self.keep_asking(registry, now);
-        // Whom we dial may have dialled us.
+        self.dial_join_targets(registry, now);
+        // Skip peers that have dialled us in the meantime.
         let due: Vec<(ServerId, Option<SocketAddr>)> = self
             .dials
             .iter()
@@ -171,7 +176,7 @@ impl Peers {
         for (id, address) in due {
             match address {
                 Some(address) => self.dial(id, address, registry, now),
-                None => self.put_off(id, false, now),
+                None => self.schedule_retry(id, false, now),
             }
         }
     }
@@ -195,45 +200,45 @@ impl Peers {
                 self.dials.get_mut(&id).expect("the caller found it there").slot = Some(slot);
             }
             Err(error) => {
-                self.names.in_vain(&self.dials[&id].name);
+                self.names.dial_failed(&self.dials[&id].name);
                 self.dial_failed(id, &Fault::Io(error), now);
             }
         }
     }
 
-    /// Plans the next attempt.
-    fn put_off(&mut self, id: ServerId, is_stranger: bool, now: Instant) {
+    /// Schedules the next attempt.
+    fn schedule_retry(&mut self, id: ServerId, is_non_member: bool, now: Instant) {
         if let Some(dial) = self.dials.get_mut(&id) {
             dial.slot = None;
-            dial.retry_at = now.after(rules::dial_pause(dial.failures, is_stranger, now));
+            dial.retry_at = now.after(rules::dial_pause(dial.failures, is_non_member, now));
             dial.failures = dial.failures.saturating_add(1);
         }
     }
 
     fn dial_failed(&mut self, id: ServerId, fault: &Fault, now: Instant) {
-        self.put_off(id, matches!(fault, Fault::Stranger), now);
+        self.schedule_retry(id, matches!(fault, Fault::NonMember), now);
         let Some(dial) = self.dials.get_mut(&id) else {
             return;
         };
-        let is_there = matches!(fault, Fault::Stranger | Fault::Replaced)
+        let is_there = matches!(fault, Fault::NonMember | Fault::Replaced)
             || self.established.contains_key(&id);
-        if !dial.complained && !is_there {
-            dial.complained = true;
+        if !dial.failure_logged && !is_there {
+            dial.failure_logged = true;
             log::info!("peer {id} at {} cannot be reached: {fault}; retrying", dial.name);
         }
     }
 
-    /// When [`keep_up`](Peers::keep_up) wants to be called.
+    /// When [`maintain`](Peers::maintain) is next due.
     pub(super) fn deadline(&self) -> Instant {
         let dials = self.dials.iter().filter(|(_, dial)| dial.slot.is_none());
         let dials = dials.filter(|(id, _)| !self.established.contains_key(id));
         let dials = dials.map(|(_, dial)| dial.retry_at);
         let connections = self.slots.iter().map(|(_, connection)| connection.deadline);
-        let asks = self.asking_deadline();
-        dials.chain(connections).min().unwrap_or(Instant::NEVER).min(asks)
+        let join = self.join_deadline();
+        dials.chain(connections).min().unwrap_or(Instant::NEVER).min(join)
     }
 
-    /// Takes an accepted connection in; who it is, its hello will say.
+    /// Registers an accepted connection. Its handshake will identify the peer.
     pub(super) fn admit(&mut self, stream: TcpStream, registry: &Registry, now: Instant) {
         if self.slots.len() >= limits::PEER_CONNECTIONS {
             self.violations += 1;
@@ -255,7 +260,7 @@ impl Peers {
         }
     }
 
-    /// What the poll says of the connection in a slot. `hello` is what would be said to a peer.
+    /// Handles a poll event for the connection in `slot`. `hello` builds the handshake for a peer.
     pub(super) fn on_event(
         &mut self,
         slot: usize,
@@ -270,7 +275,7 @@ impl Peers {
             connection.on_readable(event.is_read_closed() || event.is_error());
         }
         if connection.stage == Stage::Dialling {
-            // Who asks to be let in does not know whom it reaches.
+            // A joining node does not know the ID of the node that it dialled.
             let hello = hello(connection.peer.unwrap_or(ServerId::ZERO));
             if let Err(fault) = connection.finish_dialling(&hello, now, &mut self.spares) {
                 let peer = self.close(slot, fault, now);
@@ -324,66 +329,64 @@ impl Peers {
         !self.ready.is_empty()
     }
 
-    /// Reads a connection once: see [`PeerConnection::read`]. Nothing if it is gone. Who is done
-    /// with reading calls [`settle`](Peers::settle).
+    /// Reads a connection once, if it still exists; see [`PeerConnection::read`]. The caller must
+    /// call [`settle`](Peers::settle) after its last read.
     pub(super) fn read(
         &mut self,
         slot: usize,
         scratch: &mut [u8],
-        news: &mut Vec<News>,
+        events: &mut Vec<PeerEvent>,
     ) -> Result<usize, Fault> {
         match self.slots.get_mut(slot) {
-            Some(connection) => connection.read(scratch, news),
+            Some(connection) => connection.read(scratch, events),
             None => Ok(0),
         }
     }
 
-    /// Whom the connection in a slot is with, as far as known.
+    /// The peer of the connection in `slot`, if known.
     pub(super) fn peer(&self, slot: usize) -> Option<ServerId> {
         self.slots.get(slot)?.peer
     }
 
-    /// Whether we know whom the connection in a slot is with, or have dialled it in the dark.
+    /// Whether this node dialled the connection in `slot` or knows its peer.
     pub(super) fn is_dialled_or_known(&self, slot: usize) -> bool {
         let connection = self.slots.get(slot);
         connection.is_some_and(|connection| connection.dialled || connection.peer.is_some())
     }
 
-    /// Whom the connection in a slot is established with.
+    /// The peer of the connection in `slot`, if it is established.
     pub(super) fn established_peer(&self, slot: usize) -> Option<ServerId> {
         let connection = self.slots.get(slot)?;
         connection.peer.filter(|_| connection.stage == Stage::Established)
     }
 
-    /// Whether a hello of `sender` fits the way the connection came about: whom we dialled is who
-    /// answers.
-    pub(super) fn may_greet(&self, slot: usize, sender: ServerId) -> bool {
+    /// Whether `sender` may send the handshake in `slot`: if we dialled a peer, it must be that
+    /// one.
+    pub(super) fn is_expected_sender(&self, slot: usize, sender: ServerId) -> bool {
         let connection = self.slots.get(slot);
         connection.is_some_and(|one| one.peer.is_none_or(|dialled| dialled == sender))
     }
 
-    /// Whether the connection in a slot is to give way to one that stands with the same peer, of whose
-    /// process the hello was news or not.
-    pub(super) fn gives_way(&self, slot: usize, peer: ServerId, is_news: bool) -> bool {
+    /// Whether the connection in `slot` must be dropped in favour of an existing one to `peer`.
+    pub(super) fn gives_way(&self, slot: usize, peer: ServerId, is_new_process: bool) -> bool {
         let dialled = |slot: usize| self.slots.get(slot).map(|connection| connection.dialled);
         let older = self.established.get(&peer).filter(|older| **older != slot);
         let older = older.and_then(|older| dialled(*older));
-        rules::gives_way(self.own, peer, is_news, dialled(slot) == Some(true), older)
+        rules::gives_way(self.own, peer, is_new_process, dialled(slot) == Some(true), older)
     }
 
-    /// Ends established connections with whoever isn't known any more.
+    /// Closes established connections to nodes that are no longer known.
     pub(super) fn forget(&mut self, is_known: impl Fn(ServerId) -> bool, now: Instant) {
         let established = self.established.iter().filter(|(peer, _)| !is_known(**peer));
         let slots: Vec<usize> = established.map(|(_, slot)| *slot).collect();
         for slot in slots {
-            let lost = self.close(slot, Fault::Stranger, now);
+            let lost = self.close(slot, Fault::NonMember, now);
             self.lost.extend(lost);
         }
     }
 
-    /// The hello in this slot was accepted: from here on it is the connection with `peer`. An
-    /// accepted connection is answered with `hello`. Returns the peer if an older connection of it
-    /// ended by this.
+    /// Makes `slot` the connection to `peer` after its handshake was accepted, and answers with
+    /// `hello` if the peer dialled. Returns the peer if this closed an older connection.
     pub(super) fn establish(
         &mut self,
         slot: usize,
@@ -395,18 +398,18 @@ impl Peers {
         let replaced = older.and_then(|older| self.close(older, Fault::Replaced, now));
 
         let connection = &mut self.slots[slot];
-        assert_eq!(connection.stage, Stage::Greeting);
+        assert_eq!(connection.stage, Stage::Handshaking);
         connection.stage = Stage::Established;
         connection.deadline = Instant::NEVER;
         connection.peer = Some(peer);
         if !connection.dialled {
-            connection.say_hello(hello, &mut self.spares);
+            connection.send_hello(hello, &mut self.spares);
         }
         self.established.insert(peer, slot);
         self.first_dials.remove(&peer);
         if let Some(dial) = self.dials.get_mut(&peer) {
             dial.failures = 0;
-            dial.complained = false;
+            dial.failure_logged = false;
             self.names.connected(&dial.name);
             if dial.slot == Some(slot)
                 && let Some(address) = connection.address()
@@ -414,12 +417,12 @@ impl Peers {
                 self.names.reached(&dial.name, address);
             }
         }
-        log::log!(self.news_level(peer), "peer {peer} is connected");
+        log::log!(self.connection_log_level(peer), "peer {peer} is connected");
         self.settle(slot);
         replaced
     }
 
-    /// Tells the other side why its hello is not accepted, and closes.
+    /// Sends a handshake refusal and closes the connection.
     pub(super) fn refuse(
         &mut self,
         slot: usize,
@@ -429,12 +432,12 @@ impl Peers {
     ) {
         let token = Token(self.first_token + slot);
         if let Some(connection) = self.slots.get_mut(slot) {
-            connection.say_refused(refused, &mut self.spares);
-            // Written at once, as the connection ends here; so few bytes always fit.
+            connection.send_refusal(refused, &mut self.spares);
+            // Flush now, because the connection is about to close. So few bytes always fit.
             let _ = connection.flush(registry, token, &mut self.spares);
         }
         let peer = self.close(slot, Fault::NotAccepted(refused.text.clone()), now);
-        assert_eq!(peer, None, "a hello is judged before a connection is established");
+        assert_eq!(peer, None, "a handshake is validated before a connection is established");
     }
 
     /// Appends a message for the peer that its envelope names; without a connection it is dropped.
@@ -456,8 +459,8 @@ impl Peers {
     pub(super) fn flush(&mut self, registry: &Registry, now: Instant) {
         let mut dirty = std::mem::take(&mut self.dirty);
         for slot in dirty.drain(..) {
-            // The slot may have another user since it was listed. A connection that is still being
-            // dialled must not be flushed: it would no longer be told that it stands.
+            // The slot may have been reused since it was queued. Flushing a connection that is
+            // still dialling would drop the write interest that reports its completion.
             let Some(connection) = self.slots.get_mut(slot).filter(|listed| listed.in_dirty) else {
                 continue;
             };
@@ -476,12 +479,12 @@ impl Peers {
         std::mem::take(&mut self.lost)
     }
 
-    /// Whether the core has yet to be told of a lost connection.
+    /// Whether a lost connection has yet to be reported to the node.
     pub(super) fn has_lost(&self) -> bool {
         !self.lost.is_empty()
     }
 
-    /// Ends a connection. Returns the peer if it was established: its core wants to know at once.
+    /// Closes a connection. Returns the peer if it was established; the node must be told at once.
     pub(super) fn close(&mut self, slot: usize, fault: Fault, now: Instant) -> Option<ServerId> {
         let mut connection = self.slots.try_remove(slot)?;
         if let Fault::Io(error) = &fault
@@ -489,7 +492,7 @@ impl Peers {
         {
             self.refusals.log(now, connection.address(), error);
         }
-        self.stop_asking(slot, &fault, now);
+        self.on_join_connection_closed(slot, &fault, now);
         connection.discard_output(&mut self.spares);
         self.violations += u64::from(fault.is_violation());
         if let Some(peer) = connection.peer
@@ -501,13 +504,13 @@ impl Peers {
         match connection.peer {
             Some(peer) if was_established => {
                 self.established.remove(&peer);
-                let is_unwelcoming = matches!(fault, Fault::NotAccepted(_) | Fault::Stranger);
-                if !is_unwelcoming {
-                    self.unwelcoming.remove(&peer);
+                let is_refusal = matches!(fault, Fault::NotAccepted(_) | Fault::NonMember);
+                if !is_refusal {
+                    self.refusing.remove(&peer);
                 }
-                log::log!(self.news_level(peer), "peer {peer} is disconnected: {fault}");
-                if is_unwelcoming {
-                    self.unwelcoming.insert(peer);
+                log::log!(self.connection_log_level(peer), "peer {peer} is disconnected: {fault}");
+                if is_refusal {
+                    self.refusing.insert(peer);
                 }
             }
             _ if !connection.dialled => {
@@ -518,11 +521,11 @@ impl Peers {
         if let (Some(peer), true) = (connection.peer, connection.dialled) {
             if let Some(dial) = self.dials.get_mut(&peer) {
                 match was_established {
-                    // It was just logged that the peer is gone.
-                    true => dial.complained = true,
-                    // It may have given way to the other's.
+                    // The disconnect was logged above.
+                    true => dial.failure_logged = true,
+                    // It may have yielded to a connection that the peer dialled.
                     false if self.established.contains_key(&peer) => {}
-                    false => self.names.in_vain(&dial.name),
+                    false => self.names.dial_failed(&dial.name),
                 }
             }
             self.dial_failed(peer, &fault, now);
@@ -543,14 +546,14 @@ impl Peers {
         self.traffic.clone()
     }
 
-    fn news_level(&self, peer: ServerId) -> log::Level {
-        match self.unwelcoming.contains(&peer) {
+    fn connection_log_level(&self, peer: ServerId) -> log::Level {
+        match self.refusing.contains(&peer) {
             true => log::Level::Debug,
             false => log::Level::Info,
         }
     }
 
-    /// Puts a connection into the lists that its state asks for.
+    /// Adds a connection to the queues that its state requires.
     pub(super) fn settle(&mut self, slot: usize) {
         let Some(connection) = self.slots.get_mut(slot) else {
             return;

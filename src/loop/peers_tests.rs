@@ -1,4 +1,4 @@
-//! Two servers' peer connections over real sockets: who dials, what a hello does, how one ends.
+//! Peer connections over real sockets: dialling, handshakes and disconnects.
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -6,17 +6,17 @@ use std::time::Duration;
 use mio::{Events, Poll};
 
 use super::*;
-use crate::driver::peers::Nonsense;
+use crate::driver::peers::PeerProtocolError;
 use crate::proto::hello::{Refusal, Role};
 use crate::proto::message::{Envelope, Message};
 use crate::types::{Boot, ClusterId, Incarnation, Nonce};
 
 const FIRST_TOKEN: usize = 100;
 
-/// News and faults of a turn, each with the place of the peer it is about.
-type Happened = (Vec<(usize, News)>, Vec<(usize, Fault)>);
+/// The events and faults of one turn, each with its connection's slot.
+type TurnResult = (Vec<(usize, PeerEvent)>, Vec<(usize, Fault)>);
 
-/// One server's side.
+/// One node's end of the connections.
 struct Side {
     poll: Poll,
     events: Events,
@@ -53,41 +53,41 @@ impl Side {
         }
     }
 
-    /// One turn: what was said, and where, and the faults.
-    fn turn(&mut self) -> Happened {
+    /// Runs one turn.
+    fn turn(&mut self) -> TurnResult {
         let Side { poll, events, peers, own, now } = self;
         poll.poll(events, Some(Duration::from_millis(5))).unwrap();
         for event in events.iter() {
             let slot = event.token().0 - FIRST_TOKEN;
             peers.on_event(slot, event, |peer| hello(*own, peer), *now);
         }
-        peers.keep_up(poll.registry(), *now);
-        let (mut said, mut faults) = (Vec::new(), Vec::new());
+        peers.maintain(poll.registry(), *now);
+        let (mut received, mut faults) = (Vec::new(), Vec::new());
         for slot in peers.take_ready() {
-            let (mut news, mut scratch) = (Vec::new(), vec![0; 65536]);
-            if let Err(fault) = peers.read(slot, &mut scratch, &mut news) {
+            let (mut decoded, mut scratch) = (Vec::new(), vec![0; 65536]);
+            if let Err(fault) = peers.read(slot, &mut scratch, &mut decoded) {
                 faults.push((slot, fault));
             }
-            said.extend(news.into_iter().map(|item| (slot, item)));
+            received.extend(decoded.into_iter().map(|item| (slot, item)));
             peers.settle(slot);
         }
         peers.flush(poll.registry(), *now);
-        (said, faults)
+        (received, faults)
     }
 
-    /// Turns until something is said.
-    fn hears(&mut self) -> (usize, News) {
+    /// Runs turns until an event arrives.
+    fn next_event(&mut self) -> (usize, PeerEvent) {
         for _ in 0..1000 {
-            let (mut said, faults) = self.turn();
+            let (mut received, faults) = self.turn();
             assert!(faults.is_empty(), "{faults:?}");
-            if let Some(first) = said.pop() {
+            if let Some(first) = received.pop() {
                 return first;
             }
         }
-        panic!("nothing was said");
+        panic!("no event arrived");
     }
 
-    /// Turns until a connection ends.
+    /// Runs turns until a connection fails.
     fn fault(&mut self) -> (usize, Fault) {
         for _ in 0..1000 {
             if let Some(fault) = self.turn().1.pop() {
@@ -98,7 +98,7 @@ impl Side {
     }
 }
 
-/// Server 1 dials server 2, and both hellos are on their way or accepted.
+/// Connects node 1 to node 2, and returns both sides with their slots.
 fn connected() -> (Side, usize, Side, usize) {
     // 1. The smaller id dials.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -110,26 +110,28 @@ fn connected() -> (Side, usize, Side, usize) {
     stream.set_nonblocking(true).unwrap();
     large.peers.admit(TcpStream::from_std(stream), large.poll.registry(), large.now);
 
-    // 2. It says hello, is accepted and answered.
+    // 2. Its handshake is accepted and answered.
     small.turn();
-    let (there, News::Hello(first)) = large.hears() else { panic!("a hello comes first") };
+    let (there, PeerEvent::Hello(first)) = large.next_event() else {
+        panic!("a hello comes first")
+    };
     assert_eq!((first.sender, first.receiver), (ServerId(1), ServerId(2)));
-    assert!(large.peers.may_greet(there, ServerId(1)));
+    assert!(large.peers.is_expected_sender(there, ServerId(1)));
     let answer = hello(ServerId(2), ServerId(1));
     assert_eq!(large.peers.establish(there, ServerId(1), &answer, large.now), None);
     large.turn();
 
     // 3. The answer is accepted.
-    let (here, News::Hello(second)) = small.hears() else { panic!("a hello answers") };
+    let (here, PeerEvent::Hello(second)) = small.next_event() else { panic!("a hello answers") };
     assert_eq!(second.sender, ServerId(2));
-    assert!(small.peers.may_greet(here, ServerId(2)));
+    assert!(small.peers.is_expected_sender(here, ServerId(2)));
     assert_eq!(small.peers.establish(here, ServerId(2), &answer, small.now), None);
     assert_eq!(small.peers.established_peer(here), Some(ServerId(2)));
     (small, here, large, there)
 }
 
 #[test]
-fn peers_greet_and_the_end_of_one_is_heard_at_once() {
+fn closed_connection_is_noticed_at_once_and_redialled() {
     let (mut small, here, mut large, there) = connected();
     assert_eq!(large.peers.close(there, Fault::TimedOut, large.now), Some(ServerId(1)));
     let (slot, fault) = small.fault();
@@ -142,24 +144,24 @@ fn peers_greet_and_the_end_of_one_is_heard_at_once() {
 }
 
 #[test]
-fn peers_dialling_in_a_slot_that_was_to_be_flushed_goes_on() {
-    // 1. Something waits for server 2 when its connection ends.
+fn dial_completes_in_a_reused_dirty_slot() {
+    // 1. The connection to node 2 closes while it has pending output.
     let (mut small, here, _large, _) = connected();
-    small.peers.slots[here].say_hello(&hello(ServerId(1), ServerId(2)), &mut Spares::default());
+    small.peers.slots[here].send_hello(&hello(ServerId(1), ServerId(2)), &mut Spares::default());
     small.peers.settle(here);
     assert!(small.peers.slots[here].in_dirty);
     assert_eq!(small.peers.close(here, Fault::TimedOut, small.now), Some(ServerId(2)));
 
-    // 2. In the same turn server 3 is dialled, in the slot that is free now.
+    // 2. In the same turn, node 3 is dialled in the freed slot.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     small.peers.update(&[Peer { id: ServerId(3), address, dial: true }], small.now);
     small.turn();
     assert_eq!(small.peers.peer(here), Some(ServerId(3)));
 
-    // 3. The end: it is told that the connection stands, and says hello.
+    // 3. The new connection still completes and sends its handshake.
     small.turn();
-    assert_eq!(small.peers.slots[here].stage, Stage::Greeting);
+    assert_eq!(small.peers.slots[here].stage, Stage::Handshaking);
 }
 
 #[test]
@@ -176,7 +178,7 @@ fn peers_large_id_never_dials() {
 
 #[test]
 fn peers_large_id_waits_once_however_often_leaders_change() {
-    // Whoever has moved is dialled by nobody, and must dial itself; it may only for as long as it
+    // A node whose address has changed must dial its peers itself, which it does only while it
     // knows no leader.
     let mut large = Side::new(2);
     let peer = |dial| Peer { id: ServerId(1), address: "127.0.0.1:1".to_owned(), dial };
@@ -190,7 +192,7 @@ fn peers_large_id_waits_once_however_often_leaders_change() {
     large.peers.update(&[], large.now);
     large.peers.update(&[peer(true)], large.now);
     let first = large.now.after(limits::DIAL_BY_LARGER);
-    assert_eq!(large.peers.deadline(), first, "it was forgotten, and is missed anew");
+    assert_eq!(large.peers.deadline(), first, "the delay restarts for a re-added peer");
 }
 
 #[test]
@@ -211,7 +213,7 @@ fn peers_newer_connection_replaces_the_older_one() {
 }
 
 #[test]
-fn peers_refused_hello_is_heard_with_its_reason() {
+fn refused_handshake_delivers_its_reason() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (mut small, mut large) = (Side::new(1), Side::new(2));
@@ -221,19 +223,21 @@ fn peers_refused_hello_is_heard_with_its_reason() {
     stream.set_nonblocking(true).unwrap();
     large.peers.admit(TcpStream::from_std(stream), large.poll.registry(), large.now);
     small.turn();
-    let (there, _) = large.hears();
+    let (there, _) = large.next_event();
 
     let text = "another disk".to_owned();
     let refused = HelloRefused { code: Refusal::LostDisk, text };
     large.peers.refuse(there, &refused, large.poll.registry(), large.now);
-    let (here, News::Refused(heard)) = small.hears() else { panic!("the refusal is heard") };
-    assert_eq!(heard, refused);
+    let (here, PeerEvent::Refused(refusal)) = small.next_event() else {
+        panic!("expected a refusal")
+    };
+    assert_eq!(refusal, refused);
     assert_eq!(large.peers.violations(), 1);
 
-    // It is dialled again after a while, or when a membership has changed.
-    assert!(heard.code.is_stranger());
-    assert_eq!(small.peers.close(here, Fault::Stranger, small.now), None);
-    assert!(small.peers.deadline() >= small.now.after(limits::DIAL_RETRY_STRANGER));
+    // The peer is dialled again after a long pause, or soon after a membership change.
+    assert!(refusal.code.is_stranger());
+    assert_eq!(small.peers.close(here, Fault::NonMember, small.now), None);
+    assert!(small.peers.deadline() >= small.now.after(limits::DIAL_RETRY_NON_MEMBER));
     small.peers.dial_soon(small.now);
     assert_eq!(small.peers.deadline(), small.now.after(limits::DIAL_RETRY_MIN));
 }
@@ -245,13 +249,13 @@ fn peers_garbage_and_silence_end_a_connection_and_change_nothing() {
     let address = listener.local_addr().unwrap();
 
     // 1. Garbage.
-    let mut stranger = std::net::TcpStream::connect(address).unwrap();
+    let mut intruder = std::net::TcpStream::connect(address).unwrap();
     let (stream, _) = listener.accept().unwrap();
     stream.set_nonblocking(true).unwrap();
     large.peers.admit(TcpStream::from_std(stream), large.poll.registry(), large.now);
-    std::io::Write::write_all(&mut stranger, b"\0RKX").unwrap();
+    std::io::Write::write_all(&mut intruder, b"\0RKX").unwrap();
     let (slot, fault) = large.fault();
-    assert!(matches!(fault, Fault::Nonsense(Nonsense::Frame(_))), "{fault:?}");
+    assert!(matches!(fault, Fault::Protocol(PeerProtocolError::Frame(_))), "{fault:?}");
     assert_eq!(large.peers.close(slot, fault, large.now), None);
     assert_eq!(large.peers.violations(), 1);
 
@@ -265,12 +269,12 @@ fn peers_garbage_and_silence_end_a_connection_and_change_nothing() {
     large.turn();
     assert_eq!(large.peers.slots.len(), 1);
 
-    // 3. The end: the established connection is untouched.
+    // 3. The established connection is unaffected.
     assert!(small.turn().1.is_empty());
 }
 
 #[test]
-fn send_to_a_peer_that_does_not_read_ends_the_connection_and_says_so_later() {
+fn peer_that_does_not_read_is_disconnected_and_reported_later() {
     let (mut small, here, _large, _) = connected();
     let envelope = Envelope {
         cluster: ClusterId(1),
@@ -281,19 +285,19 @@ fn send_to_a_peer_that_does_not_read_ends_the_connection_and_says_so_later() {
     };
     let message = Message::Forward { batch: vec![0; limits::APPEND_BYTES].into() };
     let packet = Packet { envelope, message };
-    // 1. What the kernel doesn't take waits, up to the bound.
+    // 1. Output that the kernel does not accept is buffered, up to the limit.
     let mut sent = 0;
     while small.peers.established_peer(here).is_some() {
-        assert!(!small.peers.has_lost(), "it stands");
+        assert!(!small.peers.has_lost(), "still connected");
         small.peers.send(&packet, small.now);
         small.peers.flush(small.poll.registry(), small.now);
         sent += limits::APPEND_BYTES;
     }
     assert!(sent > limits::PEER_OUTPUT_BYTES, "{sent}");
-    // 2. It ended while effects were carried out: the node is told in the next turn.
+    // 2. The connection closed during a send, so the node learns of it in the next turn.
     assert_eq!(small.peers.take_lost(), [ServerId(2)]);
-    assert_eq!(small.peers.violations(), 0, "slow is no violation");
-    // 3. The end: what is sent to nobody is dropped.
+    assert_eq!(small.peers.violations(), 0, "a slow peer is not a violation");
+    // 3. Messages to a disconnected peer are dropped.
     small.peers.send(&packet, small.now);
     assert!(!small.peers.has_lost());
 }

@@ -4,7 +4,7 @@ use super::Server;
 use super::otlp::Exporter;
 use crate::config::Settings;
 
-/// Reads the configuration from where it came at start-up.
+/// Reads the configuration from the same sources as at start-up.
 pub(super) type Loader = Box<dyn Fn() -> Result<Settings, String> + Send>;
 
 impl Server {

@@ -129,8 +129,8 @@ impl Server {
         let raft = self.node.raft();
         let has_tls = self.peers.transport(slot).is_some_and(|transport| !transport.is_plain());
         has_tls
-            && raft.is_in_touch(self.now)
+            && raft.has_quorum_contact(self.now)
             && raft.leader() != Some(peer)
-            && raft.concerned().iter().all(|member| member.id != peer)
+            && raft.relevant_members().iter().all(|member| member.id != peer)
     }
 }

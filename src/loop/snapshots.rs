@@ -1,6 +1,6 @@
-//! Log lines about snapshots: what was taken and received, and how far a load or a transfer is.
+//! Log lines about snapshots: completions, and the progress of loads and transfers.
 //!
-//! Called by `turn.rs`, steps 3 and 6. What is done about snapshots is [`crate::driver`]'s.
+//! [`crate::driver`] handles the snapshot events themselves.
 
 use crate::node::Status;
 use crate::storage::SnapshotEvent;
@@ -11,12 +11,12 @@ use crate::types::{SnapshotId, SnapshotKind};
 pub(super) struct SnapshotLines {
     loading_tenths: Option<u64>,
     receiving: Option<(SnapshotId, u64)>,
-    /// There was no space for the last one: it is tried again every few seconds, which is said once.
+    /// Whether the last snapshot failed for lack of space. Its periodic retries are not logged.
     lacks_space: bool,
 }
 
 impl SnapshotLines {
-    /// Logs what the disk says of a snapshot, but for each piece.
+    /// Logs a snapshot's completion or failure.
     pub fn log_event(&mut self, event: &SnapshotEvent) {
         match event {
             SnapshotEvent::Written { .. } | SnapshotEvent::Read { .. } => {}
@@ -37,7 +37,7 @@ impl SnapshotLines {
         }
     }
 
-    /// Logs each tenth of a load and of a transfer, once.
+    /// Logs the progress of a load or a transfer in steps of 10%.
     pub fn log(&mut self, status: &Status) {
         let tenths = status.loading_percent.map(|percent| percent / 10);
         if tenths != self.loading_tenths {
@@ -49,10 +49,11 @@ impl SnapshotLines {
             }
             self.loading_tenths = tenths;
         }
-        let receiving = status.receiving.map(|(id, came, total)| (id, came * 10 / total.max(1)));
+        let receiving =
+            status.receiving.map(|(id, received, total)| (id, received * 10 / total.max(1)));
         if receiving != self.receiving {
-            if let Some((id, came, total)) = status.receiving.filter(|_| !self.lacks_space) {
-                log::info!("receiving snapshot {}: {came} of {total} bytes", id.index);
+            if let Some((id, received, total)) = status.receiving.filter(|_| !self.lacks_space) {
+                log::info!("receiving snapshot {}: {received} of {total} bytes", id.index);
             }
             self.receiving = receiving;
         }

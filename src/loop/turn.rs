@@ -1,8 +1,18 @@
-//! One turn of the loop.
+//! One iteration of the server's event loop, called a turn.
 //!
-//! [`Server::turn`] is the plot, with [`turn`], which the simulator has in common with it; each step
-//! is a function below it, those of [`Steps`] last. Called by [`Server::run`]. Never waits for
-//! anything but the poll.
+//! The node (Raft and the key-value store) does no I/O. The loop passes it [`Input`]s, and it
+//! responds with [`Effect`]s for the loop to execute. A turn waits in the poll, handles signals and
+//! new connections, and then takes five steps:
+//!
+//! 1. Read from peers, then from clients.
+//! 2. Collect completed disk operations.
+//! 3. Run the timers that are due.
+//! 4. Pass all client commands to the node as one batch, and execute its effects into buffers.
+//! 5. Start one write to the write-ahead log (WAL) and flush the sockets.
+//!
+//! Everything that arrives in a turn thus shares one disk write and one flush per socket. The order
+//! of the steps is fixed in [`turn`], which the simulator also uses; this file implements them as
+//! [`Steps`]. Sockets and WAL writes never block the loop.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -14,35 +24,35 @@ use signal_hook::consts::{SIGHUP, SIGUSR1};
 use super::listener::Port;
 use super::peer::Fault;
 use super::{EVENTS, Ended, FIRST_CLIENT, FIRST_PEER, LoopError, SIGNALS, STORAGE, Server};
-use crate::driver::peers::News;
+use crate::driver::peers::PeerEvent;
 use crate::driver::turn::{self, Steps};
 use crate::node::{CLUSTER_MISMATCH, Effect, Facts, HostMetrics, Input, loopback_warnings};
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::storage::SnapshotEvent;
 use crate::sys::{allocator, process};
-use crate::types::{Instant, Room};
+use crate::types::{DiskSpace, Instant};
 use crate::{driver, limits};
 
 impl Server {
-    /// One turn. Returns how the server ended, if this was the last.
+    /// Runs one turn. Returns why the server ended, if this was the last.
     pub(super) fn turn(&mut self) -> Result<Option<Ended>, LoopError> {
         self.wait()?;
         let began = self.now;
         self.node.telemetry().tracer.turn_start = began;
-        self.hear_signals()?;
+        self.handle_signals()?;
         self.advance_drain();
         self.accept();
-        turn::hear(self)?;
-        turn::decide(self);
+        turn::poll_inputs(self)?;
+        turn::process_inputs(self);
         if self.node.wants_reload() {
             self.reload();
         }
         let traces = self.node.telemetry().tracer.take_finished();
         let decided = if traces.is_empty() { self.now } else { self.clock.now() };
-        let has_appended = self.carry_out()?;
+        let has_appended = self.execute_effects()?;
         self.has_appended |= has_appended;
         self.close_drained();
-        turn::send_out(self, !has_appended && self.node.raft().is_leader())?;
+        turn::flush_outputs(self, !has_appended && self.node.raft().is_leader())?;
         if let Some(exporter) = &self.exporter {
             exporter.export(traces, decided, &self.clock);
         }
@@ -66,43 +76,46 @@ impl Server {
         self.log_leadership();
         self.log_disk();
         self.snapshot_lines.log(&self.node.status());
-        self.note_turn(began);
-        Ok(self.verdict())
+        self.record_turn_time(began);
+        Ok(self.check_exit())
     }
 
-    /// Step 1: until something happens or is due. What happened is noted, not yet acted upon.
+    /// Blocks until there is an event or a timer is due, and records which sources are ready.
     fn wait(&mut self) -> Result<(), LoopError> {
         loop {
-            let (timeout, asked_at) = self.timeout();
+            let (timeout, poll_start) = self.timeout();
             match self.poll.poll(&mut self.events, timeout) {
-                // The kernel's own work on our disk writes does this, too: that is no turn.
+                // The kernel's work on our disk writes also interrupts the poll; keep waiting.
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 polled => polled.map_err(LoopError::Poll)?,
             }
-            // Nor is the first half of a synced write: both the write and the sync are reported.
-            let of_storage = |event: &Event| event.token() == STORAGE;
-            let alone = !self.events.is_empty() && self.events.iter().all(of_storage);
-            if !alone || self.storage.has_completion()? {
+            // A synced write wakes the poll twice, for the write and for the sync. The first
+            // wake-up alone does not start a turn.
+            let is_storage = |event: &Event| event.token() == STORAGE;
+            let only_storage = !self.events.is_empty() && self.events.iter().all(is_storage);
+            if !only_storage || self.storage.has_completion()? {
                 self.now = self.clock.now();
-                // All that had come when it was asked is reported; when it has waited in vain, there
-                // was nothing. What came behind its last look, while the process stood still, is not.
-                self.looked_at = if self.events.is_empty() { self.now } else { asked_at };
+                // The poll has reported everything that arrived before it was called, or before now
+                // if it timed out. It may have missed later input if the process was paused.
+                self.polled_at = if self.events.is_empty() { self.now } else { poll_start };
                 break;
             }
         }
-        self.note_events();
-        // There was more than is reported at once: a leader's word may wait behind ten thousand clients.
+        self.mark_ready();
+        // The event buffer was full. Poll again, so that a leader's message is not stuck in the
+        // queue after ten thousand clients.
         while self.events.iter().count() == EVENTS {
             match self.poll.poll(&mut self.events, Some(Duration::ZERO)) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => break,
                 polled => polled.map_err(LoopError::Poll)?,
             }
-            self.note_events();
+            self.mark_ready();
         }
         Ok(())
     }
 
-    fn note_events(&mut self) {
+    /// Marks the source of each poll event as ready.
+    fn mark_ready(&mut self) {
         for event in &self.events {
             match event.token() {
                 Token(port) if port < STORAGE.0 => {
@@ -124,8 +137,7 @@ impl Server {
         }
     }
 
-    /// How long to wait, and what time it is. Nothing is waited for while there is something left to
-    /// do.
+    /// The poll timeout and the current time. The timeout is zero while work is left over.
     fn timeout(&self) -> (Option<Duration>, Instant) {
         let now = self.clock.now();
         let clients_wait = self.clients.has_ready() && self.reads_clients();
@@ -135,7 +147,7 @@ impl Server {
             || self.clients.has_unflushed()
             || self.clients.has_gone()
             || self.clients.has_drained()
-            || (self.node.is_asked_to_stop() && self.stop.is_none())
+            || (self.node.is_asked_to_stop() && self.stop_deadline.is_none())
             || clients_wait;
         if unfinished {
             return (Some(Duration::ZERO), now);
@@ -146,26 +158,30 @@ impl Server {
             self.clients.deadline(),
             self.listeners.deadline(),
             self.observe_at,
-            self.stop.unwrap_or(Instant::NEVER),
+            self.stop_deadline.unwrap_or(Instant::NEVER),
             self.drain_deadline(),
-            self.goodbye.unwrap_or(Instant::NEVER),
+            self.linger_until.unwrap_or(Instant::NEVER),
         ];
         let next = deadlines.into_iter().min().expect("the list is not empty");
         (Some(next.since(now)), now)
     }
 
-    /// Whether clients' sockets are read. From those that were said goodbye no command comes any more.
+    /// Whether to read from clients. Connections being closed at shutdown are always read, because
+    /// their input is only discarded.
     fn reads_clients(&self) -> bool {
-        self.node.accepts_requests() || self.goodbye.is_some()
+        self.node.accepts_requests() || self.linger_until.is_some()
     }
 
-    /// The first signal asks the node to leave well and closes the client port, unless a client's
-    /// SHUTDOWN has done so; a second one ends the process. SIGHUP is never the second: a terminal that
-    /// closes sends it more than once, and a session manager right behind SIGTERM.
-    fn hear_signals(&mut self) -> Result<(), LoopError> {
-        if self.node.is_asked_to_stop() && self.stop.is_none() {
+    /// Handles reload and shutdown requests.
+    ///
+    /// The first SIGTERM or SIGINT starts a graceful shutdown, unless a client's SHUTDOWN already
+    /// has; a second one ends the process. If `client.drain_ms` is set, a drain period first moves
+    /// clients to other nodes. SIGHUP never counts as the second signal: a closing terminal sends
+    /// it repeatedly, and a session manager sends it right after SIGTERM.
+    fn handle_signals(&mut self) -> Result<(), LoopError> {
+        if self.node.is_asked_to_stop() && self.stop_deadline.is_none() {
             log::info!("shutdown requested by a client's SHUTDOWN");
-            self.begin_to_stop();
+            self.begin_shutdown();
         }
         if !std::mem::take(&mut self.signals_ready) {
             return Ok(());
@@ -183,7 +199,9 @@ impl Server {
             return Err(LoopError::Interrupted);
         }
         self.is_signalled |= !requests.is_empty();
-        if self.stop.is_some() || self.drain.is_some() || hangups.is_empty() && requests.is_empty()
+        if self.stop_deadline.is_some()
+            || self.drain.is_some()
+            || hangups.is_empty() && requests.is_empty()
         {
             return Ok(());
         }
@@ -191,15 +209,16 @@ impl Server {
             "shutdown requested by {}",
             signal_hook::low_level::signal_name(stops[0]).unwrap_or("a signal")
         );
-        if requests.is_empty() || !self.begin_to_drain() {
-            self.begin_to_stop();
+        if requests.is_empty() || !self.begin_drain() {
+            self.begin_shutdown();
         }
         Ok(())
     }
 
-    pub(super) fn begin_to_stop(&mut self) {
+    /// Starts a graceful shutdown: closes the client listeners and tells the node to stop.
+    pub(super) fn begin_shutdown(&mut self) {
         self.drain = None;
-        self.stop = Some(self.now.after(limits::STOP_TIMEOUT));
+        self.stop_deadline = Some(self.now.after(limits::STOP_TIMEOUT));
         self.listeners.client.close();
         if let Some(http) = &mut self.listeners.http {
             http.close();
@@ -223,16 +242,19 @@ impl Server {
         }
     }
 
-    fn hear_peer(&mut self, slot: usize) -> Result<(), LoopError> {
-        let mut news = std::mem::take(&mut self.news);
-        for item in news.drain(..) {
+    /// Handles the events just decoded from the peer connection in `slot`.
+    fn handle_peer_events(&mut self, slot: usize) -> Result<(), LoopError> {
+        let mut events = std::mem::take(&mut self.peer_events);
+        for item in events.drain(..) {
             match item {
-                News::Hello(hello) => self.greet_peer(slot, &hello)?,
-                News::Refused(refused) => {
+                PeerEvent::Hello(hello) => self.handle_hello(slot, &hello)?,
+                PeerEvent::Refused(refused) => {
                     let is_known = self.peers.is_dialled_or_known(slot);
                     if is_known {
                         let peer = self.peers.peer(slot);
                         log::debug!("peer rejected the handshake: {}", refused.text);
+                        // The peer has seen a later start of our data directory, so ours is an
+                        // outdated copy that may lack votes and entries. Stop using it.
                         if refused.code == Refusal::OldCopy {
                             self.storage.note_old_copy()?;
                             log::error!("{}", refused.text);
@@ -241,41 +263,42 @@ impl Server {
                         self.node.hello_refused(self.now, peer, &refused);
                     }
                     let fault = match is_known && refused.code.is_stranger() {
-                        true => Fault::Stranger,
+                        true => Fault::NonMember,
                         false => Fault::NotAccepted(refused.text),
                     };
-                    self.end_peer(slot, fault);
+                    self.close_peer(slot, fault);
                 }
-                News::Packet(packet) => match self.peers.established_peer(slot) {
+                PeerEvent::Packet(packet) => match self.peers.established_peer(slot) {
                     Some(peer) if peer == packet.envelope.from => {
                         self.peers.count_received(peer);
                         self.handle(Input::Receive { packet });
                     }
-                    Some(_) => self.end_peer(slot, Fault::WrongSender(packet.envelope.from)),
-                    // The connection was ended by something it said before.
+                    Some(_) => self.close_peer(slot, Fault::WrongSender(packet.envelope.from)),
+                    // An earlier event closed the connection.
                     None => {}
                 },
-                News::Part => {
+                PeerEvent::Part => {
                     if let Some(peer) = self.peers.established_peer(slot) {
                         self.handle(Input::ReceivePart { peer });
                     }
                 }
             }
         }
-        // The emptied list keeps its memory.
-        self.news = news;
+        // Reuse the allocation.
+        self.peer_events = events;
         Ok(())
     }
 
-    /// A hello is accepted once the node says so and what it asks to be remembered is durable.
-    fn greet_peer(&mut self, slot: usize, hello: &Hello) -> Result<(), LoopError> {
-        if !self.peers.may_greet(slot, hello.sender) {
+    /// Handles a peer's handshake (its "hello"). The connection is established once the node has
+    /// accepted the handshake and the peer's identity is on disk.
+    fn handle_hello(&mut self, slot: usize, hello: &Hello) -> Result<(), LoopError> {
+        if !self.peers.is_expected_sender(slot, hello.sender) {
             let text = format!("this connection was not made to server {}", hello.sender);
             self.refuse_peer(slot, &HelloRefused { code: Refusal::Sender, text });
             return Ok(());
         }
         if let Err(error) = self.check_peer_certificate(slot, hello.sender) {
-            self.end_peer(slot, Fault::Io(error));
+            self.close_peer(slot, Fault::Io(error));
             return Ok(());
         }
         let verdict = match self.node.judge_hello(self.now, hello) {
@@ -285,17 +308,19 @@ impl Server {
                 return Ok(());
             }
         };
-        if let Some(refused) = driver::remember(&verdict, &mut self.node, &mut self.storage)? {
+        if let Some(refused) =
+            driver::persist_handshake(&verdict, &mut self.node, &mut self.storage)?
+        {
             self.refuse_peer(slot, &refused);
             return Ok(());
         }
         if self.is_unverifiable(slot, verdict.peer) {
-            self.end_peer(slot, Fault::Stranger);
+            self.close_peer(slot, Fault::NonMember);
             return Ok(());
         }
         let answer = self.node.hello_to(verdict.peer);
         if self.peers.gives_way(slot, verdict.peer, verdict.record.is_some()) {
-            self.end_peer(slot, Fault::Replaced);
+            self.close_peer(slot, Fault::Replaced);
             return Ok(());
         }
         if let Some(peer) = self.peers.establish(slot, verdict.peer, &answer, self.now) {
@@ -310,12 +335,13 @@ impl Server {
         self.peers.refuse(slot, refused, self.poll.registry(), self.now);
     }
 
-    fn end_peer(&mut self, slot: usize, fault: Fault) {
+    fn close_peer(&mut self, slot: usize, fault: Fault) {
         if let Some(peer) = self.peers.close(slot, fault, self.now) {
             self.handle(Input::PeerDown { peer });
         }
     }
 
+    /// Periodic housekeeping: maintains storage and peers, and reports metrics to the node.
     fn observe(&mut self) {
         self.observe_at = self.now.after(limits::OBSERVE_INTERVAL);
         self.observe_wall();
@@ -330,15 +356,15 @@ impl Server {
             dropped_spans: self.exporter.as_ref().map_or(0, |exporter| exporter.dropped()),
         };
         self.node.share_progress(&mut self.effects);
-        self.give_back_in_a_quiet_moment();
+        self.trim_memory_when_idle();
         self.update_peers();
-        if self.room.is_starved() {
-            // It may answer in this call or with a later completion.
+        if self.log_space.is_starved() {
+            // The result may come from this call or from a later completion.
             self.storage.retry_room();
             self.storage_ready = true;
         }
         let (cpu_user_us, cpu_system_us) = process::processor_times_us();
-        let figures = self.clients.figures();
+        let stats = self.clients.stats();
         let facts = Facts {
             storage_engine: self.storage.engine().0,
             resident_bytes: process::resident_bytes(),
@@ -346,12 +372,12 @@ impl Server {
             client_port: self.listeners.client.address().port(),
             cpu_user_us,
             cpu_system_us,
-            connections_accepted: figures.accepted,
-            connections_refused: figures.refused,
-            client_input_bytes: figures.input_bytes,
-            client_output_bytes: figures.output_bytes,
-            peer_rejects: self.peers.violations() + figures.violations,
-            longest_turn: std::mem::take(&mut self.longest_turn_lately),
+            connections_accepted: stats.accepted,
+            connections_refused: stats.refused,
+            client_input_bytes: stats.input_bytes,
+            client_output_bytes: stats.output_bytes,
+            peer_rejects: self.peers.violations() + stats.violations,
+            longest_turn: std::mem::take(&mut self.longest_recent_turn),
         };
         self.handle(Input::Observed { facts });
     }
@@ -362,8 +388,8 @@ impl Server {
         self.node.observe_wall(self.now, wall, &mut self.effects);
     }
 
-    /// Where nothing was written for a while, what the writing took and left goes back, once.
-    fn give_back_in_a_quiet_moment(&mut self) {
+    /// Returns freed memory to the operating system once the log has been idle for an interval.
+    fn trim_memory_when_idle(&mut self) {
         if std::mem::take(&mut self.has_appended) {
             self.has_freed = true;
         } else if self.has_freed {
@@ -371,38 +397,39 @@ impl Server {
         }
     }
 
-    /// Whom the node wants connections with.
+    /// Opens and closes peer connections to match the node's current peer list.
     fn update_peers(&mut self) {
         let stamp = self.node.peers_stamp();
         if std::mem::replace(&mut self.peers_stamp, stamp) != stamp {
             self.peers.dial_soon(self.now);
         }
         self.peers.update(&self.node.peers(), self.now);
-        self.peers.ask_at(&self.node.addresses_to_probe());
+        self.peers.set_join_targets(&self.node.addresses_to_probe());
         let node = &self.node;
         self.peers.forget(|peer| node.knows(peer), self.now);
     }
 
-    fn note_room(&mut self) {
+    /// Logs a change in the WAL's disk space and reports it to the node.
+    fn update_disk_space(&mut self) {
         let room = self.storage.room();
-        if room == self.room {
+        if room == self.log_space {
             return;
         }
-        let before = std::mem::replace(&mut self.room, room);
+        let before = std::mem::replace(&mut self.log_space, room);
         match room.state {
             state if state == before.state => {}
-            Room::Ample => log::info!("WAL space: free space is available again"),
-            Room::Scarce => log::warn!("WAL space: the disk is full; using the reserve"),
-            Room::Exhausted => {
+            DiskSpace::Ample => log::info!("WAL space: free space is available again"),
+            DiskSpace::Scarce => log::warn!("WAL space: the disk is full; using the reserve"),
+            DiskSpace::Exhausted => {
                 log::warn!("WAL space: the disk is full and the reserve is exhausted")
             }
         }
         self.handle(Input::LogRoom { room });
     }
 
-    /// Step 6: the effects, in list order, none of them conditional. Whether the log is to be
-    /// written.
-    fn carry_out(&mut self) -> Result<bool, LoopError> {
+    /// Step 4, second half: executes all of the node's effects in order. Returns whether any of
+    /// them appended to the WAL.
+    fn execute_effects(&mut self) -> Result<bool, LoopError> {
         let mut has_appended = false;
         for effect in self.effects.drain(..) {
             match effect {
@@ -418,40 +445,43 @@ impl Server {
                 Effect::Push { client, bytes } => self.clients.push(client, &bytes, self.now),
                 Effect::Close { client } => self.clients.close(client, self.now),
                 effect => {
-                    driver::carry_out(effect, &mut self.storage)?;
+                    driver::execute_effect(effect, &mut self.storage)?;
                 }
             }
         }
         Ok(has_appended)
     }
 
-    /// How the server ended, if this was the last turn.
-    fn verdict(&mut self) -> Option<Ended> {
-        let latest = match (self.stop, self.is_old_copy) {
+    /// Advances a shutdown, and returns why the server ended if this was the last turn.
+    ///
+    /// Once the node has answered every request, client connections are closed. The loop then
+    /// lingers until the clients have closed too or gone quiet, but not past the shutdown deadline.
+    fn check_exit(&mut self) -> Option<Ended> {
+        let deadline = match (self.stop_deadline, self.is_old_copy) {
             (None, true) => return Some(Ended::OldCopy),
             (None, false) => return None,
-            // It was asked to end, and is set aside when it is started again.
+            // A shutdown was requested anyway. The next start quarantines the directory.
             (Some(_), true) => return Some(Ended::Stopped),
-            (Some(latest), false) => latest,
+            (Some(deadline), false) => deadline,
         };
-        let is_talking = self.clients.take_discarded() || !self.clients.all_flushed();
-        let owes_nothing = self.goodbye.is_none() && self.node.may_exit();
-        if owes_nothing {
-            self.clients.say_goodbye(self.now);
+        let clients_active = self.clients.take_discarded() || !self.clients.all_flushed();
+        let all_answered = self.linger_until.is_none() && self.node.may_exit();
+        if all_answered {
+            self.clients.close_all(self.now);
         }
-        if owes_nothing || self.goodbye.is_some() && is_talking {
-            self.goodbye = Some(self.now.after(limits::GOODBYE_TIMEOUT));
+        if all_answered || self.linger_until.is_some() && clients_active {
+            self.linger_until = Some(self.now.after(limits::SHUTDOWN_LINGER));
         }
         let is_quiet = |until: Instant| until <= self.now || self.clients.is_empty();
-        let is_over = self.goodbye.is_some_and(is_quiet) || latest <= self.now;
+        let is_over = self.linger_until.is_some_and(is_quiet) || deadline <= self.now;
         is_over.then_some(Ended::Stopped)
     }
 
-    /// While a turn lasts, nobody else is heard: how long the longest one took is a figure to watch.
-    fn note_turn(&mut self, began: Instant) {
+    /// Records the turn's duration. No input is handled during a turn, so long ones add latency.
+    fn record_turn_time(&mut self, began: Instant) {
         let took = self.clock.now().since(began);
         self.node.telemetry().timings.turn.record(took);
-        self.longest_turn_lately = self.longest_turn_lately.max(took);
+        self.longest_recent_turn = self.longest_recent_turn.max(took);
         if took <= self.longest_turn {
             return;
         }
@@ -473,8 +503,8 @@ impl Steps for Server {
         self.now = self.clock.now();
     }
 
-    /// Step 2, peers: each message is the node's as it comes. An end of a connection is news that
-    /// cannot wait: the election after a leader's death begins here.
+    /// Step 1, peers: passes each message to the node as it is read. A closed connection is
+    /// reported at once, because it triggers the election after a leader's crash.
     fn read_peers(&mut self) -> Result<(), LoopError> {
         for peer in self.peers.take_lost() {
             self.handle(Input::PeerDown { peer });
@@ -482,17 +512,17 @@ impl Steps for Server {
         for slot in self.peers.take_ready() {
             let mut budget = limits::READ_BUDGET_BYTES;
             while budget > 0 {
-                let read = self.peers.read(slot, &mut self.scratch, &mut self.news);
-                if !self.news.is_empty() {
-                    turn::has_read(self);
+                let read = self.peers.read(slot, &mut self.scratch, &mut self.peer_events);
+                if !self.peer_events.is_empty() {
+                    turn::after_peer_read(self);
                 }
-                // What came before a fault was said all the same.
-                self.hear_peer(slot)?;
+                // Events decoded before a fault are still handled.
+                self.handle_peer_events(slot)?;
                 match read {
                     Ok(0) => break,
                     Ok(count) => budget = budget.saturating_sub(count),
                     Err(fault) => {
-                        self.end_peer(slot, fault);
+                        self.close_peer(slot, fault);
                         break;
                     }
                 }
@@ -502,11 +532,11 @@ impl Steps for Server {
         Ok(())
     }
 
-    /// Step 2, clients: their commands are gathered. While the node's window is full they stay in
-    /// the sockets, and TCP does the rest.
+    /// Step 1, clients: collects their commands into a batch. While the node has too many pending,
+    /// commands stay in the sockets and TCP applies backpressure.
     fn read_clients(&mut self) {
         self.clients.policy.requires_auth = self.node.requires_auth();
-        // A node that has filled up behind a script must still see health checks and SCRIPT KILL.
+        // A node that is backed up by a script must still see health checks and SCRIPT KILL.
         let is_rationed = !self.reads_clients();
         if !is_rationed || self.node.is_behind_script() {
             self.clients.read_queries(
@@ -519,29 +549,29 @@ impl Steps for Server {
         }
     }
 
-    /// Step 3: what has become durable, and whether there is room for more.
+    /// Step 2: reports durable WAL writes and snapshot I/O to the node.
     fn complete_writes(&mut self) -> Result<(), LoopError> {
-        // What ends while this looks is reported anew, and taken in the next turn.
+        // An operation that completes after this check wakes the next poll.
         if std::mem::take(&mut self.storage_ready)
             && let Some(through) = self.storage.complete()?
         {
             self.handle(Input::Persisted { through });
         }
-        // A piece of a snapshot that is gone is answered with nothing under way that could complete.
+        // Check even without a wake-up: a read of a deleted snapshot fails without any I/O.
         while let Some(event) = self.storage.next_snapshot_event() {
             self.snapshot_lines.log_event(&event);
-            let is_whole = matches!(event, SnapshotEvent::Durable { .. });
+            let is_complete = matches!(event, SnapshotEvent::Durable { .. });
             self.handle(driver::input(event));
-            if is_whole {
-                // Old records and a part of the log were kept for it.
+            if is_complete {
+                // The old records and log entries that were kept for the snapshot are now free.
                 allocator::give_back();
             }
         }
         Ok(())
     }
 
-    /// Step 4: time, after everything that waited in the sockets was heard, so that our own pause is
-    /// never taken for a dead leader.
+    /// Step 3: runs timers. This follows the reads, so that a pause of this process is never
+    /// mistaken for a dead leader.
     fn tick(&mut self) {
         if self.observe_at <= self.now {
             self.observe();
@@ -549,32 +579,33 @@ impl Steps for Server {
         if self.peers_stamp != self.node.peers_stamp() {
             self.update_peers();
         }
-        self.peers.keep_up(self.poll.registry(), self.now);
+        self.peers.maintain(self.poll.registry(), self.now);
         self.clients.set_bounds(self.node.client_bounds());
         self.clients.sweep(
             self.now,
             |client| self.node.listens(client),
             |id| self.node.is_authenticated(id),
         );
+        // Exchange shared state with storage, and start any log reads that the node needs.
         driver::align(&mut self.node, &mut self.storage);
         self.clients.set_lineage(self.node.lineage());
-        self.note_room();
-        if turn::is_due(self.looked_at, |then| self.node.deadline(then)) {
-            // The wall clock first: who then stands still takes it for older than it is, which puts
-            // deadlines off; the other way round keys would expire early.
+        self.update_disk_space();
+        if turn::is_due(self.polled_at, |then| self.node.deadline(then)) {
+            // Read the wall clock first. A pause between the two readings then delays expiry; in
+            // the opposite order keys would expire early.
             let wall = self.clock.wall();
             self.read_clock();
             self.handle(Input::Tick { wall });
         }
     }
 
-    /// Step 5: all commands of this turn in one piece, then the news of connections that ended
-    /// (after their last commands, so that the node never meets a command of a forgotten client).
-    /// Behind them the node says what it wants done.
+    /// Step 4, first half: passes the turn's commands to the node as one batch. Closed connections
+    /// are reported afterwards, so that the node never sees a command from a client it has removed.
+    /// `EndOfTurn` then makes the node emit its remaining effects.
     fn hand_over_requests(&mut self) {
         let Server { clients, node, effects, now, .. } = self;
         clients.take_half_closed().into_iter().for_each(|client| node.client_half_closed(client));
-        clients.tell_behind(|client, is_behind| {
+        clients.report_behind(|client, is_behind| {
             node.handle(*now, Input::Behind { client, is_behind }, effects);
         });
         if !self.requests.is_empty() {
@@ -582,10 +613,10 @@ impl Steps for Server {
             self.handle(Input::Requests { batch });
         }
         let Server { clients, node, effects, now, .. } = self;
-        clients.tell_drained(|client, bytes| {
+        clients.report_drained(|client, bytes| {
             node.handle(*now, Input::Drained { client, bytes }, effects);
         });
-        clients.forget_gone(|client| node.handle(*now, Input::ClientGone { client }, effects));
+        clients.remove_gone(|client| node.handle(*now, Input::ClientGone { client }, effects));
         self.handle(Input::EndOfTurn);
     }
 
@@ -593,7 +624,7 @@ impl Steps for Server {
         Ok(self.storage.check()?)
     }
 
-    /// Step 7, with the three below it; their order is [`turn::send_out`]'s.
+    /// Step 5, with the two flushes below. [`turn::flush_outputs`] decides their order.
     fn submit(&mut self) -> Result<(), LoopError> {
         Ok(self.storage.submit()?)
     }

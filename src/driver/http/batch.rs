@@ -70,7 +70,8 @@ pub(super) fn call(body: &[u8]) -> Result<Call, Response> {
         "TXN"
     };
     let mut call = Call::new(Shape::Ok, &[name.as_bytes()]);
-    // TXN compares before it writes, so a `cas` on a key that the batch has written is decided here.
+    // TXN compares before it writes, so a `cas` on a key that the batch has written is decided
+    // here.
     let mut written = BTreeMap::new();
     let mut results = Vec::new();
     for (position, json::Object(operation)) in operations.into_iter().enumerate() {

@@ -5,7 +5,7 @@ use crate::proto::http::Request;
 
 /// The revision of a key that does not exist.
 pub(super) const MISSING: u64 = 0;
-/// Stands for a resource without an entity tag, which only `*` matches.
+/// Represents a resource without an entity tag, which only `*` matches.
 const UNTAGGED: u64 = u64::MAX;
 
 #[derive(Debug)]

@@ -77,7 +77,7 @@ impl Session {
         matches!(self.state, State::Closed)
     }
 
-    /// The number of the request that the client has started to send, and whether its head is complete.
+    /// The number of the partly received request, and whether its head is complete.
     pub fn incomplete(&self) -> Option<(u64, bool)> {
         let is_waiting =
             matches!(self.state, State::Reading) && !self.has_input && self.held_bytes() > 0;
