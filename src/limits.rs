@@ -1,16 +1,18 @@
-//! Every bound of the program, and the relations between them, checked at compile time.
+//! All of the program's limits, with compile-time checks of the relations between them.
 //!
-//! What happens at a bound is written beside it. Nothing else in the crate writes a bound as a bare
-//! number. Those of who is told of changes are in `limits/listeners.rs`, of sessions and leases in
-//! `limits/sessions.rs`, of snapshots in `limits/snapshots.rs`, and named like all others.
+//! Each limit documents what happens when it is reached. No other module hard-codes a limit. The
+//! submodules, re-exported here, hold the limits for notifications, peer connections, sessions and
+//! leases, and snapshots.
 
 use std::time::Duration;
 
+mod compat;
 mod listeners;
 mod peers;
 mod sessions;
 mod snapshots;
 
+pub use compat::*;
 pub use listeners::*;
 pub use peers::*;
 pub use sessions::*;
@@ -39,7 +41,8 @@ pub(crate) const SCRIPT_MEMORY_SHARE: u64 = 8;
 pub(crate) const DEFAULT_MEMORY_PERCENT: u64 = 60;
 /// What a busy node needs whatever it stores: the log's tail, the change history and buffers.
 pub(crate) const MEMORY_OVERHEAD_BYTES: u64 = 128 << 20;
-/// One command, transaction or script may exceed the memory limit by an eighth, and at least by this.
+/// One command, transaction or script may exceed the memory limit by an eighth, and at least by
+/// this.
 pub(crate) const MEMORY_OVERSHOOT_BYTES: u64 = 32 << 20;
 /// A store that hovers around its limit is logged at most this often.
 pub(crate) const MEMORY_WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -57,10 +60,10 @@ pub(crate) const DRAIN_CLOSING: Duration = Duration::from_secs(1);
 /// Work that keeps other commands waiting for this long stops their timeouts.
 pub(crate) const LONG_WORK: Duration = Duration::from_millis(100);
 
-/// A value's length in bytes, and that of any one argument. A command with a longer one is refused.
+/// The maximum size of a value or any other argument. A command with a longer one is refused.
 pub const VALUE_BYTES: usize = 8 * 1024 * 1024;
 
-/// An inline command's line in bytes. A longer one without an end is a protocol error.
+/// The maximum size of an inline command. A longer unterminated line is a protocol error.
 pub const INLINE_BYTES: usize = 64 * 1024;
 
 /// Arguments of one command or transaction. A command with more is refused.
@@ -76,51 +79,53 @@ pub(crate) const LOCAL_COMMAND_ARGS: usize = 64 * 1024;
 /// Arguments of a multi-key command that are processed between two checks of the work budget.
 pub(crate) const CHUNK_ARGS: usize = 512;
 
-/// What an argument counts beside its bytes, where the commands of a turn are bounded by bytes.
+/// The overhead per argument when a turn's commands are counted in bytes.
 pub const ARG_COST_BYTES: usize = 64;
 
-/// One command with all its arguments, encoded. A larger one is an error reply; the connection
-/// stays. Below the frame, so that a batch of one command always fits an entry and a frame.
+/// The maximum encoded size of a command. A larger one gets an error, and the connection stays
+/// open. It is below the frame size, so that a batch of one command always fits an entry and a
+/// frame.
 pub const COMMAND_BYTES: usize = 12 * 1024 * 1024;
 
 /// A frame's payload in bytes. A larger declared length closes the connection before anything is
 /// allocated.
 pub const FRAME_BYTES: usize = 16 * 1024 * 1024;
 
-/// One batch's payload in bytes: the gateway begins a new batch before it would be exceeded.
+/// The maximum payload of a batch. The gateway starts a new batch rather than exceed it.
 pub const BATCH_BYTES: usize = 13 * 1024 * 1024;
 
 /// Entries of one AppendEntries in bytes: at least one entry is always sent, so the bound is
 /// `APPEND_BYTES` or a single entry, whichever is larger.
 pub const APPEND_BYTES: usize = 1024 * 1024;
 
-/// Entries that one turn sends to one follower, in bytes; each counts [`ENTRY_WORK`] beside its payload.
+/// The bytes of entries sent to one follower per turn. Each counts its payload plus [`ENTRY_WORK`].
 pub const APPEND_TURN_BYTES: usize = 2 * 1024 * 1024;
 /// See [`APPEND_TURN_BYTES`].
 pub const ENTRY_WORK: usize = 128;
 
-/// Entries that a new connection's first AppendEntries may bring, in bytes; before more than that an empty
-/// one says who leads.
+/// The bytes of entries allowed in a connection's first AppendEntries. A larger message is preceded
+/// by an empty one that announces the leader.
 pub const FIRST_PROBE_BYTES: usize = 64 * 1024;
 
-/// Entries of one AppendEntries.
+/// The maximum number of entries in one AppendEntries.
 pub const APPEND_ENTRIES: usize = 4096;
 
-/// Bytes of entries that are under way to one follower. At the bound nothing more is sent to it
-/// until it acknowledges.
+/// The bytes of entries in flight to one follower. At the limit, sending waits for
+/// acknowledgements.
 pub const PEER_WINDOW_BYTES: usize = 16 * 1024 * 1024;
 
-/// AppendEntries with entries that are under way to one follower; the same at the bound.
+/// The same limit in non-empty AppendEntries messages.
 pub const PEER_WINDOW_MESSAGES: usize = 256;
 
-/// What an entry of the log takes in memory beside its payload, in bytes: its place in the log and
-/// the allocator's share.
+/// The memory overhead of a log entry: its slot in the log and the allocator's bookkeeping.
 pub const LOG_ENTRY_BYTES: usize = 96;
 
-/// Bytes of the log that stay in memory once they were applied, for followers that lag a little: a
-/// quarter of what makes a snapshot due, but no more than this; or a share of the newest snapshot's
-/// bytes if that is more. Who lags further is sent a snapshot; but for a follower that was moving
-/// until a while ago ([`INSTALL_PATIENCE`]) its leader keeps more, see [`LOG_INSTALL_TAILS`].
+/// The cap on the applied log kept in memory for lagging followers.
+///
+/// The tail is a quarter of the snapshot threshold, up to this cap, or a fraction of the newest
+/// snapshot's size if that is more. A follower that lags further is sent a snapshot. The leader
+/// keeps more for one that has made progress within [`INSTALL_STALL_TIMEOUT`]; see
+/// [`LOG_INSTALL_TAILS`].
 pub const LOG_TAIL_BYTES: u64 = 4 * 1024 * 1024;
 /// See [`LOG_TAIL_BYTES`].
 pub const LOG_TAIL_SHARE: u64 = 4;
@@ -129,69 +134,68 @@ pub const LOG_STATE_SHARE: u64 = 32;
 /// See [`LOG_INSTALL_TAILS`].
 pub const LOG_TAIL_ENTRIES: usize = 4;
 
-/// While a follower is being sent a snapshot, or takes the entries behind it, what it will need next
-/// stays for it, up to so many times that, or the snapshot's own bytes if that is more: a follower
-/// whose link brings it the snapshot before as much was written again catches up. One that takes
-/// longer is sent the next snapshot after this one. Where that would not be [`LOG_TAIL_ENTRIES`] of the
-/// largest entries, it counts as much, but no more than [`LOG_TAIL_BYTES`]: else there might never be a
-/// snapshot with all that follows on it.
+/// How many times the normal tail the leader keeps for a follower that is catching up, or the
+/// snapshot's size if that is more.
+///
+/// A follower catches up if it receives the snapshot before that much new log is written; otherwise
+/// it is sent the next snapshot. For this purpose the tail holds at least [`LOG_TAIL_ENTRIES`] of
+/// the largest entries, up to [`LOG_TAIL_BYTES`]. Otherwise no snapshot might ever have all of its
+/// following entries available.
 pub const LOG_INSTALL_TAILS: usize = 8;
 
-/// Bytes of log that a leader takes beyond that while nothing is committed: its followers answer, but
-/// their disks hang or are full, and every gateway sends again what it waits for. At the bound it takes
-/// no further entries until some are committed.
+/// The additional log that a leader accepts while nothing commits, as when its followers respond
+/// but their disks are stalled or full and gateways keep resending. At the limit it accepts no more
+/// entries until some commit.
 pub const UNCOMMITTED_BYTES: usize = 128 * 1024 * 1024;
 
-/// A follower that has taken nothing for so long is waited for no more: neither a snapshot nor
-/// entries stay for it.
-pub const INSTALL_PATIENCE: Duration = Duration::from_secs(30);
+/// After this long without progress, the leader stops retaining a snapshot or entries for a
+/// follower.
+pub const INSTALL_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The pause before a snapshot is sent again to a follower that has refused one; it grows up to the
-/// maximum while it does.
+/// The backoff before resending a snapshot to a follower that refused one. It doubles with each
+/// refusal, up to the maximum.
 pub const INSTALL_RETRY_MIN: Duration = Duration::from_millis(250);
 /// See [`INSTALL_RETRY_MIN`].
 pub const INSTALL_RETRY_MAX: Duration = Duration::from_secs(15);
 
-/// A follower that doesn't say what it has of a snapshot is asked again after an election timeout,
-/// which is doubled so many times at most while it is silent.
+/// How many times the probe timeout (initially an election timeout) doubles while a follower is
+/// silent during a snapshot transfer.
 pub const INSTALL_ASK_DOUBLINGS: u32 = 4;
 
-/// After a full disk a follower takes no piece of a snapshot for so long.
+/// How long a follower ignores snapshot chunks after its disk was full.
 pub const INSTALL_FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// Bytes of the log that a node holds while it loads a snapshot and can apply none of it, or the
-/// snapshot's own bytes if that is more. At the bound it takes no further entries, from its leader
-/// or from clients, until it has loaded; what it has stays.
+/// The bytes of unapplied log that a node holds while it loads a snapshot, or the snapshot's size
+/// if that is more. At the limit it accepts no entries from its leader or clients until it has
+/// loaded.
 pub const LOADING_LOG_BYTES: usize = 64 * 1024 * 1024;
 
-/// Entries that one turn discards from memory; what is left goes in the next ones.
+/// The entries dropped from memory per turn.
 pub const COMPACT_ENTRIES: u64 = 4096;
 
-/// Bytes of one page of the store's records, or of their index: the piece of memory that they grow and
-/// shrink by.
+/// The size of a page of the store's records or index: the unit in which they grow and shrink.
 pub const STORE_PAGE_BYTES: usize = 32 * 1024;
 
-/// Keys of a batch that are looked up together in advance, so that the processor waits for their
-/// memory at once. What a batch's later commands need is brought near when it is their turn: all of
-/// a large batch would not fit the near caches.
+/// The keys of a batch that are prefetched together, so that their cache misses overlap. Later keys
+/// are prefetched when they are reached, because a large batch would not fit in the CPU cache.
 pub const WARMED_KEYS: usize = 64;
 
-/// Keys whose memory one turn gives back: of a store that was emptied, of a state that a snapshot is
-/// about to replace, of a snapshot that was given up. What is left goes in the next turns.
+/// The keys freed per turn after a flush, before a snapshot replaces the state, or after a snapshot
+/// is abandoned.
 pub const DISCARD_KEYS: usize = 2048;
-/// The same in bytes of values and of the store's pages: to give back a MiB takes up to a millisecond. One
-/// value may go beyond it.
+/// The same limit in bytes of values and store pages; freeing a MiB takes up to a millisecond. One
+/// value may exceed it.
 pub const DISCARD_BYTES: usize = 8 * 1024 * 1024;
 
-/// A value of so many bytes that is deleted or replaced is given back in these slices too: a
-/// command can delete thousands, and to free one of 8 MiB takes half a millisecond.
-pub const BURIED_VALUE_BYTES: usize = 4 * 1024;
-/// Bytes of such values that wait for it. At the bound nothing is applied before some are gone.
-pub const BURIED_BYTES: usize = 256 * 1024 * 1024;
+/// Deleted or replaced values of at least this size are freed lazily too: one command can delete
+/// thousands, and freeing 8 MiB takes half a millisecond.
+pub const LAZY_FREE_VALUE_BYTES: usize = 4 * 1024;
+/// The bytes of such values waiting to be freed. At the limit, applying entries pauses.
+pub const LAZY_FREE_QUEUE_BYTES: usize = 256 * 1024 * 1024;
 
-/// Bytes of commands that gather over several turns while a leader's last entry is on its way to the
-/// disk. With that many there is enough to do at once: the batch is ended, and the next one begins.
-pub const GATHER_BYTES: usize = 64 * 1024;
+/// The bytes of commands that a batch accumulates over several turns while the leader's last entry
+/// is being written. At this size the batch is closed and the next one starts.
+pub const PENDING_BATCH_BYTES: usize = 64 * 1024;
 
 /// Bytes of numbered batches that one gateway keeps until they are applied. At the bound new
 /// commands wait, unnumbered, and client sockets are not read.
@@ -204,35 +208,36 @@ pub const GATEWAY_WINDOW_BATCHES: usize = 4096;
 /// full). At the bound client sockets are not read; commands that were read already still enter.
 pub const GATEWAY_WAITING_BYTES: usize = 16 * 1024 * 1024;
 
-/// Read groups (one a turn) that wait at a gateway for their read index. At the bound client
+/// Read groups (one per turn) that wait at a gateway for their read index. At the limit, client
 /// sockets are not read.
 pub const GATEWAY_READ_GROUPS: usize = 4096;
 
-/// Messages that wait for a term or a vote to be durable. At the bound further ones are dropped,
-/// like lost ones: whoever asked asks again.
+/// Messages that wait for a term or vote to be durable. Further ones are dropped, and their
+/// requesters retry.
 pub const WITHHELD_MESSAGES: usize = 1024;
 
 /// Read requests of followers that wait on the leader for their round. At the bound further ones
 /// are dropped: the follower asks again on its timer.
 pub const LEADER_READ_REQUESTS: usize = 65_536;
 
-/// Payload bytes that one turn applies; what is left is applied in the next turn, so that a node
-/// with much to catch up on still answers its peers. Small commands take some 30 bytes and half a
-/// microsecond each.
+/// The payload bytes applied per turn, so that a node with a large backlog still responds to its
+/// peers. A small command is about 30 bytes and takes half a microsecond.
 pub const APPLY_BYTES: usize = 512 * 1024;
 
-/// What commands may look through and copy in one turn while entries are applied, and as much while
-/// reads are answered: in bytes of values, about a nanosecond each. What is left goes on in the next
-/// turn, in the middle of a batch if need be. One command may go beyond it; where it was far beyond, the
-/// next turn applies nothing, so that nobody waits for two such commands.
+/// The work budget per turn for applying entries, and again for serving reads. The unit is a byte
+/// of value scanned or copied, about a nanosecond.
+///
+/// Remaining work continues in the next turn, even in the middle of a batch. One command may exceed
+/// the budget. If it does so by far, the next turn applies nothing, so that no client waits for two
+/// such commands.
 pub const TURN_WORK: u64 = 2 * 1024 * 1024;
 
-/// What a key that is looked up or written counts beside the bytes of its value.
+/// The work charged for looking up or writing a key, in addition to its value's bytes.
 pub const LOOKUP_WORK: usize = 256;
 
-/// What a connection, a channel or a command's name counts that is passed in search of others. What a
-/// node answers by itself (CLIENT LIST, PUBSUB CHANNELS) has [`TURN_WORK`] when it comes in, and as
-/// much for what was left, at the end of each turn.
+/// The work charged for each connection, channel or command name that a search visits. A local
+/// command (CLIENT LIST, PUBSUB CHANNELS) gets [`TURN_WORK`] on arrival, and unfinished ones get as
+/// much again at the end of each turn.
 pub const PASSED_WORK: usize = 64;
 
 /// The work allowed for the local commands (INFO, CLIENT LIST) of one transaction. Under command
@@ -244,89 +249,86 @@ pub const TRANSACTION_WORK: u64 = 16 * 1024 * 1024;
 pub(crate) const TRANSACTION_REPLY_BYTES: usize = 64 * 1024 * 1024;
 
 /// Bytes of the commands that all clients of a node have queued between MULTI and EXEC, and of the
-/// keys that they watch. A command that would exceed it is an error, and its transaction is aborted.
+/// keys that they watch. A command that would exceed it fails and aborts its transaction.
 pub const TRANSACTIONS_BYTES: usize = 64 * 1024 * 1024;
 
-/// What a watched key counts towards [`TRANSACTIONS_BYTES`] beside its bytes, which count twice: one that
-/// is missing is noted in two places.
+/// The overhead of a watched key in [`TRANSACTIONS_BYTES`]. The key's bytes count twice, because a
+/// missing key is recorded in two places.
 pub const WATCHED_KEY_BYTES: usize = 192;
 
-/// A pattern's length in bytes, where it is matched against many names: KEYS, SCAN, PSUBSCRIBE,
-/// PUBSUB CHANNELS, COMMAND LIST. A longer one is an error: it could take long with each of them.
+/// The maximum length of a pattern in KEYS, SCAN, PSUBSCRIBE, PUBSUB CHANNELS and COMMAND LIST. A
+/// longer one is an error, because it is matched against many names.
 pub const PATTERN_BYTES: usize = 1024;
 
-/// What KEYS and SCAN spend on patterns in one turn: bytes that are looked at, of which a
-/// microsecond takes some hundreds. With more the slice, or page, ends there.
+/// The pattern-matching steps (bytes examined, a few hundred per microsecond) that KEYS and SCAN
+/// take per turn. At the limit, the slice or page ends.
 pub const MATCH_STEPS: usize = 4 * 1024 * 1024;
 
-/// The same for a KEYS that has to see one moment: over few keys, or in a transaction. More are an
-/// error.
+/// The same limit for a KEYS that must be atomic: over few keys, or in a transaction. Exceeding it
+/// is an error.
 pub const MATCH_STEPS_AT_ONCE: usize = 4 * MATCH_STEPS;
 
-/// Keys that one call of SCAN looks at, whatever COUNT asks for and dead ones included, but for
-/// those up to the next place where a page may end.
+/// The keys, including expired ones, that one SCAN examines whatever its COUNT. It then continues
+/// to the next possible page boundary.
 pub const SCAN_KEYS: usize = 10_000;
 
-/// Keys that one SCAN passes. One in some thirty begins a page, so only those get so far that were
-/// chosen for it: then it is an error.
+/// The hard limit on the keys that one SCAN visits; exceeding it is an error. About one key in
+/// thirty is a page boundary, so only adversarial keys reach it.
 pub const SCAN_PAGE_KEYS: usize = 8 * SCAN_KEYS;
 
-/// Bytes of keys that are gone, at which a SCAN may have stopped: it goes on there.
+/// The bytes of deleted page-boundary keys that are remembered, so that a SCAN can resume at them.
 pub const GONE_PIVOTS_BYTES: usize = 1024 * 1024;
 
-/// Keys that KEYS in a transaction looks at, all at one moment. Where there are more that begin as its
-/// pattern does, those that are dead and not yet removed included, it is an error.
+/// The keys that KEYS examines atomically in a transaction. It fails if more keys, including
+/// expired ones not yet removed, share the pattern's prefix.
 pub const TRANSACTION_KEYS: usize = 65_536;
 
-/// Keys in a reply to KRANGE. More are an error that names LIMIT.
+/// The keys in a KRANGE reply. More cause an error that suggests LIMIT.
 pub const RANGE_REPLY_KEYS: usize = 65_536;
 
-/// Bytes of a reply to KRANGE or MGET. A longer one is an error that says what to do.
+/// The bytes in a KRANGE or MGET reply. More cause an error that suggests a remedy.
 pub const RANGE_REPLY_BYTES: usize = 16 * 1024 * 1024;
 
-/// Keys that one KDEL may delete. More are an error that names LIMIT, and none is deleted.
+/// The keys that one KDEL may delete. With more, it deletes none and suggests LIMIT.
 pub const RANGE_DELETE_KEYS: usize = 16_384;
 
 /// Cells of LCS's table, of four bytes each: the product of the two lengths. More are an error.
 pub const LCS_CELLS: usize = 4 * 1024 * 1024;
 
-/// Bytes of a number with a fraction, as Redis reads it. A longer one is no number.
+/// The maximum length of a floating-point number, as in Redis. A longer string is not a number.
 pub const FLOAT_BYTES: usize = 5 * 1024;
 
-/// Dead keys that applying one entry removes.
+/// The expired keys removed when one entry is applied.
 pub const EXPIRE_KEYS: usize = 256;
 
-/// Entries that are under way at most for no other reason than to remove dead keys.
+/// The entries in flight whose only purpose is to remove expired keys.
 pub const EXPIRY_ENTRIES: usize = 32;
 
-/// Dead keys, not yet removed, that DBSIZE and INFO tell from living ones, and that RANDOMKEY
-/// passes in search of one. Where a million die at once, DBSIZE counts most of them until they are
-/// removed.
+/// The expired but not yet removed keys that DBSIZE and INFO exclude and that RANDOMKEY skips. If a
+/// million expire at once, DBSIZE counts most of them until they are removed.
 pub const COUNTED_DEAD_KEYS: usize = 1024;
 
-/// Dead keys, not yet removed, that KRANGE and KDEL pass. More are an error: they are gone soon.
+/// The expired but not yet removed keys that KRANGE and KDEL skip. More cause a temporary error.
 pub const RANGE_DEAD_KEYS: usize = 65_536;
 
-/// A key whose deadline is past by so many milliseconds without an entry that says so has a leader
-/// that stood still: reads wait for such an entry. Longer than an entry takes to be committed, so
-/// that no read waits for a key that expires in the usual way.
+/// If a key is this far past its deadline and no entry has expired it, the leader has stalled, and
+/// reads wait for such an entry. It exceeds the commit latency, so normal expiry delays no read.
 pub const EXPIRY_OVERDUE_MS: u64 = 200;
 
-/// A turn of the loop that takes longer than this, and than any before, is logged: while it lasts,
-/// nobody is heard.
+/// A turn is logged if it takes longer than this and than every earlier turn.
 pub const LONG_TURN: Duration = Duration::from_millis(50);
 
-/// Keys that one turn looks at for KEYS. Where there are more, its answer takes several turns.
+/// The keys that KEYS examines per turn. With more, its reply takes several turns.
 pub const KEYS_SLICE: usize = 4 * 1024;
 
-/// KEYS that take several turns and are under way; a further one is refused.
+/// Concurrent KEYS commands that span several turns. Further ones are refused.
 pub const LISTINGS: usize = 16;
 
 /// Client connections, unless configured. Further ones get an error reply and are closed.
 pub const CLIENTS: usize = 10_000;
 
-/// Bytes of one client's unread replies above which further large ones are replaced by an error.
-/// A client for which the core alone holds more is closed.
+/// Bytes of one client's unread replies above which further large ones are replaced by an error. A
+/// client is closed if the node alone holds more than this for it.
 pub const CLIENT_OUTPUT_BYTES: usize = 64 * 1024 * 1024;
 
 /// Bytes of unread replies above which a client's further requests are buffered, not executed.
@@ -339,23 +341,22 @@ pub(crate) const CLIENT_OUTPUT_PAUSE_BYTES_LOW: usize = 256 * 1024;
 pub(crate) const CLIENT_BUFFERS_BYTES: usize = 256 * 1024 * 1024;
 pub(crate) const CLIENT_BUFFERS_BYTES_MIN: u64 = 32 * 1024 * 1024;
 
-/// Commands of one client that are not yet answered. At the bound its socket is not read: behind
-/// one that takes long, cheap ones would otherwise pile up without end.
+/// The unanswered commands of one client. At the limit its socket is not read; otherwise cheap
+/// commands would queue without bound after a slow one.
 pub const CLIENT_AWAITED_COMMANDS: u32 = 16 * 1024;
 
 /// Bytes read from one socket in one turn.
 pub const READ_BUDGET_BYTES: usize = 256 * 1024;
 
-/// Connections that wait to be accepted, at one listener; the kernel's `somaxconn` bounds it too. Those
-/// that come then try again after a second or more.
+/// The accept backlog of each listener, also capped by the kernel's `somaxconn`. Further
+/// connections retry after a second or more.
 pub const LISTEN_BACKLOG: i32 = 4096;
 
 /// Connections accepted in one turn from one listener.
 pub const ACCEPTS: usize = 256;
 
-/// Bytes of commands that one turn of the loop gathers, each argument with its
-/// [`ARG_COST_BYTES`]. At the bound the sockets that were not read are the first ones in the next
-/// turn.
+/// The bytes of commands read per turn, counting [`ARG_COST_BYTES`] per argument. Sockets that were
+/// not read go first in the next turn.
 pub const TURN_BYTES: usize = 2 * 1024 * 1024;
 
 /// The loop reads sockets through one buffer of this size, whatever their number.
@@ -366,85 +367,85 @@ pub const SPARE_BUFFERS: usize = 64;
 /// See [`SPARE_BUFFERS`].
 pub const SPARE_BUFFER_BYTES: usize = 64 * 1024;
 
-/// What a node has sent to a leader is sent again after a while, or where its commands took longer
-/// lately after twice that; but after so many times that while at the latest.
+/// The cap on a gateway's resend delay, as a multiple of the base delay. Within it, the delay is
+/// twice the recent command latency.
 pub const RESEND_SHARE: u32 = 8;
 
-/// Clients that have only been told what they didn't ask for, and are written to in one turn: each
-/// takes a system call of some microseconds. The others' turn comes next, behind new commands.
-pub const TOLD_CLIENTS: usize = 64;
+/// The clients with only push messages that are flushed per turn; each costs a system call of a few
+/// microseconds. The rest follow in later turns, after new commands.
+pub const PUSH_FLUSH_CLIENTS: usize = 64;
 
-/// Where there are very many, it is one in so many of them. They are told up to
-/// [`SUBSCRIBERS_TOLD_BYTES`] in a turn: written to more slowly, all that waits for them would reach
-/// [`PUSHED_BYTES`], and end them though each of them reads.
-pub const TOLD_SHARE: usize = 8;
+/// With very many such clients, one in this many is flushed per turn. A turn can produce
+/// [`PUBLISH_TURN_BYTES`]; with slower flushing, the backlog would reach [`PUSHED_BYTES`] and
+/// disconnect clients that are reading.
+pub const PUSH_FLUSH_SHARE: usize = 8;
 
-/// Clients that are written to in one turn because they are owed a reply, or are to be closed; the
-/// same. Those that are left come first in the next one.
+/// The clients that are flushed per turn for a reply or a close. The rest go first in the next
+/// turn.
 pub const FLUSHED_CLIENTS: usize = 2 * 1024;
 
-/// Clients that one look for idle ones examines; looks are this far apart.
+/// The clients that one sweep checks for timeouts.
 pub const SWEEP_CLIENTS: usize = 1024;
-/// See [`SWEEP_CLIENTS`].
+/// The time between sweeps.
 pub const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A client counts as alive when a command of it is complete, or when this many bytes of one come
-/// at once. Bytes that drip in one by one are not life: they would hold a connection for ever.
+/// A client counts as active when it completes a command or sends this many bytes at once. Trickled
+/// bytes do not count, because they could hold a connection open forever.
 pub const CLIENT_PROGRESS_BYTES: usize = 1024;
 
-/// How long a closed client may go without reading any of its last replies, and how long it may
-/// take to close in its turn.
+/// How long a closing client may go without reading its last replies, and how long it then has to
+/// close its own side.
 pub const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a server that stops waits for its clients to close their ends, everything being answered:
-/// from when the last one of them has said something, or has taken its last reply. A connection that
-/// is closed while its client still sends is reset, and the replies that are on their way are lost.
-pub const GOODBYE_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a node that is shutting down waits for clients to close, counted from their last input
+/// or reply. Closing while a client is still sending resets the connection and loses replies in
+/// transit.
+pub const SHUTDOWN_LINGER: Duration = Duration::from_millis(100);
 
-/// How long accepting rests when the kernel has no memory or no descriptor for it.
+/// How long accepting pauses when the kernel is out of memory or descriptors.
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// How long a clean stop may take before the process ends anyway.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often the process's own figures are taken, and a full disk is looked at again.
+/// How often process metrics are sampled and a full disk is checked again.
 pub const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Peers of one cluster, learners included.
 pub const MEMBERS: usize = 31;
 
-/// Servers that are linked without being members by this server's own log: it waits to be let in, or
-/// they know a later membership. At the bound a further one's hello is refused.
+/// Connected nodes that are not members according to this node's log, because this node is joining
+/// or they know a later membership. Further handshakes are refused.
 pub const GUESTS: usize = MEMBERS;
 
 /// An address (`host:port`) in bytes: its length is one byte of a membership entry.
 pub const ADDRESS_BYTES: usize = 255;
 
-/// The words of one request about the membership, and the text of its answer, in bytes; those of
-/// one CONFIG GET too. A longer request is an error reply.
+/// The bytes of a membership request's arguments and of its response; also of a CONFIG GET's
+/// arguments. A longer request gets an error.
 pub const ADMIN_BYTES: usize = 8 * 1024;
 
-/// Requests about the membership that wait at one node for the leader, and at the leader for their
-/// turn. At the bound further ones are an error reply.
+/// Membership requests queued at one node for the leader, or at the leader. Further ones get an
+/// error.
 pub const ADMIN_REQUESTS: usize = 64;
 
-/// Answered requests that a leader remembers, so that a copy of one that comes late gets the same
-/// answer. What was forgotten may be carried out again: asking for what is so changes nothing.
+/// The membership responses that a leader remembers, so that a late duplicate gets the same one.
+/// Executing a forgotten request again is safe, because the requests are idempotent.
 pub const ADMIN_ANSWERS: usize = 256;
 
-/// Lines for the log that wait for the driver. At the bound further ones are dropped.
+/// Log lines queued for the driver. Further ones are dropped.
 pub const NOTICES: usize = 16;
 
 /// A cluster's name in bytes. The configuration refuses a longer one; a hello with one closes the
 /// connection.
 pub const CLUSTER_NAME_BYTES: usize = 64;
 
-/// The explanation in a refused hello, in bytes. What is longer is cut when it is written; a longer
-/// one from outside closes the connection.
+/// The bytes of the reason in a handshake refusal. A longer one is truncated when sent, and closes
+/// the connection when received.
 pub const REFUSAL_BYTES: usize = 256;
 
-/// A frame decoder keeps its buffer for the next frame up to this size; a larger one is given back
-/// after its frame, so that one big value doesn't stay on a connection's account.
+/// The largest buffer that a frame decoder keeps between frames, so that one large value does not
+/// stay charged to a connection.
 pub const FRAME_BUFFER_KEPT_BYTES: usize = 16 * 1024;
 
 /// Arrays within arrays of a reply that a client reads. A deeper one is a protocol error.
@@ -453,8 +454,8 @@ pub const REPLY_DEPTH: usize = 32;
 /// One reply that a client reads, in bytes. A larger one is a protocol error.
 pub const REPLY_BYTES: usize = 512 * 1024 * 1024;
 
-/// Commands that a client sends ahead of their replies, in bytes; a single larger one goes alone.
-/// More could wedge it against a server that stops reading until its replies are read.
+/// The bytes of commands that a client pipelines; a single larger command is sent alone. More could
+/// deadlock with a server that stops reading until its replies are read.
 pub const CLIENT_PIPELINE_BYTES: usize = 64 * 1024;
 
 /// Bytes of an error reply's echoed input.
@@ -475,14 +476,14 @@ pub const SEGMENT_BYTES_MULTIPLE: u64 = 4096;
 pub const RECORD_BYTES: usize = FRAME_BYTES;
 
 /// Bytes of one log write, unless a single [`LogWrite`](crate::proto::entry::LogWrite) is larger.
-/// What else is gathered goes into the next one.
+/// The rest goes into the next write.
 pub const LOG_WRITE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// How far ahead of its last record the log is filled with zeros. Once that is reached nothing more
 /// is filled, so that an idle node writes nothing.
 pub const FILL_AHEAD_BYTES: u64 = 8 * 1024 * 1024;
 
-/// Bytes of one slice of that filling; one is under way at a time.
+/// The size of one zero-filling write. One is in flight at a time.
 pub const FILL_SLICE_BYTES: usize = 512 * 1024;
 
 /// Bytes of a new directory's first segment that are filled before the node starts.
@@ -501,29 +502,28 @@ pub const LOG_SCARCE_BYTES: u64 = 24 * 1024 * 1024;
 /// an eighth of a segment if that is less: the reserve in which terms and votes still fit.
 pub const LOG_EXHAUSTED_BYTES: u64 = 1024 * 1024;
 
-/// Snapshots that a data directory keeps: the newest, and one that can take its place. Those before
-/// them are removed once a new one is durable.
+/// The snapshots that a data directory keeps: the newest and one fallback. Older ones are removed
+/// once a new one is durable.
 pub const SNAPSHOTS_KEPT: usize = 2;
 
-/// The space of a file that is no longer wanted is given back in steps of so many bytes, if it is
-/// larger: freeing a gigabyte at once would keep the log's syncs waiting.
+/// A large obsolete file is truncated in steps of this size, because freeing a gigabyte at once
+/// would delay the log's syncs.
 pub const SWEEP_STEP_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Peers whose newest process a data directory remembers, past members included. At the bound the
-/// hello of a new one is refused.
+/// The peers, including past members, whose latest process a data directory records. Handshakes
+/// from further peers are refused.
 pub const KNOWN_PEERS: usize = 1024;
 
-/// The same for servers that are no members by this server's own log: they leave room for members.
-pub const KNOWN_STRANGERS: usize = KNOWN_PEERS - 4 * MEMBERS;
+/// The same limit for non-members, which leaves space for members.
+pub const KNOWN_NON_MEMBERS: usize = KNOWN_PEERS - 4 * MEMBERS;
 
-/// Damaged directories that are kept beside each other. A disk that goes bad once more than this is
-/// not used until its operator has looked at them. Of damaged snapshots that others have replaced
-/// the newest ones are kept, so many of them.
+/// The quarantined directories that are kept. After further corruption the disk is not used until
+/// an operator has dealt with them. Also the number of replaced corrupt snapshots kept, newest
+/// first.
 pub const DAMAGED_KEPT: usize = 4;
 
-/// Characters of the reason that a meta file keeps for a directory that was set aside. A longer one
-/// is cut.
-pub const ASIDE_REASON_CHARS: usize = 512;
+/// The characters of a quarantine reason that the meta file stores. A longer one is truncated.
+pub const QUARANTINE_REASON_CHARS: usize = 512;
 
 /// A meta file's length in bytes. A longer one is corrupt.
 pub const META_BYTES: usize = 256 * 1024;
@@ -532,8 +532,8 @@ pub const META_BYTES: usize = 256 * 1024;
 /// writes of a process that was killed a moment ago.
 pub const LOCK_WAIT: Duration = Duration::from_millis(800);
 
-/// What may be configured as an election timeout or a heartbeat, in milliseconds: below, a busy
-/// machine's own pauses are elections; above, a dead leader is no news.
+/// The range of configurable election timeouts and heartbeat intervals, in milliseconds. Below it,
+/// scheduling pauses cause elections; above it, a dead leader goes unnoticed for too long.
 pub const ELECTION_TIMEOUT_MS_MIN: u64 = 10;
 /// See [`ELECTION_TIMEOUT_MS_MIN`].
 pub const ELECTION_TIMEOUT_MS_MAX: u64 = 60_000;
@@ -552,39 +552,38 @@ pub const CLIENTS_MAX: usize = 1_000_000;
 /// the ring, and some to spare.
 pub const SPARE_DESCRIPTORS: u64 = 256;
 
-/// Nodes compare what they have applied at every so many entries of the log ...
+/// Nodes compare digests of their state at intervals of this many log entries.
 pub const CHECKPOINT_ENTRIES: u64 = 4096;
-/// ... and at the first entry of every so many milliseconds of the cluster's clock. A comparison is
-/// one message of some eighty bytes to each member.
+/// They also compare at the first entry of each such interval of the cluster clock. A comparison is
+/// one message of about 80 bytes to each member.
 pub const CHECKPOINT_MS: u64 = 1000;
-/// So many checkpoints are kept of this node and of each member, 16 bytes each; the oldest goes. A
-/// member that lags by more is compared once it has caught up.
+/// The checkpoints kept for this node and for each member, at 16 bytes each. A member that lags
+/// further is compared once it has caught up.
 pub const CHECKPOINTS: usize = 64;
 
-/// The largest piece of a snapshot that RAFT EXPORT answers with.
-pub const EXPORT_PIECE_BYTES: usize = 256 * 1024;
-/// Pieces of snapshots that clients may have asked for and not got, over all clients; more are
-/// refused.
-pub const EXPORT_PIECES: usize = 16;
-/// For so long after a piece was asked for, the next snapshot is not begun before so many times the
-/// log that makes one due: what is being exported stays for longer. RAFT SNAPSHOT begins one.
-pub const EXPORT_PATIENCE: Duration = Duration::from_secs(5);
-/// See [`EXPORT_PATIENCE`].
+/// The largest snapshot chunk that RAFT EXPORT returns.
+pub const EXPORT_CHUNK_BYTES: usize = 256 * 1024;
+/// Outstanding RAFT EXPORT requests across all clients. Further ones are refused.
+pub const EXPORT_CHUNKS: usize = 16;
+/// For this long after an export request, the snapshot threshold is multiplied by
+/// [`EXPORT_DEFERS`], so that the exported file lasts longer. RAFT SNAPSHOT still starts a
+/// snapshot.
+pub const EXPORT_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// See [`EXPORT_IDLE_TIMEOUT`].
 pub const EXPORT_DEFERS: u64 = 4;
 
-/// A restore, and the recovery of a lost quorum, go on at the milliseconds since 1970 times this, so
-/// that no number that a client has ever seen as a fencing token comes again, however often the same
-/// backup is restored: no cluster writes so many times a millisecond. Until the year 2109 that is below
-/// 2^53, where JavaScript's numbers end.
+/// After a restore or quorum recovery, revisions continue at the Unix time in milliseconds times
+/// this. No cluster writes that fast, so a fencing token is never reused, however often a backup is
+/// restored. Revisions stay below 2^53, JavaScript's integer limit, until the year 2109.
 pub const RESTORE_REVISIONS_A_MS: u64 = 1 << 11;
-/// Where the clock says less than the old revision, they go on so much behind that.
+/// If the clock gives less than the old revision, revisions continue this far after the old one.
 pub const RESTORE_REVISIONS: u64 = 1 << 40;
 
 /// Entries of the slow log; `slowlog-max-len` is at most this, and the oldest goes first.
 pub const SLOWLOG_ENTRIES: usize = 1024;
-/// Entries that SLOWLOG GET shows where it doesn't say how many.
+/// The entries that SLOWLOG GET returns by default.
 pub const SLOWLOG_SHOWN: usize = 10;
-/// `slowlog-max-len` at the start.
+/// The default of `slowlog-max-len`.
 pub const SLOWLOG_DEFAULT: usize = 128;
 /// Arguments that an entry of the slow log keeps, and bytes of each, as in Redis.
 pub const SLOWLOG_ARGUMENTS: usize = 32;
@@ -594,24 +593,24 @@ pub const SLOWLOG_ARGUMENT_BYTES: usize = 128;
 pub const LATENCY_SAMPLES: usize = 160;
 /// Clients that wait in WAIT at once; a further one is answered at once.
 pub const WAITING_CLIENTS: usize = CLIENTS;
-/// Bytes that one client may send behind its own WAIT, SAVE or DEBUG SLEEP, or behind a CLIENT PAUSE;
-/// past it is cut off.
+/// The bytes that one client may send while held by WAIT, SAVE, DEBUG SLEEP or CLIENT PAUSE. A
+/// client that sends more is disconnected.
 pub const HELD_CLIENT_BYTES: usize = 16 * 1024 * 1024;
-/// The same of all clients; whoever passes it is cut off.
+/// The same limit across all clients. The client that exceeds it is disconnected.
 pub const HELD_BYTES: usize = 4 * HELD_CLIENT_BYTES;
 /// The longest DEBUG SLEEP, in seconds.
 pub const DEBUG_SLEEP_S: f64 = 60.0;
-/// The longest CLIENT PAUSE that is kept, in milliseconds; a longer one is cut: 24 days.
+/// The longest CLIENT PAUSE, in milliseconds (24 days). A longer one is shortened.
 pub const PAUSE_MS_MAX: u64 = 1 << 31;
 
 const _: () = assert!(HELD_CLIENT_BYTES >= FRAME_BYTES);
-const _: () = assert!(EXPORT_PIECES * EXPORT_PIECE_BYTES < CLIENT_OUTPUT_BYTES);
-const _: () = assert!(EXPORT_PIECE_BYTES <= VALUE_BYTES);
+const _: () = assert!(EXPORT_CHUNKS * EXPORT_CHUNK_BYTES < CLIENT_OUTPUT_BYTES);
+const _: () = assert!(EXPORT_CHUNK_BYTES <= VALUE_BYTES);
 const _: () = assert!(CLIENTS <= CLIENTS_MAX);
 const _: () = assert!(ELECTION_TIMEOUT_MS_MIN < ELECTION_TIMEOUT_MS_MAX);
 const _: () = assert!(KEY_BYTES <= VALUE_BYTES);
 const _: () = assert!(PATTERN_BYTES <= KEY_BYTES);
-const _: () = assert!(DISCARD_BYTES < BURIED_BYTES);
+const _: () = assert!(DISCARD_BYTES < LAZY_FREE_QUEUE_BYTES);
 const _: () = assert!(VALUE_BYTES < COMMAND_BYTES);
 const _: () = assert!(COMMAND_BYTES + 64 * 1024 <= BATCH_BYTES);
 const _: () = assert!(BATCH_BYTES + 64 * 1024 <= FRAME_BYTES);
@@ -629,10 +628,10 @@ const _: () = assert!(SNAPSHOT_LOG_BYTES <= SNAPSHOT_LOG_BYTES_MAX);
 const _: () = assert!(FRAME_BUFFER_KEPT_BYTES < FRAME_BYTES);
 const _: () = assert!(VALUE_BYTES < REPLY_BYTES && CLIENT_OUTPUT_BYTES < REPLY_BYTES);
 const _: () = assert!(BATCH_BYTES <= GATEWAY_WINDOW_BYTES);
-const _: () = assert!(GATHER_BYTES < BATCH_BYTES);
+const _: () = assert!(PENDING_BATCH_BYTES < BATCH_BYTES);
 const _: () = assert!(COMMAND_BYTES + 64 * 1024 <= FRAME_BYTES);
 const _: () = assert!(CLIENT_PIPELINE_BYTES <= READ_BUDGET_BYTES);
-const _: () = assert!(GOODBYE_TIMEOUT.as_millis() < STOP_TIMEOUT.as_millis());
+const _: () = assert!(SHUTDOWN_LINGER.as_millis() < STOP_TIMEOUT.as_millis());
 const _: () = assert!(CLIENT_OUTPUT_PAUSE_BYTES < CLIENT_OUTPUT_BYTES);
 const _: () = assert!(SEGMENT_BYTES_MIN <= SEGMENT_BYTES && SEGMENT_BYTES <= SEGMENT_BYTES_MAX);
 const _: () = assert!(READ_SCRATCH_BYTES <= READ_BUDGET_BYTES && READ_BUDGET_BYTES <= TURN_BYTES);

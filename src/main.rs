@@ -1,6 +1,6 @@
 //! raftkvd: one node of a raftkv cluster, and the tools around it.
 //!
-//! Parses the command line and hands over to `daemon`. See `raftkvd --help`.
+//! Parses the command line and dispatches to `daemon`. See `raftkvd --help`.
 #![deny(unsafe_code)]
 
 mod daemon;
@@ -22,7 +22,7 @@ static ALLOCATOR: StorePages = StorePages;
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     arguments.generate.run(Arguments::command());
-    // Each segment of a log is open until all of them were read.
+    // Recovery keeps every log segment open until it has read them all.
     daemon::run::raise_open_files(limits::SPARE_DESCRIPTORS);
     match &arguments.command {
         None => daemon::run::run(&arguments),

@@ -1,8 +1,8 @@
-//! The vocabulary: one newtype for each kind of number that crosses a module border.
+//! Shared types: one newtype for each kind of number that crosses a module boundary.
 //!
-//! Called by everything, calls nothing. The names are those of the Raft dissertation (Ongaro,
-//! "Consensus: Bridging Theory and Practice", 2014). Nothing here reads a clock: an [`Instant`]
-//! is a number that a driver gives to the core.
+//! Names and section numbers follow the Raft dissertation (Ongaro, "Consensus: Bridging Theory and
+//! Practice", 2014). Nothing here reads a clock: an [`Instant`] is a number that a driver passes
+//! in.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,11 +14,10 @@ macro_rules! number {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The smallest value; where a field may be absent on the wire, it stands for "none".
+            /// The smallest value. In an optional wire field it means "none".
             pub const ZERO: $name = $name(0);
 
-            /// The value after this one. At the top of the range it stays there, so that a forged
-            /// number from outside can never wrap round to a small one.
+            /// The next value. It saturates, so that a forged number cannot wrap around.
             #[must_use]
             pub const fn next(self) -> $name {
                 $name(self.0.saturating_add(1))
@@ -55,7 +54,7 @@ number! {
     Lineage
 }
 number! {
-    /// A server's id, 1 and up, chosen by the operator. 0 is nobody.
+    /// A node's ID, chosen by the operator. IDs start at 1; 0 means none.
     ServerId
 }
 number! {
@@ -63,12 +62,11 @@ number! {
     Incarnation
 }
 number! {
-    /// How often a data directory was started; durable before it is used. A gateway's epoch.
+    /// A data directory's start count, persisted before use. It is also the gateway's epoch.
     Boot
 }
 number! {
-    /// A random number of one process, so that two processes with one boot counter can be told
-    /// apart.
+    /// A random number per process, which distinguishes two processes with the same boot count.
     Nonce
 }
 number! {
@@ -80,8 +78,8 @@ number! {
     LogIndex
 }
 number! {
-    /// The number of one [`Persist`](crate::node::Effect::Persist) effect. Never reused, so that a
-    /// late completion can never vouch for entries that were replaced meanwhile.
+    /// The sequence number of a [`Persist`](crate::node::Effect::Persist) effect. It is never
+    /// reused, so that a late completion cannot mark replaced entries as durable.
     WalSeq
 }
 number! {
@@ -90,7 +88,8 @@ number! {
 }
 
 impl Revision {
-    /// As clients are told it. Revisions stay below 2^63: one a nanosecond would take 292 years.
+    /// The revision as sent to clients. It stays below 2^63, which would take 292 years at one per
+    /// nanosecond.
     pub fn signed(self) -> i64 {
         i64::try_from(self.0).unwrap_or(i64::MAX)
     }
@@ -109,7 +108,7 @@ number! {
     SessionId
 }
 number! {
-    /// A lease; 0 is none. Given by a client, or that of the mutation that granted it.
+    /// A lease ID, chosen by the client or else the revision of the grant; 0 is none.
     LeaseId
 }
 number! {
@@ -132,15 +131,15 @@ number! {
 }
 
 impl ClusterId {
-    /// The digest of a cluster's name: FNV-1a, 64 bits. It tells clusters apart that meet by a
-    /// mistake of configuration; it is no defence against an attacker.
+    /// The 64-bit FNV-1a digest of a cluster's name. It detects misconfiguration, and is no defence
+    /// against an attacker.
     #[must_use]
     pub const fn from_name(name: &str) -> ClusterId {
         ClusterId(fnv(0xcbf2_9ce4_8422_2325, name.as_bytes()))
     }
 
-    /// The cluster of that lineage, where `self` is the digest of its name. The cluster that was
-    /// founded is named by its name alone.
+    /// Combines this digest of a cluster's name with its lineage. A cluster that was never restored
+    /// is identified by its name alone.
     #[must_use]
     pub const fn of_lineage(self, lineage: Lineage) -> ClusterId {
         match lineage.0 {
@@ -151,7 +150,7 @@ impl ClusterId {
     }
 }
 
-/// FNV-1a, 64 bits, of what `digest` was made of and of `bytes`.
+/// Continues the 64-bit FNV-1a `digest` over `bytes`.
 const fn fnv(mut digest: u64, bytes: &[u8]) -> u64 {
     let mut at = 0;
     while at < bytes.len() {
@@ -162,8 +161,8 @@ const fn fnv(mut digest: u64, bytes: &[u8]) -> u64 {
 }
 
 impl Instant {
-    /// This instant and `duration` more; [`NEVER`](Instant::NEVER) where that is past the range. A
-    /// key may live for longer than 2^64 nanoseconds.
+    /// This instant plus `duration`, or [`NEVER`](Instant::NEVER) on overflow. A key may live for
+    /// longer than 2^64 nanoseconds.
     #[must_use]
     pub const fn after(self, duration: Duration) -> Instant {
         let nanos = duration.as_nanos();
@@ -184,7 +183,7 @@ impl Instant {
 }
 
 impl LogIndex {
-    /// This index and `count` more.
+    /// This index plus `count`.
     #[must_use]
     pub const fn plus(self, count: u64) -> LogIndex {
         LogIndex(self.0.saturating_add(count))
@@ -192,57 +191,57 @@ impl LogIndex {
 }
 
 impl ClusterTime {
-    /// This time and `duration_ms` milliseconds more.
+    /// This time plus `duration_ms` milliseconds.
     #[must_use]
     pub const fn plus_ms(self, duration_ms: u64) -> ClusterTime {
         ClusterTime(self.0.saturating_add(duration_ms))
     }
 }
 
-/// How much the log on disk can still grow; less and less.
+/// The disk space left for the log, ordered from most to least.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 #[repr(u8)]
-pub enum Room {
-    /// No worry.
+pub enum DiskSpace {
+    /// There is enough space.
     #[default]
     Ample = 0,
-    /// Only the reserve is left: growing commands are refused, deletions go on.
+    /// Only the reserve is left: commands that grow the store are refused, and deletions continue.
     Scarce = 1,
-    /// Only room for terms and votes is left: nothing is appended.
+    /// There is space only for terms and votes: no entries are appended.
     Exhausted = 2,
 }
 
-/// The same, and how long the next entry may be.
+/// The log's disk space, with the limit on the next entries' size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LogRoom {
+pub struct LogSpace {
     /// How much the log can grow.
-    pub state: Room,
-    /// Bytes that entries may take at once, so that terms and votes still fit behind them. No bound
-    /// where there is no worry.
+    pub state: DiskSpace,
+    /// The bytes that new entries may use while leaving space for terms and votes. `u64::MAX`
+    /// unless the disk is full.
     pub entry_bytes: u64,
 }
 
-impl LogRoom {
-    /// Whether the disk had no more space when it was last asked.
+impl LogSpace {
+    /// Whether the disk was full when it was last checked.
     pub fn is_starved(self) -> bool {
         self.entry_bytes < u64::MAX
     }
 }
 
-impl From<Room> for LogRoom {
-    fn from(state: Room) -> LogRoom {
-        LogRoom { state, entry_bytes: u64::MAX }
+impl From<DiskSpace> for LogSpace {
+    fn from(state: DiskSpace) -> LogSpace {
+        LogSpace { state, entry_bytes: u64::MAX }
     }
 }
 
-impl PartialEq<Room> for LogRoom {
-    fn eq(&self, state: &Room) -> bool {
+impl PartialEq<DiskSpace> for LogSpace {
+    fn eq(&self, state: &DiskSpace) -> bool {
         self.state == *state
     }
 }
 
-/// A client connection: the driver's slot for it, and a generation that tells two users of one
-/// slot apart.
+/// A client connection: the driver's slot for it, and a generation that distinguishes successive
+/// connections in that slot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClientId {
     /// The driver's slot; small and dense, so that it can index a vector.
@@ -251,29 +250,29 @@ pub struct ClientId {
     pub generation: u32,
 }
 
-/// Who a process is: what its hello says of it.
+/// A process's identity, as sent in its handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// The digest of the cluster's name.
     pub cluster: ClusterId,
-    /// The server's id.
+    /// The node's ID.
     pub server: ServerId,
-    /// Which data directory it runs on.
+    /// The ID of its data directory.
     pub incarnation: Incarnation,
-    /// How often that directory was started, this time included.
+    /// That directory's start count, including this start.
     pub boot: Boot,
     /// A random number of this process.
     pub nonce: Nonce,
 }
 
-/// What a node has made of the log, and what a majority of the voters has.
+/// A mismatch between a node's state digest and that of a majority of the voters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Divergence {
     /// The last entry that was applied.
     pub index: LogIndex,
-    /// The node's digest there.
+    /// The node's digest at that entry.
     pub own: u64,
-    /// The majority's.
+    /// The majority's digest.
     pub majority: u64,
 }
 
@@ -286,33 +285,33 @@ pub struct SnapshotId {
     pub term: Term,
 }
 
-/// Whose work a snapshot file is that is not yet whole. One of each may be written at a time.
+/// The source of an unfinished snapshot file. One of each kind may be written at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotKind {
-    /// This node takes it of its own state.
+    /// Taken from this node's own state.
     Own,
-    /// A leader sends it.
+    /// Received from a leader.
     Received,
 }
 
-/// For whom a piece of a snapshot is read.
+/// The purpose of reading a snapshot chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotReader {
-    /// The state machine is made from it.
+    /// To load the state machine.
     Load,
-    /// It is sent to this peer.
+    /// To send it to this peer.
     Peer(ServerId),
-    /// A client makes a backup of it.
+    /// To send it to a client as a backup.
     Client,
 }
 
-/// A version of the command set: which commands, and which meanings of them, the log may hold. It
-/// lives in the log and grows only.
+/// A version of the command set, which defines the commands that the log may hold and their
+/// semantics. It is recorded in the log and only increases.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CommandSet(pub u32);
 
 impl CommandSet {
-    /// What every build knows, and every log begins with.
+    /// The version that every build supports and every log starts with.
     pub const FIRST: CommandSet = CommandSet(1);
 
     /// Transactions are never split, commands take up to a million arguments, leases are credited
@@ -356,6 +355,12 @@ impl Lineage {
         self.0 != 0 && !self.is_bootstrapped()
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+pub use self::DiskSpace as Room;
+#[doc(hidden)]
+pub use self::LogSpace as LogRoom;
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,7 @@
 //! Runs a function on its own stack, so that it can be suspended at any depth, also inside C code.
 //!
-//! A fiber runs on the thread that resumes it, and only until it suspends. Lua 5.1 needs one because
-//! its own coroutines cannot yield across `pcall`, a C function or the collector.
+//! A fiber runs on the thread that resumes it, and only until it suspends. Lua 5.1 needs one
+//! because its own coroutines cannot yield across `pcall`, a C function or the collector.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;

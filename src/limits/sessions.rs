@@ -1,45 +1,42 @@
-//! The bounds of what the state machine keeps for clients beside keys: sessions and leases.
+//! Limits on sessions and leases.
 //!
-//! A part of [`super`], which names them all; checked against the others here. What they bound is
-//! in `kv/state/sessions.rs` and `kv/state/leases.rs`; every node of a cluster has to have the
-//! same. Nothing is decided here.
+//! They apply to `kv/state/sessions.rs` and `kv/state/leases.rs`, and must be the same on every
+//! node of a cluster.
 
 use super::{KEY_BYTES, SNAPSHOT_BLOCK_BYTES, SNAPSHOT_RECORD_BYTES};
 
-/// A session whose client has been silent for so long is over, by the cluster clock. A command that
-/// comes later is answered `-INDOUBT`, and is not carried out.
+/// A session expires after this long without use, by the cluster clock. A later command gets
+/// `-INDOUBT` and is not executed.
 pub const SESSION_IDLE_MS: u64 = 3_600_000;
 
-/// A session's use is noted once in so many milliseconds: it may be over earlier by that much.
+/// A session's last use is recorded at this granularity, so it may expire this much early.
 pub const SESSION_TOUCH_MS: u64 = 1000;
 
-/// Sessions of a cluster. At the bound the one that was silent for longest is over when another is
-/// opened.
+/// The sessions of a cluster. At the limit, opening one evicts the least recently used.
 pub const SESSIONS: usize = 16_384;
 
 /// Bytes of the token under which a client opens a session. A longer one is an error.
 pub const SESSION_TOKEN_BYTES: usize = 64;
 
-/// Replies that are kept for one session. At the bound the oldest goes: who asks for it again is
-/// answered `-INDOUBT`.
+/// The replies kept per session. The oldest is dropped first, and a retry of its command gets
+/// `-INDOUBT`.
 pub const SESSION_REPLIES: usize = 1024;
 
-/// Bytes of these, as they are kept. At the bound the oldest go; a reply that is larger by itself
-/// is not kept.
+/// The bytes of one session's stored replies. The oldest are dropped first, and a single larger
+/// reply is not kept.
 pub const SESSION_REPLY_BYTES: usize = 1024 * 1024;
 
-/// What keeping one reply costs beside its bytes.
+/// The overhead of one stored reply, in bytes.
 pub const SESSION_REPLY_COST: usize = 16;
 
-/// Bytes of the replies of all sessions. At the bound the sessions that were silent for longest are
-/// over.
+/// The bytes of all sessions' replies. At the limit, the least recently used sessions are evicted.
 pub const SESSIONS_BYTES: usize = 16 * 1024 * 1024;
 
-/// Sessions whose hour is over that one entry removes; nobody sees the difference.
+/// The expired sessions removed per entry. Clients cannot observe the delay.
 pub const EXPIRE_SESSIONS: usize = 256;
 
-/// Replies of a session in each other: a transaction in a session has three. What is deeper is
-/// damage.
+/// The nesting depth of a stored reply; a transaction's has three levels. Deeper nesting is treated
+/// as corruption.
 pub const KEPT_REPLY_DEPTH: usize = 16;
 
 /// Leases of a cluster. At the bound no other is granted.
@@ -59,8 +56,8 @@ pub(crate) const LEASE_TICK_MS_MAX: u64 = 10_000;
 /// one is an error.
 pub const LEASE_KEYS: usize = 10_000;
 
-/// Memory of all leases and of who is attached to them, by the store's estimate. At the bound
-/// attaching another key is an error.
+/// The estimated memory of all leases and their attached keys. At the limit, attaching another key
+/// is an error.
 pub const LEASES_BYTES: usize = 24 * 1024 * 1024;
 
 const _: () = assert!(LEASES * 160 < LEASES_BYTES);

@@ -1,8 +1,6 @@
-//! The bounds of snapshots: when one is taken and how fast, on the disk, between peers, and in it.
+//! Limits on snapshots: their frequency, pacing, storage, transfer and format.
 //!
-//! A part of [`super`], which names them all; checked against the others there. What they bound is
-//! in `node/snapshots/`, `storage/snapshot/files.rs` and `proto/snapshot.rs`. Nothing is decided
-//! here.
+//! They apply to `node/snapshots/`, `storage/snapshot/files.rs` and `proto/snapshot.rs`.
 
 use std::time::Duration;
 
@@ -14,77 +12,71 @@ pub const SNAPSHOT_LOG_BYTES: u64 = 64 * 1024 * 1024;
 pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 * 1024;
 /// See [`SNAPSHOT_LOG_BYTES_MIN`].
 pub const SNAPSHOT_LOG_BYTES_MAX: u64 = 1 << 40;
-/// Twice the size of the last snapshot makes the next one due, but no more log than this, unless the
-/// configuration says so: a start has to replay it.
+/// The snapshot threshold grows to twice the last snapshot's size, but not beyond this unless it is
+/// configured higher, because a restart must replay that much log.
 pub const SNAPSHOT_LOG_BYTES_DOUBLED: u64 = 2 * 1024 * 1024 * 1024;
-/// Bytes of one slice of a snapshot that is being taken; one a turn.
+/// The bytes that taking a snapshot produces per turn (one slice).
 pub const SNAPSHOT_SLICE_BYTES: usize = 64 * 1024;
 
-/// How fast one is taken, in bytes a second: the log is synced on the same disk, and each of its
-/// syncs waits for what the disk has yet to write.
+/// The write rate of a snapshot. It shares the disk with the log, whose syncs wait for its writes.
 pub const SNAPSHOT_BYTES_PER_S: u64 = 32 * 1024 * 1024;
-/// The same while nothing is written to the log: nobody waits for a sync.
+/// The rate while the log is idle.
 pub const SNAPSHOT_IDLE_BYTES_PER_S: u64 = 128 * 1024 * 1024;
-/// Of the log that makes a snapshot due, one part in so many may come while it is taken; where more
-/// does, it is taken without a pause.
+/// Pacing stops once the log has grown by this fraction of the threshold during a snapshot.
 pub const SNAPSHOT_PACE_SHARE: u64 = 2;
-/// Slices that were made late are made good by up to so much: a poll wakes up late by a millisecond
-/// or two.
+/// How much lateness the pacing makes up for. The poll can wake a millisecond or two late.
 pub const SNAPSHOT_PACE_SLACK: Duration = Duration::from_millis(4);
 
-/// Bytes of one write of it, but for the last: whole blocks of the disk, which need not go through
-/// the page cache.
+/// The size of each snapshot write but the last. Whole disk blocks can bypass the page cache.
 pub const SNAPSHOT_WRITE_BYTES: usize = 256 * 1024;
 
-/// Bytes of it that were handed to the driver and are not written yet. At the bound no slice is
-/// made. One write may go beyond it.
+/// The snapshot bytes handed to the driver and not yet written. At the limit, no slice is produced.
+/// One write may exceed it.
 pub const SNAPSHOT_WRITE_AHEAD_BYTES: u64 = 256 * 1024;
 
 /// Bytes of a snapshot that are loaded in one turn.
 pub const SNAPSHOT_LOAD_BYTES: usize = 256 * 1024;
 
-/// After a full disk a snapshot is not begun again for so long.
+/// The pause before a snapshot is retried after the disk was full.
 pub const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
 
-/// One piece of a snapshot between peers, in bytes, at most. A longer one from outside closes the
-/// connection.
+/// The largest snapshot chunk between peers. Receiving a larger one closes the connection.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 
-/// Bytes of a snapshot that are under way to one follower, at most. At the bound nothing more is read
-/// from the file until the follower has written what it got; a follower drops what is sent beyond it.
+/// The snapshot bytes in flight to one follower. At the limit, the leader waits for the follower to
+/// write them; a follower drops any excess.
 pub const SNAPSHOT_WINDOW_BYTES: u64 = 1024 * 1024;
-/// The least, and what a transfer begins with: heartbeats stand behind it in the connection's
-/// buffer, for a twentieth of a second where the link carries 20 KiB in one.
+/// The initial and minimum window. It delays heartbeats by 50 ms on a 20 KiB/s link.
 pub const SNAPSHOT_WINDOW_BYTES_MIN: u64 = 1024;
 
-/// Bytes of an unfinished snapshot that were handed to the storage and are not yet written, for each
-/// kind. Who hands over more has not waited as it must: that is a panic.
+/// The unwritten bytes that storage queues for each kind of unfinished snapshot. Exceeding it is a
+/// bug in the caller, and panics.
 pub const SNAPSHOT_QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
-/// Pieces of snapshots that wait to be read: more than all members' windows together. At the bound
-/// further ones are dropped, and asked for again.
+/// Queued reads of snapshot chunks; more than all members' windows together. Further ones are
+/// dropped and requested again.
 pub const SNAPSHOT_READS: usize = 1024;
 
-/// An unfinished snapshot is synced whenever so many bytes were written. Where it goes through the
-/// page cache no more than this ever stands in the disk's queue in front of the log's writes.
+/// An unfinished snapshot is synced after this many bytes, so that with buffered I/O no more than
+/// this is queued ahead of the log's writes.
 pub const SNAPSHOT_SYNC_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Records of one block of a snapshot, in bytes; a single larger record has a block of its own.
 pub const SNAPSHOT_BLOCK_BYTES: usize = 64 * 1024;
 
-/// One record of a snapshot, in bytes: a frame brought its key, and a frame its value. A larger
-/// declared length is damage.
+/// The largest snapshot record: a frame for its key and one for its value. A larger declared length
+/// is corruption.
 pub const SNAPSHOT_RECORD_BYTES: usize = 2 * FRAME_BYTES;
 
-/// A snapshot's header in bytes: its membership and its gateways stay far below. A larger declared
-/// length is damage.
+/// The largest snapshot header, far more than its membership and gateways need. A larger declared
+/// length is corruption.
 pub const SNAPSHOT_HEADER_BYTES: usize = 64 * 1024;
 
-/// Records that one slice of a snapshot in the making looks at, whatever its bytes.
+/// The records that one snapshot slice examines, whatever their size.
 pub const SNAPSHOT_SLICE_KEYS: usize = 2048;
 
-/// Memory of old records that wait for the next slices of a snapshot in the making. At the bound a
-/// node applies nothing more until slices have written some of them.
+/// The memory for old record versions that a snapshot in progress has yet to write. At the limit,
+/// the node stops applying entries until some are written.
 pub const SNAPSHOT_BACKLOG_BYTES: usize = 64 * 1024 * 1024;
 
 /// The same bound as a fraction of the store's size, if that is less.

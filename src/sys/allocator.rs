@@ -12,62 +12,60 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::huge_pages;
 
-/// A piece of this size or more is the system's own, page by page, each time that it is taken: that
-/// is more than a batch or a buffer of the loop.
+/// Allocations of at least this size get their own mapping. It exceeds any batch or loop buffer.
 #[cfg(target_env = "gnu")]
-const OWN_PIECE_BYTES: i32 = 32 * 1024 * 1024;
+const MMAP_THRESHOLD_BYTES: i32 = 32 * 1024 * 1024;
 
-/// So much that is free at the heap's end stays, to be used again. The next batch would have the
-/// kernel find and clear pages once more.
+/// The free memory kept at the top of the heap, so that the kernel need not fault in and zero pages
+/// for every batch.
 #[cfg(target_env = "gnu")]
 const KEPT_FREE_BYTES: i32 = 64 * 1024 * 1024;
 
-/// What is free between pieces in use goes back if it is at most so much, and of what is at the
-/// heap's end the rest: to give back more takes longer than a turn may. A MiB takes up to a
-/// millisecond.
+/// The most memory that one trim releases; a MiB takes up to a millisecond. Holes in the heap count
+/// first, and if they alone exceed this there is no trim. The rest comes from the top of the heap.
 #[cfg(target_env = "gnu")]
-const GIVEN_BACK_BYTES: usize = 32 * 1024 * 1024;
+const TRIM_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Less than this in all is not worth it.
+/// Less free memory than this is not worth a trim.
 #[cfg(target_env = "gnu")]
-const LEAST_BYTES: usize = 2 * 1024 * 1024;
+const TRIM_BYTES_MIN: usize = 2 * 1024 * 1024;
 
-/// Where counting what is free takes more of the processor's time than this, it is in very many
-/// pieces, and to give them back would take much longer: 60 MiB in 400,000 pieces took 0.6 s.
+/// If counting the free memory takes more CPU time than this, the heap is too fragmented to trim:
+/// releasing 60 MiB in 400,000 chunks took 0.6 s.
 #[cfg(target_env = "gnu")]
 const COUNTING_NANOSECONDS: i64 = 3_000_000;
 
-/// Set once it did: from then on nothing is counted, as that would be too long a turn each time.
+/// Set once that has happened. Counting then stops, because it would slow down every such turn.
 #[cfg(target_env = "gnu")]
-static IS_IN_PIECES: AtomicBool = AtomicBool::new(false);
+static IS_FRAGMENTED: AtomicBool = AtomicBool::new(false);
 
-/// Has the allocator keep what a steady load takes and frees again and again.
+/// Makes the allocator keep the memory that a steady load allocates and frees repeatedly.
 pub fn keep_freed() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: they set two numbers of the allocator, under its own lock.
+    // SAFETY: these calls set two allocator parameters, under the allocator's own lock.
     unsafe {
-        // What it refuses stays as it was.
-        libc::mallopt(libc::M_MMAP_THRESHOLD, OWN_PIECE_BYTES);
+        // A rejected parameter keeps its old value.
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
         libc::mallopt(libc::M_TRIM_THRESHOLD, KEPT_FREE_BYTES);
     }
 }
 
-/// Gives back what is free, between pieces in use too, if that is soon done. To be called where much
-/// was freed and it is not taken again at once. Whether there is more that goes in another turn.
+/// Returns free memory to the operating system, if that is quick. Call it after freeing a lot that
+/// will not be reused soon. Returns whether a later call could release more.
 pub fn give_back() -> bool {
     let is_more = huge_pages::give_back();
     #[cfg(target_env = "gnu")]
     {
-        if IS_IN_PIECES.load(Ordering::Relaxed) {
+        if IS_FRAGMENTED.load(Ordering::Relaxed) {
             return is_more;
         }
         let began = processor_nanoseconds();
         let (free_bytes, end_bytes) = free_heap_bytes();
         if processor_nanoseconds() - began > COUNTING_NANOSECONDS {
             log::debug!("freed memory is too fragmented to return to the system");
-            IS_IN_PIECES.store(true, Ordering::Relaxed);
-        } else if free_bytes >= LEAST_BYTES && free_bytes - end_bytes <= GIVEN_BACK_BYTES {
-            let of_end_bytes = GIVEN_BACK_BYTES - (free_bytes - end_bytes);
+            IS_FRAGMENTED.store(true, Ordering::Relaxed);
+        } else if free_bytes >= TRIM_BYTES_MIN && free_bytes - end_bytes <= TRIM_BYTES_MAX {
+            let of_end_bytes = TRIM_BYTES_MAX - (free_bytes - end_bytes);
             let left_bytes = end_bytes.saturating_sub(of_end_bytes);
             // SAFETY: as above.
             unsafe { libc::malloc_trim(left_bytes) };
@@ -88,11 +86,11 @@ fn free_heap_bytes() -> (usize, usize) {
     (free, free.min(info.keepcost.cast_unsigned() as usize))
 }
 
-/// What this thread has used of a processor.
+/// This thread's CPU time.
 #[cfg(target_env = "gnu")]
 fn processor_nanoseconds() -> i64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: it fills what it is given, and every thread has this clock.
+    // SAFETY: the pointer is valid for writing, and every thread has this clock.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
     time.tv_sec * 1_000_000_000 + time.tv_nsec
 }
@@ -102,18 +100,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn give_back_leaves_what_is_in_use_as_it_is() {
-        let mut pieces: Vec<Vec<u8>> = (0..4096u32).map(|n| vec![n as u8; 8192]).collect();
-        // Every second one goes: there are holes between those that stay.
+    fn give_back_preserves_live_allocations() {
+        let mut blocks: Vec<Vec<u8>> = (0..4096u32).map(|n| vec![n as u8; 8192]).collect();
+        // Free every second allocation, to leave holes.
         let mut number = 0;
-        pieces.retain(|_| {
+        blocks.retain(|_| {
             number += 1;
             number % 2 == 0
         });
         give_back();
-        for (place, piece) in pieces.iter().enumerate() {
-            let expected = (2 * place + 1) as u8;
-            assert!(piece.len() == 8192 && piece.iter().all(|byte| *byte == expected));
+        for (index, block) in blocks.iter().enumerate() {
+            let expected = (2 * index + 1) as u8;
+            assert!(block.len() == 8192 && block.iter().all(|byte| *byte == expected));
         }
     }
 }

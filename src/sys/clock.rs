@@ -8,33 +8,34 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::types::{Instant, WallClock};
 
-/// The monotonic clock, counted from when this value was made. A copy counts from the same point.
+/// A monotonic clock that counts from its creation. Copies share the same origin.
 ///
-/// Time in which the machine was suspended counts (`CLOCK_BOOTTIME`, clock_gettime(2)). To
-/// `CLOCK_MONOTONIC`, the standard library's, it does not: a leader that slept for an hour would hold
-/// its lease for what was left of it, and answer reads that are an hour old. The poll's own timeouts
-/// do not count it; so the first turn may be late by one of them, and then reads this clock.
+/// It uses `CLOCK_BOOTTIME` (clock_gettime(2)), which includes time spent suspended. The standard
+/// library's `CLOCK_MONOTONIC` does not: a leader that slept for an hour would still hold its lease
+/// and serve hour-old reads. Poll timeouts exclude suspended time too, so the first turn after a
+/// resume may be late by one timeout.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     origin: Duration,
 }
 
 impl Clock {
-    /// A clock that begins now. One process makes one: instants of two clocks cannot be compared.
+    /// Starts a clock. A process needs exactly one: instants of different clocks are not
+    /// comparable.
     pub fn start() -> Clock {
         Clock { origin: since_boot() }
     }
 
-    /// Monotonic nanoseconds. Time that the process was stopped or the machine slept counts, but not
-    /// time in which a hypervisor kept the whole guest, its clocks included, from running.
+    /// Monotonic nanoseconds. They include time that the process was stopped or the machine was
+    /// suspended, but not time in which a hypervisor froze the guest together with its clocks.
     pub fn now(&self) -> Instant {
         let elapsed = since_boot().saturating_sub(self.origin);
         Instant(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX - 1))
     }
 
-    /// The wall clock; zero if it stands before 1970. A begun millisecond counts as over: what is
-    /// counted on from here in whole milliseconds is then never behind the millisecond that a client
-    /// on this machine reads, and a deadline that the client makes of it never too far away.
+    /// The wall clock, or zero before 1970. It is rounded up to a millisecond, so that a time
+    /// extrapolated from it never trails the clock of a client on this machine, and that client's
+    /// absolute deadlines never appear too far away.
     pub fn wall(&self) -> WallClock {
         WallClock(rounded_up(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()))
     }
@@ -42,7 +43,7 @@ impl Clock {
 
 fn since_boot() -> Duration {
     let time = clock_gettime(ClockId::Boottime);
-    Duration::try_from(time).expect("a machine has not been running for less than no time")
+    Duration::try_from(time).expect("the time since boot is not negative")
 }
 
 fn rounded_up(since: Duration) -> u64 {
@@ -77,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_counted_on_from_wall_is_never_behind_whole_milliseconds() {
+    fn extrapolated_wall_clock_never_trails_the_real_one() {
         for begun_us in 5_000..6_100 {
             for later_us in [0, 1, 499, 999, 1000, 1001, 1999, 2500] {
                 let (begun, later) =

@@ -13,63 +13,61 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::pages::{make_usable, release, reserve};
 
-/// What the kernel calls a huge page, on most machines.
+/// The huge page size on most machines.
 const HUGE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Buffers at once: for a write of the log, one of zeros, and those of two snapshots, an own one and one
-/// that is received. Who asks for one more is given memory like any other.
+/// One buffer each for a log write, zero filling, the node's own snapshot and a received one.
+/// Further requests get ordinary memory.
 const BUFFERS: usize = 4;
 
 thread_local! {
-    /// Whether what this thread allocates now is to be such a buffer.
+    /// Whether this thread's current allocation should be such a buffer.
     static IS_WANTED: Cell<bool> = const { Cell::new(false) };
 }
 
-static BUFFERS_USED: Mutex<Used> = Mutex::new(Used { is_asked: false, used: 0, held: 0 });
+static BUFFERS_USED: Mutex<Used> = Mutex::new(Used { is_initialized: false, used: 0, held: 0 });
 
-/// Where the buffers begin, for who has no lock; 0 as long as there are none.
-static BEGINS: AtomicUsize = AtomicUsize::new(0);
+/// The buffers' base address, readable without the lock; 0 until they are mapped.
+static BASE: AtomicUsize = AtomicUsize::new(0);
 
-/// A bit for each buffer.
+/// The buffers' state, as bit masks.
 struct Used {
-    /// Whether the system was asked for the address space.
-    is_asked: bool,
+    /// Whether reserving the address space has been attempted.
+    is_initialized: bool,
     used: u8,
-    /// Those that hold memory.
+    /// The buffers that are backed by memory.
     held: u8,
 }
 
 impl Used {
-    fn begins(&mut self) -> Option<usize> {
-        if !self.is_asked {
-            self.is_asked = true;
-            let begins = reserve(BUFFERS * HUGE_BYTES, HUGE_BYTES);
+    fn base(&mut self) -> Option<usize> {
+        if !self.is_initialized {
+            self.is_initialized = true;
+            let base = reserve(BUFFERS * HUGE_BYTES, HUGE_BYTES);
             // SAFETY: exactly this range was just reserved.
-            if let Some(begins) =
-                begins.filter(|at| unsafe { make_usable(*at, BUFFERS * HUGE_BYTES) })
+            if let Some(base) = base.filter(|at| unsafe { make_usable(*at, BUFFERS * HUGE_BYTES) })
             {
-                ask_for_huge_pages(begins);
-                BEGINS.store(begins, Ordering::Relaxed);
+                ask_for_huge_pages(base);
+                BASE.store(base, Ordering::Relaxed);
             }
         }
-        Some(BEGINS.load(Ordering::Relaxed)).filter(|begins| *begins != 0)
+        Some(BASE.load(Ordering::Relaxed)).filter(|base| *base != 0)
     }
 }
 
-/// Where the system has none, these are pages like any others.
-fn ask_for_huge_pages(begins: usize) {
+/// Requests huge pages. If the system has none, ordinary pages are used.
+fn ask_for_huge_pages(base: usize) {
     #[cfg(target_os = "linux")]
     {
-        let space = ptr::with_exposed_provenance_mut(begins);
-        // SAFETY: the space is ours, and nobody uses it yet.
+        let space = ptr::with_exposed_provenance_mut(base);
+        // SAFETY: the range is ours and not yet in use.
         unsafe { libc::madvise(space, BUFFERS * HUGE_BYTES, libc::MADV_HUGEPAGE) };
     }
     #[cfg(not(target_os = "linux"))]
-    let _ = begins;
+    let _ = base;
 }
 
-/// An empty vector with room for so many bytes, in one piece if there is one that is free and long
-/// enough.
+/// An empty vector with this capacity, in a huge page if one is free and large enough.
 pub(crate) fn with_capacity(bytes: usize) -> Vec<u8> {
     IS_WANTED.set(bytes <= HUGE_BYTES);
     let memory = Vec::with_capacity(bytes);
@@ -77,46 +75,46 @@ pub(crate) fn with_capacity(bytes: usize) -> Vec<u8> {
     memory
 }
 
-/// Whether what is being allocated is to be one of these buffers.
+/// Whether the current allocation should use one of these buffers.
 pub(super) fn is_wanted(layout: Layout) -> bool {
     IS_WANTED.get() && layout.size() <= HUGE_BYTES && layout.align() <= HUGE_BYTES
 }
 
-/// Takes a buffer of 2 MiB, one that holds memory if there is any. What is in it is of no meaning. None
-/// where all are in use, or the system gives no address space.
+/// Takes an uninitialized 2 MiB buffer, preferring one that is backed by memory. `None` if all are
+/// in use or the address space could not be reserved.
 pub(super) fn take() -> Option<*mut u8> {
     let mut buffers = buffers();
-    let begins = buffers.begins()?;
-    let free = (0..BUFFERS).filter(|place| buffers.used & 1 << place == 0);
-    let place = free.min_by_key(|place| buffers.held & 1 << place == 0)?;
-    buffers.used |= 1 << place;
-    buffers.held |= 1 << place;
-    Some(ptr::with_exposed_provenance_mut(begins + place * HUGE_BYTES))
+    let base = buffers.base()?;
+    let free = (0..BUFFERS).filter(|index| buffers.used & 1 << index == 0);
+    let index = free.min_by_key(|index| buffers.held & 1 << index == 0)?;
+    buffers.used |= 1 << index;
+    buffers.held |= 1 << index;
+    Some(ptr::with_exposed_provenance_mut(base + index * HUGE_BYTES))
 }
 
-/// Takes a buffer back. Its memory stays, to be used again, until [`give_back`].
+/// Returns a buffer. Its memory is kept for reuse until [`give_back`].
 ///
 /// # Safety
 /// `buffer` came from [`take`], and is no longer used.
 pub(super) unsafe fn give(buffer: *mut u8) {
-    let place = (buffer.addr() - BEGINS.load(Ordering::Relaxed)) / HUGE_BYTES;
-    buffers().used &= !(1 << place);
+    let index = (buffer.addr() - BASE.load(Ordering::Relaxed)) / HUGE_BYTES;
+    buffers().used &= !(1 << index);
 }
 
-/// Whether it was given out by [`take`].
-pub(super) fn is_ours(piece: *mut u8) -> bool {
-    let begins = BEGINS.load(Ordering::Relaxed);
-    begins != 0 && (begins..begins + BUFFERS * HUGE_BYTES).contains(&piece.addr())
+/// Whether `pointer` came from [`take`].
+pub(super) fn is_ours(pointer: *mut u8) -> bool {
+    let base = BASE.load(Ordering::Relaxed);
+    base != 0 && (base..base + BUFFERS * HUGE_BYTES).contains(&pointer.addr())
 }
 
-/// Has the system take back the memory of all that is not in use but the first, which the next write
-/// takes: to find and clear a huge page would hold it up. Whether there is one in use, which may go
-/// another time.
+/// Releases the memory of all unused buffers except the first, which the next write would otherwise
+/// have to fault in and zero. Returns whether any buffer is in use and could be released later.
 pub(super) fn give_back() -> bool {
     let mut buffers = buffers();
-    for place in 1..BUFFERS {
-        let (bit, address) = (1 << place, BEGINS.load(Ordering::Relaxed) + place * HUGE_BYTES);
-        // SAFETY: a held buffer is mapped, and an unused one cannot be taken while we hold the lock.
+    for index in 1..BUFFERS {
+        let (bit, address) = (1 << index, BASE.load(Ordering::Relaxed) + index * HUGE_BYTES);
+        // SAFETY: a held buffer is mapped, and an unused one cannot be taken while we hold the
+        // lock.
         if buffers.held & !buffers.used & bit != 0 && unsafe { release(address, HUGE_BYTES) } {
             buffers.held &= !bit;
         }
@@ -133,13 +131,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_are_apart_and_taken_again() {
+    fn buffers_are_disjoint_and_reused() {
         let taken: Vec<*mut u8> = (0..BUFFERS).filter_map(|_| take()).collect();
         assert_eq!(taken.len(), BUFFERS);
         assert!(take().is_none(), "all are in use");
         for (buffer, number) in taken.iter().zip(1..) {
             assert!(is_ours(*buffer) && buffer.addr().is_multiple_of(HUGE_BYTES));
-            // SAFETY: it is ours, and so long.
+            // SAFETY: we own the buffer, and it has this length.
             unsafe { buffer.write_bytes(number, HUGE_BYTES) };
         }
         // SAFETY: it was taken above.
@@ -148,7 +146,7 @@ mod tests {
         for (buffer, number) in taken.iter().zip(1..).filter(|(_, number)| *number != 3) {
             // SAFETY: it was filled, and is still ours.
             let bytes = unsafe { std::slice::from_raw_parts(*buffer, HUGE_BYTES) };
-            assert!(bytes.iter().all(|byte| *byte == number), "what is in use stays as it is");
+            assert!(bytes.iter().all(|byte| *byte == number), "buffers in use are preserved");
         }
         assert_eq!(take(), Some(taken[2]));
         taken.into_iter().for_each(|buffer| unsafe { give(buffer) });

@@ -14,61 +14,60 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use super::huge_pages;
 use crate::limits::STORE_PAGE_BYTES;
 
-/// Pages that are looked at together: a bit each.
+/// The pages in a group, which is one word of each bitmap.
 const GROUP_PAGES: usize = u64::BITS as usize;
 
 const GROUP_BYTES: usize = GROUP_PAGES * STORE_PAGE_BYTES;
 
-/// Groups at most: address space alone, which costs nothing.
+/// The maximum number of groups. Unused ones cost only address space.
 const GROUPS: usize = 16 * 1024;
 const SPACE_BYTES: usize = GROUPS * GROUP_BYTES;
 
-/// Free pages that are kept, so that a store which grows and shrinks does not ask the system each
-/// time.
+/// The free pages kept in memory, so that a store that grows and shrinks avoids system calls.
 const KEPT_PAGES: usize = 64;
 
-/// See the file's head.
+/// The global allocator that gives store pages and large I/O buffers their own address ranges.
 #[derive(Debug)]
 pub struct StorePages;
 
 static SPACE: Mutex<Space> = Mutex::new(Space::new());
 
-/// Where the space begins, for who has no lock; 0 as long as there is none.
-static BEGINS: AtomicUsize = AtomicUsize::new(0);
+/// The range's base address, readable without the lock; 0 until it is mapped.
+static BASE: AtomicUsize = AtomicUsize::new(0);
 
 /// The pages, and which of them are free.
 struct Space {
-    /// Whether the system was asked for the address space.
-    is_asked: bool,
+    /// Whether reserving the address space has been attempted.
+    is_initialized: bool,
     /// No group before this one has a free page.
-    roomy: usize,
-    /// The groups before this one are memory that we may use.
+    first_free_group: usize,
+    /// The groups before this one are readable and writable.
     usable: usize,
     /// By group: a bit for each page in use.
     used: [u64; GROUPS],
-    /// By group: a bit for each page that holds memory. One that doesn't is all zeros.
+    /// Per group, a bit for each page that is backed by memory. The other pages read as zeros.
     held: [u64; GROUPS],
-    /// Pages that hold memory and are free.
+    /// The number of free pages that are backed by memory.
     kept: usize,
 }
 
 impl Space {
     const fn new() -> Space {
         let (used, held) = ([0; GROUPS], [0; GROUPS]);
-        Space { is_asked: false, roomy: 0, usable: 0, used, held, kept: 0 }
+        Space { is_initialized: false, first_free_group: 0, usable: 0, used, held, kept: 0 }
     }
 
-    /// Takes a page, the first one that is free; whether it is all zeros. None where there is no
-    /// space left, or never was.
+    /// Takes the first free page, and returns its address and whether it is zeroed. `None` if the
+    /// range is full or could not be reserved.
     fn take(&mut self) -> Option<(usize, bool)> {
-        let begins = self.begins()?;
-        while *self.used.get(self.roomy)? == u64::MAX {
-            self.roomy += 1;
+        let base = self.base()?;
+        while *self.used.get(self.first_free_group)? == u64::MAX {
+            self.first_free_group += 1;
         }
-        let group = self.roomy;
+        let group = self.first_free_group;
         if group == self.usable {
             // SAFETY: `group` indexes `used`, so it lies within the reserved space.
-            unsafe { make_usable(begins + group * GROUP_BYTES, GROUP_BYTES) }.then_some(())?;
+            unsafe { make_usable(base + group * GROUP_BYTES, GROUP_BYTES) }.then_some(())?;
             self.usable += 1;
         }
         let page = self.used[group].trailing_ones() as usize;
@@ -77,22 +76,22 @@ impl Space {
         self.kept -= usize::from(!is_zero);
         self.used[group] |= bit;
         self.held[group] |= bit;
-        let address = begins + group * GROUP_BYTES + page * STORE_PAGE_BYTES;
+        let address = base + group * GROUP_BYTES + page * STORE_PAGE_BYTES;
         if is_zero {
             populate(address);
         }
         Some((address, is_zero))
     }
 
-    /// Gives a page back that was taken.
+    /// Frees a page.
     ///
     /// # Safety
     /// `address` came from [`Space::take`], and the page is no longer used.
     unsafe fn give(&mut self, address: usize) {
-        let number = (address - BEGINS.load(Ordering::Relaxed)) / STORE_PAGE_BYTES;
+        let number = (address - BASE.load(Ordering::Relaxed)) / STORE_PAGE_BYTES;
         let (group, bit) = (number / GROUP_PAGES, 1 << (number % GROUP_PAGES));
         self.used[group] &= !bit;
-        self.roomy = self.roomy.min(group);
+        self.first_free_group = self.first_free_group.min(group);
         // SAFETY: the caller has given up this page of our mapping.
         if self.kept >= KEPT_PAGES && unsafe { release(address, STORE_PAGE_BYTES) } {
             self.held[group] &= !bit;
@@ -101,62 +100,62 @@ impl Space {
         }
     }
 
-    /// Where the pages begin. The system is asked for them once.
-    fn begins(&mut self) -> Option<usize> {
-        if !self.is_asked {
-            self.is_asked = true;
-            // Where the system's own pages are longer, a page of ours could not go back alone.
-            // SAFETY: it only looks.
+    /// The range's base address. The first call reserves it.
+    fn base(&mut self) -> Option<usize> {
+        if !self.is_initialized {
+            self.is_initialized = true;
+            // With larger system pages, our pages could not be released individually.
+            // SAFETY: `sysconf` has no side effects.
             let system_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
             let is_whole = usize::try_from(system_bytes)
                 .is_ok_and(|bytes| bytes > 0 && STORE_PAGE_BYTES.is_multiple_of(bytes));
-            let begins = is_whole.then(|| reserve(SPACE_BYTES, STORE_PAGE_BYTES)).flatten();
-            BEGINS.store(begins.unwrap_or(0), Ordering::Relaxed);
+            let base = is_whole.then(|| reserve(SPACE_BYTES, STORE_PAGE_BYTES)).flatten();
+            BASE.store(base.unwrap_or(0), Ordering::Relaxed);
         }
-        Some(BEGINS.load(Ordering::Relaxed)).filter(|begins| *begins != 0)
+        Some(BASE.load(Ordering::Relaxed)).filter(|base| *base != 0)
     }
 }
 
-/// Has the system give a page its memory at once: all of it is about to be written, and would be
-/// asked for in eight pieces.
+/// Faults in a whole page at once. It is about to be written, which would otherwise take eight
+/// faults.
 fn populate(address: usize) {
     #[cfg(target_os = "linux")]
     {
         let page = ptr::with_exposed_provenance_mut(address);
-        // SAFETY: the page is ours. Where the system doesn't know this, writing does it.
+        // SAFETY: the page is ours. On a kernel without this advice, the writes fault it in.
         unsafe { libc::madvise(page, STORE_PAGE_BYTES, libc::MADV_POPULATE_WRITE) };
     }
     #[cfg(not(target_os = "linux"))]
     let _ = address;
 }
 
-/// Has the system take back what free pages of ours hold; whether it did.
+/// Returns a range's memory to the operating system, and reports whether that worked.
 ///
 /// # Safety
 /// The range is page-aligned, lies within a mapping from [`reserve`], and holds no live data.
 pub(super) unsafe fn release(address: usize, bytes: usize) -> bool {
     let pages = ptr::with_exposed_provenance_mut(address);
-    // SAFETY: the callers give what is theirs, and not in use.
+    // SAFETY: the caller owns the range and no longer uses it.
     unsafe { libc::madvise(pages, bytes, libc::MADV_DONTNEED) == 0 }
 }
 
-/// Address space of so many bytes, aligned to `alignment`, and nothing yet that could be used: a system
-/// that promises no more memory than it has (`vm.overcommit_memory=2`) would count all of it.
+/// Reserves aligned address space. It is mapped inaccessible, because strict overcommit accounting
+/// (`vm.overcommit_memory=2`) would otherwise charge for all of it.
 pub(super) fn reserve(bytes: usize, alignment: usize) -> Option<usize> {
     let (length, anywhere) = (bytes + alignment, ptr::null_mut());
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-    // SAFETY: a new mapping, at no address in particular, takes nothing from anyone.
+    // SAFETY: a new mapping at an address that the kernel chooses affects no existing memory.
     let at = unsafe { libc::mmap(anywhere, length, libc::PROT_NONE, flags, -1, 0) };
     (at != libc::MAP_FAILED).then(|| at.expose_provenance().next_multiple_of(alignment))
 }
 
-/// Makes memory of reserved address space; whether the system has so much.
+/// Makes reserved address space readable and writable. Returns false if the system lacks memory.
 ///
 /// # Safety
 /// The range lies within a mapping from [`reserve`].
 pub(super) unsafe fn make_usable(address: usize, bytes: usize) -> bool {
     let space = ptr::with_exposed_provenance_mut(address);
-    // SAFETY: the callers give what they have reserved.
+    // SAFETY: the caller has reserved the range.
     unsafe { libc::mprotect(space, bytes, libc::PROT_READ | libc::PROT_WRITE) == 0 }
 }
 
@@ -164,19 +163,20 @@ fn space() -> MutexGuard<'static, Space> {
     SPACE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether this is one of the pieces that are kept apart.
+/// Whether this allocation is a store page.
 fn is_page(layout: Layout) -> bool {
     layout.size() == STORE_PAGE_BYTES && layout.align() <= STORE_PAGE_BYTES
 }
 
-/// Whether it was given out by [`Space::take`].
-fn is_ours(piece: *mut u8) -> bool {
-    let begins = BEGINS.load(Ordering::Relaxed);
-    begins != 0 && (begins..begins + SPACE_BYTES).contains(&piece.addr())
+/// Whether `pointer` came from [`Space::take`].
+fn is_ours(pointer: *mut u8) -> bool {
+    let base = BASE.load(Ordering::Relaxed);
+    base != 0 && (base..base + SPACE_BYTES).contains(&pointer.addr())
 }
 
-// SAFETY: pages and large buffers are taken once and given back once, under a lock, and are aligned to
-// their length; all else is the system allocator's, who is told of nothing that it has not given out.
+// SAFETY: pages and large buffers are allocated and freed under a lock, have one owner at a time,
+// and are aligned to their size. Everything else goes to the system allocator, which only ever
+// receives its own pointers.
 unsafe impl GlobalAlloc for StorePages {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if huge_pages::is_wanted(layout)
@@ -208,33 +208,33 @@ unsafe impl GlobalAlloc for StorePages {
         unsafe { System.alloc_zeroed(layout) }
     }
 
-    unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
-        if is_ours(piece) {
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        if is_ours(pointer) {
             // SAFETY: it is one of our pages, and the caller is done with it.
-            return unsafe { space().give(piece.addr()) };
+            return unsafe { space().give(pointer.addr()) };
         }
-        if huge_pages::is_ours(piece) {
+        if huge_pages::is_ours(pointer) {
             // SAFETY: it is one of our buffers, and the caller is done with it.
-            return unsafe { huge_pages::give(piece) };
+            return unsafe { huge_pages::give(pointer) };
         }
-        // SAFETY: the caller's promise is passed on; what is not ours came from there.
-        unsafe { System.dealloc(piece, layout) }
+        // SAFETY: the caller's promise is passed on; any other pointer came from `System`.
+        unsafe { System.dealloc(pointer, layout) }
     }
 
-    unsafe fn realloc(&self, piece: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
-        if !is_ours(piece) && !huge_pages::is_ours(piece) {
-            // SAFETY: as above. A piece that becomes as long as a page stays where it is.
-            return unsafe { System.realloc(piece, layout, new_bytes) };
+    unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
+        if !is_ours(pointer) && !huge_pages::is_ours(pointer) {
+            // SAFETY: as above. An allocation that grows to a page's size stays with `System`.
+            return unsafe { System.realloc(pointer, layout, new_bytes) };
         }
         // SAFETY: the caller promises that a layout of the new length is sound.
         let layout_after = unsafe { Layout::from_size_align_unchecked(new_bytes, layout.align()) };
         // SAFETY: the same; the new length is not 0.
         let moved = unsafe { self.alloc(layout_after) };
         if !moved.is_null() {
-            // SAFETY: both are at least so long, and are two pieces; the old one is given back once.
+            // SAFETY: both allocations are this long and are disjoint; the old one is freed once.
             unsafe {
-                ptr::copy_nonoverlapping(piece, moved, layout.size().min(new_bytes));
-                self.dealloc(piece, layout);
+                ptr::copy_nonoverlapping(pointer, moved, layout.size().min(new_bytes));
+                self.dealloc(pointer, layout);
             }
         }
         moved
@@ -277,8 +277,8 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_apart_zeroed_and_used_again() {
-        // So many that some go back.
+    fn pages_are_disjoint_zeroed_and_reused() {
+        // Enough pages that some are released to the system.
         let pages = take(0..200);
         assert!(pages.iter().zip(0..).all(|(page, n)| bytes(*page).iter().all(|byte| *byte == n)));
         pages.iter().step_by(2).for_each(|page| give(*page));
@@ -294,10 +294,10 @@ mod tests {
             let held: u32 = space.held.iter().map(|held| held.count_ones()).sum();
             assert_eq!((space.kept, held as usize), (KEPT_PAGES, KEPT_PAGES));
         }
-        // A page that becomes longer leaves, and its bytes go along.
+        // A page that grows moves to the system allocator with its contents.
         let page = take(7..8)[0];
         let twice = Layout::from_size_align(2 * STORE_PAGE_BYTES, 64).unwrap();
-        // SAFETY: the layouts are those that the pieces have.
+        // SAFETY: the layouts match the allocations.
         unsafe {
             let grown = StorePages.realloc(page, PAGE, twice.size());
             assert!(!is_ours(grown) && bytes(grown).iter().all(|byte| *byte == 7));

@@ -60,7 +60,7 @@ pub(crate) fn processor_times_us() -> (u64, u64) {
     parse_processor_times(&stat).unwrap_or((0, 0))
 }
 
-/// Whether whoever started this process wants it to live on without a terminal, as `nohup` does.
+/// Whether this process was started with SIGHUP ignored, as by `nohup`.
 pub fn ignores_hangup() -> bool {
     hangup_is_ignored(&fs::read_to_string("/proc/self/status").unwrap_or_default())
 }
@@ -72,8 +72,8 @@ fn hangup_is_ignored(status: &str) -> bool {
     mask.is_some_and(|mask| mask & 1 == 1)
 }
 
-/// Fields 14 and 15 of proc_pid_stat(5). The second field is the program's name in parentheses and
-/// may hold anything, so counting begins behind the last parenthesis, with field 3.
+/// Fields 14 and 15 of proc_pid_stat(5). Field 2 is the program's name in parentheses and may
+/// contain anything, so counting starts after the last parenthesis, at field 3.
 fn parse_processor_times(stat: &str) -> Option<(u64, u64)> {
     let (_, fields) = stat.rsplit_once(") ")?;
     let mut fields = fields.split(' ').skip(14 - 3);

@@ -10,12 +10,12 @@ use rustix::net::sockopt;
 
 use crate::limits;
 
-/// Redis's `tcp-keepalive`: a client whose host is gone is found out in some minutes.
+/// Redis's `tcp-keepalive`: a client whose host is gone is detected within minutes.
 const CLIENT_KEEPALIVE: Duration = Duration::from_secs(300);
-/// The same of one that has closed its sending side.
+/// The keepalive interval for a client that has closed its sending side.
 const CLOSED_KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// No waiting for more to send; a client whose host is gone is found out.
+/// Disables Nagle's algorithm and enables keepalive.
 pub(crate) fn tune_client(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_keepalive(stream, true);
@@ -23,9 +23,9 @@ pub(crate) fn tune_client(stream: &TcpStream) {
     let _ = sockopt::set_tcp_keepintvl(stream, CLIENT_KEEPALIVE / 3);
 }
 
-/// A client that has closed its sending side may have closed all of it. Its kernel tells that some
-/// sixty seconds later to whoever asks.
-pub(crate) fn watch_closely(stream: &TcpStream) {
+/// Probes a half-closed client more often. If it has closed its socket entirely, its kernel answers
+/// a probe with a reset about sixty seconds later.
+pub(crate) fn shorten_keepalive(stream: &TcpStream) {
     let _ = sockopt::set_tcp_keepidle(stream, CLOSED_KEEPALIVE);
     let _ = sockopt::set_tcp_keepintvl(stream, CLOSED_KEEPALIVE);
 }
@@ -35,7 +35,8 @@ pub(crate) fn cork(stream: &TcpStream) {
     let _ = sockopt::set_tcp_cork(stream, true);
 }
 
-/// No waiting for more to send; silence of the other host ends the connection in seconds.
+/// Disables Nagle's algorithm, and closes the connection within seconds if the peer's host is
+/// silent.
 pub(crate) fn tune_peer(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_tcp_user_timeout(stream, limits::PEER_SILENCE.as_millis() as u32);

@@ -1,9 +1,8 @@
-//! The coverage marks: a rare branch says that it was reached.
+//! Coverage marks, which count how often rare branches are reached.
 //!
-//! A test that passes because its scenario never came about proves nothing; so each mark must be
-//! reached by the seeds of `cargo test` or by a scenario of its own (`tests/sim/marks.rs`,
-//! `rkv-sim --seeds`). Counters are one thread's. Called on the branches (`reached`) and by the
-//! runner (`take`). Nothing of it is in a shipped build.
+//! A test proves nothing if its scenario never occurred. Each mark must therefore be reached by the
+//! seeds of `cargo test` or by a dedicated scenario (`tests/sim/marks.rs`, `rkv-sim --seeds`).
+//! Counters are per thread. Shipped builds contain none.
 
 #[cfg(feature = "testing")]
 use std::cell::RefCell;
@@ -24,7 +23,7 @@ macro_rules! marks {
                 match self { $(Mark::$mark => $name,)* }
             }
 
-            /// What has happened there.
+            /// What has happened when it is reached.
             pub fn what(self) -> &'static str {
                 match self { $(Mark::$mark => $what,)* }
             }
@@ -35,64 +34,64 @@ macro_rules! marks {
 marks! {
     // Consensus.
     FoundingElection = "founding-election":
-        "A new cluster has its first leader, by everyone's vote.",
+        "A new cluster elects its first leader unanimously.",
     HurriedPreVote = "hurried-pre-vote":
         "The leader's connection closed, and a follower didn't wait for the election timeout.",
     PreVoteLeaderHeard = "pre-vote-leader-heard":
-        "A pre-vote is refused because the leader is heard, and for nothing else.",
+        "A pre-vote is refused only because the voter still hears from the leader.",
     PreVoteLogBehind = "pre-vote-log-behind":
-        "A pre-vote is refused because the log that asks is behind.",
+        "A pre-vote is refused because the candidate's log is out of date.",
     VoteLogBehind = "vote-log-behind":
-        "A vote is refused because the log that asks is behind.",
+        "A vote is refused because the candidate's log is out of date.",
     VoteGivenAway = "vote-given-away":
-        "A vote is refused because another has it.",
+        "A vote is refused because it was granted to another candidate.",
     VoteAskedAgain = "vote-asked-again":
-        "A connection came up in the middle of a candidacy.",
+        "A vote request is resent to a peer that connects during a campaign.",
     CandidateAwaitsDisk = "candidate-awaits-disk":
-        "A candidacy ran out before its own vote was durable.",
+        "The election timer expires before the node's own vote is durable.",
     WithheldDropped = "withheld-dropped":
-        "A message that waited for the disk fell with its term.",
+        "A message waiting for the disk is dropped because its term has ended.",
     DeposedLeaderTold = "deposed-leader-told":
-        "A leader of an older term is told that it is over.",
+        "A leader of an older term is sent the current term.",
     LeaderLostQuorum = "leader-lost-quorum":
-        "A leader that a majority doesn't answer steps down.",
+        "A leader steps down because a majority does not respond.",
     PartAnswered = "part-answered":
-        "A leader is answered whose heartbeats stand behind a message that takes long.",
+        "A follower responds while heartbeats are queued after a large message.",
     ConflictHint = "conflict-hint":
-        "A leader goes back by a follower's hint.",
+        "A leader backs up using a follower's conflict hint.",
     ConflictStale = "conflict-stale":
         "A rejection is ignored because it answers an older request.",
     DuplicateEntry = "duplicate-entry":
-        "A follower is sent an entry that it has.",
+        "A follower receives an entry that it already has.",
     LogTruncated = "log-truncated":
-        "A follower gives up entries that no leader knows.",
+        "A follower truncates entries that conflict with the leader's.",
     TruncatedWhileWriting = "truncated-while-writing":
-        "A truncation meets a write under way that carries what is truncated.",
+        "A truncation removes entries whose write is in flight.",
     OldTermNotCounted = "old-term-not-counted":
         "A majority has an entry of an older term, and the leader waits for one of its own.",
     WindowClosed = "window-closed":
-        "A follower's window is closed, and entries wait for it.",
+        "Entries wait because a follower's window is full.",
     FullLogRefusesEntry = "full-log-refuses-entry":
-        "A follower whose log is full leaves an entry out.",
+        "A follower refuses an entry because its log is full.",
     StalledDiskHandsOver = "stalled-disk-hands-over":
-        "A leader whose disk stalls hands over.",
+        "A leader with a stalled disk transfers leadership.",
     FullDiskHandsOver = "full-disk-hands-over":
-        "A leader whose disk is full hands over to a server that has room.",
+        "A leader with a full disk transfers leadership to a node with space.",
     TransferAborted = "transfer-aborted":
-        "A successor didn't take over in time, and the leader goes on.",
+        "A leadership transfer times out, and the leader continues.",
     TransferTaken = "transfer-taken":
         "A successor campaigns because the leader asked it to.",
     ClockFromVotes = "clock-from-votes":
         "A new leader continues the cluster clock from its votes.",
     ClockFromWall = "clock-from-wall":
-        "A new leader finds nobody who knows the time, and takes its own.",
+        "No voter has a clock estimate, so a new leader uses the wall clocks.",
     SnapshotInstalled = "snapshot-installed":
         "A leader's snapshot replaces a follower's log.",
     // Reads.
     StepDownWithReads = "step-down-with-reads":
         "A leader that holds reads for a round loses its leadership.",
     RemoteReadsForgotten = "remote-reads-forgotten":
-        "A leader forgets the followers' questions with its leadership.",
+        "A leader that steps down drops its followers' read index requests.",
     EarlyRead = "early-read":
         "A leader keeps a read waiting until its term's first entry is committed.",
     LeaseRead = "lease-read":
@@ -100,122 +99,122 @@ marks! {
     VoteAwaitsLease = "vote-awaits-lease":
         "A vote is refused because some leader's lease may hold.",
     ReadAskedAgain = "read-asked-again":
-        "A read index that didn't come is asked again.",
+        "An unanswered read index request is resent.",
     ReadAnswerLate = "read-answer-late":
-        "A read index comes that nobody awaits any more.",
+        "A read index arrives that no read is waiting for.",
     ReadAwaitsApply = "read-awaits-apply":
         "A confirmed read waits until its index is applied.",
     ParkedInParts = "parked-in-parts":
-        "More commands of one connection go on than a turn takes in.",
+        "One connection resumes more parked commands than a turn admits.",
     BatchInterrupted = "batch-interrupted":
-        "A batch takes longer than a turn may, and goes on in the next one.",
+        "A batch exceeds a turn's budget and continues in the next turn.",
     TurnBehindLongOne = "turn-behind-long-one":
-        "A command has held up a turn: the next one answers whoever came, and applies nothing.",
+        "After a slow command, the next turn handles input but applies nothing.",
     ReadsCutShort = "reads-cut-short":
         "Not all reads that are confirmed can be answered in one turn.",
     ReadPutOff = "read-put-off":
         "A read that needs no confirmation waits for the next turn.",
     ReadTimedOut = "read-timed-out":
-        "A read that nobody confirmed is answered as not done.",
+        "An unconfirmed read times out and is reported as not executed.",
     CommandParked = "command-parked":
         "A write waits for a held read before it on its connection.",
     ParkedFreedByTimeOut = "parked-freed-by-time-out":
-        "A parked command goes on because the read before it timed out.",
+        "A parked command resumes because the read before it timed out.",
     ReadJoinsBatch = "read-joins-batch":
         "A read travels in a batch because a write before it on its connection isn't applied.",
     // Batches.
     BatchEmptied = "batch-emptied":
-        "A batch is emptied under its own number.",
+        "A batch is replaced by an empty one with the same sequence number.",
     EmptiedTookEffect = "emptied-took-effect":
-        "The emptied copy of a batch is the one that the log has first.",
+        "The empty copy of a batch reaches the log first.",
     GivenUpTookEffect = "given-up-took-effect":
-        "A batch that was given up takes effect after all.",
+        "An abandoned batch takes effect after all.",
     UnnumberedTimedOut = "unnumbered-timed-out":
-        "A batch without a number is dropped as surely not done.",
+        "A batch without a sequence number times out and is reported as not executed.",
     GapSeen = "gap-seen":
         "A batch is skipped because one before it is missing.",
     GapSentAgain = "gap-sent-again":
         "Everything pending is sent again because of a gap.",
     SessionRepeat = "session-repeat":
-        "A session's command comes again.",
+        "A session's command is received again.",
     SessionExpired = "session-expired":
-        "A session ends that nobody has used for long.",
+        "An idle session expires.",
     SessionGap = "session-gap":
-        "A session's command comes though one before it is missing.",
+        "A session's command arrives although an earlier one is missing.",
     DuplicateBatch = "duplicate-batch":
         "A copy of a batch is skipped.",
     DeadEpoch = "dead-epoch":
-        "A batch of a former boot comes after one of the next, and is skipped.",
+        "A batch from an earlier boot follows one from a later boot, and is skipped.",
     NewEpoch = "new-epoch":
-        "A gateway begins again with a new boot.",
+        "A gateway starts a new epoch after a restart.",
     GrowthRefused = "growth-refused":
         "A gateway refuses a command that would grow the store.",
     GrowthEmptied = "growth-emptied":
-        "A leader appends a batch emptied, because it would grow the store.",
+        "A leader appends an empty batch in place of one that would grow the store.",
     CommandSetRaised = "command-set-raised":
         "A new version of the command set is in force.",
     CommandNotYet = "command-not-yet":
         "A command is refused because not every node knows it.",
     ExpiryEntry = "expiry-entry":
-        "A leader appends an empty entry because a key's time has come.",
+        "A leader appends an empty entry to expire a key.",
     ReadAwaitsExpiry = "read-awaits-expiry":
-        "A read waits for an entry that says that a key's time is long past.",
+        "A read waits for the entry that expires an overdue key.",
     ClockWordLate = "clock-word-late":
-        "A leader's first word on the time was under way for longer than the next one.",
+        "A leader's first timestamp was delayed more than its next one.",
     // Members.
     JointInherited = "joint-inherited":
-        "A leader leaves a joint membership that another one began.",
+        "A leader exits a joint membership that an earlier leader entered.",
     DirectoryRecorded = "directory-recorded":
-        "A member has said its first hello, and its directory is recorded.",
+        "A member's incarnation is recorded after its first handshake.",
     LearnerPromoted = "learner-promoted":
         "A learner that has caught up is promoted.",
     MemberReplaced = "member-replaced":
         "A learner is promoted in the place of another member.",
     LeaderLeaves = "leader-leaves":
-        "A leader whose leaving is committed hands over or steps down.",
+        "A leader whose removal is committed transfers leadership or steps down.",
     LeftCandidate = "left-candidate":
-        "A server that has left may campaign, because it can't know that its leaving is committed.",
+        "A removed node campaigns because it does not know that its removal is committed.",
     FarewellTold = "farewell-told":
-        "A member that has left was told that its leaving is committed.",
+        "A removed member is notified that its removal is committed.",
     QuorumAtRisk = "quorum-at-risk":
-        "A change is refused because too few of the new voters are heard.",
+        "A change is refused because too few of the new voters are reachable.",
     MemberReadmitted = "member-readmitted":
-        "A member that lost its disk is demoted, to be awaited on a new one.",
+        "A member that lost its disk is demoted until it returns with a new one.",
     // Snapshots.
     InstallNotNeeded = "install-not-needed":
-        "A follower has what a snapshot from the leader includes.",
+        "A follower already has the entries in the leader's snapshot.",
     SnapshotDoubted = "snapshot-doubted":
-        "A follower refuses a snapshot from the leader, because it is damaged.",
-    // Who may connect.
+        "A follower refuses a corrupt snapshot from the leader.",
+    // Handshakes.
     OldCopyTold = "old-copy-told":
-        "A server is told that it runs on an old copy.",
+        "A node learns that its data directory is an outdated copy.",
     LostDiskTold = "lost-disk-told":
-        "A server is told that it lost its disk.",
+        "A node learns that it has lost its disk.",
     DirectoryInUse = "directory-in-use":
-        "A server is told that another process runs on its directory.",
+        "A node learns that another process is using its data directory.",
     // The log's files.
     TornTailCut = "torn-tail-cut":
-        "A torn write is cut off.",
+        "A torn write is truncated.",
     TornWriteIncomplete = "torn-write-incomplete":
-        "The first records of a torn write are sound, and are cut off with it.",
+        "The valid first records of a torn write are truncated with it.",
     TailRewritten = "tail-rewritten":
-        "The last whole write is written once more before it counts.",
+        "Recovery rewrites the last complete write before relying on it.",
     SealFound = "seal-found":
         "A log was sealed by a clean stop.",
     CorruptionRefused = "corruption-refused":
-        "Damage with a later write behind it is not cut off.",
+        "Corruption followed by a later write is not truncated.",
     SegmentRolled = "segment-rolled":
-        "The log goes on in a new segment.",
+        "The log continues in a new segment.",
     NextSegmentFound = "next-segment-found":
-        "Recovery finds a segment that was made ahead and not used.",
+        "Recovery finds an unused preallocated segment.",
     HeldForZeros = "held-for-zeros":
-        "A log write waits for the zeros that are under way in its place.",
+        "A log write waits for in-flight zeroing of the same range.",
     DamageSetAside = "damage-set-aside":
-        "A corrupt directory's files were set aside, and it began anew.",
+        "A corrupt directory is quarantined, and the node starts empty.",
     DiskFull = "disk-full":
-        "The log finds no more space.",
+        "The log runs out of disk space.",
     RoomExhausted = "room-exhausted":
-        "The log can take nothing but terms and votes.",
+        "The log has space only for terms and votes.",
 }
 
 #[cfg(feature = "testing")]
@@ -223,14 +222,14 @@ thread_local! {
     static COUNTS: RefCell<[u64; Mark::ALL.len()]> = const { RefCell::new([0; Mark::ALL.len()]) };
 }
 
-/// A rare branch was reached. Nothing in a shipped build.
+/// Counts a visit to a rare branch. Does nothing in a shipped build.
 #[cfg(feature = "testing")]
 #[inline]
 pub fn reached(mark: Mark) {
     COUNTS.with_borrow_mut(|counts| counts[mark as usize] += 1);
 }
 
-/// A rare branch was reached. Nothing in a shipped build.
+/// Counts a visit to a rare branch. Does nothing in a shipped build.
 #[cfg(not(feature = "testing"))]
 #[inline(always)]
 pub const fn reached(_: Mark) {}

@@ -1,10 +1,9 @@
-//! What tests the tests: rules of the server that can be broken on purpose, and marks on its rare
-//! branches.
+//! Checks on the tests themselves: mutations, which break a correctness rule on purpose, and
+//! coverage marks on rare branches.
 //!
-//! Both stand in the real code path and exist only with the cargo feature `testing`, which every
-//! `cargo test` has and no shipped build: without it [`is_on`] is a constant and [`reached`] is
-//! empty. Called by everything; the simulator's runner and its tests turn the switches and read the
-//! marks. State is one thread's, as a simulated run is. Never decides anything by itself.
+//! Both sit in the real code path but need the cargo feature `testing`, which `cargo test` enables
+//! and shipped builds do not. Without it, [`is_on`] is constant and [`reached`] is empty. Their
+//! state is per thread, like a simulated run.
 
 pub(crate) mod defect;
 pub mod mark;

@@ -1,8 +1,8 @@
-//! The mutations: each breaks one correctness rule, in the place where the rule is kept.
+//! Mutations: each breaks one correctness rule at the place that enforces it.
 //!
-//! A simulator is worth what it catches, so each is switched on for some seeds, which must fail
-//! (`rkv-sim --mutants`, `tests/sim/mutants.rs`). One at a time, on one thread. Called where the
-//! rule is kept (`is_on`) and by the runner (`with`). Nothing of it is in a shipped build.
+//! They show that the simulator catches bugs: with any one enabled, some seed must fail (`rkv-sim
+//! --mutants`, `tests/sim/mutants.rs`). One is enabled at a time, per thread. Shipped builds
+//! contain none.
 
 #[cfg(feature = "testing")]
 use std::cell::Cell;
@@ -23,7 +23,7 @@ macro_rules! mutations {
                 match self { $(Mutation::$mutation => $name,)* }
             }
 
-            /// What the server does wrong while it is on.
+            /// What the node does wrong while it is enabled.
             pub fn what(self) -> &'static str {
                 match self { $(Mutation::$mutation => $what,)* }
             }
@@ -39,7 +39,7 @@ mutations! {
     MajorityTooSmall = "majority-too-small":
         "Half of the voters, rounded down, are a majority.",
     CommitsOldTerm = "commits-old-term":
-        "A leader commits entries of older terms by counting.",
+        "A leader commits entries of older terms by counting replicas.",
     LeadsWithoutEntry = "leads-without-entry":
         "A new leader appends no entry of its own term.",
     CommitsUnverified = "commits-unverified":
@@ -53,17 +53,17 @@ mutations! {
     PreVoteIgnoresLog = "pre-vote-ignores-log":
         "A pre-vote doesn't compare the logs.",
     SkipsPreVote = "skips-pre-vote":
-        "A server campaigns without asking first whether it could win.",
+        "A node campaigns without asking first whether it could win.",
     LeadsUnheard = "leads-unheard":
         "A leader stays leader after losing contact with a majority.",
     VoteIgnoresLog = "vote-ignores-log":
         "A vote doesn't compare the logs.",
     VotesTwice = "votes-twice":
-        "A server grants every vote request, ignoring its earlier vote.",
+        "A node grants every vote request, ignoring its earlier vote.",
     VoteNotSaved = "vote-not-saved":
         "The vote is not written, only the term.",
     TermNotSaved = "term-not-saved":
-        "A term that comes without a vote is not written.",
+        "A new term without a vote is not persisted.",
     VoteNotWithheld = "vote-not-withheld":
         "Votes are sent before they are durable.",
     ReadWithoutRound = "read-without-round":
@@ -75,13 +75,13 @@ mutations! {
     LeaseTooLong = "lease-too-long":
         "A lease outlasts the followers' election timeout.",
     VotesInLease = "votes-in-lease":
-        "A server votes right after starting or hearing from a leader.",
+        "A node votes right after starting or hearing from a leader.",
     ContactStampedBeforeRead = "contact-stamped-before-read":
-        "A server timestamps input with the time of its poll, not of the read.",
+        "A node timestamps input with the time of its poll, not of the read.",
     LeaseFromAnswer = "lease-from-answer":
         "A lease counts from when its round was answered, not from when it was sent.",
     OldTermAcksCount = "old-term-acks-count":
-        "A leader counts what followers answered in former terms.",
+        "A leader counts acknowledgements from earlier terms.",
     AnswerServesLaterQuestion = "answer-serves-later-question":
         "A read index serves reads that arrived after it was requested.",
     WriteOvertakesRead = "write-overtakes-read":
@@ -99,25 +99,25 @@ mutations! {
     RetryRenumbers = "retry-renumbers":
         "A batch that is sent again gets a new number.",
     NeverSendsAgain = "never-sends-again":
-        "A batch is sent once.",
+        "A batch is never resent.",
     MaybeReportedAsFailure = "maybe-reported-as-failure":
         "A batch that may have been applied is reported as not executed.",
     GivenUpLeavesGap = "given-up-leaves-gap":
         "An abandoned batch is dropped together with its sequence number.",
     ExpiryByOwnClock = "expiry-by-own-clock":
-        "A server expires keys by its own clock, not by the log's.",
+        "A node expires keys by its own clock, not by the log's.",
     LeadsByWallClock = "leads-by-wall-clock":
         "A new leader sets the cluster's clock by its own wall clock where that is ahead.",
     AcceptsOldCopy = "accepts-old-copy":
-        "A server on an old copy of its directory takes part.",
+        "A node on an old copy of its directory participates.",
     LostDiskTakesPart = "lost-disk-takes-part":
-        "A server that lost its disk takes part under its old id.",
+        "A node that lost its disk participates under its old id.",
     BootNotSaved = "boot-not-saved":
         "The boot counter is used without being written.",
     CutsCorruption = "cuts-corruption":
         "Corruption in the middle of the log is truncated like a torn write.",
     SetsOnlyCopyAside = "sets-only-copy-aside":
-        "A corrupt directory is quarantined although no other server has the data.",
+        "A corrupt directory is quarantined although no other node has the data.",
     IgnoresChecksum = "ignores-checksum":
         "Log record checksums are ignored.",
     TornWriteCounts = "torn-write-counts":
@@ -129,9 +129,9 @@ mutations! {
     SkipsDirectorySync = "skips-directory-sync":
         "A new segment is used before its name is durable.",
     RenamesUnsynced = "renames-unsynced":
-        "The meta file gets its name before its bytes are on the disk.",
+        "The meta file is renamed before its contents are synced.",
     LosesForeignWrite = "loses-foreign-write":
-        "Server 1 skips the writes of other servers' clients.",
+        "Node 1 skips the writes of other nodes' clients.",
     ZerosOverRecords = "zeros-over-records":
         "A log write doesn't wait for in-flight zeroing of the same range.",
     JointCountsNewHalf = "joint-counts-new-half":
@@ -147,19 +147,19 @@ mutations! {
     PromotesAtOnce = "promotes-at-once":
         "A learner is promoted before it has caught up.",
     RemovedLeaderCounts = "removed-leader-counts":
-        "A leader that has left counts itself in the place of a voter.",
+        "A removed leader counts itself in place of a voter.",
     WatchOutlivesInstall = "watch-outlives-install":
         "Up-to-date watchers are not rewound when a snapshot replaces their history.",
     WatchResumesTooFar = "watch-resumes-too-far":
         "A resumed watch skips one change.",
     InstallIgnoresTerm = "install-ignores-term":
-        "A follower takes snapshots from leaders of former terms.",
+        "A follower accepts snapshots from leaders of earlier terms.",
     InstallAckedBeforeDurable = "install-acked-before-durable":
         "A follower acknowledges a snapshot as soon as it is fully received.",
     SnapshotAheadOfApplied = "snapshot-ahead-of-applied":
         "A snapshot is labelled with the index after its last entry.",
     SnapshotForgetsMembers = "snapshot-forgets-members":
-        "A snapshot names the oldest membership that the server remembers.",
+        "A snapshot names the oldest membership that the node remembers.",
     SnapshotForgetsGateways = "snapshot-forgets-gateways":
         "A snapshot leaves out which batches took effect.",
     SnapshotForgetsSessions = "snapshot-forgets-sessions":
@@ -200,7 +200,7 @@ pub const fn is_on(_: Mutation) -> bool {
 /// Runs something on this thread with one rule broken, or with none.
 #[cfg(feature = "testing")]
 pub fn with<T>(mutation: Option<Mutation>, run: impl FnOnce() -> T) -> T {
-    /// Off again, be it by a panic.
+    /// Restores the previous mutation, also after a panic.
     struct Off(Option<Mutation>);
     impl Drop for Off {
         fn drop(&mut self) {
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn with_is_over_when_it_ends_or_panics() {
+    fn with_restores_the_rule_after_a_return_or_panic() {
         let on = || is_on(Mutation::VotesTwice);
         assert!(with(Some(Mutation::VotesTwice), on));
         assert!(!with(Some(Mutation::VoteNotSaved), on));
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_told_apart() {
+    fn names_are_unique() {
         let mut names: Vec<_> = Mutation::ALL.iter().map(|mutation| mutation.name()).collect();
         names.sort_unstable();
         names.dedup();

@@ -29,7 +29,7 @@ pub struct Transport {
 #[derive(Debug)]
 enum Layer {
     Plain,
-    /// The first byte tells TLS from plaintext.
+    /// The first byte will distinguish TLS from plaintext.
     Undecided(Arc<ServerConfig>, TlsMode),
     Tls(Box<Session>),
 }
