@@ -1,7 +1,6 @@
-//! A cluster that a test steers by hand: connect, send, wait, kill, cut, heal.
+//! A simulated cluster that a test controls directly: connect, send, wait, kill, partition, heal.
 //!
-//! The same [`World`] as a seed's run, with all its checkers, but without a script's faults and
-//! without clients of its own. Called by tests that read as plots. Simulates nothing itself.
+//! It wraps the same [`World`] and checkers as a seeded run, without scripted faults or a workload.
 
 #[cfg(feature = "testing")]
 pub(super) mod controls;
@@ -13,41 +12,41 @@ use rand::RngExt;
 use super::script::{Fault, Kind, Script, Settings};
 use super::workload::clients::Client;
 use super::world::World;
-use super::world::process::Mail;
+use super::world::process::PendingInput;
 use crate::node::{Input, Node};
 use crate::proto::reply_decoder::Value;
 use crate::types::{Instant, ServerId};
 
 /// How long [`Cluster::call`] waits for its reply.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client's connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Connection(usize);
 
-/// A cluster and its surroundings.
+/// A simulated cluster with its network, disks and clients.
 pub struct Cluster {
     world: World,
 }
 
 impl Cluster {
-    /// A cluster of `nodes` servers in a quiet machine room; they start now.
+    /// Starts a cluster of `nodes` nodes with the [`Cluster::calm`] settings.
     pub fn new(nodes: u64, seed: u64) -> Cluster {
         Cluster::with(seed, Settings { nodes, ..Cluster::calm() })
     }
 
-    /// A cluster with the settings of a script. Clients of its own it has none.
+    /// Starts a cluster with a script's settings, but without workload clients.
     pub fn with(seed: u64, settings: Settings) -> Cluster {
         let settings = Settings { clients: 0, ..settings };
         Cluster { world: World::new(&Script { seed, settings, faults: Vec::new() }, false) }
     }
 
-    /// What a quiet machine room is like.
+    /// Settings for a fast, reliable network and fast disks.
     pub fn calm() -> Settings {
         Settings { request_timeout_ms: 5000, disk_min_us: 80, ..Settings::default() }
     }
 
-    /// From now on nothing is lost or late.
+    /// Stops injecting frame loss and extra delays.
     pub fn calm_down(&mut self) {
         self.set_conditions(&Cluster::calm());
     }
@@ -66,52 +65,52 @@ impl Cluster {
         current.copy_delay_ms = settings.copy_delay_ms;
     }
 
-    /// From now on each operation of this server's disk takes so long.
+    /// Sets the latency of every operation on this node's disk.
     pub fn slow_down(&mut self, id: ServerId, latency: Duration) {
         self.world.servers[&id].disk.with(|state| state.latency = (latency, latency));
     }
 
-    /// What time it is in the world.
+    /// The current simulated time.
     pub fn now(&self) -> Instant {
         self.world.now
     }
 
-    /// All servers.
+    /// The ids of all nodes.
     pub fn ids(&self) -> Vec<ServerId> {
         self.world.ids()
     }
 
-    /// Servers that run.
+    /// The ids of the running nodes.
     pub fn alive(&self) -> Vec<ServerId> {
         self.world.alive()
     }
 
-    /// The node of a server that runs.
+    /// The node with this id, if it is running.
     pub fn node(&self, id: ServerId) -> Option<&Node> {
         self.world.node(id)
     }
 
-    /// Who leads with the others' consent, if anyone does.
+    /// The established leader with the highest term, if any.
     pub fn leader(&self) -> Option<ServerId> {
         self.world.leader()
     }
 
-    /// A digest of all that happened.
+    /// A digest of the run so far.
     pub fn trace_hash(&self) -> u64 {
         self.world.trace_hash()
     }
 
-    /// A number below `bound`.
+    /// A random number below `bound`.
     pub fn draw(&mut self, bound: u64) -> u64 {
         self.world.random.random_range(0..bound)
     }
 
-    /// Lets a fault strike now; what its numbers mean is written at its kind.
+    /// Injects a fault now. [`Kind`] documents its arguments.
     pub fn strike(&mut self, kind: Kind, a: u64, b: u64, c: u64) {
-        self.world.strike_now(Fault { at_ms: 0, kind, a, b, c });
+        self.world.inject(Fault { at_ms: 0, kind, a, b, c });
     }
 
-    /// kill -9.
+    /// Kills the node's process, as `kill -9` does.
     pub fn kill(&mut self, id: ServerId) {
         self.world.kill(id);
     }
@@ -121,79 +120,79 @@ impl Cluster {
         self.world.start(id);
     }
 
-    /// The disk of a server that is down is lost with everything on it, whoever else lost theirs.
+    /// Replaces a stopped node's disk with an empty one, regardless of how many others lost theirs.
     pub fn wipe(&mut self, id: ServerId) {
-        assert!(self.node(id).is_none(), "a running server's disk stays");
+        assert!(self.node(id).is_none(), "cannot wipe a running node");
         self.world.replace_disk(id);
     }
 
-    /// No byte passes between the two any more, silently.
+    /// Silently blocks all traffic between two nodes.
     pub fn cut(&mut self, a: ServerId, b: ServerId) {
         self.strike(Kind::Cut, a.0, b.0, 0);
         self.strike(Kind::Cut, b.0, a.0, 0);
     }
 
-    /// Everyone hears everyone again.
+    /// Removes all network partitions.
     pub fn heal(&mut self) {
         self.strike(Kind::Heal, 0, 0, 0);
     }
 
-    /// Asks the process to end.
+    /// Requests a graceful shutdown.
     pub fn stop(&mut self, id: ServerId) {
         self.strike(Kind::Stop, id.0, 0, 0);
     }
 
-    /// How often what the summary calls `name` has happened.
+    /// How often the fault or event called `name` in the summary has occurred.
     pub fn struck(&self, name: &str) -> u64 {
-        self.world.strikes.get(name).copied().unwrap_or(0)
+        self.world.fault_counts.get(name).copied().unwrap_or(0)
     }
 
-    /// A bit of a server's newest snapshot flips.
+    /// Flips a bit in the node's newest snapshot.
     pub fn damage_snapshot(&mut self, id: ServerId) {
         let damaged = self.world.servers[&id].disk.with(|state| state.media.damage_snapshot());
         assert!(damaged, "n{id} has a snapshot");
     }
 
-    /// Puts an input before the node of a server, as if its driver had it from somewhere.
+    /// Delivers a forged input to a node, as if it came from its driver.
     pub fn give(&mut self, id: ServerId, input: Input) {
-        self.world.checkers.lied_to.insert(id);
-        self.world.give(id, Mail::Forged(input));
+        self.world.checkers.forged_inputs.insert(id);
+        self.world.deliver(id, PendingInput::Forged(input));
     }
 
-    /// The state of a server is about to be wrong: the checkers look away, so that it is the other
-    /// servers who have to find out.
+    /// Stops checking this node's state, so that a test can corrupt it and let the other nodes
+    /// detect that.
     pub fn distrust(&mut self, id: ServerId) {
         self.world.checkers.distrusted.insert(id);
     }
 
-    /// A client of that server. It connects when it first sends.
+    /// Creates a client of this node. It connects on its first send.
     pub fn connect(&mut self, id: ServerId) -> Connection {
         let number = self.world.clients.len();
         let random = self.world.random.clone();
         let mut client = Client::new(number, random, &self.world.script.settings);
         client.server = id;
-        client.told = Some(Vec::new());
+        client.received = Some(Vec::new());
         self.world.clients.push(client);
         Connection(number)
     }
 
-    /// Sends commands, each a line of words, at once.
+    /// Sends a pipeline of commands, each a line of space-separated arguments.
     pub fn send(&mut self, connection: Connection, lines: &[&str]) {
         let sent = self.world.client_sends_lines(connection.0, lines);
-        assert!(sent, "the server runs while a test talks to it");
+        assert!(sent, "the node must be running to receive commands");
     }
 
-    /// The replies that came since the last call.
+    /// The replies received since the last call.
     pub fn replies(&mut self, connection: Connection) -> Vec<Value> {
-        let told = &mut self.world.clients[connection.0].told;
-        told.as_mut().map(std::mem::take).unwrap_or_default()
+        let received = &mut self.world.clients[connection.0].received;
+        received.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Sends one command on a connection of its own and waits for its reply.
+    /// Sends one command on a new connection and waits for its reply.
     pub fn call(&mut self, id: ServerId, line: &str) -> Value {
         let connection = self.connect(id);
         self.send(connection, &[line]);
-        let deadline = self.now().after(PATIENCE);
+        let deadline = self.now().after(CALL_TIMEOUT);
         while self.now() < deadline {
             self.step();
             if let Some(reply) = self.replies(connection).pop() {
@@ -203,29 +202,29 @@ impl Cluster {
         panic!("no reply to '{line}' from n{id}");
     }
 
-    /// Lets the next thing happen, within 10 ms.
+    /// Executes the next event, advancing time by at most 10 ms.
     pub fn step(&mut self) {
         let until = self.now().after(Duration::from_millis(10));
         self.world.step(until);
     }
 
-    /// Goes on for that long.
+    /// Runs for `duration` of simulated time.
     pub fn run_for(&mut self, duration: Duration) {
         self.world.run_for(duration);
     }
 
-    /// Runs until `done`, or fails after `patience` of virtual time.
-    pub fn run_until(&mut self, patience: Duration, what: &str, done: impl Fn(&Cluster) -> bool) {
-        let deadline = self.now().after(patience);
+    /// Runs until `done` holds, or panics after `timeout` of simulated time.
+    pub fn run_until(&mut self, timeout: Duration, what: &str, done: impl Fn(&Cluster) -> bool) {
+        let deadline = self.now().after(timeout);
         while !done(self) {
-            assert!(self.now() < deadline, "convergence: {what} not within {patience:?}");
+            assert!(self.now() < deadline, "convergence: {what} not within {timeout:?}");
             self.step();
         }
     }
 
-    /// Runs until everyone alive has applied the leader's log.
-    pub fn converge(&mut self, patience: Duration) {
-        self.run_until(patience, "everyone alive has applied the leader's log", |cluster| {
+    /// Runs until every running node has applied the leader's log.
+    pub fn converge(&mut self, timeout: Duration) {
+        self.run_until(timeout, "everyone alive has applied the leader's log", |cluster| {
             let leader = cluster.leader().and_then(|id| cluster.node(id));
             let Some(last) = leader.map(|node| node.status().last_log_index) else {
                 return false;

@@ -1,7 +1,7 @@
-//! The tester tested: which seed fails when a rule is broken on purpose, and by which invariant.
+//! Mutation testing of the simulator: finds a seed that fails when a rule is deliberately broken.
 //!
-//! Called by `rkv-sim --mutants` and `tests/sim/mutants.rs`. A search that ran out of its budget
-//! has shown nothing, so it is no catch. Exists only with the feature `testing`.
+//! A linearizability search that exhausts its budget proves nothing, so it does not count as a
+//! catch. This module requires the `testing` feature.
 
 pub use super::run::INVARIANTS;
 use super::run::{Failure, run_seed};
@@ -34,7 +34,7 @@ impl Mutant {
         }
     }
 
-    /// What the server does wrong while it is on.
+    /// A description of the bug that it introduces.
     pub fn what(self) -> &'static str {
         match self.0 {
             Rule::Released(mutation) => mutation.what(),
@@ -66,7 +66,7 @@ pub struct Caught {
     pub seed: u64,
     /// Seeds that were run, this one included.
     pub runs: u64,
-    /// What its run says.
+    /// The failure of that run.
     pub failure: Failure,
 }
 
@@ -75,10 +75,10 @@ pub fn hunt(mutation: Mutation, seeds: impl IntoIterator<Item = u64>) -> Option<
     Mutant(Rule::Released(mutation)).hunt(seeds)
 }
 
-/// How a search without a verdict says so.
+/// The text that marks a search without a verdict.
 const UNDECIDED: &str = "undecided";
 
-/// The invariant that a failure names, or where the assertion stands that has no such name.
+/// The invariant that a failure names, or else the source location of its assertion.
 pub fn invariant(failure: &Failure) -> String {
     match INVARIANTS.contains(&&*failure.invariant) {
         true => failure.invariant.clone(),
@@ -92,14 +92,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_without_a_verdict_is_told_by_its_text() {
+    fn undecided_search_is_recognized_by_its_message() {
         let failure =
             linearizability::Failure::OutOfBudget { keys: Vec::new(), operations: 9, steps: 5 };
         assert!(format!("linearizable: {failure}").contains(UNDECIDED));
     }
 
     #[test]
-    fn invariant_names_the_design_or_the_place() {
+    fn invariant_is_the_name_or_the_source_location() {
         let failure = |what: &str| Failure::new(what, "a.rs:1:2".to_owned());
         assert_eq!(invariant(&failure("hard-state: n1 votes twice")), "hard-state");
         let equal = "assertion `left == right` failed: log-matching: n1 at 3";

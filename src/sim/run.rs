@@ -1,7 +1,6 @@
-//! One run from beginning to end: faults, then healing, then *convergence*; and what came of it.
+//! Executes one run: fault injection, healing, then the *convergence* checks.
 //!
-//! A failed assertion anywhere (a checker's, or the node's own) ends the run as a [`Failure`]. Called
-//! by `rkv-sim` and tests.
+//! Any failed assertion, in a checker or in a node, ends the run with a [`Failure`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +13,7 @@ use super::faults::{only_copy, partial_healing};
 use super::script::{Kind, Script};
 use super::story::Story;
 use super::swarm;
-use super::workload::clients::{Client, Words, shared_keys};
+use super::workload::clients::{Client, CommandArgs, shared_keys};
 use super::workload::transactions::transaction_keys;
 use super::workload::watchers::Watcher;
 use super::world::{BEGIN, World};
@@ -22,10 +21,10 @@ use crate::limits;
 use crate::proto::reply_decoder::Value;
 use crate::types::{Instant, LogIndex, ServerId};
 
-/// By how much a snapshot on a slow path may put off *convergence*: so many times its usual time.
+/// The factor by which a slow snapshot transfer may extend the *convergence* timeout.
 const LONGEST_CONVERGENCE: u32 = 8;
 
-/// What strikes besides the faults of a script: by chance all the time, or as their consequence.
+/// The names of counted events other than scripted faults: random faults, and effects of faults.
 pub const STRIKES: &[&str] = &[
     "asked-again-in-session",
     "blocked-turn",
@@ -106,31 +105,31 @@ pub const STRIKES: &[&str] = &[
     "zeros-failed",
 ];
 
-/// Of so many seeds one is run twice: *reproducible*.
+/// One seed in this many is run twice, to check *reproducible*.
 const REPRODUCED: u64 = 50;
 
-/// What a good run has shown.
+/// Statistics of a passing run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// A digest of everything that happened: the same wherever the same script runs.
+    /// A digest of the run. The same script produces the same hash on any machine.
     pub trace_hash: u64,
-    /// How often which fault struck.
+    /// How often each fault or event occurred.
     pub strikes: BTreeMap<&'static str, u64>,
-    /// Virtual time, without the hours in which everybody slept.
+    /// Simulated time, excluding periods in which all nodes were suspended.
     pub simulated: Duration,
     /// Commands that were answered.
     pub answered: u64,
-    /// Commands that were surely not done.
+    /// Commands that were rejected without effect.
     pub refused: u64,
-    /// Commands that nobody knows the end of.
+    /// Commands whose outcome is unknown.
     pub in_doubt: u64,
     /// Entries that were committed.
     pub committed: u64,
-    /// The longest *convergence* behind healing, and the time that it had.
+    /// The longest time to *convergence* after healing, and its timeout.
     pub convergence: (Duration, Duration),
 }
 
-/// The invariants, by the names that assertions begin with.
+/// The names of the invariants, which prefix their assertion messages.
 pub const INVARIANTS: &[&str] = &[
     "election-safety",
     "log-matching",
@@ -150,20 +149,20 @@ pub const INVARIANTS: &[&str] = &[
     "watch-lossless",
 ];
 
-/// What a bad run has shown.
+/// The reason that a run failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
-    /// What does not hold: one of [`INVARIANTS`]; `undecided` for a history that the checker could
-    /// not decide; the place in the source for any other assertion, the node's own among them.
+    /// One of [`INVARIANTS`], or `undecided` if the linearizability search had no verdict, or the
+    /// source location of any other assertion, including a node's own.
     pub invariant: String,
-    /// The assertion, its invariant's name first.
+    /// The assertion message, starting with its invariant's name.
     pub what: String,
-    /// Where it stands in the source.
+    /// The assertion's source location.
     pub at: String,
 }
 
 impl Failure {
-    /// What a panic with the words `what` at `at` shows.
+    /// Classifies a panic with message `what` at source location `at`.
     pub(super) fn new(what: &str, at: String) -> Failure {
         let said = what
             .strip_prefix("assertion `left == right` failed: ")
@@ -180,11 +179,11 @@ impl Failure {
 }
 
 thread_local! {
-    /// Where this thread's last panic was, while it runs a script.
+    /// The location of this thread's last panic. It is `Some` only while a script runs.
     static PANICKED_AT: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Runs what a seed stands for.
+/// Runs the script generated from a seed.
 ///
 /// # Errors
 /// An invariant does not hold.
@@ -198,7 +197,7 @@ pub fn run_seed(seed: u64) -> Result<Outcome, Failure> {
     Ok(outcome)
 }
 
-/// *reproducible*: the same seed, the same trace.
+/// Checks *reproducible*: the same seed produces the same trace.
 pub(super) fn check_reproduced(seed: u64, first: u64, second: u64) -> Result<(), Failure> {
     if first == second {
         return Ok(());
@@ -215,39 +214,39 @@ pub fn run(script: &Script) -> Result<Outcome, Failure> {
     attempt(script, false).0
 }
 
-/// Runs a script and tells its story.
+/// Runs a script and also returns its human-readable trace.
 pub fn tell(script: &Script) -> (Result<Outcome, Failure>, Story) {
     attempt(script, true)
 }
 
-fn attempt(script: &Script, tells: bool) -> (Result<Outcome, Failure>, Story) {
-    hush();
+fn attempt(script: &Script, is_tracing: bool) -> (Result<Outcome, Failure>, Story) {
+    install_panic_hook();
     PANICKED_AT.set(Some(String::new()));
     let mut world = None;
     let result = panic::catch_unwind(AssertUnwindSafe(|| {
-        let world = world.insert(World::new(script, tells));
-        live(world);
+        let world = world.insert(World::new(script, is_tracing));
+        run_phases(world);
     }));
     let at = PANICKED_AT.take().unwrap_or_default();
     let story = world.as_mut().map(|world| std::mem::take(&mut world.story)).unwrap_or_default();
     let outcome = match (result, &world) {
         (Ok(()), Some(world)) => Ok(outcome(world)),
-        (Ok(()), None) => unreachable!("a world that lived is there"),
+        (Ok(()), None) => unreachable!("a completed run has a world"),
         (Err(payload), _) => {
             let text = payload.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-            Err(Failure::new(text.unwrap_or("a panic without words"), at))
+            Err(Failure::new(text.unwrap_or("a panic without a message"), at))
         }
     };
-    // What a failed assertion has left behind may not be fit to be taken apart.
+    // After a panic the world may be inconsistent, so do not run its destructors.
     if outcome.is_err() {
         std::mem::forget(world);
     }
     (outcome, story)
 }
 
-/// A panic of a run is its result, and not for the terminal.
-fn hush() {
+/// Installs a panic hook that records the location of a run's panic instead of printing it.
+fn install_panic_hook() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let usual = panic::take_hook();
@@ -267,7 +266,7 @@ fn hush() {
 }
 
 fn outcome(world: &World) -> Outcome {
-    let mut strikes = world.strikes.clone();
+    let mut strikes = world.fault_counts.clone();
     let mut count = |name, times| *strikes.entry(name).or_default() += times;
     count("lost-segment", world.network.lost_segments);
     count("half-frame", world.network.half_frames);
@@ -276,15 +275,15 @@ fn outcome(world: &World) -> Outcome {
     count("transaction-discarded", world.recorder.discarded);
     for server in world.servers.values() {
         server.disk.with(|state| {
-            count("disk-full", u64::from(state.struck_full));
-            count("disk-error", u64::from(state.struck_errors));
-            count("read-error", u64::from(state.struck_reads));
-            count("short-read", u64::from(state.struck_short));
-            count("zeros-failed", u64::from(state.struck_zeros));
-            count("name-without-space", u64::from(state.struck_names));
-            count("write-in-part", u64::from(state.media.in_part));
+            count("disk-full", u64::from(state.injected_full));
+            count("disk-error", u64::from(state.injected_errors));
+            count("read-error", u64::from(state.injected_read_errors));
+            count("short-read", u64::from(state.injected_short_reads));
+            count("zeros-failed", u64::from(state.injected_zero_fill_errors));
+            count("name-without-space", u64::from(state.injected_rename_errors));
+            count("write-in-part", u64::from(state.media.partial_writes));
             count("longer-tail-kept", u64::from(state.media.longer_tails));
-            count("blocked-turn", u64::from(state.struck_blocks));
+            count("blocked-turn", u64::from(state.injected_blocking));
         });
     }
     Outcome {
@@ -299,7 +298,7 @@ fn outcome(world: &World) -> Outcome {
     }
 }
 
-fn live(world: &mut World) {
+fn run_phases(world: &mut World) {
     let settings = world.script.settings.clone();
     let suspended: u64 = world
         .script
@@ -308,73 +307,73 @@ fn live(world: &mut World) {
         .filter(|fault| fault.kind == Kind::Suspend)
         .map(|fault| fault.b * 60_000)
         .sum();
-    // 1. Faults strike.
+    // 1. Inject faults.
     world.run_for(Duration::from_millis(settings.chaos_ms + suspended));
-    let mut patience_ms = 30 * settings.election_max_ms + 2 * settings.request_timeout_ms + 10_000;
-    // Some hundred operations of the disks lie between chaos and rest.
-    patience_ms += 300 * (settings.disk_min_us / 1000);
-    // 2. A majority heals, in some seeds; then everything does: those who are left agree, and every
-    // client has its answer.
+    let mut timeout_ms = 30 * settings.election_max_ms + 2 * settings.request_timeout_ms + 10_000;
+    // Convergence takes a few hundred disk operations.
+    timeout_ms += 300 * (settings.disk_min_us / 1000);
+    // 2. Heal everything, in some seeds a majority first. The remaining nodes must converge, and
+    // every client must get its replies.
     if settings.half_healed > 0 {
-        partial_healing::heal_a_majority(world, Duration::from_millis(patience_ms));
+        partial_healing::heal_a_majority(world, Duration::from_millis(timeout_ms));
     }
     world.heal();
     if world.changes_members || settings.repair > 0 {
-        // A change takes an entry or two, an operator asks again, and each waits for the others.
-        patience_ms += 10_000;
+        // A change takes an entry or two, operators retry, and changes wait for each other.
+        timeout_ms += 10_000;
         if world.correct_addresses() {
-            // What was asked before machines were moved back may yet be done. Who is to be readmitted
-            // can't be found before that is put right.
+            // A request made before the machines moved back may still be applied. A node awaiting
+            // readmission is unreachable until its address is corrected.
             world.is_relocating = true;
             world.run_for(Duration::from_millis(settings.request_timeout_ms));
-            converge(world, Duration::from_millis(patience_ms));
+            converge(world, Duration::from_millis(timeout_ms));
             world.is_relocating = false;
             world.correct_addresses();
         }
     }
-    converge(world, Duration::from_millis(patience_ms));
+    converge(world, Duration::from_millis(timeout_ms));
     if settings.half_healed > 0 {
-        partial_healing::half_deafen(world, Duration::from_millis(patience_ms));
-        converge(world, Duration::from_millis(patience_ms));
+        partial_healing::check_one_way_partitions(world, Duration::from_millis(timeout_ms));
+        converge(world, Duration::from_millis(timeout_ms));
     }
     if settings.repair > 0 {
         world.repair();
-        converge(world, Duration::from_millis(patience_ms));
+        converge(world, Duration::from_millis(timeout_ms));
     }
-    // 3. Every sound server still takes a write and tells everything that was written.
-    for id in world.sound() {
-        read_back(world, id, Duration::from_millis(patience_ms));
+    // 3. Every healthy node must accept a write and return everything that was written.
+    for id in world.healthy() {
+        read_back(world, id, Duration::from_millis(timeout_ms));
     }
     if world.script.faults.iter().any(|fault| fault.kind == Kind::Full) {
-        // A server asks only once a second whether there is space again, and says so a second later.
+        // A node checks for free space once a second, and reports it a second later.
         world.run_for(2 * limits::OBSERVE_INTERVAL);
     }
-    // What the faults have left behind is over by now. Somebody who was not awaited may have come after
-    // all, and taken a member's place.
-    for id in world.sound() {
-        refuse_nothing(world, id, Duration::from_millis(patience_ms));
+    // The faults have no more effects by now. The membership may have changed, because a node that
+    // was not awaited can still replace a member.
+    for id in world.healthy() {
+        check_accepts_writes(world, id, Duration::from_millis(timeout_ms));
     }
-    expire_out(world, Duration::from_millis(patience_ms));
-    converge(world, Duration::from_millis(patience_ms));
-    hear_out(world, Duration::from_millis(patience_ms));
-    // 4. No client was told anything that one server without faults would not have said.
+    check_expiry(world, Duration::from_millis(timeout_ms));
+    converge(world, Duration::from_millis(timeout_ms));
+    await_watchers(world, Duration::from_millis(timeout_ms));
+    // 4. Every reply must be one that a single fault-free node could have given.
     world.recorder.check_linearizable(&world.checkers.replaced);
     only_copy::is_refused(world);
 }
 
-/// Everyone has to agree within `patience`; a snapshot that is under way may take as long again and
-/// again, as long as more and more of it arrives, but no more than [`LONGEST_CONVERGENCE`] says.
-fn converge(world: &mut World, patience: Duration) {
+/// Waits up to `timeout` for all nodes to converge. Progress in a snapshot transfer restarts the
+/// timeout, up to [`LONGEST_CONVERGENCE`] times its length in total.
+fn converge(world: &mut World, timeout: Duration) {
     let began = world.now;
-    let mut deadline = world.now.after(patience);
-    let end = world.now.after(patience * LONGEST_CONVERGENCE);
+    let mut deadline = world.now.after(timeout);
+    let end = world.now.after(timeout * LONGEST_CONVERGENCE);
     let mut received = BTreeMap::new();
-    let late = world.now.after(patience / 2);
+    let late = world.now.after(timeout / 2);
     let mut has_looked = !world.changes_members;
     while !has_converged(world) {
         if world.now >= late && !has_looked {
             has_looked = true;
-            world.begin_afresh();
+            world.wipe_stranded_members();
         }
         let states: Vec<_> =
             world.ids().iter().map(|id| world.node(*id).map(|node| node.status())).collect();
@@ -382,33 +381,34 @@ fn converge(world: &mut World, patience: Duration) {
         let why = world.is_unsettled().filter(|_| world.changes_members).unwrap_or_default();
         assert!(
             world.now < deadline,
-            "convergence: not within {patience:?}, {waiting} clients wait, {why}: {states:#?}"
+            "convergence: not within {timeout:?}, {waiting} clients wait, {why}: {states:#?}"
         );
         for (server, snapshot, bytes) in states.iter().flatten().filter_map(|one| {
             one.receiving.map(|(snapshot, bytes, _)| (one.server, snapshot, bytes))
         }) {
             let before = received.insert((server, snapshot), bytes);
             if before < Some(bytes) {
-                deadline = world.now.after(patience).min(end).max(deadline);
+                deadline = world.now.after(timeout).min(end).max(deadline);
             }
         }
         world.run_for(Duration::from_millis(5));
     }
-    world.convergence = world.convergence.max((world.now.since(began), patience));
+    world.convergence = world.convergence.max((world.now.since(began), timeout));
 }
 
-/// Every watcher has to be told everything within `patience`.
-fn hear_out(world: &mut World, patience: Duration) {
-    let deadline = world.now.after(patience);
+/// Waits up to `timeout` for every watcher to receive all changes.
+fn await_watchers(world: &mut World, timeout: Duration) {
+    let deadline = world.now.after(timeout);
     loop {
-        let mut told = world.watchers.iter().map(Watcher::told);
-        let lacks = told.find(|(prefix, told)| !world.checkers.has_heard_all(prefix, *told));
-        let Some((prefix, told)) = lacks else {
+        let mut revision_seen = world.watchers.iter().map(Watcher::revision_seen);
+        let lacks = revision_seen
+            .find(|(prefix, revision_seen)| !world.checkers.is_caught_up(prefix, *revision_seen));
+        let Some((prefix, revision_seen)) = lacks else {
             return;
         };
         assert!(
             world.now < deadline,
-            "convergence: a watcher of '{}' knows only what was up to {told:?}",
+            "convergence: a watcher of '{}' only reached {revision_seen:?}",
             prefix.escape_ascii()
         );
         world.run_for(Duration::from_millis(5));
@@ -426,21 +426,21 @@ fn has_converged(world: &World) -> bool {
             status.last_applied == last && status.last_log_index == last && last > LogIndex::ZERO
         })
     };
-    world.sound().iter().all(has_all)
+    world.healthy().iter().all(has_all)
         && world.clients.iter().all(|client| !client.is_waiting())
         && (!world.changes_members || world.is_unsettled().is_none())
 }
 
-/// A new client writes to and reads everything from one server.
-fn read_back(world: &mut World, id: ServerId, patience: Duration) {
+/// Writes through one node and reads all keys back from it, using a new client.
+fn read_back(world: &mut World, id: ServerId, timeout: Duration) {
     let settings = world.script.settings.clone();
-    let mut commands: Vec<Words> = vec![vec![b"INCR".to_vec(), b"probe".to_vec()]];
+    let mut commands: Vec<CommandArgs> = vec![vec![b"INCR".to_vec(), b"probe".to_vec()]];
     commands.push(vec![b"GET".to_vec(), b"journal".to_vec()]);
     commands.push(vec![b"GET".to_vec(), b"blob".to_vec()]);
     let keys = shared_keys(&settings).into_iter().chain(transaction_keys(&settings));
     let keys = keys.chain(world.recorder.promised_keys());
     commands.extend(keys.map(|key| vec![b"GET".to_vec(), key]));
-    let replies = ask(world, id, &commands, patience, &mut |_| {});
+    let replies = ask(world, id, &commands, timeout, &mut |_| {});
     match &replies[..] {
         [Value::Integer(_), Value::Bulk(journal), ..] => world.recorder.check_journal(journal),
         [Value::Integer(_), Value::Nil, ..] => world.recorder.check_journal(b""),
@@ -448,62 +448,62 @@ fn read_back(world: &mut World, id: ServerId, patience: Duration) {
     }
 }
 
-/// Where nothing is wrong any more a server refuses nothing, and leaves nothing in doubt.
-fn refuse_nothing(world: &mut World, id: ServerId, patience: Duration) {
-    let commands: Vec<Words> = vec![vec![b"INCR".to_vec(), b"probe".to_vec()]; 9];
+/// Checks that a node in a healed cluster rejects no write and leaves none in doubt.
+fn check_accepts_writes(world: &mut World, id: ServerId, timeout: Duration) {
+    let commands: Vec<CommandArgs> = vec![vec![b"INCR".to_vec(), b"probe".to_vec()]; 9];
     let number = new_client(world);
-    let deadline = world.now.after(patience);
+    let deadline = world.now.after(timeout);
     let replies = ask_once(world, number, id, &commands, deadline, &mut |_| {});
     let are_done = replies.iter().all(|reply| matches!(reply, Value::Integer(_)));
     assert!(are_done && replies.len() == 9, "convergence: n{id} answers {replies:?}");
 }
 
-/// A key whose time is over is taken out of every store, though nobody asks for it and nothing is written.
-fn expire_out(world: &mut World, patience: Duration) {
+/// Checks that an expired key is removed from every store without any further reads or writes.
+fn check_expiry(world: &mut World, timeout: Duration) {
     let Some(id) = world.leader() else { return };
     let key = b"x-unheeded";
     let words: [&[u8]; 5] = [b"SET", key, b"1", b"PX", b"100"];
     let command = words.iter().map(|word| word.to_vec()).collect();
-    ask(world, id, &[command], patience, &mut |_| {});
-    let deadline = world.now.after(patience + clocks::expiry_slack(&world.script));
+    ask(world, id, &[command], timeout, &mut |_| {});
+    let deadline = world.now.after(timeout + clocks::expiry_slack(&world.script));
     loop {
-        let mut nodes = world.sound().into_iter().filter_map(|id| Some((id, world.node(id)?)));
+        let mut nodes = world.healthy().into_iter().filter_map(|id| Some((id, world.node(id)?)));
         let Some((id, _)) = nodes.find(|(_, node)| node.machine().store().contains(key)) else {
             return;
         };
-        assert!(world.now < deadline, "convergence: n{id} keeps a key that is long over");
+        assert!(world.now < deadline, "convergence: n{id} still holds an expired key");
         world.run_for(Duration::from_millis(5));
     }
 }
 
-/// A new client gets a write through by way of one server; `meanwhile` is called again and again
-/// until it has.
+/// Checks that a write from a new client succeeds through one node. Calls `meanwhile` repeatedly
+/// while waiting.
 pub(super) fn write_through(
     world: &mut World,
     id: ServerId,
-    patience: Duration,
+    timeout: Duration,
     meanwhile: &mut impl FnMut(&mut World),
 ) {
-    let command: Words = vec![b"INCR".to_vec(), b"probe".to_vec()];
-    let replies = ask(world, id, &[command], patience, meanwhile);
+    let command: CommandArgs = vec![b"INCR".to_vec(), b"probe".to_vec()];
+    let replies = ask(world, id, &[command], timeout, meanwhile);
     assert!(matches!(replies[..], [Value::Integer(_)]), "convergence: n{id} answers {replies:?}");
 }
 
-/// What a new client is answered by one server, that it may ask again and again.
+/// Sends commands to one node from a new client, retries transient errors, and returns the replies.
 fn ask(
     world: &mut World,
     id: ServerId,
-    commands: &[Words],
-    patience: Duration,
+    commands: &[CommandArgs],
+    timeout: Duration,
     meanwhile: &mut impl FnMut(&mut World),
 ) -> Vec<Value> {
     let number = new_client(world);
-    let deadline = world.now.after(patience);
+    let deadline = world.now.after(timeout);
     let mut replies = Vec::new();
-    // The connection may break once more: a server that was asked to stop before may stop now; a
-    // disk that was full is asked only once a second whether it still is; and a link that was cut
-    // off is taken for dead only after seconds, which may be more than the server waits.
-    while replies.len() < commands.len() || replies.iter().any(is_to_be_asked_again) {
+    // Transient failures remain possible: an earlier stop request may take effect now, free space
+    // is checked only once a second, and detecting a dead link may take longer than the request
+    // timeout.
+    while replies.len() < commands.len() || replies.iter().any(is_retryable) {
         replies = ask_once(world, number, id, commands, deadline, meanwhile);
         world.run_for(Duration::from_millis(1));
     }
@@ -518,12 +518,12 @@ fn new_client(world: &mut World) -> usize {
     number
 }
 
-/// What a client is answered by one server; fewer replies than commands where the connection ends.
+/// Sends commands to one node once. Returns fewer replies than commands if the connection closes.
 fn ask_once(
     world: &mut World,
     client: usize,
     id: ServerId,
-    commands: &[Words],
+    commands: &[CommandArgs],
     deadline: Instant,
     meanwhile: &mut impl FnMut(&mut World),
 ) -> Vec<Value> {
@@ -539,11 +539,11 @@ fn ask_once(
         meanwhile(world);
         world.run_for(Duration::from_millis(1));
     }
-    assert!(world.now < deadline, "convergence: n{id} takes no connection");
+    assert!(world.now < deadline, "convergence: n{id} accepts no connection");
     world.recorder.take_replies(world.clients[client].connection)
 }
 
-fn is_to_be_asked_again(reply: &Value) -> bool {
+fn is_retryable(reply: &Value) -> bool {
     let Value::Error(text) = reply else {
         return false;
     };

@@ -1,14 +1,13 @@
-//! What one simulated run is made of: settings and a list of dated faults, as values and as text.
+//! The description of one simulated run: settings and timed faults, as values and as text.
 //!
-//! A seed is turned into a script by [`super::swarm`]; a failing script is made smaller by
-//! [`super::shrink`] and kept as a file that replays. The text is lines of words and numbers; see
-//! [`Script::parse`]. Nothing here touches a world.
+//! [`super::swarm`] generates a script from a seed. [`super::shrink`] minimizes a failing one,
+//! which can be saved and replayed. See [`Script::parse`] for the text format.
 
 use std::fmt;
 
 macro_rules! settings {
     ($($(#[$doc:meta])* $name:ident = $default:expr,)*) => {
-        /// The numbers of one run, all of them plain: a script says only those that differ.
+        /// The settings of one run, all integers. A script's text lists only non-default ones.
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub struct Settings { $($(#[$doc])* pub $name: u64,)* }
 
@@ -19,7 +18,7 @@ macro_rules! settings {
         }
 
         impl Settings {
-            /// Sets the number of that name; false if there is none.
+            /// Sets a setting by name. Returns false if the name is unknown.
             pub fn set(&mut self, name: &str, value: u64) -> bool {
                 match name {
                     $(stringify!($name) => self.$name = value,)*
@@ -28,7 +27,7 @@ macro_rules! settings {
                 true
             }
 
-            /// All numbers by their names.
+            /// All settings with their names.
             pub fn all(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($name), self.$name),)*]
             }
@@ -37,112 +36,111 @@ macro_rules! settings {
 }
 
 settings! {
-    /// Servers of the cluster.
+    /// The number of initial members.
     nodes = 3,
-    /// Servers beside those that found the cluster: they are launched and added later, or never.
+    /// Additional nodes that may be launched and added later.
     spares = 0,
     /// Whether a server that lost its disk is readmitted without a command.
     readmit = 0,
-    /// Whether operators, once everything has healed, replace damaged disks and readmit their
-    /// servers.
+    /// Whether operators replace damaged disks and readmit their nodes after healing.
     repair = 0,
     /// Clients with one connection each.
     clients = 3,
-    /// How long faults strike, in milliseconds.
+    /// How long faults are injected, in milliseconds.
     chaos_ms = 3000,
     /// The shortest election timeout in milliseconds.
     election_min_ms = 150,
-    /// The longest.
+    /// The longest election timeout in milliseconds.
     election_max_ms = 300,
-    /// The leader's heartbeat in milliseconds.
+    /// The leader's heartbeat interval in milliseconds.
     heartbeat_ms = 50,
-    /// When a gateway gives a command up, in milliseconds.
+    /// The gateway's timeout for a command, in milliseconds.
     request_timeout_ms = 2000,
     /// Watchers, with one watch each.
     watchers = 0,
-    /// Clients that say what the others do not.
+    /// Clients that send the commands that other workloads do not cover.
     visitors = 0,
-    /// When a client gives a connection up, and a watcher moves on, in milliseconds.
+    /// Milliseconds until a client times out, or a watcher moves to another node.
     client_timeout_ms = 1000,
     /// The size of a log segment in KiB.
     segment_kib = 64,
-    /// KiB of log that make a snapshot due; 0: the program's own default.
+    /// KiB of log that trigger a snapshot (0: the server's default).
     snapshot_kib = 0,
-    /// The shortest way of a segment through the network, in microseconds.
+    /// The minimum network delay of a TCP segment, in microseconds.
     delay_min_us = 20,
-    /// The longest.
+    /// The maximum network delay of a TCP segment, in microseconds.
     delay_max_us = 80,
-    /// Segments in a thousand that are lost and sent again by the kernel 200 ms later.
+    /// TCP segments per thousand that are lost and retransmitted 200 ms later.
     loss_pm = 0,
-    /// Frames in a thousand that are never sent.
+    /// Frames per thousand that are dropped.
     frame_loss_pm = 0,
-    /// Frames in a thousand that arrive a second time, later and out of order.
+    /// Frames per thousand that are duplicated, arriving later and out of order.
     copy_pm = 0,
-    /// How much later at most, in milliseconds.
+    /// The maximum delay of a duplicate, in milliseconds.
     copy_delay_ms = 100,
-    /// Copies in a thousand that are hours late.
+    /// Duplicates per thousand that are delayed by hours.
     hours_pm = 0,
     /// The shortest disk operation in microseconds.
     disk_min_us = 50,
-    /// The longest.
+    /// The longest disk operation in microseconds.
     disk_max_us = 300,
-    /// Whether everything goes wrong with the disks that can, and what blocks a server takes time.
+    /// Whether disks exhibit every failure mode, and blocking operations take time.
     rough_disks = 0,
     /// The longest turn of a server in microseconds.
     turn_us = 20,
-    /// What commands may do in one turn, as `limits::TURN_WORK` has it (0: as the program does).
+    /// The work budget of one turn, in the units of `limits::TURN_WORK` (0: the default).
     turn_work = 0,
-    /// In so many of a thousand stages of its turns a server stands still.
+    /// Turn stages per thousand at which a node pauses.
     stumble_pm = 0,
-    /// For so long at most, in milliseconds.
+    /// The maximum length of such a pause, in milliseconds.
     stumble_ms = 100,
-    /// How much a server's clock runs too fast or slow at most, in millionths.
+    /// The maximum drift of a node's clock, in parts per million.
     skew_ppm = 0,
-    /// KiB that the kernels take of one connection between servers before it is read (0: any number).
+    /// KiB that the kernels buffer for one peer connection (0: unlimited).
     kernel_kib = 0,
-    /// KiB that a server lets wait for such a connection (0: as the program does).
+    /// KiB that a node queues for one peer connection (0: the default).
     peer_output_kib = 0,
-    /// Pipelines in a hundred with something that no server takes: it is refused, or ends the
+    /// The percentage of pipelines with an invalid request, which is rejected or closes the
     /// connection.
     nonsense_pc = 0,
-    /// Commands that a client sends at once at most.
+    /// The maximum number of commands in a pipeline.
     pipeline = 4,
-    /// Commands that the clients send in all (0: as many as they like).
+    /// The total number of commands that clients send (0: unlimited).
     commands = 0,
-    /// Clients that only read, of those beyond the first. Whoever writes soon waits on a server that
-    /// lost its majority; whoever reads there is the one to be told something old.
+    /// Read-only clients; the first client is never one. A writer soon blocks on a node that lost
+    /// its quorum, whereas a reader can expose stale reads there.
     readers = 0,
-    /// How long a client thinks at most, in milliseconds.
+    /// A client's maximum think time, in milliseconds.
     think_ms = 20,
     /// Keys that the clients share.
     keys = 3,
-    /// Bytes of the largest value.
+    /// The size of the largest value, in bytes.
     value_bytes = 8,
-    /// Hellos in a thousand that are lost, doubled, or late.
+    /// Hellos per thousand that are lost, duplicated or delayed.
     hello_pm = 0,
     /// Whether lease reads are offered, and some clients use them.
     lease = 0,
-    /// Clients in a hundred that behave oddly: by line, byte by byte, in RESP3, deaf, half-open.
+    /// The percentage of unusual clients: inline, byte-by-byte, RESP3, non-reading or half-open.
     odd_pc = 0,
-    /// Pipelines in a hundred that are sent once more elsewhere after they were given up.
+    /// The percentage of abandoned pipelines that are resent on a new connection.
     repeat_pc = 0,
-    /// Clients of the last ones whose writes are those of a client session.
+    /// How many of the last clients send their writes in a session.
     sessions = 0,
-    /// Whether servers begin with an older build, which doesn't know every command.
+    /// Whether nodes start with an older build that lacks some commands.
     upgrades = 0,
-    /// Commands in a hundred that are transactions, or on their keys.
+    /// The percentage of commands that are transactions or access their keys.
     transactions = 0,
-    /// Whether clients set keys that expire; 2: some of them late, when the run is over.
+    /// Whether clients set expiring keys. With 2, some keys outlive the run.
     expiry = 0,
     /// Whether a majority heals before the rest does.
     half_healed = 0,
-    /// A client in a hundred turns moves to another server with commands unanswered.
+    /// The percentage of pipelines after which a client switches nodes before all replies arrive.
     move_pc = 0,
 }
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
-        /// A fault that strikes at a given time.
+        /// A kind of fault. `a`, `b` and `c` are the arguments in [`Fault`].
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Kind { $($(#[$doc])* $kind,)* }
 
@@ -159,153 +157,154 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// kill -9 of server `a` (0: the leader), behind `b` steps of its next turn (0: at once).
+    /// Kills node `a` (0: the leader) after `b` steps of its next turn (0: immediately).
     Kill = "kill",
-    /// The machine of server `a` (0: the leader's) loses its power.
+    /// Cuts the power to node `a` (0: the leader).
     PowerLoss = "power-loss",
-    /// kill -9 of all.
+    /// Kills all nodes.
     KillAll = "kill-all",
-    /// All machines lose their power.
+    /// Cuts the power to all nodes.
     PowerLossAll = "power-loss-all",
-    /// Server `a` is started (0: all that are down).
+    /// Starts node `a` (0: all that are down).
     Start = "start",
-    /// Server `a` (0: the leader) stands still for `b` milliseconds.
+    /// Pauses node `a` (0: the leader) for `b` milliseconds.
     Pause = "pause",
-    /// Server `a` (0: the leader) stands still for `b` milliseconds in the middle of a turn: between
-    /// the poll and what is read (`c` 0), before the node decides (1), or before anything is sent (2).
+    /// Pauses node `a` (0: the leader) for `b` milliseconds in the middle of a turn: between
+    /// polling and reading (`c` = 0), before the node decides (1), or before sending (2).
     Stumble = "stumble",
-    /// Of three, one of the leader's followers, the first or second of them by `a`, loses it; the
-    /// other one stands still in a turn for `b` milliseconds, as [`Kind::Stumble`] says by `c`, and
-    /// hears no more of the leader than what has come by the end of that.
+    /// In a cluster of three, cuts follower `a` (0 or 1) off from the leader. The other follower
+    /// pauses for `b` milliseconds at stage `c` (see [`Kind::Stumble`]), and receives nothing from
+    /// the leader after that pause.
     SleepyVoter = "sleepy-voter",
-    /// All servers stand still for `b` minutes.
+    /// Suspends all nodes for `b` minutes.
     Suspend = "suspend",
-    /// Server `a` is asked to stop.
+    /// Requests a graceful shutdown of node `a`.
     Stop = "stop",
-    /// Server `a` dies and its disk is replaced by an empty one.
+    /// Kills node `a` and replaces its disk with an empty one.
     Wipe = "wipe",
-    /// The disk of server `a` is copied.
+    /// Saves a copy of node `a`'s disk.
     Save = "save",
-    /// Server `a` dies and comes back on the copy.
+    /// Kills node `a` and restarts it on the saved copy.
     OldCopy = "old-copy",
-    /// The machine of server `a` (0: the leader's) dies in the middle of the disk operation that is
-    /// `b` steps ahead.
+    /// Crashes node `a` (0: the leader) in the middle of a disk operation, `b` operations from now.
     CrashAt = "crash-in-operation",
-    /// Server `a` dies, starts, and dies in the middle of the start's disk operation `b`.
+    /// Restarts node `a` and crashes it in the middle of disk operation `b` of its recovery.
     CrashInStart = "crash-in-recovery",
-    /// Server `a` dies, and its successors' next `b` reads fail. If `c` is 1 it goes on, and they are
-    /// its own.
+    /// Restarts node `a` and fails its next `b` reads. If `c` is 1, fails them without a restart.
     ReadError = "read-error",
-    /// Server `a` dies, and a bit of its meta file flips.
+    /// Crashes node `a` and flips a bit in its meta file.
     MetaRot = "meta-rot",
-    /// Server `a` dies, and its meta file is cut short.
+    /// Crashes node `a` and truncates its meta file.
     MetaCut = "meta-cut",
-    /// Server `a` loses its power, and its meta file is as it was some boots ago.
+    /// Cuts the power to node `a` and restores the meta file of an earlier boot.
     MetaStale = "meta-stale",
-    /// Server `a` dies, and a segment of its log is cut short.
+    /// Crashes node `a` and truncates a segment of its log.
     SegmentCut = "segment-cut",
-    /// Server `a` dies, and a bit of its log flips.
+    /// Crashes node `a` and flips a bit in its log.
     Rot = "bit-rot",
-    /// Server `a` dies, and a sector of its log is found in place of another.
+    /// Crashes node `a` and overwrites one sector of its log with another.
     Misdirected = "misdirected-sector",
-    /// Server `a` dies, and a sector of its log is as it was before.
+    /// Crashes node `a` and reverts a sector of its log to older contents.
     Stale = "stale-sector",
-    /// Behind `b` more operations the disk of server `a` fails one.
+    /// Fails one operation on node `a`'s disk, after `b` successful ones.
     Error = "disk-error",
-    /// The disk of server `a` has `b` KiB left.
+    /// Leaves `b` KiB of free space on node `a`'s disk.
     Full = "disk-full",
-    /// The disk of server `a` has space again.
+    /// Removes the space limit from node `a`'s disk.
     Space = "disk-space",
-    /// Every operation of the disk of server `a` takes `b` milliseconds more.
+    /// Adds `b` milliseconds to every operation on node `a`'s disk.
     Stall = "disk-stall",
-    /// What is submitted to the disk of server `a` takes `b` milliseconds more, which is for ever.
+    /// Like [`Kind::Stall`], with `b` so large that the disk appears to hang.
     Hang = "disk-hang",
-    /// Nothing passes from server `a` to server `b`.
+    /// Blocks traffic from node `a` to node `b`.
     Cut = "one-way-cut",
-    /// The servers of mask `a` and the others don't hear each other.
+    /// Partitions the nodes in bit mask `a` from the others.
     Split = "partition",
-    /// Two halves that only server `a` hears both of.
+    /// Splits the cluster into two halves that only node `a` can both reach.
     Bridge = "bridge",
-    /// Each server hears only its two neighbours.
+    /// Lets each node reach only its two neighbours.
     Ring = "ring",
-    /// Server `a` (0: the leader) hears nobody, and nobody hears it.
+    /// Isolates node `a` (0: the leader) in both directions.
     Isolate = "isolate",
-    /// The smallest majority, chosen by `b`, is cut off from the leader and the rest, and sees its
-    /// connections with the leader end: it elects another at once, while the rest follows the old one.
+    /// Partitions the smallest majority, chosen by `b`, from the leader and the rest. It sees its
+    /// connections to the leader close and elects another at once, while the rest follow the old
+    /// one.
     Secession = "secession",
-    /// Servers `a` and `b` lose each other `c` times, for some ten milliseconds each.
+    /// Partitions nodes `a` and `b` from each other `c` times, for tens of milliseconds each.
     Flap = "flap",
-    /// The connection between servers `a` and `b` is reset, in the middle of what was sent.
+    /// Resets the connection between nodes `a` and `b` in the middle of the data in flight.
     Reset = "reset",
-    /// From server `a` to server `b` pass `c` KiB a second (0: any number).
+    /// Limits traffic from node `a` to node `b` to `c` KiB per second (0: unlimited).
     Slow = "slow-link",
-    /// From server `a` to server `b` pass `c` bytes a second (0: any number): a heartbeat takes
-    /// seconds.
+    /// Limits traffic from node `a` to node `b` to `c` bytes per second (0: unlimited), so that a
+    /// heartbeat takes seconds.
     Crawl = "crawling-link",
-    /// What server `a` sends to server `b` over the connections of this moment is no longer read.
+    /// Stops delivering data from node `a` to node `b` on their current connections.
     StalledReads = "stalled-reads",
-    /// Who dials server `a` meets server `b`, and the other way round.
+    /// Routes dials of node `a` to node `b`, and vice versa.
     Swap = "swapped-addresses",
-    /// Everyone hears everyone.
+    /// Ends all network faults.
     Heal = "heal",
-    /// Server `a`, a spare, is started for the first time.
+    /// Starts the spare node `a` for the first time.
     Launch = "launch",
-    /// An operator says RAFT ADD of server `b` to server `a` (0: the leader). Of `c`, 1 adds LEARNER,
-    /// 2 leaves the addresses out, 4 adds DRYRUN.
+    /// Sends RAFT ADD for node `b` to node `a` (0: the leader). Flags in `c`: 1 adds LEARNER, 2
+    /// omits the addresses, 4 adds DRYRUN.
     Add = "raft-add",
-    /// RAFT REMOVE of server `b` (0: the leader), said to server `a`. Of `c`, 1 adds FORCE, 4 DRYRUN.
+    /// Sends RAFT REMOVE for node `b` (0: the leader) to node `a`. Flags in `c`: 1 adds FORCE, 4
+    /// adds DRYRUN.
     Remove = "raft-remove",
-    /// RAFT PROMOTE of server `b`, said to server `a`. Of `c`, 4 adds DRYRUN.
+    /// Sends RAFT PROMOTE for node `b` to node `a`. Flag 4 in `c` adds DRYRUN.
     Promote = "raft-promote",
-    /// RAFT REPLACE of server `b` by server `c`, said to server `a`.
+    /// Sends RAFT REPLACE, of node `b` by node `c`, to node `a`.
     Replace = "raft-replace",
-    /// The machine of server `b` moves to another address, and RAFT MOVE is said to server `a`;
-    /// before that if `c` is 1.
+    /// Moves node `b` to a new address and sends RAFT MOVE to node `a`. If `c` is 1, the request is
+    /// made even if that node is down.
     Move = "raft-move",
-    /// RAFT TRANSFER to server `b` (0: to anyone), said to server `a`. Of `c`, 4 adds DRYRUN.
+    /// Sends RAFT TRANSFER, with target `b` (0: any node), to node `a`. Flag 4 in `c` adds DRYRUN.
     Transfer = "raft-transfer",
-    /// RAFT SNAPSHOT, said to server `a` (0: the leader).
+    /// Sends RAFT SNAPSHOT to node `a` (0: the leader).
     Snapshot = "raft-snapshot",
-    /// Server `a` dies, and a bit of each of its newest `b` snapshots flips. If `b` is 0: of the
-    /// newest one, and the server goes on.
+    /// Crashes node `a` and flips a bit in each of its newest `b` snapshots. If `b` is 0, corrupts
+    /// the newest one while the node keeps running.
     SnapshotRot = "snapshot-rot",
-    /// What server `a` (0: the leader) was ever answered, in whatever term, comes once more within `b`
-    /// milliseconds, in any order.
+    /// Replays the responses sent to node `a` (0: the leader) in any term, in random order within
+    /// `b` milliseconds.
     LateAnswers = "late-answers",
-    /// Of three, one of the leader's followers, the first or second of them by `a`, loses it; `b`
-    /// milliseconds later the other one, which dies then and is back within `c` milliseconds.
+    /// In a cluster of three, cuts follower `a` (0 or 1) off from the leader. After `b`
+    /// milliseconds the other follower is cut off and killed, and it restarts `c` milliseconds
+    /// later.
     ForgetfulVoter = "forgetful-voter",
-    /// The wall clock of server `a` jumps `b` minutes ahead and `c` minutes back.
+    /// Moves node `a`'s wall clock by `b` - `c` minutes.
     WallJump = "wall-jump",
     /// Client `a` resets its connection in the middle of a command.
     ClientReset = "client-reset",
-    /// For `c` milliseconds nothing arrives of client `a` (`b` 1), or at it (2), or neither (3).
+    /// Blocks traffic from client `a` (`b` = 1), to it (2), or both (3), for `c` milliseconds.
     ClientCut = "client-cut",
-    /// For `c` milliseconds `b` bytes a second reach client `a`.
+    /// Limits traffic to client `a` to `b` bytes per second, for `c` milliseconds.
     ClientSlow = "client-slow",
-    /// The connection of client `a` is reset, in the middle of what both sides have sent.
+    /// Resets client `a`'s connection in the middle of the data in flight in both directions.
     HalfReply = "half-reply",
-    /// Server `a` dies, and comes back as a newer build.
+    /// Restarts node `a` with a newer build.
     Upgrade = "upgrade",
-    /// `b` clients connect to server `a` (0: the leader) and say nothing.
+    /// Opens `b` idle client connections to node `a` (0: the leader).
     IdleClients = "idle-clients",
 }
 
 impl Settings {
-    /// All servers of a run, spares included.
+    /// The number of nodes in a run, including spares.
     pub fn machines(&self) -> u64 {
         self.nodes + self.spares
     }
 }
 
 impl Kind {
-    /// Whether an operator asks for it.
+    /// Whether it is an operator's request to change the membership or the leader.
     pub fn is_request(self) -> bool {
         use Kind as K;
         matches!(self, K::Add | K::Remove | K::Promote | K::Replace | K::Move | K::Transfer)
     }
 
-    /// Whether it makes a server forget what it promised.
+    /// Whether it can make a node lose persistent state.
     pub fn is_ruin(self) -> bool {
         use Kind as K;
         matches!(
@@ -323,7 +322,8 @@ impl Kind {
         )
     }
 
-    /// Whether it only makes ready what strikes later, if at all: counted is what struck.
+    /// Whether it only arms a fault that may trigger later. Such a fault is counted when it
+    /// triggers.
     pub fn only_arms(self) -> bool {
         matches!(self, Kind::Error | Kind::Full | Kind::CrashAt | Kind::ReadError)
     }
@@ -333,18 +333,18 @@ impl Kind {
     }
 }
 
-/// One fault and its numbers; what they mean is written at its [`Kind`].
+/// One fault. Its [`Kind`] documents the arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fault {
-    /// Milliseconds after the run's beginning.
+    /// Milliseconds after the start of the run.
     pub at_ms: u64,
-    /// What strikes.
+    /// The kind of fault.
     pub kind: Kind,
-    /// Mostly whom.
+    /// The first argument, usually the target.
     pub a: u64,
-    /// How much.
+    /// The second argument.
     pub b: u64,
-    /// How much more.
+    /// The third argument.
     pub c: u64,
 }
 
@@ -357,14 +357,14 @@ impl fmt::Display for Fault {
     }
 }
 
-/// One run.
+/// The description of one run.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Script {
-    /// What all chance of the run is drawn from.
+    /// The seed of all randomness in the run.
     pub seed: u64,
-    /// Its numbers.
+    /// The run's settings.
     pub settings: Settings,
-    /// Its faults, in the order of their times.
+    /// The run's faults, in time order.
     pub faults: Vec<Fault>,
 }
 
@@ -382,11 +382,11 @@ impl fmt::Display for Script {
 }
 
 impl Script {
-    /// Reads a script: `seed N`, `<setting> N`, `at <ms> <fault> [a [b [c]]]`, each on a line;
-    /// empty lines and what follows a `#` mean nothing.
+    /// Parses a script. Each line is `seed N`, `<setting> N` or `at <ms> <fault> [a [b [c]]]`.
+    /// Empty lines and text after a `#` are ignored.
     ///
     /// # Errors
-    /// The first line that is none of these, by its number.
+    /// Returns the number and text of the first invalid line.
     pub fn parse(text: &str) -> Result<Script, String> {
         let mut script = Script::default();
         for (number, line) in (1..).zip(text.lines()) {

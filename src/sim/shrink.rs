@@ -1,22 +1,21 @@
-//! A failing script becomes a smaller one that still fails in the same way.
+//! Minimizes a failing script while preserving its failure.
 //!
-//! Source: Zeller's delta debugging (2002): halves of the faults are left out, then quarters, down
-//! to single ones; then servers, clients, commands, time and noise. The same way is the same
-//! invariant, or for an assertion of the node's own the same place. Called by `rkv-sim` once a seed
-//! has failed.
+//! This is Zeller's delta debugging (2002). It removes halves of the faults, then quarters, down to
+//! single faults, and then reduces nodes, clients, commands, time and noise. Two failures are the
+//! same if they name the same invariant or, for a node's own assertion, the same source location.
 
 use super::run::{Failure, run};
 use super::script::{Script, Settings};
 
-/// Runs that shrinking may take.
+/// The maximum number of runs spent on shrinking.
 const RUNS: u32 = 500;
 
-/// Makes `script`, which fails with `failure`, as small as it gets within some hundred runs.
+/// Minimizes `script`, which fails with `failure`, within a few hundred runs.
 pub fn shrink(script: &Script, failure: &Failure) -> (Script, Failure) {
     shrink_with(script, failure, run)
 }
 
-/// The same with another way to run a script: what counts is its failure.
+/// Like [`shrink`], with a custom function to run a script.
 fn shrink_with<T>(
     script: &Script,
     failure: &Failure,
@@ -26,7 +25,7 @@ fn shrink_with<T>(
     let mut shrinker = Shrinker { best, failure, left: RUNS, run };
     shrinker.drop_faults();
     shrinker.calm_down();
-    shrinker.lessen();
+    shrinker.reduce();
     shrinker.drop_faults();
     (shrinker.best, shrinker.failure)
 }
@@ -77,7 +76,7 @@ impl<T, F: FnMut(&Script) -> Result<T, Failure>> Shrinker<F> {
         }
     }
 
-    /// Each number back to what is usual.
+    /// Tries to reset each setting to its default.
     fn calm_down(&mut self) {
         for (name, usual) in Settings::default().all() {
             self.attempt_with(|settings| {
@@ -87,8 +86,8 @@ impl<T, F: FnMut(&Script) -> Result<T, Failure>> Shrinker<F> {
         }
     }
 
-    /// Fewer servers, clients, keys and commands, in less time.
-    fn lessen(&mut self) {
+    /// Reduces the nodes, clients, keys, commands and duration.
+    fn reduce(&mut self) {
         while self.best.settings.nodes > 1 && self.attempt_with(|settings| settings.nodes -= 1) {}
         while self.best.settings.clients > 1 && self.attempt_with(|settings| settings.clients -= 1)
         {
@@ -103,7 +102,7 @@ impl<T, F: FnMut(&Script) -> Result<T, Failure>> Shrinker<F> {
                 break;
             }
         }
-        // The fewest commands by halving: fewer of them mostly fail no more often.
+        // Binary search on the command count, assuming that fewer commands fail no more often.
         let (mut least, mut most) = (0, 1024);
         if self.best.settings.commands == 0 && !self.attempt_with(|all| all.commands = most) {
             return;
@@ -155,8 +154,8 @@ mod tests {
     }
 
     #[test]
-    fn shrink_takes_no_other_failure_for_the_same() {
-        // Without fault 7 something else fails, which would be smaller.
+    fn shrink_preserves_the_failing_invariant() {
+        // Without fault 7, a smaller script fails with a different invariant.
         let fails = |script: &Script| {
             let has = script.faults.iter().any(|fault| fault.a == 7);
             Err::<(), _>(failure(if has { "log-matching" } else { "convergence" }))

@@ -1,7 +1,6 @@
-//! What happened, in short dated lines that a person can read.
+//! A human-readable trace of a run, as short timestamped lines.
 //!
-//! Told by the world as it goes, kept only where somebody wants to read it: a seed runs silently
-//! first, and again with its story once it has failed.
+//! Recording is optional: a seed first runs without a trace, and again with one if it fails.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,26 +8,26 @@ use std::fmt;
 use super::world::BEGIN;
 use crate::types::Instant;
 
-/// Lines that are kept: the newest.
+/// The maximum number of lines kept. The oldest are dropped.
 const LINES: usize = 400;
 
-/// A story.
+/// The human-readable trace of a run.
 #[derive(Clone, Default, Debug)]
 pub struct Story {
-    tells: bool,
+    is_tracing: bool,
     lines: VecDeque<(Instant, String)>,
     dropped: u64,
 }
 
 impl Story {
-    /// An empty one that keeps what it is told, or doesn't.
-    pub fn new(tells: bool) -> Story {
-        Story { tells, ..Story::default() }
+    /// Creates an empty trace, which records lines only if `is_tracing` is true.
+    pub fn new(is_tracing: bool) -> Story {
+        Story { is_tracing, ..Story::default() }
     }
 
     /// Adds a line.
     pub fn tell(&mut self, now: Instant, what: impl FnOnce() -> String) {
-        if self.tells {
+        if self.is_tracing {
             self.lines.push_back((now, what()));
             if self.lines.len() > LINES {
                 self.lines.pop_front();

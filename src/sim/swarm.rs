@@ -1,7 +1,7 @@
-//! A seed becomes a script: which faults it has, how often, on what cluster, under which load.
+//! Generates a script from a seed: the cluster, the workload, and which faults occur how often.
 //!
-//! Swarm testing (Groce et al., 2012): a run that leaves most faults out reaches states that a run
-//! with all of them never does. Called by [`super::run_seed`]. Draws from the seed alone.
+//! This is swarm testing (Groce et al., 2012): a run that omits most kinds of fault reaches states
+//! that a run with all of them never does. The script depends only on the seed.
 
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -12,32 +12,32 @@ use super::faults::{
 use super::script::{Fault, Kind, Script, Settings};
 use super::workload::{misc_clients, watchers};
 
-/// What is drawn here is not what the world draws from the same seed.
+/// Makes this RNG independent of the world's, which uses the same seed.
 const SALT: u64 = 0x5eed_5eed_5eed_5eed;
 
 /// See [`SALT`].
 const SNAPSHOT_SALT: u64 = 0x5a5a_5eed_5a5a_5eed;
 
-/// KiB of log that make a snapshot due; 0 stands for more than a run has.
+/// KiB of log that trigger a snapshot. 0 selects the default, which no run reaches.
 const SNAPSHOT_KIB: [u64; 6] = [0, 0, 1, 4, 16, 64];
 
-/// One seed in so many, this one, has clients with sessions.
+/// One seed in this many has clients with sessions.
 const SESSIONS_IN: u64 = 6;
 const SESSIONS_AT: u64 = 4;
 
-/// Another one has clients with transactions.
+/// Another seed in `SESSIONS_IN` has clients with transactions.
 const TRANSACTIONS_AT: u64 = 1;
 
-/// In one seed of so many, this one, servers stand still in the middle of their turns.
+/// One seed in this many pauses nodes in the middle of their turns.
 const STUMBLES_IN: u64 = 8;
 const STUMBLES_AT: u64 = 5;
 const STUMBLE_PM: u64 = 1;
 
-/// In one seed of so many, this one, pipelines are so long that what a read holds up goes on in parts.
+/// One seed in this many has pipelines so long that commands queued after a read resume in parts.
 const PIPELINES_IN: u64 = 10_000;
 const PIPELINES_AT: u64 = 1477;
 
-/// In one seed of so many, this one, each operation of a disk takes longer than an election timeout.
+/// One seed in this many has disk operations that take longer than an election timeout.
 const SLOW_DISKS_IN: u64 = 97;
 const SLOW_DISKS_AT: u64 = 31;
 
@@ -45,12 +45,12 @@ const SLOW_DISKS_AT: u64 = 31;
 pub fn script(seed: u64) -> Script {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SALT);
     let mut settings = settings(&mut random);
-    // A generator of its own: where no snapshot is due, a seed is what it was before there were any.
-    let mut apart = Xoshiro256PlusPlus::seed_from_u64(seed ^ SNAPSHOT_SALT);
-    settings.snapshot_kib = SNAPSHOT_KIB[apart.random_range(0..SNAPSHOT_KIB.len())];
-    settings.rough_disks = apart.random_range(0..2);
-    settings.expiry *= apart.random_range(1..=2);
-    // Not drawn, so that the other seeds are what they were before there were sessions.
+    // A separate RNG keeps these settings from changing the seed's other draws.
+    let mut extra_random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SNAPSHOT_SALT);
+    settings.snapshot_kib = SNAPSHOT_KIB[extra_random.random_range(0..SNAPSHOT_KIB.len())];
+    settings.rough_disks = extra_random.random_range(0..2);
+    settings.expiry *= extra_random.random_range(1..=2);
+    // Chosen without the RNG, so that the seed's other draws are unaffected.
     if seed % SESSIONS_IN == SESSIONS_AT {
         settings.sessions = 2;
     }
@@ -70,29 +70,29 @@ pub fn script(seed: u64) -> Script {
     if seed % DAYS_IN == DAYS_AT {
         last_a_day(&mut settings);
     }
-    membership_churn::settle(seed, &mut settings);
-    leader_isolation::settle(seed, &mut settings);
-    watchers::settle(seed, &mut settings);
-    misc_clients::settle(seed, &mut settings);
-    upgrades::settle(seed, &mut settings);
-    client_outages::settle(seed, &mut settings);
+    membership_churn::configure(seed, &mut settings);
+    leader_isolation::configure(seed, &mut settings);
+    watchers::configure(seed, &mut settings);
+    misc_clients::configure(seed, &mut settings);
+    upgrades::configure(seed, &mut settings);
+    client_outages::configure(seed, &mut settings);
     if settings.chaos_ms > LONG_MS {
-        // The log of an hour doesn't fit, and a connection that is given up for it would be dialled
-        // anew all the time.
+        // An hour of log would overflow the small buffer, and the connection would be closed and
+        // redialled constantly.
         settings.peer_output_kib = 0;
     }
     if seed % STUMBLES_IN == STUMBLES_AT {
         settings.stumble_pm = STUMBLE_PM;
         settings.stumble_ms = settings.election_min_ms;
     }
-    partial_healing::settle(seed, &mut settings);
+    partial_healing::configure(seed, &mut settings);
     let mut faults = Plan { random, settings: &settings, faults: Vec::new() }.all();
     membership_churn::plan(seed, &settings, &mut faults);
     leader_isolation::plan(seed, &settings, &mut faults);
     upgrades::plan(seed, &settings, &mut faults);
     client_outages::plan(seed, &settings, &mut faults);
     for fault in faults.iter_mut().filter(|fault| fault.kind == Kind::ReadError) {
-        // A read fails while the server runs, or in its start.
+        // A read fails either while the node runs or during its startup.
         fault.c = settings.rough_disks * (fault.at_ms % 2);
     }
     faults.sort_by_key(|fault| fault.at_ms);
@@ -141,7 +141,7 @@ fn settings(random: &mut Xoshiro256PlusPlus) -> Settings {
     settings
 }
 
-/// In one seed of four a turn has time for a command or a few, so that batches and groups of reads are
+/// One seed in four limits a turn to a few commands, so that batches and groups of reads are
 /// interrupted.
 fn turn_work(seed: u64) -> u64 {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x7a5c_5eed_0ff1_ce00);
@@ -149,11 +149,11 @@ fn turn_work(seed: u64) -> u64 {
     if random.random_range(0..4) == 0 { drawn } else { 0 }
 }
 
-/// One seed in so many lasts for minutes, up to an hour.
+/// One seed in this many lasts from minutes to an hour.
 const LONG_IN: u64 = 100;
 
-/// A run that is long enough for a disk that hangs for minutes, and for a minority that is given
-/// proposals for an hour; with a slow beat, so that it costs no more than others.
+/// Makes a run long enough for a disk to hang for minutes, or a minority to receive proposals for
+/// an hour. Slow heartbeats keep it as cheap as other runs.
 fn lengthen(settings: &mut Settings, minutes: u64) {
     settings.chaos_ms = minutes * 60_000;
     settings.heartbeat_ms = 500;
@@ -163,13 +163,13 @@ fn lengthen(settings: &mut Settings, minutes: u64) {
     settings.client_timeout_ms = settings.client_timeout_ms.max(2000);
 }
 
-/// One seed in so many, this one, lasts for a day.
+/// One seed in this many lasts a day.
 const DAYS_IN: u64 = 1000;
 const DAYS_AT: u64 = 302;
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// A run of a day in which little happens, and goes on for hours where something does. The beat is
-/// nearly the slowest that the configuration takes, so that a day costs seconds.
+/// Makes a run last a day, with rare faults that persist for hours. The heartbeat is nearly the
+/// slowest that the configuration allows, so the day takes seconds to simulate.
 fn last_a_day(settings: &mut Settings) {
     settings.chaos_ms = DAY_MS;
     settings.heartbeat_ms = 5000;
@@ -179,20 +179,20 @@ fn last_a_day(settings: &mut Settings) {
     settings.client_timeout_ms = 80_000;
 }
 
-fn is_planned_apart(kind: Kind) -> bool {
+fn is_planned_separately(kind: Kind) -> bool {
     membership_churn::plans(kind)
         || leader_isolation::plans(kind)
         || upgrades::plans(kind)
         || client_outages::plans(kind)
 }
 
-/// A server is mostly killed behind so few steps of a turn, or else behind more.
+/// Most kills happen within this many steps of a turn.
 const MANY_STEPS: u64 = 11;
 
-/// A run of more than this many milliseconds is a long one.
+/// A run of more than this many milliseconds counts as long.
 const LONG_MS: u64 = 60_000;
 
-/// Faults as they are drawn.
+/// Generates the faults of a script.
 struct Plan<'a> {
     random: Xoshiro256PlusPlus,
     settings: &'a Settings,
@@ -201,8 +201,8 @@ struct Plan<'a> {
 
 impl Plan<'_> {
     fn all(mut self) -> Vec<Fault> {
-        // A third of the kinds, each a few times.
-        let kinds = Kind::ALL.iter().copied().filter(|kind| !is_planned_apart(*kind));
+        // Choose about a third of the kinds, and inject each a few times.
+        let kinds = Kind::ALL.iter().copied().filter(|kind| !is_planned_separately(*kind));
         let kinds: Vec<Kind> = kinds.filter(|_| self.random.random_bool(0.3)).collect();
         for kind in kinds {
             let times = match kind {
@@ -235,7 +235,7 @@ impl Plan<'_> {
         self.random.random_range(1..=self.settings.machines())
     }
 
-    /// A server, or the leader.
+    /// A random node, or 0 for the leader.
     fn victim(&mut self) -> u64 {
         self.random.random_range(0..=self.settings.machines())
     }
@@ -244,10 +244,10 @@ impl Plan<'_> {
         self.faults.push(Fault { at_ms, kind, a, b, c });
     }
 
-    /// One fault, and some time later what ends it.
+    /// Adds a fault and, later, the event that ends it.
     fn add(&mut self, kind: Kind) {
         let at = self.below(self.settings.chaos_ms);
-        // Some last for longer than the kernel keeps a silent connection.
+        // Some faults outlast the kernel's timeout for a silent connection.
         let lasts = match self.below(4) {
             _ if self.settings.chaos_ms > LONG_MS => self.settings.chaos_ms,
             0 => 4000,
@@ -258,9 +258,9 @@ impl Plan<'_> {
         match kind {
             Kind::Kill => {
                 let (victim, drawn) = (self.victim(), self.below(MANY_STEPS + 1));
-                // Some turns have hundreds.
-                let behind = if drawn == MANY_STEPS { drawn + at % 300 } else { drawn };
-                self.push(at, kind, victim, behind, 0);
+                // Some turns have hundreds of steps.
+                let after_steps = if drawn == MANY_STEPS { drawn + at % 300 } else { drawn };
+                self.push(at, kind, victim, after_steps, 0);
                 self.push(later, Kind::Start, 0, 0, 0);
             }
             Kind::PowerLoss | Kind::Stop => {
@@ -293,7 +293,7 @@ impl Plan<'_> {
                 self.push(at + 200, Kind::Start, server, 0, 0);
             }
             Kind::Save | Kind::OldCopy => {
-                // A copy, two later boots that the others meet, and the copy's return.
+                // Save a copy, restart twice so that peers see later boots, then restore the copy.
                 self.push(at / 2, Kind::Save, server, 0, 0);
                 for step in 1..=2 {
                     let at = at / 2 + step * 250;
@@ -345,8 +345,8 @@ impl Plan<'_> {
                 self.push(later, Kind::Heal, 0, 0, 0);
             }
             Kind::Isolate => {
-                // Mostly the leader, and until the others have long had another: in between it may
-                // tell what is no longer true.
+                // Usually isolate the leader, until long after another is elected. In the meantime
+                // it could serve stale reads.
                 let victim = if self.below(4) > 0 { 0 } else { server };
                 self.push(at, kind, victim, 0, 0);
                 self.push(later + 2 * self.settings.election_max_ms, Kind::Heal, 0, 0, 0);
@@ -387,7 +387,7 @@ impl Plan<'_> {
                 self.push(at, kind, server, reads, 0);
             }
             Kind::MetaStale => {
-                // Two more boots, that the others meet, and the meta file of before them.
+                // Restart twice so that peers see later boots, then restore an earlier meta file.
                 for step in 0..2 {
                     self.push(at + step * 400, Kind::Kill, server, 0, 0);
                     self.push(at + step * 400 + 20, Kind::Start, server, 0, 0);

@@ -1,30 +1,28 @@
-//! *monotone* and *bounded*: what only grows, and what must not grow past its cap.
-//!
-//! Called by the checkers' front door after every turn.
+//! *monotone* and *bounded*: indexes and terms never decrease, and queues stay within their limits.
 
 use super::Checkers;
 use crate::node::{Node, Queue};
 use crate::types::ServerId;
 
 impl Checkers {
-    /// Within a process commit and applied only grow; a new one begins at nothing, because neither
-    /// is written down, and what was committed it finds in its log (*durable-before-ack*) or gets
-    /// from a leader that has it (*leader-completeness*).
+    /// The commit and applied indexes never decrease within a process. Neither is persisted, so a
+    /// new process starts from zero and finds committed entries in its log (*durable-before-ack*)
+    /// or gets them from a leader (*leader-completeness*).
     pub(super) fn check_monotone(&mut self, id: ServerId, node: &Node) {
-        let watched = self.servers.get_mut(&id).expect("it has started");
+        let tracked = self.servers.get_mut(&id).expect("the node has started");
         let status = node.status();
         let (commit, applied) = (status.commit_index, node.machine().last_applied());
-        assert!(commit >= watched.commit, "monotone: commit of n{id} falls to {commit}");
-        assert!(applied >= watched.applied, "monotone: applied of n{id} falls to {applied}");
+        assert!(commit >= tracked.commit, "monotone: commit of n{id} falls to {commit}");
+        assert!(applied >= tracked.applied, "monotone: applied of n{id} falls to {applied}");
         assert!(applied <= commit, "monotone: n{id} has applied {applied} and committed {commit}");
         assert!(
-            status.current_term >= watched.term,
+            status.current_term >= tracked.term,
             "hard-state: the term of n{id} falls to {}",
             status.current_term
         );
-        watched.commit = commit;
+        tracked.commit = commit;
         self.commit = self.commit.max(commit);
-        watched.term = status.current_term;
+        tracked.term = status.current_term;
     }
 
     pub(super) fn check_bounded(&self, id: ServerId, node: &Node) {

@@ -11,28 +11,28 @@ use crate::sim::script::{Kind, Script};
 use crate::sim::world::World;
 use crate::types::{ServerId, Term};
 
-/// By how much estimates that agree differ at most, in milliseconds.
+/// The maximum difference between estimates that count as agreeing, in milliseconds.
 const TOLERANCE_MS: u64 = 100;
 
-/// A leader moves towards its wall clock by one part in this many at most.
+/// A leader slews towards its wall clock by at most one part in this many.
 const SLEW: u64 = 2000;
 
-/// Who knew what time it was.
-pub(crate) struct Timekeepers {
-    /// Whether wall clocks jump in this run: else they are right, and to ask them is no harm.
+/// Tracks which nodes had an estimate of the cluster clock.
+pub(crate) struct ClockAgreement {
+    /// Whether wall clocks jump in this run. If not, falling back on them is harmless.
     is_needed: bool,
     /// The last term in which each server had no estimate.
-    ignorant_in: BTreeMap<ServerId, Term>,
-    /// Terms whose leader was seen.
+    no_estimate_in: BTreeMap<ServerId, Term>,
+    /// Terms in which a leader was observed.
     led: BTreeSet<Term>,
     is_agreed: bool,
 }
 
-impl Timekeepers {
-    pub fn new(script: &Script) -> Timekeepers {
-        Timekeepers {
+impl ClockAgreement {
+    pub fn new(script: &Script) -> ClockAgreement {
+        ClockAgreement {
             is_needed: has_jumps(script),
-            ignorant_in: BTreeMap::new(),
+            no_estimate_in: BTreeMap::new(),
             led: BTreeSet::new(),
             is_agreed: true,
         }
@@ -43,9 +43,9 @@ pub(crate) fn has_jumps(script: &Script) -> bool {
     script.faults.iter().any(|fault| fault.kind == Kind::WallJump)
 }
 
-/// How much earlier or later a key may expire than its writer's clock says.
+/// How much earlier or later a key may expire than expected by its writer's clock.
 pub(crate) fn expiry_slack(script: &Script) -> Duration {
-    // Skewed clocks may differ by twice their bound over all the time that the run can take.
+    // Skewed clocks can drift apart at twice the skew bound for the whole run.
     let suspended: u64 =
         script.faults.iter().filter(|f| f.kind == Kind::Suspend).map(|f| f.b * 60_000).sum();
     let all_ms = script.settings.chaos_ms + suspended + 60_000;
@@ -55,9 +55,9 @@ pub(crate) fn expiry_slack(script: &Script) -> Duration {
 }
 
 impl World {
-    /// A server has taken its turn.
-    pub(crate) fn look_at_clock(&mut self, id: ServerId) {
-        if !self.timekeepers.is_needed {
+    /// Updates the tracked clock state after a node's turn.
+    pub(crate) fn track_clock(&mut self, id: ServerId) {
+        if !self.clock_agreement.is_needed {
             return;
         }
         let local = self.servers[&id].clock.local(self.now);
@@ -66,36 +66,38 @@ impl World {
             let knows = node.raft().cluster_time(local).is_some();
             let leads = node.status().role == Role::Leader;
             if !knows {
-                self.timekeepers.ignorant_in.insert(id, term);
+                self.clock_agreement.no_estimate_in.insert(id, term);
             }
-            if leads && self.timekeepers.led.insert(term) && self.may_begin_anew(id, term) {
-                self.timekeepers.is_agreed = false;
-                self.recorder.time_is_open();
+            if leads && self.clock_agreement.led.insert(term) && self.may_reset_clock(id, term) {
+                self.clock_agreement.is_agreed = false;
+                self.recorder.clocks_diverged();
             }
         }
-        if !self.timekeepers.is_agreed && self.agrees_on_time() {
-            self.timekeepers.is_agreed = true;
-            self.recorder.time_is_agreed(self.now);
+        if !self.clock_agreement.is_agreed && self.agrees_on_time() {
+            self.clock_agreement.is_agreed = true;
+            self.recorder.clocks_agreed(self.now);
         }
     }
 
-    /// Whether none of those who elected this leader may have known the time.
-    fn may_begin_anew(&self, leader: ServerId, term: Term) -> bool {
+    /// Whether this leader may have been elected by a majority that had no clock estimate.
+    fn may_reset_clock(&self, leader: ServerId, term: Term) -> bool {
         let Some(node) = self.node(leader) else { return false };
         let membership = node.raft().membership();
-        let was_ignorant = |voter: ServerId| {
-            self.timekeepers.ignorant_in.get(&voter).is_some_and(|last| match voter == leader {
-                // Who elects itself alone has no turn in between.
-                true => last.next() >= term,
-                false => *last >= term,
+        let had_no_estimate = |voter: ServerId| {
+            self.clock_agreement.no_estimate_in.get(&voter).is_some_and(|last| {
+                match voter == leader {
+                    // A sole voter elects itself without a turn in between.
+                    true => last.next() >= term,
+                    false => *last >= term,
+                }
             })
         };
         let voters: Vec<ServerId> = membership.voters().collect();
-        let ignorant = voters.iter().filter(|voter| was_ignorant(**voter)).count();
-        voters.is_empty() || 2 * ignorant > voters.len()
+        let without_estimate = voters.iter().filter(|voter| had_no_estimate(**voter)).count();
+        voters.is_empty() || 2 * without_estimate > voters.len()
     }
 
-    /// Whether all that run and have an estimate have the same one, and there is one.
+    /// Whether at least one running node has an estimate, and all estimates agree.
     fn agrees_on_time(&self) -> bool {
         let estimates: Vec<u64> = self
             .servers

@@ -9,43 +9,43 @@ use crate::limits;
 use crate::proto::reply_decoder::Value;
 use crate::sim::linearizability;
 use crate::sim::linearizability::{ClientId, Command, History, OperationId, STEPS};
-use crate::sim::workload::clients::Words;
+use crate::sim::workload::clients::CommandArgs;
 use crate::sim::world::BEGIN;
 use crate::types::{Instant, ServerId};
 
-/// The time of the history: microseconds.
+/// Converts to microseconds, the history's time unit.
 fn us(now: Instant) -> u64 {
     now.0 / 1000
 }
 
-/// How late a key may be seen to expire: what a server last heard of the cluster's clock may have
-/// been under way for as long as a kernel sends it again.
+/// How late a key may appear to expire. A node's latest timestamp may have been in flight for as
+/// long as the kernel retransmits.
 const LATE: Duration = Duration::from_secs(5);
 
 /// The key that clients append their tokens to.
 const JOURNAL: &[u8] = b"journal";
 
-/// An EXEC that was not carried out, because of what was watched.
+/// An EXEC that was aborted because of a watched key.
 struct Discard {
     watched: Watched,
     server: ServerId,
-    /// When it was answered.
+    /// The time of the reply.
     at_us: u64,
 }
 
 /// A command that waits for its reply.
 #[derive(Debug)]
 pub(crate) struct Operation {
-    pub words: Words,
+    pub args: CommandArgs,
     connection: u32,
     invoked: Instant,
-    /// When the state that answers it was the newest one, at the earliest.
+    /// The earliest time at which the state that answers the command was current.
     state_of: Instant,
-    /// Its place in the history, if its keys are judged there.
+    /// Its id in the history, if its keys are checked for linearizability.
     recorded: Option<OperationId>,
 }
 
-/// What became of something.
+/// Whether a command took effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Outcome {
     Done,
@@ -53,57 +53,57 @@ enum Outcome {
     Unknown,
 }
 
-/// Keys with deadlines and the journal have checks of their own.
-fn is_judged(words: &Words) -> bool {
-    let is_of_the_connection = matches!(&words[0][..], b"HELLO" | b"CLIENT");
+/// Keys with deadlines and the journal are checked separately.
+fn is_modelled(args: &CommandArgs) -> bool {
+    let is_of_the_connection = matches!(&args[0][..], b"HELLO" | b"CLIENT");
     !is_of_the_connection
-        && words[1..].iter().all(|word| word != JOURNAL)
-        && words.get(1).is_some_and(|key| !key.starts_with(b"x"))
+        && args[1..].iter().all(|arg| arg != JOURNAL)
+        && args.get(1).is_some_and(|key| !key.starts_with(b"x"))
 }
 
-/// A key that one client alone writes, with a deadline.
+/// A key with a deadline and a single writer.
 #[derive(Default)]
 struct Expiring {
-    /// What it must hold until when, unless its last write is in doubt.
+    /// The value it must hold and until when, unless its last write is in doubt.
     promise: Option<(Vec<u8>, Instant)>,
-    /// From then on it must be gone, likewise.
+    /// The time by which it must have expired, unless its last write is in doubt.
     gone_at: Option<Instant>,
-    /// Values that it may hold, the writes in doubt among them.
+    /// The values it may hold, including those of writes in doubt.
     possible: Vec<Vec<u8>>,
     is_in_doubt: bool,
 }
 
-/// Keys that WATCH named, and of when the state is whose revisions it noted, at the earliest, in
-/// microseconds.
+/// Watched keys, each with the earliest time (in microseconds) at which the state that WATCH read
+/// its revision from was current.
 type Watched = Vec<(Vec<u8>, u64)>;
 
 /// The history of one run.
 pub(crate) struct Recorder {
-    /// By connection, from 1 on: the server that it leads to.
+    /// The node of each connection. Connections are numbered from 1.
     connections: Vec<ServerId>,
     history: History,
-    /// What became of each token, and the journal's length behind it, as its APPEND was answered.
+    /// Each token's outcome, and the journal length that its APPEND returned.
     tokens: BTreeMap<Vec<u8>, (Outcome, Option<i64>)>,
     expiring: BTreeMap<Vec<u8>, Expiring>,
-    /// How much earlier a key may expire than its writer's clock says.
+    /// How much earlier a key may expire than expected by its writer's clock.
     expiry_slack: Duration,
-    /// Since when all servers agree what time it is, if they do: what was promised before doesn't
-    /// hold.
+    /// Since when all nodes have agreed on the time, if they do. Earlier deadlines are not checked.
     agreed_since: Option<Instant>,
     kept: Option<Vec<(u32, Value)>>,
     pub invoked: u64,
     pub answered: u64,
     pub refused: u64,
     pub in_doubt: u64,
-    /// By connection: what is watched since the last EXEC.
+    /// The keys that each connection has watched since its last EXEC.
     watched: BTreeMap<u32, Watched>,
     /// Connections between MULTI and EXEC.
     queueing: BTreeSet<u32>,
-    /// EXECs that were not carried out.
+    /// Aborted EXECs.
     discards: Vec<Discard>,
-    /// Whether somebody closes sessions that aren't its own, or the cluster's clock may leap over their end.
+    /// Whether clients may close each other's sessions, or the cluster clock may jump past their
+    /// expiry.
     pub sessions_may_end: bool,
-    /// Times that EXEC carried out what was queued, and that it didn't, for what was watched.
+    /// The number of EXECs that ran, and the number aborted because of a watched key.
     pub executed: u64,
     pub discarded: u64,
 }
@@ -131,8 +131,8 @@ impl Recorder {
         }
     }
 
-    /// The servers may not agree any more what time it is.
-    pub fn time_is_open(&mut self) {
+    /// Records that the nodes may no longer agree on the time.
+    pub fn clocks_diverged(&mut self) {
         self.agreed_since = None;
         self.sessions_may_end = true;
         for expiring in self.expiring.values_mut() {
@@ -141,112 +141,118 @@ impl Recorder {
         }
     }
 
-    /// From now on they do.
-    pub fn time_is_agreed(&mut self, now: Instant) {
+    /// Records that the nodes agree on the time from `now` on.
+    pub fn clocks_agreed(&mut self, now: Instant) {
         self.agreed_since = Some(now);
     }
 
-    /// A client is told that its session is over, which nobody but time can have done.
+    /// Checks that a session reported as ended can have expired or been closed.
     pub fn check_session_over(&self, now: Instant) {
         let lived = Duration::from_nanos(now.0 - BEGIN.0);
         let is_long = lived >= Duration::from_millis(limits::SESSION_IDLE_MS);
         assert!(
             self.sessions_may_end || is_long,
-            "exactly-once: a session is over after {lived:?}"
+            "exactly-once: a session ended after only {lived:?}"
         );
     }
 
-    /// Keys with a deadline of which it is known until when they are there.
+    /// Expiring keys that are guaranteed to exist until a known time.
     pub fn promised_keys(&self) -> Vec<Vec<u8>> {
         let promised = self.expiring.iter().filter(|(_, expiring)| expiring.promise.is_some());
         promised.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Whether a write of that key with a deadline may still take effect at any time.
+    /// Whether a write to this expiring key may still take effect at any time.
     pub fn is_in_doubt(&self, key: &[u8]) -> bool {
         self.expiring.get(key).is_some_and(|expiring| expiring.is_in_doubt)
     }
 
-    /// The number of a new connection with that server.
+    /// Registers a connection to `server` and returns its number.
     pub fn next_connection(&mut self, server: ServerId) -> u32 {
         self.connections.push(server);
         self.connections.len() as u32
     }
 
-    /// From now on replies are kept for whoever reads everything back.
+    /// Starts keeping replies, for the final read-back.
     pub fn keep_replies(&mut self) {
         self.kept = Some(Vec::new());
     }
 
-    /// The replies since then over that connection.
+    /// Stops keeping replies and returns those received on `connection`.
     pub fn take_replies(&mut self, connection: u32) -> Vec<Value> {
         let kept = self.kept.take().unwrap_or_default().into_iter();
         kept.filter(|(over, _)| *over == connection).map(|(_, value)| value).collect()
     }
 
-    /// A command is handed to the network.
-    pub fn invoke(&mut self, connection: u32, now: Instant, words: Words) -> Operation {
-        let recorded = is_judged(&words).then(|| {
-            let borrowed: Vec<&[u8]> = words.iter().map(|word| &word[..]).collect();
-            let command = Command::from_words(&borrowed).expect("clients say what is modelled");
+    /// Records that a command was sent.
+    pub fn invoke(&mut self, connection: u32, now: Instant, args: CommandArgs) -> Operation {
+        let recorded = is_modelled(&args).then(|| {
+            let borrowed: Vec<&[u8]> = args.iter().map(|arg| &arg[..]).collect();
+            let command =
+                Command::from_words(&borrowed).expect("clients send only modelled commands");
             self.history.invoke(ClientId(connection), us(now), command)
         });
         self.invoked += 1;
-        Operation { words, connection, invoked: now, state_of: now, recorded }
+        Operation { args, connection, invoked: now, state_of: now, recorded }
     }
 
-    /// The same for one that nothing is said about by itself.
-    pub fn invoke_apart(&mut self, connection: u32, now: Instant, words: Words) -> Operation {
+    /// Like `invoke`, but leaves the command out of the linearizability history.
+    pub fn invoke_unchecked(
+        &mut self,
+        connection: u32,
+        now: Instant,
+        args: CommandArgs,
+    ) -> Operation {
         self.invoked += 1;
-        Operation { words, connection, invoked: now, state_of: now, recorded: None }
+        Operation { args, connection, invoked: now, state_of: now, recorded: None }
     }
 
-    /// The same for WATCH, by a server whose state was the newest one until `state_of`, and may
-    /// have been behind since: it notes what that server has.
+    /// Like `invoke`, for WATCH. The node's state was current until `state_of` and may be stale by
+    /// now. WATCH records the revisions of that state.
     pub fn invoke_watch(
         &mut self,
         connection: u32,
         now: Instant,
         state_of: Instant,
-        words: Words,
+        args: CommandArgs,
     ) -> Operation {
-        Operation { state_of: state_of.min(now), ..self.invoke_apart(connection, now, words) }
+        Operation { state_of: state_of.min(now), ..self.invoke_unchecked(connection, now, args) }
     }
 
-    /// The same for one that stands for `model`.
+    /// Like `invoke`, but records the command in the history as `model`.
     pub fn invoke_as(
         &mut self,
         connection: u32,
         now: Instant,
-        words: Words,
-        model: &Words,
+        args: CommandArgs,
+        model: &CommandArgs,
     ) -> Operation {
-        let borrowed: Vec<&[u8]> = model.iter().map(|word| &word[..]).collect();
-        let command = Command::from_words(&borrowed).expect("clients say what is modelled");
+        let borrowed: Vec<&[u8]> = model.iter().map(|arg| &arg[..]).collect();
+        let command = Command::from_words(&borrowed).expect("clients send only modelled commands");
         let recorded = Some(self.history.invoke(ClientId(connection), us(now), command));
-        Operation { recorded, ..self.invoke_apart(connection, now, words) }
+        Operation { recorded, ..self.invoke_unchecked(connection, now, args) }
     }
 
-    /// It was answered.
+    /// Records a reply.
     pub fn reply(&mut self, operation: Operation, now: Instant, value: &Value) {
         if let Some(kept) = &mut self.kept {
             kept.push((operation.connection, value.clone()));
         }
-        // What follows would be carried out by itself.
-        let is_begun = operation.words[0] != b"MULTI" || *value == Value::Simple("OK".to_owned());
-        assert!(is_begun, "linearizable: no transaction is begun: {value:?}");
+        // If MULTI failed, the following commands would execute outside a transaction.
+        let is_begun = operation.args[0] != b"MULTI" || *value == Value::Simple("OK".to_owned());
+        assert!(is_begun, "linearizable: MULTI failed: {value:?}");
         self.note_transaction(&operation, now, value);
         let outcome = match value {
             Value::Error(text) if text.starts_with("INDOUBT") => Outcome::Unknown,
             Value::Error(text)
                 if ["CLUSTERDOWN", "MISCONF", "OOM", "LOADING", "EXECABORT"]
                     .iter()
-                    .any(|word| text.starts_with(word)) =>
+                    .any(|arg| text.starts_with(arg)) =>
             {
                 Outcome::NotDone
             }
             Value::Error(text) if text.starts_with("ERR value is not an integer") => Outcome::Done,
-            Value::Error(text) => panic!("a reply that no fault explains: {text}"),
+            Value::Error(text) => panic!("unexpected error reply: {text}"),
             _ => Outcome::Done,
         };
         if let Some(id) = operation.recorded {
@@ -261,21 +267,21 @@ impl Recorder {
     }
 
     fn note_transaction(&mut self, operation: &Operation, now: Instant, value: &Value) {
-        let name = &operation.words[0][..];
+        let name = &operation.args[0][..];
         match name {
             b"MULTI" => drop(self.queueing.insert(operation.connection)),
             b"EXEC" => drop(self.queueing.remove(&operation.connection)),
             _ if self.queueing.contains(&operation.connection) => {
                 let is_queued = *value == Value::Simple("QUEUED".to_owned());
                 let is_put_off = is_queued || matches!(value, Value::Error(_));
-                assert!(is_put_off, "linearizable: carried out before EXEC: {value:?}");
+                assert!(is_put_off, "linearizable: executed before EXEC: {value:?}");
             }
             _ => {}
         }
         let watched = self.watched.entry(operation.connection).or_default();
         match (name, value) {
             (b"WATCH", Value::Simple(_)) => {
-                let keys = operation.words[1..].iter();
+                let keys = operation.args[1..].iter();
                 watched.extend(keys.map(|key| (key.clone(), us(operation.state_of))));
             }
             (b"EXEC", Value::Nil) => {
@@ -292,7 +298,7 @@ impl Recorder {
         }
     }
 
-    /// It never will be.
+    /// Records that an operation will never get a reply.
     pub fn unknown(&mut self, operation: Operation, now: Instant) {
         self.in_doubt += 1;
         if let Some(id) = operation.recorded {
@@ -308,8 +314,8 @@ impl Recorder {
         now: Instant,
         value: Option<&Value>,
     ) {
-        let words: Vec<&[u8]> = operation.words.iter().map(|word| &word[..]).collect();
-        match words[..] {
+        let args: Vec<&[u8]> = operation.args.iter().map(|arg| &arg[..]).collect();
+        match args[..] {
             [b"APPEND", JOURNAL, token] => {
                 let length = match value {
                     Some(Value::Integer(length)) => Some(*length),
@@ -324,7 +330,7 @@ impl Recorder {
                 self.expiring_set(key, value, during, Duration::from_millis(ms), outcome);
             }
             [b"GET", key] if key.starts_with(b"x") && outcome == Outcome::Done => {
-                let value = value.expect("what is done was answered");
+                let value = value.expect("a completed command has a reply");
                 self.expiring_read(key, value, operation, now);
             }
             _ => {}
@@ -350,7 +356,7 @@ impl Recorder {
                 expiring.is_in_doubt = true;
             }
             Outcome::Done => {
-                // Whatever was in doubt on an older connection may still come to pass, later.
+                // A write left in doubt on an older connection may still take effect later.
                 if !expiring.is_in_doubt {
                     expiring.possible.clear();
                 }
@@ -371,7 +377,7 @@ impl Recorder {
             Value::Bulk(bytes) => {
                 let is_possible = expiring.possible.contains(bytes);
                 let name = String::from_utf8_lossy(key);
-                assert!(is_possible, "linearizable: {name} is back from the dead ({connection})");
+                assert!(is_possible, "linearizable: {name} has a stale value ({connection})");
                 if let Some(gone_at) = expiring.gone_at {
                     let is_late = read.invoked > gone_at.after(slack + LATE);
                     let late = read.invoked.since(gone_at);
@@ -390,12 +396,13 @@ impl Recorder {
                 expiring.promise = None;
                 expiring.gone_at = None;
             }
-            other => panic!("no reply to GET: {other:?}"),
+            other => panic!("unexpected reply to GET: {other:?}"),
         }
     }
 
-    /// Linearizable: every history is. A search that runs out of steps has not shown it. `replaced`: when
-    /// a snapshot took the place of a server's state, which may have hidden a change of what is watched.
+    /// Checks that the history is linearizable. A search that runs out of steps counts as a
+    /// failure. `replaced` lists snapshot installations, which may abort an EXEC because they can
+    /// hide a change to a watched key.
     pub fn check_linearizable(&self, replaced: &[(ServerId, Instant)]) {
         if let Err(failure) = linearizability::check(&self.history, STEPS) {
             panic!("{failure}");
@@ -411,13 +418,13 @@ impl Recorder {
             };
             assert!(
                 watched.iter().any(is_touched),
-                "linearizable: EXEC is not carried out at {at_us} us, and nobody wrote {watched:?}"
+                "linearizable: EXEC aborted at {at_us} us, but no client wrote {watched:?}"
             );
         }
     }
 
-    /// Exactly-once: what the journal holds at the end is what was done, once each and where its answer
-    /// said, and of the rest only what is in doubt.
+    /// Checks *exactly-once*: the final journal holds each acknowledged token once, at the position
+    /// given by its reply. Any other token in it must be in doubt.
     pub fn check_journal(&self, journal: &[u8]) {
         let mut count: BTreeMap<&[u8], (u32, i64)> = BTreeMap::new();
         let mut end = 0;
@@ -430,7 +437,7 @@ impl Recorder {
             let (times, end) = count.remove(&token[..]).unwrap_or_default();
             let name = String::from_utf8_lossy(token);
             if let Some(length) = length {
-                assert_eq!(end, *length, "exactly-once: {name} is elsewhere than was answered");
+                assert_eq!(end, *length, "exactly-once: {name} is not at its acknowledged offset");
             }
             match outcome {
                 Outcome::Done => assert_eq!(times, 1, "exactly-once: {name} was acknowledged"),
@@ -440,7 +447,7 @@ impl Recorder {
                 }
             }
         }
-        assert!(count.is_empty(), "the journal holds what nobody appended");
+        assert!(count.is_empty(), "the journal holds a token that no client appended");
     }
 }
 
@@ -448,48 +455,48 @@ impl Recorder {
 mod tests {
     use super::*;
 
-    fn words(line: &str) -> Words {
-        line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
+    fn args(line: &str) -> CommandArgs {
+        line.split(' ').map(|arg| arg.as_bytes().to_vec()).collect()
     }
 
     fn at(us: u64) -> Instant {
         Instant(us * 1000)
     }
 
-    /// One client writes the key from 10 to 20; another says WATCH at 30, of a state of `state_of`,
-    /// and is told at 50 that EXEC is not carried out.
+    /// One client writes the key between times 10 and 20. Another sends WATCH at 30 to a node whose
+    /// state was current at `state_of`, and its EXEC is aborted at 50.
     fn discarded(state_of: u64) -> Recorder {
         let mut recorder = Recorder::new(Duration::ZERO);
         (1..=2).for_each(|id| assert_eq!(u64::from(recorder.next_connection(ServerId(id))), id));
-        let write = recorder.invoke(1, at(10), words("SET t 1"));
+        let write = recorder.invoke(1, at(10), args("SET t 1"));
         recorder.reply(write, at(20), &Value::Simple("OK".to_owned()));
-        let watch = recorder.invoke_watch(2, at(30), at(state_of), words("WATCH t"));
-        let read = recorder.invoke(2, at(30), words("GET t"));
+        let watch = recorder.invoke_watch(2, at(30), at(state_of), args("WATCH t"));
+        let read = recorder.invoke(2, at(30), args("GET t"));
         recorder.reply(watch, at(40), &Value::Simple("OK".to_owned()));
         recorder.reply(read, at(40), &Value::Bulk(b"1".to_vec()));
-        let txn = words("TXN IF VALUE t 1 THEN 3 SET t 2");
-        let exec = recorder.invoke_as(2, at(45), words("EXEC"), &txn);
+        let txn = args("TXN IF VALUE t 1 THEN 3 SET t 2");
+        let exec = recorder.invoke_as(2, at(45), args("EXEC"), &txn);
         recorder.reply(exec, at(50), &Value::Nil);
         recorder
     }
 
-    /// WATCH notes the revisions that its server has: behind, it makes EXEC answer nil for a write
-    /// that was over before.
+    /// WATCH records its node's revisions. On a lagging node, EXEC can therefore return nil because
+    /// of a write that completed before the WATCH.
     #[test]
-    fn exec_behind_the_watch_of_a_server_that_is_behind_may_be_discarded() {
+    fn exec_may_abort_after_watch_on_a_lagging_node() {
         for state_of in [0, 15, 20] {
             discarded(state_of).check_linearizable(&[]);
         }
     }
 
     #[test]
-    fn exec_may_be_discarded_where_a_snapshot_took_the_state_s_place() {
+    fn exec_may_abort_after_a_snapshot_install() {
         discarded(21).check_linearizable(&[(ServerId(1), at(45)), (ServerId(2), at(45))]);
     }
 
     #[test]
-    #[should_panic(expected = "nobody wrote")]
-    fn exec_is_carried_out_if_its_server_had_seen_every_write() {
+    #[should_panic(expected = "no client wrote")]
+    fn exec_must_not_abort_if_its_node_had_applied_every_write() {
         let elsewhere_or_earlier = [(ServerId(1), at(45)), (ServerId(2), at(20))];
         discarded(21).check_linearizable(&elsewhere_or_earlier);
     }

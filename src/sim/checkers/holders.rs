@@ -1,8 +1,8 @@
-//! *durable-before-ack*: on whose stable media each entry is, by data directory.
+//! *durable-before-ack*: tracks which data directories hold each entry on stable storage.
 //!
-//! An entry that a server had and has truncated since counts no more: who commits by its old word
-//! commits by what is gone (dissertation §3.5, §5.4). A directory that is put back to an older state
-//! is another case: see [`Holders::forgets`]. Called by the checkers as the disks' records are read.
+//! A truncated entry no longer counts: committing on an earlier acknowledgement would rely on a
+//! copy that is gone (dissertation §3.5, §5.4). A directory restored to an older state is handled
+//! differently; see [`Holders::forgets`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,28 +13,27 @@ use crate::types::{LogIndex, Term};
 #[derive(Default)]
 pub(super) struct Holders {
     of: BTreeMap<(LogIndex, Term), BTreeSet<Directory>>,
-    /// Those that have forgotten something.
+    /// Directories that may have lost state.
     forgetful: BTreeSet<Directory>,
 }
 
 impl Holders {
-    /// The directory may have forgotten what it held. What it acknowledged before that was true,
-    /// and may be on its way to the leader yet, or be counted already; it stands, as the directory
-    /// gets no vote any more by which another leader could come to be without those entries. What
-    /// its media say from here on counts for nothing: neither an entry that is back, nor a
-    /// truncation out of its past that is read once more.
+    /// Records that the directory may have lost entries. Its earlier acknowledgements still count:
+    /// they were true and may be in flight or already counted, and the directory can no longer vote
+    /// for a leader that lacks those entries. Anything read from its disk from now on is ignored,
+    /// including restored entries and replayed truncations.
     pub fn forgets(&mut self, directory: Directory) {
         self.forgetful.insert(directory);
     }
 
-    /// The entry is in the log of that directory.
+    /// Records that the directory's log holds the entry.
     pub fn holds(&mut self, directory: Directory, index: LogIndex, term: Term) {
         if !self.forgetful.contains(&directory) {
             self.of.entry((index, term)).or_default().insert(directory);
         }
     }
 
-    /// The log of that directory ends before `from`.
+    /// Records that the directory's log now ends before `from`.
     pub fn truncates(&mut self, directory: Directory, from: LogIndex) {
         if self.forgetful.contains(&directory) {
             return;
@@ -44,7 +43,7 @@ impl Holders {
         }
     }
 
-    /// Who has it, or had it when it gave its word.
+    /// The directories that hold the entry, or whose acknowledgement of it still counts.
     pub fn of(&self, index: LogIndex, term: Term) -> BTreeSet<Directory> {
         self.of.get(&(index, term)).cloned().unwrap_or_default()
     }
@@ -60,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn of_leaves_out_who_has_truncated_it() {
+    fn truncation_removes_a_holder() {
         let mut holders = Holders::default();
         for id in 1..=3 {
             holders.holds(directory(id), LogIndex(4), Term(2));
@@ -73,7 +72,7 @@ mod tests {
         assert_eq!(holders.of(LogIndex(5), Term(3)), [directory(3)].into());
     }
     #[test]
-    fn an_old_copy_takes_back_no_word_and_gives_none() {
+    fn an_old_copy_neither_adds_nor_removes_holders() {
         let mut holders = Holders::default();
         for id in 1..=3 {
             for index in 1..=5 {
@@ -82,8 +81,8 @@ mod tests {
             holders.truncates(directory(id), LogIndex(4));
             holders.holds(directory(id), LogIndex(4), Term(2));
         }
-        // What 3 had acknowledged is gone with what it had done to its log; the record of a
-        // truncation is among what is left of that.
+        // Node 3 is rolled back and loses what it acknowledged. Its remaining log includes a
+        // truncation record.
         holders.forgets(directory(3));
         holders.holds(directory(3), LogIndex(4), Term(1));
         holders.truncates(directory(3), LogIndex(2));
@@ -93,7 +92,7 @@ mod tests {
         assert_eq!(holders.of(LogIndex(4), Term(2)), [one, two, three].into());
         assert_eq!(holders.of(LogIndex(4), Term(1)), [].into());
         assert_eq!(holders.of(LogIndex(2), Term(3)), [].into());
-        // The others are held to theirs as before, and so is 3 on another directory.
+        // Truncations still count for the other nodes, and for node 3 on a new directory.
         holders.truncates(two, LogIndex(4));
         let anew = (ServerId(3), Incarnation(8));
         holders.holds(anew, LogIndex(4), Term(2));

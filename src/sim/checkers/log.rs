@@ -1,12 +1,11 @@
-//! *log-matching*, *state-machine-safety* and *exactly-once*: what the nodes hold and have made of it.
+//! *log-matching*, *state-machine-safety* and *exactly-once*: checks of the nodes' logs and stores.
 //!
-//! Each node's log and store are compared with all that was seen before, at the same index. Called
-//! by the checkers' front door after every turn.
+//! Each node's log and store are compared with everything observed earlier at the same index.
 
 use std::collections::BTreeMap;
 
-use super::marks::Marks;
-use super::{Checkers, mark};
+use super::fingerprints::Fingerprints;
+use super::{Checkers, fingerprint};
 use crate::node::Node;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::types::{LogIndex, ServerId, Term};
@@ -14,59 +13,65 @@ use crate::types::{LogIndex, ServerId, Term};
 impl Checkers {
     pub(super) fn check_log(&mut self, id: ServerId, node: &Node) {
         let Checkers { servers, entries, payloads, .. } = self;
-        let watched = servers.get_mut(&id).expect("it has started");
+        let tracked = servers.get_mut(&id).expect("the node has started");
         let mut changes = Vec::new();
         let log = node.raft().log();
         let base = log.base().last;
-        if base.index > watched.log.base() {
-            // What a snapshot has replaced was committed, whether this log had it or not.
-            let known = self.committed.get(base.index.0 as usize - 1).map(|mark| mark.term);
+        if base.index > tracked.log.base() {
+            // Entries covered by a snapshot are committed, whether or not this log held them.
+            let known =
+                self.committed.get(base.index.0 as usize - 1).map(|fingerprint| fingerprint.term);
             let term = base.term;
-            assert_eq!(known, Some(term), "log-matching: n{id} begins behind {}", base.index);
-            if watched.log.at(base.index).is_some_and(|mark| mark.term != base.term) {
-                watched.log = Marks::behind(base.index);
+            assert_eq!(
+                known,
+                Some(term),
+                "log-matching: n{id} has a wrong log base at {}",
+                base.index
+            );
+            if tracked.log.at(base.index).is_some_and(|fingerprint| fingerprint.term != base.term) {
+                tracked.log = Fingerprints::after(base.index);
             }
-            watched.log.compact(base.index);
+            tracked.log.compact(base.index);
         }
-        watched.log.truncate_from(log.last_index().next());
-        // Entries of one index and term are the same, so a log that agrees in its last term agrees
-        // before it too.
-        while let Some(last) = watched.log.last()
-            && log.term_at(watched.log.last_index()) != Some(last.term)
+        tracked.log.truncate_from(log.last_index().next());
+        // Entries with the same index and term are identical, so logs that match at the last entry
+        // also match before it.
+        while let Some(last) = tracked.log.last()
+            && log.term_at(tracked.log.last_index()) != Some(last.term)
         {
-            watched.log.pop();
+            tracked.log.pop();
         }
-        while watched.log.last_index() < log.last_index() {
-            let index = watched.log.last_index().next();
+        while tracked.log.last_index() < log.last_index() {
+            let index = tracked.log.last_index().next();
             let entry = &logged(payloads, node, index);
             payloads.entry((index, entry.term)).or_insert_with(|| entry.clone());
-            let prev_term = watched.log.last().map_or(base.term, |mark| mark.term);
-            let mark = mark(entry);
-            let key = (index, mark.term);
-            let known = *entries.entry(key).or_insert((mark.digest, prev_term));
-            assert_eq!(known, (mark.digest, prev_term), "log-matching: n{id} at {index}");
-            watched.log.push(mark);
+            let prev_term = tracked.log.last().map_or(base.term, |fingerprint| fingerprint.term);
+            let fingerprint = fingerprint(entry);
+            let key = (index, fingerprint.term);
+            let known = *entries.entry(key).or_insert((fingerprint.digest, prev_term));
+            assert_eq!(known, (fingerprint.digest, prev_term), "log-matching: n{id} at {index}");
+            tracked.log.push(fingerprint);
             if entry.kind == EntryKind::Membership {
                 changes.push(index);
             }
         }
         for index in changes {
             let entry = &logged(&self.payloads, node, index);
-            self.sees_membership(id, node, entry);
+            self.observe_membership(id, node, entry);
         }
     }
 
-    /// What a node applies is committed, and makes of it what others do. An entry counts as soon as it
-    /// takes effect; the state is that of an index only once it has done so as a whole. Whether it came to
-    /// an entry by a snapshot.
+    /// Checks that applied entries are committed and produce the same state on every node. An entry
+    /// counts as applied once it starts to take effect, but states are compared only after it has
+    /// finished. Returns whether the node skipped entries by installing a snapshot.
     pub(super) fn check_applied(&mut self, id: ServerId, node: &Node) -> bool {
         let is_replaced = self.check_begun_entries(id, node);
         let applied = node.last_applied();
-        let watched = self.servers.get_mut(&id).expect("it has started");
-        let is_whole = applied == node.machine().last_applied() && applied != watched.compared;
-        // An entry may end in the very turn in which a snapshot takes the state's place.
+        let tracked = self.servers.get_mut(&id).expect("the node has started");
+        let is_whole = applied == node.machine().last_applied() && applied != tracked.compared;
+        // An entry may finish in the same turn in which a snapshot replaces the state.
         if is_whole && !node.machine().is_mid_command() && node.status().loading_percent.is_none() {
-            watched.compared = applied;
+            tracked.compared = applied;
             self.compare_state(id, applied, node);
         }
         is_replaced
@@ -74,39 +79,41 @@ impl Checkers {
 
     fn check_begun_entries(&mut self, id: ServerId, node: &Node) -> bool {
         let mut is_replaced = false;
-        let watched = self.servers.get(&id).expect("it has started");
+        let tracked = self.servers.get(&id).expect("the node has started");
         let applied = node.machine().last_applied();
-        for at in watched.applied.0..applied.0 {
+        for at in tracked.applied.0..applied.0 {
             let index = LogIndex(at + 1);
-            let watched = &self.servers[&id];
-            let Some(mark) = watched.log.at(index) else {
-                // It came in a snapshot, or was discarded behind one.
-                let is_known = index <= watched.log.base() && self.committed.len() as u64 > at;
+            let tracked = &self.servers[&id];
+            let Some(fingerprint) = tracked.log.at(index) else {
+                // The entry arrived in a snapshot or was compacted.
+                let is_known = index <= tracked.log.base() && self.committed.len() as u64 > at;
                 assert!(
                     is_known,
-                    "state-machine-safety: n{id} has applied {index}, and nobody has"
+                    "state-machine-safety: n{id} skipped {index}, which no node has applied"
                 );
                 is_replaced = true;
                 continue;
             };
             match self.committed.get(at as usize) {
-                Some(known) => assert_eq!(*known, mark, "state-machine-safety: n{id} at {index}"),
+                Some(known) => {
+                    assert_eq!(*known, fingerprint, "state-machine-safety: n{id} at {index}")
+                }
                 None => {
-                    let holders = self.holders.of(index, mark.term);
+                    let holders = self.holders.of(index, fingerprint.term);
                     assert!(
                         self.is_committed_by(id, index, |voter| holders.contains(&voter)),
-                        "durable-before-ack: {index} is applied, and on the disks of {holders:?}"
+                        "durable-before-ack: {index} is applied but durable only on {holders:?}"
                     );
-                    self.committed.push(mark);
+                    self.committed.push(fingerprint);
                     let entry = &logged(&self.payloads, node, index);
                     if entry.kind == EntryKind::Membership {
-                        self.commits_membership(entry);
+                        self.commit_membership(entry);
                     }
                     self.once.apply(entry);
                 }
             }
         }
-        self.servers.get_mut(&id).expect("it has started").applied = applied;
+        self.servers.get_mut(&id).expect("the node has started").applied = applied;
         is_replaced
     }
 

@@ -1,34 +1,34 @@
-//! The invariants that need to see every server, asserted after every turn.
+//! Cluster-wide invariants, asserted after every turn.
 //!
-//! Each assertion bears the invariant's name. They rest on three things: the logs and stores as the
-//! nodes hold them ([`log`], [`once`], [`leaders`], [`members`], [`bounds`],
-//! [`watched`]), the log records and snapshots on the
-//! *stable* media ([`stable`], [`shelf`]), and who was told what. Logs may begin behind a snapshot
-//! ([`marks`]). Called by the world. A failed one panics; the run catches it and tells the story.
+//! Each assertion starts with its invariant's name. The checks use three sources: the nodes' logs
+//! and stores ([`log`], [`once`], [`leaders`], [`members`], [`bounds`], [`watches`]), the WAL
+//! records and snapshots on *stable* storage ([`stable`], [`snapshots`]), and the messages sent.
+//! Logs may start after a snapshot ([`fingerprints`]). A failed check panics; the run catches the
+//! panic and reports it with a trace.
 
 mod bounds;
 pub(super) mod clocks;
+mod fingerprints;
 pub(super) mod history;
 mod holders;
 mod leaders;
 mod log;
-mod marks;
 mod members;
 mod once;
 pub(super) mod rules;
-mod shelf;
+mod snapshots;
 mod stable;
 #[cfg(test)]
 mod tests;
-mod watched;
+mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fingerprints::Fingerprints;
 use holders::Holders;
-use marks::Marks;
-use once::Once;
+use once::ReferenceStore;
 use rules::Rules;
-use shelf::{Known, StableSnapshots};
+use snapshots::{Known, StableSnapshots};
 use stable::StableLog;
 
 use super::world::media::Media;
@@ -39,37 +39,37 @@ use crate::proto::entry::Entry;
 use crate::raft::membership::Membership;
 use crate::types::{Incarnation, Instant, LogIndex, ServerId, Term};
 
-/// An entry's identity: its term, and a digest of everything that it says.
+/// An entry's identity: its term and a digest of its contents.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Mark {
+struct Fingerprint {
     term: Term,
     digest: u32,
 }
 
-fn mark(entry: &Entry) -> Mark {
+fn fingerprint(entry: &Entry) -> Fingerprint {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&entry.time.0.to_le_bytes());
     hasher.update(&[entry.kind as u8]);
     hasher.update(&entry.payload);
-    Mark { term: entry.term, digest: hasher.finalize() }
+    Fingerprint { term: entry.term, digest: hasher.finalize() }
 }
 
-/// A server on one of its data directories.
+/// A node and one of its data directories.
 type Directory = (ServerId, Incarnation);
 
-/// What is known of one server.
-struct Watched {
+/// The observed state of one node.
+struct TrackedNode {
     incarnation: Incarnation,
     stable: StableLog,
     snapshots: StableSnapshots,
-    /// The log as the node held it when it was last looked at.
-    log: Marks,
-    /// The last entry that it has begun to apply.
+    /// The node's log at the last check.
+    log: Fingerprints,
+    /// The last entry that it started to apply.
     applied: LogIndex,
-    /// Behind which entry its state was last compared with others'.
+    /// The index at which its state was last compared with other nodes' states.
     compared: LogIndex,
     commit: LogIndex,
-    /// How far what it knows to be committed was compared with what is decided.
+    /// The commit index up to which its entries were compared with `Checkers::decided`.
     decided: LogIndex,
     term: Term,
     /// The highest term that it voted, campaigned or acknowledged in.
@@ -77,53 +77,53 @@ struct Watched {
     role: Role,
 }
 
-/// What is known of the whole cluster.
+/// The observed state of the whole cluster.
 pub(super) struct Checkers {
-    /// How many servers found the cluster.
-    founders: usize,
+    /// The number of initial members.
+    initial_members: usize,
     rules: Rules,
-    servers: BTreeMap<ServerId, Watched>,
+    servers: BTreeMap<ServerId, TrackedNode>,
     /// election-safety
     leaders: BTreeMap<Term, ServerId>,
-    /// log-matching: what an entry of that index and term is, and the term of the one before it.
+    /// log-matching: the digest of each entry, and the term of the entry before it.
     entries: BTreeMap<(LogIndex, Term), (u32, Term)>,
-    /// What is committed.
-    committed: Vec<Mark>,
-    /// When the first server was seen to have applied each of it.
+    /// The committed entries that some node has applied.
+    committed: Vec<Fingerprint>,
+    /// When each of those entries was first seen applied.
     applied_at: Vec<Instant>,
-    /// When a snapshot took the place of a server's state.
+    /// When a snapshot replaced a node's state.
     pub replaced: Vec<(ServerId, Instant)>,
-    /// leader-completeness: what is decided, whether anyone has applied it or not, and in which
-    /// leader's term each was.
-    decided: Vec<(Mark, Term)>,
-    /// The highest index that any server knew to be committed.
+    /// leader-completeness: all committed entries, applied or not, with the term in which each was
+    /// committed.
+    decided: Vec<(Fingerprint, Term)>,
+    /// The highest commit index on any node.
     commit: LogIndex,
-    /// On whose stable media an entry is.
+    /// The directories that hold each entry on stable storage.
     holders: Holders,
-    /// How far each directory's stable media ever reached.
+    /// The highest index that each directory ever stored durably.
     reached: BTreeMap<Directory, LogIndex>,
     /// one-change: the memberships that any log ever held, by index and term.
     memberships: BTreeMap<(LogIndex, Term), Membership>,
-    /// The newest one that is committed.
+    /// The latest committed membership.
     newest: Option<(LogIndex, Term)>,
     /// The directories that any membership names.
     admitted: BTreeSet<Directory>,
-    /// The directory that each server has started on last.
+    /// The directory that each node last started on.
     directories: BTreeMap<ServerId, Incarnation>,
-    /// state-machine-safety: the store's digest where someone stood at that index.
+    /// state-machine-safety: the store's digest at each index where one was observed.
     digests: BTreeMap<LogIndex, u32>,
-    /// state-machine-safety: the running digest of the state machine there.
+    /// state-machine-safety: the state machine's running digest at those indexes.
     running: BTreeMap<LogIndex, u64>,
     /// exactly-once: a store in which each batch takes effect once.
-    once: Once,
-    /// hard-state: whom a server voted for in a term.
+    once: ReferenceStore,
+    /// hard-state: each node's vote in each term.
     votes: BTreeMap<(ServerId, Incarnation, Term), ServerId>,
-    /// Servers whose disk was damaged, replaced or put back, until they are readmitted on another
-    /// one, and the directory that may have forgotten.
+    /// Nodes whose disk was corrupted, replaced or rolled back, with the affected directory. A node
+    /// stays here until it is readmitted on a new one.
     pub damaged: BTreeMap<ServerId, Incarnation>,
-    /// Servers that a test gave inputs which no driver would.
-    pub lied_to: BTreeSet<ServerId>,
-    /// Servers whose state a test has made wrong, to see whether the others find out.
+    /// Nodes to which a test gave forged inputs.
+    pub forged_inputs: BTreeSet<ServerId>,
+    /// Nodes whose state a test corrupted, to check that the others detect it.
     pub distrusted: BTreeSet<ServerId>,
     /// Every entry that was in any log.
     payloads: BTreeMap<(LogIndex, Term), Entry>,
@@ -134,10 +134,10 @@ impl Checkers {
         self.once.store()
     }
 
-    pub fn new(founders: usize) -> Checkers {
+    pub fn new(initial_members: usize) -> Checkers {
         Checkers {
             payloads: BTreeMap::new(),
-            founders,
+            initial_members,
             rules: Rules::default(),
             servers: BTreeMap::new(),
             leaders: BTreeMap::new(),
@@ -155,42 +155,42 @@ impl Checkers {
             directories: BTreeMap::new(),
             digests: BTreeMap::new(),
             running: BTreeMap::new(),
-            once: Once::new(),
+            once: ReferenceStore::new(),
             votes: BTreeMap::new(),
             damaged: BTreeMap::new(),
-            lied_to: BTreeSet::new(),
+            forged_inputs: BTreeSet::new(),
             distrusted: BTreeSet::new(),
         }
     }
 
-    /// Entries that some server has applied.
+    /// The number of entries that some node has applied.
     pub fn committed(&self) -> u64 {
         self.committed.len() as u64
     }
 
-    /// When a state that ends with entry `applied` was no longer the newest one: nothing behind
-    /// that entry was answered before. `None` for one that still is.
+    /// When the state at index `applied` became stale, or `None` if it is still current. No reply
+    /// reflected a later entry before then.
     pub fn outdated_at(&self, applied: LogIndex) -> Option<Instant> {
         self.applied_at.get(applied.0 as usize).copied()
     }
 
-    /// The server's next process is of this build.
-    pub fn is_of_build(&mut self, id: ServerId, build: Build) {
+    /// Records the build of the node's next process.
+    pub fn set_build(&mut self, id: ServerId, build: Build) {
         self.once.builds.insert(id, build);
     }
 
-    /// A server has started from its disk: nothing that it promised may be forgotten.
+    /// Checks that a node that has just started kept all its persistent state.
     pub fn started(&mut self, id: ServerId, node: &Node, media: &Media) {
         let incarnation = node.status().incarnation;
-        // Another directory has promised nothing.
+        // A new directory has no earlier state to keep.
         let before = self.servers.remove(&id).filter(|before| before.incarnation == incarnation);
         self.directories.insert(id, incarnation);
-        let promised = before.as_ref().map_or(Term::ZERO, |watched| watched.promised);
-        let watched = Watched {
+        let promised = before.as_ref().map_or(Term::ZERO, |tracked| tracked.promised);
+        let tracked = TrackedNode {
             incarnation,
             stable: StableLog::new(),
             snapshots: StableSnapshots::default(),
-            log: Marks::behind(node.raft().log().base().last.index),
+            log: Fingerprints::after(node.raft().log().base().last.index),
             applied: LogIndex::ZERO,
             compared: LogIndex::ZERO,
             commit: LogIndex::ZERO,
@@ -200,11 +200,11 @@ impl Checkers {
             role: Role::Follower,
         };
         self.rules.started(id, node, before.is_none());
-        self.servers.insert(id, watched);
+        self.servers.insert(id, tracked);
         if self.may_forget(id) {
             self.holders.forgets((id, incarnation));
         }
-        self.disk_moved(id, media);
+        self.disk_completed(id, media);
         let term = node.raft().current_term();
         if !self.may_forget(id) {
             assert!(term >= promised, "hard-state: n{id} promised {promised}, came back in {term}");
@@ -214,39 +214,39 @@ impl Checkers {
                 "hard-state: n{id} forgot its vote in term {term}"
             );
             if let Some(before) = &before {
-                let watched = &self.servers[&id];
-                stable::check_recovered(id, before, &watched.stable, &watched.snapshots, node);
+                let tracked = &self.servers[&id];
+                stable::check_recovered(id, before, &tracked.stable, &tracked.snapshots, node);
             }
         }
     }
 
-    /// A server's disk has finished something.
-    pub fn disk_moved(&mut self, id: ServerId, media: &Media) {
+    /// Reads what has become durable after a disk operation completes.
+    pub fn disk_completed(&mut self, id: ServerId, media: &Media) {
         let holders = &mut self.holders;
-        let Some(watched) = self.servers.get_mut(&id) else {
+        let Some(tracked) = self.servers.get_mut(&id) else {
             return;
         };
-        let directory = (id, watched.incarnation);
+        let directory = (id, tracked.incarnation);
         let reached = self.reached.entry(directory).or_default();
-        watched.stable.read_on(media, |index, mark| match mark {
-            Some(mark) => {
-                holders.holds(directory, index, mark.term);
+        tracked.stable.read_new(media, |index, fingerprint| match fingerprint {
+            Some(fingerprint) => {
+                holders.holds(directory, index, fingerprint.term);
                 *reached = index.max(*reached);
             }
             None => holders.truncates(directory, index),
         });
         let known = Known { memberships: &self.memberships, committed: &self.committed };
-        watched.snapshots.look(id, media, &mut self.digests, &known);
-        *reached = watched.snapshots.newest().index.max(*reached);
+        tracked.snapshots.scan(id, media, &mut self.digests, &known);
+        *reached = tracked.snapshots.newest().index.max(*reached);
     }
 
-    /// What is committed at `index`.
-    fn committed_at(&self, index: LogIndex) -> Option<Mark> {
+    /// The committed entry at `index`.
+    fn committed_at(&self, index: LogIndex) -> Option<Fingerprint> {
         self.committed.get(index.0.checked_sub(1)? as usize).copied()
     }
 
-    /// A server has decided in its turn, and not yet said what. Returns its role if that has
-    /// changed.
+    /// Checks a node after it has processed its inputs and before it executes its effects. Returns
+    /// its role if that changed.
     pub fn after_turn(&mut self, now: Instant, id: ServerId, node: &Node) -> Option<Role> {
         self.check_monotone(id, node);
         self.check_log(id, node);
@@ -261,13 +261,13 @@ impl Checkers {
         self.check_one_change(id);
         self.check_bounded(id, node);
         let role = node.status().role;
-        let watched = self.servers.get_mut(&id).expect("it has started");
-        let is_new = std::mem::replace(&mut watched.role, role) != role;
+        let tracked = self.servers.get_mut(&id).expect("the node has started");
+        let is_new = std::mem::replace(&mut tracked.role, role) != role;
         is_new.then_some(role)
     }
 }
 
-/// Everything that a store holds.
+/// A digest of a store's entire contents.
 fn digest(store: &Store) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&store.clock().0.to_le_bytes());

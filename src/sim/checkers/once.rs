@@ -1,8 +1,8 @@
 //! *exactly-once*: a store in which each numbered batch takes effect once, in its gateway's order.
 //!
-//! The committed entries are carried out a second time, with the real commands, but each (gateway,
-//! epoch, seq) by a rule of this file's own; the nodes' stores must be the same. Called by the
-//! checkers for every entry that is committed. Never asks the nodes what they took for duplicates.
+//! Committed entries are applied a second time with the real commands, and the nodes' stores must
+//! match the result. Batches are deduplicated by (gateway, epoch, seq) here, independently of the
+//! nodes' own deduplication.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,21 +16,21 @@ use crate::proto::message::{BatchId, GatewayId};
 use crate::raft::membership::Membership;
 use crate::types::{BatchSeq, Boot, LogIndex, ServerId};
 
-/// What the committed log makes of nothing, each batch once.
-pub(super) struct Once {
+/// The state produced by applying each committed batch once.
+pub(super) struct ReferenceStore {
     machine: StateMachine,
     members: BTreeSet<GatewayId>,
-    /// What each server's newest process knows.
+    /// The build of each node's latest process.
     pub(super) builds: BTreeMap<ServerId, Build>,
-    /// How many batches of each epoch took effect: they are 1, 2, 3 ...
+    /// The number of applied batches in each epoch. Their sequence numbers start at 1.
     taken: BTreeMap<(GatewayId, Boot), u64>,
-    /// The store's digest, once somebody has asked for it behind the last entry.
+    /// The cached digest of the store after the last entry.
     digest: Option<u32>,
 }
 
-impl Once {
-    pub fn new() -> Once {
-        Once {
+impl ReferenceStore {
+    pub fn new() -> ReferenceStore {
+        ReferenceStore {
             machine: StateMachine::default(),
             members: BTreeSet::new(),
             builds: BTreeMap::new(),
@@ -47,12 +47,12 @@ impl Once {
         self.machine.store()
     }
 
-    /// The digest of the store behind [`last_applied`](Self::last_applied).
+    /// The digest of the store after [`last_applied`](Self::last_applied).
     pub fn digest(&mut self) -> u32 {
         *self.digest.get_or_insert_with(|| super::digest(self.machine.store()))
     }
 
-    /// The next committed entry.
+    /// Applies the next committed entry.
     pub fn apply(&mut self, entry: &Entry) {
         self.digest = None;
         self.machine.begin(entry);
@@ -60,7 +60,7 @@ impl Once {
             EntryKind::Empty => {}
             EntryKind::CommandSet => {
                 let set = versions::decode(&entry.payload);
-                let set = set.expect("known-commands: what is committed can be read");
+                let set = set.expect("known-commands: a committed command set decodes");
                 for GatewayId { server, .. } in &self.members {
                     let known = self.builds[server].known;
                     assert!(
@@ -72,7 +72,7 @@ impl Once {
             }
             EntryKind::Membership => {
                 let membership = Membership::decode(&entry.payload);
-                let membership = membership.expect("one-change: what is committed can be read");
+                let membership = membership.expect("one-change: a committed membership decodes");
                 let gateway = |member: &crate::raft::membership::Member| GatewayId {
                     server: member.id,
                     incarnation: member.incarnation,
@@ -90,7 +90,7 @@ impl Once {
                         let needed = needed.map_or(THIS, |build| *build).needed_in_log(command);
                         assert!(
                             needed.is_some_and(|needed| needed <= self.machine.command_set()),
-                            "known-commands: entry {} has a command that not everybody knows",
+                            "known-commands: entry {} has a command outside the active set",
                             entry.index
                         );
                         self.machine.execute(command);
@@ -124,11 +124,11 @@ mod tests {
     fn takes_effect_is_once_in_order_and_ends_with_the_next_epoch() {
         let gateway =
             GatewayId { server: ServerId(1), incarnation: Incarnation(9), admitted: LogIndex(1) };
-        let mut once = Once::new();
+        let mut once = ReferenceStore::new();
         let mut take = |epoch, seq| {
             once.takes_effect(BatchId { gateway, epoch: Boot(epoch), seq: BatchSeq(seq) })
         };
-        assert!(!take(1, 1), "nobody is a member yet");
+        assert!(!take(1, 1), "there are no members yet");
         once.members.insert(gateway);
         let mut take = |epoch, seq| {
             once.takes_effect(BatchId { gateway, epoch: Boot(epoch), seq: BatchSeq(seq) })

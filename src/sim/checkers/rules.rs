@@ -9,36 +9,36 @@ use crate::node::{Node, Role};
 use crate::proto::message::{AppendOutcome, Message, Packet, ReadId};
 use crate::types::{LogIndex, ServerId, Term};
 
-/// Where a log ends: what an election compares (§3.6.1).
+/// A log's last term and index, as compared in elections (§3.6.1).
 type LogEnd = (Term, LogIndex);
 
-/// One server, as its last turn left it.
+/// A node's state after its last turn.
 #[derive(Clone, Copy, Default)]
 struct Seen {
     term: Term,
     leads: bool,
     commit_index: LogIndex,
-    /// The end of its log, and what that was a turn earlier.
+    /// The end of its log, now and one turn earlier.
     log_end: LogEnd,
     log_end_before: LogEnd,
-    /// The newest term in which it acknowledged entries, and how far.
+    /// The term and index of its latest acknowledgement.
     acknowledged: (Term, LogIndex),
-    /// Its vote, and the end of its log when it decided on that.
+    /// Its vote, and the end of its log when it voted.
     vote: (Term, Option<ServerId>, LogEnd),
 }
 
-/// What was seen so far.
+/// The observations that the rules are checked against.
 #[derive(Default)]
 pub(crate) struct Rules {
     servers: BTreeMap<ServerId, Seen>,
-    /// What was committed when a follower asked for a read index.
+    /// The committed index at the time of each follower's read index request.
     asked: BTreeMap<(ServerId, ReadId), LogIndex>,
-    /// The best log that a server asked for votes with, by the term that it wants.
-    canvassed: BTreeMap<(ServerId, Term), LogEnd>,
+    /// The most up-to-date log that each candidate advertised, by requested term.
+    candidate_logs: BTreeMap<(ServerId, Term), LogEnd>,
 }
 
 impl Rules {
-    /// A server has started from what its disk holds. `is_new`: on another one than before.
+    /// Records a node's start. `is_new` means that it is on a new data directory.
     pub fn started(&mut self, id: ServerId, node: &Node, is_new: bool) {
         let end = log_end(node);
         let seen = self.servers.entry(id).or_default();
@@ -46,15 +46,17 @@ impl Rules {
         *seen = Seen { log_end: end, log_end_before: end, acknowledged, ..Seen::default() };
     }
 
-    /// A server has taken its turn. `may_forget`: its disk was damaged, replaced or put back.
+    /// Checks a node after its turn. `may_forget` means that its disk was corrupted, replaced or
+    /// rolled back.
     pub fn after_turn(&mut self, id: ServerId, node: &Node, may_forget: bool) {
-        let seen = self.servers.get_mut(&id).expect("it has started");
+        let seen = self.servers.get_mut(&id).expect("the node has started");
         let status = node.status();
         let (term, leads) = (status.current_term, status.role == Role::Leader);
         let still_leads = seen.leads && leads && seen.term == term;
         if still_leads && status.commit_index > seen.commit_index {
-            // §3.6.2: what an older term left is committed by an entry of this one, never by
-            // counting: another leader may replace it yet (figure 3.7).
+            // §3.6.2: an entry of an earlier term commits only through an entry of the current
+            // term, never by counting replicas, because another leader could still overwrite it
+            // (figure 3.7).
             let counted = node.raft().log().term_at(status.commit_index);
             assert_eq!(
                 counted,
@@ -65,10 +67,10 @@ impl Rules {
         }
         let (acknowledged_in, index) = seen.acknowledged;
         if acknowledged_in == term && !may_forget {
-            // A leader never takes back an entry within its term, so neither does who follows it.
+            // A leader never removes an entry during its term, so its followers must not either.
             assert!(
                 status.last_log_index >= index,
-                "durable-before-ack: n{id} takes back {index}, acknowledged in term {term}"
+                "durable-before-ack: n{id} truncates {index}, acknowledged in term {term}"
             );
         }
         let log_end_before = std::mem::replace(&mut seen.log_end, log_end(node));
@@ -80,8 +82,8 @@ impl Rules {
         }
     }
 
-    /// A server sends a message. `committed`: how many entries were ever applied by anyone.
-    /// `is_lost`: whose disk was damaged, replaced or put back.
+    /// Checks an outgoing message. `committed` is the highest index applied by any node. `is_lost`
+    /// tells whether a node's disk was corrupted, replaced or rolled back.
     pub fn sends(
         &mut self,
         id: ServerId,
@@ -90,13 +92,14 @@ impl Rules {
         is_lost: impl Fn(ServerId) -> bool,
     ) {
         let to = packet.envelope.to;
-        // Two servers that both lost their disks know nothing of each other.
+        // Two nodes that both lost their disks cannot detect each other's loss.
         if is_lost(id) && !is_lost(to) {
             let promises = match &packet.message {
-                // Whoever has nothing cannot know that the cluster was founded without it, and may
-                // vote for another who has nothing; that founds no cluster, for want of the others.
+                // An empty node cannot know that the cluster exists, and may vote for another empty
+                // node. That cannot bootstrap a cluster, which takes every member's vote.
                 Message::Vote(vote) => {
-                    let best = self.canvassed.get(&(to, vote.term)).copied().unwrap_or_default();
+                    let best =
+                        self.candidate_logs.get(&(to, vote.term)).copied().unwrap_or_default();
                     vote.granted && best != LogEnd::default()
                 }
                 Message::AppendEntriesResponse(response) => matches!(
@@ -105,12 +108,12 @@ impl Rules {
                 ),
                 _ => false,
             };
-            assert!(!promises, "fail-stop: n{id} lost its disk, and says {:?}", packet.message);
+            assert!(!promises, "fail-stop: n{id} lost its disk but sends {:?}", packet.message);
         }
         match &packet.message {
             Message::AppendEntriesResponse(response) => {
                 if let AppendOutcome::Match { match_index } = response.outcome {
-                    let seen = self.servers.get_mut(&id).expect("it has started");
+                    let seen = self.servers.get_mut(&id).expect("the node has started");
                     seen.acknowledged = seen.acknowledged.max((response.term, match_index));
                 }
             }
@@ -118,32 +121,32 @@ impl Rules {
                 self.asked.entry((id, *read)).or_insert(committed);
             }
             Message::ReadIndexResponse { id: read, index } => {
-                // §6.4: what was applied anywhere before the question was committed then.
+                // §6.4: the read index must cover every entry applied before the request.
                 let before = self.asked.get(&(to, *read)).copied().unwrap_or_default();
                 assert!(
                     *index >= before,
-                    "linearizable: n{id} lets n{to} read at {index}, asked when {before} was applied"
+                    "linearizable: n{id} gives n{to} read index {index}, below applied {before}"
                 );
             }
             Message::RequestVote(request) => {
                 let end = (request.last_log_term, request.last_log_index);
-                let best = self.canvassed.entry((id, request.term)).or_default();
+                let best = self.candidate_logs.entry((id, request.term)).or_default();
                 *best = end.max(*best);
             }
             Message::Vote(vote) if vote.pre_vote && vote.granted => {
-                // §9.6: whoever could not win must not be encouraged to raise everybody's term.
-                let seen = self.servers.get(&id).expect("it has started");
+                // §9.6: a pre-vote must not let a node that cannot win raise the cluster's term.
+                let seen = self.servers.get(&id).expect("the node has started");
                 let own = seen.log_end.min(seen.log_end_before);
-                let best = self.canvassed.get(&(to, vote.term)).copied().unwrap_or_default();
+                let best = self.candidate_logs.get(&(to, vote.term)).copied().unwrap_or_default();
                 assert!(
                     best >= own,
-                    "convergence: n{id}, whose log ends at {own:?}, encourages n{to} with {best:?}"
+                    "convergence: n{id}, whose log ends at {own:?}, pre-votes for n{to} at {best:?}"
                 );
             }
             Message::Vote(vote) if vote.granted => {
-                let seen = self.servers.get(&id).expect("it has started");
+                let seen = self.servers.get(&id).expect("the node has started");
                 let (term, voted_for, own) = seen.vote;
-                let best = self.canvassed.get(&(to, vote.term)).copied().unwrap_or_default();
+                let best = self.candidate_logs.get(&(to, vote.term)).copied().unwrap_or_default();
                 let is_this = (term, voted_for) == (vote.term, Some(to));
                 assert!(
                     best >= own || !is_this,
@@ -155,12 +158,12 @@ impl Rules {
         }
     }
 
-    /// A server answers a client. `applied`: how far it has applied the log. `floor`: how far anyone
-    /// had when the command was sent.
+    /// Checks a reply to a client. `applied` is the node's applied index, and `floor` is the
+    /// highest applied index on any node when the command was sent.
     pub fn answers(id: ServerId, applied: LogIndex, floor: LogIndex) {
         assert!(
             applied >= floor,
-            "linearizable: n{id} answers out of {applied}, asked when {floor} was applied"
+            "linearizable: n{id} replies at index {applied} to a request sent after {floor}"
         );
     }
 }

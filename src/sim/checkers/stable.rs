@@ -1,15 +1,15 @@
-//! *durable-before-ack* and *hard-state*: what a server promises is on its stable media by then, and
-//! is still there when it comes back.
+//! *durable-before-ack* and *hard-state*: votes and acknowledged entries are durable before the
+//! node sends them, and survive a restart.
 //!
-//! The log records on the stable media are read with the real record codec, on as they grow and
-//! from the beginning at each start. Called by the checkers' front door.
+//! The WAL on stable storage is read with the real record codec: incrementally as it grows, and
+//! from the beginning at each start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::marks::Marks;
-use super::shelf::StableSnapshots;
-use super::{Checkers, Mark, Watched, mark};
+use super::fingerprints::Fingerprints;
+use super::snapshots::StableSnapshots;
+use super::{Checkers, Fingerprint, TrackedNode, fingerprint};
 use crate::node::Node;
 use crate::proto::entry::HardState;
 use crate::proto::message::{AppendOutcome, Message, Packet};
@@ -20,17 +20,17 @@ use crate::storage::wal::segment;
 use crate::storage::wal::segment::FIRST_RECORD;
 use crate::types::{LogIndex, ServerId, SnapshotId, Term};
 
-/// The log on one disk's stable media, read as far as it goes, and further each time.
+/// An incremental reader of the WAL on one disk's stable storage.
 pub(super) struct StableLog {
-    /// The segment that is being read; those before it may be gone.
+    /// The segment being read. Earlier ones may have been deleted.
     segment: Option<u64>,
-    /// The segment's file, once its name was found: looking for it costs more than reading on.
+    /// The segment's inode, cached because the lookup costs more than the read.
     inode: Option<usize>,
     position: usize,
     pending: Vec<Body>,
-    log: Marks,
+    log: Fingerprints,
     hard_state: HardState,
-    /// A digest of each whole write that was read, by its number.
+    /// A digest of each complete write, by write number.
     writes: BTreeMap<u64, u32>,
 }
 
@@ -41,15 +41,15 @@ impl StableLog {
             inode: None,
             position: FIRST_RECORD as usize,
             pending: Vec::new(),
-            log: Marks::default(),
+            log: Fingerprints::default(),
             hard_state: HardState::default(),
             writes: BTreeMap::new(),
         }
     }
 
-    /// Reads on, and calls each entry that was not there before; without a mark, that all those from
-    /// there on are gone.
-    pub fn read_on(&mut self, media: &Media, mut seen: impl FnMut(LogIndex, Option<Mark>)) {
+    /// Reads new records and calls `seen` for each new entry. `None` means that the log was
+    /// truncated from that index.
+    pub fn read_new(&mut self, media: &Media, mut seen: impl FnMut(LogIndex, Option<Fingerprint>)) {
         loop {
             let number = self.segment.or_else(|| first_segment(media));
             let Some(number) = number else { return };
@@ -71,7 +71,8 @@ impl StableLog {
             }
             let mut decoded = decode(key, rest);
             if matches!(decoded, Ok(Decoded::Incomplete)) {
-                // A torn record whose last bytes are zeros may be whole without having been written.
+                // A torn record that ends in zeros may be complete although its tail was never
+                // written.
                 let longer = content.copy(self.position, rest.len() + SECTOR);
                 decoded = decode(key, &longer);
             }
@@ -88,18 +89,18 @@ impl StableLog {
         }
     }
 
-    /// Takes a record in, and returns a digest of it.
-    fn apply(&mut self, body: Body, seen: &mut impl FnMut(LogIndex, Option<Mark>)) -> u32 {
+    /// Applies a record and returns its digest.
+    fn apply(&mut self, body: Body, seen: &mut impl FnMut(LogIndex, Option<Fingerprint>)) -> u32 {
         match body {
             Body::Entry(entry) => {
-                let mark = mark(&entry);
+                let fingerprint = fingerprint(&entry);
                 if entry.index != self.log.last_index().next() {
-                    // The segments before the first one that is there are gone.
-                    self.log = Marks::behind(entry.index.prev());
+                    // Earlier segments have been deleted.
+                    self.log = Fingerprints::after(entry.index.prev());
                 }
-                self.log.push(mark);
-                seen(entry.index, Some(mark));
-                mark.digest ^ mark.term.0 as u32
+                self.log.push(fingerprint);
+                seen(entry.index, Some(fingerprint));
+                fingerprint.digest ^ fingerprint.term.0 as u32
             }
             Body::Truncation(from) => {
                 self.log.truncate_from(from);
@@ -107,13 +108,13 @@ impl StableLog {
                 from.0 as u32
             }
             Body::Reset(id) => {
-                self.log = Marks::behind(id.index);
+                self.log = Fingerprints::after(id.index);
                 seen(id.index.next(), None);
                 id.index.0 as u32
             }
             Body::Continued(last) => {
                 if self.log.last_index() == LogIndex::ZERO {
-                    self.log = Marks::behind(last.index);
+                    self.log = Fingerprints::after(last.index);
                 }
                 last.index.0 as u32
             }
@@ -132,23 +133,23 @@ impl StableLog {
     }
 
     /// The entry at `index`, as it is on the disk.
-    pub fn at(&self, index: LogIndex) -> Option<Mark> {
+    pub fn at(&self, index: LogIndex) -> Option<Fingerprint> {
         self.log.at(index)
     }
 }
 
-/// The oldest segment that is there.
+/// The oldest existing segment.
 fn first_segment(media: &Media) -> Option<u64> {
     let log = Path::new(LOG);
     let inside = media.stable_names.keys().filter(|path| path.parent() == Some(log));
     inside.filter_map(|path| segment::number(path.file_name()?.to_str()?)).min()
 }
 
-/// A server has come back: every whole write that was stable before is there, but for those whose
-/// segments a snapshot has replaced, and what the node begins with is what they say.
+/// Checks a restarted node. Every write that was durable must still be there, unless a snapshot
+/// replaced its segment, and the node's initial state must match those writes.
 pub(super) fn check_recovered(
     id: ServerId,
-    before: &Watched,
+    before: &TrackedNode,
     after: &StableLog,
     snapshots: &StableSnapshots,
     node: &Node,
@@ -172,23 +173,23 @@ pub(super) fn check_recovered(
     assert_eq!(
         log.base().last,
         snapshot,
-        "durable-before-ack: n{id} begins behind another snapshot"
+        "durable-before-ack: n{id} starts from the wrong snapshot"
     );
-    // A log that doesn't hold the snapshot's last entry, or ends before it, is given up for it.
+    // A log that lacks the snapshot's last entry is discarded in favour of the snapshot.
     let continues = snapshot == SnapshotId::default()
         || after.log.base() == snapshot.index
-        || after.at(snapshot.index).is_some_and(|mark| mark.term == snapshot.term);
+        || after.at(snapshot.index).is_some_and(|fingerprint| fingerprint.term == snapshot.term);
     let last = if continues { after.log.last_index() } else { snapshot.index };
     assert_eq!(
         log.last_index(),
         last,
-        "durable-before-ack: n{id} begins with another log than its disk's"
+        "durable-before-ack: n{id} starts with a log that differs from its disk"
     );
     for index in (snapshot.index.0 + 1..=last.0).map(LogIndex) {
-        let term = after.at(index).map(|mark| mark.term);
-        assert_eq!(log.term_at(index), term, "durable-before-ack: n{id} begins wrongly at {index}");
+        let term = after.at(index).map(|fingerprint| fingerprint.term);
+        assert_eq!(log.term_at(index), term, "durable-before-ack: n{id} misread entry {index}");
     }
-    // Whoever has a snapshot of a term knew of that term.
+    // A node's term is at least the term of its snapshot.
     let HardState { current_term, voted_for } = match after.hard_state {
         state if state.current_term < snapshot.term => {
             HardState { current_term: snapshot.term, voted_for: None }
@@ -198,29 +199,30 @@ pub(super) fn check_recovered(
     assert_eq!(
         (current_term, voted_for),
         (node.raft().current_term(), node.raft().voted_for()),
-        "hard-state: n{id} begins with another term or vote than its disk's"
+        "hard-state: n{id} starts with a term or vote that differs from its disk"
     );
 }
 
 impl Checkers {
-    /// A server sends a message: what it promises must be on its stable media by now.
+    /// Checks that the vote or acknowledgement in an outgoing message is already durable.
     pub fn sends(&mut self, id: ServerId, packet: &Packet) {
         let committed = LogIndex(self.committed());
         let lost: BTreeSet<ServerId> =
             self.damaged.keys().copied().filter(|server| self.is_lost(*server)).collect();
-        // To one that takes it for no voter it may say whatever it likes: a learner's word counts for
-        // nothing, and a new one is known by its address before its directory is.
+        // Lost state is harmless if the receiver does not count the sender as a voter: a learner's
+        // replies do not count, and a new learner is known by address before its directory is
+        // known.
         let to = packet.envelope.to;
-        let counts = self.servers.get(&to).is_some_and(|watched| {
-            let membership = self.in_force(&watched.log, watched.log.last_index());
+        let counts = self.servers.get(&to).is_some_and(|tracked| {
+            let membership = self.in_force(&tracked.log, tracked.log.last_index());
             membership.is_none_or(|membership| {
                 membership.member(id).is_some_and(|member| member.voter || member.outgoing_voter)
             })
         });
         let lost = if counts { lost } else { BTreeSet::new() };
         self.rules.sends(id, packet, committed, |server| lost.contains(&server));
-        let watched = self.servers.get_mut(&id).expect("it has started");
-        let state = watched.stable.hard_state;
+        let tracked = self.servers.get_mut(&id).expect("the node has started");
+        let state = tracked.stable.hard_state;
         match &packet.message {
             Message::Vote(vote) if vote.granted && !vote.pre_vote => {
                 let to = packet.envelope.to;
@@ -241,17 +243,18 @@ impl Checkers {
             }
             Message::AppendEntriesResponse(response) => {
                 if let AppendOutcome::Match { match_index } = response.outcome {
-                    // What was applied may be in memory no more: then it is what is committed.
+                    // An applied entry may have been compacted. Use the committed entry in that
+                    // case.
                     let committed = self.committed.get((match_index.0 as usize).wrapping_sub(1));
-                    let is_gone = match_index <= watched.log.base();
+                    let is_gone = match_index <= tracked.log.base();
                     let held =
-                        watched.log.at(match_index).or(committed.copied().filter(|_| is_gone));
-                    let is_in_log = held.is_some() && watched.stable.at(match_index) == held;
+                        tracked.log.at(match_index).or(committed.copied().filter(|_| is_gone));
+                    let is_in_log = held.is_some() && tracked.stable.at(match_index) == held;
                     assert!(
-                        match_index <= watched.snapshots.newest().index || is_in_log,
+                        match_index <= tracked.snapshots.newest().index || is_in_log,
                         "durable-before-ack: n{id} acknowledges {match_index}"
                     );
-                    watched.promised = watched.promised.max(response.term);
+                    tracked.promised = tracked.promised.max(response.term);
                 }
             }
             _ => {}
@@ -265,8 +268,8 @@ impl Checkers {
             return;
         }
         assert_eq!(voted, candidate, "hard-state: n{id} votes twice in term {term}");
-        if let Some(watched) = self.servers.get_mut(&id) {
-            watched.promised = watched.promised.max(term);
+        if let Some(tracked) = self.servers.get_mut(&id) {
+            tracked.promised = tracked.promised.max(term);
         }
     }
 }

@@ -10,34 +10,34 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use crate::sim::script::{Fault, Kind, Settings};
 use crate::sim::world::{Event, World};
 
-/// What is drawn here is not what is drawn elsewhere from the same seed.
+/// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0xc11e_5eed_07a6_5eed;
 
-/// In one seed of so many clients are cut off, in another one kernels take little, and in another
-/// one clients say what no server takes.
+/// Of every `SEEDS` seeds, one disrupts client connections, one has small socket buffers, and one
+/// has clients that send invalid requests.
 const SEEDS: u64 = 9;
 const CLIENTS_AT: u64 = 3;
 const KERNELS_AT: u64 = 5;
-const NONSENSE_AT: u64 = 7;
+const INVALID_REQUESTS_AT: u64 = 7;
 
-/// Whether this file plans faults of that kind.
+/// Whether this module plans faults of this kind.
 pub(crate) fn plans(kind: Kind) -> bool {
     matches!(kind, Kind::ClientCut | Kind::ClientSlow | Kind::HalfReply)
 }
 
-/// Draws what the settings say of it.
-pub(crate) fn settle(seed: u64, settings: &mut Settings) {
+/// Chooses the settings for these faults.
+pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     match seed % SEEDS {
         KERNELS_AT => {
             settings.kernel_kib = 16;
             settings.peer_output_kib = 64 + 4 * settings.value_bytes / 1024;
         }
-        NONSENSE_AT => settings.nonsense_pc = 5,
+        INVALID_REQUESTS_AT => settings.nonsense_pc = 5,
         _ => {}
     }
 }
 
-/// Adds what strikes clients to the faults of a seed.
+/// Adds client network faults to a seed's faults.
 pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
     if seed % SEEDS != CLIENTS_AT {
         return;
@@ -57,29 +57,29 @@ pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
 }
 
 impl World {
-    /// Nothing arrives of a client (`ways` 1), or at it (2), or neither (3).
+    /// Blocks traffic from a client (`ways` 1), to it (2), or both (3), for `ms` milliseconds.
     pub(crate) fn cut_off_client(&mut self, client: usize, ways: u64, ms: u64) -> bool {
         if ways & 1 != 0 {
-            self.network.unheard.insert(client);
+            self.network.send_blocked.insert(client);
         }
         if ways & 2 != 0 {
-            self.network.deafened.insert(client);
+            self.network.receive_blocked.insert(client);
         }
-        self.plan(Duration::from_millis(ms), Event::ClientHeard { client });
+        self.schedule(Duration::from_millis(ms), Event::ClientRestored { client });
         client < self.clients.len()
     }
 
-    /// Only so many bytes a second reach a client.
+    /// Limits traffic to a client to `bytes` per second, for `ms` milliseconds.
     pub(crate) fn slow_client(&mut self, client: usize, bytes: u64, ms: u64) -> bool {
         self.network.slow_clients.insert(client, bytes);
-        self.plan(Duration::from_millis(ms), Event::ClientHeard { client });
+        self.schedule(Duration::from_millis(ms), Event::ClientRestored { client });
         client < self.clients.len()
     }
 
-    /// The path to a client is as good as ever.
-    pub(crate) fn client_is_heard(&mut self, client: usize) {
-        self.network.unheard.remove(&client);
-        self.network.deafened.remove(&client);
+    /// Restores a client's network path.
+    pub(crate) fn restore_client(&mut self, client: usize) {
+        self.network.send_blocked.remove(&client);
+        self.network.receive_blocked.remove(&client);
         self.network.slow_clients.remove(&client);
         self.network.release(self.now);
     }

@@ -11,7 +11,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use crate::sim::world::media::{META, Media, OldSector, SECTOR};
 use crate::sim::world::{LOG, SNAP};
 
-/// How a disk lies.
+/// A kind of disk corruption.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Damage {
     Rot,
@@ -23,9 +23,9 @@ pub(crate) enum Damage {
 }
 
 impl Media {
-    /// Flips a bit, misplaces a sector or brings an old one back, somewhere before the newest
-    /// acknowledged log write: damage there can be told from a torn write and must be. What was
-    /// done, or nothing where there is no such place.
+    /// Corrupts the meta file, or the WAL before its latest acknowledged write, where recovery must
+    /// distinguish corruption from a torn write. Returns a description, or `None` if there is no
+    /// suitable target.
     pub fn damage(&mut self, kind: Damage, random: &mut Xoshiro256PlusPlus) -> Option<String> {
         if matches!(kind, Damage::Meta | Damage::MetaCut) {
             return self.damage_meta(kind, random);
@@ -58,7 +58,7 @@ impl Media {
             }
             Damage::Stale => self.stale(inode, end, random)?,
             Damage::Cut => return Some(self.cut(&path, inode, end, random)),
-            Damage::Meta | Damage::MetaCut => unreachable!("the log is damaged here"),
+            Damage::Meta | Damage::MetaCut => unreachable!("meta file corruption is handled above"),
         };
         self.overwrite(inode, offset, &bytes);
         Some(format!("{kind:?} in {} at {offset}", path.display()))
@@ -71,7 +71,7 @@ impl Media {
         let is_content = |byte: &u8| *byte != 0;
         let end = file.stable.written().iter().rposition(is_content).map_or(0, |last| last + 1);
         match kind {
-            // It had the space of the spare file, and loses what it didn't need.
+            // The file reuses the spare file's space, so this would remove only padding.
             Damage::MetaCut if at >= end && end > 0 => return None,
             Damage::MetaCut => file.stable.resize(at),
             _ if at < file.stable.len() => file.stable.flip(at, 1 << random.random_range(0..8)),
@@ -81,7 +81,7 @@ impl Media {
         Some(format!("{kind:?} at {at}"))
     }
 
-    /// A segment ends before its last acknowledged byte.
+    /// Truncates a segment before its last acknowledged byte.
     fn cut(
         &mut self,
         path: &Path,
@@ -98,7 +98,7 @@ impl Media {
 
     /// Flips a bit in the middle of the newest snapshot; false if there is none.
     pub fn damage_snapshot(&mut self) -> bool {
-        // Not those that were set aside: nobody looks at them any more.
+        // Skip quarantined snapshots, which are never read again.
         let is_snapshot = |path: &Path| {
             let is_whole = path.extension().is_some_and(|suffix| suffix == "snap");
             is_whole && path.parent() == Some(Path::new(SNAP))
@@ -114,10 +114,10 @@ impl Media {
         true
     }
 
-    /// Flips a bit in each of the newest `count` snapshots in use, or puts a sector of it in the place of
-    /// another. Returns in how many.
-    pub fn rot_snapshots(&mut self, count: usize, random: &mut Xoshiro256PlusPlus) -> usize {
-        // Not those that were set aside: nobody looks at them any more.
+    /// Flips a bit or misdirects a sector in each of the newest `count` snapshots in use. Returns
+    /// how many were corrupted.
+    pub fn corrupt_snapshots(&mut self, count: usize, random: &mut Xoshiro256PlusPlus) -> usize {
+        // Skip quarantined snapshots, which are never read again.
         let is_snapshot = |path: &Path| {
             let is_whole = path.extension().is_some_and(|suffix| suffix == "snap");
             is_whole && path.parent() == Some(Path::new(SNAP))
@@ -134,13 +134,13 @@ impl Media {
             });
             let before = self.inodes[*inode].stable.copy(at, bytes.len());
             self.overwrite(*inode, at, &bytes);
-            self.rotten.push((*inode, at, before));
+            self.corruption.push((*inode, at, before));
         }
         newest.len()
     }
 
-    /// The sector of a file that `at` is in, as it is if the next one was written there, or the one
-    /// before; nothing where that is the same.
+    /// The offset of the sector that contains `at`, and the bytes of a neighbouring sector to write
+    /// there. Returns `None` if that would change nothing.
     fn misplaced_in(&self, inode: usize, at: usize, length: usize) -> Option<(usize, Vec<u8>)> {
         let to = at / SECTOR * SECTOR;
         let from = if to + 2 * SECTOR <= length { to + SECTOR } else { to.checked_sub(SECTOR)? };
@@ -155,25 +155,25 @@ impl Media {
         file.cache.put(at, bytes);
     }
 
-    /// What has rotted in snapshots is as it was.
-    pub fn mend_snapshots(&mut self) {
-        for (inode, at, before) in std::mem::take(&mut self.rotten).into_iter().rev() {
+    /// Undoes all snapshot corruption.
+    pub fn restore_snapshots(&mut self) {
+        for (inode, at, before) in std::mem::take(&mut self.corruption).into_iter().rev() {
             if at + before.len() <= self.inodes[inode].stable.len() {
                 self.overwrite(inode, at, &before);
             }
         }
     }
 
-    /// Whether the file has rotted.
-    pub fn is_rotten(&self, inode: usize) -> bool {
-        self.rotten.iter().any(|(rotten, ..)| *rotten == inode)
+    /// Whether the snapshot file was corrupted.
+    pub fn is_corrupt(&self, inode: usize) -> bool {
+        self.corruption.iter().any(|(corruption, ..)| *corruption == inode)
     }
 
     fn sector(&self, inode: usize, at: usize) -> Vec<u8> {
         self.inodes[inode].stable.copy(at, SECTOR)
     }
 
-    /// A written sector of the file before `end`.
+    /// The offset of a random non-zero sector before `end`.
     fn written(&self, inode: usize, end: usize, random: &mut Xoshiro256PlusPlus) -> Option<usize> {
         let is_written = |at: &usize| self.sector(inode, *at).iter().any(|byte| *byte != 0);
         let written: Vec<usize> = (0..end).step_by(SECTOR).filter(is_written).collect();
@@ -188,13 +188,13 @@ impl Media {
     ) -> Option<(usize, Vec<u8>)> {
         let at = self.written(inode, end, random)?;
         let mut bytes = self.sector(inode, at);
-        // A byte that says something: behind the records a segment's last sector may be unused.
+        // Pick a byte in use: the sector may end in padding after the last record.
         let last = bytes.iter().rposition(|byte| *byte != 0)?;
         bytes[random.random_range(0..=last)] ^= 1 << random.random_range(0..8);
         Some((at, bytes))
     }
 
-    /// A sector of any of the segments `from` is found in this one.
+    /// Picks a sector from one of the segments in `from` to overwrite a sector of this one.
     fn misdirect(
         &self,
         (inode, end): (usize, usize),

@@ -10,53 +10,53 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use crate::limits;
 use crate::sim::script::{Fault, Kind, Settings};
 
-/// What is drawn here is not what is drawn elsewhere from the same seed.
+/// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0xa55a_5eed_5aa5_5eed;
 const PLAN_SALT: u64 = 0x1ea5_5eed_e51a_5eed;
 const STUMBLE_SALT: u64 = 0x57e9_5eed_0a11_5eed;
 const IDLE_SALT: u64 = 0x1d1e_5eed_e1d1_5eed;
 
-/// One seed in so many is a siege.
-const SIEGE_IN: u64 = 10;
+/// One seed in this many isolates the leader repeatedly.
+const ISOLATION_IN: u64 = 10;
 
-/// Of the others, in one of so many, this one, a majority leaves its leader again and again.
+/// Of the other seeds, one in this many repeatedly splits a majority from its leader.
 const SECESSION_IN: u64 = 101;
 const SECESSION_AT: u64 = 57;
 
-/// One in so many has clients that say nothing.
+/// One seed in this many has idle clients.
 const IDLE_IN: u64 = 300;
 
-/// Frames in a thousand that come again in a siege with much old mail.
-const OLD_MAIL_PM: u64 = 400;
+/// Duplicated frames per thousand in isolation scenarios that replay old messages.
+const REPLAYED_FRAMES_PM: u64 = 400;
 
-/// Whether this file plans faults of that kind.
+/// Whether this module plans faults of this kind.
 pub(crate) fn plans(kind: Kind) -> bool {
-    let of_a_siege = matches!(
+    let of_isolation = matches!(
         kind,
         Kind::LateAnswers | Kind::ForgetfulVoter | Kind::SleepyVoter | Kind::Stumble
     );
-    of_a_siege || matches!(kind, Kind::Secession | Kind::IdleClients)
+    of_isolation || matches!(kind, Kind::Secession | Kind::IdleClients)
 }
 
-fn is_siege(seed: u64) -> bool {
+fn is_isolation(seed: u64) -> bool {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SALT);
-    random.random_range(0..SIEGE_IN) == 0
+    random.random_range(0..ISOLATION_IN) == 0
 }
 
 fn is_secession(seed: u64) -> bool {
-    seed % SECESSION_IN == SECESSION_AT && !is_siege(seed)
+    seed % SECESSION_IN == SECESSION_AT && !is_isolation(seed)
 }
 
-/// Draws what the settings say of a siege: three servers, leases, clocks that differ by as much as a
-/// lease allows, and clients that mostly read, without a pause.
-pub(crate) fn settle(seed: u64, settings: &mut Settings) {
+/// Chooses the settings for these scenarios. Isolation uses three nodes, leases, the largest clock
+/// skew that leases allow, and clients that read almost continuously.
+pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     if is_secession(seed) {
-        // So many that a minority is more than its leader. With leases nobody would vote early.
+        // Five nodes leave the old leader a follower. Leases would prevent an early vote.
         (settings.nodes, settings.lease) = (settings.nodes.max(5), 0);
         settings.skew_ppm = settings.skew_ppm.min(500);
         (settings.clients, settings.readers) = (6, 3);
     }
-    if !is_siege(seed) {
+    if !is_isolation(seed) {
         return;
     }
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SALT ^ PLAN_SALT);
@@ -76,16 +76,16 @@ pub(crate) fn settle(seed: u64, settings: &mut Settings) {
     settings.disk_max_us = settings.disk_max_us.min(300);
     settings.disk_min_us = settings.disk_min_us.min(settings.disk_max_us);
     if pick(&[0, 1]) == 0 {
-        // What a leader was told in a former term of its own comes again while it is cut off; so
-        // terms are short.
-        (settings.copy_pm, settings.copy_delay_ms, settings.hours_pm) = (OLD_MAIL_PM, 2000, 0);
+        // Replies from the leader's earlier terms should arrive again while it is isolated, so keep
+        // terms short.
+        (settings.copy_pm, settings.copy_delay_ms, settings.hours_pm) =
+            (REPLAYED_FRAMES_PM, 2000, 0);
         (settings.election_min_ms, settings.election_max_ms, settings.heartbeat_ms) = (50, 100, 15);
         settings.think_ms = 1;
     }
 }
 
-/// Adds the sieges of a seed to its faults, or puts them in the place of all others; and clients
-/// that say nothing.
+/// Adds idle clients and a seed's isolation scenarios, which may replace all its other faults.
 pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ IDLE_SALT);
     if random.random_range(0..IDLE_IN) == 0 {
@@ -93,7 +93,7 @@ pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
         let count = random.random_range(1000..=limits::CLIENTS as u64);
         faults.push(Fault { at_ms, kind: Kind::IdleClients, a: 0, b: count, c: 0 });
     }
-    if !is_siege(seed) && !is_secession(seed) {
+    if !is_isolation(seed) && !is_secession(seed) {
         return;
     }
     let random = Xoshiro256PlusPlus::seed_from_u64(seed ^ PLAN_SALT);
@@ -105,17 +105,17 @@ pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
     while at < settings.chaos_ms {
         at = match plan.below(4) {
             _ if is_secession(seed) => plan.secession(at),
-            1 | 2 if settings.copy_pm != OLD_MAIL_PM => plan.forgetful_voter(at),
+            1 | 2 if settings.copy_pm != REPLAYED_FRAMES_PM => plan.forgetful_voter(at),
             _ => plan.cut_off(at),
         };
     }
-    if is_siege(seed) {
+    if is_isolation(seed) {
         stumbles(seed, settings, faults);
     }
 }
 
-/// In some sieges servers stand still in the middle of their turns: one by chance, or the one whom
-/// the leader's lease rests on.
+/// Adds mid-turn pauses to some isolation scenarios, either on a random node or on the voter that
+/// the leader's lease depends on.
 fn stumbles(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
     let random = Xoshiro256PlusPlus::seed_from_u64(seed ^ STUMBLE_SALT);
     let mut plan = Plan { random, settings, faults };
@@ -153,8 +153,8 @@ impl Plan<'_> {
         self.faults.push(Fault { at_ms, kind, a, b, c });
     }
 
-    /// The leader hears nobody until the others have long had another; in half of all cases but what
-    /// it was answered before, perhaps when it led for the first time. Returns when that is over.
+    /// Isolates the leader until long after another is elected. Half the time it receives replays
+    /// of old replies, possibly from its first term. Returns the end time.
     fn cut_off(&mut self, at: u64) -> u64 {
         let timeout = self.settings.election_max_ms;
         self.push(at, Kind::Isolate, 0, 0, 0);
@@ -166,7 +166,7 @@ impl Plan<'_> {
         healed + timeout + self.below(timeout)
     }
 
-    /// A leader is left with a minority: see [`Kind::Secession`]. Returns when that is over.
+    /// Leaves a leader with a minority; see [`Kind::Secession`]. Returns the end time.
     fn secession(&mut self, at: u64) -> u64 {
         let (timeout, first) = (self.settings.election_max_ms, self.below(self.settings.nodes));
         self.push(at, Kind::Secession, 0, first, 0);
@@ -175,8 +175,8 @@ impl Plan<'_> {
         healed + timeout + self.below(self.settings.chaos_ms / 8)
     }
 
-    /// A server loses its leader, and the third one stands still just then: see
-    /// [`Kind::SleepyVoter`]. Returns when that is over.
+    /// Cuts one follower off from the leader while the other pauses; see [`Kind::SleepyVoter`].
+    /// Returns the end time.
     fn sleepy_voter(&mut self, at: u64) -> u64 {
         let (least, most) = (self.settings.election_min_ms, self.settings.election_max_ms);
         let (place, stage) = (self.below(2), 2 * self.below(2));
@@ -187,8 +187,8 @@ impl Plan<'_> {
         healed + most + self.below(most)
     }
 
-    /// A server loses its leader, and the third one forgets that it hears it: see
-    /// [`Kind::ForgetfulVoter`]. Returns when that is over.
+    /// Cuts one follower off from the leader while the other restarts and forgets its leader
+    /// contact; see [`Kind::ForgetfulVoter`]. Returns the end time.
     fn forgetful_voter(&mut self, at: u64) -> u64 {
         let timeout = self.settings.election_max_ms;
         let (place, dies) = (self.below(2), timeout + self.below(timeout));

@@ -7,27 +7,27 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::sim::script::{Fault, Kind, Settings};
 
-/// What is drawn here is not what is drawn elsewhere from the same seed.
+/// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0x3c3c_5eed_c3c3_5eed;
 const PLAN_SALT: u64 = 0x0ff0_5eed_f00f_5eed;
 const SNAPSHOT_SALT: u64 = 0x6996_5eed_9669_5eed;
 
-/// One seed in so many has a membership that changes.
+/// One seed in this many has membership changes.
 const CHANGES_IN: u64 = 2;
 
-/// Servers of one run at most, spares included.
+/// The maximum number of nodes in a run, including spares.
 const MACHINES: u64 = 8;
 
-/// Requests that nothing sensible can come of are drawn too, one in so many.
+/// One request in this many is a dry run, or may name a node that does not exist.
 const ODD_IN: u64 = 8;
 
-/// Whether this file plans faults of that kind.
+/// Whether this module plans faults of this kind.
 pub(crate) fn plans(kind: Kind) -> bool {
     kind.is_request() || matches!(kind, Kind::Launch | Kind::Snapshot | Kind::SnapshotRot)
 }
 
-/// Draws what the settings say of it.
-pub(crate) fn settle(seed: u64, settings: &mut Settings) {
+/// Chooses the settings for membership changes.
+pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SALT);
     if random.random_range(0..CHANGES_IN) > 0 {
         return;
@@ -39,15 +39,14 @@ pub(crate) fn settle(seed: u64, settings: &mut Settings) {
     settings.chaos_ms = settings.chaos_ms.max(2000);
 }
 
-/// Adds what operators and spares do to the faults of a seed whose membership changes, and what is
-/// to go wrong with snapshots.
+/// Adds snapshot faults, and for seeds with membership changes, operator requests and spares.
 pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
     if settings.snapshot_kib > 0 {
         let random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SNAPSHOT_SALT);
         let mut plan = Plan { random, settings, faults, may_force: false };
         match plan.below(5) {
             0 => plan.far_behind(),
-            1 => plan.rotting_snapshots(),
+            1 => plan.snapshot_corruption(),
             2 => plan.overtaken_leader(),
             _ => {}
         }
@@ -57,13 +56,13 @@ pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
         return;
     }
     let random = Xoshiro256PlusPlus::seed_from_u64(seed ^ PLAN_SALT);
-    let ruins = faults.iter().any(|fault| fault.kind.is_ruin());
-    let mut plan = Plan { random, settings, faults, may_force: !ruins };
+    let loses_state = faults.iter().any(|fault| fault.kind.is_ruin());
+    let mut plan = Plan { random, settings, faults, may_force: !loses_state };
     plan.spares();
     plan.requests();
     match plan.below(3) {
         0 => plan.lost_disks(),
-        1 => plan.siege(),
+        1 => plan.isolated_leader_changes(),
         _ => {}
     }
 }
@@ -84,13 +83,13 @@ impl Plan<'_> {
         self.faults.push(Fault { at_ms, kind, a, b, c });
     }
 
-    /// Some time after the cluster was founded.
+    /// A random time after the cluster has bootstrapped.
     fn moment(&mut self) -> u64 {
         let (least, all) = (2 * self.settings.election_max_ms, self.settings.chaos_ms);
         least + self.below(all.saturating_sub(least).max(1))
     }
 
-    /// Whom a request is said to: mostly the leader.
+    /// The node to send a request to, usually the leader (0).
     fn via(&mut self) -> u64 {
         match self.below(3) {
             0 => 1 + self.below(self.settings.machines()),
@@ -106,8 +105,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Spares are launched before or after they are added, or never; added or taken as a
-    /// replacement, to vote or to learn.
+    /// Launches each spare before or after it is added, or never. A spare joins as a voter, a
+    /// learner or a replacement.
     fn spares(&mut self) {
         for spare in self.settings.nodes + 1..=self.settings.machines() {
             if self.below(8) > 0 {
@@ -162,7 +161,7 @@ impl Plan<'_> {
         }
     }
 
-    /// A server loses its disk, comes back, and is readmitted by a command, perhaps too early.
+    /// A node loses its disk, restarts, and is readmitted by a command, possibly too early.
     fn lost_disks(&mut self) {
         for _ in 0..1 + self.below(3) {
             let (at, server) = (self.moment(), self.anyone());
@@ -174,8 +173,8 @@ impl Plan<'_> {
         }
     }
 
-    /// A server is away until the others' logs no longer reach back; then it is sent a snapshot, over
-    /// a link on which something happens, while the next ones are taken.
+    /// Isolates a node until the others have compacted the entries it needs. It then receives a
+    /// snapshot while further faults occur and newer snapshots are taken.
     fn far_behind(&mut self) {
         let server = 1 + self.below(self.settings.machines());
         let at = 2 * self.settings.election_max_ms + self.below(self.settings.chaos_ms / 4 + 1);
@@ -188,7 +187,7 @@ impl Plan<'_> {
             self.push(back + 1, Kind::Slow, other, server, kib);
         }
         if self.below(3) == 0 {
-            // What it is sent rots where it was taken; the newest one may be another by then.
+            // Corrupt the snapshot on the sender, repeatedly because a newer one may appear.
             for step in 0..4 {
                 self.push(back - 1 + 10 * step, Kind::SnapshotRot, 0, 0, 0);
             }
@@ -200,8 +199,8 @@ impl Plan<'_> {
                 0 => self.push(then, Kind::Reset, other, server, 0),
                 1 => self.push(then, Kind::Snapshot, 0, 0, 0),
                 2 => {
-                    let behind = self.below(12);
-                    self.push(then, Kind::Kill, server, behind, 0);
+                    let after_steps = self.below(12);
+                    self.push(then, Kind::Kill, server, after_steps, 0);
                     self.push(then + 50, Kind::Start, server, 0, 0);
                 }
                 3 => {
@@ -226,8 +225,8 @@ impl Plan<'_> {
         }
     }
 
-    /// A leader goes on appending what nobody hears of, while the next one takes snapshots of other
-    /// entries at the same indexes.
+    /// An isolated leader keeps appending while its successor snapshots different entries at the
+    /// same indexes.
     fn overtaken_leader(&mut self) {
         let timeout = self.settings.election_max_ms;
         let at = 2 * timeout + self.below(self.settings.chaos_ms / 2 + 1);
@@ -241,7 +240,7 @@ impl Plan<'_> {
         self.push(then + pause, Kind::Heal, 0, 0, 0);
     }
 
-    fn rotting_snapshots(&mut self) {
+    fn snapshot_corruption(&mut self) {
         for _ in 0..1 + self.below(3) {
             let (at, server, count) = (self.moment(), self.anyone(), self.below(3));
             self.push(at, Kind::SnapshotRot, server, count, 0);
@@ -249,9 +248,9 @@ impl Plan<'_> {
         }
     }
 
-    /// A leader that nobody hears is told to remove everyone else, and later the next one is told
-    /// something else.
-    fn siege(&mut self) {
+    /// Asks an isolated leader to remove all other nodes, then asks its successor for another
+    /// change.
+    fn isolated_leader_changes(&mut self) {
         let at = self.moment();
         self.push(at, Kind::Isolate, 0, 0, 0);
         for server in 1..=self.settings.machines() {

@@ -21,18 +21,18 @@ use rand::RngExt;
 
 use super::script::{Fault, Kind};
 use super::world::network::Host;
-use super::world::process::{Mail, Process};
+use super::world::process::{PendingInput, Process};
 use super::world::server::Saved;
 use super::world::{Event, World};
 use crate::types::{Boot, Instant, ServerId};
 
 impl World {
-    pub(super) fn strike_fault(&mut self, place: usize) {
-        self.strike_now(self.script.faults[place]);
+    pub(super) fn inject_scripted(&mut self, place: usize) {
+        self.inject(self.script.faults[place]);
     }
 
-    /// Lets a fault strike.
-    pub(super) fn strike_now(&mut self, fault: Fault) {
+    /// Injects a fault now.
+    pub(super) fn inject(&mut self, fault: Fault) {
         let Some(id) = self.target(fault.a) else {
             return;
         };
@@ -40,39 +40,39 @@ impl World {
         if self.changes_members && fault.kind.is_ruin() && !is_quiet {
             return self.hold_for(fault, id);
         }
-        self.strike_on(fault, id);
+        self.inject_on(fault, id);
     }
 
-    /// Where the membership changes, a server is stopped before it forgets what it promised, and
-    /// long enough that no leader takes it for one that is heard: else a change that leans on it
-    /// could begin in the meantime, and could never end.
+    /// In runs with membership changes, stops a node before it loses its persistent state, for long
+    /// enough that no leader considers it reachable. Otherwise a change that depends on the node
+    /// could start in the meantime and never finish.
     fn hold_for(&mut self, fault: Fault, id: ServerId) {
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        let server = self.servers.get_mut(&id).expect("the node exists");
         if server.is_held || !server.is_launched {
             return;
         }
         server.is_held = true;
         self.kill(id);
         let pause = Duration::from_millis(3 * self.script.settings.election_max_ms);
-        self.plan(pause, Event::Ruin { fault });
+        self.schedule(pause, Event::LoseState { fault });
     }
 
-    /// The time has come for what a server was stopped for.
-    pub(super) fn ruin(&mut self, fault: Fault) {
+    /// Injects the fault that `hold_for` stopped a node for.
+    pub(super) fn lose_state(&mut self, fault: Fault) {
         let Some(id) = self.target(fault.a) else { return };
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        let server = self.servers.get_mut(&id).expect("the node exists");
         if !std::mem::take(&mut server.is_held) {
             return;
         }
         if !self.is_healing {
-            self.strike_on(fault, id);
+            self.inject_on(fault, id);
         }
-        self.plan(Duration::from_millis(20), Event::Start { server: id });
+        self.schedule(Duration::from_millis(20), Event::Start { server: id });
     }
 
-    fn strike_on(&mut self, fault: Fault, id: ServerId) {
+    fn inject_on(&mut self, fault: Fault, id: ServerId) {
         let now = self.now;
-        let struck = match fault.kind {
+        let injected = match fault.kind {
             Kind::Add
             | Kind::Remove
             | Kind::Promote
@@ -82,21 +82,21 @@ impl World {
             | Kind::Snapshot => self.request(fault),
             Kind::Launch => self.launch(id),
             Kind::Upgrade => self.upgrade(id),
-            Kind::SnapshotRot if fault.b == 0 => self.rot_quietly(id),
-            Kind::SnapshotRot => self.rot_snapshots(id, fault.b as usize),
-            Kind::Kill => self.strike_kill(id, fault.b),
+            Kind::SnapshotRot if fault.b == 0 => self.corrupt_live_snapshot(id),
+            Kind::SnapshotRot => self.corrupt_snapshots(id, fault.b as usize),
+            Kind::Kill => self.inject_kill(id, fault.b),
             Kind::PowerLoss => self.lose_power(id),
-            Kind::KillAll => self.of_all(|world, id| world.strike_kill(id, 0)),
-            Kind::PowerLossAll => self.of_all(World::lose_power),
-            Kind::Start if fault.a == 0 => self.of_all(World::start_again),
+            Kind::KillAll => self.for_all_nodes(|world, id| world.inject_kill(id, 0)),
+            Kind::PowerLossAll => self.for_all_nodes(World::lose_power),
+            Kind::Start if fault.a == 0 => self.for_all_nodes(World::start_again),
             Kind::Start => self.start_again(id),
             Kind::Pause => self.pause(id, Duration::from_millis(fault.b)),
             Kind::Stumble => self.stumble(id, fault.b, fault.c, Vec::new()),
-            Kind::SleepyVoter => self.put_voter_to_sleep(fault.a, fault.b, fault.c),
+            Kind::SleepyVoter => self.pause_voter(fault.a, fault.b, fault.c),
             Kind::Suspend => self.suspend(Duration::from_secs(60 * fault.b)),
             Kind::Stop => {
                 let is_alive = self.node(id).is_some();
-                self.give(id, Mail::Stop);
+                self.deliver(id, PendingInput::Stop);
                 is_alive
             }
             Kind::Wipe => self.wipe(id),
@@ -121,9 +121,9 @@ impl World {
             }),
             Kind::Space => self.servers[&id].disk.with(|state| state.capacity.take().is_some()),
             Kind::Stall | Kind::Hang => {
-                let struck = self.disk(id, |state| state.stall = Duration::from_millis(fault.b));
+                let injected = self.disk(id, |state| state.stall = Duration::from_millis(fault.b));
                 self.unblock(id);
-                struck
+                injected
             }
             Kind::Cut => self.cut(|from, to| from.0 == fault.a && to.0 == fault.b),
             Kind::Split => self.cut(|from, to| (fault.a >> from.0 ^ fault.a >> to.0) & 1 == 1),
@@ -143,20 +143,20 @@ impl World {
             Kind::ClientCut => self.cut_off_client(fault.a as usize, fault.b, fault.c),
             Kind::ClientSlow => self.slow_client(fault.a as usize, fault.b, fault.c),
             Kind::HalfReply => self.network.reset_client(now, fault.a as usize),
-            Kind::LateAnswers => self.answer_late(id, fault.b),
+            Kind::LateAnswers => self.replay_responses(id, fault.b),
             Kind::ForgetfulVoter => self.forget_leader(fault.a, fault.b, fault.c),
             Kind::IdleClients => self.connect_idle_clients(id, fault.b),
         };
-        if struck {
+        if injected {
             let is_end = matches!(fault.kind, Kind::Stall | Kind::Hang) && fault.b == 0;
             if !fault.kind.only_arms() && !is_end {
-                self.strike(fault.kind.name());
+                self.count_fault(fault.kind.name());
             }
             self.story.tell(now, || format!("-- {fault}"));
         }
     }
 
-    /// The server of that number; of 0 the leader, or whoever runs.
+    /// The node with this number. 0 means the leader, or the first node if there is no leader.
     pub(super) fn target(&self, number: u64) -> Option<ServerId> {
         match number {
             0 => self.leader().or_else(|| self.ids().first().copied()),
@@ -164,23 +164,23 @@ impl World {
         }
     }
 
-    fn of_all(&mut self, mut strike: impl FnMut(&mut World, ServerId) -> bool) -> bool {
-        let mut struck = false;
+    fn for_all_nodes(&mut self, mut apply: impl FnMut(&mut World, ServerId) -> bool) -> bool {
+        let mut injected = false;
         for id in self.ids() {
-            struck |= strike(self, id);
+            injected |= apply(self, id);
         }
-        struck
+        injected
     }
 
-    fn strike_kill(&mut self, id: ServerId, behind: u64) -> bool {
+    fn inject_kill(&mut self, id: ServerId, after_steps: u64) -> bool {
         if self.node(id).is_none() {
             return false;
         }
-        match behind {
+        match after_steps {
             0 => self.kill(id),
-            behind => {
-                let server = self.servers.get_mut(&id).expect("just seen");
-                server.kill_behind = Some(behind as usize - 1);
+            after_steps => {
+                let server = self.servers.get_mut(&id).expect("checked above");
+                server.kill_after = Some(after_steps as usize - 1);
             }
         }
         true
@@ -189,22 +189,22 @@ impl World {
     pub(super) fn lose_power(&mut self, id: ServerId) -> bool {
         let was_alive = self.node(id).is_some();
         let is_starting = self.servers[&id].disk.with(|state| state.has_crashed());
-        if self.network.dark.contains(&id) && !is_starting {
+        if self.network.powered_off.contains(&id) && !is_starting {
             return false;
         }
         self.forget_process(id);
         for (stream, end) in self.network.of(Host::Server(id)) {
             self.vanish(stream, end);
         }
-        self.network.dark.insert(id);
+        self.network.powered_off.insert(id);
         let losses = self.servers[&id].disk.lose_power();
-        *self.strikes.entry("unsynced-sector-lost").or_default() += u64::from(losses.sectors);
-        *self.strikes.entry("torn-write").or_default() += u64::from(losses.torn);
-        *self.strikes.entry("unsynced-name-lost").or_default() += u64::from(losses.names);
+        *self.fault_counts.entry("unsynced-sector-lost").or_default() += u64::from(losses.sectors);
+        *self.fault_counts.entry("torn-write").or_default() += u64::from(losses.torn);
+        *self.fault_counts.entry("unsynced-name-lost").or_default() += u64::from(losses.names);
         was_alive
     }
 
-    /// A spare goes into operation.
+    /// Starts a spare for the first time.
     fn launch(&mut self, id: ServerId) -> bool {
         let is_new = !self.servers[&id].is_launched;
         if is_new {
@@ -216,7 +216,7 @@ impl World {
     pub(super) fn start_again(&mut self, id: ServerId) -> bool {
         let server = &self.servers[&id];
         let is_in_operation = server.is_launched && !server.is_held;
-        let is_down = is_in_operation && self.node(id).is_none() && server.rotten.is_none();
+        let is_down = is_in_operation && self.node(id).is_none() && server.corruption.is_none();
         if is_down {
             self.start(id);
         }
@@ -226,40 +226,40 @@ impl World {
     pub(super) fn pause(&mut self, id: ServerId, duration: Duration) -> bool {
         let until = self.now.after(duration);
         let is_alive = self.node(id).is_some();
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        let server = self.servers.get_mut(&id).expect("the node exists");
         server.paused_until = server.paused_until.max(until);
         is_alive
     }
 
-    /// Everybody stands still, and what is under way on the network waits with them.
+    /// Pauses all nodes. Data in flight waits until they resume.
     fn suspend(&mut self, duration: Duration) -> bool {
         self.slept += duration;
         self.sleeps_until = self.now.after(duration);
-        self.of_all(|world, id| world.pause(id, duration))
+        self.for_all_nodes(|world, id| world.pause(id, duration))
     }
 
-    /// Whether one more server may forget what it promised. Not before the cluster is founded: that
-    /// needs every server, once.
+    /// Whether one more node may lose its persistent state. None may before bootstrap, which needs
+    /// every node.
     fn may_damage(&mut self, id: ServerId) -> bool {
         let budget = (self.script.settings.nodes as usize - 1) / 2;
-        let is_founded = self.checkers.committed() > 0
+        let is_bootstrapped = self.checkers.committed() > 0
             && self.ids().into_iter().all(|id| {
                 self.node(id).is_some_and(|node| !node.raft().membership().is_empty())
                     || self.checkers.damaged.contains_key(&id)
                     || self.node(id).is_none()
                     || self.servers[&id].joins
             });
-        let doubtful = self.servers.iter().filter(|(_, server)| server.is_doubtful);
+        let doubtful = self.servers.iter().filter(|(_, server)| server.has_corrupt_snapshot);
         let doubtful: BTreeSet<ServerId> = doubtful.map(|(id, _)| *id).chain([id]).collect();
         if self.changes_members {
-            return is_founded
+            return is_bootstrapped
                 && !self.has_forced
                 && self.checkers.keeps_majority_without(&doubtful);
         }
         let damaged = self.checkers.damaged.keys().copied();
         let others = damaged.chain(doubtful).filter(|other| *other != id).collect::<BTreeSet<_>>();
         let others = others.len();
-        is_founded && others < budget
+        is_bootstrapped && others < budget
     }
 
     fn wipe(&mut self, id: ServerId) -> bool {
@@ -270,34 +270,34 @@ impl World {
         true
     }
 
-    /// The server dies, and comes back on an empty disk.
+    /// Kills the node and gives it an empty disk.
     pub(super) fn replace_disk(&mut self, id: ServerId) {
         self.kill(id);
-        self.checkers.loses_its_disk(id);
+        self.checkers.mark_disk_lost(id);
         self.joins_if_no_member(id);
-        let server = self.servers.get_mut(&id).expect("a server of this world");
-        server.is_doubtful = false;
+        let server = self.servers.get_mut(&id).expect("the node exists");
+        server.has_corrupt_snapshot = false;
         server.disk.with(|state| state.media = super::world::media::Media::default());
-        server.rotten = None;
+        server.corruption = None;
         server.is_copy = false;
         server.saved = None;
         server.met.clear();
     }
 
-    /// Who is no member any more is set up as a new server, which founds nothing: nobody dials it to
-    /// tell it that there is a cluster, and by its own file it may be a founder, even the only one.
+    /// Configures a removed node to join rather than bootstrap. No peer would dial it to announce
+    /// the cluster, and its own config may list it as an initial member, even the only one.
     fn joins_if_no_member(&mut self, id: ServerId) {
         let newest = self.checkers.newest_committed();
         let is_member = newest.is_none_or(|newest| newest.member(id).is_some());
-        self.servers.get_mut(&id).expect("a server of this world").joins |= !is_member;
+        self.servers.get_mut(&id).expect("the node exists").joins |= !is_member;
     }
 
     fn save(&mut self, id: ServerId) -> bool {
-        let server = self.servers.get_mut(&id).expect("a server of this world");
-        let process = server.process.as_ref().filter(|_| server.rotten.is_none());
+        let server = self.servers.get_mut(&id).expect("the node exists");
+        let process = server.process.as_ref().filter(|_| server.corruption.is_none());
         let is_running = process.is_some();
         if let Some(Process { node, .. }) = process {
-            // As a snapshot of the block device has it: what is stable, at one moment.
+            // Like a block device snapshot, the copy holds only what is durable at this moment.
             let media = server.disk.with(|state| {
                 let mut media = state.media.clone();
                 media.forget_unsynced();
@@ -313,9 +313,10 @@ impl World {
         is_running
     }
 
-    /// Only where every other server has met a later boot than the copy would come back with: one
-    /// that nobody can tell is out of reach of any check. So is one that decides alone: it needs to
-    /// hear nobody, who could tell it that there are others now.
+    /// Restores the saved copy of a disk, but only if the rollback is detectable: every other node
+    /// must have seen the boot number that the copy would start with, or a later one. A copy in
+    /// which the node is the sole voter is undetectable, because it never needs to contact the
+    /// other nodes.
     fn old_copy(&mut self, id: ServerId) -> bool {
         let Some(Saved { media, boot, votes_alone }) = self.servers[&id].saved.clone() else {
             return false;
@@ -327,24 +328,24 @@ impl World {
         let is_voter = newest.is_some_and(|newest| newest.voters().any(|voter| voter == id));
         let has_other_copy = self.servers.iter().any(|(other, one)| *other != id && one.is_copy);
         let is_undetectable = votes_alone && others || !is_voter && has_other_copy;
-        let is_known = self.would_be_told(id, boot.next()) && !is_undetectable;
-        let is_sound = self.servers[&id].rotten.is_none();
-        if !is_known || !is_sound || !self.may_damage(id) || boot == Boot::ZERO {
+        let is_known = self.is_rollback_detectable(id, boot.next()) && !is_undetectable;
+        let is_healthy = self.servers[&id].corruption.is_none();
+        if !is_known || !is_healthy || !self.may_damage(id) || boot == Boot::ZERO {
             return false;
         }
         self.kill(id);
-        self.checkers.is_damaged(id);
+        self.checkers.mark_damaged(id);
         self.joins_if_no_member(id);
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        let server = self.servers.get_mut(&id).expect("the node exists");
         server.disk.with(|state| state.media = media);
-        server.is_doubtful = false;
+        server.has_corrupt_snapshot = false;
         server.boot = boot;
         server.is_copy = true;
         self.start(id);
         true
     }
 
-    /// The meta file is as it was some boots ago, as far as the others can tell: see [`Self::old_copy`].
+    /// Restores the meta file of an earlier boot, if peers can detect that; see [`Self::old_copy`].
     fn old_meta(&mut self, id: ServerId) -> bool {
         let old = self.servers[&id].disk.with(|state| state.media.old_metas());
         let boot = self.servers[&id].boot;
@@ -352,13 +353,13 @@ impl World {
         let Some((inode, old)) = old.iter().rfind(fits).copied() else {
             return false;
         };
-        let is_known = self.would_be_told(id, old.next());
-        if !is_known || self.servers[&id].rotten.is_some() || !self.may_damage(id) {
+        let is_known = self.is_rollback_detectable(id, old.next());
+        if !is_known || self.servers[&id].corruption.is_some() || !self.may_damage(id) {
             return false;
         }
         self.lose_power(id);
-        self.checkers.is_damaged(id);
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        self.checkers.mark_damaged(id);
+        let server = self.servers.get_mut(&id).expect("the node exists");
         server.disk.with(|state| state.media.put_back_meta(inode));
         server.boot = old;
         server.is_copy = true;
@@ -367,69 +368,69 @@ impl World {
     }
 
     fn damage(&mut self, id: ServerId, kind: Damage) -> bool {
-        if self.servers[&id].rotten.is_some() || !self.may_damage(id) {
+        if self.servers[&id].corruption.is_some() || !self.may_damage(id) {
             return false;
         }
         self.lose_power(id);
         let World { servers, random, .. } = self;
-        let server = servers.get_mut(&id).expect("a server of this world");
+        let server = servers.get_mut(&id).expect("the node exists");
         let done = server.disk.with(|state| {
-            // A start that was killed may have left what is not on the media yet, on a machine that
-            // counts as dark: the damage must meet what the next start reads.
+            // A killed start may have left unsynced data, even on a machine that counts as powered
+            // off. Drop it, so that the next start reads the corrupted bytes.
             state.media.forget_unsynced();
             state.media.damage(kind, random)
         });
-        server.rotten = done.clone();
+        server.corruption = done.clone();
         if done.is_some() {
-            self.checkers.is_damaged(id);
+            self.checkers.mark_damaged(id);
         }
         if let Some(what) = &done {
-            self.tell(|| format!("n{id}: {what}"));
+            self.trace(|| format!("n{id}: {what}"));
         }
         let pause = Duration::from_millis(100);
-        self.plan(pause, Event::Start { server: id });
+        self.schedule(pause, Event::Start { server: id });
         done.is_some()
     }
 
-    /// A bit of the newest snapshot flips while the server runs: whoever is sent it must notice, and
-    /// the next start too.
-    fn rot_quietly(&mut self, id: ServerId) -> bool {
+    /// Flips a bit in a running node's newest snapshot. Both a node that receives the snapshot and
+    /// the next start must detect it.
+    fn corrupt_live_snapshot(&mut self, id: ServerId) -> bool {
         let reads_it = |node: &crate::node::Node| {
             let status = node.status();
             status.receiving.is_some() || status.loading_percent.is_some()
         };
         let is_quiet = self.node(id).is_some_and(|node| !reads_it(node));
-        if !is_quiet || self.servers[&id].rotten.is_some() || !self.may_damage(id) {
+        if !is_quiet || self.servers[&id].corruption.is_some() || !self.may_damage(id) {
             return false;
         }
         self.rot(id, 1)
     }
 
-    /// Bits of the newest snapshots flip while the server is down. Where the log has what they held,
-    /// it may start; else it must not.
-    fn rot_snapshots(&mut self, id: ServerId, count: usize) -> bool {
-        if self.servers[&id].rotten.is_some() || !self.may_damage(id) {
+    /// Corrupts the newest snapshots while the node is down. It may start only if its log still
+    /// holds the entries that they covered.
+    fn corrupt_snapshots(&mut self, id: ServerId, count: usize) -> bool {
+        if self.servers[&id].corruption.is_some() || !self.may_damage(id) {
             return false;
         }
         self.lose_power(id);
         self.servers[&id].disk.with(|state| state.media.forget_unsynced());
         let done = self.rot(id, count);
-        self.plan(Duration::from_millis(100), Event::Start { server: id });
+        self.schedule(Duration::from_millis(100), Event::Start { server: id });
         done
     }
 
     fn rot(&mut self, id: ServerId, count: usize) -> bool {
         let World { servers, random, .. } = self;
-        let server = servers.get_mut(&id).expect("a server of this world");
-        let rotten = server.disk.with(|state| state.media.rot_snapshots(count, random));
-        server.is_doubtful |= rotten > 0;
-        self.tell(|| format!("n{id}: bits flip in {rotten} of its snapshots"));
-        rotten > 0
+        let server = servers.get_mut(&id).expect("the node exists");
+        let corrupted = server.disk.with(|state| state.media.corrupt_snapshots(count, random));
+        server.has_corrupt_snapshot |= corrupted > 0;
+        self.trace(|| format!("n{id}: bits flip in {corrupted} of its snapshots"));
+        corrupted > 0
     }
 
-    /// What blocked a server takes no longer than the disk takes now.
+    /// Limits a blocked node's remaining wait to its disk's current latency.
     fn unblock(&mut self, id: ServerId) {
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        let server = self.servers.get_mut(&id).expect("the node exists");
         let (stall, most) = server.disk.with(|state| (state.stall, state.latency.1));
         server.busy_until = server.busy_until.min(self.now.after(stall + most));
         if server.process.is_some() {
@@ -479,7 +480,7 @@ impl World {
             for is_cut in [true, false] {
                 for (from, to) in [(a, b), (b, a)] {
                     let (from, to) = (ServerId(from), ServerId(to));
-                    self.plan(at, Event::Cut { from, to, is_cut });
+                    self.schedule(at, Event::Cut { from, to, is_cut });
                 }
                 at += Duration::from_millis(self.random.random_range(1..60));
             }
@@ -495,7 +496,7 @@ impl World {
         }
     }
 
-    /// Whoever dials one of the two from now on meets the other.
+    /// Routes future dials of each of the two nodes to the other.
     fn swap_addresses(&mut self, a: ServerId, b: ServerId) -> bool {
         if a == b || !self.servers.contains_key(&a) || !self.servers.contains_key(&b) {
             return false;
@@ -506,12 +507,12 @@ impl World {
         true
     }
 
-    /// The machine dies in the middle of the disk operation behind `steps` more.
+    /// Crashes the machine in the middle of a disk operation, after `steps` more.
     fn crash_at(&mut self, id: ServerId, steps: u32) -> bool {
         self.disk(id, |state| state.steps_left = Some(steps))
     }
 
-    /// The same in the start of a process: recovery's writes are counted from its first.
+    /// Like `crash_at`, but restarts the node and counts from the first write of recovery.
     fn crash_in_start(&mut self, id: ServerId, steps: u32) -> bool {
         match self.random.random_bool(0.5) {
             true => self.kill(id),
@@ -524,9 +525,9 @@ impl World {
         true
     }
 
-    /// The process dies, and its successor cannot read at first.
+    /// Restarts the process with its next `reads` reads failing.
     fn fail_reads(&mut self, id: ServerId, reads: u32) -> bool {
-        if self.servers[&id].rotten.is_some() {
+        if self.servers[&id].corruption.is_some() {
             return false;
         }
         self.kill(id);
@@ -539,33 +540,33 @@ impl World {
         let was_cut = !self.network.cut.is_empty();
         self.network.cut.clear();
         self.network.misrouted.clear();
-        self.network.read_on();
+        self.network.resume_stalled();
         self.network.slow.clear();
-        self.network.unheard.clear();
-        self.network.deafened.clear();
+        self.network.send_blocked.clear();
+        self.network.receive_blocked.clear();
         self.network.slow_clients.clear();
         self.network.release(self.now);
         was_cut
     }
 
     fn jump(&mut self, id: ServerId, minutes: i64) -> bool {
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        let server = self.servers.get_mut(&id).expect("the node exists");
         server.clock.wall_ms += minutes * 60_000;
         minutes != 0
     }
 
-    /// The end of all faults: everything works again, but for disks that were lost.
+    /// Ends all faults. Lost disks stay lost.
     pub(super) fn heal(&mut self) {
         self.is_healing = true;
         let now = self.now;
-        self.tell(|| "-- everything heals".to_owned());
+        self.trace(|| "-- everything heals".to_owned());
         self.network.loss_pm = 0;
         self.heal_network();
-        // Raft promises a leader only where an election takes much less than its timeout (§3.9): a
-        // pre-vote and a vote, there and back, and a sync at both ends.
+        // Raft guarantees a leader only if an election is much faster than its timeout (§3.9). An
+        // election takes round trips for the pre-vote and the vote, and a sync at both ends.
         let most = Duration::from_millis(self.script.settings.election_min_ms) / 8;
         self.network.delay.1 = self.network.delay.1.min(most).max(self.network.delay.0);
-        // What crawled or was held up for long would go on to do so.
+        // Drop connections with a long backlog, which would otherwise stay slow.
         let usual = 4 * Duration::from_micros(self.script.settings.delay_max_us);
         for (stream, end) in self.network.clogged(now.after(usual)) {
             self.give_up(stream, end);
@@ -574,9 +575,9 @@ impl World {
             if let Some(node) = self.node_mut(id) {
                 node.set_max_memory(0);
             }
-            let server = self.servers.get_mut(&id).expect("a server of this world");
+            let server = self.servers.get_mut(&id).expect("the node exists");
             server.paused_until = Instant::ZERO;
-            server.kill_behind = None;
+            server.kill_after = None;
             server.stumble = None;
             server.is_held = false;
             server.disk.with(|state| {
@@ -587,10 +588,10 @@ impl World {
                 state.steps_left = None;
                 state.bad_reads = 0;
             });
-            // What hung ends now.
+            // Complete hung disk operations now.
             let life = server.life;
-            for number in server.disk.under_way() {
-                self.plan(Duration::ZERO, Event::Disk { server: id, life, number });
+            for number in server.disk.in_flight() {
+                self.schedule(Duration::ZERO, Event::Disk { server: id, life, number });
             }
             self.unblock(id);
             self.upgrade(id);

@@ -16,7 +16,7 @@ use crate::types::ServerId;
 const ALL: [Damage; 6] =
     [Damage::Rot, Damage::Misdirected, Damage::Stale, Damage::Cut, Damage::Meta, Damage::MetaCut];
 
-/// Damages the disk of a server that is alone, and starts it: it has to stay down.
+/// Corrupts the disk of a single-node cluster and checks that the node refuses to start.
 pub(crate) fn is_refused(world: &mut World) {
     let id = ServerId(1);
     if world.servers.len() > 1 {
@@ -25,26 +25,26 @@ pub(crate) fn is_refused(world: &mut World) {
     world.lose_power(id);
     let kind = ALL[world.random.random_range(0..ALL.len())];
     let World { servers, random, .. } = world;
-    let server = servers.get_mut(&id).expect("it is the only one");
-    server.rotten = server.disk.with(|state| {
+    let server = servers.get_mut(&id).expect("the only node exists");
+    server.corruption = server.disk.with(|state| {
         state.media.forget_unsynced();
         state.media.damage(kind, random)
     });
-    let Some(what) = server.rotten.clone() else {
+    let Some(what) = server.corruption.clone() else {
         return;
     };
     let before = server.disk.with(|state| data(&state.media));
-    world.tell(|| format!("n{id}: {what}"));
+    world.trace(|| format!("n{id}: {what}"));
     world.start(id);
-    assert!(world.node(id).is_none(), "fail-stop: n{id} sets its only copy aside: {what}");
+    assert!(world.node(id).is_none(), "fail-stop: n{id} quarantines its only copy: {what}");
     let after = world.servers[&id].disk.with(|state| data(&state.media));
     let changed = before.iter().find(|(path, bytes)| after.get(*path) != Some(*bytes));
     let changed = changed.map(|(path, _)| path.display());
     assert!(changed.is_none(), "fail-stop: n{id} doesn't start ({what}), and changes {changed:?}");
-    world.strike("only-copy-refused");
+    world.count_fault("only-copy-refused");
 }
 
-/// The files that the data is in.
+/// The contents of the meta file, WAL segments and snapshots.
 fn data(media: &Media) -> BTreeMap<PathBuf, Vec<u8>> {
     let is_data = |path: &Path| {
         let suffix = path.extension().and_then(|suffix| suffix.to_str());

@@ -17,29 +17,29 @@ use crate::sim::world::server::Stumble;
 use crate::sim::world::{Event, World};
 use crate::types::ServerId;
 
-/// Answers that are kept at most, the newest ones.
+/// The maximum number of responses kept. The oldest are dropped.
 const KEPT: usize = 8192;
 
-/// In so long a follower whose disk goes on has what another one's disk had when it stood still.
+/// The time that a follower with a working disk needs to catch up with one whose disk stalled.
 const CATCH_UP: Duration = Duration::from_millis(20);
 
-/// For longer than any run a disk stands still, in milliseconds.
-const STILL_MS: u64 = 3_600_000;
+/// A disk stall that outlasts any run, in milliseconds.
+const STALL_MS: u64 = 3_600_000;
 
-/// What servers have answered each other, to come once more.
-pub(crate) struct Mailbag {
-    /// Whether any fault of this run asks for it.
+/// Responses between nodes, kept for replay.
+pub(crate) struct ResponseLog {
+    /// Whether any fault of this run replays them.
     is_kept: bool,
     answers: VecDeque<(ServerId, ServerId, Bytes)>,
 }
 
-impl Mailbag {
-    pub fn new(script: &Script) -> Mailbag {
+impl ResponseLog {
+    pub fn new(script: &Script) -> ResponseLog {
         let is_kept = script.faults.iter().any(|fault| fault.kind == Kind::LateAnswers);
-        Mailbag { is_kept, answers: VecDeque::new() }
+        ResponseLog { is_kept, answers: VecDeque::new() }
     }
 
-    /// Takes note of a frame that is sent, if it is an answer.
+    /// Records an outgoing frame if it is a response.
     pub fn keep(&mut self, packet: &Packet, frame: &[u8]) {
         let is_answer = matches!(
             packet.message,
@@ -60,22 +60,21 @@ impl Mailbag {
 }
 
 impl World {
-    /// What `to` was ever answered, in whatever term, comes once more within `ms` milliseconds, in
-    /// any order.
-    pub(crate) fn answer_late(&mut self, to: ServerId, ms: u64) -> bool {
-        let answers = self.mailbag.answers.iter().filter(|(_, asked, _)| *asked == to);
+    /// Replays the responses sent to `to` in any term, in random order within `ms` milliseconds.
+    pub(crate) fn replay_responses(&mut self, to: ServerId, ms: u64) -> bool {
+        let answers = self.response_log.answers.iter().filter(|(_, asked, _)| *asked == to);
         let answers: Vec<_> = answers.cloned().collect();
         for (from, to, frame) in &answers {
             let delay = Duration::from_micros(self.random.random_range(0..ms.max(1) * 1000));
             let frame = frame.clone();
-            self.plan(delay, Event::Copy { from: *from, to: *to, frame, is_late: false });
+            self.schedule(delay, Event::Copy { from: *from, to: *to, frame, is_late: false });
         }
         !answers.is_empty()
     }
 
-    /// A majority, of the leader's followers from the one at `first` on, goes its own way. Only its own
-    /// ends of the connections say so: until check-quorum ends it (§6.2) two servers lead, and each
-    /// has followers that ask it what is committed.
+    /// Partitions a majority of followers, starting at position `first`, from the leader. Only
+    /// their ends of the connections close. Until check-quorum deposes the old leader (§6.2) there
+    /// are two leaders, each with followers that request read indexes.
     pub(crate) fn secede(&mut self, first: usize) -> bool {
         let Some(leader) = self.leader() else { return false };
         let ids = self.ids();
@@ -93,7 +92,7 @@ impl World {
         self.cut(|from, to| majority.contains(&from) != majority.contains(&to))
     }
 
-    /// A server stands still in the middle of its next turn, and faults strike meanwhile.
+    /// Pauses a node in the middle of its next turn, and injects `meanwhile` during the pause.
     pub(crate) fn stumble(
         &mut self,
         id: ServerId,
@@ -106,23 +105,23 @@ impl World {
             1 => Stage::Heard,
             _ => Stage::Decided,
         };
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        let server = self.servers.get_mut(&id).expect("the node exists");
         server.stumble = Some(Stumble { stage, pause: Duration::from_millis(ms), meanwhile });
         server.process.is_some()
     }
 
-    /// One of three, the candidate, loses the leader. The other one, the voter, is the only one whom
-    /// the leader's lease rests on, and stands still: between its poll and its read, so that what it
-    /// reads was sent long after the poll; or before it answers, so that its answer comes long after
-    /// it heard the leader. Then it hears no more of it, and may vote for the candidate.
-    pub(crate) fn put_voter_to_sleep(&mut self, place: u64, ms: u64, stage: u64) -> bool {
+    /// In a cluster of three, cuts the candidate off from the leader and pauses the voter, on which
+    /// the lease now depends. A pause between poll and read makes it read messages sent long after
+    /// the poll. A pause before sending makes it reply long after it received from the leader. The
+    /// voter is then cut off from the leader too, and may vote for the candidate.
+    pub(crate) fn pause_voter(&mut self, place: u64, ms: u64, stage: u64) -> bool {
         let Some((leader, candidate, voter)) = self.candidate_and_voter(place) else {
             return false;
         };
         let cut =
             |a: ServerId, b: ServerId| Fault { at_ms: 0, kind: Kind::Cut, a: a.0, b: b.0, c: 0 };
-        self.strike_now(cut(leader, candidate));
-        self.strike_now(cut(candidate, leader));
+        self.inject(cut(leader, candidate));
+        self.inject(cut(candidate, leader));
         let path = Duration::from_micros(self.script.settings.delay_max_us);
         let end = match stage {
             0 => Duration::from_millis(ms).saturating_sub(path),
@@ -131,7 +130,7 @@ impl World {
         self.stumble(voter, ms, stage, vec![(end, cut(leader, voter))])
     }
 
-    /// The leader of three, and both others, in one order or the other.
+    /// The leader of a three-node cluster and its followers, in the order chosen by `place`.
     fn candidate_and_voter(&self, place: u64) -> Option<(ServerId, ServerId, ServerId)> {
         let leader = self.leader()?;
         let others: Vec<ServerId> = self.ids().into_iter().filter(|id| *id != leader).collect();
@@ -141,10 +140,10 @@ impl World {
         Some(if place == 0 { (leader, one, other) } else { (leader, other, one) })
     }
 
-    /// The disk of one of three, the voter, stands still, so that it gets no entry that the third,
-    /// the candidate, lacks when it in turn loses the leader. It asks the voter for its vote in vain,
-    /// which hears the leader; until that one dies in `dies_ms`, as the last one whom the leader
-    /// hears, and comes back `back_ms` later without a memory of whom it heard.
+    /// In a cluster of three, stalls the voter's disk so that its log cannot get ahead of the
+    /// candidate's, then cuts the candidate off from the leader. The voter rejects the candidate
+    /// while it has leader contact. After `dies_ms` the voter, the leader's last contact, is
+    /// killed. It restarts `back_ms` later with no memory of that contact.
     pub(crate) fn forget_leader(&mut self, place: u64, dies_ms: u64, back_ms: u64) -> bool {
         let Some((leader, candidate, voter)) = self.candidate_and_voter(place) else {
             return false;
@@ -152,7 +151,7 @@ impl World {
         let dies = CATCH_UP + Duration::from_millis(dies_ms);
         let back = dies + Duration::from_millis(back_ms);
         let steps = [
-            (Duration::ZERO, Kind::Stall, voter, STILL_MS),
+            (Duration::ZERO, Kind::Stall, voter, STALL_MS),
             (CATCH_UP, Kind::Cut, leader, candidate.0),
             (CATCH_UP, Kind::Cut, candidate, leader.0),
             (dies, Kind::Cut, leader, voter.0),
@@ -163,7 +162,7 @@ impl World {
         ];
         for (delay, kind, server, b) in steps {
             let fault = Fault { at_ms: 0, kind, a: server.0, b, c: 0 };
-            self.plan(delay, Event::Strike { fault });
+            self.schedule(delay, Event::Inject { fault });
         }
         true
     }

@@ -16,37 +16,38 @@ use crate::sim::script::{Fault, Kind, Script, Settings};
 use crate::sim::world::{Event, World};
 use crate::types::{CommandSet, ServerId};
 
-/// What is drawn here is not what is drawn elsewhere from the same seed.
+/// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0x0bad_5eed_0b1d_5eed;
 
-/// One seed in so many, this one, has two versions side by side.
+/// One seed in this many runs two versions side by side.
 const UPGRADES_IN: u64 = 7;
 const UPGRADES_AT: u64 = 3;
 
-/// What the clients need of the newer build.
+/// The workload's commands that require the newer build.
 const NEWER: &[(&str, CommandSet)] = &[("append", CommandSet(2)), ("cas", CommandSet(2))];
-/// The build that all servers begin with, and the one that they are upgraded to.
+/// The build that all nodes start with, and the one that they are upgraded to.
 const OLD: Build = Build { known: CommandSet::FIRST, newer: NEWER };
 const NEW: Build = Build { known: CommandSet(2), newer: NEWER };
 
-/// The build that servers begin with.
+/// The build that nodes start with.
 pub(crate) fn first_build(settings: &Settings) -> Build {
     if settings.upgrades > 0 { OLD } else { THIS }
 }
 
-/// Whether this file plans faults of that kind.
+/// Whether this module plans faults of this kind.
 pub(crate) fn plans(kind: Kind) -> bool {
     kind == Kind::Upgrade
 }
 
-/// Says whether servers begin with an older build. Who has a session asks until there is an answer,
-/// and there is none as long as a member can't be upgraded because it has lost its disk.
-pub(crate) fn settle(seed: u64, settings: &mut Settings) {
+/// Chooses whether nodes start with an older build. Runs with sessions are excluded: a session
+/// retries until it gets a result, which never comes while a member with a lost disk blocks the
+/// upgrade.
+pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     settings.upgrades = u64::from(seed % UPGRADES_IN == UPGRADES_AT && settings.sessions == 0);
 }
 
-/// Every machine is upgraded once: mostly one soon behind the other, as operators do it. In some seeds
-/// the spare ones are forgotten: one that is added later is too old for the log, and stops.
+/// Upgrades each machine once, usually in quick succession. Some seeds skip the spares; a spare
+/// added later is then too old for the log and exits.
 pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
     if settings.upgrades == 0 {
         return;
@@ -59,11 +60,11 @@ pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
             0 => random.random_range(0..settings.chaos_ms),
             _ => begin + place as u64 * apart,
         };
-        if !is_forgotten(seed, settings, a) {
+        if !is_never_upgraded(seed, settings, a) {
             faults.push(Fault { at_ms, kind: Kind::Upgrade, a, b: 0, c: 0 });
             continue;
         }
-        // It is added when the world says so, and never before.
+        // Only `add_outdated_spare` may add this node.
         faults.retain(|fault| match fault.kind {
             Kind::Add => fault.b != a,
             Kind::Replace => fault.c != a,
@@ -73,54 +74,54 @@ pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
     }
 }
 
-/// Whether nobody upgrades this machine.
-fn is_forgotten(seed: u64, settings: &Settings, machine: u64) -> bool {
+/// Whether this machine is never upgraded.
+fn is_never_upgraded(seed: u64, settings: &Settings, machine: u64) -> bool {
     machine > settings.nodes && (seed / UPGRADES_IN).is_multiple_of(2)
 }
 
 impl World {
-    /// This leader has put the newer version into its log, and it is not in force yet: now a machine
-    /// is added that nobody has upgraded, and all disks are slow for a while. Who is added later is
-    /// refused by its hello already, and never has such a log.
-    pub(crate) fn add_forgotten(&mut self, leader: ServerId) {
+    /// Adds a spare with the old build, and slows all disks, while the leader's entry for the newer
+    /// version is still uncommitted. A spare added any later would be refused in the handshake and
+    /// never receive such a log.
+    pub(crate) fn add_outdated_spare(&mut self, leader: ServerId) {
         let Script { seed, settings, .. } = &self.script;
         let slow_ms = settings.election_min_ms / 2;
-        let is_left_behind = |id: &ServerId| {
+        let is_outdated = |id: &ServerId| {
             let server = &self.servers[id];
             let is_asked_for = || self.has_asked(&format!("RAFT ADD {id} "));
-            server.process.is_some() && is_forgotten(*seed, settings, id.0) && !is_asked_for()
+            server.process.is_some() && is_never_upgraded(*seed, settings, id.0) && !is_asked_for()
         };
-        let Some(id) = self.ids().into_iter().find(is_left_behind) else {
+        let Some(id) = self.ids().into_iter().find(is_outdated) else {
             return;
         };
-        let fault = |kind, a, b| Event::Strike { fault: Fault { at_ms: 0, kind, a, b, c: 0 } };
+        let fault = |kind, a, b| Event::Inject { fault: Fault { at_ms: 0, kind, a, b, c: 0 } };
         for member in 1..=settings.nodes {
-            self.plan(Duration::ZERO, fault(Kind::Stall, member, slow_ms));
-            self.plan(Duration::from_millis(6 * slow_ms), fault(Kind::Stall, member, 0));
+            self.schedule(Duration::ZERO, fault(Kind::Stall, member, slow_ms));
+            self.schedule(Duration::from_millis(6 * slow_ms), fault(Kind::Stall, member, 0));
         }
-        self.plan(Duration::ZERO, fault(Kind::Add, leader.0, id.0));
+        self.schedule(Duration::ZERO, fault(Kind::Add, leader.0, id.0));
     }
 
-    /// The server's process dies, and the next one is of the newer build.
+    /// Restarts the node with the newer build.
     pub(crate) fn upgrade(&mut self, id: ServerId) -> bool {
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        let server = self.servers.get_mut(&id).expect("the node exists");
         if self.script.settings.upgrades == 0 || server.build.known == NEW.known {
             return false;
         }
         server.build = NEW;
         if self.node(id).is_some() {
             self.kill(id);
-            self.plan(Duration::from_millis(20), Event::Start { server: id });
+            self.schedule(Duration::from_millis(20), Event::Start { server: id });
         }
         true
     }
 
-    /// A process was too old for the log: it was no member when the version was raised, so nobody
-    /// asked what it knows.
+    /// Handles a process that exited because its build is too old for the log. It was not a member
+    /// when the version was raised, so its build was not checked.
     pub(crate) fn outdated(&mut self, id: ServerId, in_force: CommandSet) {
         let known = self.servers[&id].build.known;
-        assert!(known < in_force, "known-commands: n{id} knows {known}, and stops for it");
-        self.servers.get_mut(&id).expect("a server of this world").build = NEW;
-        self.strike("outdated-stop");
+        assert!(known < in_force, "known-commands: n{id} exits although it supports {known}");
+        self.servers.get_mut(&id).expect("the node exists").build = NEW;
+        self.count_fault("outdated-stop");
     }
 }

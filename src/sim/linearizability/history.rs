@@ -1,7 +1,7 @@
-//! What clients sent and were answered, in the order in which it happened.
+//! Client requests and replies, in the order in which they happened.
 //!
-//! Source: Herlihy and Wing's histories of invocations and responses. Filled by the simulator's
-//! clients and by tests, read by `check`. Judges nothing, except what kind of answer a reply is.
+//! These are Herlihy and Wing's histories of invocations and responses. This module classifies
+//! replies but does not check them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,12 +10,12 @@ use super::transaction::{Transaction, answer_to_transaction};
 use crate::proto::integer::parse_integer;
 use crate::proto::reply_decoder::Value;
 
-/// One connection. What it is answered takes effect in the order in which it was sent, and so do
-/// writes of which it learns nothing, if they do at all; after a reconnect a client is a new one here.
+/// One connection. Its answered operations take effect in the order sent, and so do its writes of
+/// unknown outcome, if they take effect at all. A client that reconnects gets a new id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ClientId(pub u32);
 
-/// The place of an operation in its history, from 0.
+/// An operation's position in its history, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct OperationId(pub u32);
 
@@ -38,9 +38,9 @@ pub enum Command {
     Exists { keys: Vec<Word> },
     /// `CAS key old new`: 1 done, 0 another value, -1 no such key.
     Cas { key: Word, old: Word, new: Word },
-    /// `CAD key old`: likewise.
+    /// `CAD key old`, with the same replies as CAS.
     Cad { key: Word, old: Word },
-    /// `INCRBY key by` and its kin.
+    /// `INCRBY key by`, and likewise INCR, DECR and DECRBY.
     Incr { key: Word, by: i64 },
     /// `APPEND key tail`
     Append { key: Word, tail: Word },
@@ -50,13 +50,13 @@ pub enum Command {
     MSet { pairs: Vec<(Word, Word)> },
     /// `MGET key ...`
     MGet { keys: Vec<Word> },
-    /// `TXN ...`, or a MULTI ... EXEC that comes to the same.
+    /// `TXN ...`, or an equivalent MULTI ... EXEC.
     Transaction(Transaction),
 }
 
 impl Command {
-    /// The command that these words are, or `None` for one that is not modelled: such a command
-    /// must not touch a key of the history.
+    /// Parses a command from its arguments. Returns `None` if the command is not modelled; such a
+    /// command must not touch any key in the history.
     pub fn from_words(words: &[&[u8]]) -> Option<Command> {
         let (name, words) = words.split_first()?;
         let own = |word: &[u8]| word.to_vec();
@@ -91,7 +91,7 @@ impl Command {
         })
     }
 
-    /// The keys it names, in order, twice if it names one twice.
+    /// The command's keys in order, including duplicates.
     pub fn keys(&self) -> Vec<&[u8]> {
         match self {
             Command::Get { key }
@@ -110,7 +110,7 @@ impl Command {
         }
     }
 
-    /// Whether it can change nothing.
+    /// Whether the command is read-only.
     pub fn is_read(&self) -> bool {
         match self {
             Command::Get { .. }
@@ -123,7 +123,7 @@ impl Command {
     }
 }
 
-/// What a client was answered.
+/// The reply to an executed command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
     /// `+OK`
@@ -136,25 +136,25 @@ pub enum Answer {
     Value(Word),
     /// MGET's values.
     Values(Vec<Option<Word>>),
-    /// Whether a transaction's compares held, and what the commands of that branch answered.
+    /// Whether a transaction's comparisons held, and the replies from the branch that ran.
     Replies {
         #[allow(missing_docs)] // See above.
         held: bool,
         #[allow(missing_docs)]
         replies: Vec<Answer>,
     },
-    /// Executed and refused by the state machine, without effect: the state must be one that
-    /// refuses it.
+    /// The state machine rejected the command, which had no effect. The error must be consistent
+    /// with the state.
     Error(String),
 }
 
 /// How an operation ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Ending {
-    /// No answer, or INDOUBT: it takes effect at any later time, or never; but before the next write
-    /// of its client that was answered.
+    /// No reply, or INDOUBT. The operation takes effect at any later time or never, but not after
+    /// its client's next answered write.
     Unknown,
-    /// Surely without effect.
+    /// Guaranteed to have no effect.
     NotDone,
     /// Answered, at this event.
     Answered { event: usize, at_us: u64, answer: Answer },
@@ -165,35 +165,35 @@ pub(super) enum Ending {
 pub(super) struct Operation {
     pub client: ClientId,
     pub command: Command,
-    /// The number of the invocation among all events.
+    /// The event number of the invocation.
     pub invoked: usize,
     pub invoked_at_us: u64,
     pub ending: Ending,
-    /// The next write of its client that was answered, and the event of that answer.
+    /// The client's next answered write, and the event number of its reply.
     pub next_write: Option<(usize, usize)>,
     ended: bool,
 }
 
-/// A history: invocations and answers. All keys are absent at its beginning.
+/// A history of invocations and replies. All keys start absent.
 ///
-/// The order of the calls is the real-time order: an operation that was answered before another
-/// was invoked comes before it. The times are for the reader.
+/// The order of the calls defines real-time order: an operation answered before another was invoked
+/// precedes it. Timestamps do not affect that order.
 #[derive(Clone, Default, Debug)]
 pub struct History {
     pub(super) operations: Vec<Operation>,
-    /// By client: operations behind which no write of it was answered yet.
+    /// Each client's operations that no answered write has followed yet.
     unwritten: BTreeMap<ClientId, Vec<usize>>,
     events: usize,
     latest_us: u64,
 }
 
 impl History {
-    /// A history of nothing.
+    /// Creates an empty history.
     pub fn new() -> History {
         History::default()
     }
 
-    /// `client` sends `command`. Until told otherwise its outcome is unknown.
+    /// Records that `client` sent `command`. Its outcome is unknown until one is recorded.
     pub fn invoke(&mut self, client: ClientId, at_us: u64, command: Command) -> OperationId {
         let id = OperationId(u32::try_from(self.operations.len()).expect("below 2^32 operations"));
         let invoked = self.event(at_us);
@@ -212,7 +212,7 @@ impl History {
         id
     }
 
-    /// The operation was executed, and this is what its client was told.
+    /// Records that the operation was executed, with its reply.
     pub fn answer(&mut self, id: OperationId, at_us: u64, answer: Answer) {
         let event = self.event(at_us);
         let number = id.0 as usize;
@@ -226,20 +226,20 @@ impl History {
         self.end(id, Ending::Answered { event, at_us, answer });
     }
 
-    /// The operation was refused in a way that promises that it has no effect, ever.
+    /// Records that the operation was rejected and will never take effect.
     pub fn not_done(&mut self, id: OperationId, at_us: u64) {
         self.event(at_us);
         self.end(id, Ending::NotDone);
     }
 
-    /// Nobody will learn what became of the operation.
+    /// Records that the operation's outcome will never be known.
     pub fn unknown(&mut self, id: OperationId, at_us: u64) {
         self.event(at_us);
         self.end(id, Ending::Unknown);
     }
 
-    /// Sorts a reply into the three above: CLUSTERDOWN, MISCONF, OOM, LOADING, EXECABORT and an EXEC's nil
-    /// promise that nothing was done, INDOUBT promises nothing, and everything else is an answer.
+    /// Classifies and records a reply. CLUSTERDOWN, MISCONF, OOM, LOADING, EXECABORT and a nil EXEC
+    /// mean no effect. INDOUBT means an unknown outcome. Anything else means that it was executed.
     pub fn reply(&mut self, id: OperationId, at_us: u64, reply: &Value) {
         if let Value::Error(text) = reply {
             match text.split(' ').next() {
@@ -260,8 +260,8 @@ impl History {
         }
     }
 
-    /// Whether a write of `key` may have taken effect in that time: it was sent before its end, and
-    /// not answered before its beginning.
+    /// Whether a write to `key` may have taken effect in the interval: it was sent by `to_us` and
+    /// not answered before `from_us`.
     pub fn may_be_written(&self, key: &[u8], from_us: u64, to_us: u64) -> bool {
         let mut writes = self.operations.iter().filter(|one| !one.command.is_read());
         writes.any(|one| {
@@ -274,18 +274,18 @@ impl History {
         })
     }
 
-    /// Operations so far.
+    /// The number of operations.
     pub fn len(&self) -> usize {
         self.operations.len()
     }
 
-    /// Whether nothing was ever invoked.
+    /// Whether the history has no operations.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
 
     fn event(&mut self, at_us: u64) -> usize {
-        assert!(at_us >= self.latest_us, "a history is written in the order of time");
+        assert!(at_us >= self.latest_us, "events must be recorded in time order");
         self.latest_us = at_us;
         self.events += 1;
         self.events - 1
@@ -319,7 +319,7 @@ pub(super) fn answer_of(reply: &Value) -> Answer {
     }
 }
 
-/// Bytes of a word that a report shows.
+/// The maximum number of bytes of a value shown in a report.
 const SHOWN_BYTES: usize = 40;
 
 pub(super) fn show(word: &[u8]) -> String {

@@ -1,19 +1,19 @@
-//! Is a history of clients linearizable? The answer, and for a no, which operations contradict.
+//! Checks that a client history is linearizable, and reports the conflicting operations if not.
 //!
-//! Source: Herlihy and Wing, "Linearizability" (1990); keys that no operation joins are checked
-//! apart (its locality theorem; Horn and Kroening's P-compositionality), each by Wing and Gong's
-//! search in Lowe's order (`search`). Called by the simulator at the end of a seed and by tests. Never trusts an answer that it did not find an order for: a
-//! search that runs out of its budget is a failure.
+//! See Herlihy and Wing, "Linearizability" (1990). Groups of keys that share no operation are
+//! checked separately (their locality theorem; Horn and Kroening's P-compositionality), each with
+//! Wing and Gong's search in Lowe's order (`search`). A history passes only if a valid order is
+//! found, so a search that exhausts its budget fails.
 
 mod attempts;
 mod history;
 mod model;
 mod needs;
 mod node;
+mod observable;
 mod problem;
 mod report;
 mod search;
-mod told;
 mod transaction;
 
 use std::collections::BTreeMap;
@@ -28,16 +28,16 @@ use model::{Action, Values};
 use problem::{End, Known, Problem, Unknown};
 use search::{Outcome, search};
 
-/// Operations that a search may try for a whole history. A history of thousands of operations
-/// that is linearizable takes some ten or hundred for each.
+/// The search budget for a whole history, in operations tried. A linearizable history of thousands
+/// of operations takes tens to hundreds of steps per operation.
 pub const STEPS: u64 = 100_000_000;
 
-/// A history that some order explains.
+/// Statistics for a linearizable history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Verdict {
     /// Operations that were answered.
     pub operations: usize,
-    /// Groups of keys that were checked apart.
+    /// Groups of keys that were checked separately.
     pub components: usize,
     /// Operations that the search tried.
     pub steps: u64,
@@ -46,9 +46,9 @@ pub struct Verdict {
 /// Why a history does not pass.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Failure {
-    /// No order explains it.
+    /// No valid order exists.
     Contradiction(Contradiction),
-    /// The search was not finished: nothing is known, which is no better than a contradiction.
+    /// The search exhausted its budget without a verdict.
     OutOfBudget {
         /// The keys that were checked together.
         keys: Vec<Word>,
@@ -75,18 +75,18 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Looks for an order of the operations of `history` that agrees with time, with the order of
-/// each client and with all answers, in at most `steps` tries (usually [`STEPS`]).
+/// Searches for an order of the operations in `history` that respects real time, each client's
+/// order and all replies, in at most `steps` steps (usually [`STEPS`]).
 ///
 /// # Errors
-/// The contradiction that shows first; or that the budget was too small to tell.
+/// Returns the earliest contradiction, or [`Failure::OutOfBudget`] if `steps` was too small.
 pub fn check(history: &History, steps: u64) -> Result<Verdict, Failure> {
     let components = components(history);
     let mut left = steps;
     let mut earliest: Option<(usize, Broken)> = None;
     let mut undecided = None;
     for component in &components {
-        let mut problem = problem(history, component, |_| Sight::AsItWas);
+        let mut problem = problem(history, component, |_| Visibility::Full);
         match search(&mut problem, &mut left) {
             Outcome::Explained => {}
             Outcome::Contradicted { .. } => {
@@ -110,23 +110,22 @@ pub fn check(history: &History, steps: u64) -> Result<Verdict, Failure> {
     Ok(Verdict { operations, components: components.len(), steps: steps - left })
 }
 
-/// Keys that operations join, and the operations on them.
+/// A group of keys connected by multi-key operations, and the operations on them.
 struct Component {
     /// Ascending.
     keys: Vec<Word>,
-    /// Numbers in the history, ascending.
+    /// Positions in the history, ascending.
     operations: Vec<usize>,
 }
 
-/// A component without an order.
+/// A component that is not linearizable.
 struct Broken<'a> {
     component: &'a Component,
-    /// The operation up to whose answer there is none, by its number in the history.
+    /// The history position of the operation whose reply first leaves no valid order.
     last: usize,
 }
 
-/// Whether an operation says anything at all: one without effect doesn't, nor does a read that
-/// was not answered.
+/// Whether an operation matters to the search. Rejected operations and unanswered reads do not.
 fn counts(operation: &history::Operation) -> bool {
     match operation.ending {
         Ending::NotDone => false,
@@ -144,7 +143,7 @@ fn components(history: &History) -> Vec<Component> {
     for (number, place) in places.values_mut().enumerate() {
         *place = number;
     }
-    // Each key points towards the first of its group.
+    // Union-find: each key points towards the first key of its group.
     let mut group: Vec<usize> = (0..places.len()).collect();
     let first_of = |group: &[usize], mut key: usize| {
         while group[key] != key {
@@ -175,20 +174,20 @@ fn components(history: &History) -> Vec<Component> {
     components.into_values().collect()
 }
 
-/// How much of an operation a search is told. Less than it was makes only more orders possible.
+/// How much of an operation the search sees. Hiding information only allows more orders.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Sight {
+enum Visibility {
     /// All of it.
-    AsItWas,
-    /// That it was invoked, when it was.
+    Full,
+    /// Only its invocation and the time of that.
     Unanswered,
-    /// That somebody may at any time have tried it.
+    /// Only that it may have been attempted at any time.
     Anytime,
-    /// Nothing. Only right where the operation comes after all others, or is a read.
+    /// Nothing. This is valid only for a read or an operation that follows all others.
     Hidden,
 }
 
-/// What the operation comes before, whose outcome is unknown.
+/// The operations that a write of unknown outcome must precede.
 fn end(history: &History, component: &Component, id: usize, known: &[Known]) -> End {
     let operation = &history.operations[id];
     let Some((next, answered)) = operation.next_write else { return End::default() };
@@ -196,17 +195,21 @@ fn end(history: &History, component: &Component, id: usize, known: &[Known]) -> 
         let changes = |one: &Known| !one.action.changes_nothing(&one.result) && fits(one);
         known[from..].iter().position(changes).map(|place| from + place)
     };
-    let behind = known.partition_point(|one| one.id < id);
-    let own = place(behind, &|one| one.client == operation.client);
-    let behind = known.partition_point(|one| one.id < next);
-    // What the search isn't told of bounds nothing.
-    let is_known = known.get(behind).is_some_and(|one| one.id == next);
-    let is_told = is_known || component.operations.binary_search(&next).is_err();
-    let behind = known.partition_point(|one| one.invoked < answered);
-    End { own, later: if is_told { place(behind, &|_| true) } else { None } }
+    let start = known.partition_point(|one| one.id < id);
+    let own = place(start, &|one| one.client == operation.client);
+    let start = known.partition_point(|one| one.id < next);
+    // An operation hidden from the search imposes no bound.
+    let is_known = known.get(start).is_some_and(|one| one.id == next);
+    let is_observable = is_known || component.operations.binary_search(&next).is_err();
+    let start = known.partition_point(|one| one.invoked < answered);
+    End { own, later: if is_observable { place(start, &|_| true) } else { None } }
 }
 
-fn problem(history: &History, component: &Component, sight: impl Fn(usize) -> Sight) -> Problem {
+fn problem(
+    history: &History,
+    component: &Component,
+    visibility: impl Fn(usize) -> Visibility,
+) -> Problem {
     let keys = component.keys.iter().enumerate();
     let places: BTreeMap<&[u8], usize> = keys.map(|(place, key)| (key.as_slice(), place)).collect();
     let mut values = Values::new();
@@ -215,22 +218,22 @@ fn problem(history: &History, component: &Component, sight: impl Fn(usize) -> Si
     let mut doubtful: Vec<(usize, usize)> = Vec::new();
     for &id in &component.operations {
         let operation = &history.operations[id];
-        let sight = sight(id);
-        if sight == Sight::Hidden {
+        let visibility = visibility(id);
+        if visibility == Visibility::Hidden {
             continue;
         }
         let action = Action::new(&operation.command, &places, &mut values);
         if let Ending::Answered { event, answer, .. } = &operation.ending
-            && sight == Sight::AsItWas
+            && visibility == Visibility::Full
         {
             let result = action.result(answer, &mut values);
             let after = latest.insert(operation.client, known.len());
             let (invoked, answered, client) = (operation.invoked, *event, operation.client);
             known.push(Known { action, result, invoked, answered, after, client, id });
         } else if !operation.command.is_read() {
-            let is_bound = sight == Sight::AsItWas;
+            let is_bound = visibility == Visibility::Full;
             doubtful.extend(is_bound.then_some((id, unknown.len())));
-            let invoked = if sight == Sight::Anytime { 0 } else { operation.invoked };
+            let invoked = if visibility == Visibility::Anytime { 0 } else { operation.invoked };
             unknown.push(Unknown { action, invoked, end: End::default() });
         }
     }

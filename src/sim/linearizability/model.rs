@@ -1,7 +1,7 @@
-//! The sequential store that a history is held against: commands on a few keys, values by number.
+//! The sequential model that histories are checked against: a few keys with interned values.
 //!
-//! Semantics: Redis's, as `kv/` documents them, written again from the specification so that a
-//! mistake there is not repeated here. Called by `search`. Never looks at times or clients.
+//! It implements the Redis semantics documented in `kv/`, independently so that it does not share
+//! that code's bugs. It ignores times and clients.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,23 +10,23 @@ use super::history::{Answer, Command};
 use super::transaction::Transaction;
 use crate::proto::integer::{parse_integer, push_integer};
 
-/// A value by its number; [`ABSENT`] for none.
+/// An interned value, or [`ABSENT`].
 pub(super) type ValueId = u32;
 
 /// No value: the key does not exist.
 pub(super) const ABSENT: ValueId = 0;
 
-/// An integer that nothing still to come tells from another one (see `told`).
+/// Any integer that no remaining operation distinguishes from the others (see `observable`).
 pub(super) const SOME_INTEGER: ValueId = 1;
 
-/// Likewise any other value.
+/// Any non-integer value that no remaining operation distinguishes from the others.
 pub(super) const SOME_TEXT: ValueId = 2;
 
-/// Values and their numbers. Numbers are given in the order of first use, so that they are the
-/// same in each run; the map is only ever looked up.
+/// Interned values. Ids are assigned in order of first use, so they are deterministic. The map is
+/// never iterated.
 pub(super) struct Values {
     numbers: BTreeMap<Rc<[u8]>, ValueId>,
-    /// What each number stands for; the first three are the places of the constants above.
+    /// The bytes of each id. The first three are placeholders for the constants above.
     words: Vec<Rc<[u8]>>,
 }
 
@@ -46,7 +46,7 @@ impl Values {
         number
     }
 
-    /// The number of an integer's text.
+    /// Interns an integer's decimal text.
     pub fn integer(&mut self, integer: i64) -> ValueId {
         let mut text = Vec::new();
         push_integer(&mut text, integer);
@@ -58,7 +58,7 @@ impl Values {
         (value != ABSENT).then(|| &*self.words[value as usize])
     }
 
-    /// The integer that a value is, if it is one.
+    /// Parses a value as an integer.
     pub fn as_integer(&self, value: ValueId) -> Option<i64> {
         self.word(value).and_then(parse_integer)
     }
@@ -68,19 +68,19 @@ impl Values {
     }
 }
 
-/// An answer in numbers.
+/// A reply with interned values.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Result {
     Ok,
     Integer(i64),
     Value(ValueId),
     Values(Vec<ValueId>),
-    /// Of a transaction: whether its compares held, and what came of that branch.
+    /// Whether a transaction's comparisons held, and the results of the branch that ran.
     Replies(bool, Vec<Result>),
     Error,
 }
 
-/// A command in numbers: keys are places in the state.
+/// A command with interned values, whose keys are indexes into the state.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Action {
     Get(usize),
@@ -108,7 +108,7 @@ pub(super) enum Action {
 }
 
 impl Action {
-    /// `places` maps the keys to their places.
+    /// `places` maps each key to its index in the state.
     pub fn new(command: &Command, places: &BTreeMap<&[u8], usize>, values: &mut Values) -> Action {
         let at = |key: &[u8]| places[key];
         let all = |keys: &[Vec<u8>]| keys.iter().map(|key| places[key.as_slice()]).collect();
@@ -146,7 +146,7 @@ impl Action {
         }
     }
 
-    /// What the answer is in numbers.
+    /// Converts a reply to its interned form.
     pub fn result(&self, answer: &Answer, values: &mut Values) -> Result {
         if let (Action::Transaction { .. }, Answer::Replies { held, replies }) = (self, answer) {
             let actions = self.branch(*held);
@@ -161,7 +161,7 @@ impl Action {
             None => ABSENT,
         };
         match (self, answer) {
-            // SETNX and SET NX are one command with two ways to say so.
+            // SETNX and SET NX are the same command with different replies.
             (Action::PutNew(..), Answer::Ok) => Result::Integer(1),
             (Action::PutNew(..), Answer::Nil) => Result::Integer(0),
             (_, Answer::Ok) => Result::Ok,
@@ -173,7 +173,8 @@ impl Action {
         }
     }
 
-    /// What a transaction does where its compares hold, or don't; nothing of any other command.
+    /// The branch that a transaction runs, given whether its comparisons held. Empty for other
+    /// commands.
     pub fn branch(&self, held: bool) -> &[Action] {
         match self {
             Action::Transaction { then, .. } if held => then,
@@ -218,7 +219,7 @@ impl Action {
                     Result::Integer(1)
                 }
             },
-            // The sum is known to nobody, and so fits no answer.
+            // The sum is not tracked, so it matches no reply.
             Action::Add(key, _) if state[*key] == SOME_INTEGER => Result::Value(SOME_INTEGER),
             Action::Add(key, by) => {
                 let current = match values.word(state[*key]) {
@@ -245,7 +246,7 @@ impl Action {
         }
     }
 
-    /// Whether it changed nothing, wherever it was, if it was answered `result`.
+    /// Whether `result` proves that the command changed nothing, wherever it is ordered.
     pub fn changes_nothing(&self, result: &Result) -> bool {
         match self {
             Action::Get(_) | Action::Strlen(_) | Action::Exists(_) | Action::MGet(_) => true,
@@ -281,8 +282,8 @@ impl Action {
         }
     }
 
-    /// Whether it could answer `result` in some state in which `key` holds `value`. May say yes
-    /// where the truth is no, never the reverse.
+    /// Whether the command could return `result` in some state in which `key` holds `value`. False
+    /// positives are possible; false negatives are not.
     pub fn fits(&self, result: &Result, key: usize, value: ValueId, values: &mut Values) -> bool {
         match (self, result) {
             (Action::MGet(keys), Result::Values(seen)) => {
@@ -295,7 +296,7 @@ impl Action {
             {
                 value != ABSENT
             }
-            // An answer about several keys says little about one; a Put answers always the same.
+            // A reply about several keys reveals little about one, and a Put's reply is constant.
             (Action::Exists(_) | Action::Delete(_) | Action::Put(_) | Action::MGet(_), _) => true,
             (Action::Transaction { .. }, _) => true,
             _ => {
@@ -308,5 +309,5 @@ impl Action {
 }
 
 fn count(number: usize) -> Result {
-    Result::Integer(i64::try_from(number).expect("keys of one command"))
+    Result::Integer(i64::try_from(number).expect("a command has few keys"))
 }

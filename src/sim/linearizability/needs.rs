@@ -1,48 +1,47 @@
-//! Values that answered operations must meet, and who can make them.
+//! The values that answered operations must observe, and the operations that can produce them.
 //!
-//! Source: the read mapping of Gibbons and Korach's "Testing shared memories" (1997), used only to
-//! give up early. Called by `search`. Never gives up a configuration that leads anywhere.
+//! This is the read mapping of Gibbons and Korach's "Testing shared memories" (1997), used only for
+//! pruning. It never prunes a configuration that leads to a valid order.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::model::{ABSENT, Action, Result, ValueId, Values};
 use super::problem::{Class, Known, Problem};
 
-/// Sums of unknown additions that are followed for one key; with more, a value may come from
-/// anywhere.
+/// The maximum number of sums of unknown increments tracked per key. Beyond that, a value is
+/// assumed to be reachable from any other.
 const SUMS: usize = 64;
 
-/// One value of one key that an answered operation must meet. It is made by an operation that puts
-/// it there, or by unknown additions from a value that is.
+/// A value of one key that an answered operation must observe. It is either written directly or
+/// reached by unknown increments from a written value.
 struct Need {
-    /// Answered operations that can take effect only while the key holds the value, in the order of
-    /// their answers.
+    /// Answered operations that can take effect only while the key holds the value, in reply order.
     observers: Vec<usize>,
-    /// Answered operations that put the value, or one that additions start from, there; likewise.
+    /// Answered operations that write any value in `from`, in reply order.
     producers: Vec<usize>,
-    /// Unknown commands that do.
+    /// Classes of unknown operations that write such a value.
     classes: Vec<u32>,
-    /// The value, and all that unknown additions make it from.
+    /// The value itself, and every value from which unknown increments can reach it.
     from: Vec<ValueId>,
 }
 
-/// What must be met. The maps are only ever looked up.
+/// The values that must be observed. The maps are never iterated.
 pub(super) struct Needs {
-    /// By operation: the values that it must meet.
-    met_by: Vec<Vec<(usize, ValueId)>>,
-    /// Without those that may come from anywhere.
+    /// The values that each operation must observe.
+    observed_by: Vec<Vec<(usize, ValueId)>>,
+    /// Excludes values that may be reachable from any other.
     needs: HashMap<(usize, ValueId), Need>,
-    /// What needs a value: itself, or what additions make of it.
+    /// For each value, the needed values that it equals or that increments can reach from it.
     needed_for: HashMap<(usize, ValueId), Vec<ValueId>>,
-    /// Keys that are only read and counted upwards: none of their values ever comes back.
+    /// Keys that are only read and incremented, so that no value ever recurs.
     is_only_raised: Vec<bool>,
 }
 
-/// What is still to come, as a configuration has it.
-pub(super) struct ToCome<Past, Open, Left> {
+/// Predicates on the operations that remain in a configuration.
+pub(super) struct Remaining<Past, Open, Left> {
     /// Whether an operation has been answered already.
     pub is_past: Past,
-    /// Whether one that has not been answered has not taken effect either.
+    /// Whether an operation that is not answered yet has not taken effect either.
     pub is_open: Open,
     /// Whether an unknown command can still take effect, now or later.
     pub is_left: Left,
@@ -52,47 +51,47 @@ impl Needs {
     pub fn new(problem: &mut Problem, classes: &[Class], sums: &Sums) -> Needs {
         let mut order: Vec<usize> = (0..problem.known.len()).collect();
         order.sort_by_key(|operation| problem.known[*operation].answered);
-        let mut makers = Makers::default();
-        let mut met_by = vec![Vec::new(); problem.known.len()];
+        let mut producer_index = Producers::default();
+        let mut observed_by = vec![Vec::new(); problem.known.len()];
         let mut observers: BTreeMap<(usize, ValueId), Vec<usize>> = BTreeMap::new();
         for operation in order {
             let known = &problem.known[operation];
-            makers.look(&known.action);
+            producer_index.look(&known.action);
             for place in produced_by(known, &mut problem.values) {
-                makers.known.entry(place).or_default().push(operation);
+                producer_index.known.entry(place).or_default().push(operation);
             }
-            met_by[operation] = observed(&known.action, &known.result, &mut problem.values);
-            for place in &met_by[operation] {
+            observed_by[operation] = observed(&known.action, &known.result, &mut problem.values);
+            for place in &observed_by[operation] {
                 observers.entry(*place).or_default().push(operation);
             }
         }
         for (class, number) in classes.iter().zip(0..) {
-            makers.look(&class.action);
+            producer_index.look(&class.action);
             for place in produced(&class.action) {
-                makers.unknown.entry(place).or_default().push(number);
+                producer_index.unknown.entry(place).or_default().push(number);
             }
         }
         let is_only_raised =
-            (0..problem.keys).map(|key| !makers.is_written.contains(&key)).collect();
+            (0..problem.keys).map(|key| !producer_index.is_written.contains(&key)).collect();
         let mut needs = HashMap::new();
         let mut needed_for: HashMap<(usize, ValueId), Vec<ValueId>> = HashMap::new();
         for ((key, value), observers) in observers {
             let Some(from) = sums.sources(key, value, &mut problem.values) else { continue };
-            if makers.is_appended.contains(&key) {
+            if producer_index.is_appended.contains(&key) {
                 continue;
             }
             for source in &from {
                 needed_for.entry((key, *source)).or_default().push(value);
             }
-            let need = makers.need(key, from, observers, &problem.known);
+            let need = producer_index.need(key, from, observers, &problem.known);
             needs.insert((key, value), need);
         }
-        Needs { met_by, needs, needed_for, is_only_raised }
+        Needs { observed_by, needs, needed_for, is_only_raised }
     }
 
-    /// How many operations must at least take effect before `operation` can in `state`; nothing if
-    /// it cannot. `produced_in` says it of an operation that may put a missing value there, and
-    /// `is_left` whether an unknown command may.
+    /// A lower bound on the operations that must take effect before `operation` can, starting from
+    /// `state`, or `None` if it never can. `produced_in` gives that bound for a producer of a
+    /// missing value, and `is_left` tells whether an unknown command is still available.
     pub fn distance(
         &self,
         operation: usize,
@@ -101,7 +100,7 @@ impl Needs {
         is_left: impl Fn(u32) -> bool,
     ) -> Option<u32> {
         let mut most = 0;
-        for &(key, value) in &self.met_by[operation] {
+        for &(key, value) in &self.observed_by[operation] {
             let Some(need) = self.needs.get(&(key, value)).filter(|_| state[key] != value) else {
                 continue;
             };
@@ -113,21 +112,21 @@ impl Needs {
         Some(most)
     }
 
-    /// Whether an operation still to come needs what `key` has just lost by turning from `before`
-    /// into `after`, and none still to come can put it back.
+    /// Whether changing `key` from `before` to `after` loses a value that a remaining operation
+    /// needs and none can restore.
     pub fn are_missed(
         &self,
         key: usize,
         (before, after): (ValueId, ValueId),
-        to_come: &ToCome<impl Fn(usize) -> bool, impl Fn(usize) -> bool, impl Fn(u32) -> bool>,
+        remaining: &Remaining<impl Fn(usize) -> bool, impl Fn(usize) -> bool, impl Fn(u32) -> bool>,
     ) -> bool {
         let needed = self.needed_for.get(&(key, before)).map_or(&[][..], Vec::as_slice);
         needed.iter().any(|value| {
             let need = &self.needs[&(key, *value)];
-            // From the latest answer backwards: before the first past one all are past.
+            // Scan from the latest reply backwards, and stop at the first one in the past.
             let any_open = |operations: &[usize]| {
-                let late = operations.iter().rev().take_while(|one| !(to_come.is_past)(**one));
-                late.copied().any(&to_come.is_open)
+                let late = operations.iter().rev().take_while(|one| !(remaining.is_past)(**one));
+                late.copied().any(&remaining.is_open)
             };
             if !any_open(&need.observers) {
                 return false;
@@ -137,23 +136,23 @@ impl Needs {
             }
             !need.from.contains(&after)
                 && !any_open(&need.producers)
-                && !need.classes.iter().any(|class| (to_come.is_left)(*class))
+                && !need.classes.iter().any(|class| (remaining.is_left)(*class))
         })
     }
 }
 
-/// Who makes which value of which key. The maps are only ever looked up.
+/// The producers of each value of each key. The maps are never iterated.
 #[derive(Default)]
-struct Makers {
+struct Producers {
     known: HashMap<(usize, ValueId), Vec<usize>>,
     unknown: HashMap<(usize, ValueId), Vec<u32>>,
-    /// Keys that something else than reads and increments touches.
+    /// Keys touched by anything other than reads and increments.
     is_written: BTreeSet<usize>,
-    /// Keys that are appended to: what that makes is not followed.
+    /// Keys that are appended to. Their values are not tracked.
     is_appended: BTreeSet<usize>,
 }
 
-impl Makers {
+impl Producers {
     fn look(&mut self, action: &Action) {
         match action {
             Action::Get(_) | Action::MGet(_) | Action::Strlen(_) | Action::Exists(_) => {}
@@ -176,7 +175,7 @@ impl Makers {
     }
 }
 
-/// What unknown additions to each key add up to.
+/// The possible sums of the unknown increments to each key.
 pub(super) struct Sums(BTreeMap<usize, Option<BTreeSet<i64>>>);
 
 impl Sums {
@@ -193,13 +192,13 @@ impl Sums {
         Sums(sums)
     }
 
-    /// The sums of all subsets of the unknown additions to `key`, if there are any; nothing
-    /// inside: too many.
+    /// The subset sums of the unknown increments to `key`. Returns `None` if there are no such
+    /// increments, and `Some(None)` if there are too many sums.
     pub fn of(&self, key: usize) -> Option<&Option<BTreeSet<i64>>> {
         self.0.get(&key)
     }
 
-    /// `value`, and what additions make it from; nothing where that may be anything.
+    /// `value` and the values from which increments can reach it, or `None` if that could be any.
     fn sources(&self, key: usize, value: ValueId, values: &mut Values) -> Option<Vec<ValueId>> {
         let mut from = vec![value];
         let (Some(sums), Some(integer)) = (self.of(key), values.as_integer(value)) else {
@@ -207,7 +206,7 @@ impl Sums {
         };
         let sums = sums.as_ref()?;
         from.extend(sums.iter().filter_map(|sum| Some(values.integer(integer.checked_sub(*sum)?))));
-        // No value counts as zero.
+        // A missing key counts as zero.
         from.extend(sums.contains(&integer).then_some(ABSENT));
         Some(from)
     }
@@ -234,7 +233,7 @@ fn observed(action: &Action, result: &Result, values: &mut Values) -> Vec<(usize
             keys.iter().map(|key| (*key, ABSENT)).collect()
         }
         (Action::Add(key, by), Result::Integer(sum)) => match sum.checked_sub(*by) {
-            // Zero may be no value as well.
+            // Zero may also mean that the key was missing.
             None | Some(0) => Vec::new(),
             Some(before) => vec![(*key, values.integer(before))],
         },
@@ -242,7 +241,7 @@ fn observed(action: &Action, result: &Result, values: &mut Values) -> Vec<(usize
     }
 }
 
-/// What an answered operation may have left, so far as its answer tells.
+/// The values that an answered operation may have written, given its reply.
 fn produced_by(known: &Known, values: &mut Values) -> Vec<(usize, ValueId)> {
     match (&known.action, &known.result) {
         (Action::Swap { .. } | Action::PutNew(..), Result::Integer(1)) => produced(&known.action),

@@ -1,6 +1,6 @@
-//! A configuration of the search: what has taken effect so far, and what that led to.
+//! A configuration of the search: the operations applied so far and the resulting state.
 //!
-//! Called by `search`, whose rules are numbered in its head. Knows no operation.
+//! Rule numbers refer to the list in `search`.
 
 use super::history::ClientId;
 use super::model::{Action, ValueId};
@@ -18,15 +18,15 @@ pub(super) struct Node {
     /// The state before the latest operation, if that was an unknown one and nothing was settled
     /// since (rule 10).
     pub before: Option<Vec<ValueId>>,
-    /// For each key the unknown operation that wrote it last, by a number of its own, as long as
-    /// nobody has looked at what it left in any key (rule 11); 0 for none.
+    /// For each key, a tag for the unknown operation that last wrote it, or 0. The tag is cleared
+    /// once any of that operation's writes is observed (rule 11).
     pub unseen: Vec<u32>,
-    /// Operations that took effect out of turn at this answer and have led to nothing yet (rule 7).
+    /// Operations applied ahead of the current reply that nothing depends on yet (rule 7).
     pub loose: Vec<Loose>,
 }
 
-/// What follows from one operation, or from an unbroken chain of them: an operation that shares a
-/// key or a client with it cannot change places with it.
+/// The footprint of an operation or a chain of dependent operations. An operation that shares a key
+/// or a client with it does not commute with it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Loose {
     pub keys: Vec<usize>,
@@ -47,7 +47,7 @@ impl Loose {
     }
 }
 
-/// Another operation out of turn: what it follows from leads to it, and it to nothing yet.
+/// Adds an operation applied ahead of the current reply. It replaces the chains that it depends on.
 pub(super) fn chain(loose: &mut Vec<Loose>, keys: Vec<usize>, clients: Vec<ClientId>) {
     loose.retain(|one| !one.leads_to(&keys, &clients));
     let mut one = Loose { keys, clients };
@@ -57,13 +57,13 @@ pub(super) fn chain(loose: &mut Vec<Loose>, keys: Vec<usize>, clients: Vec<Clien
 }
 
 impl Node {
-    /// Rule 11: `action` has just taken effect. Whether an unknown operation before it has turned
-    /// out to be in vain.
+    /// Rule 11: records that `action` took effect. Returns whether it overwrote all the writes of
+    /// an earlier unknown operation before any was observed.
     pub fn overwrites_unseen(&mut self, action: &Action, is_unknown: bool) -> bool {
         let keys = action.keys();
         let is_blind = match action {
             Action::Put(_) => true,
-            // What is answered tells how many keys there were.
+            // An answered DEL observes how many keys existed.
             Action::Delete(_) => is_unknown,
             _ => false,
         };
@@ -77,12 +77,12 @@ impl Node {
                 self.unseen.iter_mut().filter(|one| *one == number).for_each(|one| *one = 0);
             });
         }
-        let is_vain = is_blind && written().any(|number| !self.unseen.contains(number));
+        let is_redundant = is_blind && written().any(|number| !self.unseen.contains(number));
         if is_unknown {
             let number = 1 + self.unseen.iter().copied().max().unwrap_or(0);
             keys.iter().for_each(|key| self.unseen[*key] = number);
         }
-        is_vain
+        is_redundant
     }
 
     pub fn is_done(&self, slot: usize) -> bool {

@@ -1,7 +1,6 @@
-//! What one search is given: the operations of one component, and what can be said of them at once.
+//! The input of one search: a component's operations, and their preprocessing.
 //!
-//! Called by `mod`, which makes it, and by `search`. Leaves out only unknown operations that no
-//! order needs.
+//! Preprocessing drops only unknown operations that no valid order needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +11,13 @@ use super::model::{ABSENT, Action, Result, ValueId, Values};
 pub(super) struct Known {
     pub action: Action,
     pub result: Result,
-    /// The events of its invocation and its answer.
+    /// The event numbers of its invocation and its reply.
     pub invoked: usize,
     pub answered: usize,
     /// The operation of the same client that must have taken effect before it.
     pub after: Option<usize>,
-    /// Whose it is.
     pub client: ClientId,
-    /// Its number in the history.
+    /// Its position in the history.
     pub id: usize,
 }
 
@@ -31,20 +29,19 @@ pub(super) struct Unknown {
     pub end: End,
 }
 
-/// Known operations, which change something, that a write of unknown outcome comes before if it
-/// takes effect at all. Once a later write of its own connection was answered it is either done or
-/// never will be: a gateway's writes are applied in the order in which they came, and one that is
-/// given up isn't sent again.
+/// The answered, state-changing operations that a write of unknown outcome must precede if it takes
+/// effect at all. Once a later write on its connection is answered, it has either been applied or
+/// never will be: a gateway's writes are applied in order, and an abandoned one is not resent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct End {
-    /// The next of its own connection.
+    /// The next such operation on its own connection.
     pub own: Option<usize>,
-    /// The first, of whatever connection, that was invoked behind that answer.
+    /// The first such operation on any connection that was invoked after that reply.
     pub later: Option<usize>,
 }
 
 impl End {
-    /// Both of them.
+    /// Both bounds.
     pub fn all(self) -> impl Iterator<Item = usize> {
         self.own.into_iter().chain(self.later)
     }
@@ -53,12 +50,12 @@ impl End {
 /// One component: operations in the order of their invocation.
 pub(super) struct Problem {
     pub values: Values,
-    /// Keys, that is, places in the state.
+    /// The number of keys in the state.
     pub keys: usize,
     pub known: Vec<Known>,
     pub unknown: Vec<Unknown>,
-    /// Whether rule 5 holds. Without it a search fails only at the answer that nothing explains,
-    /// and so knows the states there.
+    /// Whether rule 5 is enabled. Without it, a search fails exactly at the reply that cannot be
+    /// explained, and can report the states there.
     pub gives_up_early: bool,
 }
 
@@ -85,15 +82,15 @@ pub(super) fn classes(unknown: &[Unknown]) -> Vec<Class> {
 
 /// Rule 4: drops unknown SETs, MSETs and DELs that no order needs.
 ///
-/// A write `u` is dropped if for each of its keys `k` and the value `v` it leaves there, (a) every
-/// answered operation on `k` is a SET or MSET, or could not have got its answer while `k` held
-/// `v`, and (b) every unknown operation on `k` is a SET, MSET or DEL. Proof: take an order with `u`
-/// in it. Between `u` and the next operation that writes `k`, `k` holds `v`, so by (a) no answered
-/// operation that looks at `k` stands there, and by (b) no unknown one that does is anywhere. So
-/// the value of `k` there makes no difference, and the order without `u` explains the same
-/// answers. What is dropped later is dropped from an order that is shorter already.
+/// A write `u` is dropped if, for each of its keys `k` and the value `v` that it writes, (a) every
+/// answered operation on `k` is a SET or MSET, or could not have returned its reply while `k` held
+/// `v`, and (b) every unknown operation on `k` is a SET, MSET or DEL. Proof: take an order that
+/// contains `u`. Between `u` and the next write to `k`, `k` holds `v`. By (a) no answered operation
+/// reads `k` in that interval, and by (b) no unknown operation reads it at all. So the value of `k`
+/// there is irrelevant, and the order without `u` explains the same replies. Further writes are
+/// dropped from this shorter order in the same way.
 ///
-/// Answers which of the known SETs and MSETs fulfil the same.
+/// Returns which of the answered SETs and MSETs meet the same conditions.
 pub(super) fn drop_unobserved(problem: &mut Problem) -> Vec<bool> {
     let mut blind = vec![true; problem.keys];
     for one in &problem.unknown {
@@ -107,13 +104,13 @@ pub(super) fn drop_unobserved(problem: &mut Problem) -> Vec<bool> {
             known.action.keys().into_iter().for_each(|key| observers[key].push(operation));
         }
     }
-    let mut told: BTreeMap<(usize, ValueId), bool> = BTreeMap::new();
+    let mut observable: BTreeMap<(usize, ValueId), bool> = BTreeMap::new();
     let (known, values) = (&problem.known, &mut problem.values);
-    let mut is_told = |action: &Action| {
+    let mut is_observable = |action: &Action| {
         let mut writes = written(action).into_iter().flatten();
         writes.any(|(key, value)| {
             !blind[key]
-                || *told.entry((key, value)).or_insert_with(|| {
+                || *observable.entry((key, value)).or_insert_with(|| {
                     observers[key].iter().any(|operation| {
                         let known = &known[*operation];
                         known.action.fits(&known.result, key, value, values)
@@ -121,18 +118,18 @@ pub(super) fn drop_unobserved(problem: &mut Problem) -> Vec<bool> {
                 })
         })
     };
-    problem.unknown.retain(|one| written(&one.action).is_none() || is_told(&one.action));
+    problem.unknown.retain(|one| written(&one.action).is_none() || is_observable(&one.action));
     let is_put =
         |known: &Known| matches!((&known.action, &known.result), (Action::Put(_), Result::Ok));
-    // Nor may one that others must come before be put in its place early.
+    // A write that others must precede cannot be ordered early.
     let ends: BTreeSet<usize> = problem.unknown.iter().flat_map(|one| one.end.all()).collect();
-    let is_untold = |(number, known): (usize, &Known)| {
-        is_put(known) && !ends.contains(&number) && !is_told(&known.action)
+    let is_unobservable = |(number, known): (usize, &Known)| {
+        is_put(known) && !ends.contains(&number) && !is_observable(&known.action)
     };
-    known.iter().enumerate().map(is_untold).collect()
+    known.iter().enumerate().map(is_unobservable).collect()
 }
 
-/// What a blind write leaves in which keys; `None` for an operation that depends on the state.
+/// The keys and values of a blind write, or `None` for an operation that depends on the state.
 fn written(action: &Action) -> Option<Vec<(usize, ValueId)>> {
     match action {
         Action::Put(pairs) => {

@@ -1,8 +1,8 @@
-//! A contradiction cut down to the operations that make it, and told in plain words.
+//! Minimizes a contradiction and describes it in text.
 //!
-//! Source: Zeller's delta debugging, on constraints instead of input: an operation is left out by
-//! letting it take effect at any time or never, so that what remains contradicts itself whatever
-//! the others did. Called by `check` after a search has failed. Decides nothing.
+//! This is Zeller's delta debugging, applied to constraints instead of input. An operation is
+//! removed by letting it take effect at any time or never, so the remaining operations contradict
+//! each other whatever the removed ones did. Reporting never changes the verdict.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,26 +11,26 @@ use super::history::{Answer, Command, Ending, History, OperationId, Word, show};
 use super::problem::Problem;
 use super::search::{Outcome, search};
 use super::transaction::Transaction;
-use super::{Broken, Component, Sight, problem};
+use super::{Broken, Component, Visibility, problem};
 
-/// Tries for all attempts at leaving operations out, and for each. What they don't reach stays in.
+/// The step budgets for the whole minimization and for each attempt. An operation stays in the
+/// report if the budget runs out.
 const REPORT_STEPS: u64 = 2_000_000;
 const ATTEMPT_STEPS: u64 = 50_000;
 
-/// Operations that the text lists, the latest ones.
+/// The maximum number of operations listed. The latest are shown.
 const LISTED: usize = 40;
 
-/// Operations that no order explains. `Display` tells it, over several lines.
+/// Operations that have no valid order. `Display` prints a multi-line explanation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Contradiction {
     /// The keys that were checked together.
     pub keys: Vec<Word>,
     /// The operations that contradict each other, in the order of their invocation.
     pub operations: Vec<OperationId>,
-    /// The one of them whose answer completed the contradiction.
+    /// The operation whose reply completed the contradiction.
     pub last: OperationId,
-    /// Some of the states that could hold when the last one had to take effect: for each key its
-    /// value.
+    /// Some of the states possible when `last` had to take effect, each with one value per key.
     pub states: Vec<Vec<Option<Word>>>,
     text: String,
 }
@@ -43,7 +43,7 @@ impl fmt::Display for Contradiction {
 
 pub(super) fn explain(history: &History, broken: Broken<'_>) -> Contradiction {
     let Broken { component, last } = broken;
-    let (remaining, states) = cut_down(history, component, last);
+    let (remaining, states) = minimize(history, component, last);
     let id = |number: usize| OperationId(u32::try_from(number).expect("it came from an id"));
     let mut contradiction = Contradiction {
         keys: component.keys.clone(),
@@ -52,28 +52,28 @@ pub(super) fn explain(history: &History, broken: Broken<'_>) -> Contradiction {
         states,
         text: String::new(),
     };
-    contradiction.text = tell(history, component, &contradiction);
+    contradiction.text = describe(history, component, &contradiction);
     contradiction
 }
 
-/// For each key of a component its value.
+/// The value of each key of a component.
 type State = Vec<Option<Word>>;
 
-/// The first answer up to which there is no order (event and operation), given that there is none
-/// for the whole: what holds for a beginning holds for all that goes on from it, so halving finds
-/// it. A beginning that cannot be decided counts as one with an order.
+/// The event and operation of the first reply that leaves no valid order, given that the whole
+/// component has none. Every extension of a non-linearizable prefix is non-linearizable, so binary
+/// search finds it. An undecided prefix counts as linearizable.
 pub(super) fn first(history: &History, component: &Component, whole: &Problem) -> (usize, usize) {
     let mut ends: Vec<(usize, usize)> =
         whole.known.iter().map(|known| (known.answered, known.id)).collect();
     ends.sort_unstable();
     let has_order = |&(end, _): &(usize, usize)| {
-        let sight = |id: usize| match answered(history, id) {
-            _ if history.operations[id].invoked > end => Sight::Hidden,
-            answer if answer <= end => Sight::AsItWas,
-            _ => Sight::Unanswered,
+        let visibility = |id: usize| match answered(history, id) {
+            _ if history.operations[id].invoked > end => Visibility::Hidden,
+            answer if answer <= end => Visibility::Full,
+            _ => Visibility::Unanswered,
         };
         let mut steps = REPORT_STEPS;
-        let outcome = search(&mut problem(history, component, sight), &mut steps);
+        let outcome = search(&mut problem(history, component, visibility), &mut steps);
         !matches!(outcome, Outcome::Contradicted { .. })
     };
     let place = ends.partition_point(has_order);
@@ -87,8 +87,8 @@ fn answered(history: &History, operation: usize) -> usize {
     }
 }
 
-/// The operations that cannot be left out, `last` among them.
-fn cut_down(
+/// The operations that cannot be removed, including `last`.
+fn minimize(
     history: &History,
     component: &Component,
     last: usize,
@@ -99,25 +99,25 @@ fn cut_down(
     let mut remaining: BTreeSet<usize> = all.collect();
     let mut left = REPORT_STEPS;
     let mut states = Vec::new();
-    let mut is_contradiction = |kept: &BTreeSet<usize>, told: Option<&mut Vec<State>>| {
-        let sight = |id: usize| match id {
-            _ if !before(id) => Sight::Hidden,
-            _ if !kept.contains(&id) => Sight::Anytime,
-            _ if answered(history, id) <= end => Sight::AsItWas,
-            _ => Sight::Unanswered,
+    let mut is_contradiction = |kept: &BTreeSet<usize>, reported: Option<&mut Vec<State>>| {
+        let visibility = |id: usize| match id {
+            _ if !before(id) => Visibility::Hidden,
+            _ if !kept.contains(&id) => Visibility::Anytime,
+            _ if answered(history, id) <= end => Visibility::Full,
+            _ => Visibility::Unanswered,
         };
         let mut steps = left.min(ATTEMPT_STEPS);
         let given = steps;
-        let mut problem = problem(history, component, sight);
-        problem.gives_up_early = told.is_none();
+        let mut problem = problem(history, component, visibility);
+        problem.gives_up_early = reported.is_none();
         let outcome = search(&mut problem, &mut steps);
         left -= given - steps;
         let Outcome::Contradicted { operation, states } = outcome else {
             return false;
         };
         let word = |value: &_| problem.values.word(*value).map(<[u8]>::to_vec);
-        if let Some(told) = told.filter(|_| problem.known[operation].id == last) {
-            *told = states.iter().map(|state| state.iter().map(word).collect()).collect();
+        if let Some(reported) = reported.filter(|_| problem.known[operation].id == last) {
+            *reported = states.iter().map(|state| state.iter().map(word).collect()).collect();
         }
         true
     };
@@ -139,7 +139,7 @@ fn cut_down(
     (remaining, states)
 }
 
-fn tell(history: &History, component: &Component, contradiction: &Contradiction) -> String {
+fn describe(history: &History, component: &Component, contradiction: &Contradiction) -> String {
     let Contradiction { keys, operations, last, states, .. } = contradiction;
     let mut lines =
         vec![format!("linearizable: broken on {}. No order explains the answers of:", list(keys))];
@@ -162,13 +162,13 @@ fn tell(history: &History, component: &Component, contradiction: &Contradiction)
         let pair = |(key, held): (&Word, _)| format!("{} = {}", key.escape_ascii(), value(held));
         keys.iter().zip(state).map(pair).collect::<Vec<_>>().join(", ")
     };
-    let told: Vec<String> = states.iter().map(state).collect();
+    let reported: Vec<String> = states.iter().map(state).collect();
     let fit = format!(
         "When #{} had to take effect the state could be, among others that fit no better: {}.",
         last.0,
-        told.join("; or ")
+        reported.join("; or ")
     );
-    lines.extend((!told.is_empty()).then_some(fit));
+    lines.extend((!reported.is_empty()).then_some(fit));
     let seen = seen(&history.operations[last.0 as usize].ending);
     for (number, operation) in history.operations.iter().enumerate() {
         let late = operation.invoked > answered(history, last.0 as usize);
@@ -237,7 +237,7 @@ fn written(command: &Command) -> Vec<&Word> {
     }
 }
 
-/// Keys in words.
+/// Formats a list of keys.
 pub(super) fn list(keys: &[Word]) -> String {
     let shown = keys.iter().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>();
     format!("{} {}", if keys.len() == 1 { "key" } else { "keys" }, shown.join(", "))

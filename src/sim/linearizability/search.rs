@@ -1,81 +1,83 @@
-//! The search for an order that explains the answers of one component.
+//! The search for an order that explains the replies of one component.
 //!
-//! Source: Wing and Gong, "Testing and verifying concurrent objects" (1993), with the memory of
-//! Lowe's "Testing for linearizability" (2017) and his just-in-time order. Called by `mod` and by
-//! `report`, which runs it on weakened histories. Deterministic; it gives up only by its budget.
+//! This is the algorithm of Wing and Gong, "Testing and verifying concurrent objects" (1993), with
+//! the memoization and just-in-time order of Lowe's "Testing for linearizability" (2017). It is
+//! deterministic, and gives up only when its budget runs out.
 //!
-//! The search walks the answers in the order in which they came; at each, that operation must
-//! have taken effect. A place in it is a *configuration*: the state, which of the operations
-//! pending at that answer have taken effect already, and which of unknown outcome. Eleven rules keep
-//! the number of configurations small, and none of them changes the verdict:
+//! The search visits the replies in order. At each reply, that operation must have taken effect. A
+//! *configuration* consists of the state and the pending and unknown operations that have already
+//! taken effect. Eleven rules limit the number of configurations without changing the verdict:
 //!
-//! 1. **At once.** A pending operation whose answer fits and says that it changed nothing is put
-//!    in its place at once: in any order that puts it later it can be moved here, and all states
-//!    stay. (Not a write that happens to change nothing here: later it would change something.)
-//!    No unknown operation must come before one of these, nor before one that rule 6 moves.
-//! 2. **Alike.** Unknown operations with the same command and the same [`End`] are counted, not told
-//!    apart: the one invoked first can stand wherever another of them stands.
-//! 3. **Dominated.** Of two configurations at the same answer with the same state and the same
-//!    pending operations done, the one that has used no more of any unknown command suffices:
-//!    what the other still does it can do as well, for an unknown operation need not happen.
-//! 4. **Unobserved** (`drop_unobserved`): unknown writes that nobody could have told.
-//! 5. **Needed** (`Needs`): a value that an operation must still meet is not left for good.
-//! 6. **Covered.** When a SET or MSET takes effect, so do, just before it, the pending ones on its
-//!    keys that nobody could have told: wherever else an order has them they can be taken out, by
-//!    the proof of rule 4, and here they are overwritten before anyone looks.
-//! 7. **Just in time** (`Loose`): what takes effect before the answered operation, out of turn,
-//!    leads to it: a chain of operations, each sharing a key or a client with the next, ends there.
-//!    What doesn't can change places with all that does, and so come after the answer (Godefroid's
-//!    partial-order reduction). A settled operation (rule 1) moves with what it follows from.
-//! 8. **Told** (`Told`): values that nothing to come tells apart are one, and so are unknown
-//!    commands that differ in such values only. One that nothing to come could see is forgotten.
-//! 9. **Within reach** (`Needs::distance`): a value that the answered operation must meet is there,
-//!    or can be made before it; configurations that need fewer operations for it go first.
-//! 10. **In vain.** An unknown operation without which the next one answers and leaves the same is
-//!     left out: the same order without it is shorter.
-//! 11. **Unseen** (`Node::overwrites_unseen`): so is an unknown operation of which every key is
-//!     overwritten before anybody looks at one of them.
+//! 1. **Eager.** A pending operation whose reply matches and proves that it changed nothing is
+//!    applied (*settled*) immediately: moving it here from later in an order changes no state. This
+//!    excludes a write that merely happens to change nothing here. No unknown operation is required
+//!    to precede such an operation, or one that rule 6 moves.
+//! 2. **Equivalent.** Unknown operations with the same command and [`End`] are only counted,
+//!    because the one invoked first can replace any of the others.
+//! 3. **Dominated.** Of two configurations at the same reply with the same state and the same
+//!    pending operations applied, the one that used no more of any unknown command suffices. It can
+//!    do whatever the other can, because unknown operations are optional.
+//! 4. **Unobserved** (`drop_unobserved`): unknown writes that no operation could observe are
+//!    dropped.
+//! 5. **Needed** (`Needs`): a value that an operation must still observe is never lost for good.
+//! 6. **Covered.** When a SET or MSET takes effect, unobservable pending ones on its keys take
+//!    effect just before it. By the proof of rule 4 they can be removed from any other position,
+//!    and here they are overwritten before being read.
+//! 7. **Just in time** (`Loose`): an operation applied ahead of the answered one must lead to it
+//!    through a chain of operations, each sharing a key or a client with the next. Any other
+//!    operation commutes with those chains and can follow the reply (Godefroid's partial-order
+//!    reduction). A settled operation (rule 1) moves with the operations that it depends on.
+//! 8. **Indistinguishable** (`Observability`): values that no remaining operation distinguishes are
+//!    merged, as are unknown commands that differ only in such values. An unknown command that no
+//!    remaining operation could observe is dropped.
+//! 9. **Reachable** (`Needs::distance`): a value that the answered operation must observe is
+//!    present or can be produced first. Configurations that need fewer operations for that are
+//!    tried first.
+//! 10. **Redundant.** An unknown operation is skipped if the next operation has the same reply and
+//!     resulting state without it.
+//! 11. **Overwritten** (`Node::overwrites_unseen`): an unknown operation is skipped if all its keys
+//!     are overwritten before any of them is read.
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
-use super::attempts::Chance;
+use super::attempts::Jitter;
 use super::model::{Action, Result, ValueId};
-use super::needs::{Needs, Sums, ToCome};
+use super::needs::{Needs, Remaining, Sums};
 use super::node::{Loose, Node, Used, chain, is_no_more};
+use super::observable::{Groups, Observability};
 use super::problem::{Class, End, Known, Problem, classes, drop_unobserved};
-use super::told::{Groups, Told};
 
-/// What a search came to.
+/// The result of a search.
 pub(super) enum Outcome {
-    /// There is an order.
+    /// A valid order exists.
     Explained,
-    /// There is none up to and including the answer of `known[operation]`; `states` are some of
-    /// those that could hold before it.
+    /// No valid order explains the replies up to and including that of `known[operation]`. `states`
+    /// are some of the states possible before it.
     Contradicted { operation: usize, states: Vec<Vec<ValueId>> },
     /// The budget is used up.
     OutOfBudget,
 }
 
-/// States that a contradiction lists.
+/// The maximum number of states listed in a contradiction.
 const STATES: usize = 8;
 
-/// Configurations met at one answer: for each state and pending set, the sets of unknown commands
-/// and what was loose. Only ever looked up.
-type Met = HashMap<(Vec<ValueId>, Vec<u64>), Vec<(Used, Vec<Loose>)>>;
+/// The configurations visited at one reply: for each state and set of applied pending operations,
+/// the unknown commands used and the loose chains. Never iterated.
+type Visited = HashMap<(Vec<ValueId>, Vec<u64>), Vec<(Used, Vec<Loose>)>>;
 
-/// An answer, in the order of time.
+/// One reply. Levels are in time order.
 struct Level {
     operation: usize,
-    /// Operations invoked and not answered before it, itself among them, by their answers.
+    /// The operations pending at this reply, including its own, in reply order.
     pending: Vec<usize>,
-    /// The unknown commands as they differ here, once that was asked.
+    /// The groups of unknown commands at this reply, computed on demand.
     groups: Option<Rc<Groups>>,
-    met: Met,
+    visited: Visited,
 }
 
-/// A level on the path of the search, with the configurations not yet tried: the ones that need
-/// the fewest operations out of turn first. The number breaks ties in the order of making.
+/// A level on the search path with its untried configurations. Those that need the fewest early
+/// operations come first, and ties are broken by creation order.
 struct Frame {
     level: usize,
     waiting: BTreeMap<(u32, u64), Waiting>,
@@ -83,7 +85,7 @@ struct Frame {
 
 struct Waiting {
     node: Node,
-    /// What its operations out of turn cost.
+    /// The cost of the operations applied ahead of the reply.
     cost: u32,
     /// Whether the answered operation was tried already.
     is_tried: bool,
@@ -95,25 +97,25 @@ pub(super) struct Search<'a> {
     levels: Vec<Level>,
     slots: Vec<usize>,
     needs: Needs,
-    told: Told,
+    observable: Observability,
     /// Known SETs and MSETs that rule 4 would drop if they were unknown.
-    untold: Vec<bool>,
+    unobservable: Vec<bool>,
     pub steps: &'a mut u64,
-    /// None for an attempt in the first order.
-    pub chance: Option<Chance>,
+    /// `None` for an attempt in the original order.
+    pub jitter: Option<Jitter>,
     made: u64,
     furthest: usize,
     states: Vec<Vec<ValueId>>,
 }
 
-/// Looks for an order, in at most `steps` tried operations, which it counts down.
+/// Searches for an order. Decrements `steps` for each operation tried, and stops at zero.
 pub(super) fn search(problem: &mut Problem, steps: &mut u64) -> Outcome {
-    let untold = drop_unobserved(problem);
+    let unobservable = drop_unobserved(problem);
     let (levels, slots, words) = levels(&problem.known);
     let classes = classes(&problem.unknown);
     let sums = Sums::new(&classes);
     let needs = Needs::new(problem, &classes, &sums);
-    let told = Told::new(problem, &classes, &sums);
+    let observable = Observability::new(problem, &classes, &sums);
     let first = Node {
         state: vec![0; problem.keys],
         done: vec![0; words],
@@ -129,10 +131,10 @@ pub(super) fn search(problem: &mut Problem, steps: &mut u64) -> Outcome {
         levels,
         slots,
         needs,
-        told,
-        untold,
+        observable,
+        unobservable,
         steps,
-        chance: None,
+        jitter: None,
         made,
         furthest,
         states,
@@ -141,25 +143,25 @@ pub(super) fn search(problem: &mut Problem, steps: &mut u64) -> Outcome {
 }
 
 impl Search<'_> {
-    /// How many operations were answered.
+    /// The number of answered operations.
     pub fn answers(&self) -> usize {
         self.levels.len()
     }
 
-    /// Forgets what an attempt has found out.
-    pub fn begin_anew(&mut self) {
-        self.levels.iter_mut().for_each(|level| level.met.clear());
+    /// Clears the state of the previous attempt.
+    pub fn restart(&mut self) {
+        self.levels.iter_mut().for_each(|level| level.visited.clear());
         self.furthest = 0;
         self.states.clear();
     }
 
-    /// One attempt, in at most [`Search::steps`].
+    /// Runs one attempt of at most [`Search::steps`] steps.
     pub fn run(&mut self, first: Node) -> Outcome {
         let mut path: Vec<Frame> = Vec::new();
         match self.enter(0, first) {
             Entered::End => return Outcome::Explained,
             Entered::Frame(frame) => path.push(frame),
-            Entered::Known => unreachable!("nothing has been met before the first"),
+            Entered::Known => unreachable!("the first configuration is new"),
         }
         while let Some(frame) = path.last_mut() {
             if *self.steps == 0 {
@@ -176,7 +178,7 @@ impl Search<'_> {
             }
             let after = self.attempt(level, &node);
             self.note(level, &node);
-            // The other ways on from here are made only if this one fails.
+            // The other successors are generated only if this one fails.
             frame.waiting.insert(key, Waiting { node, cost, is_tried: true });
             if let Some(after) = after {
                 match self.enter(level + 1, after) {
@@ -190,11 +192,11 @@ impl Search<'_> {
         Outcome::Contradicted { operation, states: std::mem::take(&mut self.states) }
     }
 
-    /// Lets the operation that is answered at `level` take effect, if its answer fits.
+    /// Applies the operation answered at `level`, if its reply matches.
     fn attempt(&mut self, level: usize, node: &Node) -> Option<Node> {
         let operation = self.levels[level].operation;
         if node.is_done(self.slots[operation]) {
-            // An operation before it made its answer fit, and it was settled.
+            // An earlier operation made its reply match, so it was already settled.
             let mut next = node.clone();
             next.clear_done(self.slots[operation]);
             return Some(next);
@@ -209,7 +211,7 @@ impl Search<'_> {
         })
     }
 
-    /// What was settled moves with the loose operations that it follows from.
+    /// Attaches a settled operation to the loose chains that it depends on.
     fn attach(&self, operation: usize, node: &mut Node) {
         let known = &self.problem.known[operation];
         let keys = known.action.keys();
@@ -222,7 +224,7 @@ impl Search<'_> {
         }
     }
 
-    /// Rule 7: whether the answered operation follows from everything that is loose.
+    /// Rule 7: whether the answered operation depends on every loose chain.
     fn ties_up(&self, operation: usize, node: &mut Node) -> bool {
         let known = &self.problem.known[operation];
         let keys = known.action.keys();
@@ -231,7 +233,7 @@ impl Search<'_> {
         all
     }
 
-    /// `node` after the operation, and whether the state is another one.
+    /// Returns `node` after the operation, and whether the state changed.
     fn effect(&mut self, level: usize, operation: usize, node: &Node) -> Option<(Node, bool)> {
         *self.steps = self.steps.saturating_sub(1);
         let known = &self.problem.known[operation];
@@ -242,7 +244,7 @@ impl Search<'_> {
         self.simplify(level, &mut state);
         let changed = state != node.state;
         let (action, result) = (known.action.clone(), known.result.clone());
-        if self.is_vain(level, node, &action, Some(&result), &state) {
+        if self.is_redundant(level, node, &action, Some(&result), &state) {
             return None;
         }
         let mut next = Node { state, before: None, ..node.clone() };
@@ -258,11 +260,11 @@ impl Search<'_> {
     fn simplify(&self, level: usize, state: &mut [ValueId]) {
         let now = self.problem.known[self.levels[level].operation].answered;
         for (key, value) in state.iter_mut().enumerate() {
-            *value = self.told.simplify(key, *value, now, &self.problem.values);
+            *value = self.observable.simplify(key, *value, now, &self.problem.values);
         }
     }
 
-    /// What was used of unknown commands, as far as it still matters at `level`.
+    /// Regroups the used unknown commands for `level`, dropping those that no longer matter.
     fn regroup(&mut self, level: usize, node: &mut Node) {
         if node.used.is_empty() {
             return;
@@ -278,12 +280,12 @@ impl Search<'_> {
     fn groups(&mut self, level: usize) -> Rc<Groups> {
         let level = &mut self.levels[level];
         let now = self.problem.known[level.operation].answered;
-        let make = || Rc::new(self.told.groups(&self.classes, now, &self.problem.values));
+        let make = || Rc::new(self.observable.groups(&self.classes, now, &self.problem.values));
         Rc::clone(level.groups.get_or_insert_with(make))
     }
 
-    /// Rule 10: whether `action` comes to the same without the unknown operation just before it.
-    fn is_vain(
+    /// Rule 10: whether `action` has the same outcome without the unknown operation just before it.
+    fn is_redundant(
         &mut self,
         level: usize,
         node: &Node,
@@ -306,7 +308,7 @@ impl Search<'_> {
         };
         for &other in &self.levels[level].pending {
             let covered = |key: &usize| pairs.iter().any(|(put, _)| put == key);
-            if self.untold[other]
+            if self.unobservable[other]
                 && self.is_free(level, other, node)
                 && self.problem.known[other].action.keys().iter().all(covered)
             {
@@ -327,17 +329,17 @@ impl Search<'_> {
         };
         let is_past = |operation: usize| self.problem.known[operation].answered < now;
         let groups = self.levels[level].groups.as_ref();
-        // Groups are made where something was used.
+        // If no groups exist yet, no unknown command was used.
         let is_left = |class: u32| {
             let group = groups.and_then(|groups| groups.of(class));
             group.is_none_or(|(first, group)| next.used_of(first) < group.invoked.len())
         };
-        let to_come = ToCome { is_past, is_open, is_left };
+        let remaining = Remaining { is_past, is_open, is_left };
         let mut left = (0..node.state.len()).filter(|key| node.state[*key] != next.state[*key]);
-        left.any(|key| self.needs.are_missed(key, (node.state[key], next.state[key]), &to_come))
+        left.any(|key| self.needs.are_missed(key, (node.state[key], next.state[key]), &remaining))
     }
 
-    /// Whether a pending operation may be next: not done, and its client's earlier one is.
+    /// Whether a pending operation is still unapplied and its client's previous one is applied.
     fn is_free(&self, level: usize, operation: usize, node: &Node) -> bool {
         let answer = self.problem.known[self.levels[level].operation].answered;
         let earlier_done = self.problem.known[operation].after.is_none_or(|earlier| {
@@ -363,14 +365,14 @@ impl Search<'_> {
                     settled = true;
                 }
             }
-            // Settling one may free another of the same client that stood before it in `pending`.
+            // Settling one may unblock another of the same client that is earlier in `pending`.
             if !settled {
                 return;
             }
         }
     }
 
-    /// Goes to `level`, and on past every answer whose operation has taken effect already.
+    /// Advances to `level`, then past every reply whose operation has already taken effect.
     fn enter(&mut self, mut level: usize, mut node: Node) -> Entered {
         while level < self.levels.len() {
             self.simplify(level, &mut node.state);
@@ -391,36 +393,36 @@ impl Search<'_> {
         Entered::End
     }
 
-    /// Rule 3. A configuration that was met before is either tried in vain or still waiting in
-    /// the same frame: no two frames of one path are at one level.
+    /// Rule 3. A configuration visited earlier has either failed or is still waiting in the same
+    /// frame, because a path has one frame per level.
     fn is_new(&mut self, level: usize, node: &Node) -> bool {
         let key = (node.state.clone(), node.done.clone());
-        let met = self.levels[level].met.entry(key).or_default();
-        // Where nothing is loose everything may follow.
+        let visited = self.levels[level].visited.entry(key).or_default();
+        // A configuration without loose chains allows any successor.
         let suffices = |(used, loose): &(Used, Vec<Loose>)| {
             (loose.is_empty() || *loose == node.loose) && is_no_more(used, &node.used)
         };
-        if met.iter().any(suffices) {
+        if visited.iter().any(suffices) {
             return false;
         }
-        met.retain(|(used, loose)| {
+        visited.retain(|(used, loose)| {
             !((node.loose.is_empty() || *loose == node.loose) && is_no_more(&node.used, used))
         });
-        met.push((node.used.clone(), node.loose.clone()));
+        visited.push((node.used.clone(), node.loose.clone()));
         true
     }
 
     fn push(&mut self, frame: &mut Frame, cost: u32, node: Node) {
         if let Some(distance) = self.distance(frame.level, &node) {
             self.made += 1;
-            let noise = self.chance.as_mut().map_or(0, Chance::noise);
+            let noise = self.jitter.as_mut().map_or(0, Jitter::noise);
             let key = (cost + distance) * 16 + noise;
             frame.waiting.insert((key, self.made), Waiting { node, cost, is_tried: false });
         }
     }
 
-    /// Rule 9: how many operations must at least come before the answered one; nothing if no
-    /// number is enough.
+    /// Rule 9: a lower bound on the operations that must precede the answered one, or `None` if it
+    /// cannot take effect.
     fn distance(&self, level: usize, node: &Node) -> Option<u32> {
         let Level { operation, groups, .. } = &self.levels[level];
         if node.is_done(self.slots[*operation]) || !self.problem.gives_up_early {
@@ -451,7 +453,7 @@ impl Search<'_> {
         self.needs.distance(*operation, &node.state, produced_in, is_left)
     }
 
-    /// All configurations that one more operation leads to, other than the answered one.
+    /// Generates the configurations reached by one more operation other than the answered one.
     fn branch(&mut self, frame: &mut Frame, cost: u32, node: &Node) {
         let level = frame.level;
         for place in 0..self.levels[level].pending.len() {
@@ -482,9 +484,9 @@ impl Search<'_> {
             let mut next = node.clone();
             group.action.run(&mut next.state, &mut self.problem.values);
             self.simplify(level, &mut next.state);
-            // Rule 3: not to do it is as good.
+            // Rule 3: skipping the operation is at least as good.
             if next.state == node.state
-                || self.is_vain(level, node, &group.action, None, &next.state)
+                || self.is_redundant(level, node, &group.action, None, &next.state)
             {
                 continue;
             }
@@ -494,7 +496,7 @@ impl Search<'_> {
                 continue;
             }
             if !self.is_dead(level, node, &next) {
-                // It can't change places with what it must come before.
+                // It does not commute with the operations that it must precede.
                 let clients = group.end.all().map(|later| self.problem.known[later].client);
                 chain(&mut next.loose, group.action.keys(), clients.collect());
                 self.offer(frame, cost + 2, next);
@@ -502,7 +504,7 @@ impl Search<'_> {
         }
     }
 
-    /// Whether an operation that it must come before has taken effect.
+    /// Whether any operation in `end` has taken effect.
     fn has_ended(&self, level: usize, end: End, node: &Node) -> bool {
         let now = self.problem.known[self.levels[level].operation].answered;
         end.all().any(|later| {
@@ -514,7 +516,7 @@ impl Search<'_> {
     fn offer(&mut self, frame: &mut Frame, cost: u32, mut node: Node) {
         let level = frame.level;
         let operation = self.levels[level].operation;
-        // One that the latest one has covered follows from it: they share a client then.
+        // If the latest operation covered this one, they now count as sharing a client.
         if !node.is_done(self.slots[operation]) {
             self.settle(level, &mut node);
         }
@@ -526,30 +528,30 @@ impl Search<'_> {
         }
     }
 
-    /// Remembers the states at the furthest answer, for the report.
+    /// Records the states at the furthest reply, for the report.
     fn note(&mut self, level: usize, node: &Node) {
         if level > self.furthest {
             self.furthest = level;
             self.states.clear();
         }
-        let room = level == self.furthest && self.states.len() < STATES;
-        if room && !self.states.contains(&node.state) {
+        let has_space = level == self.furthest && self.states.len() < STATES;
+        if has_space && !self.states.contains(&node.state) {
             self.states.push(node.state.clone());
         }
     }
 }
 
 enum Entered {
-    /// Past the last answer: everything is explained.
+    /// Every reply is explained.
     End,
-    /// A configuration to go on from.
+    /// A configuration to continue from.
     Frame(Frame),
-    /// Nothing new.
+    /// The configuration was already visited.
     Known,
 }
 
-/// The answers in order with what is pending at each, a slot for each operation that no other
-/// one pending at the same time has, and the words that all slots take.
+/// Returns the levels in reply order, a bit slot for each operation that is unique among
+/// concurrently pending ones, and the number of 64-bit words that the slots need.
 fn levels(known: &[Known]) -> (Vec<Level>, Vec<usize>, usize) {
     let mut order: Vec<usize> = (0..known.len()).collect();
     order.sort_by_key(|operation| known[*operation].answered);
@@ -570,9 +572,14 @@ fn levels(known: &[Known]) -> (Vec<Level>, Vec<usize>, usize) {
             pending.insert(place, next);
             next += 1;
         }
-        levels.push(Level { operation, pending: pending.clone(), groups: None, met: Met::new() });
+        levels.push(Level {
+            operation,
+            pending: pending.clone(),
+            groups: None,
+            visited: Visited::new(),
+        });
         let first = pending.remove(0);
-        assert_eq!(first, operation, "pending operations stand in the order of their answers");
+        assert_eq!(first, operation, "pending operations are in reply order");
         free.push(slots[operation]);
     }
     (levels, slots, highest.div_ceil(64))

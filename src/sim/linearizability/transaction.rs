@@ -1,8 +1,8 @@
-//! A transaction in a history: compares, and what is done where all hold or where one doesn't.
+//! A transaction in a history: comparisons, and a branch each for success and failure.
 //!
-//! MULTI ... EXEC is modelled as a TXN: its compares are what was read of a watched key behind
-//! WATCH, as it is carried out only if nothing has changed since. Called by `history`. Takes only
-//! commands whose effect a search can follow: GET, SET, DEL.
+//! MULTI ... EXEC is modelled as a TXN that compares each watched key with the value read after
+//! WATCH, because EXEC runs only if that key is unchanged. Only GET, SET and DEL are supported,
+//! since the search can track their effects.
 
 use std::fmt;
 
@@ -10,20 +10,20 @@ use super::history::{Answer, Command, Word, answer_of, show};
 use crate::proto::integer::parse_integer;
 use crate::proto::reply_decoder::Value;
 
-/// A transaction, atomic as one command.
+/// A transaction, which executes atomically.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Transaction {
-    /// Keys and what they must hold; nothing: there must be no such key.
+    /// Keys and their expected values. `None` means that the key must not exist.
     pub compares: Vec<(Word, Option<Word>)>,
-    /// What is done where all of them hold.
+    /// The commands that run if all comparisons hold.
     pub then: Vec<Command>,
-    /// What is done else.
+    /// The commands that run otherwise.
     pub otherwise: Vec<Command>,
 }
 
 impl Transaction {
-    /// The words behind TXN: `IF VALUE key value`, `IF MISSING key`, `THEN n command`, `ELSE n
-    /// command`, as often as one likes; nothing for any other.
+    /// Parses TXN's arguments: any number of `IF VALUE key value`, `IF MISSING key`, `THEN n
+    /// command` and `ELSE n command`. Returns `None` for anything else.
     pub(super) fn from_words(mut words: &[&[u8]]) -> Option<Transaction> {
         let mut transaction =
             Transaction { compares: Vec::new(), then: Vec::new(), otherwise: Vec::new() };
@@ -69,14 +69,14 @@ impl Transaction {
         self.then.iter().chain(&self.otherwise)
     }
 
-    /// Whether it can change nothing.
+    /// Whether both branches are read-only.
     pub(super) fn is_read(&self) -> bool {
         self.commands().all(Command::is_read)
     }
 }
 
-/// What a transaction was answered; nothing for an EXEC that was not carried out, because what it
-/// watched had changed.
+/// Converts a transaction's reply. Returns `None` for an EXEC aborted because a watched key
+/// changed.
 pub(super) fn answer_to_transaction(reply: &Value) -> Option<Answer> {
     let all = |replies: &[Value]| replies.iter().map(answer_of).collect();
     match reply {

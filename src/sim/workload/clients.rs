@@ -10,7 +10,7 @@ use bytes::Bytes;
 use rand::RngExt;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use super::sessions::{Answered, Meaning, Said, Session};
+use super::sessions::{Answered, Meaning, SentCommand, Session};
 use super::transactions::{Watch, stands_alone};
 use crate::kv::commands::data::session::SESSION_OVER;
 use crate::limits;
@@ -21,40 +21,40 @@ use crate::sim::script::Settings;
 use crate::sim::world::network::StreamId;
 use crate::types::{Instant, LogIndex, ServerId};
 
-/// The words of one command.
-pub(crate) type Words = Vec<Vec<u8>>;
+/// A command's name and arguments.
+pub(crate) type CommandArgs = Vec<Vec<u8>>;
 
-/// How long the clients stay with the same keys at least, in milliseconds of a run without
-/// suspension: the search through what is in doubt grows with the history of a key.
+/// The minimum time that clients use the same keys, in milliseconds excluding suspensions. Keys
+/// rotate because the search over writes in doubt grows with a key's history.
 const GENERATION_MS: u64 = 200;
 
-/// Generations of keys in one run at most.
+/// The maximum number of key generations in a run.
 const GENERATIONS: u64 = 40;
 
-/// One number of a session in so many is lost.
+/// A session skips one sequence number in this many.
 const LOST_NUMBER_IN: u64 = 50;
 
-/// One answered command of a session in so many is said again.
-const SAID_AGAIN_IN: u64 = 20;
+/// A session resends one answered command in this many.
+const RESEND_IN: u64 = 20;
 
-/// What a client that never reads asks for again and again.
+/// The size of the value that a non-reading client requests repeatedly.
 const FLOOD_VALUE_BYTES: usize = 64 * 1024;
 
-/// What is no command, and after which nothing else is read.
-const NONSENSE: &[u8] = b"*1\r\n:4\r\n";
+/// A protocol error, after which the node reads nothing more from the connection.
+const PROTOCOL_ERROR: &[u8] = b"*1\r\n:4\r\n";
 
-/// How a server answers what it doesn't take.
-fn refusal(words: &Words) -> Option<&'static str> {
-    match &words[..] {
-        [word] if word == NONSENSE => Some("ERR Protocol error"),
-        [word] if word == b"GET" => Some("ERR wrong number of arguments"),
+/// The error expected for a deliberately invalid request.
+fn refusal(args: &CommandArgs) -> Option<&'static str> {
+    match &args[..] {
+        [arg] if arg == PROTOCOL_ERROR => Some("ERR Protocol error"),
+        [arg] if arg == b"GET" => Some("ERR wrong number of arguments"),
         _ => None,
     }
 }
 
-/// A request is an array of bulk strings: the same bytes as such a reply.
-fn as_array(words: &[Vec<u8>], out: &mut Vec<u8>) {
-    let bulks = words.iter().map(|word| Reply::bulk(word)).collect();
+/// Encodes a request, which has the same bytes as a reply with an array of bulk strings.
+fn as_array(args: &[Vec<u8>], out: &mut Vec<u8>) {
+    let bulks = args.iter().map(|arg| Reply::bulk(arg)).collect();
     Reply::Array(bulks).encode(Protocol::Resp2, out);
 }
 
@@ -76,7 +76,7 @@ fn shared_key(place: u64, generation: u64) -> Vec<u8> {
     format!("k{place}.{generation}").into_bytes()
 }
 
-/// Every key that clients share and the checkers judge.
+/// All shared keys that are checked for linearizability.
 pub(crate) fn shared_keys(settings: &Settings) -> Vec<Vec<u8>> {
     let last = last_generation(settings);
     let keys = |generation| (0..settings.keys).map(move |place| shared_key(place, generation));
@@ -85,89 +85,95 @@ pub(crate) fn shared_keys(settings: &Settings) -> Vec<Vec<u8>> {
 
 /// How a client behaves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Manner {
-    /// As a client library does.
+pub(crate) enum Behaviour {
+    /// It behaves like a client library.
     Plain,
-    /// It says `HELLO 3` first.
+    /// It sends `HELLO 3` first.
     Resp3,
-    /// It types lines.
+    /// It sends inline commands.
     Inline,
-    /// Its bytes come one by one.
+    /// It sends a few bytes at a time.
     Dripping,
-    /// It asks for more than it ever reads.
+    /// It sends requests without reading the replies.
     Deaf,
-    /// It goes away without a word, with half a command sent.
+    /// It disappears in the middle of a command, without closing the connection.
     HalfOpen,
 }
 
-impl Manner {
-    fn draw(random: &mut Xoshiro256PlusPlus, settings: &Settings) -> Manner {
+impl Behaviour {
+    fn draw(random: &mut Xoshiro256PlusPlus, settings: &Settings) -> Behaviour {
         if settings.odd_pc == 0 || random.random_range(0..100) >= settings.odd_pc {
-            return Manner::Plain;
+            return Behaviour::Plain;
         }
-        let odd = [Manner::Resp3, Manner::Inline, Manner::Dripping, Manner::Deaf, Manner::HalfOpen];
+        let odd = [
+            Behaviour::Resp3,
+            Behaviour::Inline,
+            Behaviour::Dripping,
+            Behaviour::Deaf,
+            Behaviour::HalfOpen,
+        ];
         odd[random.random_range(0..odd.len())]
     }
 
-    /// Its name among the faults.
-    pub fn strike(self) -> Option<&'static str> {
+    /// Its name in the fault counters.
+    pub fn fault_name(self) -> Option<&'static str> {
         match self {
-            Manner::Plain => None,
-            Manner::Resp3 => Some("resp3-client"),
-            Manner::Inline => Some("inline-client"),
-            Manner::Dripping => Some("dripping-client"),
-            Manner::Deaf => Some("deaf-client"),
-            Manner::HalfOpen => Some("half-open-client"),
+            Behaviour::Plain => None,
+            Behaviour::Resp3 => Some("resp3-client"),
+            Behaviour::Inline => Some("inline-client"),
+            Behaviour::Dripping => Some("dripping-client"),
+            Behaviour::Deaf => Some("deaf-client"),
+            Behaviour::HalfOpen => Some("half-open-client"),
         }
     }
 
-    /// Whether it wants answers; what the others are told is not judged.
+    /// Whether it reads replies. Replies to other clients are not checked.
     pub fn listens(self) -> bool {
-        !matches!(self, Manner::Deaf | Manner::HalfOpen)
+        !matches!(self, Behaviour::Deaf | Behaviour::HalfOpen)
     }
 }
 
 /// One client.
 pub(crate) struct Client {
     number: usize,
-    pub manner: Manner,
-    /// It reads by the leader's lease.
+    pub behaviour: Behaviour,
+    /// It uses lease reads.
     uses_lease: bool,
-    /// What it waits for begins with who it is, which no server has to have applied anything for.
-    pub introduces_itself: bool,
-    /// It has not said who it is on this connection.
+    /// Its pipeline has commands, such as HELLO, that a node answers whatever it has applied.
+    pub has_local_commands: bool,
+    /// It has not sent its setup commands on this connection yet.
     is_new: bool,
-    /// What was given up and is sent once more, elsewhere.
-    repeat: Vec<Words>,
+    /// Abandoned commands to resend on the next connection.
+    repeat: Vec<CommandArgs>,
     repeat_pc: u64,
-    /// Where a test steers by hand: what it was told and has not been asked for. Nothing that it does
-    /// is judged.
-    pub told: Option<Vec<Value>>,
-    /// How often it has flooded a server, if it is deaf.
+    /// For a client controlled by a test: the replies not yet collected. Its operations are not
+    /// checked.
+    pub received: Option<Vec<Value>>,
+    /// How often a non-reading client has flooded a node.
     pub floods: u32,
-    /// Which server it talks to, and over what.
+    /// Its node and connection.
     pub server: ServerId,
     pub stream: Option<StreamId>,
-    /// Pipelines sent so far: a time-out is for one of them.
+    /// The number of pipelines sent, which identifies the one that a timeout belongs to.
     pub pipelines: u64,
     pub(crate) connection: u32,
-    /// How far anyone had applied the log when it sent what it waits for.
+    /// The highest applied index on any node when it sent its pipeline.
     pub floor: LogIndex,
-    /// When what its server had applied then was the newest state.
+    /// The last time at which its node's state, as of that send, was current.
     pub server_state_of: Instant,
     decoder: ReplyDecoder,
-    pub(crate) outstanding: VecDeque<Said>,
-    /// How often in a row it has lost a connection and was still owed answers.
-    pub in_vain: u32,
-    /// Where its writes are those of a session.
+    pub(crate) outstanding: VecDeque<SentCommand>,
+    /// The number of consecutive connections lost with session writes unanswered.
+    pub failed_retries: u32,
+    /// Its session, if it sends its writes in one.
     session: Option<Session>,
-    /// What it last read of each shared key, to swap it.
+    /// The last value read from each shared key, for CAS and CAD.
     seen: Vec<Vec<u8>>,
     values: u64,
-    /// Its keys that expire so far. It takes another one where a write of one is in doubt: of that
-    /// one nothing could be said any more.
+    /// The number of its current expiring key. It moves to a new key when a write is in doubt,
+    /// because the old key's expiry can no longer be checked.
     expiring: u64,
-    /// What it watches on its connection, and what it last saw of a key of transactions.
+    /// Its WATCH state, and the last value that it read from a transaction key.
     pub(crate) watch: Watch,
     pub(crate) held: Vec<u8>,
     pub random: Xoshiro256PlusPlus,
@@ -175,20 +181,20 @@ pub(crate) struct Client {
 
 impl Client {
     pub fn new(number: usize, mut random: Xoshiro256PlusPlus, settings: &Settings) -> Client {
-        let is_of_the_load = (number as u64) < settings.clients;
-        let manner = match is_of_the_load {
-            true => Manner::draw(&mut random, settings),
-            false => Manner::Plain,
+        let is_workload = (number as u64) < settings.clients;
+        let behaviour = match is_workload {
+            true => Behaviour::draw(&mut random, settings),
+            false => Behaviour::Plain,
         };
         let mut client = Client {
             number,
-            manner,
-            uses_lease: is_of_the_load && settings.lease > 0 && random.random_bool(0.7),
-            introduces_itself: false,
+            behaviour,
+            uses_lease: is_workload && settings.lease > 0 && random.random_bool(0.7),
+            has_local_commands: false,
             is_new: false,
             repeat: Vec::new(),
             repeat_pc: settings.repeat_pc,
-            told: None,
+            received: None,
             floods: 0,
             server: ServerId(1 + number as u64 % settings.nodes),
             stream: None,
@@ -198,7 +204,7 @@ impl Client {
             server_state_of: Instant::ZERO,
             decoder: ReplyDecoder::new(),
             outstanding: VecDeque::new(),
-            in_vain: 0,
+            failed_retries: 0,
             session: None,
             seen: vec![b"0".to_vec(); settings.keys as usize],
             values: 0,
@@ -207,8 +213,8 @@ impl Client {
             held: Vec::new(),
             random,
         };
-        let is_of_the_last = number as u64 + settings.sessions >= settings.clients;
-        if is_of_the_load && is_of_the_last && client.manner == Manner::Plain {
+        let is_among_last = number as u64 + settings.sessions >= settings.clients;
+        if is_workload && is_among_last && client.behaviour == Behaviour::Plain {
             client.session = Some(Session::default());
         }
         client
@@ -219,17 +225,17 @@ impl Client {
         self.is_listening() || self.is_unanswered()
     }
 
-    /// Whether replies are to come over the connection that it has.
+    /// Whether it expects replies on its current connection.
     pub fn is_listening(&self) -> bool {
         !self.outstanding.is_empty() || self.session.as_ref().is_some_and(|it| it.is_opening)
     }
 
-    /// Whether it has something to ask for again, of its session.
+    /// Whether it has session writes to retry.
     pub fn is_unanswered(&self) -> bool {
-        self.session.as_ref().is_some_and(|session| !session.again.is_empty())
+        self.session.as_ref().is_some_and(|session| !session.retries.is_empty())
     }
 
-    /// A connection stands.
+    /// Handles a new connection.
     pub fn connected(&mut self, stream: StreamId, server: ServerId, recorder: &mut Recorder) {
         self.stream = Some(stream);
         self.connection = recorder.next_connection(server);
@@ -237,37 +243,37 @@ impl Client {
         self.is_new = true;
     }
 
-    /// The connection is gone, and what was not answered is in doubt.
+    /// Handles a lost connection. Unanswered commands are in doubt.
     pub fn disconnected(&mut self, now: Instant, recorder: &mut Recorder) {
         self.stream = None;
         self.watch = Watch::Nothing;
         if self.random.random_range(0..100) < self.repeat_pc {
-            // A token is appended once, so that it can be told how often that was done.
-            let repeats = |words: &Words| words[0] != b"APPEND" && stands_alone(words);
-            let unnumbered = self.outstanding.iter().filter(|said| said.number == 0);
-            let given_up = unnumbered.map(|said| said.operation.words.clone());
+            // Never resend an APPEND: each token is sent once so that duplicates are detectable.
+            let repeats = |args: &CommandArgs| args[0] != b"APPEND" && stands_alone(args);
+            let unnumbered = self.outstanding.iter().filter(|sent| sent.number == 0);
+            let given_up = unnumbered.map(|sent| sent.operation.args.clone());
             self.repeat = given_up.filter(repeats).collect();
         }
         if let Some(session) = &mut self.session {
             session.is_opening = false;
         }
-        // What was to be asked for again on this connection comes behind what was not answered.
-        let mut rest = self.session.as_mut().map(|it| std::mem::take(&mut it.again));
+        // Unanswered session writes are queued after those already awaiting a retry.
+        let mut rest = self.session.as_mut().map(|it| std::mem::take(&mut it.retries));
         let outstanding = std::mem::take(&mut self.outstanding);
-        for said in outstanding.into_iter().filter(|said| said.answer.is_none()) {
+        for sent in outstanding.into_iter().filter(|sent| sent.answer.is_none()) {
             match &mut rest {
-                Some(again) if said.number > 0 => {
-                    again.push_back(Said { is_repeated: true, ..said });
+                Some(retries) if sent.number > 0 => {
+                    retries.push_back(SentCommand { is_repeated: true, ..sent });
                 }
-                _ => recorder.unknown(said.operation, now),
+                _ => recorder.unknown(sent.operation, now),
             }
         }
-        if let (Some(session), Some(again)) = (&mut self.session, rest) {
-            session.again = again;
+        if let (Some(session), Some(retries)) = (&mut self.session, rest) {
+            session.retries = retries;
         }
     }
 
-    /// Its next commands, as bytes. `awake`: how long the run has lasted without suspension.
+    /// Encodes its next commands. `awake` is the run's elapsed time excluding suspensions.
     pub fn next_pipeline(
         &mut self,
         now: Instant,
@@ -287,29 +293,34 @@ impl Client {
         let mut out = Vec::new();
         let mut introduction = Vec::new();
         if std::mem::take(&mut self.is_new) {
-            introduction.extend((self.manner == Manner::Resp3).then_some("HELLO 3"));
+            introduction.extend((self.behaviour == Behaviour::Resp3).then_some("HELLO 3"));
             introduction.extend(self.uses_lease.then_some("CLIENT READMODE lease"));
         }
-        self.introduces_itself = !introduction.is_empty();
+        self.has_local_commands = !introduction.is_empty();
         for line in introduction {
-            let words = line.split(' ').map(|word| word.as_bytes().to_vec()).collect();
-            self.say(now, words, recorder, &mut out);
+            let args = line.split(' ').map(|arg| arg.as_bytes().to_vec()).collect();
+            self.push_command(now, args, recorder, &mut out);
         }
-        if let (Some(session), Some(Answered { words, number, answer })) = (&self.session, answered)
+        if let (Some(session), Some(Answered { args, number, answer })) = (&self.session, answered)
         {
-            as_array(&session.marked(&words, number, number), &mut out);
-            let operation = recorder.invoke_apart(self.connection, now, words);
+            as_array(&session.marked(&args, number, number), &mut out);
+            let operation = recorder.invoke_unchecked(self.connection, now, args);
             let answer = Some(answer);
-            self.outstanding.push_back(Said { operation, number, is_repeated: true, answer });
+            self.outstanding.push_back(SentCommand {
+                operation,
+                number,
+                is_repeated: true,
+                answer,
+            });
         }
-        for words in std::mem::take(&mut self.repeat) {
-            self.say(now, words, recorder, &mut out);
+        for args in std::mem::take(&mut self.repeat) {
+            self.push_command(now, args, recorder, &mut out);
         }
-        let talks_nonsense = settings.nonsense_pc > 0
+        let sends_invalid = settings.nonsense_pc > 0
             && self.session.is_none()
             && self.random.random_range(0..100) < settings.nonsense_pc;
-        if talks_nonsense {
-            self.say(now, vec![b"GET".to_vec()], recorder, &mut out);
+        if sends_invalid {
+            self.push_command(now, vec![b"GET".to_vec()], recorder, &mut out);
         }
         for _ in 0..count {
             // A session's commands are numbered one by one.
@@ -320,18 +331,17 @@ impl Client {
                 self.transact(now, awake, settings, recorder, &mut out);
                 continue;
             }
-            let words = self.next_command(awake, settings);
-            self.say(now, words, recorder, &mut out);
+            let args = self.next_command(awake, settings);
+            self.push_command(now, args, recorder, &mut out);
         }
-        if talks_nonsense && self.random.random_bool(0.3) {
-            self.say(now, vec![NONSENSE.to_vec()], recorder, &mut out);
+        if sends_invalid && self.random.random_bool(0.3) {
+            self.push_command(now, vec![PROTOCOL_ERROR.to_vec()], recorder, &mut out);
         }
         self.pipelines += 1;
         out.into()
     }
 
-    /// What a client with a session says before anything new: that it wants one, or again what was
-    /// not answered.
+    /// Encodes what a session must send before any new command: SESSION OPEN, or its retries.
     fn next_of_session(&mut self) -> Option<Bytes> {
         let session = self.session.as_mut()?;
         let mut out = Vec::new();
@@ -340,36 +350,36 @@ impl Client {
             self.pipelines += 1;
             return Some(out.into());
         }
-        let awaited = session.again.front()?.number;
-        for said in std::mem::take(&mut session.again) {
-            as_array(&session.marked(&said.operation.words, said.number, awaited), &mut out);
-            self.outstanding.push_back(Said { is_repeated: true, ..said });
+        let awaited = session.retries.front()?.number;
+        for sent in std::mem::take(&mut session.retries) {
+            as_array(&session.marked(&sent.operation.args, sent.number, awaited), &mut out);
+            self.outstanding.push_back(SentCommand { is_repeated: true, ..sent });
         }
         self.pipelines += 1;
         Some(out.into())
     }
 
-    /// Whether the next pipeline has what was answered before.
-    pub fn says_again(&self) -> bool {
-        self.session.as_ref().is_some_and(Session::says_again)
+    /// Whether the next pipeline resends a command that was already answered.
+    pub fn resends_answered(&self) -> bool {
+        self.session.as_ref().is_some_and(Session::resends_answered)
     }
 
-    /// These lines of words, as bytes; for a client that a test steers.
+    /// Encodes lines of space-separated arguments, for a client controlled by a test.
     pub fn lines(&self, lines: &[&str]) -> Bytes {
         let mut out = Vec::new();
         for line in lines {
-            let words: Words = line.split(' ').map(|word| word.as_bytes().to_vec()).collect();
-            as_array(&words, &mut out);
+            let args: CommandArgs = line.split(' ').map(|arg| arg.as_bytes().to_vec()).collect();
+            as_array(&args, &mut out);
         }
         out.into()
     }
 
-    /// Whether the next pipeline has what was given up before.
+    /// Whether the next pipeline resends abandoned commands.
     pub fn repeats(&self) -> bool {
         !self.repeat.is_empty()
     }
 
-    /// A small value and so many questions for it; nobody waits for the answers.
+    /// Encodes one SET and `questions` GETs of its value. The replies are not awaited.
     pub fn flood(&mut self, questions: usize) -> Bytes {
         self.floods += 1;
         let key = format!("xdeaf{}", self.number).into_bytes();
@@ -382,25 +392,25 @@ impl Client {
         out.into()
     }
 
-    /// These commands, as bytes.
+    /// Records and encodes the given commands.
     pub fn pipeline_of(
         &mut self,
         now: Instant,
-        commands: &[Words],
+        commands: &[CommandArgs],
         recorder: &mut Recorder,
     ) -> Bytes {
         let mut out = Vec::new();
-        for words in commands {
-            self.say(now, words.clone(), recorder, &mut out);
+        for args in commands {
+            self.push_command(now, args.clone(), recorder, &mut out);
         }
         self.pipelines += 1;
         out.into()
     }
 
-    pub(crate) fn say(
+    pub(crate) fn push_command(
         &mut self,
         now: Instant,
-        words: Words,
+        args: CommandArgs,
         recorder: &mut Recorder,
         out: &mut Vec<u8>,
     ) {
@@ -409,40 +419,40 @@ impl Client {
         {
             session.skip();
         }
-        let number = self.session.as_mut().map_or(0, |session| session.number(&words));
+        let number = self.session.as_mut().map_or(0, |session| session.number(&args));
         if let Some(session) = self.session.as_ref().filter(|_| number > 0) {
-            let first = self.outstanding.iter().find(|said| said.number > 0);
-            let awaited = first.map_or(number, |said| said.number);
-            as_array(&session.marked(&words, number, awaited), out);
+            let first = self.outstanding.iter().find(|sent| sent.number > 0);
+            let awaited = first.map_or(number, |sent| sent.number);
+            as_array(&session.marked(&args, number, awaited), out);
         } else {
-            self.encode(&words, out);
+            self.encode(&args, out);
         }
-        let operation = recorder.invoke(self.connection, now, words);
-        self.outstanding.push_back(Said { number, ..Said::apart(operation) });
+        let operation = recorder.invoke(self.connection, now, args);
+        self.outstanding.push_back(SentCommand { number, ..SentCommand::unnumbered(operation) });
     }
 
-    /// A command as this client writes it.
-    pub(crate) fn encode(&self, words: &Words, out: &mut Vec<u8>) {
-        if words[0] == NONSENSE {
-            return out.extend_from_slice(NONSENSE);
+    /// Encodes a command in this client's style.
+    pub(crate) fn encode(&self, args: &CommandArgs, out: &mut Vec<u8>) {
+        if args[0] == PROTOCOL_ERROR {
+            return out.extend_from_slice(PROTOCOL_ERROR);
         }
-        let bytes: usize = words.iter().map(|word| word.len() + 1).sum();
-        let fits_a_line = bytes < limits::INLINE_BYTES && words.iter().all(|word| !word.is_empty());
-        if self.manner == Manner::Inline && fits_a_line {
-            out.extend_from_slice(&words.join(&b' '));
+        let bytes: usize = args.iter().map(|arg| arg.len() + 1).sum();
+        let fits_a_line = bytes < limits::INLINE_BYTES && args.iter().all(|arg| !arg.is_empty());
+        if self.behaviour == Behaviour::Inline && fits_a_line {
+            out.extend_from_slice(&args.join(&b' '));
             out.extend_from_slice(b"\r\n");
         } else {
-            as_array(words, out);
+            as_array(args, out);
         }
     }
 
-    /// Bytes have come. True if that was the last reply awaited.
+    /// Processes received bytes. Returns true if they completed the last awaited reply.
     pub fn receive(&mut self, now: Instant, bytes: &[u8], recorder: &mut Recorder) -> bool {
         let mut rest = bytes;
         let was_waiting = self.is_listening();
-        if let Some(told) = &mut self.told {
+        if let Some(received) = &mut self.received {
             while let Some(value) = self.decoder.decode(&mut rest).expect("servers speak RESP") {
-                told.push(value);
+                received.push(value);
             }
             return false;
         }
@@ -451,56 +461,62 @@ impl Client {
                 session.opened(&value);
                 continue;
             }
-            let said = self.outstanding.pop_front();
-            let said = said.expect("exactly-once: a reply that nobody asked for");
-            self.note(&said.operation, &value);
-            self.note_watched(&said.operation.words, &value);
-            self.take_reply(said, now, &value, recorder);
+            let sent = self.outstanding.pop_front();
+            let sent = sent.expect("exactly-once: a reply without a request");
+            self.note(&sent.operation, &value);
+            self.note_watched(&sent.operation.args, &value);
+            self.take_reply(sent, now, &value, recorder);
         }
         was_waiting && !self.is_listening()
     }
 
-    fn take_reply(&mut self, said: Said, now: Instant, value: &Value, recorder: &mut Recorder) {
-        if let Some(refusal) = refusal(&said.operation.words) {
+    fn take_reply(
+        &mut self,
+        sent: SentCommand,
+        now: Instant,
+        value: &Value,
+        recorder: &mut Recorder,
+    ) {
+        if let Some(refusal) = refusal(&sent.operation.args) {
             let is_refused = matches!(value, Value::Error(text) if text.starts_with(refusal));
-            assert!(is_refused, "linearizable: {:?} is answered {value:?}", said.operation.words);
+            assert!(is_refused, "linearizable: {:?} is answered {value:?}", sent.operation.args);
             return;
         }
-        if let Some(answer) = &said.answer {
-            return said.check_again(answer, value);
+        if let Some(answer) = &sent.answer {
+            return sent.check_again(answer, value);
         }
         if matches!(value, Value::Error(text) if text == SESSION_OVER) {
             recorder.check_session_over(now);
         }
-        let meaning = match self.session.as_mut().filter(|_| said.number > 0) {
-            Some(session) => session.judge(&said, value),
+        let meaning = match self.session.as_mut().filter(|_| sent.number > 0) {
+            Some(session) => session.judge(&sent, value),
             None => Meaning::Answered,
         };
         match (meaning, &mut self.session) {
             (Meaning::NotDone, _) => {
                 let not_done = Value::Error("CLUSTERDOWN".to_owned());
-                recorder.reply(said.operation, now, &not_done);
+                recorder.reply(sent.operation, now, &not_done);
             }
-            (Meaning::Unknown, _) => recorder.unknown(said.operation, now),
+            (Meaning::Unknown, _) => recorder.unknown(sent.operation, now),
             (Meaning::Again, Some(session)) => {
-                session.again.push_back(Said { is_repeated: true, ..said });
+                session.retries.push_back(SentCommand { is_repeated: true, ..sent });
             }
             (Meaning::Answered, Some(session))
-                if said.number > 0
+                if sent.number > 0
                     && !matches!(value, Value::Error(_))
-                    && self.random.random_range(0..SAID_AGAIN_IN) == 0 =>
+                    && self.random.random_range(0..RESEND_IN) == 0 =>
             {
-                let (words, number) = (said.operation.words.clone(), said.number);
-                session.answered = Some(Answered { words, number, answer: value.clone() });
-                recorder.reply(said.operation, now, value);
+                let (args, number) = (sent.operation.args.clone(), sent.number);
+                session.answered = Some(Answered { args, number, answer: value.clone() });
+                recorder.reply(sent.operation, now, value);
             }
-            (Meaning::Answered | Meaning::Again, _) => recorder.reply(said.operation, now, value),
+            (Meaning::Answered | Meaning::Again, _) => recorder.reply(sent.operation, now, value),
         }
     }
 
     fn note(&mut self, operation: &Operation, value: &Value) {
         if let (Some(b"GET"), Some(key), Value::Bulk(bytes)) =
-            (operation.words.first().map(|w| &w[..]), operation.words.get(1), value)
+            (operation.args.first().map(|w| &w[..]), operation.args.get(1), value)
             && let Some(place) = key.strip_prefix(b"k").and_then(<[u8]>::first)
             && let Some(place) = place.checked_sub(b'0').map(usize::from)
             && let Some(seen) = self.seen.get_mut(place)
@@ -514,75 +530,75 @@ impl Client {
         (self.number as u64 * 1_000_000 + self.values).to_string().into_bytes()
     }
 
-    /// The key with a deadline that this client alone writes.
+    /// The expiring key that only this client writes.
     fn expiring_key(&self) -> Vec<u8> {
         format!("x{}.{}", self.number, self.expiring).into_bytes()
     }
 
-    fn set_expiring(&mut self, ms: u64) -> Words {
+    fn set_expiring(&mut self, ms: u64) -> CommandArgs {
         let value = self.value();
-        let words = [b"SET".to_vec(), self.expiring_key(), value, b"PX".to_vec()];
-        words.into_iter().chain([ms.to_string().into_bytes()]).collect()
+        let args = [b"SET".to_vec(), self.expiring_key(), value, b"PX".to_vec()];
+        args.into_iter().chain([ms.to_string().into_bytes()]).collect()
     }
 
-    fn next_command(&mut self, awake: Duration, settings: &Settings) -> Words {
+    fn next_command(&mut self, awake: Duration, settings: &Settings) -> CommandArgs {
         let place = self.random.random_range(0..settings.keys.max(1));
         let newest = generation(awake, settings);
         let other = shared_key((place + 1) % settings.keys.max(1), newest);
         let key = match self.random.random_range(0..20) {
-            // What was acknowledged long ago must still be there.
+            // Writes acknowledged long ago must still be there.
             0 => shared_key(place, self.random.random_range(0..=newest)),
             _ => shared_key(place, newest),
         };
-        let word = |text: &str| text.as_bytes().to_vec();
+        let arg = |text: &str| text.as_bytes().to_vec();
         let place_among_clients = self.number as u64;
         if place_among_clients > 0 && place_among_clients + settings.readers >= settings.clients {
-            return vec![word("GET"), key];
+            return vec![arg("GET"), key];
         }
         match self.random.random_range(0..100) {
-            // Some are there until the run ends, and are read then.
+            // Some keys outlive the run and are read back at its end.
             0..8 if settings.expiry > 1 => {
                 let ms = self.random.random_range(60_000..120_000);
                 self.set_expiring(ms)
             }
-            0..25 => vec![word("GET"), key],
-            25..38 => vec![word("SET"), key, self.value()],
-            38..40 => vec![word("SETNX"), key, self.value()],
+            0..25 => vec![arg("GET"), key],
+            25..38 => vec![arg("SET"), key, self.value()],
+            38..40 => vec![arg("SETNX"), key, self.value()],
             40..50 => {
                 let old = self.seen[place as usize].clone();
-                vec![word("CAS"), key, old, self.value()]
+                vec![arg("CAS"), key, old, self.value()]
             }
-            50..57 => vec![word("INCR"), key],
-            57..60 => vec![word("DECR"), key],
-            60..63 => vec![word("DEL"), key],
-            63..65 => vec![word("CAD"), key, self.seen[place as usize].clone()],
+            50..57 => vec![arg("INCR"), key],
+            57..60 => vec![arg("DECR"), key],
+            60..63 => vec![arg("DEL"), key],
+            63..65 => vec![arg("CAD"), key, self.seen[place as usize].clone()],
             65..68 if newest % 4 == 1 => {
                 let key = shared_key(place, newest);
-                vec![word("MSET"), key, self.value(), other, self.value()]
+                vec![arg("MSET"), key, self.value(), other, self.value()]
             }
-            68..79 if newest % 4 == 1 => vec![word("MGET"), shared_key(place, newest), other],
-            65..68 => vec![word("EXISTS"), key],
-            68..79 => vec![word("GET"), key],
+            68..79 if newest % 4 == 1 => vec![arg("MGET"), shared_key(place, newest), other],
+            65..68 => vec![arg("EXISTS"), key],
+            68..79 => vec![arg("GET"), key],
             79..88 => {
                 let token = format!("{};", String::from_utf8_lossy(&self.value()));
-                vec![word("APPEND"), word("journal"), token.into_bytes()]
+                vec![arg("APPEND"), arg("journal"), token.into_bytes()]
             }
             88..92 => {
                 let length = self.random.random_range(0..=settings.value_bytes) as usize;
                 let first = self.random.random_range(0..26);
-                // Bytes in another's place are to show.
+                // Vary the bytes so that misplaced ones are detected.
                 let letters: Vec<u8> = (b'a'..=b'z').cycle().skip(first).take(26).collect();
                 let mut blob = letters.repeat(length / letters.len() + 1);
                 blob.truncate(length);
-                vec![word("SET"), word("blob"), blob]
+                vec![arg("SET"), arg("blob"), blob]
             }
-            92..94 => vec![word("STRLEN"), word("blob")],
+            92..94 => vec![arg("STRLEN"), arg("blob")],
             94..97 if settings.expiry > 0 => {
                 let ms = self.random.random_range(20..1500);
                 self.set_expiring(ms)
             }
-            94..100 if settings.expiry > 0 => vec![word("GET"), self.expiring_key()],
-            _ => vec![word("GET"), key],
+            94..100 if settings.expiry > 0 => vec![arg("GET"), self.expiring_key()],
+            _ => vec![arg("GET"), key],
         }
     }
 }

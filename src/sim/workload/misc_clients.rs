@@ -18,18 +18,18 @@ use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::sim::checkers::clocks::has_jumps;
 use crate::sim::script::Settings;
-use crate::sim::world::link::Gate;
+use crate::sim::world::link::Port;
 use crate::sim::world::network::{Host, StreamId};
-use crate::sim::world::process::Mail;
+use crate::sim::world::process::PendingInput;
 use crate::sim::world::{Event, World};
 use crate::types::{ServerId, Term};
 
-/// What is drawn here is not what is drawn elsewhere from the same seed.
+/// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0x5151_7065_5151_7065;
-const WAYS_SALT: u64 = 0x7065_5151_7065_5151;
+const BEHAVIOUR_SALT: u64 = 0x7065_5151_7065_5151;
 
-/// How long a visitor waits before it says more, in microseconds at most. One for large things waits
-/// ten times as long, and in a run of minutes everybody by so much more.
+/// A visitor's maximum pause between pipelines, in microseconds. It is ten times as long for one
+/// that sends large values, and grows with the length of a long run.
 const PAUSE_US: u64 = 20_000;
 
 /// Runs of more than this many milliseconds are long.
@@ -38,7 +38,7 @@ const USUAL_MS: u64 = 5000;
 /// One run with visitors in this many has memory limits.
 const MEMORY_LIMIT_IN: u64 = 3;
 
-/// Commands of one pipeline at most.
+/// The maximum number of commands in a pipeline.
 const PIPELINE: usize = 12;
 
 const SUBSCRIBE: &str = "SUBSCRIBE news";
@@ -54,17 +54,17 @@ const LONG_SCRIPT_IN: u64 = 12;
 /// Reads both counters, which must always be equal.
 const AUDIT: &str = "MGET debit credit";
 
-/// A command of values that are allowed, and that is too long with all of them: it is refused.
+/// A command whose values are each within the limit, but whose total size is not.
 const TOO_LONG_IN_ALL: &str = "MSET v0 (large) v1 (large)";
 
-/// One pipeline in so many ends with one of these, where the visitor is one for large things.
+/// For a visitor that sends large values, one pipeline in this many has a command over a limit.
 const TOO_LONG_IN: u64 = 50;
 
-/// One visitor in so many is: large values cost the simulator more time than everything else.
+/// One visitor in this many sends large values, which dominate the simulator's run time.
 const LARGE_IN: u64 = 20;
 
-/// What they say: `K` is one of their keys, `V` a value, `B` a large one, `L` a lease, `N` a number up
-/// to 400, `H` a key that is too long by a byte.
+/// Command templates: `K` is a key, `V` a value, `B` a large value, `L` a lease, `N` a number up to
+/// 400, and `H` a key that is one byte too long.
 const COMMANDS: [&str; 56] = [
     AUDIT,
     "SET K B",
@@ -124,21 +124,21 @@ const COMMANDS: [&str; 56] = [
     "WAIT 1 1",
 ];
 
-/// Draws what the settings say of it.
-pub(crate) fn settle(seed: u64, settings: &mut Settings) {
+/// Chooses the number of visitors.
+pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SALT);
     settings.visitors = [0, 0, 0, 1, 2][random.random_range(0..5)];
 }
 
-/// One visitor.
+/// A client that sends miscellaneous commands.
 #[derive(Debug)]
 pub(crate) struct Visitor {
     stream: Option<StreamId>,
     decoder: ReplyDecoder,
-    /// What its pipeline says, and how many replies are to come yet.
-    said: Vec<String>,
+    /// The commands of its pipeline, and the number of replies still expected.
+    lines: Vec<String>,
     awaited: usize,
-    /// Pipelines so far: a time-out is for one of them.
+    /// The number of pipelines sent, which identifies the one that a timeout belongs to.
     pipelines: u64,
     /// The leader's term and clock when its pipeline was sent.
     leader_clock: Option<(Term, u64)>,
@@ -151,11 +151,11 @@ pub(crate) struct Visitor {
 impl Visitor {
     /// All visitors of a run.
     pub fn all(seed: u64, settings: &Settings) -> Vec<Visitor> {
-        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ WAYS_SALT);
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ BEHAVIOUR_SALT);
         let visitor = |_| Visitor {
             stream: None,
             decoder: ReplyDecoder::new(),
-            said: Vec::new(),
+            lines: Vec::new(),
             awaited: 0,
             pipelines: 0,
             leader_clock: None,
@@ -166,51 +166,51 @@ impl Visitor {
         (0..settings.visitors).map(visitor).collect()
     }
 
-    /// Its next commands. The first of a connection ask for RESP3, in which a push is no reply: who
-    /// subscribes is answered by one.
+    /// Encodes its next commands. A new connection first selects RESP3, which distinguishes pushes
+    /// from replies. SUBSCRIBE is answered by a push.
     fn pipeline(&mut self, is_new: bool) -> Bytes {
-        self.said.clear();
+        self.lines.clear();
         if is_new {
-            self.said.push("HELLO 3".to_owned());
+            self.lines.push("HELLO 3".to_owned());
             let subscribes = self.random.random_bool(0.3);
-            self.said.extend(subscribes.then(|| SUBSCRIBE.to_owned()));
+            self.lines.extend(subscribes.then(|| SUBSCRIBE.to_owned()));
         }
         // First, so that only another client's script can delay it.
         if self.sends_oversized && self.random.random_bool(0.5) {
-            self.said.push(queues::PLAIN_STAMP.to_owned());
+            self.lines.push(queues::PLAIN_STAMP.to_owned());
         }
         let commands =
             match self.sends_oversized && cfg!(feature = "lua") && self.random.random_bool(0.4) {
                 true => {
-                    self.said.extend(self.random.random_bool(0.8).then(|| "DISCARD".to_owned()));
+                    self.lines.extend(self.random.random_bool(0.8).then(|| "DISCARD".to_owned()));
                     if self.random.random_range(0..LONG_SCRIPT_IN) == 0 {
-                        self.say_one_of(queues::LONG_SCRIPTS);
+                        self.push_one_of(queues::LONG_SCRIPTS);
                     }
                     queues::COMMANDS
                 }
                 false => &COMMANDS[..],
             };
         for _ in 0..self.random.random_range(1..=PIPELINE) {
-            self.say_one_of(commands);
+            self.push_one_of(commands);
         }
         if self.is_for_large && self.random.random_range(0..TOO_LONG_IN) == 0 {
             let too_long = [TOO_LONG_A_VALUE, TOO_LONG_IN_ALL][self.random.random_range(0..2)];
-            self.said.push(too_long.to_owned());
+            self.lines.push(too_long.to_owned());
         }
         if self.random.random_range(0..OVERSIZED_IN) == 0 && self.sends_oversized {
-            self.said.push(OVERSIZED_TRANSACTION.to_owned());
+            self.lines.push(OVERSIZED_TRANSACTION.to_owned());
         }
         let mut out = Vec::new();
-        self.said.iter().for_each(|line| encode(line, &mut out));
-        self.awaited = self.said.len();
+        self.lines.iter().for_each(|line| encode(line, &mut out));
+        self.awaited = self.lines.len();
         self.pipelines += 1;
         out.into()
     }
 
-    fn say_one_of(&mut self, commands: &[&str]) {
+    fn push_one_of(&mut self, commands: &[&str]) {
         let command = commands[self.random.random_range(0..commands.len())];
         let line: Vec<String> = command.split(' ').map(|word| self.word(word)).collect();
-        self.said.push(line.join(" "));
+        self.lines.push(line.join(" "));
     }
 
     fn word(&mut self, word: &str) -> String {
@@ -229,7 +229,7 @@ impl Visitor {
     }
 }
 
-/// One command as bytes.
+/// Encodes one command.
 fn encode(line: &str, out: &mut Vec<u8>) {
     let value;
     let words: Vec<&[u8]> = match line {
@@ -253,7 +253,7 @@ fn encode(line: &str, out: &mut Vec<u8>) {
     Reply::Array(bulks).encode(Protocol::Resp2, out);
 }
 
-/// Judges the reply to a command by itself; whether it was refused for its length.
+/// Checks a reply in isolation. Returns whether the command was rejected for its size.
 fn is_refused(line: &str, value: &Value) -> bool {
     let shown = &line[..line.len().min(100)];
     if let Value::Error(text) = value {
@@ -266,7 +266,7 @@ fn is_refused(line: &str, value: &Value) -> bool {
         return false;
     }
     let is_refused = matches!(value, Value::Error(_));
-    // In a transaction a long key is found when it is carried out.
+    // In a transaction, an oversized key is detected only on execution.
     let is_queued = has_long_key && *value == Value::Simple("QUEUED".to_owned());
     assert!(is_refused || is_queued, "bounded: {shown} is answered {value:?}");
     is_refused
@@ -284,14 +284,14 @@ fn check_atomic(line: &str, value: &Value) {
 }
 
 impl World {
-    /// A visitor's next step: a pipeline, at a server of its choice where it has no connection.
+    /// Sends a visitor's next pipeline, connecting to a random node first if necessary.
     pub(crate) fn visitor_acts(&mut self, number: usize) {
         if self.is_healing || self.visitors[number].awaited > 0 {
             return;
         }
         if self.sleeps_until > self.now {
             let pause = self.sleeps_until.since(self.now);
-            return self.plan(pause, Event::Visitor { visitor: number });
+            return self.schedule(pause, Event::Visitor { visitor: number });
         }
         let is_new = self.visitors[number].stream.is_none();
         if is_new && !self.connect_visitor(number) {
@@ -301,11 +301,11 @@ impl World {
         self.vary_memory_limit(number);
         let visitor = &mut self.visitors[number];
         let (bytes, pipeline) = (visitor.pipeline(is_new), visitor.pipelines);
-        self.ledger.sent(&visitor.said);
+        self.ledger.sent(&visitor.lines);
         self.network.send(self.now, visitor.stream.expect("just connected"), 0, bytes);
-        self.strike("visitor");
-        let patience = Duration::from_millis(self.script.settings.client_timeout_ms);
-        self.plan(patience, Event::VisitEnds { visitor: number, pipeline });
+        self.count_fault("visitor");
+        let timeout = Duration::from_millis(self.script.settings.client_timeout_ms);
+        self.schedule(timeout, Event::VisitEnds { visitor: number, pipeline });
     }
 
     /// In some runs, gives a node a limit that the store is about to reach, a distant one or none.
@@ -341,7 +341,7 @@ impl World {
             return false;
         }
         let stream = self.network.connect(here, there);
-        self.give(server, Mail::Accepted(stream, Gate::Client));
+        self.deliver(server, PendingInput::Accepted(stream, Port::Client));
         let visitor = &mut self.visitors[number];
         visitor.stream = Some(stream);
         visitor.decoder = ReplyDecoder::new();
@@ -350,13 +350,13 @@ impl World {
 
     fn visitor_pauses(&mut self, number: usize) {
         let visitor = &mut self.visitors[number];
-        let patience = (self.script.settings.chaos_ms / USUAL_MS).max(1);
-        let most = PAUSE_US * patience * if visitor.is_for_large { 10 } else { 1 };
+        let scale = (self.script.settings.chaos_ms / USUAL_MS).max(1);
+        let most = PAUSE_US * scale * if visitor.is_for_large { 10 } else { 1 };
         let pause = visitor.random.random_range(0..most);
-        self.plan(Duration::from_micros(pause), Event::Visitor { visitor: number });
+        self.schedule(Duration::from_micros(pause), Event::Visitor { visitor: number });
     }
 
-    /// The visitor has waited enough for that pipeline, and goes elsewhere.
+    /// Handles a pipeline's timeout: the visitor disconnects and tries another node.
     pub(crate) fn visit_ends(&mut self, number: usize, pipeline: u64) {
         let visitor = &self.visitors[number];
         if visitor.pipelines == pipeline
@@ -378,8 +378,8 @@ impl World {
     }
 
     pub(crate) fn visitor_receives(&mut self, number: usize, stream: StreamId, bytes: &[u8]) {
-        self.fold(self.now.0 ^ !(number as u64));
-        self.fold(u64::from(crc32fast::hash(bytes)));
+        self.hash_into_trace(self.now.0 ^ !(number as u64));
+        self.hash_into_trace(u64::from(crc32fast::hash(bytes)));
         let mut rest = bytes;
         let term = self.leader_clock().map(|(term, _)| term);
         let visitor = &mut self.visitors[number];
@@ -394,10 +394,13 @@ impl World {
             {
                 continue;
             }
-            let said = &visitor.said;
-            assert!(visitor.awaited > 0, "exactly-once: one reply too many to {said:?}: {value:?}");
+            let lines = &visitor.lines;
+            assert!(
+                visitor.awaited > 0,
+                "exactly-once: one reply too many to {lines:?}: {value:?}"
+            );
 
-            let line = &said[said.len() - visitor.awaited];
+            let line = &lines[lines.len() - visitor.awaited];
             visitor.awaited -= 1;
             check_atomic(line, &value);
             self.ledger.answered(line, &value, self.checkers.committed_store());
@@ -408,7 +411,7 @@ impl World {
             }
             too_long_refused += u64::from(is_refused(line, &value));
         }
-        *self.strikes.entry("too-long-refused").or_default() += too_long_refused;
+        *self.fault_counts.entry("too-long-refused").or_default() += too_long_refused;
         let visitor = &self.visitors[number];
         if was_listening && visitor.awaited == 0 {
             self.visitor_pauses(number);

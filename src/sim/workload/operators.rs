@@ -16,18 +16,18 @@ use crate::sim::world::server::{client_address, peer_address};
 use crate::sim::world::{Event, World};
 use crate::types::ServerId;
 
-/// How often an operator says the same at most while faults strike, and once they are over.
+/// The maximum attempts per request while faults are injected, and after healing.
 const TRIES: u32 = 12;
-const TRIES_IN_PEACE: u32 = 200;
+const TRIES_AFTER_HEALING: u32 = 200;
 
-/// More often than this no machine moves in one run.
+/// An upper bound on how often a machine moves in one run.
 const MOVES: u64 = 1000;
 
-/// How long an operator waits before the first look, and between two.
+/// The interval at which an operator polls for a reply.
 const PAUSE: Duration = Duration::from_millis(60);
 
-/// Replies that ask for patience. Whatever else is an error, an operator accepts as the last word.
-const PASSING: [&str; 9] = [
+/// Prefixes of retryable errors. An operator treats any other error as final.
+const RETRYABLE: [&str; 9] = [
     "CLUSTERDOWN",
     "INDOUBT",
     "LOADING",
@@ -39,32 +39,32 @@ const PASSING: [&str; 9] = [
     RISKY,
 ];
 
-/// What is refused for want of servers that are heard, some of which may never be heard again.
+/// The error for too few reachable voters, some of which may never return.
 const RISKY: &str = "ERR change would lose quorum";
 
-/// What comes of a request to readmit a server that nobody has heard of its loss yet.
+/// Part of the error for readmitting a node before the cluster has noticed that it lost its disk.
 const NOT_MET: &str = "if it lost its disk, start it first";
 
-/// The same, where the server ran on an old copy and the cluster has yet to meet it on another.
+/// The same for a node that ran on an old copy and has not connected from a new directory yet.
 const RAN_ON_COPY: &str = "start it if it is not running, then retry";
 
-/// Something that an operator wants.
+/// An operator's request.
 #[derive(Debug)]
 pub(crate) struct Request {
     line: String,
-    /// The connection that it is said over, as a client of the world.
+    /// The index of the client that sends it.
     client: usize,
     tries: u32,
-    /// It would leave too few servers that are heard, or waits for a disk that nobody replaces.
+    /// It would leave too few reachable voters, or it waits for a disk that will not be replaced.
     is_risky: bool,
-    /// Looks at the present attempt.
-    looks: u32,
-    /// It is done, was refused, or the operator has given up.
+    /// The number of polls in the current attempt.
+    polls: u32,
+    /// It succeeded, was rejected, or was abandoned.
     pub is_over: bool,
 }
 
 impl World {
-    /// A fault that is an operator's request.
+    /// Submits the operator request that a fault describes.
     pub(crate) fn request(&mut self, fault: Fault) -> bool {
         let Some(via) = self.target(fault.a).filter(|via| self.node(*via).is_some()) else {
             return false;
@@ -117,8 +117,8 @@ impl World {
         true
     }
 
-    /// A membership without a majority may come of FORCE: never together with lost disks, which
-    /// could make that majority one that nobody can heal.
+    /// FORCE can produce a membership without a reachable majority. Never combine it with lost
+    /// disks, which could make that permanent.
     fn may_force(&mut self) -> bool {
         let may_force =
             self.checkers.damaged.is_empty() && !self.servers.values().any(|s| s.is_held);
@@ -126,10 +126,10 @@ impl World {
         may_force
     }
 
-    /// The machine moves: it goes down, and comes back at another address.
+    /// Kills a node and restarts it at a new address.
     fn relocate(&mut self, id: ServerId, via: ServerId, is_told_before: bool) -> bool {
-        let server = self.servers.get_mut(&id).expect("the caller has seen it");
-        // Before the cluster is founded everyone is where its file says.
+        let server = self.servers.get_mut(&id).expect("checked by the caller");
+        // Before bootstrap, every node must stay at its configured address.
         let newest = self.checkers.newest_committed();
         let is_member = newest.is_some_and(|newest| newest.member(id).is_some());
         if !server.is_launched || server.is_held || !is_member {
@@ -147,7 +147,7 @@ impl World {
         let line =
             format!("RAFT MOVE {id} {} {}", peer_address(id, moves), client_address(id, moves));
         self.kill(id);
-        self.plan(Duration::from_millis(150), Event::Start { server: id });
+        self.schedule(Duration::from_millis(150), Event::Start { server: id });
         let via = if via == id { self.any_running().unwrap_or(via) } else { via };
         if is_told_before || self.node(via).is_some() {
             self.ask(via, line);
@@ -155,74 +155,75 @@ impl World {
         true
     }
 
-    /// Whether an operator has said a line that begins so.
+    /// Whether an operator has sent a command with this prefix.
     pub(crate) fn has_asked(&self, beginning: &str) -> bool {
         self.requests.iter().any(|request| request.line.starts_with(beginning))
     }
 
-    /// Says a line to a server, and looks what becomes of it.
+    /// Sends a command to a node and starts polling for its reply.
     pub(crate) fn ask(&mut self, via: ServerId, line: String) {
         let number = self.clients.len();
         let random = self.random.clone();
         let mut client = Client::new(number, random, &self.script.settings);
         client.server = via;
-        client.told = Some(Vec::new());
+        client.received = Some(Vec::new());
         self.clients.push(client);
         let request = self.requests.len();
-        let (tries, looks) = (0, 0);
+        let (tries, polls) = (0, 0);
         let (is_risky, is_over) = (false, false);
-        self.requests.push(Request { line, client: number, tries, is_risky, looks, is_over });
-        self.say_request(request);
+        self.requests.push(Request { line, client: number, tries, is_risky, polls, is_over });
+        self.send_request(request);
     }
 
-    fn say_request(&mut self, number: usize) {
+    fn send_request(&mut self, number: usize) {
         let request = &mut self.requests[number];
         request.tries += 1;
-        request.looks = 0;
+        request.polls = 0;
         let (client, line) = (request.client, request.line.clone());
         let server = self.clients[client].server;
         let was_sent = self.client_sends_lines(client, &[&line]);
-        self.tell(|| match was_sent {
+        self.trace(|| match was_sent {
             true => format!("an operator says {line} to n{server}"),
             false => format!("an operator finds n{server} closed for {line}"),
         });
-        self.plan(PAUSE, Event::Operator { request: number });
+        self.schedule(PAUSE, Event::Operator { request: number });
     }
 
-    /// An operator looks what became of a request, and says it again where that may help.
-    pub(crate) fn look_after_request(&mut self, number: usize) {
+    /// Polls for a request's reply, and retries if that may help.
+    pub(crate) fn poll_request(&mut self, number: usize) {
         if self.requests[number].is_over {
             return;
         }
         let client = self.requests[number].client;
-        let told = self.clients[client].told.as_mut().map(std::mem::take).unwrap_or_default();
-        let Some(reply) = told.into_iter().next_back() else {
+        let received =
+            self.clients[client].received.as_mut().map(std::mem::take).unwrap_or_default();
+        let Some(reply) = received.into_iter().next_back() else {
             let request = &mut self.requests[number];
-            request.looks += 1;
-            let patience = u64::from(request.looks) * PAUSE.as_millis() as u64;
+            request.polls += 1;
+            let waited_ms = u64::from(request.polls) * PAUSE.as_millis() as u64;
             let most = self.script.settings.request_timeout_ms + 500;
-            if self.clients[client].stream.is_some() && patience < most {
-                return self.plan(PAUSE, Event::Operator { request: number });
+            if self.clients[client].stream.is_some() && waited_ms < most {
+                return self.schedule(PAUSE, Event::Operator { request: number });
             }
-            return self.insist(number);
+            return self.retry_request(number);
         };
         let line = self.requests[number].line.clone();
         match &reply {
-            Value::Error(text) if is_passing(text) => {
-                self.tell(|| format!("{line}: {text}"));
-                self.strike("request-repeated");
+            Value::Error(text) if is_retryable(text) => {
+                self.trace(|| format!("{line}: {text}"));
+                self.count_fault("request-repeated");
                 let awaits_disk = !self.is_repaired && is_not_met(text);
                 self.requests[number].is_risky = text.starts_with(RISKY) || awaits_disk;
-                self.insist(number);
+                self.retry_request(number);
             }
             Value::Error(text) => {
-                self.tell(|| format!("{line}: {text}"));
-                self.strike("request-refused");
+                self.trace(|| format!("{line}: {text}"));
+                self.count_fault("request-refused");
                 self.end_request(number);
             }
             _ => {
-                self.tell(|| format!("{line}: done"));
-                self.strike("request-done");
+                self.trace(|| format!("{line}: done"));
+                self.count_fault("request-done");
                 self.end_request(number);
             }
         }
@@ -233,13 +234,13 @@ impl World {
         self.drop_client(self.requests[number].client);
     }
 
-    /// The same again, elsewhere.
-    fn insist(&mut self, number: usize) {
+    /// Retries a request on a random node.
+    fn retry_request(&mut self, number: usize) {
         let request = &self.requests[number];
-        let is_patient = self.is_healing && !request.is_risky;
-        let most = if is_patient { TRIES_IN_PEACE } else { TRIES };
+        let retries_longer = self.is_healing && !request.is_risky;
+        let most = if retries_longer { TRIES_AFTER_HEALING } else { TRIES };
         if request.tries >= most {
-            self.strike("request-given-up");
+            self.count_fault("request-given-up");
             return self.end_request(number);
         }
         let client = request.client;
@@ -247,23 +248,23 @@ impl World {
         if let Some(via) = self.any_running() {
             self.clients[client].server = via;
         }
-        self.say_request(number);
+        self.send_request(number);
     }
 
-    /// Whoever runs; in peace a member, as an operator would know by then.
+    /// A random running node. After healing it is a healthy member, as an operator would choose.
     fn any_running(&mut self) -> Option<ServerId> {
         let mut running = self.alive();
         if self.is_healing {
-            let sound = self.sound();
-            running.retain(|id| sound.contains(id));
+            let healthy = self.healthy();
+            running.retain(|id| healthy.contains(id));
         }
         let place = self.random.random_range(0..running.len().max(1));
         running.get(place).copied()
     }
 
-    /// Members whose machines have moved are said to be where they are now. Where so many have that
-    /// those left behind are no majority, nobody could take that down: whoever moved a machine before
-    /// its last move was recorded has to move it back. Returns whether that was so.
+    /// Sends RAFT MOVE for each member whose recorded address is out of date. If the other members
+    /// are not a majority, no such change could commit, so the machines move back to their recorded
+    /// addresses instead. Returns whether they moved back.
     pub(crate) fn correct_addresses(&mut self) -> bool {
         let moved = self.moved();
         let ids = moved.iter().map(|(id, _)| *id).collect();
@@ -281,8 +282,8 @@ impl World {
         false
     }
 
-    /// Members that are not where the newest committed membership has them, and after how many moves
-    /// they were there.
+    /// The members whose address differs from the latest committed membership, each with the move
+    /// count of its recorded address.
     fn moved(&self) -> Vec<(ServerId, u64)> {
         let Some(newest) = self.checkers.newest_committed() else {
             return Vec::new();
@@ -296,10 +297,10 @@ impl World {
         newest.members().iter().filter_map(known).collect()
     }
 
-    /// A machine goes back to where it was `moves` moves after its first place.
+    /// Returns a machine to the address that it had after `moves` moves.
     fn move_back(&mut self, id: ServerId, moves: u64) {
-        self.tell(|| format!("n{id} is moved back to {}", peer_address(id, moves)));
-        self.strike("moved-back");
+        self.trace(|| format!("n{id} is moved back to {}", peer_address(id, moves)));
+        self.count_fault("moved-back");
         let line = format!("RAFT MOVE {id} ");
         for number in 0..self.requests.len() {
             let request = &self.requests[number];
@@ -308,16 +309,16 @@ impl World {
             }
         }
         self.kill(id);
-        self.servers.get_mut(&id).expect("a server of this world").moves = moves;
-        self.plan(Duration::from_millis(150), Event::Start { server: id });
+        self.servers.get_mut(&id).expect("the node exists").moves = moves;
+        self.schedule(Duration::from_millis(150), Event::Start { server: id });
     }
 
-    /// Everything has healed but for lost disks: these are replaced, and their servers readmitted.
+    /// After healing, replaces damaged disks and readmits their nodes.
     pub(crate) fn repair(&mut self) {
         self.is_repaired = true;
         for (id, _) in self.checkers.damaged.clone() {
             let server = &self.servers[&id];
-            if server.rotten.is_some() || server.is_copy || !self.is_on_new_disk(id) {
+            if server.corruption.is_some() || server.is_copy || !self.is_on_new_disk(id) {
                 self.replace_disk(id);
                 self.start(id);
             }
@@ -330,17 +331,17 @@ impl World {
         }
     }
 
-    /// A member that was removed and added again while it was away, and that knows nobody who could
-    /// tell it so, because all are strangers to it or on other directories, begins on an empty one.
-    pub(crate) fn begin_afresh(&mut self) {
+    /// Wipes and restarts members that were removed and re-added while away, and cannot learn of
+    /// that because every peer they know has left or is on a new directory.
+    pub(crate) fn wipe_stranded_members(&mut self) {
         let Some(leader) = self.leader() else {
             return;
         };
         let membership = self.node(leader).map(|node| node.raft().membership().clone());
         let members = membership.iter().flat_map(|membership| membership.members());
-        let sound = self.sound();
+        let healthy = self.healthy();
         let is_still_there = |known: &Member| {
-            sound.contains(&known.id)
+            healthy.contains(&known.id)
                 && self.checkers.directory(known.id) == Some(known.incarnation)
         };
         let is_stranded = |member: &&Member| {
@@ -349,24 +350,24 @@ impl World {
         };
         let stranded: Vec<ServerId> = members.filter(is_stranded).map(|member| member.id).collect();
         for id in stranded {
-            self.tell(|| format!("n{id} begins on an empty directory"));
-            self.strike("begun-afresh");
+            self.trace(|| format!("n{id} begins on an empty directory"));
+            self.count_fault("begun-afresh");
             self.replace_disk(id);
             self.start(id);
         }
     }
 
-    /// Whether the server's directory is another than the one that was lost.
+    /// Whether the node runs on a directory other than the one that was lost.
     fn is_on_new_disk(&self, id: ServerId) -> bool {
         let incarnation = self.node(id).map(|node| node.status().incarnation);
         incarnation.is_some() && incarnation != self.checkers.damaged.get(&id).copied()
     }
 
-    /// Servers that have all that they promised, and that the newest committed membership names on
-    /// the directories that they have. Without any membership: those that founded.
-    pub(crate) fn sound(&self) -> Vec<ServerId> {
+    /// The nodes that kept their persistent state and that the latest committed membership lists
+    /// with their current directories. Without a membership, the undamaged initial members.
+    pub(crate) fn healthy(&self) -> Vec<ServerId> {
         let newest = self.checkers.newest_committed();
-        let is_sound = |id: &ServerId| {
+        let is_healthy = |id: &ServerId| {
             let is_damaged = self.checkers.damaged.contains_key(id);
             let directory = self.checkers.directory(*id);
             match newest {
@@ -378,10 +379,10 @@ impl World {
                 None => !is_damaged && id.0 <= self.script.settings.nodes,
             }
         };
-        self.ids().into_iter().filter(is_sound).collect()
+        self.ids().into_iter().filter(is_healthy).collect()
     }
 
-    /// What every server takes for the membership, in a line.
+    /// Describes every node's view of the membership in one line.
     fn memberships(&self) -> String {
         let mut text = String::new();
         for id in self.alive() {
@@ -402,8 +403,8 @@ impl World {
         text
     }
 
-    /// What keeps the membership from coming to rest, as far as healing can bring that about:
-    /// somebody who runs is still awaited or on the way to a vote, or an operator has no answer.
+    /// Why the membership has not settled yet, if healing can still settle it: for example, a
+    /// running node awaits admission or promotion, or an operator awaits a reply.
     pub(crate) fn is_unsettled(&self) -> Option<String> {
         let Some(leader) = self.leader().and_then(|id| self.node(id)) else {
             return Some(format!("nobody leads; {}", self.memberships()));
@@ -411,7 +412,7 @@ impl World {
         if let Some(request) = self.requests.iter().find(|request| !request.is_over) {
             return Some(format!("{} is not over", request.line));
         }
-        // An operator gives up before a server does: what it has asked for may be done yet.
+        // An operator gives up before the node does, so its request may still be applied.
         let holds = |id: &ServerId| self.node(*id).is_some_and(Node::has_admin_requests);
         if let Some(id) = self.alive().into_iter().find(holds) {
             return Some(format!("n{id} holds a request about the membership"));
@@ -431,12 +432,12 @@ impl World {
             if !self.checkers.damaged.contains_key(&member.id) {
                 return is_to_vote;
             }
-            // An operator may have let it in again before anyone was told to.
+            // An operator's request may have readmitted it before the repair phase.
             let directory = self.checkers.directory(member.id);
             let is_named = !member.is_met() || directory == Some(member.incarnation);
-            let is_let_in = is_to_vote && is_named && self.is_on_new_disk(member.id);
+            let is_admitted = is_to_vote && is_named && self.is_on_new_disk(member.id);
             let is_to_come = is_to_be_readmitted && (runs || !self.is_relocating);
-            (is_to_come || is_let_in) && server.rotten.is_none() && !server.is_copy
+            (is_to_come || is_admitted) && server.corruption.is_none() && !server.is_copy
         };
         let awaited = membership.members().iter().find(awaits);
         awaited.map(|member| {
@@ -448,8 +449,8 @@ impl World {
     }
 }
 
-fn is_passing(text: &str) -> bool {
-    PASSING.iter().any(|word| text.starts_with(word)) || is_not_met(text)
+fn is_retryable(text: &str) -> bool {
+    RETRYABLE.iter().any(|word| text.starts_with(word)) || is_not_met(text)
 }
 
 fn is_not_met(text: &str) -> bool {

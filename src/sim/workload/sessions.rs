@@ -5,100 +5,100 @@
 
 use std::collections::VecDeque;
 
-use super::clients::Words;
+use super::clients::CommandArgs;
 use crate::kv::commands::data::session::{REPLY_FORGOTTEN, SESSION_GAP, SESSION_OVER};
 use crate::proto::reply_decoder::Value;
 use crate::sim::checkers::history::Operation;
 
 /// A command that waits for its reply.
-pub(crate) struct Said {
+pub(crate) struct SentCommand {
     pub operation: Operation,
-    /// Its number in the session; 0: it has none.
+    /// Its sequence number in the session, or 0 if it has none.
     pub number: u64,
-    /// It was said before.
+    /// It is being resent.
     pub is_repeated: bool,
-    /// How it was answered then, if it was.
+    /// Its earlier reply, if any.
     pub answer: Option<Value>,
 }
 
-impl Said {
-    /// A command that has no number.
-    pub fn apart(operation: Operation) -> Said {
-        Said { operation, number: 0, is_repeated: false, answer: None }
+impl SentCommand {
+    /// A command without a sequence number.
+    pub fn unnumbered(operation: Operation) -> SentCommand {
+        SentCommand { operation, number: 0, is_repeated: false, answer: None }
     }
 
-    /// *exactly-once*: what was answered before has the same answer again, or none.
+    /// Checks *exactly-once*: a resent command gets its original reply or no result.
     pub fn check_again(&self, answer: &Value, value: &Value) {
-        let is_of_node = |text: &String| OF_NODE.iter().any(|code| text.starts_with(code));
+        let is_node_error = |text: &String| NODE_ERRORS.iter().any(|code| text.starts_with(code));
         let is_unanswered = match value {
-            // It was still awaited: its answer is kept.
+            // The client still marked it as awaited, so its reply must have been retained.
             Value::Error(text) if text == REPLY_FORGOTTEN => false,
-            Value::Error(text) => text == SESSION_OVER || is_of_node(text),
+            Value::Error(text) => text == SESSION_OVER || is_node_error(text),
             _ => false,
         };
-        let words = self.operation.words.join(&b' ');
-        let words = words.escape_ascii();
+        let args = self.operation.args.join(&b' ');
+        let args = args.escape_ascii();
         assert!(
             is_unanswered || value == answer,
-            "exactly-once: {words} is answered {answer:?}, and said again {value:?}"
+            "exactly-once: {args} returned {answer:?}, but {value:?} when resent"
         );
     }
 }
 
-/// A command that was answered, and is to be said again.
+/// An answered command that will be resent.
 pub(crate) struct Answered {
-    pub words: Words,
+    pub args: CommandArgs,
     pub number: u64,
     pub answer: Value,
 }
 
-/// How errors begin that say nothing of what became of a command before.
-const OF_NODE: [&str; 5] = ["CLUSTERDOWN", "MISCONF", "OOM", "LOADING", "INDOUBT"];
+/// Prefixes of errors that reveal nothing about earlier attempts of a command.
+const NODE_ERRORS: [&str; 5] = ["CLUSTERDOWN", "MISCONF", "OOM", "LOADING", "INDOUBT"];
 
 /// What a reply means for a numbered command.
 pub(crate) enum Meaning {
-    /// It is the command's.
+    /// It is the command's result.
     Answered,
-    /// The command was surely not done, now or ever.
+    /// The command never takes effect.
     NotDone,
-    /// Nobody knows what became of it.
+    /// The command's outcome is unknown.
     Unknown,
-    /// It has to be asked for again.
+    /// The command must be retried.
     Again,
 }
 
-/// A client's session, and what it has yet to ask for again.
+/// A client's session and its pending retries.
 #[derive(Default)]
 pub(crate) struct Session {
-    /// Its number; 0: it has to be opened.
+    /// The session id, or 0 if none is open.
     id: u64,
     next: u64,
-    /// It is being opened: the next reply says its number.
+    /// SESSION OPEN was sent, so the next reply is the id.
     pub is_opening: bool,
-    /// A number was not used, or may not have been: another session has to follow.
-    is_left: bool,
-    /// What was said and not answered, in order.
-    pub again: VecDeque<Said>,
-    /// What was answered, and is said again all the same before anything new.
+    /// A sequence number may have been skipped, so a new session is needed.
+    needs_reopen: bool,
+    /// Unanswered commands to retry, in order.
+    pub retries: VecDeque<SentCommand>,
+    /// An answered command to resend before any new one.
     pub answered: Option<Answered>,
 }
 
 impl Session {
-    /// Whether the next thing to say is that one is to be opened.
+    /// Whether SESSION OPEN must be sent next.
     pub fn must_open(&mut self) -> bool {
-        if self.is_left && self.again.is_empty() {
-            (self.id, self.is_left) = (0, false);
+        if self.needs_reopen && self.retries.is_empty() {
+            (self.id, self.needs_reopen) = (0, false);
         }
-        self.is_opening = self.id == 0 && self.again.is_empty();
+        self.is_opening = self.id == 0 && self.retries.is_empty();
         self.is_opening
     }
 
-    /// Whether it says what was answered once more.
-    pub fn says_again(&self) -> bool {
-        self.answered.is_some() && self.again.is_empty() && !self.is_left
+    /// Whether it is about to resend an answered command.
+    pub fn resends_answered(&self) -> bool {
+        self.answered.is_some() && self.retries.is_empty() && !self.needs_reopen
     }
 
-    /// It was asked to be opened, and this came of it.
+    /// Handles the reply to SESSION OPEN.
     pub fn opened(&mut self, value: &Value) {
         self.is_opening = false;
         if let Value::Integer(id) = value {
@@ -106,55 +106,55 @@ impl Session {
         }
     }
 
-    /// The number of a new command; 0 where it is one that reads.
-    pub fn number(&mut self, words: &Words) -> u64 {
+    /// Assigns the next sequence number to a write. Returns 0 for a read.
+    pub fn number(&mut self, args: &CommandArgs) -> u64 {
         let reads: [&[u8]; 6] = [b"GET", b"MGET", b"EXISTS", b"STRLEN", b"HELLO", b"CLIENT"];
-        if reads.contains(&&words[0][..]) {
+        if reads.contains(&&args[0][..]) {
             return 0;
         }
         self.next += 1;
         self.next - 1
     }
 
-    /// A number is lost: the command that it belonged to is never said.
+    /// Skips a sequence number, as if its command were lost.
     pub fn skip(&mut self) {
         self.next += 1;
     }
 
-    /// A command as one of the session, where `awaited` is the first that is not answered.
-    pub fn marked(&self, words: &Words, number: u64, awaited: u64) -> Words {
+    /// Wraps a command in SESSION DO. `awaited` is the first unanswered sequence number.
+    pub fn marked(&self, args: &CommandArgs, number: u64, awaited: u64) -> CommandArgs {
         let mut marked = vec![b"SESSION".to_vec(), b"DO".to_vec()];
         for number in [self.id, number, awaited] {
             marked.push(number.to_string().into_bytes());
         }
-        marked.extend(words.iter().cloned());
+        marked.extend(args.iter().cloned());
         marked
     }
 
-    /// What this reply means for a numbered command. The first one that has to be asked for again
-    /// knows that what was before it is decided.
-    pub fn judge(&mut self, said: &Said, value: &Value) -> Meaning {
+    /// Interprets the reply to a numbered command. While no retry is queued, the outcomes of all
+    /// earlier commands are known.
+    pub fn judge(&mut self, sent: &SentCommand, value: &Value) -> Meaning {
         let Value::Error(text) = value else {
             return Meaning::Answered;
         };
-        let is_first = self.again.is_empty();
+        let is_first = self.retries.is_empty();
         if text == SESSION_OVER {
-            self.is_left = true;
-            return if said.is_repeated { Meaning::Unknown } else { Meaning::NotDone };
+            self.needs_reopen = true;
+            return if sent.is_repeated { Meaning::Unknown } else { Meaning::NotDone };
         }
         if text.starts_with("INDOUBT") {
             return Meaning::Again;
         }
         if text.starts_with(SESSION_GAP) {
-            // The one that is missing won't be said any more, so this one is never done either.
-            self.is_left = true;
-            return if said.is_repeated && !is_first { Meaning::Again } else { Meaning::NotDone };
+            // The missing command will never be sent, so this one never executes either.
+            self.needs_reopen = true;
+            return if sent.is_repeated && !is_first { Meaning::Again } else { Meaning::NotDone };
         }
-        match OF_NODE.iter().any(|code| text.starts_with(code)) {
-            // It says nothing of what was said before.
-            true if said.is_repeated => Meaning::Again,
+        match NODE_ERRORS.iter().any(|code| text.starts_with(code)) {
+            // The error reveals nothing about the earlier attempt.
+            true if sent.is_repeated => Meaning::Again,
             true => {
-                self.is_left = true;
+                self.needs_reopen = true;
                 Meaning::NotDone
             }
             false => Meaning::Answered,

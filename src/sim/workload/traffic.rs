@@ -6,59 +6,61 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::clients::{Client, Manner, Words};
+use super::clients::{Behaviour, Client, CommandArgs};
 use crate::node::Node;
-use crate::sim::world::link::Gate;
+use crate::sim::world::link::Port;
 use crate::sim::world::network::{Host, StreamId};
-use crate::sim::world::process::Mail;
+use crate::sim::world::process::PendingInput;
 use crate::sim::world::{BEGIN, Event, World};
 use crate::types::{Instant, LogIndex, ServerId};
 
-/// Into so many pieces a dripping client's pipeline falls at most.
-const DROPS: usize = 400;
+/// The approximate number of chunks into which a dripping client splits a large pipeline.
+const DRIP_CHUNKS: usize = 400;
 
-/// How often a deaf client floods a server in one run.
+/// How often a non-reading client floods a node in one run.
 const FLOODS: u32 = 2;
 
-/// So many answers in a run double the time that clients think, twice as many treble it.
+/// Think time grows by its initial value each time this many commands have been answered.
 const MANY_ANSWERS: u64 = 2500;
 
-/// Who has asked so often in vain waits for this before it asks again, then for three times as long, for
-/// seven times, and so on, up to 5 s. Else large writes that are said again and again could be more than
-/// the disks take, for ever: each is a new entry.
-const AGAIN_PAUSE: Duration = Duration::from_millis(10);
-const AGAIN_DOUBLINGS: u32 = 9;
-const PATIENT_TRIES: u32 = 4;
+/// After `RETRIES_BEFORE_BACKOFF` failures, a client waits 1, 3, 7, ... times this long, up to 5 s.
+/// Each retry is a new entry, so retries of large writes could otherwise overload the disks
+/// forever.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DOUBLINGS: u32 = 9;
+const RETRIES_BEFORE_BACKOFF: u32 = 4;
 
 impl World {
-    /// A client's next step: a connection where it has none, else a pipeline.
+    /// Sends a client's next pipeline, connecting first if necessary.
     pub(crate) fn client_acts(&mut self, number: usize) {
         let client = &self.clients[number];
         let bound = self.script.settings.commands;
-        let has_said_all = bound > 0 && self.recorder.invoked >= bound;
-        // What is asked for again belongs to what was said before.
-        let is_done = (self.is_healing || has_said_all) && !client.is_unanswered();
-        if is_done || client.is_listening() || client.told.is_some() {
+        let has_sent_all = bound > 0 && self.recorder.invoked >= bound;
+        // Retries of earlier commands continue even when no new ones are sent.
+        let is_done = (self.is_healing || has_sent_all) && !client.is_unanswered();
+        if is_done || client.is_listening() || client.received.is_some() {
             return;
         }
         if self.sleeps_until > self.now {
-            self.plan(self.sleeps_until.since(self.now), Event::Client { client: number });
+            self.schedule(self.sleeps_until.since(self.now), Event::Client { client: number });
             return;
         }
         if client.stream.is_none() && !self.connect_client(number) {
             let pause = self.think(number);
-            self.plan(pause, Event::Client { client: number });
+            self.schedule(pause, Event::Client { client: number });
             return;
         }
-        if let Some(name) = self.clients[number].manner.strike() {
-            self.strike(name);
+        if let Some(name) = self.clients[number].behaviour.fault_name() {
+            self.count_fault(name);
         }
-        match self.clients[number].manner {
-            Manner::Deaf => return self.flood(number),
-            Manner::HalfOpen => return self.vanish_half_open(number),
-            _ if self.clients[number].repeats() => self.strike("repeated-command"),
-            _ if self.clients[number].is_unanswered() => self.strike("asked-again-in-session"),
-            _ if self.clients[number].says_again() => self.strike("said-again-though-answered"),
+        match self.clients[number].behaviour {
+            Behaviour::Deaf => return self.flood(number),
+            Behaviour::HalfOpen => return self.vanish_half_open(number),
+            _ if self.clients[number].repeats() => self.count_fault("repeated-command"),
+            _ if self.clients[number].is_unanswered() => self.count_fault("asked-again-in-session"),
+            _ if self.clients[number].resends_answered() => {
+                self.count_fault("said-again-though-answered")
+            }
             _ => {}
         }
         self.clients[number].server_state_of = self.state_of(self.clients[number].server);
@@ -70,17 +72,17 @@ impl World {
         let moves = client.random.random_range(0..100) < self.script.settings.move_pc;
         let pipeline = client.pipelines;
         if moves {
-            self.strike("client-moves");
+            self.count_fault("client-moves");
             let client = &mut self.clients[number];
             let delay = Duration::from_micros(client.random.random_range(10..5000));
-            self.plan(delay, Event::TimeOut { client: number, pipeline });
+            self.schedule(delay, Event::TimeOut { client: number, pipeline });
         }
     }
 
-    /// Until when what a server has applied was the newest state: now, if it still is.
+    /// The last time at which a node's applied state was current, or now if it still is.
     fn state_of(&self, id: ServerId) -> Instant {
         let outdated_at = |node: &Node| self.checkers.outdated_at(node.last_applied());
-        // A process that is gone answers nothing.
+        // The value is irrelevant for a node that is down, since it sends no replies.
         self.node(id).and_then(outdated_at).unwrap_or(self.now)
     }
 
@@ -89,7 +91,7 @@ impl World {
         &mut self,
         number: usize,
         server: ServerId,
-        commands: &[Words],
+        commands: &[CommandArgs],
     ) -> bool {
         if self.clients[number].stream.is_none() {
             self.clients[number].server = server;
@@ -106,21 +108,21 @@ impl World {
     fn client_sends(&mut self, number: usize, mut bytes: bytes::Bytes) {
         let client = &mut self.clients[number];
         let committed = LogIndex(self.checkers.committed());
-        client.floor = if client.introduces_itself { LogIndex::ZERO } else { committed };
+        client.floor = if client.has_local_commands { LogIndex::ZERO } else { committed };
         let (stream, pipeline) = (client.stream.expect("it was just connected"), client.pipelines);
         let timeout = Duration::from_millis(self.script.settings.client_timeout_ms);
-        // Pieces arrive in turns of their own: a command then meets what came before it on its
-        // connection, undecided.
-        let pieces = match client.manner {
-            Manner::Dripping => {
-                let drop = 1 + bytes.len() / DROPS;
+        // Chunks arrive in separate turns, so a command can arrive while earlier ones on its
+        // connection are still pending.
+        let chunks = match client.behaviour {
+            Behaviour::Dripping => {
+                let drop = 1 + bytes.len() / DRIP_CHUNKS;
                 vec![drop; bytes.len() / drop]
             }
             _ => (0..client.random.random_range(0..3))
                 .map(|_| client.random.random_range(0..=bytes.len() / 3))
                 .collect(),
         };
-        for length in pieces {
+        for length in chunks {
             let first = bytes.split_to(length);
             if !first.is_empty() {
                 self.network.send(self.now, stream, 0, first);
@@ -129,13 +131,13 @@ impl World {
         if !bytes.is_empty() {
             self.network.send(self.now, stream, 0, bytes);
         }
-        // Whoever comes after the clients of the load is patient.
+        // Only workload clients time out.
         if (number as u64) < self.script.settings.clients {
-            self.plan(timeout, Event::TimeOut { client: number, pipeline });
+            self.schedule(timeout, Event::TimeOut { client: number, pipeline });
         }
     }
 
-    /// The client asks and asks, and reads nothing: some never, some later.
+    /// Sends many requests and reads the replies late or never.
     fn flood(&mut self, number: usize) {
         let client = &mut self.clients[number];
         let (stream, server) = (client.stream.expect("just connected"), client.server);
@@ -145,25 +147,25 @@ impl World {
         let never_reads = client.random.random_bool(0.5);
         let bytes = client.flood(if never_reads { 1200 } else { 50 });
         let later = Duration::from_millis(client.random.random_range(50..1000));
-        self.give(server, Mail::Stuck(stream));
+        self.deliver(server, PendingInput::Stuck(stream));
         self.network.send(self.now, stream, 0, bytes);
         if !never_reads {
-            self.plan(later, Event::Unstick { server, stream });
+            self.schedule(later, Event::Unstick { server, stream });
         }
     }
 
-    /// The client is gone with half a command sent, and its machine says nothing.
+    /// Sends half a command and disappears without closing the connection.
     fn vanish_half_open(&mut self, number: usize) {
         let stream = self.clients[number].stream.take().expect("just connected");
         let half = bytes::Bytes::from_static(b"*3\r\n$3\r\nSET\r\n$4\r\nxh");
         self.network.send(self.now, stream, 0, half);
         self.network.fall_silent(stream, 0);
         let pause = Duration::from_millis(200) + self.think(number);
-        self.plan(pause, Event::Client { client: number });
+        self.schedule(pause, Event::Client { client: number });
     }
 
-    /// The more answers there were, the longer everybody thinks: else one run in thirty would take
-    /// as long as all others.
+    /// A random think time that grows with the number of replies. Without that, one run in thirty
+    /// would take as long as all the others together.
     fn think(&mut self, number: usize) -> Duration {
         let times = 1 + self.recorder.answered / MANY_ANSWERS;
         let most = self.script.settings.think_ms.max(1) * 1000 * times;
@@ -172,18 +174,18 @@ impl World {
 
     fn connect_client(&mut self, number: usize) -> bool {
         let nodes = self.script.settings.machines();
-        // In the end who must have an answer asks those who can give one.
-        let sound = if self.is_healing { self.sound() } else { Vec::new() };
+        // After healing, connect only to nodes that can answer.
+        let healthy = if self.is_healing { self.healthy() } else { Vec::new() };
         let client = &mut self.clients[number];
-        let server = match sound.len() {
+        let server = match healthy.len() {
             0 => ServerId(client.random.random_range(1..=nodes)),
-            count => sound[client.random.random_range(0..count)],
+            count => healthy[client.random.random_range(0..count)],
         };
         client.server = server;
         self.connect_client_to(number, server)
     }
 
-    /// Sends these lines over the client's connection to its server; for one that a test steers.
+    /// Sends lines to the client's node, for a client controlled by a test.
     pub(crate) fn client_sends_lines(&mut self, number: usize, lines: &[&str]) -> bool {
         let server = self.clients[number].server;
         if self.clients[number].stream.is_none() && !self.connect_client_to(number, server) {
@@ -201,44 +203,44 @@ impl World {
             return false;
         }
         let stream = self.network.connect(here, there);
-        self.give(server, Mail::Accepted(stream, Gate::Client));
+        self.deliver(server, PendingInput::Accepted(stream, Port::Client));
         self.clients[number].connected(stream, server, &mut self.recorder);
         true
     }
 
-    /// So many connect and say nothing. What they are told nobody hears: for the world they are the
-    /// connections of one client that never asked.
+    /// Opens `count` idle connections. They all belong to one simulated client that ignores
+    /// replies.
     pub(crate) fn connect_idle_clients(&mut self, id: ServerId, count: u64) -> bool {
         if self.node(id).is_none() {
             return false;
         }
         let number = self.clients.len();
         let mut client = Client::new(number, self.random.clone(), &self.script.settings);
-        client.told = Some(Vec::new());
+        client.received = Some(Vec::new());
         self.clients.push(client);
         for _ in 0..count {
             let stream = self.network.connect(Host::Client(number), Host::Server(id));
-            self.give(id, Mail::Accepted(stream, Gate::Client));
+            self.deliver(id, PendingInput::Accepted(stream, Port::Client));
         }
         true
     }
 
     pub(crate) fn client_receives(&mut self, number: usize, stream: StreamId, bytes: &[u8]) {
-        self.fold(self.now.0 ^ number as u64);
-        self.fold(u64::from(crc32fast::hash(bytes)));
+        self.hash_into_trace(self.now.0 ^ number as u64);
+        self.hash_into_trace(u64::from(crc32fast::hash(bytes)));
         let World { clients, recorder, now, .. } = self;
         let client = &mut clients[number];
-        if !client.manner.listens() {
+        if !client.behaviour.listens() {
             return;
         }
         if client.stream == Some(stream) && client.receive(*now, bytes, recorder) {
             if client.is_unanswered() {
-                // This server may never know: another is asked.
+                // This node may never know the outcome, so try another.
                 self.drop_client(number);
                 return;
             }
             let pause = self.think(number);
-            self.plan(pause, Event::Client { client: number });
+            self.schedule(pause, Event::Client { client: number });
         }
     }
 
@@ -249,19 +251,20 @@ impl World {
             return;
         }
         client.disconnected(*now, recorder);
-        client.in_vain = if client.is_unanswered() { client.in_vain + 1 } else { 0 };
-        let doublings = client.in_vain.saturating_sub(PATIENT_TRIES).min(AGAIN_DOUBLINGS);
-        let pause = self.think(number) + AGAIN_PAUSE * (2_u32.pow(doublings) - 1);
-        self.plan(pause, Event::Client { client: number });
+        client.failed_retries = if client.is_unanswered() { client.failed_retries + 1 } else { 0 };
+        let doublings =
+            client.failed_retries.saturating_sub(RETRIES_BEFORE_BACKOFF).min(RETRY_DOUBLINGS);
+        let pause = self.think(number) + RETRY_PAUSE * (2_u32.pow(doublings) - 1);
+        self.schedule(pause, Event::Client { client: number });
     }
 
-    /// The client has waited enough for that pipeline, and goes elsewhere.
+    /// Handles a pipeline's timeout: the client disconnects and tries another node.
     pub(crate) fn client_times_out(&mut self, number: usize, pipeline: u64) {
         let client = &self.clients[number];
         if client.pipelines != pipeline || !client.is_listening() {
             return;
         }
-        self.strike("client-gives-up");
+        self.count_fault("client-gives-up");
         self.drop_client(number);
     }
 

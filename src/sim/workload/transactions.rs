@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::clients::{Client, Words, generation, last_generation};
-use super::sessions::Said;
+use super::clients::{Client, CommandArgs, generation, last_generation};
+use super::sessions::SentCommand;
 use crate::proto::reply_decoder::Value;
 use crate::sim::checkers::history::{Operation, Recorder};
 use crate::sim::script::Settings;
 use crate::types::Instant;
 
-/// Keys that transactions are on.
+/// The number of keys that transactions use.
 const KEYS: u64 = 2;
 
 /// What a client watches on its connection.
@@ -22,9 +22,9 @@ const KEYS: u64 = 2;
 pub(crate) enum Watch {
     #[default]
     Nothing,
-    /// This key, which it reads then.
+    /// It has sent WATCH and GET for this key.
     Asked(Vec<u8>),
-    /// This key, which held that when it was read.
+    /// It watches this key and has read this value.
     Seen(Vec<u8>, Option<Vec<u8>>),
 }
 
@@ -32,7 +32,7 @@ fn transaction_key(place: u64, generation: u64) -> Vec<u8> {
     format!("t{place}.{generation}").into_bytes()
 }
 
-/// Every key that transactions are on.
+/// All keys that transactions use.
 pub(crate) fn transaction_keys(settings: &Settings) -> Vec<Vec<u8>> {
     if settings.transactions == 0 {
         return Vec::new();
@@ -41,17 +41,17 @@ pub(crate) fn transaction_keys(settings: &Settings) -> Vec<Vec<u8>> {
     (0..=last_generation(settings)).flat_map(keys).collect()
 }
 
-/// Whether these words are sent once more elsewhere on their own, where they were given up.
-pub(crate) fn stands_alone(words: &Words) -> bool {
-    !matches!(&words[0][..], b"MULTI" | b"EXEC" | b"WATCH")
+/// Whether an abandoned command can be resent by itself on a new connection.
+pub(crate) fn stands_alone(args: &CommandArgs) -> bool {
+    !matches!(&args[0][..], b"MULTI" | b"EXEC" | b"WATCH")
 }
 
-fn words(parts: &[&[u8]]) -> Words {
+fn args(parts: &[&[u8]]) -> CommandArgs {
     parts.iter().map(|part| part.to_vec()).collect()
 }
 
 impl Client {
-    /// The next thing that has to do with transactions, as bytes behind `out`.
+    /// Appends the next commands of the transaction workload to `out`.
     pub(crate) fn transact(
         &mut self,
         now: Instant,
@@ -76,23 +76,23 @@ impl Client {
                     b"THEN", b"3", b"SET", &other, &too, b"ELSE", b"2", b"GET", &other, b"ELSE",
                 ];
                 let end: [&[u8]; 3] = [b"2", b"GET", &one];
-                self.say(now, words(&[&txn[..], &end[..]].concat()), recorder, out);
+                self.push_command(now, args(&[&txn[..], &end[..]].concat()), recorder, out);
             }
             1 => self.execute(now, None, &one, &other, recorder, out),
             2 => {
-                self.say_watch(now, words(&[b"WATCH", &one]), recorder, out);
-                self.say(now, words(&[b"GET", &one]), recorder, out);
+                self.push_watch(now, args(&[b"WATCH", &one]), recorder, out);
+                self.push_command(now, args(&[b"GET", &one]), recorder, out);
                 self.watch = Watch::Asked(one);
             }
             3 => {
                 let value = self.value();
-                self.say(now, words(&[b"SET", &one, &value]), recorder, out);
+                self.push_command(now, args(&[b"SET", &one, &value]), recorder, out);
             }
-            _ => self.say(now, words(&[b"MGET", &one, &other]), recorder, out),
+            _ => self.push_command(now, args(&[b"MGET", &one, &other]), recorder, out),
         }
     }
 
-    /// MULTI to EXEC. What was watched must still be as it was seen.
+    /// Encodes MULTI ... EXEC, modelled as conditional on the watched key's value in `seen`.
     fn execute(
         &mut self,
         now: Instant,
@@ -103,62 +103,62 @@ impl Client {
         out: &mut Vec<u8>,
     ) {
         let (new, too) = (self.value(), self.value());
-        let queued: [Words; 3] =
-            [words(&[b"SET", one, &new]), words(&[b"GET", other]), words(&[b"SET", other, &too])];
-        let mut txn = words(&[b"TXN"]);
+        let queued: [CommandArgs; 3] =
+            [args(&[b"SET", one, &new]), args(&[b"GET", other]), args(&[b"SET", other, &too])];
+        let mut txn = args(&[b"TXN"]);
         match seen {
-            Some((key, Some(value))) => txn.extend(words(&[b"IF", b"VALUE", &key, &value])),
-            Some((key, None)) => txn.extend(words(&[b"IF", b"MISSING", &key])),
+            Some((key, Some(value))) => txn.extend(args(&[b"IF", b"VALUE", &key, &value])),
+            Some((key, None)) => txn.extend(args(&[b"IF", b"MISSING", &key])),
             None => {}
         }
-        self.say_apart(now, words(&[b"MULTI"]), recorder, out);
+        self.push_unchecked(now, args(&[b"MULTI"]), recorder, out);
         for command in queued {
-            txn.extend(words(&[b"THEN", command.len().to_string().as_bytes()]));
+            txn.extend(args(&[b"THEN", command.len().to_string().as_bytes()]));
             txn.extend(command.iter().cloned());
-            self.say_apart(now, command, recorder, out);
+            self.push_unchecked(now, command, recorder, out);
         }
-        let exec = words(&[b"EXEC"]);
+        let exec = args(&[b"EXEC"]);
         self.encode(&exec, out);
         let operation = recorder.invoke_as(self.connection, now, exec, &txn);
-        self.outstanding.push_back(Said::apart(operation));
+        self.outstanding.push_back(SentCommand::unnumbered(operation));
     }
 
-    /// A command whose answer says nothing of any key.
-    fn say_apart(
+    /// Encodes a command whose reply reveals nothing about any key.
+    fn push_unchecked(
         &mut self,
         now: Instant,
-        words: Words,
+        args: CommandArgs,
         recorder: &mut Recorder,
         out: &mut Vec<u8>,
     ) {
-        self.encode(&words, out);
-        let operation = recorder.invoke_apart(self.connection, now, words);
-        self.await_apart(operation);
+        self.encode(&args, out);
+        let operation = recorder.invoke_unchecked(self.connection, now, args);
+        self.await_unchecked(operation);
     }
 
-    fn say_watch(
+    fn push_watch(
         &mut self,
         now: Instant,
-        words: Words,
+        args: CommandArgs,
         recorder: &mut Recorder,
         out: &mut Vec<u8>,
     ) {
-        self.encode(&words, out);
+        self.encode(&args, out);
         let state_of = self.server_state_of;
-        let operation = recorder.invoke_watch(self.connection, now, state_of, words);
-        self.await_apart(operation);
+        let operation = recorder.invoke_watch(self.connection, now, state_of, args);
+        self.await_unchecked(operation);
     }
 
-    fn await_apart(&mut self, operation: Operation) {
-        // The node answers it by itself, however little it has applied.
-        self.introduces_itself = true;
-        self.outstanding.push_back(Said::apart(operation));
+    fn await_unchecked(&mut self, operation: Operation) {
+        // The node answers it locally, whatever it has applied.
+        self.has_local_commands = true;
+        self.outstanding.push_back(SentCommand::unnumbered(operation));
     }
 
-    /// What a key of transactions held. Read behind WATCH, and last of its pipeline, it is what is
-    /// watched; any later read of that key would do as well.
-    pub(crate) fn note_watched(&mut self, words: &Words, value: &Value) {
-        if words.get(1).is_none_or(|key| !key.starts_with(b"t")) {
+    /// Records the value read from a transaction key. A GET that follows WATCH and ends its
+    /// pipeline gives the watched value; any later read of that key would do as well.
+    pub(crate) fn note_watched(&mut self, args: &CommandArgs, value: &Value) {
+        if args.get(1).is_none_or(|key| !key.starts_with(b"t")) {
             return;
         }
         let held = match value {
@@ -167,9 +167,9 @@ impl Client {
             _ => return,
         };
         self.held = held.clone().unwrap_or_default();
-        let is_watched = matches!(&self.watch, Watch::Asked(key) if *key == words[1]);
-        if is_watched && words[0] == b"GET" && self.outstanding.is_empty() {
-            self.watch = Watch::Seen(words[1].clone(), held);
+        let is_watched = matches!(&self.watch, Watch::Asked(key) if *key == args[1]);
+        if is_watched && args[0] == b"GET" && self.outstanding.is_empty() {
+            self.watch = Watch::Seen(args[1].clone(), held);
         }
     }
 }

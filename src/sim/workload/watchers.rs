@@ -11,24 +11,24 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::sim::script::Settings;
-use crate::sim::world::link::Gate;
+use crate::sim::world::link::Port;
 use crate::sim::world::network::{Host, StreamId};
-use crate::sim::world::process::Mail;
+use crate::sim::world::process::PendingInput;
 use crate::sim::world::{Event, World};
 use crate::types::{Revision, ServerId};
 
-/// What is drawn here is not what is drawn elsewhere from the same seed.
+/// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0x7e7e_5eed_e7e7_5eed;
-const WAYS_SALT: u64 = 0x1ee1_5eed_1ee1_5eed;
+const BEHAVIOUR_SALT: u64 = 0x1ee1_5eed_1ee1_5eed;
 
-/// How long a watcher waits before it tries another server, in microseconds at most.
+/// A watcher's maximum pause before it tries another node, in microseconds.
 const PAUSE_US: u64 = 50_000;
 
-/// What is watched: everything, the clients' shared keys, and those that expire.
+/// The watched prefixes: all keys, the shared keys, and the expiring keys.
 const PREFIXES: [&[u8]; 4] = [b"", b"k", b"k", b"x"];
 
-/// Draws what the settings say of it.
-pub(crate) fn settle(seed: u64, settings: &mut Settings) {
+/// Chooses the number of watchers.
+pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ SALT);
     settings.watchers = [0, 0, 0, 1, 2][random.random_range(0..5)];
 }
@@ -41,11 +41,11 @@ pub(crate) struct Watcher {
     server: ServerId,
     stream: Option<StreamId>,
     decoder: ReplyDecoder,
-    /// What it awaits before it is told changes: the answers to HELLO and to KWATCH.
+    /// Whether it still awaits the reply to HELLO or KWATCH.
     stage: Stage,
-    /// It was told everything up to this; nothing where it begins, or has to begin anew.
-    told: Option<Revision>,
-    /// Watches so far: a time to move on is for one of them.
+    /// The revision up to which it has all changes, or `None` if it must start from scratch.
+    revision_seen: Option<Revision>,
+    /// The number of watches started, which identifies the one that a timer belongs to.
     watches: u64,
     random: Xoshiro256PlusPlus,
 }
@@ -60,7 +60,7 @@ enum Stage {
 impl Watcher {
     /// All watchers of a run.
     pub fn all(seed: u64, settings: &Settings) -> Vec<Watcher> {
-        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ WAYS_SALT);
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ BEHAVIOUR_SALT);
         let watcher = |_| Watcher {
             prefix: PREFIXES[random.random_range(0..PREFIXES.len())],
             protocol: [Protocol::Resp2, Protocol::Resp3][random.random_range(0..2)],
@@ -68,7 +68,7 @@ impl Watcher {
             stream: None,
             decoder: ReplyDecoder::new(),
             stage: Stage::Asked,
-            told: None,
+            revision_seen: None,
             watches: 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
         };
@@ -77,39 +77,44 @@ impl Watcher {
 
     fn request(&self) -> bytes::Bytes {
         let mut out = Vec::new();
-        let mut say = |words: &[&[u8]]| {
+        let mut push_command = |words: &[&[u8]]| {
             let bulks = words.iter().map(|word| Reply::bulk(word)).collect();
             Reply::Array(bulks).encode(Protocol::Resp2, &mut out);
         };
         if self.protocol == Protocol::Resp3 {
-            say(&[b"HELLO", b"3"]);
+            push_command(&[b"HELLO", b"3"]);
         }
-        match self.told {
-            None => say(&[b"KWATCH", self.prefix]),
-            Some(told) => say(&[b"KWATCH", self.prefix, b"FROM", told.0.to_string().as_bytes()]),
+        match self.revision_seen {
+            None => push_command(&[b"KWATCH", self.prefix]),
+            Some(revision_seen) => push_command(&[
+                b"KWATCH",
+                self.prefix,
+                b"FROM",
+                revision_seen.0.to_string().as_bytes(),
+            ]),
         }
         out.into()
     }
 
-    /// What it knows of its prefix.
-    pub fn told(&self) -> (&'static [u8], Option<Revision>) {
-        (self.prefix, self.told)
+    /// Its prefix, and the revision up to which it has all changes.
+    pub fn revision_seen(&self) -> (&'static [u8], Option<Revision>) {
+        (self.prefix, self.revision_seen)
     }
 }
 
 impl World {
-    /// A watcher's next step: it watches at a server of its choice.
+    /// Starts a watch on a random node.
     pub(crate) fn watcher_acts(&mut self, number: usize) {
         if self.watchers[number].stream.is_some() {
             return;
         }
         if self.sleeps_until > self.now {
-            self.plan(self.sleeps_until.since(self.now), Event::Watcher { watcher: number });
+            self.schedule(self.sleeps_until.since(self.now), Event::Watcher { watcher: number });
             return;
         }
-        // In the end one must find a server that is told everything: who has left isn't.
+        // After healing, choose a node that receives all changes. A removed node does not.
         let servers = match self.is_healing {
-            true => self.sound(),
+            true => self.healthy(),
             false => self.ids(),
         };
         if servers.is_empty() {
@@ -122,7 +127,7 @@ impl World {
             return self.watcher_pauses(number);
         }
         let stream = self.network.connect(here, there);
-        self.give(server, Mail::Accepted(stream, Gate::Client));
+        self.deliver(server, PendingInput::Accepted(stream, Port::Client));
         let watcher = &mut self.watchers[number];
         watcher.server = server;
         watcher.stream = Some(stream);
@@ -134,19 +139,19 @@ impl World {
         watcher.watches += 1;
         let (bytes, watch) = (watcher.request(), watcher.watches);
         self.network.send(self.now, stream, 0, bytes);
-        if self.watchers[number].told.is_some() {
-            self.strike("watch-resumed");
+        if self.watchers[number].revision_seen.is_some() {
+            self.count_fault("watch-resumed");
         }
-        let patience = Duration::from_millis(self.script.settings.client_timeout_ms);
-        self.plan(patience, Event::WatchEnds { watcher: number, watch });
+        let timeout = Duration::from_millis(self.script.settings.client_timeout_ms);
+        self.schedule(timeout, Event::WatchEnds { watcher: number, watch });
     }
 
     fn watcher_pauses(&mut self, number: usize) {
         let pause = self.watchers[number].random.random_range(0..PAUSE_US);
-        self.plan(Duration::from_micros(pause), Event::Watcher { watcher: number });
+        self.schedule(Duration::from_micros(pause), Event::Watcher { watcher: number });
     }
 
-    /// The watcher has been there for long enough, told anything or not, and moves on.
+    /// Ends a watch whose time is up, whether or not it received anything.
     pub(crate) fn watcher_moves_on(&mut self, number: usize, watch: u64) {
         if self.watchers[number].watches == watch {
             self.end_watch(number);
@@ -168,55 +173,59 @@ impl World {
     }
 
     pub(crate) fn watcher_receives(&mut self, number: usize, stream: StreamId, bytes: &[u8]) {
-        self.fold(self.now.0 ^ !(number as u64));
-        self.fold(u64::from(crc32fast::hash(bytes)));
+        self.hash_into_trace(self.now.0 ^ !(number as u64));
+        self.hash_into_trace(u64::from(crc32fast::hash(bytes)));
         let mut rest = bytes;
         while self.watchers[number].stream == Some(stream) {
             let value = self.watchers[number].decoder.decode(&mut rest);
             let Some(value) = value.expect("servers speak RESP") else {
                 return;
             };
-            self.watcher_hears(number, value);
+            self.watcher_handles(number, value);
         }
     }
 
-    fn watcher_hears(&mut self, number: usize, value: Value) {
+    fn watcher_handles(&mut self, number: usize, value: Value) {
         let watcher = &mut self.watchers[number];
         match (watcher.stage, value) {
             (Stage::Introduced, Value::Map(_)) => watcher.stage = Stage::Asked,
             (Stage::Asked, Value::Integer(after)) => {
                 let after = Revision(after.try_into().expect("revisions are not negative"));
-                let told = *watcher.told.get_or_insert(after);
-                assert_eq!(told, after, "watch-lossless: w{number} goes on elsewhere");
+                let revision_seen = *watcher.revision_seen.get_or_insert(after);
+                assert_eq!(
+                    revision_seen, after,
+                    "watch-lossless: w{number} resumed at the wrong revision"
+                );
                 watcher.stage = Stage::Watching;
-                self.checkers.check_begun(after);
+                self.checkers.check_watch_start(after);
             }
             (Stage::Introduced | Stage::Asked, Value::Error(text)) => {
                 if let Some(rest) = text.strip_prefix("COMPACTED ") {
                     let floor = rest.split(' ').next().and_then(|word| word.parse().ok());
                     let floor = Revision(floor.expect("the answer names a revision"));
                     assert!(
-                        watcher.told < Some(floor),
-                        "watch-lossless: {floor} isn't behind w{number}"
+                        watcher.revision_seen < Some(floor),
+                        "watch-lossless: compaction to {floor} does not affect w{number}"
                     );
-                    watcher.told = None;
-                    self.strike("watch-compacted");
+                    watcher.revision_seen = None;
+                    self.count_fault("watch-compacted");
                 }
                 self.end_watch(number);
             }
             (Stage::Watching, Value::Array(words) | Value::Push(words)) => {
-                let (prefix, told) = (watcher.prefix, watcher.told.expect("it has begun"));
+                let (prefix, revision_seen) =
+                    (watcher.prefix, watcher.revision_seen.expect("the watch has started"));
                 if self.checkers.distrusted.contains(&watcher.server) {
                     return;
                 }
-                let told = self.checkers.check_told(prefix, told, &words);
-                self.watchers[number].told = told;
-                if told.is_none() {
-                    self.strike("watch-compacted");
+                let revision_seen = self.checkers.check_notification(prefix, revision_seen, &words);
+                self.watchers[number].revision_seen = revision_seen;
+                if revision_seen.is_none() {
+                    self.count_fault("watch-compacted");
                     self.end_watch(number);
                 }
             }
-            (stage, value) => panic!("watch-lossless: w{number} is told {value:?} when {stage:?}"),
+            (stage, value) => panic!("watch-lossless: w{number} got {value:?} in stage {stage:?}"),
         }
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use super::drive::{EIO, ENOENT, Handle, State, UnderWay, change_names, error, target};
+use super::drive::{EIO, ENOENT, Handle, InFlight, State, change_names, error, target};
 use super::media::{Losses, Media};
 use crate::storage::DiskError;
 use crate::storage::io::disk::{Disk, Done, FileId, FileKind, Open, Operation, Token};
@@ -23,12 +23,12 @@ pub(crate) struct SimDisk(Rc<RefCell<State>>);
 
 impl SimDisk {
     pub fn new(random: Xoshiro256PlusPlus, latency: (Duration, Duration)) -> SimDisk {
-        let mut apart = random.clone();
-        apart.jump();
+        let mut extra_random = random.clone();
+        extra_random.jump();
         SimDisk(Rc::new(RefCell::new(State {
             media: Media::default(),
             handles: Vec::new(),
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             done: Vec::new(),
             fresh: Vec::new(),
             next_number: 0,
@@ -39,31 +39,31 @@ impl SimDisk {
             has_crashed: false,
             bad_reads: 0,
             has_failed: false,
-            is_failure_untold: false,
+            has_unreaped_failure: false,
             capacity: None,
             was_full: false,
-            struck_errors: 0,
-            struck_full: 0,
-            struck_short: 0,
-            struck_reads: 0,
-            struck_zeros: 0,
-            struck_names: 0,
-            struck_blocks: 0,
+            injected_errors: 0,
+            injected_full: 0,
+            injected_short_reads: 0,
+            injected_read_errors: 0,
+            injected_zero_fill_errors: 0,
+            injected_rename_errors: 0,
+            injected_blocking: 0,
             is_rough: false,
-            has_no_promise: false,
+            cannot_reserve: false,
             has_no_holes: false,
             blocked: Duration::ZERO,
-            apart,
+            extra_random,
             random,
         })))
     }
 
-    /// Looks at, or changes, what is inside.
+    /// Gives access to the disk's state.
     pub fn with<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
         look(&mut self.0.borrow_mut())
     }
 
-    /// Operations that were submitted since the last call, and how long each takes.
+    /// The operations submitted since the last call, with their latencies.
     pub fn take_fresh(&self) -> Vec<(u64, Duration)> {
         std::mem::take(&mut self.0.borrow_mut().fresh)
     }
@@ -73,37 +73,43 @@ impl SimDisk {
         std::mem::take(&mut self.0.borrow_mut().blocked)
     }
 
-    /// Operations that have not ended.
-    pub fn under_way(&self) -> Vec<u64> {
-        self.0.borrow().under_way.iter().map(|one| one.number).collect()
+    /// The operations in flight.
+    pub fn in_flight(&self) -> Vec<u64> {
+        self.0.borrow().in_flight.iter().map(|one| one.number).collect()
     }
 
-    /// Lets an operation end. False if a crash has taken it.
+    /// Completes an operation. Returns false if a crash discarded it.
     pub fn finish(&self, number: u64) -> bool {
         let mut state = self.0.borrow_mut();
-        let Some(at) = state.under_way.iter().position(|one| one.number == number) else {
+        let Some(at) = state.in_flight.iter().position(|one| one.number == number) else {
             return false;
         };
         state.finish(at);
         true
     }
 
-    /// From now on everything goes wrong that can go wrong with a disk, and what blocks takes time.
+    /// Enables every disk failure mode, and makes blocking operations take time.
     pub fn roughen(&self) {
         let mut state = self.0.borrow_mut();
         state.is_rough = true;
-        state.has_no_promise = state.apart.random_bool(0.3);
-        state.has_no_holes = state.apart.random_bool(0.3);
+        state.cannot_reserve = state.extra_random.random_bool(0.3);
+        state.has_no_holes = state.extra_random.random_bool(0.3);
     }
 
-    /// The process is gone, the machine goes on.
+    /// Simulates the death of the process while the machine keeps running.
     pub fn kill(&self) {
         let mut state = self.0.borrow_mut();
-        let State { media, random, under_way, handles, apart, is_rough, .. } = &mut *state;
-        for one in under_way.drain(..) {
+        let State { media, random, in_flight, handles, extra_random, is_rough, .. } = &mut *state;
+        for one in in_flight.drain(..) {
             match (target(handles, &one.operation), &one.operation) {
                 (Some((inode, offset, bytes)), _) => {
-                    media.abandon(inode, offset, bytes, random, is_rough.then_some(&mut *apart));
+                    media.abandon(
+                        inode,
+                        offset,
+                        bytes,
+                        random,
+                        is_rough.then_some(&mut *extra_random),
+                    );
                 }
                 (None, operation) => change_names(media, operation, random),
             }
@@ -111,12 +117,12 @@ impl SimDisk {
         state.forget_process();
     }
 
-    /// The power is gone.
+    /// Simulates a power loss.
     pub fn lose_power(&self) -> Losses {
         let mut state = self.0.borrow_mut();
-        let State { media, random, under_way, handles, apart, is_rough, .. } = &mut *state;
+        let State { media, random, in_flight, handles, extra_random, is_rough, .. } = &mut *state;
         let mut torn = 0;
-        for one in under_way.drain(..) {
+        for one in in_flight.drain(..) {
             let Some((inode, offset, bytes)) = target(handles, &one.operation) else {
                 change_names(media, &one.operation, random);
                 continue;
@@ -124,10 +130,10 @@ impl SimDisk {
             if one.token == Token::Log {
                 torn += u32::from(media.tear(inode, offset, bytes, random));
             } else if *is_rough {
-                media.tear(inode, offset, bytes, apart);
+                media.tear(inode, offset, bytes, extra_random);
             }
         }
-        let mut losses = media.lose_power(random, is_rough.then_some(&mut *apart));
+        let mut losses = media.lose_power(random, is_rough.then_some(&mut *extra_random));
         losses.torn = torn;
         state.forget_process();
         losses
@@ -163,7 +169,7 @@ impl Disk for SimDisk {
         let handle = match how {
             Open::New | Open::NewSegment => {
                 state.block();
-                state.strike("open", path)?;
+                state.check_faults("open", path)?;
                 let inode = state.media.create(path);
                 Handle::File(inode, path.to_path_buf())
             }
@@ -207,7 +213,7 @@ impl Disk for SimDisk {
         let mut state = self.0.borrow_mut();
         let (inode, path) = state.file(file);
         state.block();
-        state.strike("pwrite", &path)?;
+        state.check_faults("pwrite", &path)?;
         state.take_space_to("pwrite", inode, &path, offset + bytes.len() as u64)?;
         state.media.inodes[inode].write(offset as usize, bytes);
         Ok(())
@@ -221,10 +227,10 @@ impl Disk for SimDisk {
             state.block();
             state.take_step("fallocate", &path)?;
         }
-        let promises = !state.has_no_promise;
+        let promises = !state.cannot_reserve;
         match promises {
             true => state.take_space("fallocate", &path, length.saturating_sub(has))?,
-            false => state.media.inodes[inode].becomes_sparse(),
+            false => state.media.inodes[inode].make_sparse(),
         }
         let length = has.max(length) as usize;
         state.media.inodes[inode].cache.resize(length);
@@ -237,7 +243,7 @@ impl Disk for SimDisk {
         match state.handles[file.0].clone() {
             Some(Handle::File(inode, path)) => state.sync_file(inode, &path)?,
             Some(Handle::Directory(path)) => {
-                state.strike("fsync", &path)?;
+                state.check_faults("fsync", &path)?;
                 state.media.sync_directory(&path);
             }
             None => unreachable!("the storage syncs a file while it is open"),
@@ -248,7 +254,7 @@ impl Disk for SimDisk {
     fn rename(&mut self, from: &Path, to: &Path) -> Result<(), DiskError> {
         let mut state = self.0.borrow_mut();
         state.block();
-        state.strike("rename", from)?;
+        state.check_faults("rename", from)?;
         state.rename(from, to)
     }
 
@@ -269,8 +275,8 @@ impl Disk for SimDisk {
     fn submit(&mut self, token: Token, operation: Operation) -> Result<(), DiskError> {
         let mut state = self.0.borrow_mut();
         assert!(
-            state.under_way.iter().all(|other| other.token != token),
-            "bounded: one operation of a kind is under way"
+            state.in_flight.iter().all(|other| other.token != token),
+            "bounded: at most one operation of each kind is in flight"
         );
         let (least, most) = state.latency;
         let nanos = least.as_nanos() as u64..=most.as_nanos() as u64;
@@ -278,7 +284,7 @@ impl Disk for SimDisk {
         state.next_number += 1;
         let number = state.next_number;
         state.fresh.push((number, takes));
-        state.under_way.push(UnderWay { number, token, operation });
+        state.in_flight.push(InFlight { number, token, operation });
         Ok(())
     }
 

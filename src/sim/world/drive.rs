@@ -20,78 +20,79 @@ pub(crate) const ENOENT: i32 = 2;
 const ENOSPC: i32 = 28;
 const EOPNOTSUPP: i32 = 95;
 
-/// What an open file stands for.
+/// An open file or directory.
 #[derive(Clone)]
 pub(crate) enum Handle {
     File(usize, PathBuf),
     Directory(PathBuf),
 }
 
-/// An operation that was submitted and has not ended.
-pub(crate) struct UnderWay {
+/// An operation that was submitted and has not completed.
+pub(crate) struct InFlight {
     pub number: u64,
     pub token: Token,
     pub operation: Operation,
 }
 
-/// One blocking read in so many is short.
+/// One blocking read in this many is short.
 const SHORT_IN: u32 = 4;
 
-/// What the storage and the world share.
+/// The state shared by the storage layer and the world.
 pub(crate) struct State {
     pub media: Media,
     pub handles: Vec<Option<Handle>>,
-    pub under_way: Vec<UnderWay>,
+    pub in_flight: Vec<InFlight>,
     pub done: Vec<Done>,
-    /// Operations that were submitted since the world last looked, and how long each takes.
+    /// Submitted operations that the world has not scheduled yet, with their latencies.
     pub fresh: Vec<(u64, Duration)>,
     pub next_number: u64,
-    /// How long an operation takes, from and to.
+    /// The minimum and maximum latency of an operation.
     pub latency: (Duration, Duration),
-    /// Added to every operation: a disk that stalls.
+    /// Extra latency for every operation, to simulate a stall.
     pub stall: Duration,
-    /// After so many good writes and syncs, the next one fails.
+    /// The number of writes and syncs that succeed before one fails.
     pub good_left: Option<u32>,
-    /// After so many steps, writes and syncs and names, the machine dies in the middle of one.
+    /// The number of writes, syncs and name changes before the machine crashes during one.
     pub steps_left: Option<u32>,
-    /// The machine has died so: nothing takes effect any more.
+    /// That crash has happened, so no further operation takes effect.
     pub(crate) has_crashed: bool,
-    /// So many more reads fail.
+    /// The number of upcoming reads that fail.
     pub bad_reads: u32,
-    /// An error that no process may survive was reported to this one.
+    /// The process has received a fatal error.
     pub(crate) has_failed: bool,
-    /// The same is among what has ended, and the process has not looked yet.
-    pub(crate) is_failure_untold: bool,
-    /// Bytes that all files may have together.
+    /// A completed operation has a fatal error that the process has not reaped yet.
+    pub(crate) has_unreaped_failure: bool,
+    /// The maximum total size of all files, in bytes.
     pub capacity: Option<u64>,
-    /// Whether somebody was told so since it had space.
+    /// Whether ENOSPC was reported since space was last available.
     pub was_full: bool,
-    /// How often an error or a lack of space was reported.
-    pub struck_errors: u32,
-    pub struck_full: u32,
-    /// How often a read brought less than it was asked for.
-    pub struck_short: u32,
-    /// How often one failed.
-    pub struck_reads: u32,
-    /// How often zeros found no space or failed, a name found no room, and the process was blocked for
-    /// as long as an operation takes.
-    pub struck_zeros: u32,
-    pub struck_names: u32,
-    pub struck_blocks: u32,
-    /// Whether zeros, holes and names fail too, writes are done in part, and what blocks takes time.
+    /// The number of I/O errors and of ENOSPC errors reported.
+    pub injected_errors: u32,
+    pub injected_full: u32,
+    /// The number of short reads.
+    pub injected_short_reads: u32,
+    /// The number of failed reads.
+    pub injected_read_errors: u32,
+    /// The number of failed zero fills, of renames that hit ENOSPC, and of blocking operations that
+    /// took time.
+    pub injected_zero_fill_errors: u32,
+    pub injected_rename_errors: u32,
+    pub injected_blocking: u32,
+    /// Whether zero fills, hole punching and renames can fail too, writes can be partial, and
+    /// blocking operations take time.
     pub is_rough: bool,
-    /// Whether the filesystem promises no space.
-    pub has_no_promise: bool,
-    /// Whether it is unable to give space back in parts.
+    /// Whether the filesystem cannot reserve space.
+    pub cannot_reserve: bool,
+    /// Whether the filesystem cannot punch holes.
     pub has_no_holes: bool,
-    /// How long the process has been blocked since the world last looked.
+    /// How long the process has been blocked since the world last checked.
     pub blocked: Duration,
-    /// What decides of short reads and of what is rough: apart, so that it changes nothing else.
-    pub apart: Xoshiro256PlusPlus,
+    /// A separate RNG for short reads and `is_rough` faults, so that they change no other draws.
+    pub extra_random: Xoshiro256PlusPlus,
     pub random: Xoshiro256PlusPlus,
 }
 
-/// The kernel may have come to what changes names, or not.
+/// Randomly applies or drops an interrupted operation that changes a name.
 pub(crate) fn change_names(
     media: &mut Media,
     operation: &Operation,
@@ -131,13 +132,13 @@ pub(crate) fn target<'a>(
 impl State {
     pub fn forget_process(&mut self) {
         self.handles.clear();
-        self.under_way.clear();
+        self.in_flight.clear();
         self.done.clear();
         self.fresh.clear();
         self.steps_left = None;
         self.has_crashed = false;
         self.has_failed = false;
-        self.is_failure_untold = false;
+        self.has_unreaped_failure = false;
         self.blocked = Duration::ZERO;
     }
 
@@ -146,12 +147,12 @@ impl State {
         self.has_crashed
     }
 
-    /// Whether the process was told of an error that it must not survive.
+    /// Whether the process has received a fatal error.
     pub fn has_failed(&self) -> bool {
         self.has_failed
     }
 
-    /// One more step that changes something; not taken if the machine dies now or has died.
+    /// Counts a mutating operation. Fails if the machine crashes now or has already crashed.
     pub fn take_step(&mut self, what: &'static str, path: &Path) -> Result<(), DiskError> {
         match &mut self.steps_left {
             _ if self.has_crashed => {}
@@ -176,8 +177,8 @@ impl State {
         }
     }
 
-    /// A write or sync is about to succeed, unless the disk has had enough.
-    pub fn strike(&mut self, what: &'static str, path: &Path) -> Result<(), DiskError> {
+    /// Fails a write or sync if a crash or an I/O error is due.
+    pub fn check_faults(&mut self, what: &'static str, path: &Path) -> Result<(), DiskError> {
         self.take_step(what, path)?;
         self.fail_if_due(what, path)
     }
@@ -187,7 +188,7 @@ impl State {
             None => Ok(()),
             Some(0) => {
                 self.good_left = None;
-                self.struck_errors += 1;
+                self.injected_errors += 1;
                 self.has_failed = true;
                 Err(error(what, path, EIO))
             }
@@ -212,7 +213,7 @@ impl State {
         self.fail_if_due("fdatasync", path)
     }
 
-    /// Whether `more` bytes still fit.
+    /// Fails with ENOSPC unless `more` bytes still fit.
     pub fn take_space(
         &mut self,
         what: &'static str,
@@ -221,7 +222,7 @@ impl State {
     ) -> Result<(), DiskError> {
         let used = self.media.used();
         if more > 0 && self.capacity.is_some_and(|capacity| used + more > capacity) {
-            self.struck_full += 1;
+            self.injected_full += 1;
             self.was_full = true;
             return Err(error(what, path, ENOSPC));
         }
@@ -229,7 +230,7 @@ impl State {
         Ok(())
     }
 
-    /// The same for what a file needs to reach to `end`.
+    /// Like `take_space`, for growing a file to `end`.
     pub fn take_space_to(
         &mut self,
         what: &'static str,
@@ -239,58 +240,59 @@ impl State {
     ) -> Result<(), DiskError> {
         let has = self.media.inodes[inode].allocated() as u64;
         self.take_space(what, path, end.saturating_sub(has))?;
-        self.media.inodes[inode].is_written_to(end as usize);
+        self.media.inodes[inode].mark_allocated(end as usize);
         Ok(())
     }
 
-    /// A blocking operation takes its time.
+    /// Adds the latency of a blocking operation.
     pub fn block(&mut self) {
         if self.is_rough {
             let (least, most) = self.latency;
             let nanos = least.as_nanos() as u64..=most.as_nanos() as u64;
-            self.struck_blocks += 1;
-            self.blocked += self.stall + Duration::from_nanos(self.apart.random_range(nanos));
+            self.injected_blocking += 1;
+            self.blocked +=
+                self.stall + Duration::from_nanos(self.extra_random.random_range(nanos));
         }
     }
 
-    /// Whether a name finds no room in its directory, on a disk that may have no block left.
+    /// Whether adding a directory entry fails because the disk may have no free block.
     fn is_directory_full(&mut self) -> bool {
-        self.is_rough && self.was_full && self.apart.random_bool(0.3)
+        self.is_rough && self.was_full && self.extra_random.random_bool(0.3)
     }
 
-    /// An operation that was submitted ends. The process knows once it has looked: until then it may
-    /// be in the middle of a turn, and speak.
+    /// Completes a submitted operation. The process learns of a failure only when it reaps it;
+    /// until then it may be in the middle of a turn and still send messages.
     pub fn finish(&mut self, at: usize) {
         let had_failed = std::mem::take(&mut self.has_failed);
         self.end(at);
-        self.is_failure_untold |= std::mem::replace(&mut self.has_failed, had_failed);
+        self.has_unreaped_failure |= std::mem::replace(&mut self.has_failed, had_failed);
     }
 
-    /// What has ended since the process last looked.
+    /// The operations completed since the last call.
     pub fn take_done(&mut self) -> Vec<Done> {
-        self.has_failed |= std::mem::take(&mut self.is_failure_untold);
+        self.has_failed |= std::mem::take(&mut self.has_unreaped_failure);
         std::mem::take(&mut self.done)
     }
 
     fn end(&mut self, at: usize) {
-        // A read is no step: it changes nothing.
-        let is_read = self.under_way[at].token == Token::Read;
+        // A read changes nothing, so it does not count as a step.
+        let is_read = self.in_flight[at].token == Token::Read;
         if self.has_crashed || !is_read && self.take_step("write", Path::new("")).is_err() {
-            // The machine dies in the middle of it: what is left of it is decided there.
+            // The machine crashes during this operation. The crash decides what survives.
             return;
         }
-        let UnderWay { token, operation, .. } = self.under_way.remove(at);
+        let InFlight { token, operation, .. } = self.in_flight.remove(at);
         let result = match &operation {
             Operation::WriteDurable { file, offset, blocks } => {
                 let (inode, path) = self.file(*file);
                 let end = offset + blocks.blocks().len() as u64;
-                let struck = match self.media.inodes[inode].is_sparse() {
+                let result = match self.media.inodes[inode].is_sparse() {
                     true => self.take_space_to("write", inode, &path, end),
                     false => Ok(()),
                 };
-                self.has_failed |= struck.is_err() && token == Token::Log;
-                let struck = struck.and_then(|()| self.fail_if_due("write", &path));
-                match (&struck, token) {
+                self.has_failed |= result.is_err() && token == Token::Log;
+                let result = result.and_then(|()| self.fail_if_due("write", &path));
+                match (&result, token) {
                     (Ok(()), Token::Log) => {
                         self.media.write_durable(inode, *offset as usize, blocks.blocks());
                     }
@@ -300,12 +302,12 @@ impl State {
                     }
                     // The kernel may have kept the bytes in memory, where they look written.
                     (Err(_), _) => {
-                        let State { media, random, apart, is_rough, .. } = self;
-                        let rough = is_rough.then_some(apart);
+                        let State { media, random, extra_random, is_rough, .. } = self;
+                        let rough = is_rough.then_some(extra_random);
                         media.abandon(inode, *offset as usize, blocks.blocks(), random, rough);
                     }
                 }
-                struck
+                result
             }
             Operation::WriteZeros { file, offset, length } => {
                 self.finish_zeros(*file, *offset, *length)
@@ -316,20 +318,20 @@ impl State {
             }
             Operation::SyncFile { file } => match self.handles.get(file.0).cloned() {
                 Some(Some(Handle::File(inode, path))) => self.end_sync(inode, &path),
-                // The snapshot was given up meanwhile.
+                // The snapshot was abandoned in the meantime.
                 _ => Ok(()),
             },
             Operation::SyncDirectory { file } => {
                 let path = self.path(*file);
-                let struck = self.fail_if_due("fsync", &path);
-                if struck.is_ok() {
+                let result = self.fail_if_due("fsync", &path);
+                if result.is_ok() {
                     self.media.sync_directory(&path);
                 }
-                struck
+                result
             }
             Operation::Remove { path } => match self.fail_if_due("unlink", path) {
                 Ok(()) if !self.media.remove(path) => Err(error("unlink", path, ENOENT)),
-                struck => struck,
+                result => result,
             },
             Operation::Rename { from, to } => {
                 self.fail_if_due("rename", from).and_then(|()| self.rename(from, to))
@@ -346,7 +348,7 @@ impl State {
         self.done.push(Done { token, result: result.map(|()| Outcome::Done) });
     }
 
-    /// Zeros ahead of the log; of a segment that was given up meanwhile nothing is left.
+    /// Completes a zero fill ahead of the log. Does nothing if the segment was closed meanwhile.
     fn finish_zeros(&mut self, file: FileId, at: u64, length: usize) -> Result<(), DiskError> {
         let Some(Some(Handle::File(inode, path))) = self.handles.get(file.0).cloned() else {
             return Ok(());
@@ -355,13 +357,13 @@ impl State {
         if result.is_ok() && self.media.inodes[inode].is_sparse() {
             result = self.take_space_to("write", inode, &path, at + length as u64);
         }
-        self.struck_zeros += u32::from(result.is_err());
+        self.injected_zero_fill_errors += u32::from(result.is_err());
         result?;
         self.media.inodes[inode].write_zeros(at as usize, length);
         Ok(())
     }
 
-    /// The space of some bytes is given back, where the filesystem is able to.
+    /// Punches a hole, if the filesystem supports that.
     fn finish_release(&mut self, file: FileId, at: u64, length: u64) -> Result<(), DiskError> {
         let Some(Some(Handle::File(inode, path))) = self.handles.get(file.0).cloned() else {
             return Ok(());
@@ -378,7 +380,7 @@ impl State {
 
     pub fn rename(&mut self, from: &Path, to: &Path) -> Result<(), DiskError> {
         if self.is_directory_full() {
-            self.struck_names += 1;
+            self.injected_rename_errors += 1;
             return Err(error("rename", to, ENOSPC));
         }
         if !self.media.rename(from, to) {
@@ -394,7 +396,7 @@ impl State {
         Ok(())
     }
 
-    /// Opens a file. A new one finds no space on a disk that has no byte left.
+    /// Opens a file. Creating one fails if the disk is full.
     fn end_open(&mut self, path: &Path, how: Open) -> Result<FileId, DiskError> {
         let inode = match how {
             Open::New | Open::NewSegment => {
@@ -408,16 +410,16 @@ impl State {
         Ok(FileId(self.handles.len() - 1))
     }
 
-    /// How many bytes a read of `length` asks the media for: now and then it is a short one.
+    /// The length to use for a read of `length` bytes, which is occasionally short.
     pub fn shorten(&mut self, length: usize) -> usize {
-        if length < 2 || self.apart.random_range(0..SHORT_IN) > 0 {
+        if length < 2 || self.extra_random.random_range(0..SHORT_IN) > 0 {
             return length;
         }
-        self.struck_short += 1;
-        self.apart.random_range(1..length)
+        self.injected_short_reads += 1;
+        self.extra_random.random_range(1..length)
     }
 
-    /// As many bytes as there are; of a file that was given up meanwhile, none.
+    /// Reads up to `length` bytes, or none if the file was closed meanwhile.
     pub fn read(&mut self, file: FileId, offset: u64, length: usize) -> Result<Vec<u8>, DiskError> {
         let mut bytes = vec![0; length];
         let count = self.read_into(file, offset, &mut bytes)?;
@@ -425,7 +427,7 @@ impl State {
         Ok(bytes)
     }
 
-    /// The same into `out`; returns how many there are.
+    /// Like `read`, into `out`. Returns the number of bytes read.
     pub fn read_into(
         &mut self,
         file: FileId,
@@ -437,13 +439,13 @@ impl State {
         };
         if self.bad_reads > 0 {
             self.bad_reads -= 1;
-            self.struck_reads += 1;
+            self.injected_read_errors += 1;
             return Err(error("pread", path, EIO));
         }
         Ok(self.media.inodes[*inode].cache.read(offset as usize, out))
     }
 
-    /// A plain write into the page cache; of a file that was given up meanwhile, nothing is left.
+    /// Completes a buffered write. Does nothing if the file was closed meanwhile.
     fn finish_write(&mut self, file: FileId, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let Some(Some(Handle::File(inode, path))) = self.handles.get(file.0).cloned() else {
             return Ok(());

@@ -11,17 +11,17 @@ use slab::Slab;
 use super::Event;
 use crate::types::Instant;
 
-/// The events to come.
+/// The scheduled events.
 #[derive(Default)]
-pub(crate) struct Agenda {
-    /// Of each its time, how many were planned before it, and its place among the events.
+pub(crate) struct EventQueue {
+    /// Each event's time, insertion number and key in `events`.
     order: BinaryHeap<Reverse<(Instant, u64, usize)>>,
     events: Slab<Event>,
     planned: u64,
 }
 
-impl Agenda {
-    /// Plans an event, behind all others of that time.
+impl EventQueue {
+    /// Schedules an event after all others with the same time.
     pub fn push(&mut self, at: Instant, event: Event) {
         self.order.push(Reverse((at, self.planned, self.events.insert(event))));
         self.planned += 1;

@@ -18,14 +18,14 @@ use crate::proto::peer_message;
 use crate::proto::reply::{Protocol, Reply};
 use crate::types::{ClientId, Instant, ServerId};
 
-/// Which port somebody connected to.
+/// The port on which a connection was accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Gate {
+pub(crate) enum Port {
     Peer,
     Client,
 }
 
-/// How far a connection with a peer is.
+/// The state of a peer connection's handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
     Greeting,
@@ -35,26 +35,26 @@ pub(crate) enum Stage {
 /// One connection with a peer.
 pub(crate) struct PeerLink {
     pub stage: Stage,
-    /// Whom we dialled, or who said hello.
+    /// The peer that we dialled or that sent a hello.
     pub peer: Option<ServerId>,
     /// Whether we dialled.
     pub dialled: bool,
-    /// When it is given up unless it is established by then.
+    /// The deadline for the handshake.
     pub deadline: Instant,
     pub out: Vec<u8>,
-    /// What is to be sent begins with our hello.
+    /// The output buffer starts with our hello.
     pub greets: bool,
-    /// The kernel takes no more for now.
+    /// The kernel's send buffer is full.
     pub waits_writable: bool,
-    /// How much the kernel takes.
-    pub room: usize,
-    /// What has come and was not read yet.
+    /// The free space in the kernel's send buffer, in bytes.
+    pub send_space: usize,
+    /// Bytes received and not yet read.
     unread: VecDeque<u8>,
-    /// Behind that the other side has closed.
+    /// The peer closed the connection after sending `unread`.
     pub is_ended: bool,
-    /// It is among those that are to be read.
+    /// It is in the process's list of readable connections.
     pub in_ready: bool,
-    hearing: Hearing,
+    decoder: Hearing,
 }
 
 impl PeerLink {
@@ -67,11 +67,11 @@ impl PeerLink {
             out: Vec::new(),
             greets: false,
             waits_writable: false,
-            room: usize::MAX,
+            send_space: usize::MAX,
             unread: VecDeque::new(),
             is_ended: false,
             in_ready: false,
-            hearing: Hearing::new(),
+            decoder: Hearing::new(),
         }
     }
 
@@ -81,13 +81,13 @@ impl PeerLink {
         self.deadline = Instant::NEVER;
     }
 
-    pub fn say_hello(&mut self, hello: &Hello) {
+    pub fn send_hello(&mut self, hello: &Hello) {
         self.greets = self.out.is_empty();
         self.out.extend_from_slice(&PREFACE);
         encode_frame(FrameKind::Hello, 0, &mut self.out, |out| hello.encode(out));
     }
 
-    pub fn say_refused(&mut self, refused: &HelloRefused) {
+    pub fn send_refusal(&mut self, refused: &HelloRefused) {
         if !self.dialled {
             self.out.extend_from_slice(&PREFACE);
         }
@@ -98,45 +98,45 @@ impl PeerLink {
         encode_frame(FrameKind::Peer, 0, &mut self.out, |out| peer_message::encode(packet, out));
     }
 
-    /// Whether a flush would bring something about.
+    /// Whether a flush would send anything.
     pub fn wants_flush(&self) -> bool {
         !self.waits_writable && !self.out.is_empty()
     }
 
-    /// What the kernel takes of what is to be sent.
+    /// Removes and returns as much output as the kernel accepts.
     pub fn flush(&mut self) -> Bytes {
-        let count = self.out.len().min(self.room);
+        let count = self.out.len().min(self.send_space);
         self.waits_writable = count < self.out.len();
         let taken = Bytes::copy_from_slice(&self.out[..count]);
         self.out.drain(..count);
         taken
     }
 
-    /// Something has come.
+    /// Buffers received bytes.
     pub fn arrived(&mut self, bytes: &[u8]) {
         self.unread.extend(bytes);
     }
 
-    /// Whether reading it would bring something.
+    /// Whether a read would return data or EOF.
     pub fn wants_read(&self) -> bool {
         !self.unread.is_empty() || self.is_ended
     }
 
-    /// Reads once and appends what was said to `news`: how many bytes came, and whether they make
-    /// sense.
-    pub fn read(&mut self, news: &mut Vec<News>) -> (usize, Result<(), Nonsense>) {
+    /// Reads once and appends the decoded events to `events`. Returns the number of bytes read and
+    /// any protocol error.
+    pub fn read(&mut self, events: &mut Vec<News>) -> (usize, Result<(), Nonsense>) {
         let count = self.unread.len().min(limits::READ_SCRATCH_BYTES);
-        let verdict = self.hearing.receive(&self.unread.make_contiguous()[..count], news);
+        let verdict = self.decoder.receive(&self.unread.make_contiguous()[..count], events);
         self.unread.drain(..count);
         (count, verdict)
     }
 
-    /// The message of one whole frame.
+    /// Decodes the message in one complete frame.
     pub fn decode_alone(frame: &[u8]) -> Packet {
-        let mut news = Vec::new();
-        let verdict = Hearing::greeted().receive(&[&PREFACE[..], frame].concat(), &mut news);
+        let mut events = Vec::new();
+        let verdict = Hearing::greeted().receive(&[&PREFACE[..], frame].concat(), &mut events);
         verdict.expect("a server has encoded it");
-        match news.pop() {
+        match events.pop() {
             Some(News::Packet(packet)) => packet,
             _ => unreachable!("only messages are copied"),
         }
@@ -146,18 +146,18 @@ impl PeerLink {
 /// One connection with a client.
 pub(crate) struct Conversation {
     pub id: ClientId,
-    /// What has come and was not read yet.
+    /// Bytes received and not yet read.
     pub unread: Vec<u8>,
     pub out: Vec<u8>,
-    /// The node wants it closed behind its replies.
+    /// The node wants it closed after its replies are sent.
     pub is_closing: bool,
-    /// It is closed, and to be forgotten.
+    /// It is closed and can be removed.
     pub is_closed: bool,
-    /// Its client doesn't read: the socket takes no more.
+    /// The client is not reading, so the socket accepts no more output.
     pub is_stuck: bool,
-    /// Its client says no more: what it has said is still done, and answered.
+    /// The client sends nothing more. Commands already received are still executed and answered.
     pub is_finishing: bool,
-    /// Bytes of pushes since the node was last told that all was taken.
+    /// Bytes pushed since the node was last notified that the output had drained.
     pushed_bytes: usize,
     is_behind: bool,
     codec: Codec,
@@ -179,7 +179,7 @@ impl Conversation {
         }
     }
 
-    /// Whether more of it may be read: not while its replies pile up, or too many commands wait.
+    /// Whether to read more input. Reading pauses while too many replies or commands are pending.
     pub fn wants_read(&self) -> bool {
         !self.unread.is_empty()
             && !self.is_closing
@@ -188,15 +188,15 @@ impl Conversation {
             && self.codec.awaited() < limits::CLIENT_AWAITED_COMMANDS
     }
 
-    /// Whether it is to be forgotten.
+    /// Whether the connection can be removed.
     pub fn is_over(&self) -> bool {
         let is_flushed = self.out.is_empty() || self.is_stuck;
         let is_done = self.unread.is_empty() && self.codec.awaited() == 0 && is_flushed;
         self.is_closed || self.is_finishing && is_done
     }
 
-    /// Turns what has come into commands, as far as one turn's budget goes. Where it makes no sense
-    /// any more, that is the last that is read.
+    /// Decodes buffered input into commands, within one turn's budget. Nothing is read after a
+    /// protocol error.
     pub fn read(&mut self, requests: &mut Requests, host: &Hello) -> Flow {
         let budget = self.unread.len().min(limits::READ_BUDGET_BYTES);
         let policy = &Default::default();
@@ -210,7 +210,7 @@ impl Conversation {
         flow
     }
 
-    /// Adds what no command asked for.
+    /// Appends a push message.
     pub fn push(&mut self, bytes: &[u8]) {
         if self.is_closed {
             return;
@@ -219,26 +219,27 @@ impl Conversation {
         self.codec.push(bytes, &mut self.out);
     }
 
-    /// Whether the node waits to hear that what it said was taken.
+    /// Whether the node must be notified that the output has drained.
     pub fn is_awaited(&self) -> bool {
         let is_relieved = self.is_behind && self.out.len() <= limits::CLIENT_OUTPUT_PAUSE_BYTES;
         let is_drained = self.out.is_empty() && self.pushed_bytes >= limits::PUSH_WINDOW_BYTES / 2;
         is_relieved || is_drained
     }
 
-    /// How many bytes were pushed since the last call, once all of them are taken.
+    /// The number of bytes pushed since the last call, once all of them have been sent.
     pub fn take_drained(&mut self) -> Option<usize> {
         let is_drained = self.out.is_empty() && self.pushed_bytes > 0;
         is_drained.then(|| std::mem::take(&mut self.pushed_bytes))
     }
 
-    /// Whether its output has come to be so much that its reads should wait, or little again.
+    /// Returns whether the output exceeds the threshold that pauses reads, if that has changed.
     pub fn take_behind(&mut self) -> Option<bool> {
         let is_behind = self.out.len() > limits::CLIENT_OUTPUT_PAUSE_BYTES;
         (std::mem::replace(&mut self.is_behind, is_behind) != is_behind).then_some(is_behind)
     }
 
-    /// Adds the reply to the oldest command. False if the client must be cut off: it doesn't read.
+    /// Appends the reply to the oldest command. Returns false if the client exceeded its output
+    /// limit and must be disconnected.
     pub fn answer(&mut self, protocol: Protocol, reply: &Reply) -> bool {
         if self.is_closed {
             return true;

@@ -14,41 +14,41 @@ use crate::limits;
 use crate::storage::io::buffer::ZEROS;
 use crate::types::Boot;
 
-/// The unit that a disk writes whole or not at all, in bytes.
+/// The disk's atomic write unit, in bytes.
 pub(crate) const SECTOR: usize = 512;
 
-/// The file that says whose data directory it is.
+/// The file that identifies the data directory.
 pub(crate) const META: &str = "/data/meta";
 
-/// Old contents of sectors that are kept, for a disk that shows one of them again.
+/// The number of overwritten sectors kept for stale-sector faults.
 const KEPT_OLD_SECTORS: usize = 64;
 
-/// A file without its name.
+/// A file's contents.
 #[derive(Clone, Default)]
 pub(crate) struct Inode {
     /// What a read sees.
     pub cache: Content,
-    /// What is there after the power went.
+    /// What survives a power loss.
     pub stable: Content,
     /// Writes that are in the cache only, oldest first.
-    dirty: Vec<(usize, Piece)>,
-    /// Where the filesystem promises no space: up to where the file has any.
+    dirty: Vec<(usize, Chunk)>,
+    /// The allocated length, on a filesystem that cannot reserve space.
     sparse: Option<usize>,
 }
 
-/// What was written.
+/// The data of one write.
 #[derive(Clone)]
-enum Piece {
+enum Chunk {
     Bytes(Vec<u8>),
-    /// So many zeros.
+    /// A run of this many zeros.
     Zeros(usize),
 }
 
-impl Piece {
+impl Chunk {
     fn len(&self) -> usize {
         match self {
-            Piece::Bytes(bytes) => bytes.len(),
-            Piece::Zeros(count) => *count,
+            Chunk::Bytes(bytes) => bytes.len(),
+            Chunk::Zeros(count) => *count,
         }
     }
 }
@@ -69,12 +69,12 @@ pub(crate) struct OldSector {
     pub bytes: Vec<u8>,
 }
 
-/// What a crash did, for the counters and the story.
+/// What a crash lost, for the fault counters and the trace.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Losses {
     /// Sectors of unsynced writes that are gone.
     pub sectors: u32,
-    /// Log writes of which a part is there.
+    /// Log writes that were partly persisted.
     pub torn: u32,
     /// Names that were not durable and are gone.
     pub names: u32,
@@ -86,19 +86,19 @@ pub(crate) struct Media {
     pub inodes: Vec<Inode>,
     pub names: BTreeMap<PathBuf, usize>,
     pub stable_names: BTreeMap<PathBuf, usize>,
-    /// How often those may have become others: who has looked at them needn't look again before.
-    pub names_moved: u64,
-    /// Writes that a process left behind in part, and files that were longer behind a loss of power
-    /// than what was synced of them.
-    pub in_part: u32,
+    /// Counts possible changes to `stable_names`, so that a checker can skip rescanning them.
+    pub name_changes: u64,
+    /// The number of partial writes left by a process, and of files that were longer than their
+    /// synced length after a power loss.
+    pub partial_writes: u32,
     pub longer_tails: u32,
     changes: Vec<NameChange>,
-    /// Files that another one was renamed over, oldest first.
+    /// Files that were replaced by a rename, oldest first.
     replaced: Vec<usize>,
     pub(crate) old: Vec<OldSector>,
-    /// Snapshots that have rotted: where, and what was there.
-    pub(crate) rotten: Vec<(usize, usize, Vec<u8>)>,
-    /// The newest log write that was reported durable: its file, and its first byte that was new.
+    /// Snapshot corruptions: the inode, the offset and the original bytes.
+    pub(crate) corruption: Vec<(usize, usize, Vec<u8>)>,
+    /// The inode and first changed offset of the latest log write reported durable.
     pub(crate) last_durable: Option<(usize, usize)>,
 }
 
@@ -110,27 +110,27 @@ impl Inode {
             return self.write_zeros(offset, bytes.len());
         }
         self.cache.put(offset, bytes);
-        self.dirty.push((offset, Piece::Bytes(bytes.to_vec())));
+        self.dirty.push((offset, Chunk::Bytes(bytes.to_vec())));
     }
 
     /// A write of zeros into the page cache.
     pub fn write_zeros(&mut self, offset: usize, count: usize) {
         self.cache.put_zeros(offset, count);
-        self.dirty.push((offset, Piece::Zeros(count)));
+        self.dirty.push((offset, Chunk::Zeros(count)));
     }
 
-    /// A write that is stable when it ends, and the file's length with it.
+    /// A write that is durable on completion, along with the file's length.
     pub fn write_through(&mut self, offset: usize, bytes: &[u8]) {
         self.cache.put(offset, bytes);
         self.stable.resize(self.cache.len());
         self.stable.put(offset, bytes);
         let end = offset + bytes.len();
-        // Older bytes of these places must not come back over the newer ones.
+        // Older unsynced writes to this range must not overwrite the new bytes later.
         self.dirty.retain(|(at, old)| *at + old.len() <= offset || *at >= end);
     }
 
-    /// The file has no more space than it takes now, however long it gets.
-    pub fn becomes_sparse(&mut self) {
+    /// Stops allocating space when only the file's length grows.
+    pub fn make_sparse(&mut self) {
         let length = self.cache.len();
         self.sparse.get_or_insert(length);
     }
@@ -139,73 +139,73 @@ impl Inode {
         self.sparse.is_some()
     }
 
-    /// Bytes that the file takes of the disk.
+    /// The disk space that the file uses, in bytes.
     pub fn allocated(&self) -> usize {
         self.sparse.unwrap_or(self.cache.len())
     }
 
-    /// It has space up to there.
-    pub fn is_written_to(&mut self, end: usize) {
+    /// Records that space is allocated up to `end`.
+    pub fn mark_allocated(&mut self, end: usize) {
         self.sparse = self.sparse.map(|sparse| sparse.max(end));
     }
 
-    /// What was written is stable; not what a failed sync has left in the cache.
+    /// Makes buffered writes durable, except those that a failed sync left in the cache.
     pub fn sync(&mut self) {
-        for (offset, piece) in std::mem::take(&mut self.dirty) {
-            match piece {
-                Piece::Bytes(bytes) => self.stable.put(offset, &bytes),
-                Piece::Zeros(count) => self.stable.put_zeros(offset, count),
+        for (offset, chunk) in std::mem::take(&mut self.dirty) {
+            match chunk {
+                Chunk::Bytes(bytes) => self.stable.put(offset, &bytes),
+                Chunk::Zeros(count) => self.stable.put_zeros(offset, count),
             }
         }
         self.stable.resize(self.cache.len());
     }
 
-    /// A sync has failed: what it was for looks written, and never will be.
+    /// Simulates a failed sync: the writes stay visible in the cache but never become durable.
     pub fn fail_sync(&mut self) {
         self.dirty.clear();
     }
 
-    /// The cache is given back; what is read from now on is on the disk.
+    /// Drops the cache, so that reads return what is on the disk.
     pub fn drop_cache(&mut self) {
         self.cache.copy_from(&self.stable);
     }
 
-    /// Of some bytes a subset of the sectors becomes stable; how many did not.
-    fn tear(&mut self, offset: usize, piece: &Piece, random: &mut Xoshiro256PlusPlus) -> u32 {
+    /// Persists a random subset of a write's sectors. Returns how many were lost.
+    fn tear(&mut self, offset: usize, chunk: &Chunk, random: &mut Xoshiro256PlusPlus) -> u32 {
         let mut lost = 0;
         let share = random.random_range(0..=100);
-        for (at, from, length) in sectors(offset, piece.len()) {
+        for (at, from, length) in sectors(offset, chunk.len()) {
             let is_kept = random.random_range(0..100) < share && at + length <= self.stable.len();
-            match piece {
+            match chunk {
                 _ if !is_kept => lost += 1,
-                Piece::Bytes(bytes) => self.stable.put(at, &bytes[from..from + length]),
-                Piece::Zeros(_) => self.stable.put_zeros(at, length),
+                Chunk::Bytes(bytes) => self.stable.put(at, &bytes[from..from + length]),
+                Chunk::Zeros(_) => self.stable.put_zeros(at, length),
             }
         }
         lost
     }
 }
 
-/// Cuts so many bytes at `offset` of a file where its sectors end: where each piece is in the file,
-/// where among the bytes, and how long it is.
+/// Splits `count` bytes at `offset` at sector boundaries. Yields each chunk's offset in the file,
+/// its offset in the data, and its length.
 fn sectors(offset: usize, count: usize) -> impl Iterator<Item = (usize, usize, usize)> {
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = offset + done;
         let length = (SECTOR - at % SECTOR).min(count - done);
-        let piece = (at, done, length);
+        let chunk = (at, done, length);
         done += length;
-        (length > 0).then_some(piece)
+        (length > 0).then_some(chunk)
     })
 }
 
 impl Media {
-    /// The file of that name, as the running system sees it.
+    /// Looks up a path as the running system sees it.
     pub fn find(&self, path: &Path) -> Option<usize> {
         self.names.get(path).copied()
     }
 
-    /// A new, empty file under that name.
+    /// Creates an empty file.
     pub fn create(&mut self, path: &Path) -> usize {
         self.inodes.push(Inode::default());
         let inode = self.inodes.len() - 1;
@@ -228,7 +228,7 @@ impl Media {
         self.names.remove(path).is_some()
     }
 
-    /// A directory's names are durable.
+    /// Makes a directory's names durable.
     pub fn sync_directory(&mut self, directory: &Path) {
         let (durable, rest): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.changes).into_iter().partition(|change| {
@@ -238,7 +238,7 @@ impl Media {
                 path.parent() == Some(directory)
             });
         self.changes = rest;
-        self.names_moved += u64::from(!durable.is_empty());
+        self.name_changes += u64::from(!durable.is_empty());
         for change in durable {
             let removed = match &change {
                 NameChange::Removed(path) => self.stable_names.get(path).copied(),
@@ -249,7 +249,7 @@ impl Media {
         }
     }
 
-    /// A name is gone for good: if it was its file's last one, so is the file.
+    /// Frees an inode if its last name has been durably removed.
     fn free(&mut self, inode: usize) {
         let mut named = self.names.values().chain(self.stable_names.values());
         if named.all(|other| *other != inode) {
@@ -258,12 +258,12 @@ impl Media {
         }
     }
 
-    /// Bytes that all files have together.
+    /// The total disk space in use, in bytes.
     pub fn used(&self) -> u64 {
         self.names.values().map(|inode| self.inodes[*inode].allocated() as u64).sum()
     }
 
-    /// A log write has ended well: keeps what it replaced.
+    /// Completes a durable log write, and keeps the sectors that it overwrote.
     pub fn write_durable(&mut self, inode: usize, offset: usize, bytes: &[u8]) {
         let file = &mut self.inodes[inode];
         let before = &file.stable;
@@ -272,9 +272,9 @@ impl Media {
             let bytes = &bytes[*from..from + length];
             at + length <= before.len() && before.common(*at, bytes) < *length
         };
-        // Of a long write only the last ones would be left.
-        let pieces: Vec<_> = sectors(offset, bytes.len()).collect();
-        let changed = pieces.into_iter().rev().filter(is_changed).take(KEPT_OLD_SECTORS);
+        // Only the last sectors of a long write would be kept anyway.
+        let chunks: Vec<_> = sectors(offset, bytes.len()).collect();
+        let changed = chunks.into_iter().rev().filter(is_changed).take(KEPT_OLD_SECTORS);
         let mut old: Vec<OldSector> = changed
             .map(|(at, _, length)| OldSector { inode, offset: at, bytes: before.copy(at, length) })
             .collect();
@@ -286,8 +286,9 @@ impl Media {
         self.last_durable = Some((inode, first_new));
     }
 
-    /// The process died in the middle of this write, or it failed; the machine goes on. The kernel may
-    /// have finished it, or kept it in memory, or never begun; a rough disk, with any of its sectors.
+    /// Simulates a write that failed or whose process died, while the machine keeps running. The
+    /// kernel may have completed it, only cached it, or never started it. With `rough`, that
+    /// applies to a random subset of its sectors.
     pub fn abandon(
         &mut self,
         inode: usize,
@@ -316,10 +317,10 @@ impl Media {
                 leave(at, &bytes[from..from + length]);
             }
         }
-        self.in_part += u32::from(lost);
+        self.partial_writes += u32::from(lost);
     }
 
-    /// The power went in the middle of this write: any subset of its sectors is there.
+    /// Simulates a power loss during this write: a random subset of its sectors survives.
     pub fn tear(
         &mut self,
         inode: usize,
@@ -328,12 +329,12 @@ impl Media {
         random: &mut Xoshiro256PlusPlus,
     ) -> bool {
         let count = sectors(offset, bytes.len()).count() as u32;
-        let lost = self.inodes[inode].tear(offset, &Piece::Bytes(bytes.to_vec()), random);
+        let lost = self.inodes[inode].tear(offset, &Chunk::Bytes(bytes.to_vec()), random);
         lost > 0 && lost < count
     }
 
-    /// The power goes: of what was not synced, any subset of sectors and names is left; on a rough
-    /// disk also of what a file has become longer by.
+    /// Simulates a power loss: a random subset of unsynced sectors and names survives. With
+    /// `rough`, part of a file's unsynced growth survives too.
     pub fn lose_power(
         &mut self,
         random: &mut Xoshiro256PlusPlus,
@@ -346,17 +347,17 @@ impl Media {
                 inode.stable.resize(rough.random_range(stable..=cached));
                 self.longer_tails += u32::from(inode.stable.len() > stable);
             }
-            for (offset, piece) in std::mem::take(&mut inode.dirty) {
-                losses.sectors += inode.tear(offset, &piece, random);
+            for (offset, chunk) in std::mem::take(&mut inode.dirty) {
+                losses.sectors += inode.tear(offset, &chunk, random);
             }
             inode.drop_cache();
         }
         let is_ordered = random.random_bool(0.5);
-        let mut goes_on = true;
+        let mut all_kept = true;
         for change in std::mem::take(&mut self.changes) {
-            // A journal keeps the order; without one, each name is a chance of its own.
-            let is_kept = random.random_bool(0.5) && (goes_on || !is_ordered);
-            goes_on &= is_kept;
+            // A journal preserves order. Without one, each name survives independently.
+            let is_kept = random.random_bool(0.5) && (all_kept || !is_ordered);
+            all_kept &= is_kept;
             if is_kept {
                 apply(&mut self.stable_names, change);
             } else {
@@ -364,11 +365,11 @@ impl Media {
             }
         }
         self.names = self.stable_names.clone();
-        self.names_moved += 1;
+        self.name_changes += 1;
         losses
     }
 
-    /// Nothing but what is stable.
+    /// Discards everything that is not durable.
     pub fn forget_unsynced(&mut self) {
         for inode in &mut self.inodes {
             inode.dirty.clear();
@@ -378,7 +379,7 @@ impl Media {
         self.names = self.stable_names.clone();
     }
 
-    /// Meta files that were there once, oldest first, and the boot that each tells of.
+    /// Earlier meta files, oldest first, with their boot numbers.
     pub fn old_metas(&self) -> Vec<(usize, Boot)> {
         let boot = |inode: &usize| {
             let text = String::from_utf8_lossy(self.inodes[*inode].stable.written()).into_owned();
@@ -388,18 +389,18 @@ impl Media {
         self.replaced.iter().filter_map(boot).collect()
     }
 
-    /// The directory was begun anew: an older meta file would be another directory's, and nothing
-    /// of this one was acknowledged yet.
-    pub fn begin_anew(&mut self) {
+    /// Records that the directory was reinitialized: earlier meta files belong to another
+    /// incarnation, and no write has been acknowledged yet.
+    pub fn reset_history(&mut self) {
         self.replaced.clear();
         self.last_durable = None;
     }
 
-    /// The directory has that old meta file again.
+    /// Restores an earlier meta file.
     pub fn put_back_meta(&mut self, inode: usize) {
         self.names.insert(PathBuf::from(META), inode);
         self.stable_names.insert(PathBuf::from(META), inode);
-        self.names_moved += 1;
+        self.name_changes += 1;
     }
 }
 

@@ -22,18 +22,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use disk::SimDisk;
-use event_queue::Agenda;
-use link::Gate;
+use event_queue::EventQueue;
+use link::Port;
 use network::{Arrival, Host, Network, Plan, StreamId};
-use process::{Callee, Mail};
+use process::{DialTarget, PendingInput};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use server::{Server, client_address, peer_address};
 
-use super::checkers::clocks::Timekeepers;
+use super::checkers::clocks::ClockAgreement;
 use super::checkers::history::Recorder;
 use super::checkers::{Checkers, clocks};
-use super::faults::targeted::Mailbag;
+use super::faults::targeted::ResponseLog;
 use super::faults::upgrades;
 use super::script::{Fault, Script};
 use super::story::Story;
@@ -48,15 +48,15 @@ use crate::types::{Instant, ServerId};
 
 /// Where every simulated server keeps its data.
 pub(super) const DIR: &str = "/data";
-/// Where its log is.
+/// The WAL directory.
 pub(super) const LOG: &str = "/data/log";
-/// Where its snapshots are.
+/// The snapshot directory.
 pub(super) const SNAP: &str = "/data/snap";
 
-/// When the world begins: an instant that no overflow is near to.
+/// The start time of a run, chosen to be far from any overflow.
 pub(super) const BEGIN: Instant = Instant(1_000_000_000);
 
-/// Something that happens.
+/// A scheduled event.
 pub(super) enum Event {
     Arrive {
         stream: StreamId,
@@ -67,25 +67,25 @@ pub(super) enum Event {
         stream: StreamId,
         end: usize,
     },
-    /// The kernel finds out that nobody is at the other end any more.
+    /// The kernel detects that the other end is gone.
     Silence {
         stream: StreamId,
         end: usize,
     },
     Dial {
         from: ServerId,
-        callee: Callee,
+        target: DialTarget,
         life: u64,
     },
     Connected {
         from: ServerId,
-        callee: Callee,
+        target: DialTarget,
         life: u64,
         stream: StreamId,
     },
     DialFailed {
         from: ServerId,
-        callee: Callee,
+        target: DialTarget,
         life: u64,
     },
     Copy {
@@ -120,8 +120,8 @@ pub(super) enum Event {
         to: ServerId,
         is_cut: bool,
     },
-    /// A client hears and is heard again, as well as ever.
-    ClientHeard {
+    /// A client's network path is restored.
+    ClientRestored {
         client: usize,
     },
     Visitor {
@@ -138,68 +138,68 @@ pub(super) enum Event {
         watcher: usize,
         watch: u64,
     },
-    /// An operator looks what became of a request.
+    /// An operator polls for the reply to a request.
     Operator {
         request: usize,
     },
-    /// What an earlier fault has led up to.
-    Strike {
+    /// A follow-up fault scheduled by an earlier one.
+    Inject {
         fault: Fault,
     },
-    /// The damage strikes for which a server was stopped.
-    Ruin {
+    /// The loss of state that a node was stopped for.
+    LoseState {
         fault: Fault,
     },
-    /// A client reads again.
+    /// A client resumes reading.
     Unstick {
         server: ServerId,
         stream: StreamId,
     },
 }
 
-/// Everything.
+/// The complete state of a simulation.
 pub struct World {
-    /// What time it is, which no server knows.
+    /// The true simulated time. Nodes see only their own clocks.
     pub now: Instant,
     pub(super) script: Script,
     pub(super) servers: BTreeMap<ServerId, Server>,
     pub(super) network: Network,
-    pub(super) mailbag: Mailbag,
+    pub(super) response_log: ResponseLog,
     pub(super) clients: Vec<Client>,
     pub(super) watchers: Vec<Watcher>,
     pub(super) visitors: Vec<Visitor>,
     pub(super) recorder: Recorder,
-    pub(super) timekeepers: Timekeepers,
-    /// What operators ask for.
+    pub(super) clock_agreement: ClockAgreement,
+    /// The operators' requests.
     pub(super) requests: Vec<Request>,
     pub(super) checkers: Checkers,
     pub(super) random: Xoshiro256PlusPlus,
     pub(super) story: Story,
     pub(super) is_healing: bool,
-    pub(super) strikes: BTreeMap<&'static str, u64>,
-    agenda: Agenda,
+    pub(super) fault_counts: BTreeMap<&'static str, u64>,
+    event_queue: EventQueue,
     pub(super) config: Config,
     trace_hash: u64,
-    /// Time in which everybody slept: it costs nothing and proves little.
+    /// The time spent with all nodes suspended, which is free to simulate and tests little.
     pub(super) slept: Duration,
-    /// The longest *convergence* so far, and the time that it had.
+    /// The longest time to *convergence* so far, and its timeout.
     pub(super) convergence: (Duration, Duration),
-    /// Until then everybody sleeps.
+    /// The end of the current suspension of all nodes.
     pub(super) sleeps_until: Instant,
-    /// Members may come and go in this run.
+    /// The membership may change in this run.
     pub(super) changes_members: bool,
-    /// Operators have replaced whatever was damaged.
+    /// Operators have replaced all damaged disks.
     pub(super) is_repaired: bool,
-    /// An operator has moved machines back, and has yet to look where they are known to be.
+    /// An operator has moved machines back and has yet to recheck their recorded addresses.
     pub(super) is_relocating: bool,
-    /// An operator has said FORCE.
+    /// An operator has used FORCE.
     pub(super) has_forced: bool,
     pub(crate) ledger: super::workload::queues::Ledger,
 }
 
 impl World {
-    /// A cluster whose servers all start now, and whose faults are planned.
-    pub fn new(script: &Script, tells: bool) -> World {
+    /// Starts the initial members and schedules the script's faults.
+    pub fn new(script: &Script, is_tracing: bool) -> World {
         let settings = &script.settings;
         let mut random = Xoshiro256PlusPlus::seed_from_u64(script.seed);
         let mut fork = || Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX));
@@ -216,20 +216,20 @@ impl World {
             script: script.clone(),
             servers: BTreeMap::new(),
             network,
-            mailbag: Mailbag::new(script),
+            response_log: ResponseLog::new(script),
             clients,
             watchers: Watcher::all(script.seed, settings),
             ledger: Default::default(),
             visitors: Visitor::all(script.seed, settings),
             requests: Vec::new(),
             recorder: Recorder::new(clocks::expiry_slack(script)),
-            timekeepers: Timekeepers::new(script),
+            clock_agreement: ClockAgreement::new(script),
             checkers: Checkers::new(settings.nodes as usize),
             random,
-            story: Story::new(tells),
+            story: Story::new(is_tracing),
             is_healing: false,
-            strikes: BTreeMap::new(),
-            agenda: Agenda::default(),
+            fault_counts: BTreeMap::new(),
+            event_queue: EventQueue::default(),
             config: config_of(script),
             trace_hash: 0xcbf2_9ce4_8422_2325,
             slept: Duration::ZERO,
@@ -251,16 +251,16 @@ impl World {
         }
         world.recorder.sessions_may_end = settings.visitors > 0;
         for client in 0..world.clients.len() {
-            world.plan(Duration::from_millis(1), Event::Client { client });
+            world.schedule(Duration::from_millis(1), Event::Client { client });
         }
         for watcher in 0..world.watchers.len() {
-            world.plan(Duration::from_millis(1), Event::Watcher { watcher });
+            world.schedule(Duration::from_millis(1), Event::Watcher { watcher });
         }
         for visitor in 0..world.visitors.len() {
-            world.plan(Duration::from_millis(1), Event::Visitor { visitor });
+            world.schedule(Duration::from_millis(1), Event::Visitor { visitor });
         }
         for (place, fault) in script.faults.iter().enumerate() {
-            world.plan(Duration::from_millis(fault.at_ms), Event::Fault { place });
+            world.schedule(Duration::from_millis(fault.at_ms), Event::Fault { place });
         }
         for id in (1..=settings.nodes).map(ServerId) {
             world.start(id);
@@ -272,7 +272,7 @@ impl World {
         let bound = self.script.settings.skew_ppm as i64;
         let ppm = self.random.random_range(-bound..=bound);
         if ppm != 0 {
-            self.strike("clock-skew");
+            self.count_fault("clock-skew");
         }
         let is_spare = id.0 > self.script.settings.nodes;
         let build = upgrades::first_build(&self.script.settings);
@@ -280,12 +280,12 @@ impl World {
         self.servers.insert(id, server);
     }
 
-    /// All servers, running or not.
+    /// The ids of all nodes, running or not.
     pub fn ids(&self) -> Vec<ServerId> {
         self.servers.keys().copied().collect()
     }
 
-    /// The node of a server that runs.
+    /// The node with this id, if it is running.
     pub fn node(&self, id: ServerId) -> Option<&Node> {
         self.servers[&id].process.as_ref().map(|process| &process.node)
     }
@@ -294,12 +294,12 @@ impl World {
         self.servers.get_mut(&id)?.process.as_mut().map(|process| &mut process.node)
     }
 
-    /// Servers that run.
+    /// The ids of the running nodes.
     pub fn alive(&self) -> Vec<ServerId> {
         self.servers.iter().filter(|(_, s)| s.process.is_some()).map(|(id, _)| *id).collect()
     }
 
-    /// Who leads with the others' consent, if anyone does.
+    /// The established leader with the highest term, if any.
     pub fn leader(&self) -> Option<ServerId> {
         let leads = |id: &ServerId| {
             self.node(*id)
@@ -309,43 +309,43 @@ impl World {
         self.alive().into_iter().filter(leads).max_by_key(term)
     }
 
-    /// A digest of everything that happened so far: the same for the same script, anywhere.
+    /// A digest of the run so far. The same script produces the same hash on any machine.
     pub fn trace_hash(&self) -> u64 {
         self.trace_hash
     }
 
-    pub(super) fn strike(&mut self, name: &'static str) {
-        *self.strikes.entry(name).or_default() += 1;
+    pub(super) fn count_fault(&mut self, name: &'static str) {
+        *self.fault_counts.entry(name).or_default() += 1;
     }
 
-    pub(super) fn tell(&mut self, what: impl FnOnce() -> String) {
+    pub(super) fn trace(&mut self, what: impl FnOnce() -> String) {
         self.story.tell(self.now, what);
     }
 
-    pub(super) fn plan(&mut self, delay: Duration, event: Event) {
-        self.plan_at(self.now.after(delay), event);
+    pub(super) fn schedule(&mut self, delay: Duration, event: Event) {
+        self.schedule_at(self.now.after(delay), event);
     }
 
-    fn plan_at(&mut self, at: Instant, event: Event) {
-        self.agenda.push(at.max(self.now), event);
+    fn schedule_at(&mut self, at: Instant, event: Event) {
+        self.event_queue.push(at.max(self.now), event);
     }
 
-    pub(super) fn fold(&mut self, word: u64) {
+    pub(super) fn hash_into_trace(&mut self, word: u64) {
         self.trace_hash = (self.trace_hash ^ word).wrapping_mul(0x0000_0100_0000_01b3);
     }
 
-    /// Lets the next event happen, unless it is later than `until`: then time goes there.
+    /// Executes the next event, or advances time to `until` if no event is due by then.
     pub fn step(&mut self, until: Instant) {
-        let Some((at, event)) = self.agenda.pop(until) else {
+        let Some((at, event)) = self.event_queue.pop(until) else {
             self.now = self.now.max(until);
             return;
         };
         self.now = at;
-        self.happen(event);
-        self.plan_network();
+        self.handle_event(event);
+        self.schedule_network();
     }
 
-    /// Goes on for that long.
+    /// Runs for `duration` of simulated time.
     pub fn run_for(&mut self, duration: Duration) {
         let until = self.now.after(duration);
         while self.now < until {
@@ -353,29 +353,29 @@ impl World {
         }
     }
 
-    fn plan_network(&mut self) {
+    fn schedule_network(&mut self) {
         for (host, stream) in self.network.take_writable() {
             if let Host::Server(id) = host {
-                self.give(id, Mail::Writable(stream));
+                self.deliver(id, PendingInput::Writable(stream));
             }
         }
         for plan in self.network.take_plans() {
             match plan {
                 Plan::Arrive { at, stream, end, what } => {
-                    self.plan_at(at, Event::Arrive { stream, end, what });
+                    self.schedule_at(at, Event::Arrive { stream, end, what });
                 }
                 Plan::GiveUp { at, stream, end } => {
-                    self.plan_at(at, Event::GiveUp { stream, end });
+                    self.schedule_at(at, Event::GiveUp { stream, end });
                 }
             }
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Turn { server } => {
                 self.turn(server);
-                self.look_at_clock(server);
+                self.track_clock(server);
             }
             Event::Arrive { stream, end, what } => {
                 if let Some((host, what)) = self.network.arrive(stream, end, what) {
@@ -392,18 +392,18 @@ impl World {
                     self.give_up(stream, end);
                 }
             }
-            Event::Dial { from, callee, life } => self.dial(from, callee, life),
-            Event::Connected { from, callee, life, stream } => {
+            Event::Dial { from, target, life } => self.dial(from, target, life),
+            Event::Connected { from, target, life, stream } => {
                 if self.servers[&from].life == life {
-                    self.give(from, Mail::Connected(callee, stream));
+                    self.deliver(from, PendingInput::Connected(target, stream));
                 }
             }
-            Event::DialFailed { from, callee, life } if self.servers[&from].life == life => {
-                self.give(from, Mail::DialFailed(callee));
+            Event::DialFailed { from, target, life } if self.servers[&from].life == life => {
+                self.deliver(from, PendingInput::DialFailed(target));
             }
             Event::DialFailed { .. } => {}
             Event::Copy { from, to, frame, is_late } => {
-                self.strike(if is_late { "frame-hours-late" } else { "copied-frame" });
+                self.count_fault(if is_late { "frame-hours-late" } else { "copied-frame" });
                 self.copy_arrives(from, to, frame);
             }
             Event::Disk { server, life, number } => self.disk_done(server, life, number),
@@ -412,10 +412,10 @@ impl World {
             Event::TimeOut { client, pipeline } => self.client_times_out(client, pipeline),
             Event::Fault { place } => {
                 if !self.is_healing {
-                    self.strike_fault(place);
+                    self.inject_scripted(place);
                 }
             }
-            // What flaps has healed with everything else: what is cut from then on stays so.
+            // Healing ends flapping. Leftover events must not affect partitions made after it.
             Event::Cut { .. } if self.is_healing => {}
             Event::Cut { from, to, is_cut } => {
                 if is_cut {
@@ -424,28 +424,30 @@ impl World {
                     self.network.release(self.now);
                 }
             }
-            Event::ClientHeard { client } => self.client_is_heard(client),
+            Event::ClientRestored { client } => self.restore_client(client),
             Event::Visitor { visitor } => self.visitor_acts(visitor),
             Event::VisitEnds { visitor, pipeline } => self.visit_ends(visitor, pipeline),
             Event::Watcher { watcher } => self.watcher_acts(watcher),
             Event::WatchEnds { watcher, watch } => self.watcher_moves_on(watcher, watch),
-            Event::Operator { request } => self.look_after_request(request),
-            Event::Strike { fault } => {
+            Event::Operator { request } => self.poll_request(request),
+            Event::Inject { fault } => {
                 if !self.is_healing {
-                    self.strike_now(fault);
+                    self.inject(fault);
                 }
             }
-            Event::Ruin { fault } => self.ruin(fault),
-            Event::Unstick { server, stream } => self.give(server, Mail::Unstuck(stream)),
+            Event::LoseState { fault } => self.lose_state(fault),
+            Event::Unstick { server, stream } => {
+                self.deliver(server, PendingInput::Unstuck(stream))
+            }
         }
     }
 
     fn arrived(&mut self, host: Host, stream: StreamId, what: Arrival) {
         match (host, what) {
             (Host::Server(id), Arrival::Bytes(bytes)) => {
-                self.give(id, Mail::Bytes(stream, bytes));
+                self.deliver(id, PendingInput::Bytes(stream, bytes));
             }
-            (Host::Server(id), Arrival::Closed) => self.give(id, Mail::Closed(stream)),
+            (Host::Server(id), Arrival::Closed) => self.deliver(id, PendingInput::Closed(stream)),
             (Host::Client(client), Arrival::Bytes(bytes)) => {
                 self.client_receives(client, stream, &bytes);
             }
@@ -461,12 +463,12 @@ impl World {
         }
     }
 
-    /// An end is gone without a word. Peers have their kernels ask whether the other one is still
-    /// there.
+    /// Drops one end of a connection without notifying the other. A node at the other end detects
+    /// that through TCP keepalive.
     pub(super) fn vanish(&mut self, stream: StreamId, end: usize) {
         self.network.vanish(stream, end);
         if matches!(self.network.host(stream, 1 - end), Some(Host::Server(_))) {
-            self.plan(2 * limits::PEER_SILENCE, Event::Silence { stream, end: 1 - end });
+            self.schedule(2 * limits::PEER_SILENCE, Event::Silence { stream, end: 1 - end });
         }
     }
 
@@ -475,41 +477,41 @@ impl World {
             return;
         };
         self.vanish(stream, end);
-        self.strike("connection-given-up");
+        self.count_fault("connection-given-up");
         self.arrived(host, stream, Arrival::Closed);
     }
 
-    fn dial(&mut self, from: ServerId, callee: Callee, life: u64) {
+    fn dial(&mut self, from: ServerId, target: DialTarget, life: u64) {
         if self.servers[&from].life != life {
             return;
         }
         let delay = self.network.draw_delay();
-        let Some(to) = self.resident(callee.address()) else {
-            return self.plan(delay, Event::DialFailed { from, callee, life });
+        let Some(to) = self.node_with_address(target.address()) else {
+            return self.schedule(delay, Event::DialFailed { from, target, life });
         };
-        let lives_at = self.network.who_lives_at(to);
+        let lives_at = self.network.node_at(to);
         let (here, there) = (Host::Server(from), Host::Server(lives_at));
         if lives_at == from {
-            // At this address it meets itself, which is as good as nobody.
-            return self.plan(delay, Event::DialFailed { from, callee, life });
+            // A node that dials itself treats that as a failed dial.
+            return self.schedule(delay, Event::DialFailed { from, target, life });
         }
         if !self.network.passes(here, there) || !self.network.passes(there, here) {
             return;
         }
         if lives_at != to {
-            self.strike("misrouted-dial");
+            self.count_fault("misrouted-dial");
         }
         if self.servers[&lives_at].process.is_none() {
-            self.plan(delay, Event::DialFailed { from, callee, life });
+            self.schedule(delay, Event::DialFailed { from, target, life });
             return;
         }
         let stream = self.network.connect(here, there);
-        self.give(lives_at, Mail::Accepted(stream, Gate::Peer));
-        self.plan(delay, Event::Connected { from, callee, life, stream });
+        self.deliver(lives_at, PendingInput::Accepted(stream, Port::Peer));
+        self.schedule(delay, Event::Connected { from, target, life, stream });
     }
 
-    /// Whose machine has that address: nobody's once it has moved elsewhere.
-    fn resident(&self, address: &str) -> Option<ServerId> {
+    /// The node whose machine currently has this address.
+    fn node_with_address(&self, address: &str) -> Option<ServerId> {
         let (host, _) = address.split_once(':')?;
         let id = ServerId(host.rsplit('.').next()?.parse().ok()?);
         self.servers
@@ -526,37 +528,37 @@ impl World {
         if server.disk.with(|state| state.has_crashed()) {
             return self.crash(id);
         }
-        server.disk.with(|state| self.checkers.disk_moved(id, &state.media));
-        self.fold(self.now.0 ^ number);
-        self.give(id, Mail::Disk);
+        server.disk.with(|state| self.checkers.disk_completed(id, &state.media));
+        self.hash_into_trace(self.now.0 ^ number);
+        self.deliver(id, PendingInput::Disk);
     }
 
-    /// Puts mail before a running server, and wakes it.
-    pub(super) fn give(&mut self, id: ServerId, mail: Mail) {
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+    /// Queues an input for a running node and wakes it.
+    pub(super) fn deliver(&mut self, id: ServerId, pending: PendingInput) {
+        let server = self.servers.get_mut(&id).expect("the node exists");
         if server.process.is_some() {
-            server.mail.push(mail);
+            server.pending.push(pending);
             self.wake(id, self.now);
         }
     }
 
-    /// A turn at `at`, or as soon after it as the server can.
+    /// Schedules a turn at `at`, or as soon afterwards as the node is free.
     pub(super) fn wake(&mut self, id: ServerId, at: Instant) {
         let now = self.now;
-        let server = self.servers.get_mut(&id).expect("a server of this world");
+        let server = self.servers.get_mut(&id).expect("the node exists");
         let at = at.max(now).max(server.busy_until).max(server.paused_until);
         if at == Instant::NEVER || server.turn_at.is_some_and(|planned| planned <= at) {
             return;
         }
         server.turn_at = Some(at);
-        self.plan_at(at, Event::Turn { server: id });
+        self.schedule_at(at, Event::Turn { server: id });
     }
 
-    pub(super) fn plan_disk(&mut self, id: ServerId) {
+    pub(super) fn schedule_disk(&mut self, id: ServerId) {
         let server = &self.servers[&id];
         let life = server.life;
         for (number, takes) in server.disk.take_fresh() {
-            self.plan(takes, Event::Disk { server: id, life, number });
+            self.schedule(takes, Event::Disk { server: id, life, number });
         }
     }
 }
@@ -564,7 +566,7 @@ impl World {
 fn config_of(script: &Script) -> Config {
     let settings = &script.settings;
     let millis = Duration::from_millis;
-    let mut config = Config::single(&Overrides::default()).expect("the defaults are sound");
+    let mut config = Config::single(&Overrides::default()).expect("the defaults are valid");
     config.cluster.nodes = (1..=settings.nodes)
         .map(|id| NodeConfig {
             id: ServerId(id),

@@ -13,14 +13,14 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use crate::limits;
 use crate::types::{Instant, ServerId};
 
-/// The kernel's first retransmission pause.
+/// The kernel's initial retransmission timeout.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
-/// A connection's name.
+/// A connection's id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct StreamId(pub u64);
 
-/// Who holds one end of a connection.
+/// The owner of one end of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Host {
     Server(ServerId),
@@ -37,11 +37,11 @@ pub(crate) enum Arrival {
     Closed,
 }
 
-/// What the world has to plan.
+/// An event for the world to schedule.
 pub(crate) enum Plan {
-    /// This reaches that end then.
+    /// Data or a close arrives at this end.
     Arrive { at: Instant, stream: StreamId, end: usize, what: Arrival },
-    /// If this lane is still held then, its sender gives up.
+    /// The sender drops the connection if this lane is still blocked.
     GiveUp { at: Instant, stream: StreamId, end: usize },
 }
 
@@ -51,11 +51,11 @@ struct Lane {
     held: Vec<Arrival>,
     held_since: Option<Instant>,
     in_flight: usize,
-    /// Nobody reads at its end, though the path is fine.
+    /// The receiver is not reading, although the path works.
     is_stalled: bool,
-    /// Its sender waits until the kernel takes more.
+    /// The sender is waiting for the socket to become writable.
     is_awaited: bool,
-    /// The connection was reset: so many bytes still arrive, then it is gone.
+    /// After a reset, the number of bytes that still arrive before the connection closes.
     left: Option<usize>,
 }
 
@@ -69,18 +69,18 @@ struct Stream {
 pub(crate) struct Network {
     streams: BTreeMap<StreamId, Stream>,
     next_stream: u64,
-    /// From whom to whom nothing passes.
+    /// Blocked (sender, receiver) pairs.
     pub cut: BTreeSet<(ServerId, ServerId)>,
-    /// Clients of whom nothing arrives, and such as nothing arrives at.
-    pub unheard: BTreeSet<usize>,
-    pub deafened: BTreeSet<usize>,
-    /// Bytes a second that reach a client, where that is limited.
+    /// Clients that cannot send, and clients that cannot receive.
+    pub send_blocked: BTreeSet<usize>,
+    pub receive_blocked: BTreeSet<usize>,
+    /// Rate limits towards clients, in bytes per second.
     pub slow_clients: BTreeMap<usize, u64>,
     /// Machines without power.
-    pub dark: BTreeSet<ServerId>,
-    /// Who lives at whose address, where that is somebody else.
+    pub powered_off: BTreeSet<ServerId>,
+    /// Maps a node to the other node that answers at its address.
     pub misrouted: BTreeMap<ServerId, ServerId>,
-    /// Bytes a second from whom to whom, where that is limited.
+    /// Rate limits by (sender, receiver), in bytes per second.
     pub slow: BTreeMap<(ServerId, ServerId), u64>,
     pub delay: (Duration, Duration),
     pub loss_pm: u64,
@@ -98,10 +98,10 @@ impl Network {
             streams: BTreeMap::new(),
             next_stream: 0,
             cut: BTreeSet::new(),
-            unheard: BTreeSet::new(),
-            deafened: BTreeSet::new(),
+            send_blocked: BTreeSet::new(),
+            receive_blocked: BTreeSet::new(),
             slow_clients: BTreeMap::new(),
-            dark: BTreeSet::new(),
+            powered_off: BTreeSet::new(),
             misrouted: BTreeMap::new(),
             slow: BTreeMap::new(),
             delay,
@@ -115,17 +115,17 @@ impl Network {
         }
     }
 
-    /// What has to be planned since the last call.
+    /// The events to schedule since the last call.
     pub fn take_plans(&mut self) -> Vec<Plan> {
         std::mem::take(&mut self.plans)
     }
 
-    /// Whose connections take bytes again, of those that were awaited.
+    /// The awaited connections that have become writable.
     pub fn take_writable(&mut self) -> Vec<(Host, StreamId)> {
         std::mem::take(&mut self.writable)
     }
 
-    /// How many bytes sent from that end wait in the kernels, or are under way.
+    /// The bytes sent from this end that are still buffered or in flight.
     pub fn pending_bytes(&self, id: StreamId, end: usize) -> usize {
         let Some(lane) = self.streams.get(&id).map(|stream| &stream.lanes[end]) else {
             return 0;
@@ -137,9 +137,8 @@ impl Network {
         lane.in_flight + lane.held.iter().map(length).sum::<usize>()
     }
 
-    /// The host at that end wants to know when the kernel takes more. Whether there is anything
-    /// that it could wait for.
-    pub fn await_room(&mut self, id: StreamId, end: usize) -> bool {
+    /// Requests a notification when this end becomes writable. Returns false if no data is pending.
+    pub fn await_writable(&mut self, id: StreamId, end: usize) -> bool {
         let waits = self.pending_bytes(id, end) > 0;
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.lanes[end].is_awaited = waits;
@@ -147,7 +146,7 @@ impl Network {
         waits
     }
 
-    /// How long a segment travels.
+    /// Draws the network delay of one segment.
     pub fn draw_delay(&mut self) -> Duration {
         let (least, most) = self.delay;
         let nanos = least.as_nanos() as u64..=most.as_nanos() as u64;
@@ -156,17 +155,18 @@ impl Network {
 
     /// Whether something sent now would arrive.
     pub fn passes(&self, from: Host, to: Host) -> bool {
-        let is_dark = |host| matches!(host, Host::Server(id) if self.dark.contains(&id));
+        let is_powered_off =
+            |host| matches!(host, Host::Server(id) if self.powered_off.contains(&id));
         let is_cut = match (from, to) {
             (Host::Server(from), Host::Server(to)) => self.cut.contains(&(from, to)),
-            (Host::Client(client), _) => self.unheard.contains(&client),
-            (_, Host::Client(client)) => self.deafened.contains(&client),
+            (Host::Client(client), _) => self.send_blocked.contains(&client),
+            (_, Host::Client(client)) => self.receive_blocked.contains(&client),
             _ => false,
         };
-        !is_dark(from) && !is_dark(to) && !is_cut
+        !is_powered_off(from) && !is_powered_off(to) && !is_cut
     }
 
-    /// A new connection; both ends know of it already.
+    /// Opens a connection, which is established at both ends immediately.
     pub fn connect(&mut self, from: Host, to: Host) -> StreamId {
         self.next_stream += 1;
         let id = StreamId(self.next_stream);
@@ -179,12 +179,12 @@ impl Network {
         id
     }
 
-    /// Who answers at the address of `id`.
-    pub fn who_lives_at(&self, id: ServerId) -> ServerId {
+    /// The node that answers at the address of `id`.
+    pub fn node_at(&self, id: ServerId) -> ServerId {
         self.misrouted.get(&id).copied().unwrap_or(id)
     }
 
-    /// What is sent from that end from now on arrives after `until`.
+    /// Delays all further data from this end until `until`.
     pub fn hold_up(&mut self, until: Instant, id: StreamId, end: usize) {
         if let Some(stream) = self.streams.get_mut(&id) {
             let lane = &mut stream.lanes[end];
@@ -192,34 +192,34 @@ impl Network {
         }
     }
 
-    /// What `from` sends to `to` over the connections that they have now is no longer read.
+    /// Stops delivering data from `from` to `to` on their current connections.
     pub fn stall(&mut self, from: ServerId, to: ServerId) -> bool {
-        let mut struck = false;
+        let mut injected = false;
         for stream in self.streams.values_mut() {
             for end in 0..2 {
                 let hosts = (stream.hosts[end], stream.hosts[1 - end]);
                 if hosts == (Host::Server(from), Host::Server(to)) {
                     stream.lanes[end].is_stalled = true;
-                    struck = true;
+                    injected = true;
                 }
             }
         }
-        struck
+        injected
     }
 
-    /// Everybody reads again.
-    pub fn read_on(&mut self) {
+    /// Resumes delivery on all stalled connections.
+    pub fn resume_stalled(&mut self) {
         for stream in self.streams.values_mut() {
             stream.lanes.iter_mut().for_each(|lane| lane.is_stalled = false);
         }
     }
 
-    /// Whether that end is open, and the other one's machine is gone without a word.
+    /// Whether this end is open although the other end is gone.
     pub fn is_alone(&self, stream: StreamId, end: usize) -> bool {
         self.streams.get(&stream).is_some_and(|one| one.is_open[end] && !one.is_open[1 - end])
     }
 
-    /// Who holds that end.
+    /// The owner of this end.
     pub fn host(&self, stream: StreamId, end: usize) -> Option<Host> {
         self.streams.get(&stream).map(|stream| stream.hosts[end])
     }
@@ -234,7 +234,7 @@ impl Network {
         self.push(now, id, end, Arrival::Bytes(bytes));
     }
 
-    /// Closes one end; what was sent before still arrives, then the other end learns of it.
+    /// Closes one end. The other end receives the data already sent, then the close.
     pub fn close(&mut self, now: Instant, id: StreamId, end: usize) {
         self.push(now, id, end, Arrival::Closed);
         if let Some(stream) = self.streams.get_mut(&id) {
@@ -245,7 +245,7 @@ impl Network {
         }
     }
 
-    /// One end is gone without a word: its machine has lost its power.
+    /// Drops one end without notifying the other, as in a power loss.
     pub fn vanish(&mut self, id: StreamId, end: usize) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.is_open[end] = false;
@@ -257,8 +257,7 @@ impl Network {
         }
     }
 
-    /// One end hears and says nothing any more, but what it has sent still arrives, and nobody tells
-    /// the other end.
+    /// Stops one end from receiving, without notifying the other. Data already sent still arrives.
     pub fn fall_silent(&mut self, id: StreamId, end: usize) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.lanes[1 - end].is_stalled = true;
@@ -274,7 +273,7 @@ impl Network {
             return;
         }
         if !stream.is_open[1 - end] {
-            // Nobody is there any more: the kernel says so, if its answer passes.
+            // The other end is gone. Its kernel sends a reset, if the path allows.
             if self.passes(from, to) && self.passes(to, from) {
                 let at = now.after(self.draw_delay()).after(self.draw_delay());
                 let closed = Arrival::Closed;
@@ -283,7 +282,7 @@ impl Network {
             }
         }
         if !self.passes(from, to) || self.streams[&id].lanes[end].is_stalled {
-            let stream = self.streams.get_mut(&id).expect("just seen");
+            let stream = self.streams.get_mut(&id).expect("checked above");
             let lane = &mut stream.lanes[end];
             lane.held.push(what);
             if lane.held_since.is_none() {
@@ -302,7 +301,7 @@ impl Network {
             self.lost_segments += 1;
             delay += RETRANSMISSION;
         }
-        let stream = self.streams.get_mut(&id).expect("the caller has seen it");
+        let stream = self.streams.get_mut(&id).expect("checked by the caller");
         let lane = &mut stream.lanes[end];
         let length = match &what {
             Arrival::Bytes(bytes) => bytes.len(),
@@ -325,7 +324,7 @@ impl Network {
         self.plans.push(Plan::Arrive { at, stream: id, end: 1 - end, what });
     }
 
-    /// Something planned has come to `end`: what its host gets of it, if anything.
+    /// Processes a scheduled arrival at `end`. Returns what its host receives, if anything.
     pub fn arrive(&mut self, id: StreamId, end: usize, what: Arrival) -> Option<(Host, Arrival)> {
         let stream = self.streams.get_mut(&id)?;
         if !stream.is_open[end] {
@@ -361,7 +360,8 @@ impl Network {
         Some((host, what))
     }
 
-    /// A lane was held for too long: its sender's kernel gives the connection up.
+    /// Returns whether a lane has been blocked for long enough that the sender's kernel drops the
+    /// connection, and discards its data if so.
     pub fn give_up(&mut self, now: Instant, id: StreamId, end: usize) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
@@ -375,7 +375,7 @@ impl Network {
         is_due
     }
 
-    /// Paths have changed: what was held and may pass again is on its way.
+    /// Sends the held data of every lane that is no longer blocked.
     pub fn release(&mut self, now: Instant) {
         let ids: Vec<StreamId> = self.streams.keys().copied().collect();
         for id in ids {
@@ -390,7 +390,7 @@ impl Network {
                 if !is_held || !self.passes(from, to) {
                     continue;
                 }
-                let stream = self.streams.get_mut(&id).expect("just seen");
+                let stream = self.streams.get_mut(&id).expect("checked above");
                 stream.lanes[end].held_since = None;
                 let held = std::mem::take(&mut stream.lanes[end].held);
                 if is_dead {
@@ -415,7 +415,7 @@ impl Network {
         held.collect()
     }
 
-    /// The ends of connections between servers that are busy with their backlog after `until`.
+    /// Both ends of each peer connection whose backlog lasts beyond `until`.
     pub fn clogged(&self, until: Instant) -> Vec<(StreamId, usize)> {
         let is_clogged = |stream: &Stream| {
             let between_servers = stream.hosts.iter().all(|host| matches!(host, Host::Server(_)));
@@ -425,13 +425,13 @@ impl Network {
         clogged.flat_map(|(id, _)| [(*id, 0), (*id, 1)]).collect()
     }
 
-    /// The connections between two servers are reset in the middle of what is under way.
+    /// Resets the connections between two nodes, in the middle of the data in flight.
     pub fn reset(&mut self, now: Instant, a: ServerId, b: ServerId) -> bool {
         let pair = [Host::Server(a), Host::Server(b)];
         self.reset_all(now, |hosts| hosts.iter().all(|host| pair.contains(host)))
     }
 
-    /// The same of a client's connections.
+    /// Resets a client's connections in the same way.
     pub fn reset_client(&mut self, now: Instant, client: usize) -> bool {
         self.reset_all(now, |hosts| hosts.contains(&Host::Client(client)))
     }
@@ -441,7 +441,7 @@ impl Network {
         let ids: Vec<StreamId> = meant.map(|(id, _)| *id).collect();
         for id in &ids {
             for end in 0..2 {
-                let stream = self.streams.get_mut(id).expect("just seen");
+                let stream = self.streams.get_mut(id).expect("checked above");
                 let lane = &mut stream.lanes[end];
                 let left = self.random.random_range(0..=lane.in_flight);
                 lane.left = Some(lane.left.map_or(left, |before| before.min(left)));

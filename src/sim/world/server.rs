@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use super::disk::SimDisk;
 use super::media::Media;
-use super::process::{Mail, Process, Stage};
+use super::process::{PendingInput, Process, Stage};
 use crate::kv::versions::Build;
 use crate::sim::script::Fault;
 use crate::types::{Boot, Incarnation, Instant, ServerId, WallClock};
 
-/// What the wall clocks show when the world begins, in milliseconds.
+/// The wall clock time at the start of a run, in milliseconds.
 const WALL_BEGIN_MS: u64 = 1_700_000_000_000;
 
 const MILLION: u64 = 1_000_000;
@@ -18,7 +18,7 @@ const MILLION: u64 = 1_000_000;
 /// How a server's clocks differ from the world's time.
 #[derive(Clone, Copy)]
 pub(crate) struct Clock {
-    /// How many millionths too fast it runs.
+    /// The clock's drift in parts per million. Positive is fast.
     pub ppm: i64,
     /// How far the wall clock is off, in milliseconds.
     pub wall_ms: i64,
@@ -26,13 +26,13 @@ pub(crate) struct Clock {
 
 impl Clock {
     pub(crate) fn local(self, now: Instant) -> Instant {
-        // In parts, which 64 bits hold: this is asked a million times a second.
+        // Split the value to stay within 64 bits, because this runs a million times a second.
         let (whole, rest) = (now.0 / MILLION, now.0 % MILLION);
         let ahead = whole as i64 * self.ppm + (rest as i64 * self.ppm).div_euclid(MILLION as i64);
         Instant(now.0.wrapping_add_signed(ahead))
     }
 
-    /// The first moment at which it shows `local`.
+    /// The earliest world time at which this clock shows `local`.
     pub(crate) fn world(self, local: Instant) -> Instant {
         if local == Instant::NEVER {
             return local;
@@ -54,17 +54,16 @@ pub(crate) struct Saved {
     pub media: Media,
     /// The boot it was taken in.
     pub boot: Boot,
-    /// Whether by what is on it the server decides everything alone.
+    /// Whether the node is the only voter according to this copy.
     pub votes_alone: bool,
 }
 
-/// Where in a turn a server is to stand still.
+/// A planned pause in the middle of a turn.
 pub(crate) struct Stumble {
-    /// Behind the poll only once that has reported something that a peer said.
+    /// Where to pause. `Polled` waits for a poll that reports data from a peer.
     pub stage: Stage,
-    /// For how long.
     pub pause: Duration,
-    /// What strikes meanwhile, so long after the beginning.
+    /// Faults to inject, with their delays from the start of the pause.
     pub meanwhile: Vec<(Duration, Fault)>,
 }
 
@@ -72,41 +71,41 @@ pub(crate) struct Stumble {
 pub(crate) struct Server {
     pub disk: SimDisk,
     pub process: Option<Process>,
-    /// Grows with each end of the process, so that what was meant for a former one is told apart.
+    /// Incremented whenever the process exits, to identify events meant for an earlier one.
     pub life: u64,
     pub clock: Clock,
-    pub mail: Vec<Mail>,
+    pub pending: Vec<PendingInput>,
     pub turn_at: Option<Instant>,
     pub busy_until: Instant,
     pub paused_until: Instant,
-    /// The process dies behind so many effects and outputs of its next turn.
-    pub kill_behind: Option<usize>,
-    /// It is to stand still in the middle of a turn.
+    /// The process dies after this many effects and outputs of its next turn.
+    pub kill_after: Option<usize>,
+    /// A pending mid-turn pause.
     pub stumble: Option<Stumble>,
     /// The newest boot of its directory.
     pub boot: Boot,
-    /// Whose directories and boots it has met, as its meta file has them.
+    /// The peers' incarnations and boots, as recorded in its meta file.
     pub met: BTreeMap<ServerId, (Incarnation, Boot)>,
     /// A copy of its disk.
     pub saved: Option<Saved>,
     /// It runs on an old copy of its disk.
     pub is_copy: bool,
-    /// What was done to its log: it must not start on it.
-    pub rotten: Option<String>,
-    /// A snapshot of it has rotted: it may start without, if the log reaches back far enough.
-    pub is_doubtful: bool,
+    /// A description of its disk's corruption, on which it must refuse to start.
+    pub corruption: Option<String>,
+    /// One of its snapshots is corrupt. It may still start if its log reaches back far enough.
+    pub has_corrupt_snapshot: bool,
     pub last_turn: Instant,
     pub idle_turns: u32,
-    /// It was put into operation; a spare is at some time, or never.
+    /// It has been launched. A spare is launched later or never.
     pub is_launched: bool,
-    /// It is started with `--join`: it founds no cluster.
+    /// It starts with `--join`, so it never bootstraps a cluster.
     pub joins: bool,
-    /// It stays down until what it was stopped for has happened.
+    /// It stays down until the fault that it was stopped for has been injected.
     pub is_held: bool,
-    /// How many starts in a row have failed on an error of the disk, and when the next one is due.
+    /// The number of consecutive starts that failed on a disk error, and the next attempt's time.
     pub failed_starts: u32,
     pub tries_again_at: Instant,
-    /// What its processes know.
+    /// The build that it runs.
     pub build: Build,
     /// How often its machine has moved to another address.
     pub moves: u64,
@@ -114,37 +113,37 @@ pub(crate) struct Server {
     pub relocated: Option<Vec<String>>,
 }
 
-/// Where peers reach a server that has moved so often.
+/// A node's peer address after `moves` moves.
 pub(crate) fn peer_address(id: ServerId, moves: u64) -> String {
     format!("10.0.{moves}.{id}:7201")
 }
 
-/// Where clients do.
+/// A node's client address after `moves` moves.
 pub(crate) fn client_address(id: ServerId, moves: u64) -> String {
     format!("10.0.{moves}.{id}:7101")
 }
 
 impl Server {
-    /// A machine that nothing runs on yet; its clock runs `ppm` millionths too fast. A spare is no
-    /// founder of the cluster.
+    /// A machine without a process, whose clock drifts by `ppm` parts per million. A spare is not
+    /// an initial member.
     pub fn new(disk: SimDisk, ppm: i64, build: Build, is_spare: bool) -> Server {
         Server {
             disk,
             process: None,
             life: 0,
             clock: Clock { ppm, wall_ms: 0 },
-            mail: Vec::new(),
+            pending: Vec::new(),
             turn_at: None,
             busy_until: Instant::ZERO,
             paused_until: Instant::ZERO,
-            kill_behind: None,
+            kill_after: None,
             stumble: None,
             boot: Boot::ZERO,
             met: BTreeMap::new(),
             saved: None,
             is_copy: false,
-            rotten: None,
-            is_doubtful: false,
+            corruption: None,
+            has_corrupt_snapshot: false,
             last_turn: Instant::ZERO,
             idle_turns: 0,
             is_launched: !is_spare,

@@ -2,15 +2,15 @@
 //!
 //! A WAL segment is mostly trailing zeros, and it is read at every start and copied at every crash.
 
-/// So many bytes are compared at once.
+/// The chunk size for comparisons, in bytes.
 const COMPARED: usize = 512;
 
 /// The bytes of a file.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Content {
-    /// From the beginning to behind the last write that wasn't zeros only.
+    /// The bytes up to the end of the last write that was not all zeros.
     written: Vec<u8>,
-    /// The file's length: what lies between is zeros.
+    /// The file's length. Bytes beyond `written` are zeros.
     length: usize,
 }
 
@@ -20,32 +20,32 @@ impl Content {
         self.length
     }
 
-    /// The file up to behind its last write that wasn't zeros only; the rest is zeros.
+    /// The bytes up to the end of the last write that was not all zeros. The rest is zeros.
     pub fn written(&self) -> &[u8] {
         &self.written
     }
 
-    /// All of it.
+    /// The entire contents.
     pub fn whole(&self) -> Vec<u8> {
         let mut whole = self.written.clone();
         whole.resize(self.length, 0);
         whole
     }
 
-    /// Writes; the file grows where that is needed.
+    /// Writes bytes, extending the file if necessary.
     pub fn put(&mut self, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
         if self.written.len() < offset {
             self.written.resize(offset, 0);
         }
-        // What is there is written over; the rest is new.
+        // Overwrite the existing bytes and append the rest.
         let within = self.written.len().min(end) - offset;
         self.written[offset..offset + within].copy_from_slice(&bytes[..within]);
         self.written.extend_from_slice(&bytes[within..]);
         self.length = self.length.max(end);
     }
 
-    /// Writes so many zeros, likewise.
+    /// Writes `count` zeros, extending the file if necessary.
     pub fn put_zeros(&mut self, offset: usize, count: usize) {
         let end = offset + count;
         let within = self.written.len().min(end);
@@ -55,7 +55,7 @@ impl Content {
         self.length = self.length.max(end);
     }
 
-    /// Cuts the file, or lets it grow by zeros.
+    /// Truncates the file or extends it with zeros.
     pub fn resize(&mut self, length: usize) {
         self.written.truncate(length);
         self.length = length;
@@ -72,7 +72,7 @@ impl Content {
         count
     }
 
-    /// Bytes from `offset` on, as far as the file goes.
+    /// Copies up to `count` bytes from `offset`.
     pub fn copy(&self, offset: usize, count: usize) -> Vec<u8> {
         let mut bytes = vec![0; count];
         let read = self.read(offset, &mut bytes);
@@ -80,7 +80,7 @@ impl Content {
         bytes
     }
 
-    /// How many of `bytes` are what is there from `offset` on, before one differs or the file ends.
+    /// The length of the common prefix of `bytes` and the file's contents from `offset`.
     pub fn common(&self, offset: usize, bytes: &[u8]) -> usize {
         let there = self.written.get(offset..).unwrap_or_default();
         let same = common(there, bytes);
@@ -91,27 +91,27 @@ impl Content {
         same + bytes[same..end].iter().take_while(|byte| **byte == 0).count()
     }
 
-    /// Flips bits of one byte, which must be there.
+    /// Flips bits of an existing byte.
     pub fn flip(&mut self, at: usize, bits: u8) {
-        assert!(at < self.length, "only what is there rots");
+        assert!(at < self.length, "the byte must be within the file");
         if self.written.len() <= at {
             self.written.resize(at + 1, 0);
         }
         self.written[at] ^= bits;
     }
 
-    /// Makes it the same as `other`, in the memory that it has.
+    /// Copies `other`, reusing the allocation.
     pub fn copy_from(&mut self, other: &Content) {
         self.written.clone_from(&other.written);
         self.length = other.length;
     }
 }
 
-/// How many bytes two beginnings have in common.
+/// The length of the common prefix.
 fn common(one: &[u8], other: &[u8]) -> usize {
-    let pieces = one.chunks(COMPARED).zip(other.chunks(COMPARED));
+    let chunks = one.chunks(COMPARED).zip(other.chunks(COMPARED));
     let same: usize =
-        pieces.take_while(|(one, other)| one == other).map(|(one, _)| one.len()).sum();
+        chunks.take_while(|(one, other)| one == other).map(|(one, _)| one.len()).sum();
     let rest = one[same..].iter().zip(&other[same..]);
     same + rest.take_while(|(one, other)| one == other).count()
 }
@@ -123,9 +123,9 @@ mod tests {
 
     use super::*;
 
-    /// The same operations on a content and on plain bytes.
+    /// Applies the same operations to a `Content` and to a byte vector.
     #[test]
-    fn content_is_what_plain_bytes_would_be() {
+    fn content_matches_a_byte_vector() {
         let mut random = Xoshiro256PlusPlus::seed_from_u64(1);
         for _ in 0..500 {
             let (mut content, mut plain) = (Content::default(), Vec::new());

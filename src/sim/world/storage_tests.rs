@@ -46,7 +46,7 @@ fn open_as(disk: &SimDisk, has_others: bool) -> Result<(Storage, Recovered), Sto
     Storage::open_on(Box::new(disk.clone()), &Options { has_others, ..options() })
 }
 
-/// Does one thing that a node does.
+/// Performs one random storage operation, as a node would.
 fn step(storage: &mut Storage, model: &mut Model, random: &mut Random) -> Result<(), StorageError> {
     let (length, applied) = (model.log().len(), model.applied());
     match random.random_range(0..100) {
@@ -77,7 +77,7 @@ fn step(storage: &mut Storage, model: &mut Model, random: &mut Random) -> Result
     }
 }
 
-/// A life of the process until its power goes or it is killed.
+/// Runs one process until it loses power or is killed.
 fn live(disk: &SimDisk, model: &mut Model, random: &mut Random) {
     let (mut storage, recovered) = open(disk).unwrap_or_else(|error| panic!("{error}"));
     model.started(&recovered);
@@ -85,9 +85,9 @@ fn live(disk: &SimDisk, model: &mut Model, random: &mut Random) {
         step(&mut storage, model, random).unwrap();
         storage.submit().unwrap();
         for _ in 0..random.random_range(0..4) {
-            let under_way = disk.under_way();
-            if !under_way.is_empty() {
-                disk.finish(under_way[random.random_range(0..under_way.len())]);
+            let in_flight = disk.in_flight();
+            if !in_flight.is_empty() {
+                disk.finish(in_flight[random.random_range(0..in_flight.len())]);
             }
         }
         model.complete(&mut storage).unwrap();
@@ -106,15 +106,15 @@ fn newest(media: &Media) -> Option<PathBuf> {
     inside.find(|path| path.extension().is_some_and(|suffix| suffix == "snap")).cloned()
 }
 
-/// The same directory with a flipped bit in its newest snapshot is refused by that file's name, or
-/// holds all that it would without.
+/// Flips a bit in the newest snapshot. Recovery must either fail naming that file, or recover the
+/// same state as without the corruption.
 fn damage(media: &Media, model: &Model, seed: u64, random: &mut Random) -> Option<bool> {
     let path = newest(media)?;
     let (whole, damaged) = (disk(seed), disk(seed));
     whole.with(|state| state.media = media.clone());
     damaged.with(|state| {
         state.media = media.clone();
-        let inode = state.media.find(&path).expect("it is there");
+        let inode = state.media.find(&path).expect("the snapshot exists");
         let file = &mut state.media.inodes[inode];
         let at = random.random_range(0..file.stable.len());
         file.stable.flip(at, 1 << random.random_range(0..8));
@@ -134,7 +134,7 @@ fn damage(media: &Media, model: &Model, seed: u64, random: &mut Random) -> Optio
     }
 }
 
-/// What is in a directory and below it, by what it is called there.
+/// The contents of all files under a directory, by relative path.
 fn below(media: &Media, directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let inside = media.names.iter().filter_map(|(path, inode)| {
         Some((path.strip_prefix(directory).ok()?.to_path_buf(), media.inodes[*inode].cache.whole()))
@@ -142,20 +142,20 @@ fn below(media: &Media, directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     inside.collect()
 }
 
-/// A flipped bit in the middle of what the log has acknowledged.
+/// Flips a bit in the acknowledged part of the log.
 fn rot(media: &mut Media, random: &mut Random) -> bool {
     media.damage(Damage::Rot, random).is_some()
 }
 
-/// Everything that the damaged directory held is in one directory beside the new one.
-fn check_set_aside(before: &Media, after: &Media, recovered: &Recovered) {
-    let why = recovered.recovering.as_deref().expect("it was begun anew");
+/// Checks that all files of the corrupt directory are in a single quarantine directory.
+fn check_quarantined(before: &Media, after: &Media, recovered: &Recovered) {
+    let why = recovered.recovering.as_deref().expect("the directory was reinitialized");
     assert!(why.contains("is corrupt at offset") && why.ends_with("/data/damaged-1"), "{why}");
     assert!(recovered.entries.is_empty() && recovered.snapshot.is_none());
     let kept = below(after, Path::new("/data/damaged-1"));
     for directory in ["log", "snap"] {
         let held = below(before, &Path::new("/data").join(directory));
-        // Leftovers that never counted may be gone.
+        // Temporary files may have been deleted.
         for (path, bytes) in
             held.iter().filter(|(path, _)| path.extension() != Some("tmp".as_ref()))
         {
@@ -167,7 +167,7 @@ fn check_set_aside(before: &Media, after: &Media, recovered: &Recovered) {
 }
 
 #[test]
-fn setting_a_damaged_directory_aside_survives_a_crash_at_any_operation() {
+fn quarantine_survives_a_crash_at_any_operation() {
     let (mut crashes, mut begun, mut seed) = (0, 0, 0);
     while begun < 6 {
         seed += 1;
@@ -184,7 +184,7 @@ fn setting_a_damaged_directory_aside_survives_a_crash_at_any_operation() {
         }
         begun += 1;
         for steps in 0.. {
-            // 1. The machine dies in the middle of one operation, and of the next start's ...
+            // 1. Crash during one operation, and possibly during the next starts too.
             let disk = disk(seed * 1000 + u64::from(steps));
             disk.with(|state| state.media = media.clone());
             let mut left = Some(steps);
@@ -205,13 +205,13 @@ fn setting_a_damaged_directory_aside_survives_a_crash_at_any_operation() {
                     Err(other) => panic!("seed {seed}, step {steps}: {other}"),
                 }
             };
-            // 2. ... and then it starts, with an empty log and nothing lost.
-            disk.with(|state| check_set_aside(&media, &state.media, &recovered));
+            // 2. The node then starts with an empty log, and no quarantined file is lost.
+            disk.with(|state| check_quarantined(&media, &state.media, &recovered));
             drop(storage);
             disk.lose_power();
             let (_, again) = open_as(&disk, true).unwrap();
             assert_eq!(again.identity.incarnation, recovered.identity.incarnation);
-            disk.with(|state| check_set_aside(&media, &state.media, &again));
+            disk.with(|state| check_quarantined(&media, &state.media, &again));
             crashes += died;
             if died == 0 {
                 break;
@@ -225,7 +225,7 @@ fn setting_a_damaged_directory_aside_survives_a_crash_at_any_operation() {
 #[test]
 fn a_directory_with_snapshots_survives_power_cuts_at_any_moment() {
     let (mut durables, mut resets, mut replaced, mut refused, mut compacted) = (0, 0, 0, 0, 0);
-    // More on demand.
+    // The environment can request more seeds.
     let seeds = std::env::var("RAFTKV_STORAGE_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(150).max(150) {
         let mut random = Random::seed_from_u64(seed);

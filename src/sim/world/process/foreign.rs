@@ -25,6 +25,6 @@ impl Process {
         };
         let verdict = self.node.judge_hello(self.now, &hello).map_err(|refused| refused.code);
         assert_eq!(verdict, Err(Refusal::Lineage), "a node of another cluster was not refused");
-        self.strikes.push(("foreign-cluster", 1));
+        self.fault_counts.push(("foreign-cluster", 1));
     }
 }

@@ -10,9 +10,9 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use peers::{Ask, Dial};
+use peers::{Dial, JoinProbe};
 
-use super::link::{self, Conversation, Gate, PeerLink};
+use super::link::{self, Conversation, PeerLink, Port};
 use super::network::StreamId;
 use crate::driver::turn;
 use crate::kv::engine::work::Until;
@@ -26,67 +26,67 @@ use crate::types::{
 };
 use crate::{driver, limits};
 
-/// Whom a connection is made to.
+/// The target of a dial.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Callee {
+pub(crate) enum DialTarget {
     /// A peer, at the address that the membership names.
     Peer(ServerId, String),
-    /// Whoever is at this address, to be asked to be let in.
+    /// Any node at this address, to ask for admission.
     Anyone(String),
 }
 
-impl Callee {
+impl DialTarget {
     pub fn address(&self) -> &str {
         match self {
-            Callee::Peer(_, address) | Callee::Anyone(address) => address,
+            DialTarget::Peer(_, address) | DialTarget::Anyone(address) => address,
         }
     }
 }
 
-/// What has come for a process since its last turn.
+/// An input that has arrived since the process's last turn.
 #[derive(Debug)]
-pub(crate) enum Mail {
-    /// Somebody connected to one of its ports.
-    Accepted(StreamId, Gate),
-    /// What it dialled stands.
-    Connected(Callee, StreamId),
-    /// What it dialled does not answer, or refuses.
-    DialFailed(Callee),
+pub(crate) enum PendingInput {
+    /// An incoming connection.
+    Accepted(StreamId, Port),
+    /// A dial succeeded.
+    Connected(DialTarget, StreamId),
+    /// A dial failed or was refused.
+    DialFailed(DialTarget),
     Bytes(StreamId, Bytes),
     Closed(StreamId),
-    /// A connection with a peer takes bytes again.
+    /// A peer connection became writable.
     Writable(StreamId),
-    /// A client reads no more, or reads again.
+    /// A client stopped or resumed reading.
     Stuck(StreamId),
     Unstuck(StreamId),
-    /// A frame that went astray and comes late, or twice.
+    /// A delayed duplicate of a frame.
     Copy(Bytes),
-    /// What a test puts before the node itself.
+    /// An input that a test passes directly to the node.
     Forged(Input),
-    /// The disk has finished something.
+    /// A disk operation completed.
     Disk,
     /// SIGTERM.
     Stop,
 }
 
-/// What a process wants of its surroundings, in order.
+/// A network operation that a process requests. Outputs are executed in order.
 #[derive(Debug)]
 pub(crate) enum Output {
-    Dial(Callee),
+    Dial(DialTarget),
     Send(StreamId, Bytes),
-    /// The same, with a hello at the beginning.
+    /// Like `Send`, for data that starts with a hello.
     Greet(StreamId, Bytes),
     Close(StreamId),
 }
 
-/// How far a process is with its turn, where it may stand still.
+/// A point in a turn at which a process can pause.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
-    /// The poll has reported.
+    /// The poll has returned.
     Polled,
-    /// Everything was read.
+    /// All input has been read.
     Heard,
-    /// The node has said what it wants done.
+    /// The node has produced its effects.
     Decided,
 }
 
@@ -102,56 +102,56 @@ pub(crate) struct Process {
     generation: u32,
     established: BTreeMap<ServerId, StreamId>,
     dials: BTreeMap<ServerId, Dial>,
-    /// When those whom it misses are dialled first: see `loop/peers.rs`.
+    /// When each unconnected peer is first dialled; see `loop/peers.rs`.
     first_dials: BTreeMap<ServerId, Instant>,
-    asks: Vec<Ask>,
-    /// The peers that the dials were made for.
+    probes: Vec<JoinProbe>,
+    /// Identifies the set of peers that `dials` was built from.
     peers_stamp: Option<PeersStamp>,
     lost: Vec<ServerId>,
-    /// Connections with peers that are to be read.
+    /// Readable peer connections.
     ready: Vec<StreamId>,
-    /// What may wait for one peer; at more the connection is closed.
+    /// The output limit per peer. Exceeding it closes the connection.
     pub peer_output_bytes: usize,
-    /// What it says of itself to a client that speaks in frames.
+    /// The hello that it sends to clients of the framed protocol.
     host: Hello,
     gone: Vec<ClientId>,
     requests: Requests,
-    /// What this turn wants done.
+    /// This turn's effects.
     pub effects: Vec<Effect>,
     outputs: Vec<Output>,
-    /// Where in its turn it stands still.
+    /// The stage at which its turn is paused.
     pub stage: Option<Stage>,
-    /// The time of this turn, as it has read it; what its clocks show; and when its poll reported.
+    /// The time last read in this turn, the current monotonic and wall clocks, and the poll's time.
     now: Instant,
     shown: Instant,
     wall: WallClock,
     looked_at: Instant,
-    /// What the poll has reported.
-    inbox: Vec<Mail>,
-    /// This turn has met mail.
+    /// The inputs that the poll reported.
+    inbox: Vec<PendingInput>,
+    /// This turn had inputs or effects.
     pub is_busy: bool,
-    /// What was applied before this turn.
+    /// The applied index before this turn.
     applied: LogIndex,
-    /// What its store had done when this turn began.
+    /// The store's work counter at the start of this turn.
     worked: Until,
-    /// So many steps of this turn are left before it dies.
+    /// The steps of this turn that remain before the process is killed.
     left: usize,
-    /// The turn's disk write was begun; not if the process died before that.
+    /// The turn's disk write was submitted. False if the process died first.
     pub has_submitted: bool,
-    /// Whose processes were met, for the world to remember.
+    /// The incarnations and boots seen in peers' hellos, for the world to record.
     pub met: Vec<(ServerId, (Incarnation, Boot))>,
     disk_ready: bool,
     room: LogRoom,
     observe_at: Instant,
     stop: Option<Instant>,
-    /// A peer has met a later process of its directory.
+    /// A peer has seen a later boot of this directory.
     pub is_old_copy: bool,
     /// The client that is read first in the next turn.
     next_client: StreamId,
-    /// Bytes on a connection need not make sense: the script lets the network lose hellos.
-    network_lies: bool,
-    /// What it was struck by in this turn.
-    pub strikes: Vec<(&'static str, u64)>,
+    /// Protocol errors are expected, because the script lets the network lose hellos.
+    loses_hellos: bool,
+    /// The faults and events counted in this turn.
+    pub fault_counts: Vec<(&'static str, u64)>,
 }
 
 impl Process {
@@ -160,7 +160,7 @@ impl Process {
         node: Node,
         storage: Storage,
         now: Instant,
-        network_lies: bool,
+        loses_hellos: bool,
     ) -> Process {
         let host = Hello { role: hello::Role::Client, ..node.hello_to(ServerId::ZERO) };
         let mut process = Process {
@@ -175,7 +175,7 @@ impl Process {
             established: BTreeMap::new(),
             dials: BTreeMap::new(),
             first_dials: BTreeMap::new(),
-            asks: Vec::new(),
+            probes: Vec::new(),
             peers_stamp: None,
             lost: Vec::new(),
             ready: Vec::new(),
@@ -203,60 +203,66 @@ impl Process {
             stop: None,
             is_old_copy: false,
             next_client: StreamId(0),
-            network_lies,
-            strikes: Vec::new(),
+            loses_hellos,
+            fault_counts: Vec::new(),
         };
         process.update_dials(now);
         process
     }
 
-    /// Whether it has accepted the hello of `peer`, and their connection stands.
+    /// Whether it has an established connection with `peer`.
     pub fn has_accepted(&self, peer: ServerId) -> bool {
         self.link_with(peer).is_some()
     }
 
-    /// The connection with `peer`, once it has accepted its hello, and while it stands.
+    /// The established connection with `peer`, if any.
     pub fn link_with(&self, peer: ServerId) -> Option<StreamId> {
         self.established.get(&peer).copied()
     }
 
-    /// Step 1 of a turn: the poll reports `mail`, and the clock shows `now`.
-    pub fn poll(&mut self, now: Instant, mail: Vec<Mail>) {
-        self.is_busy = !mail.is_empty();
+    /// Step 1 of a turn: the poll reports `pending` at time `now`.
+    pub fn poll(&mut self, now: Instant, pending: Vec<PendingInput>) {
+        self.is_busy = !pending.is_empty();
         self.applied = self.node.last_applied();
         self.worked = self.node.machine().store().work().until(0);
         (self.now, self.shown, self.looked_at) = (now, now, now);
-        self.inbox = mail;
+        self.inbox = pending;
     }
 
-    /// Whether the poll has reported that a peer has said something.
-    pub fn is_told_something(&self) -> bool {
-        let of_peer = |mail: &Mail| matches!(mail, Mail::Bytes(id, _) if self.is_established(*id));
-        self.inbox.iter().any(of_peer)
+    /// Whether the poll reported data from an established peer.
+    pub fn has_peer_data(&self) -> bool {
+        self.inbox
+            .iter()
+            .any(|one| matches!(one, PendingInput::Bytes(id, _) if self.is_established(*id)))
     }
 
     fn is_established(&self, stream: StreamId) -> bool {
         self.peers.get(&stream).is_some_and(|link| link.stage == link::Stage::Established)
     }
 
-    /// Steps 2 and 3. The process may have stood still since its poll: by now the clock shows `now`,
-    /// and `mail` has come, of which it reads what is on the connections that it reads anyway. The
-    /// rest is left there for the next poll.
+    /// Steps 2 and 3. The process may have paused since its poll: the time is now `now`, and
+    /// `pending` has arrived meanwhile. It reads the new data on connections that the poll
+    /// reported, and leaves the rest for the next poll.
     ///
     /// # Errors
-    /// The disk's: the process ends.
-    pub fn hear(&mut self, now: Instant, mail: &mut Vec<Mail>) -> Result<(), StorageError> {
+    /// Returns a storage error, on which the process exits.
+    pub fn read_inputs(
+        &mut self,
+        now: Instant,
+        pending: &mut Vec<PendingInput>,
+    ) -> Result<(), StorageError> {
         self.shown = now;
-        if mail.is_empty() {
+        if pending.is_empty() {
             return turn::hear(self);
         }
-        let reported = self.inbox.iter().filter_map(|mail| match mail {
-            Mail::Bytes(stream, _) | Mail::Accepted(stream, _) => Some(*stream),
+        let reported = self.inbox.iter().filter_map(|input| match input {
+            PendingInput::Bytes(stream, _) | PendingInput::Accepted(stream, _) => Some(*stream),
             _ => None,
         });
         let read: BTreeSet<StreamId> = reported.collect();
-        let is_read = |mail: &mut Mail| matches!(mail, Mail::Bytes(id, _) if read.contains(id));
-        self.inbox.extend(mail.extract_if(.., is_read));
+        let readable = pending
+            .extract_if(.., |one| matches!(one, PendingInput::Bytes(id, _) if read.contains(id)));
+        self.inbox.extend(readable);
         turn::hear(self)
     }
 
@@ -266,7 +272,7 @@ impl Process {
         turn::decide(self);
     }
 
-    /// Whether anything was looked up or changed in this turn, be it in the middle of an entry.
+    /// Whether this turn read or changed the store, even in the middle of an entry.
     pub fn has_worked(&self) -> bool {
         self.node.machine().store().work().until(0) != self.worked
     }
@@ -276,50 +282,50 @@ impl Process {
         self.node.last_applied() > self.applied
     }
 
-    fn open(&mut self, now: Instant, mail: Mail) -> Result<(), StorageError> {
-        match mail {
-            Mail::Accepted(stream, Gate::Peer) => {
+    fn open(&mut self, now: Instant, input: PendingInput) -> Result<(), StorageError> {
+        match input {
+            PendingInput::Accepted(stream, Port::Peer) => {
                 self.peers.insert(stream, PeerLink::new(None, now));
             }
-            Mail::Accepted(stream, Gate::Client) => self.admit_client(stream),
-            Mail::Connected(callee, stream) => self.connected(now, &callee, stream),
-            Mail::DialFailed(callee) => self.call_failed(now, &callee),
-            Mail::Bytes(stream, bytes) if self.peers.contains_key(&stream) => {
+            PendingInput::Accepted(stream, Port::Client) => self.admit_client(stream),
+            PendingInput::Connected(target, stream) => self.connected(now, &target, stream),
+            PendingInput::DialFailed(target) => self.handle_dial_failure(now, &target),
+            PendingInput::Bytes(stream, bytes) if self.peers.contains_key(&stream) => {
                 if let Some(link) = self.peers.get_mut(&stream) {
                     link.arrived(&bytes);
                 }
                 self.is_ready(stream);
             }
-            Mail::Bytes(stream, bytes) => {
+            PendingInput::Bytes(stream, bytes) => {
                 if let Some(client) = self.clients.get_mut(&stream) {
                     client.unread.extend_from_slice(&bytes);
                 }
             }
-            Mail::Closed(stream) => self.closed(stream),
-            Mail::Writable(stream) => {
+            PendingInput::Closed(stream) => self.closed(stream),
+            PendingInput::Writable(stream) => {
                 if let Some(link) = self.peers.get_mut(&stream) {
                     link.waits_writable = false;
                 }
             }
-            Mail::Stuck(stream) | Mail::Unstuck(stream) => {
-                let is_stuck = matches!(mail, Mail::Stuck(_));
+            PendingInput::Stuck(stream) | PendingInput::Unstuck(stream) => {
+                let is_stuck = matches!(input, PendingInput::Stuck(_));
                 if let Some(client) = self.clients.get_mut(&stream) {
                     client.is_stuck = is_stuck;
                 }
             }
-            Mail::Copy(frame) => {
+            PendingInput::Copy(frame) => {
                 let packet = PeerLink::decode_alone(&frame);
                 if self.established.contains_key(&packet.envelope.from) {
                     let incarnation = self.node.status().incarnation;
                     if packet.envelope.to_incarnation != incarnation {
-                        self.strikes.push(("mail-for-another", 1));
+                        self.fault_counts.push(("mail-for-another", 1));
                     }
                     self.handle(Input::Receive { packet });
                 }
             }
-            Mail::Forged(input) => self.handle(input),
-            Mail::Disk => self.disk_ready = true,
-            Mail::Stop => {
+            PendingInput::Forged(input) => self.handle(input),
+            PendingInput::Disk => self.disk_ready = true,
+            PendingInput::Stop => {
                 self.stop = Some(now.after(limits::STOP_TIMEOUT));
                 self.handle(Input::Stop);
             }
@@ -342,7 +348,7 @@ impl Process {
         self.handle(Input::ClientArrived { client, info });
     }
 
-    /// The other side has closed: what came before that is read first.
+    /// Handles a close by the other side. Data received before it is read first.
     fn closed(&mut self, stream: StreamId) {
         if let Some(link) = self.peers.get_mut(&stream) {
             link.is_ended = true;
@@ -370,39 +376,39 @@ impl Process {
         self.handle(Input::Observed { facts });
     }
 
-    /// Steps 6 and 7: the effects, one disk write, and everything that is to be sent. `frame_lost`
-    /// says of a frame whether it is never sent. The process dies behind so many of these steps, if
-    /// that is said: each effect is one, the disk write is one, each output is one. What it has sent
-    /// is in [`Process::take_outputs`], whatever becomes of it.
+    /// Steps 6 and 7: executes the effects, submits one disk write and flushes the output.
+    /// `frame_lost` decides whether a frame is dropped. With `dies_after`, the process dies after
+    /// that many steps, where each effect, the disk write and each output count as one. Whatever it
+    /// sent is available from [`Process::take_outputs`], even on failure.
     ///
     /// # Errors
-    /// The disk's: the process ends.
-    pub fn carry_out(
+    /// Returns a storage error, on which the process exits.
+    pub fn execute_effects(
         &mut self,
-        dies_behind: Option<usize>,
+        dies_after: Option<usize>,
         mut frame_lost: impl FnMut(&Packet, &[u8]) -> bool,
     ) -> Result<(), StorageError> {
-        self.left = dies_behind.unwrap_or(usize::MAX);
+        self.left = dies_after.unwrap_or(usize::MAX);
         self.has_submitted = false;
         let mut has_appended = false;
         for effect in std::mem::take(&mut self.effects) {
-            if !self.lives_on() {
+            if !self.survives_step() {
                 return Ok(());
             }
             has_appended |= matches!(effect, Effect::Persist { .. });
-            self.carry_out_one(effect, &mut frame_lost)?;
+            self.execute_effect(effect, &mut frame_lost)?;
         }
         turn::send_out(self, !has_appended && self.node.raft().is_leader())
     }
 
-    /// Whether it comes to one step more.
-    fn lives_on(&mut self) -> bool {
-        let lives_on = self.left > 0;
+    /// Consumes one step. Returns false if the process dies before it.
+    fn survives_step(&mut self) -> bool {
+        let survives_step = self.left > 0;
         self.left = self.left.saturating_sub(1);
-        lives_on
+        survives_step
     }
 
-    fn carry_out_one(
+    fn execute_effect(
         &mut self,
         effect: Effect,
         frame_lost: &mut impl FnMut(&Packet, &[u8]) -> bool,
@@ -423,7 +429,7 @@ impl Process {
                     let stream = self.established[&packet.envelope.to];
                     let lost = self.drop_link(self.now, stream, false);
                     self.lost.extend(lost);
-                    self.strikes.push(("peer-overflow", 1));
+                    self.fault_counts.push(("peer-overflow", 1));
                 }
             }
             Effect::Reply { client, protocol, reply } => {
@@ -432,7 +438,7 @@ impl Process {
                     && let Some(conversation) = self.clients.get_mut(&stream)
                     && !conversation.answer(protocol, &reply)
                 {
-                    self.strikes.push(("client-cut-off", 1));
+                    self.fault_counts.push(("client-cut-off", 1));
                     self.outputs.push(Output::Close(stream));
                 }
             }
@@ -458,12 +464,12 @@ impl Process {
         Ok(())
     }
 
-    /// How much it wants of its surroundings since the last call of [`Process::take_outputs`].
-    pub fn said(&self) -> usize {
+    /// The number of outputs since the last call of [`Process::take_outputs`].
+    pub fn output_count(&self) -> usize {
         self.outputs.len()
     }
 
-    /// What it wants of its surroundings since the last call.
+    /// The outputs since the last call.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
@@ -477,32 +483,32 @@ impl Process {
         })
     }
 
-    /// The connections with peers, and what the kernel takes on each: `room` says of one.
-    pub fn set_room(&mut self, room: impl Fn(StreamId) -> usize) {
+    /// Sets the free space in each peer connection's send buffer.
+    pub fn set_send_space(&mut self, room: impl Fn(StreamId) -> usize) {
         for (stream, link) in &mut self.peers {
-            link.room = room(*stream);
+            link.send_space = room(*stream);
         }
     }
 
-    /// The connections on which it waits for the kernel to take more.
+    /// The connections that are waiting to become writable.
     pub fn waits_writable(&self) -> Vec<StreamId> {
         self.peers.iter().filter(|(_, link)| link.waits_writable).map(|(id, _)| *id).collect()
     }
 
-    /// Whether it was asked to stop and may, or must by `now`.
+    /// Whether it was asked to stop and is either ready to exit or past its deadline.
     pub fn is_over(&self, now: Instant) -> bool {
         self.stop.is_some_and(|latest| self.node.may_exit() || latest <= now)
     }
 
-    /// The clean end.
+    /// Shuts down cleanly.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns an error if closing the storage fails.
     pub fn close(self) -> Result<(), StorageError> {
         self.storage.close()
     }
 
-    /// When it wants its next turn, should no mail come.
+    /// The time of its next turn if no input arrives.
     pub fn deadline(&self, now: Instant) -> Instant {
         let unread = self.clients.values().any(Conversation::wants_read);
         if unread && self.node.accepts_requests()
@@ -515,14 +521,14 @@ impl Process {
         }
         let dials = self.dials.iter().filter(|(id, _)| !self.established.contains_key(id));
         let dials = dials.filter_map(|(_, dial)| match dial {
-            Dial { is_under_way: true, deadline, .. } => Some(*deadline),
+            Dial { is_in_flight: true, deadline, .. } => Some(*deadline),
             Dial { stream: None, retry_at, .. } => Some(*retry_at),
             Dial { .. } => None,
         });
         let links = self.peers.values().map(|link| link.deadline);
-        let asks = self.asks.iter().map(Ask::deadline);
+        let probes = self.probes.iter().map(JoinProbe::deadline);
         let own = [self.node.deadline(now), self.observe_at, self.stop.unwrap_or(Instant::NEVER)];
-        dials.chain(asks).chain(links).chain(own).min().unwrap_or(Instant::NEVER)
+        dials.chain(probes).chain(links).chain(own).min().unwrap_or(Instant::NEVER)
     }
 
     fn handle(&mut self, input: Input) {

@@ -3,7 +3,7 @@
 //! This mirrors `loop/peers.rs`; the shared logic is in `driver/peers.rs`. The node validates
 //! hellos.
 
-use super::{Callee, Output, Process};
+use super::{DialTarget, Output, Process};
 use crate::driver::peers::{News, dial_pause, first_dial, gives_way};
 use crate::driver::turn;
 use crate::node::Input;
@@ -14,44 +14,44 @@ use crate::storage::StorageError;
 use crate::types::{Instant, ServerId};
 use crate::{driver, limits};
 
-/// An address where this server asks to be let in.
-pub(super) struct Ask {
+/// An address at which this node asks for admission.
+pub(super) struct JoinProbe {
     address: String,
     stream: Option<StreamId>,
-    is_under_way: bool,
+    is_in_flight: bool,
     deadline: Instant,
     retry_at: Instant,
 }
 
-impl Ask {
-    /// When it wants to be looked at.
+impl JoinProbe {
+    /// When it next needs attention.
     pub(super) fn deadline(&self) -> Instant {
         match self {
-            Ask { is_under_way: true, deadline, .. } => *deadline,
-            Ask { stream: None, retry_at, .. } => *retry_at,
-            Ask { .. } => Instant::NEVER,
+            JoinProbe { is_in_flight: true, deadline, .. } => *deadline,
+            JoinProbe { stream: None, retry_at, .. } => *retry_at,
+            JoinProbe { .. } => Instant::NEVER,
         }
     }
 }
 
-/// A connection that this server makes, and makes again.
+/// An outgoing connection that is redialled when it fails.
 pub(super) struct Dial {
     address: String,
     pub(super) stream: Option<StreamId>,
-    pub(super) is_under_way: bool,
-    /// When an attempt that nobody answers is given up.
+    pub(super) is_in_flight: bool,
+    /// The timeout of the current attempt.
     pub(super) deadline: Instant,
     pub(super) retry_at: Instant,
     pub(super) failures: u32,
 }
 
 impl Dial {
-    /// To be tried at `retry_at`; the connection of an older address stays until it ends.
+    /// Schedules a dial at `retry_at`. A connection to an older address stays until it closes.
     fn new(address: String, older: Option<&Dial>, retry_at: Instant) -> Dial {
         Dial {
             address,
             stream: older.and_then(|dial| dial.stream),
-            is_under_way: false,
+            is_in_flight: false,
             deadline: Instant::ZERO,
             retry_at,
             failures: 0,
@@ -60,65 +60,65 @@ impl Dial {
 }
 
 impl Process {
-    pub(super) fn connected(&mut self, now: Instant, callee: &Callee, stream: StreamId) {
-        let peer = match callee {
-            Callee::Peer(peer, address) => {
+    pub(super) fn connected(&mut self, now: Instant, target: &DialTarget, stream: StreamId) {
+        let peer = match target {
+            DialTarget::Peer(peer, address) => {
                 let dial = self.dials.get_mut(peer);
-                let dial = dial.filter(|dial| dial.is_under_way && dial.address == *address);
+                let dial = dial.filter(|dial| dial.is_in_flight && dial.address == *address);
                 dial.map(|dial| {
-                    dial.is_under_way = false;
+                    dial.is_in_flight = false;
                     dial.stream = Some(stream);
                     Some(*peer)
                 })
             }
-            Callee::Anyone(address) => {
-                let mut asks = self.asks.iter_mut();
-                let ask = asks.find(|ask| ask.is_under_way && ask.address == *address);
-                ask.map(|ask| {
-                    ask.is_under_way = false;
-                    ask.stream = Some(stream);
+            DialTarget::Anyone(address) => {
+                let mut probes = self.probes.iter_mut();
+                let probe = probes.find(|probe| probe.is_in_flight && probe.address == *address);
+                probe.map(|probe| {
+                    probe.is_in_flight = false;
+                    probe.stream = Some(stream);
                     None
                 })
             }
         };
         let Some(peer) = peer else {
-            // The answer came after the attempt was given up.
+            // The connection was established after the attempt timed out.
             self.outputs.push(Output::Close(stream));
             return;
         };
         let mut link = PeerLink::new(peer, now);
-        // Who asks to be let in does not know whom it reaches.
+        // A joining node dials without knowing the peer's id.
         link.dialled = true;
-        link.say_hello(&self.node.hello_to(peer.unwrap_or(ServerId::ZERO)));
+        link.send_hello(&self.node.hello_to(peer.unwrap_or(ServerId::ZERO)));
         self.peers.insert(stream, link);
     }
 
-    /// Nobody answered there, or whoever did refused.
-    pub(super) fn call_failed(&mut self, now: Instant, callee: &Callee) {
-        match callee {
-            Callee::Peer(peer, address) => {
+    /// Handles a dial that failed or was refused.
+    pub(super) fn handle_dial_failure(&mut self, now: Instant, target: &DialTarget) {
+        match target {
+            DialTarget::Peer(peer, address) => {
                 if self.dials.get(peer).is_some_and(|dial| dial.address == *address) {
                     self.dial_failed(now, *peer, false);
                 }
             }
-            Callee::Anyone(address) => {
-                for ask in self.asks.iter_mut().filter(|ask| ask.address == *address) {
-                    ask.is_under_way = false;
+            DialTarget::Anyone(address) => {
+                for probe in self.probes.iter_mut().filter(|probe| probe.address == *address) {
+                    probe.is_in_flight = false;
                 }
             }
         }
     }
 
-    pub(super) fn dial_failed(&mut self, now: Instant, peer: ServerId, is_stranger: bool) {
+    pub(super) fn dial_failed(&mut self, now: Instant, peer: ServerId, is_non_member: bool) {
         if let Some(dial) = self.dials.get_mut(&peer) {
-            dial.is_under_way = false;
+            dial.is_in_flight = false;
             dial.stream = None;
-            dial.retry_at = now.after(dial_pause(dial.failures, is_stranger, now));
+            dial.retry_at = now.after(dial_pause(dial.failures, is_non_member, now));
             dial.failures = dial.failures.saturating_add(1);
         }
     }
 
-    /// A connection has bytes, or has ended.
+    /// Marks a connection as readable: it has data or was closed.
     pub(super) fn is_ready(&mut self, stream: StreamId) {
         if let Some(link) = self.peers.get_mut(&stream)
             && !std::mem::replace(&mut link.in_ready, true)
@@ -127,7 +127,7 @@ impl Process {
         }
     }
 
-    /// Reads every connection that has something, each within a turn's budget.
+    /// Reads every readable connection, each within a turn's budget.
     pub(super) fn read_links(&mut self) -> Result<(), StorageError> {
         for stream in std::mem::take(&mut self.ready) {
             let mut budget = limits::READ_BUDGET_BYTES;
@@ -138,15 +138,15 @@ impl Process {
                 if !link.wants_read() {
                     break;
                 }
-                let mut news = Vec::new();
-                let (count, verdict) = link.read(&mut news);
-                if !news.is_empty() {
+                let mut events = Vec::new();
+                let (count, verdict) = link.read(&mut events);
+                if !events.is_empty() {
                     turn::has_read(self);
                 }
-                self.hear_peer(stream, news)?;
-                if let Err(nonsense) = verdict {
-                    assert!(self.network_lies, "servers send sound frames: {nonsense:?}");
-                    self.strikes.push(("nonsense-from-peer", 1));
+                self.handle_peer_events(stream, events)?;
+                if let Err(error) = verdict {
+                    assert!(self.loses_hellos, "a node sent an invalid frame: {error:?}");
+                    self.fault_counts.push(("nonsense-from-peer", 1));
                     self.end_peer(self.now, stream);
                 } else if count == 0 {
                     self.end_peer(self.now, stream);
@@ -154,15 +154,19 @@ impl Process {
                 budget = budget.saturating_sub(count);
             }
             if self.peers.get(&stream).is_some_and(PeerLink::wants_read) {
-                self.strikes.push(("peer-read-in-parts", 1));
+                self.fault_counts.push(("peer-read-in-parts", 1));
                 self.is_ready(stream);
             }
         }
         Ok(())
     }
 
-    fn hear_peer(&mut self, stream: StreamId, news: Vec<News>) -> Result<(), StorageError> {
-        for item in news {
+    fn handle_peer_events(
+        &mut self,
+        stream: StreamId,
+        events: Vec<News>,
+    ) -> Result<(), StorageError> {
+        for item in events {
             match item {
                 News::Hello(hello) => self.greet(self.now, stream, &hello)?,
                 News::Refused(refused) => {
@@ -173,14 +177,14 @@ impl Process {
                         }
                         let peer = self.peers.get(&stream).and_then(|link| link.peer);
                         self.node.hello_refused(self.now, peer, &refused);
-                        let is_stranger = refused.code.is_stranger();
-                        self.end_link(self.now, stream, is_stranger);
+                        let is_non_member = refused.code.is_stranger();
+                        self.end_link(self.now, stream, is_non_member);
                     }
                 }
                 News::Packet(packet) => {
                     let link = self.peers.get(&stream).filter(|l| l.stage == Stage::Established);
                     if let Some(link) = link {
-                        assert_eq!(link.peer, Some(packet.envelope.from), "a server is itself");
+                        assert_eq!(link.peer, Some(packet.envelope.from), "sender is not the peer");
                         self.handle(Input::Receive { packet });
                     }
                 }
@@ -199,7 +203,7 @@ impl Process {
         let Some(link) = self.peers.get_mut(&stream) else {
             return Ok(());
         };
-        // Whom we dialled is who answers.
+        // The peer that answers must be the one that we dialled.
         let verdict = match link.peer.is_none_or(|dialled| dialled == hello.sender) {
             true => self.node.judge_hello(now, hello),
             false => {
@@ -215,7 +219,7 @@ impl Process {
         let verdict = match remembered {
             Ok(verdict) => verdict,
             Err(refused) => {
-                link.say_refused(&refused);
+                link.send_refusal(&refused);
                 let out = std::mem::take(&mut link.out);
                 self.outputs.push(Output::Send(stream, out.into()));
                 self.end_peer(now, stream);
@@ -233,9 +237,9 @@ impl Process {
             }
         }
         let answer = self.node.hello_to(verdict.peer);
-        let link = self.peers.get_mut(&stream).expect("just seen, and not the older one");
+        let link = self.peers.get_mut(&stream).expect("only the older connection was closed");
         if !link.dialled {
-            link.say_hello(&answer);
+            link.send_hello(&answer);
         }
         link.establish(verdict.peer);
         self.established.insert(verdict.peer, stream);
@@ -247,34 +251,34 @@ impl Process {
         Ok(())
     }
 
-    /// Ends a connection with a peer, and tells the node if it was established.
+    /// Closes a peer connection, and notifies the node if it was established.
     pub(super) fn end_peer(&mut self, now: Instant, stream: StreamId) {
         self.end_link(now, stream, false);
     }
 
-    fn end_link(&mut self, now: Instant, stream: StreamId, is_stranger: bool) {
-        if let Some(peer) = self.drop_link(now, stream, is_stranger) {
+    fn end_link(&mut self, now: Instant, stream: StreamId, is_non_member: bool) {
+        if let Some(peer) = self.drop_link(now, stream, is_non_member) {
             self.handle(Input::PeerDown { peer });
         }
     }
 
-    /// Ends a connection. Returns the peer if it was established: its node wants to know.
-    /// `is_stranger`: because one of both is no member for the other.
+    /// Closes a connection. Returns the peer if it was established, so that the caller can notify
+    /// the node. `is_non_member` means that one side does not consider the other a member.
     pub(super) fn drop_link(
         &mut self,
         now: Instant,
         stream: StreamId,
-        is_stranger: bool,
+        is_non_member: bool,
     ) -> Option<ServerId> {
         let link = self.peers.remove(&stream)?;
         self.outputs.push(Output::Close(stream));
-        for ask in self.asks.iter_mut().filter(|ask| ask.stream == Some(stream)) {
-            ask.stream = None;
-            ask.retry_at = now.after(limits::JOIN_RETRY);
+        for probe in self.probes.iter_mut().filter(|probe| probe.stream == Some(stream)) {
+            probe.stream = None;
+            probe.retry_at = now.after(limits::JOIN_RETRY);
         }
         let peer = link.peer?;
         if self.dials.get(&peer).is_some_and(|dial| dial.stream == Some(stream)) {
-            self.dial_failed(now, peer, is_stranger);
+            self.dial_failed(now, peer, is_non_member);
         }
         if link.stage != Stage::Established {
             return None;
@@ -283,12 +287,12 @@ impl Process {
         Some(peer)
     }
 
-    /// Takes over whom the node wants connections with, and where it asks to be let in.
+    /// Updates the dials and join probes to match the node's peers and join addresses.
     pub(super) fn update_dials(&mut self, now: Instant) {
         let stamp = self.node.peers_stamp();
         if self.peers_stamp != Some(stamp) {
             self.peers_stamp = Some(stamp);
-            // Who was a stranger may be one no more.
+            // A non-member may have become a member, so retry soon.
             let soon = now.after(limits::DIAL_RETRY_MIN);
             for dial in self.dials.values_mut().filter(|dial| dial.failures > 0) {
                 dial.retry_at = dial.retry_at.min(soon);
@@ -305,23 +309,23 @@ impl Process {
                 }
             }
             let node = &self.node;
-            let strangers = self.established.iter().filter(|(peer, _)| !node.knows(**peer));
-            let strangers: Vec<StreamId> = strangers.map(|(_, stream)| *stream).collect();
-            for stream in strangers {
+            let non_members = self.established.iter().filter(|(peer, _)| !node.knows(**peer));
+            let non_members: Vec<StreamId> = non_members.map(|(_, stream)| *stream).collect();
+            for stream in non_members {
                 let lost = self.drop_link(now, stream, true);
                 self.lost.extend(lost);
             }
         }
-        let asks = &self.node.addresses_to_probe();
-        if !self.asks.iter().map(|ask| &ask.address).eq(asks) {
-            let ask = |address: &String| Ask {
+        let probes = &self.node.addresses_to_probe();
+        if !self.probes.iter().map(|probe| &probe.address).eq(probes) {
+            let probe = |address: &String| JoinProbe {
                 address: address.clone(),
                 stream: None,
-                is_under_way: false,
+                is_in_flight: false,
                 deadline: Instant::ZERO,
                 retry_at: Instant::ZERO,
             };
-            self.asks = asks.iter().map(ask).collect();
+            self.probes = probes.iter().map(probe).collect();
         }
     }
 
@@ -333,37 +337,37 @@ impl Process {
         }
     }
 
-    /// Dials whoever is missing, and gives up what takes too long.
-    pub(super) fn keep_up(&mut self, now: Instant) {
+    /// Dials unconnected peers, and times out dials and handshakes.
+    pub(super) fn maintain_connections(&mut self, now: Instant) {
         let overdue: Vec<StreamId> =
             self.peers.iter().filter(|(_, l)| l.deadline <= now).map(|(id, _)| *id).collect();
         for stream in overdue {
             self.end_peer(now, stream);
         }
-        let late = |dial: &Dial| dial.is_under_way && dial.deadline <= now;
+        let late = |dial: &Dial| dial.is_in_flight && dial.deadline <= now;
         let late: Vec<ServerId> =
             self.dials.iter().filter(|(_, d)| late(d)).map(|(id, _)| *id).collect();
         for peer in late {
             self.dial_failed(now, peer, false);
         }
-        // Whom we dial may have dialled us.
+        // Skip peers that have already dialled us.
         let established = &self.established;
         for (peer, dial) in self.dials.iter_mut().filter(|(id, _)| !established.contains_key(id)) {
-            if dial.stream.is_none() && !dial.is_under_way && dial.retry_at <= now {
-                dial.is_under_way = true;
+            if dial.stream.is_none() && !dial.is_in_flight && dial.retry_at <= now {
+                dial.is_in_flight = true;
                 dial.deadline = now.after(limits::DIAL_TIMEOUT);
-                self.outputs.push(Output::Dial(Callee::Peer(*peer, dial.address.clone())));
+                self.outputs.push(Output::Dial(DialTarget::Peer(*peer, dial.address.clone())));
             }
         }
-        for ask in &mut self.asks {
-            if ask.is_under_way && ask.deadline <= now {
-                ask.is_under_way = false;
+        for probe in &mut self.probes {
+            if probe.is_in_flight && probe.deadline <= now {
+                probe.is_in_flight = false;
             }
-            if ask.stream.is_none() && !ask.is_under_way && ask.retry_at <= now {
-                ask.is_under_way = true;
-                ask.deadline = now.after(limits::DIAL_TIMEOUT);
-                ask.retry_at = now.after(limits::JOIN_RETRY);
-                self.outputs.push(Output::Dial(Callee::Anyone(ask.address.clone())));
+            if probe.stream.is_none() && !probe.is_in_flight && probe.retry_at <= now {
+                probe.is_in_flight = true;
+                probe.deadline = now.after(limits::DIAL_TIMEOUT);
+                probe.retry_at = now.after(limits::JOIN_RETRY);
+                self.outputs.push(Output::Dial(DialTarget::Anyone(probe.address.clone())));
             }
         }
     }

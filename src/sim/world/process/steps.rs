@@ -29,7 +29,7 @@ impl Steps for Process {
         self.read_links()
     }
 
-    /// Reads the clients in turn, as much as one turn takes; the next turn begins where this ends.
+    /// Reads clients round-robin within the turn's budget. The next turn resumes where this stops.
     fn read_clients(&mut self) {
         if !self.node.accepts_requests() {
             return;
@@ -47,7 +47,7 @@ impl Steps for Process {
             if let Some(client) = self.clients.get_mut(&id)
                 && client.read(&mut self.requests, &self.host) != Flow::Open
             {
-                self.strikes.push(("nonsense-from-client", 1));
+                self.fault_counts.push(("nonsense-from-client", 1));
             }
         }
         self.next_client = StreamId(0);
@@ -60,7 +60,7 @@ impl Steps for Process {
             }
         }
         while let Some(event) = self.storage.next_snapshot_event() {
-            self.strikes.push((strike(&event), 1));
+            self.fault_counts.push((event_name(&event), 1));
             self.handle(driver::input(event));
         }
         Ok(())
@@ -76,7 +76,7 @@ impl Steps for Process {
         }
         driver::align(&mut self.node, &mut self.storage);
         self.update_dials(now);
-        self.keep_up(now);
+        self.maintain_connections(now);
         let room = self.storage.room();
         if room != self.room {
             self.room = room;
@@ -120,7 +120,7 @@ impl Steps for Process {
     }
 
     fn submit(&mut self) -> Result<(), StorageError> {
-        if self.lives_on() {
+        if self.survives_step() {
             self.storage.submit()?;
             self.has_submitted = true;
         }
@@ -131,13 +131,13 @@ impl Steps for Process {
         let waiting = self.peers.iter().filter(|(_, link)| link.wants_flush());
         let waiting: Vec<StreamId> = waiting.map(|(id, _)| *id).collect();
         for stream in waiting {
-            if !self.lives_on() {
+            if !self.survives_step() {
                 return;
             }
-            let link = self.peers.get_mut(&stream).expect("just seen");
+            let link = self.peers.get_mut(&stream).expect("checked above");
             let bytes = link.flush();
             if link.waits_writable {
-                self.strikes.push(("short-write", 1));
+                self.fault_counts.push(("short-write", 1));
             }
             if !bytes.is_empty() {
                 self.outputs.push(match std::mem::take(&mut link.greets) {
@@ -166,8 +166,8 @@ impl Steps for Process {
     }
 }
 
-/// What became of a snapshot, for the summary.
-fn strike(event: &SnapshotEvent) -> &'static str {
+/// The name of a snapshot event in the summary.
+fn event_name(event: &SnapshotEvent) -> &'static str {
     match event {
         SnapshotEvent::Written { .. } => "snapshot-written",
         SnapshotEvent::Durable { kind: SnapshotKind::Own, .. } => "snapshot-taken",

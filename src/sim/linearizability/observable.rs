@@ -1,13 +1,12 @@
-//! Which values can still be told from each other, and which unknown commands still matter.
+//! Tracks which values can still be distinguished, and which unknown commands still matter.
 //!
-//! Source: the usual abstraction by what an observer can see (Milner's bisimulation), computed from
-//! the answers that are still to come. Called by `search`, whose configurations hold values so
-//! simplified. Never makes two values one that an operation still to come tells apart.
+//! This is the usual abstraction by observable behaviour (Milner's bisimulation), computed from the
+//! remaining replies. It never merges two values that a remaining operation distinguishes.
 //!
-//! At an answer, a value of a key is *told* if an operation that is answered there or later, or
-//! one of unknown outcome, behaves in one way on it and in another on some value like it: GET that
-//! saw it, CAS that names it, INCR that came from it. All the others of a key are one integer and
-//! one text, [`SOME_INTEGER`] and [`SOME_TEXT`].
+//! At a given reply, a key's value is *observable* if an operation answered there or later, or one
+//! of unknown outcome, behaves differently on it than on a similar value: a GET that returned it, a
+//! CAS that names it, or an INCR that started from it. All other values collapse to
+//! [`SOME_INTEGER`] or [`SOME_TEXT`].
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,41 +14,42 @@ use super::model::{ABSENT, Action, Result, SOME_INTEGER, SOME_TEXT, ValueId, Val
 use super::needs::Sums;
 use super::problem::{Class, End, Problem};
 
-/// Values of one key and what unknown additions make of them: with more, none is simplified.
+/// The limit on a key's values plus their sources under unknown increments. Beyond it, the key's
+/// values are not simplified.
 const STARTS: usize = 100_000;
 
-/// Integers beyond this are always told apart: an addition to them may overflow.
+/// Integers of at least this magnitude are never merged, because an increment may overflow.
 const FAR: u64 = 1 << 62;
 
-/// What is still to come, as it concerns values. The map is only ever looked up.
-pub(super) struct Told {
-    /// By key and value: the latest answer that tells it; the end of time for unknown commands.
+/// How long each value stays observable. The map is never iterated.
+pub(super) struct Observability {
+    /// The last reply that observes each key and value, or `usize::MAX` for unknown commands.
     until: HashMap<(usize, ValueId), usize>,
     keys: Vec<Key>,
 }
 
-/// One key. Events of the latest answers of some kind, behind which there is none.
+/// The event numbers of the last replies that observe one key in various ways.
 #[derive(Clone, Copy, Default)]
 struct Key {
-    /// Its values have lengths and parts that matter, or too many sums.
+    /// Its values are never merged, because their lengths or parts matter or it has too many sums.
     is_whole: bool,
-    /// That fit an integer, or a text, which nobody tells.
+    /// The last replies consistent with `SOME_INTEGER` and with `SOME_TEXT`.
     some_integer: usize,
     some_text: usize,
-    /// That look at it at all.
+    /// The last reply that reads the key at all.
     any: usize,
 }
 
-/// Unknown commands as they differ at one answer.
+/// The unknown commands, grouped by equivalence at one reply.
 #[derive(Debug)]
 pub(super) struct Groups {
-    /// By class: the first class that does the same, or nothing for one that nobody could tell.
+    /// For each class, the first equivalent class, or `None` if it is unobservable.
     first: Vec<Option<u32>>,
-    /// By that first class.
+    /// Keyed by that first class.
     groups: BTreeMap<u32, Group>,
 }
 
-/// Unknown commands that do the same up to the same end.
+/// Unknown commands with the same effect and the same end.
 #[derive(Debug)]
 pub(super) struct Group {
     pub action: Action,
@@ -58,12 +58,12 @@ pub(super) struct Group {
     pub invoked: Vec<usize>,
 }
 
-impl Told {
-    pub fn new(problem: &mut Problem, classes: &[Class], sums: &Sums) -> Told {
+impl Observability {
+    pub fn new(problem: &mut Problem, classes: &[Class], sums: &Sums) -> Observability {
         let whole = Key { is_whole: !problem.gives_up_early, ..Key::default() };
         let mut keys = vec![whole; problem.keys];
         let until: HashMap<(usize, ValueId), usize> = HashMap::new();
-        let mut told: BTreeMap<(usize, ValueId), usize> = BTreeMap::new();
+        let mut observable: BTreeMap<(usize, ValueId), usize> = BTreeMap::new();
         for known in &problem.known {
             let at = known.answered;
             look(&mut keys, &known.action);
@@ -78,29 +78,31 @@ impl Told {
                     key.some_text = key.some_text.max(if text { at } else { 0 });
                 }
             }
-            for place in tells(&known.action, Some(&known.result), &mut problem.values) {
-                let latest = told.entry(place).or_default();
+            for place in
+                distinguished_values(&known.action, Some(&known.result), &mut problem.values)
+            {
+                let latest = observable.entry(place).or_default();
                 *latest = at.max(*latest);
             }
         }
         for class in classes {
             look(&mut keys, &class.action);
-            // What it finds in one key decides what it leaves in others.
+            // The value that it reads from one key determines what it writes to others.
             if let Action::Transaction { .. } = class.action {
                 class.action.keys().into_iter().for_each(|key| keys[key].any = usize::MAX);
             }
         }
         let starts = vec![0; problem.keys];
-        let mut told_until = Until { until, raised: HashMap::new(), starts, keys, sums };
-        for (place, at) in told {
-            told_until.raise(place, at, &mut problem.values);
+        let mut builder = Until { until, raised: HashMap::new(), starts, keys, sums };
+        for (place, at) in observable {
+            builder.raise(place, at, &mut problem.values);
         }
-        told_until.spread(classes, &mut problem.values);
-        let Until { until, keys, .. } = told_until;
-        Told { until, keys }
+        builder.spread(classes, &mut problem.values);
+        let Until { until, keys, .. } = builder;
+        Observability { until, keys }
     }
 
-    /// What is left of a value at the answer `now`.
+    /// Returns the value if it is still observable at reply `now`, or else its placeholder.
     pub fn simplify(&self, key: usize, value: ValueId, now: usize, values: &Values) -> ValueId {
         let is_simple = matches!(value, ABSENT | SOME_INTEGER | SOME_TEXT);
         if is_simple || self.keys[key].is_whole {
@@ -116,7 +118,7 @@ impl Told {
         }
     }
 
-    /// The unknown commands at the answer `now`.
+    /// Groups the unknown commands at reply `now`.
     pub fn groups(&self, classes: &[Class], now: usize, values: &Values) -> Groups {
         let mut first_of: BTreeMap<(Action, End), u32> = BTreeMap::new();
         let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
@@ -157,9 +159,9 @@ impl Told {
 
     /// Whether an answer at `now` or later can depend on whether the unknown `action` took effect.
     ///
-    /// A write that leaves [`SOME_INTEGER`] or [`SOME_TEXT`] is seen by what fits that. Where
-    /// nothing does, an order with it can do without: between it and the next operation that writes
-    /// the key for good stand only unknown ones, which change nothing that is told and can go too.
+    /// A write of [`SOME_INTEGER`] or [`SOME_TEXT`] is observed only by replies consistent with
+    /// that. If there are none, it can be removed from any order: until the key is next overwritten
+    /// only unknown operations follow it, which change nothing observable and can be removed too.
     fn is_seen(&self, action: &Action, now: usize) -> bool {
         let by = |key: usize, value| match value {
             SOME_INTEGER => self.keys[key].some_integer,
@@ -168,7 +170,7 @@ impl Told {
         };
         match action {
             Action::Put(pairs) => pairs.iter().any(|(key, value)| by(*key, *value) >= now),
-            // It finds nothing: what it looks for is told from nothing else.
+            // It cannot match once the expected value has been merged with others.
             Action::Swap { key, old, .. } if !self.keys[*key].is_whole => {
                 self.until.get(&(*key, *old)).is_some_and(|until| *until >= now)
             }
@@ -177,22 +179,22 @@ impl Told {
     }
 }
 
-/// [`Told`] in the making.
+/// The builder of [`Observability`].
 struct Until<'a> {
     until: HashMap<(usize, ValueId), usize>,
-    /// Values that were given what unknown additions make them from, and up to when.
+    /// The values whose sources under unknown increments were marked, and up to which reply.
     raised: HashMap<(usize, ValueId), usize>,
-    /// By key: what unknown additions have added so far.
+    /// The number of such sources added for each key.
     starts: Vec<usize>,
     keys: Vec<Key>,
     sums: &'a Sums,
 }
 
 impl Until<'_> {
-    /// A value is told up to `at`, and so is what unknown additions make it from. Whether that is
-    /// news.
+    /// Marks a value and its sources under unknown increments as observable up to `at`. Returns
+    /// whether that extended its range.
     fn raise(&mut self, (key, value): (usize, ValueId), at: usize, values: &mut Values) -> bool {
-        // Not `until`: that has values too that are only where others are made from.
+        // `until` is unsuitable here, because it also holds values marked only as sources.
         let latest = self.raised.entry((key, value)).or_default();
         if at <= *latest {
             return false;
@@ -218,8 +220,8 @@ impl Until<'_> {
         *latest = at.max(*latest);
     }
 
-    /// An unknown CAS tells the value that it looks for as long as what it makes of it is told:
-    /// beyond that it makes one value that nobody tells into another.
+    /// An unknown CAS makes its expected value observable for as long as its new value is. After
+    /// that, it only replaces one unobservable value with another.
     fn spread(&mut self, classes: &[Class], values: &mut Values) {
         let mut is_done = false;
         while !is_done {
@@ -243,7 +245,7 @@ impl Until<'_> {
 }
 
 impl Groups {
-    /// The group of a class, unless nobody could tell it.
+    /// The group of a class, unless the class is unobservable.
     pub fn of(&self, class: u32) -> Option<(u32, &Group)> {
         let first = self.first[class as usize]?;
         Some((first, &self.groups[&first]))
@@ -263,8 +265,12 @@ fn look(keys: &mut [Key], action: &Action) {
     }
 }
 
-/// The values that an operation behaves on as on no other; without a result, an unknown one.
-fn tells(action: &Action, result: Option<&Result>, values: &mut Values) -> Vec<(usize, ValueId)> {
+/// The values that an operation distinguishes from all others. `result` is `None` if unknown.
+fn distinguished_values(
+    action: &Action,
+    result: Option<&Result>,
+    values: &mut Values,
+) -> Vec<(usize, ValueId)> {
     match (action, result) {
         (Action::Get(key), Some(Result::Value(value))) => vec![(*key, *value)],
         (Action::MGet(keys), Some(Result::Values(seen))) => {

@@ -1,12 +1,11 @@
-//! The snapshots on a server's stable media: each is whole, and the state at its index.
+//! Checks that each snapshot on stable storage is complete and holds the state at its index.
 //!
-//! Read with the real decoder and loaded like any other, once for each file. Called by the checkers'
-//! front door when a disk has finished something. *durable-before-ack* leans on what is found here.
+//! Each file is loaded once, with the real decoder. *durable-before-ack* relies on the results.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::Mark;
+use super::Fingerprint;
 use crate::kv::loader::Loader;
 use crate::proto::snapshot::SnapshotHeader;
 use crate::raft::membership::Membership;
@@ -15,19 +14,19 @@ use crate::sim::world::media::Media;
 use crate::storage::snapshot::catalog;
 use crate::types::{LogIndex, ServerId, SnapshotId, Term};
 
-/// What snapshots have to agree with.
+/// The committed history that snapshots must match.
 pub(super) struct Known<'a> {
     pub memberships: &'a BTreeMap<(LogIndex, Term), Membership>,
-    pub committed: &'a [Mark],
+    pub committed: &'a [Fingerprint],
 }
 
 impl Known<'_> {
-    /// The membership of a snapshot is the one in force at its index.
+    /// Checks that a snapshot has the membership that was in force at its index.
     fn check_membership(&self, id: ServerId, header: &SnapshotHeader) {
         let index = header.id.index;
         let is_committed = |place: &&(LogIndex, Term)| {
-            let mark = self.committed.get(place.0.0 as usize - 1);
-            mark.is_some_and(|mark| mark.term == place.1)
+            let fingerprint = self.committed.get(place.0.0 as usize - 1);
+            fingerprint.is_some_and(|fingerprint| fingerprint.term == place.1)
         };
         let before = self.memberships.range(..=(index, Term(u64::MAX))).map(|(place, _)| place);
         let newest = before.rev().find(is_committed);
@@ -43,30 +42,30 @@ impl Known<'_> {
     }
 }
 
-/// Those of one server that were seen, by the file that had the name.
+/// The snapshots seen on one node's disk, by inode.
 #[derive(Default)]
 pub(super) struct StableSnapshots {
     seen: BTreeMap<usize, SnapshotId>,
     newest: SnapshotId,
-    /// The disk's count of changed names when they were last looked at.
+    /// The disk's count of name changes at the last scan.
     looked_at: Option<u64>,
 }
 
 impl StableSnapshots {
-    /// The last entry that a stable snapshot includes; 0 where there is none.
+    /// The last entry covered by a stable snapshot, or index 0 if there is none.
     pub fn newest(&self) -> SnapshotId {
         self.newest
     }
 
-    /// Looks for new ones. A name is stable only when every byte of its file is.
-    pub fn look(
+    /// Checks new snapshots. A file's name may become durable only after all its bytes are.
+    pub fn scan(
         &mut self,
         id: ServerId,
         media: &Media,
         digests: &mut BTreeMap<LogIndex, u32>,
         known: &Known<'_>,
     ) {
-        if self.looked_at.replace(media.names_moved) == Some(media.names_moved) {
+        if self.looked_at.replace(media.name_changes) == Some(media.name_changes) {
             return;
         }
         let directory = Path::new(SNAP);
@@ -75,8 +74,8 @@ impl StableSnapshots {
         for (path, inode) in names {
             let name = path.file_name().and_then(|name| name.to_str());
             let Some(snapshot) = name.and_then(catalog::parse) else { continue };
-            // One that rots is known for what it was; a start has to do without.
-            if media.is_rotten(*inode) && !self.seen.contains_key(inode) {
+            // A corrupt snapshot counts only if it was seen intact. A restart must do without it.
+            if media.is_corrupt(*inode) && !self.seen.contains_key(inode) {
                 continue;
             }
             self.newest = self.newest.max(snapshot);
