@@ -1,9 +1,9 @@
-//! The rare branches are reached: each mark by a script of `tests/sim/` or by one of the seeds that
-//! every `cargo test` runs.
+//! Checks that every coverage mark is reached by a script in `tests/sim/` or by a fixed set of
+//! seeds.
 //!
-//! A script of `tests/sim/` may say in its head what it is kept for, and is then held to it: marks that
-//! it `Reaches:`, mutations that it `Fails with:`. Another change of the server may make a script pass
-//! by the moment that it was found for.
+//! A script's header may list the marks that it `Reaches:` and the mutations that it `Fails with:`.
+//! Both are verified, because a change to the server can make a script miss the situation that it
+//! was written for.
 //!
 //! Prints which scenario reached which mark first
 //! (`cargo test --test library marks -- --ignored --nocapture`).
@@ -13,52 +13,52 @@ use std::collections::BTreeMap;
 use raftkv::sim::{self, script::Script};
 use raftkv::testing::{Mark, Mutation, mark, mutation};
 
-/// The seeds of `tests/sim/mod.rs`, and what a sweep has found: a write of several records is torn; a
-/// leader empties a batch that would grow the store; a snapshot rots on its way.
+/// The seeds of `tests/sim/mod.rs`, plus three from a sweep: a multi-record write is torn, a leader
+/// empties a batch that would grow the store, and a snapshot is corrupted during its transfer.
 const SEEDS: std::ops::Range<u64> = 0..300;
 const MORE_SEEDS: [u64; 3] = [396, 1223, 1302];
 
-/// A script that is kept, and the names that its head promises something of.
-struct Kept {
+/// A saved script, with the marks and mutations that its header lists.
+struct SavedScript {
     name: String,
     script: Script,
     reaches: Vec<String>,
     fails_with: Vec<String>,
 }
 
-impl Kept {
-    fn new(name: String, text: &str) -> Kept {
+impl SavedScript {
+    fn new(name: String, text: &str) -> SavedScript {
         let promised = |what: &str| {
             let lines = text.lines().filter_map(|line| line.strip_prefix(what));
             lines.flat_map(str::split_whitespace).map(str::to_owned).collect()
         };
-        Kept {
+        SavedScript {
             name,
-            script: Script::parse(text).expect("a sound script"),
+            script: Script::parse(text).expect("a valid script"),
             reaches: promised("# Reaches: "),
             fails_with: promised("# Fails with: "),
         }
     }
 }
 
-/// The scripts that are kept, by name.
-fn scripts() -> Vec<Kept> {
+/// The saved scripts, sorted by name.
+fn scripts() -> Vec<SavedScript> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim");
-    let entries = std::fs::read_dir(directory).expect("the scripts are there");
-    let mut scripts: Vec<Kept> = entries
+    let entries = std::fs::read_dir(directory).expect("the script directory exists");
+    let mut scripts: Vec<SavedScript> = entries
         .map(|entry| entry.expect("a readable directory").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "script"))
         .map(|path| {
             let text = std::fs::read_to_string(&path).expect("a readable script");
             let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
-            Kept::new(name, &text)
+            SavedScript::new(name, &text)
         })
         .collect();
     scripts.sort_by(|left, right| left.name.cmp(&right.name));
     scripts
 }
 
-/// Takes down what was reached since the last time, and where that is new by which scenario.
+/// Returns the marks reached since the last call, and records `scenario` for the new ones.
 fn note(first: &mut BTreeMap<Mark, String>, scenario: &str) -> Vec<Mark> {
     let reached = mark::take().into_iter().filter(|(_, times)| *times > 0);
     let reached: Vec<Mark> = reached.map(|(mark, _)| mark).collect();
@@ -74,8 +74,8 @@ fn every_rare_branch_is_reached() {
     let mut first: BTreeMap<Mark, String> = BTreeMap::new();
     let mut missed = Vec::new();
     mark::take();
-    // What a run says about the invariants is asserted in `tests/sim/mod.rs`.
-    for Kept { name, script, reaches, .. } in scripts() {
+    // `tests/sim/mod.rs` checks the invariants of these runs.
+    for SavedScript { name, script, reaches, .. } in scripts() {
         let _ = sim::run(&script);
         let reached = note(&mut first, &name);
         let is_missed = |promised: &&String| !reached.iter().any(|mark| mark.name() == *promised);
@@ -102,7 +102,7 @@ fn every_rare_branch_is_reached() {
 #[test]
 fn scripts_fail_with_the_mutations_that_they_name() {
     let mut tried = 0;
-    for Kept { name, script, fails_with, .. } in scripts() {
+    for SavedScript { name, script, fails_with, .. } in scripts() {
         for promised in fails_with {
             let mutant = Mutation::ALL.iter().find(|mutation| mutation.name() == promised);
             let mutant = mutant.unwrap_or_else(|| panic!("{name}: no mutation {promised}"));
@@ -111,5 +111,5 @@ fn scripts_fail_with_the_mutations_that_they_name() {
             tried += 1;
         }
     }
-    assert!(tried > 0, "some scripts name one");
+    assert!(tried > 0, "no script names a mutation");
 }

@@ -1,6 +1,6 @@
-//! The simulator's seeds: a sweep in every `cargo test`, and each seed that once failed, by name.
+//! Simulator tests: a short sweep of seeds, recorded traces and regression scripts.
 //!
-//! `rkv-sim --seeds A..B` runs more of them; a script in `tests/sim/` is a failure made small.
+//! `rkv-sim --seeds A..B` runs more seeds. The scripts in `tests/sim/` are minimized failures.
 
 mod marks;
 mod mutants;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use raftkv::sim::{self, script::Script, swarm};
 
-/// The seeds of every `cargo test`, or what `SIM_SEEDS` says.
+/// The seeds given by `SIM_SEEDS`, or else `default`.
 fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("SIM_SEEDS") else {
         return default;
@@ -34,21 +34,21 @@ fn every_seed_keeps_every_invariant() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    let trace = |seed| sim::run_seed(seed).expect("a good seed").trace_hash;
+    let trace = |seed| sim::run_seed(seed).expect("the seed passes").trace_hash;
     assert_eq!(trace(3), trace(3), "reproducible");
     assert_ne!(trace(3), trace(4));
 }
 
-/// Seeds with changes of members, an old copy of a disk, a damaged one, snapshots, an upgrade and watches:
-/// whatever made a run differ from machine to machine would show in one of them. None has visitors, who
-/// see every word of INFO.
+/// These seeds cover membership changes, an old disk copy, corruption, snapshots, an upgrade and
+/// watches, so any machine-dependent behaviour should show in one of them. None has visitors, whose
+/// traces include all of INFO.
 #[test]
 fn seeds_leave_the_same_traces_on_any_machine() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/traces.txt");
-    let kept = std::fs::read_to_string(path).expect("the traces are there");
+    let kept = std::fs::read_to_string(path).expect("traces.txt exists");
     let trace = |line: &str| {
         let seed = line.split(' ').next().and_then(|word| word.parse().ok()).expect("a seed");
-        let trace_hash = sim::run_seed(seed).expect("a good seed").trace_hash;
+        let trace_hash = sim::run_seed(seed).expect("the seed passes").trace_hash;
         format!("{seed} {trace_hash:016x}")
     };
     let made = kept.lines().map(|line| match line.starts_with('#') {
@@ -59,18 +59,15 @@ fn seeds_leave_the_same_traces_on_any_machine() {
     if std::env::var_os("UPDATE_STORIES").is_some() {
         std::fs::write(path, made).expect("a writable file");
     } else {
-        assert!(
-            made == kept,
-            "reproducible: of the seeds in {path} one leaves another trace:\n{made}"
-        );
+        assert!(made == kept, "reproducible: a seed in {path} produced a different trace:\n{made}");
     }
 }
 
-/// The scripts in `tests/sim/`, by their paths.
+/// The scripts in `tests/sim/`, sorted by path.
 fn scripts() -> Vec<(PathBuf, Script)> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim");
     let mut paths: Vec<PathBuf> = std::fs::read_dir(directory)
-        .expect("the scripts are there")
+        .expect("the script directory exists")
         .map(|entry| entry.expect("a readable directory").path())
         .filter(|path| path.extension().is_some_and(|suffix| suffix == "script"))
         .collect();
@@ -84,7 +81,7 @@ fn scripts() -> Vec<(PathBuf, Script)> {
 }
 
 #[test]
-fn scripts_that_once_failed_hold() {
+fn regression_scripts_pass() {
     for (path, script) in scripts() {
         if let Err(failure) = sim::run(&script) {
             panic!("{}: {}\n  at {}", path.display(), failure.what, failure.at);
@@ -92,12 +89,11 @@ fn scripts_that_once_failed_hold() {
     }
 }
 
-/// A script with a story beside it is told the same way everywhere, to the byte, and ends in the
-/// same trace. `UPDATE_STORIES=1` writes the stories anew: a changed one is committed only when it
-/// is understood why.
+/// A script with a `.story` file must produce exactly that trace and hash on any machine.
+/// `UPDATE_STORIES=1` rewrites the files. Commit a changed one only if you understand the change.
 #[test]
-fn scripts_tell_the_same_story_on_any_machine() {
-    let mut told = 0;
+fn scripts_produce_the_same_trace_on_any_machine() {
+    let mut compared = 0;
     for (path, script) in scripts() {
         let path = path.with_extension("story");
         let Ok(expected) = std::fs::read_to_string(&path) else { continue };
@@ -115,7 +111,7 @@ fn scripts_tell_the_same_story_on_any_machine() {
                 path.display()
             );
         }
-        told += 1;
+        compared += 1;
     }
-    assert!(told >= 2, "the stories are there");
+    assert!(compared >= 2, "expected at least two .story files");
 }

@@ -1,7 +1,7 @@
-//! The tester tested: each rule of the server, broken on purpose, makes a seed fail.
+//! Mutation tests: deliberately breaking any rule of the server must make a seed fail.
 //!
-//! `tests/mutants.txt` has a seed for each mutation. Where a change of the simulator has made that
-//! seed good, the first ones are tried; should they be good too, this writes the file anew:
+//! `tests/mutants.txt` records a seed for each mutation. If that seed no longer catches it, the
+//! first few seeds are tried. If those pass too, regenerate the file:
 //! `cargo run --release --features testing --bin rkv-sim -- --mutants --record tests/mutants.txt`.
 
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use raftkv::sim::script::Script;
 use raftkv::sim::{run, run_seed, shrink, swarm};
 use raftkv::testing::{Mutation, mutation};
 
-/// Seeds that are tried where the recorded one catches nothing.
+/// The number of seeds to try if the recorded one does not catch the mutation.
 const MORE_SEEDS: u64 = 60;
 
-/// Mutation and seed by the file.
+/// The recorded seed of each mutation.
 fn recorded() -> BTreeMap<String, u64> {
     let lines = include_str!("../mutants.txt").lines().filter(|line| !line.starts_with('#'));
     let parse = |line: &str| {
@@ -28,7 +28,7 @@ fn recorded() -> BTreeMap<String, u64> {
 
 #[test]
 #[ignore = "run by `.ci/extended mutants`"]
-fn every_mutation_is_caught_and_its_seed_is_good_without() {
+fn every_mutation_is_caught_by_a_seed_that_otherwise_passes() {
     let recorded = recorded();
     let left = Mutex::new(Mutant::all());
     let table = Mutex::new(BTreeMap::new());
@@ -36,18 +36,18 @@ fn every_mutation_is_caught_and_its_seed_is_good_without() {
         for _ in 0..2 {
             scope.spawn(|| {
                 loop {
-                    let next = left.lock().expect("nobody panics with it").next();
+                    let next = left.lock().expect("the lock is not poisoned").next();
                     let Some(mutation) = next else { return };
                     let first = recorded.get(mutation.name()).copied();
                     let caught = mutation.hunt(first.into_iter().chain(0..MORE_SEEDS));
                     let good = caught.as_ref().map(|caught| run_seed(caught.seed));
-                    let mut table = table.lock().expect("nobody panics with it");
+                    let mut table = table.lock().expect("the lock is not poisoned");
                     table.insert(mutation, (caught, good));
                 }
             });
         }
     });
-    let table = table.into_inner().expect("nobody panics with it");
+    let table = table.into_inner().expect("the lock is not poisoned");
     let mut problems = Vec::new();
     for (mutation, (caught, good)) in &table {
         let name = mutation.name();
@@ -69,16 +69,16 @@ fn every_mutation_is_caught_and_its_seed_is_good_without() {
     assert!(unknown.is_empty(), "no such mutation: {unknown:?}");
 }
 
-/// What is printed of a failing seed is what somebody works with: it has to be smaller, and to fail as
-/// the seed did.
+/// Developers debug the script printed for a failing seed, so it must be smaller than the original
+/// and fail in the same way.
 #[test]
-fn a_failing_seed_becomes_a_small_script_that_fails_alike() {
+fn a_failing_seed_shrinks_to_a_script_with_the_same_failure() {
     let seed = recorded()[Mutation::VotesTwice.name()];
     mutation::with(Some(Mutation::VotesTwice), || {
         let script = swarm::script(seed);
-        let failure = run(&script).expect_err("the table says that it fails");
+        let failure = run(&script).expect_err("the recorded seed fails");
         let (small, _) = shrink::shrink(&script, &failure);
-        let printed = Script::parse(&small.to_string()).expect("it can be read again");
+        let printed = Script::parse(&small.to_string()).expect("the printed script parses");
         assert!(printed.faults.len() <= script.faults.len());
         assert!(small.to_string().len() < script.to_string().len());
         let again = run(&printed).expect_err("the small one fails too");

@@ -1,7 +1,8 @@
-//! rkv-sim: runs seeds of the simulator, tells the story of one, makes a failing one small.
+//! rkv-sim: runs simulator seeds, prints their traces and shrinks failing ones.
 //!
-//! The work is `raftkv::sim`'s; here are arguments, threads for sweeps, and the summary. Exit codes:
-//! 0 all good, 1 a run failed, a fault never struck or a mutation survives, 2 bad usage.
+//! The simulator is `raftkv::sim`; this tool adds arguments, threads and the summary. Exit codes: 0
+//! for success; 1 if a run failed, a fault was never injected or a mutation survived; 2 for bad
+//! usage.
 
 mod arguments;
 mod marks;
@@ -16,7 +17,7 @@ use raftkv::sim::{Failure, Outcome, shrink, swarm};
 
 use arguments::Arguments;
 
-/// The seeds that every mutation is looked for in, where no others are given.
+/// The default seeds for catching mutations.
 const MUTANT_SEEDS: std::ops::Range<u64> = 0..2000;
 
 fn main() -> ExitCode {
@@ -59,7 +60,7 @@ fn read(path: &std::path::Path) -> Result<Script, String> {
     Script::parse(&text).map_err(|what| format!("{}: {what}", path.display()))
 }
 
-/// One script: its verdict, and its story where it failed or was asked for.
+/// Runs one script and prints its result, with the trace on failure or on request.
 fn one(script: &Script, arguments: &Arguments) -> ExitCode {
     let (result, story) = raftkv::sim::tell(script);
     match result {
@@ -87,7 +88,7 @@ fn one(script: &Script, arguments: &Arguments) -> ExitCode {
     }
 }
 
-/// Shrinks a failing script and tells the story of what is left.
+/// Shrinks a failing script and prints the result with its trace.
 fn report(script: &Script, failure: &Failure) {
     println!("seed {} FAILED {}\n  at {}", script.seed, failure.what, failure.at);
     let (small, failure) = shrink::shrink(script, failure);

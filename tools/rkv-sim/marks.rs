@@ -1,18 +1,18 @@
 //! The coverage marks of a sweep: how often each rare branch was reached, and by which seed first.
 //!
-//! Called by the sweep. Without the feature `testing` there are none, and nothing is printed.
+//! Without the `testing` feature there are no marks, and nothing is printed.
 
 use std::collections::BTreeMap;
 
-/// What all threads have reached so far.
+/// The marks reached by all threads so far.
 #[derive(Default)]
 pub struct Marks {
-    /// How often, and the lowest seed that reached it.
+    /// Each mark's count, and the lowest seed that reached it.
     reached: BTreeMap<&'static str, (u64, u64)>,
 }
 
 impl Marks {
-    /// Adds what this thread's last run has reached.
+    /// Adds the marks reached by this thread's last run.
     pub fn add(&mut self, seed: u64) {
         for (name, times) in taken() {
             let (count, first) = self.reached.entry(name).or_insert((0, seed));
@@ -31,7 +31,7 @@ impl Marks {
         }
     }
 
-    /// Those that no seed has reached.
+    /// The marks that no seed has reached.
     pub fn missing(&self) -> Vec<&'static str> {
         let is_missing = |name: &&'static str| !self.reached.contains_key(name);
         names().into_iter().filter(is_missing).collect()

@@ -1,7 +1,6 @@
-//! The mutation check: every mutation must be caught by a seed, and the same seeds are good without.
+//! `--mutants`: every mutation must be caught by a seed, and those seeds must pass without it.
 //!
-//! Called by main for `--mutants`. Threads take one mutation each. Without the feature `testing`
-//! there is nothing to switch on, and it says so.
+//! Each thread takes one mutation at a time. Without the `testing` feature this reports an error.
 
 use std::ops::Range;
 use std::path::Path;
@@ -36,7 +35,7 @@ mod with_mutations {
 
     use super::{ExitCode, Path, Range};
 
-    /// Runs something with that rule broken.
+    /// Calls `run` with the named mutation enabled.
     pub fn with(name: &str, run: impl FnOnce() -> ExitCode) -> ExitCode {
         let Some(mutation) = Mutant::all().find(|mutation| mutation.name() == name) else {
             eprintln!("rkv-sim: unknown mutation '{name}'; available:");
@@ -46,7 +45,7 @@ mod with_mutations {
         mutation.with(run)
     }
 
-    /// Every mutation (or those whose name holds `only`) over the seeds, then the seeds without.
+    /// Runs the seeds with each mutation (or those whose name contains `only`), then without any.
     pub fn check(
         seeds: &Range<u64>,
         jobs: usize,
@@ -62,9 +61,9 @@ mod with_mutations {
             let began = Instant::now();
             let found = mutation.hunt(seeds.clone());
             print_row(*mutation, found.as_ref(), began.elapsed());
-            caught.lock().expect("no panic while it is held").insert(*mutation, found);
+            caught.lock().expect("the lock is not poisoned").insert(*mutation, found);
         });
-        let caught = caught.into_inner().expect("no panic while it is held");
+        let caught = caught.into_inner().expect("the lock is not poisoned");
         let survivors: Vec<&str> =
             caught.iter().filter(|(_, found)| found.is_none()).map(|(m, _)| m.name()).collect();
         let last = caught.values().flatten().map(|caught| caught.seed).max();
@@ -74,10 +73,10 @@ mod with_mutations {
         each(jobs, &same.collect::<Vec<u64>>(), |seed| {
             if let Err(failure) = run_seed(*seed) {
                 println!("seed {seed} FAILED {}\n  at {}", first_line(&failure.what), failure.at);
-                *failed.lock().expect("no panic while it is held") += 1;
+                *failed.lock().expect("the lock is not poisoned") += 1;
             }
         });
-        let failed = failed.into_inner().expect("no panic while it is held");
+        let failed = failed.into_inner().expect("the lock is not poisoned");
         println!(
             "{} mutations, {} survive{}; {failed} seeds fail without one",
             caught.len(),
@@ -93,10 +92,10 @@ mod with_mutations {
         if survivors.is_empty() && failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
-    /// Does something with each item, on several threads.
+    /// Calls `act` for each item, on several threads.
     fn each<T: Sync>(jobs: usize, items: &[T], act: impl Fn(&T) + Sync) {
         let left = Mutex::new(items.iter());
-        let take = || left.lock().expect("no panic while it is held").next();
+        let take = || left.lock().expect("the lock is not poisoned").next();
         std::thread::scope(|scope| {
             for _ in 0..jobs.clamp(1, 64) {
                 scope.spawn(|| std::iter::from_fn(take).for_each(&act));
@@ -108,7 +107,7 @@ mod with_mutations {
         let (name, seconds) = (mutation.name(), took.as_secs_f64());
         match found {
             Some(Caught { seed, runs, failure }) => {
-                println!("{name:28} {seed:8} {runs:6} {seconds:8.1}  {}", said(failure))
+                println!("{name:28} {seed:8} {runs:6} {seconds:8.1}  {}", summary(failure))
             }
             None => println!("{name:28} {:>8} {:>6} {seconds:8.1}  SURVIVES", "-", "all"),
         }
@@ -118,14 +117,14 @@ mod with_mutations {
         text.lines().next().unwrap_or_default()
     }
 
-    /// The invariant and what it says, in one line.
-    fn said(failure: &Failure) -> String {
+    /// The invariant and its failure message, in one line.
+    fn summary(failure: &Failure) -> String {
         let (by, what) = (invariant(failure), first_line(&failure.what));
         let what = what.split_once(&format!("{by}: ")).map_or(what, |(_, rest)| rest);
         format!("{by}: {}", what.chars().take(100).collect::<String>())
     }
 
-    /// What `tests/sim/mutants.rs` reads.
+    /// Formats the file that `tests/sim/mutants.rs` reads.
     fn recorded(caught: &BTreeMap<Mutant, Option<Caught>>) -> String {
         let mut text = String::from(
             "# mutation, a seed that catches it, and by which invariant; written by\n\

@@ -1,4 +1,4 @@
-//! Many seeds: on several threads, with one summary.
+//! Runs a range of seeds on several threads and prints one summary.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,18 +12,18 @@ use raftkv::sim::{Failure, Outcome, STRIKES, run_seed, swarm};
 
 use crate::marks::Marks;
 
-/// Failing seeds that are printed; the sweep ends there.
+/// The sweep stops after this many failing seeds.
 const FAILURES: usize = 10;
 
-/// Behind each so many seeds a sweep says how far it is.
+/// The number of seeds between progress reports.
 const PROGRESS_SEEDS: u64 = 5000;
 
-/// How long a night is, for what the summary says of one.
+/// The length of an overnight run, for the summary's projection.
 const NIGHT_HOURS: f64 = 10.0;
 
-/// What all threads have found so far.
+/// The combined results of all threads.
 #[derive(Default)]
-struct Sum {
+struct Totals {
     strikes: BTreeMap<&'static str, u64>,
     marks: Marks,
     simulated: Duration,
@@ -31,17 +31,17 @@ struct Sum {
     refused: u64,
     in_doubt: u64,
     committed: u64,
-    /// The share of its time that the longest *convergence* took, and its seed.
+    /// The largest fraction of its timeout that *convergence* took, and its seed.
     convergence: (f64, u64),
     /// How long the slowest run took, and its seed.
     slowest: (Duration, u64),
     runs: u64,
-    /// The sum of all traces: the same for the same seeds, in whatever order they end.
+    /// The sum of all trace hashes, which does not depend on the order in which runs finish.
     traces: u64,
     failures: BTreeMap<u64, Failure>,
 }
 
-impl Sum {
+impl Totals {
     fn add(&mut self, seed: u64, took: Duration, result: Result<Outcome, Failure>) {
         self.runs += 1;
         self.slowest = self.slowest.max((took, seed));
@@ -75,15 +75,15 @@ impl Sum {
 pub fn sweep(range: Range<u64>, jobs: usize, shrinks: bool, needs_coverage: bool) -> ExitCode {
     let began = Instant::now();
     let next = AtomicU64::new(range.start);
-    let sum = Mutex::new(Sum::default());
+    let totals = Mutex::new(Totals::default());
     std::thread::scope(|scope| {
         for _ in 0..jobs.clamp(1, 64) {
-            scope.spawn(|| work(&next, &range, began, &sum));
+            scope.spawn(|| work(&next, &range, began, &totals));
         }
     });
-    let sum = sum.into_inner().expect("a run's panic is caught before it gets here");
-    print_sum(&sum, began.elapsed());
-    if let Some((seed, failure)) = sum.failures.first_key_value() {
+    let totals = totals.into_inner().expect("a run's panic is caught before it gets here");
+    print_totals(&totals, began.elapsed());
+    if let Some((seed, failure)) = totals.failures.first_key_value() {
         if shrinks {
             super::report(&swarm::script(*seed), failure);
         }
@@ -94,11 +94,11 @@ pub fn sweep(range: Range<u64>, jobs: usize, shrinks: bool, needs_coverage: bool
     }
     let names = Kind::ALL.iter().map(|kind| kind.name()).chain(STRIKES.iter().copied());
     let missing: Vec<&str> =
-        names.filter(|name| sum.strikes.get(name).is_none_or(|times| *times == 0)).collect();
+        names.filter(|name| totals.strikes.get(name).is_none_or(|times| *times == 0)).collect();
     if !missing.is_empty() {
         println!("FAILED these faults were never injected: {}", missing.join(" "));
     }
-    let unreached = sum.marks.missing();
+    let unreached = totals.marks.missing();
     if !unreached.is_empty() {
         println!("FAILED these branches were never reached: {}", unreached.join(" "));
     }
@@ -108,7 +108,7 @@ pub fn sweep(range: Range<u64>, jobs: usize, shrinks: bool, needs_coverage: bool
     }
 }
 
-fn work(next: &AtomicU64, range: &Range<u64>, since: Instant, sum: &Mutex<Sum>) {
+fn work(next: &AtomicU64, range: &Range<u64>, since: Instant, totals: &Mutex<Totals>) {
     loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
         if seed >= range.end {
@@ -117,31 +117,31 @@ fn work(next: &AtomicU64, range: &Range<u64>, since: Instant, sum: &Mutex<Sum>) 
         let began = Instant::now();
         let result = run_seed(seed);
         let took = began.elapsed();
-        let mut sum = sum.lock().expect("a run's panic is caught before it gets here");
-        sum.add(seed, took, result);
-        if sum.runs.is_multiple_of(PROGRESS_SEEDS) {
-            let (all, failed) = (range.end - range.start, sum.failures.len());
+        let mut totals = totals.lock().expect("a run's panic is caught before it gets here");
+        totals.add(seed, took, result);
+        if totals.runs.is_multiple_of(PROGRESS_SEEDS) {
+            let (all, failed) = (range.end - range.start, totals.failures.len());
             let seconds = since.elapsed().as_secs();
-            eprintln!("{} of {all} seeds after {seconds} s, {failed} failed", sum.runs);
+            eprintln!("{} of {all} seeds after {seconds} s, {failed} failed", totals.runs);
         }
-        if sum.failures.len() >= FAILURES {
+        if totals.failures.len() >= FAILURES {
             return;
         }
     }
 }
 
-fn print_sum(sum: &Sum, took: Duration) {
+fn print_totals(totals: &Totals, took: Duration) {
     println!("how often each fault was injected:");
-    for (name, times) in &sum.strikes {
+    for (name, times) in &totals.strikes {
         println!("  {name:24} {times}");
     }
-    sum.marks.print();
+    totals.marks.print();
     let seconds = took.as_secs_f64();
-    let (rate, speed) = (sum.runs as f64 / seconds, sum.simulated.as_secs_f64() / seconds);
+    let (rate, speed) = (totals.runs as f64 / seconds, totals.simulated.as_secs_f64() / seconds);
     println!(
         "{} seeds, {} failed, {seconds:.1} s: {rate:.1} seeds/s, {:.2} simulated hours/min",
-        sum.runs,
-        sum.failures.len(),
+        totals.runs,
+        totals.failures.len(),
         speed / 60.0
     );
     println!(
@@ -151,11 +151,11 @@ fn print_sum(sum: &Sum, took: Duration) {
     );
     println!(
         "{} entries committed; {} commands answered, {} refused, {} in doubt",
-        sum.committed, sum.answered, sum.refused, sum.in_doubt
+        totals.committed, totals.answered, totals.refused, totals.in_doubt
     );
-    println!("combined trace hash: {:016x}", sum.traces);
-    let (share, seed) = sum.convergence;
-    let (slowest, of) = sum.slowest;
+    println!("combined trace hash: {:016x}", totals.traces);
+    let (share, seed) = totals.convergence;
+    let (slowest, of) = totals.slowest;
     println!("the slowest run took {:.1} s: seed {of}", slowest.as_secs_f64());
     println!("the longest convergence took {:.0} % of its time limit: seed {seed}", 100.0 * share);
 }
