@@ -1,8 +1,8 @@
-//! Faults, drawn from a seed: processes killed and paused, links cut in one direction or both.
+//! Seeded fault injection: killed and paused processes, and links cut in one or both directions.
 //!
-//! They overlap, and end by themselves; `heal` ends them all. Every kind strikes once before any
-//! strikes again. Called by the tests of chaos; it runs in their own thread, since a node ends
-//! with the thread that started it.
+//! Faults overlap and expire on their own; `heal` clears them all. Every kind is injected once
+//! before any repeats. This must run on the test's thread, because a node exits with the thread
+//! that started it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,8 +17,8 @@ use crate::common::Cluster;
 const LASTS_MS: std::ops::Range<u64> = 50..2_500;
 /// How long until the next one, in milliseconds.
 const NEXT_MS: std::ops::Range<u64> = 50..1_200;
-/// How often what is over is looked for.
-const TURN: Duration = Duration::from_millis(5);
+/// How often to check for expired faults.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
@@ -28,12 +28,12 @@ pub enum Kind {
     PauseAny,
     PauseLeader,
     CutOneWay,
-    /// Nobody hears the leader.
+    /// Drops the leader's outgoing peer traffic.
     MuteLeader,
-    /// The leader hears nobody.
+    /// Drops the leader's incoming peer traffic.
     DeafLeader,
     Split,
-    /// Two sides that only one node hears both of.
+    /// A partition in which one node can reach both sides.
     Bridge,
     Flap,
 }
@@ -52,23 +52,23 @@ pub const KINDS: [Kind; 11] = [
     Kind::Flap,
 ];
 
-/// What is broken now, and for how long.
+/// The active faults and their expiry times.
 pub struct Faults<'a> {
     pub cluster: &'a mut Cluster,
     network: &'a Network,
     random: Xoshiro256PlusPlus,
     began: Instant,
-    /// Whom faults strike, by position; two at least.
+    /// Positions of the nodes that faults may target; at least two.
     pub members: Vec<usize>,
     /// How long until the next fault, in milliseconds.
     pub next_ms: std::ops::Range<u64>,
     bag: Vec<Kind>,
-    /// When a killed node comes back.
+    /// When each killed node restarts.
     down: BTreeMap<usize, Instant>,
-    /// When a paused node goes on.
+    /// When each paused node resumes.
     paused: BTreeMap<usize, Instant>,
     cuts: Vec<(Cut, Instant)>,
-    pub struck: BTreeMap<Kind, usize>,
+    pub injected: BTreeMap<Kind, usize>,
 }
 
 impl<'a> Faults<'a> {
@@ -84,28 +84,28 @@ impl<'a> Faults<'a> {
             down: BTreeMap::new(),
             paused: BTreeMap::new(),
             cuts: Vec::new(),
-            struck: BTreeMap::new(),
+            injected: BTreeMap::new(),
         }
     }
 
-    /// Strikes again and again, for so long.
-    pub fn rage(&mut self, duration: Duration) {
+    /// Injects faults for `duration`.
+    pub fn inject_for(&mut self, duration: Duration) {
         let end = Instant::now() + duration;
         while Instant::now() < end {
-            self.strike_once();
+            self.inject_one();
         }
     }
 
-    /// One fault, and the wait for the next.
-    pub fn strike_once(&mut self) {
+    /// Injects one fault and waits until the next is due.
+    pub fn inject_one(&mut self) {
         let kind = self.draw();
-        self.strike(kind);
-        *self.struck.entry(kind).or_default() += 1;
+        self.inject(kind);
+        *self.injected.entry(kind).or_default() += 1;
         let pause = self.span(self.next_ms.clone());
         self.wait_until(Instant::now() + pause);
     }
 
-    /// Nobody strikes this node any more, and it is stopped for good.
+    /// Stops a node permanently and excludes it from further faults.
     pub fn retire(&mut self, position: usize) {
         self.members.retain(|member| *member != position);
         self.paused.remove(&position);
@@ -115,12 +115,12 @@ impl<'a> Faults<'a> {
 
     /// Ends all faults.
     pub fn heal(&mut self) {
-        self.say("heal everything".to_owned());
+        self.log("heal everything".to_owned());
         self.expire(None);
         assert!(self.down.is_empty() && self.paused.is_empty() && self.cuts.is_empty());
     }
 
-    /// Every kind once, in a random order, and again.
+    /// Draws kinds at random without replacement, refilling the bag when it is empty.
     fn draw(&mut self) -> Kind {
         if self.bag.is_empty() {
             self.bag = KINDS.to_vec();
@@ -129,7 +129,7 @@ impl<'a> Faults<'a> {
         self.bag.swap_remove(at)
     }
 
-    fn strike(&mut self, kind: Kind) {
+    fn inject(&mut self, kind: Kind) {
         let members = self.members.clone();
         let first = self.random.random_range(0..members.len());
         let second = (first + self.random.random_range(1..members.len())) % members.len();
@@ -162,7 +162,7 @@ impl<'a> Faults<'a> {
             }
         }
         let lasts = until.saturating_duration_since(Instant::now());
-        self.say(format!("{kind:?}: node {}, leader {}, {lasts:?}", any + 1, leader + 1));
+        self.log(format!("{kind:?}: node {}, leader {}, {lasts:?}", any + 1, leader + 1));
     }
 
     fn kill(&mut self, position: usize, until: Instant) {
@@ -178,12 +178,12 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Two sides that don't hear each other, and perhaps a node that hears both.
+    /// Partitions the members in two. `bridge`, if given, can still reach both sides.
     fn split(&mut self, bridge: Option<usize>, until: Instant) {
         let members = self.members.iter().copied();
         let apart: Vec<usize> = members.filter(|one| Some(*one) != bridge).collect();
         let mut sides: Vec<bool> = apart.iter().map(|_| self.random.random()).collect();
-        // The drawn sides may all be one: then the first node is alone.
+        // If all nodes drew the same side, isolate the first.
         if sides.iter().all(|side| *side == sides[0]) {
             sides[0] = !sides[0];
         }
@@ -207,20 +207,21 @@ impl<'a> Faults<'a> {
         self.network.cut(&cuts);
     }
 
-    /// Lets what is over end, until then.
+    /// Waits until `moment`, clearing faults as they expire.
     pub fn wait_until(&mut self, moment: Instant) {
         while Instant::now() < moment {
-            std::thread::sleep(TURN);
+            std::thread::sleep(POLL_INTERVAL);
             self.expire(Some(Instant::now()));
         }
     }
 
-    /// Ends what is over by now, or all. A node that ended by itself has broken an assertion.
+    /// Clears the faults that have expired by `now`, or all of them if it is `None`. A node that
+    /// exited on its own has failed an assertion.
     fn expire(&mut self, now: Option<Instant>) {
         let over = |until: Instant| now.is_none_or(|now| until <= now);
         for position in 0..self.cluster.nodes.len() {
             let ended = self.cluster.nodes[position].ended();
-            assert!(ended.is_none(), "node {} ended by itself: {ended:?}", position + 1);
+            assert!(ended.is_none(), "node {} exited unexpectedly: {ended:?}", position + 1);
             if self.paused.get(&position).is_some_and(|until| over(*until)) {
                 self.paused.remove(&position);
                 self.cluster.resume(position);
@@ -237,7 +238,7 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// A node that says it leads; one that is paused can't be asked.
+    /// A node that reports being leader. Paused nodes cannot be queried.
     fn leader(&self) -> Option<usize> {
         let mut awake = self.cluster.running();
         awake.retain(|position| !self.paused.contains_key(position));
@@ -251,7 +252,7 @@ impl<'a> Faults<'a> {
         Duration::from_millis(self.random.random_range(range_ms))
     }
 
-    fn say(&self, what: String) {
+    fn log(&self, what: String) {
         println!("t={:?} {what}", self.began.elapsed());
     }
 }

@@ -1,6 +1,4 @@
-//! What nodes take of the machine, as it goes on: memory, open files, and their directories.
-//!
-//! Called by the soak, between two faults.
+//! Samples each node's resource use over time: memory, open files and data directory size.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,7 +6,7 @@ use std::time::Duration;
 
 use crate::common::Cluster;
 
-/// One look at one node.
+/// One measurement of one node.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
     at: Duration,
@@ -20,13 +18,13 @@ pub struct Sample {
     directory: u64,
 }
 
-/// All that was seen, by node.
+/// All samples, by node.
 #[derive(Default)]
 pub struct Gauge {
     samples: BTreeMap<u64, Vec<Sample>>,
 }
 
-/// No file or memory that a node holds may pass these, however long it runs.
+/// Limits that a node must stay within, however long it runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub memory: u64,
@@ -35,12 +33,12 @@ pub struct Bounds {
 }
 
 impl Gauge {
-    /// Looks at every node that runs.
-    pub fn look(&mut self, cluster: &Cluster, at: Duration) {
+    /// Samples every running node.
+    pub fn sample_nodes(&mut self, cluster: &Cluster, at: Duration) {
         for position in cluster.running() {
             let node = &cluster.nodes[position];
             let process = node.process_id();
-            // It may end between two of these.
+            // The process may exit between these reads.
             let Some(memory) = resident(process) else { continue };
             let Ok(files) = std::fs::read_dir(format!("/proc/{process}/fd")) else { continue };
             let (files, directory) = (files.count(), size(&node.data));
@@ -49,7 +47,7 @@ impl Gauge {
         }
     }
 
-    /// Panics where a node ever took more.
+    /// Panics if any sample exceeds `bounds`.
     pub fn assert_bounded(&self, bounds: Bounds) {
         for (id, samples) in &self.samples {
             for sample in samples {
@@ -61,8 +59,8 @@ impl Gauge {
         }
     }
 
-    /// Panics where a process that was there from `since` on has grown by more than `slack` bytes
-    /// of memory, or has more open files at the end than it had.
+    /// Panics if a process that has run since `since` has gained more than `slack` bytes of memory
+    /// or has leaked file descriptors.
     pub fn assert_flat(&self, since: Duration, slack: u64) {
         let mut compared = 0;
         for (id, samples) in &self.samples {
@@ -73,13 +71,13 @@ impl Gauge {
             }
             compared += 1;
             assert!(last.memory <= first.memory + slack, "node {id} grows: {late:?}");
-            assert!(last.files <= first.files + 2, "node {id} opens more and more: {late:?}");
+            assert!(last.files <= first.files + 2, "node {id} leaks descriptors: {late:?}");
         }
-        assert!(compared >= 2, "{compared} nodes were there from the beginning of the calm");
+        assert!(compared >= 2, "only {compared} nodes ran for the whole quiet period");
     }
 
-    /// The largest of each, by node.
-    pub fn tell(&self) {
+    /// Prints each node's peak values.
+    pub fn print_peaks(&self) {
         for (id, samples) in &self.samples {
             let most = |value: fn(&Sample) -> u64| samples.iter().map(value).max().unwrap_or(0);
             println!(
@@ -102,7 +100,7 @@ fn resident(process: u32) -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// The bytes of all files below a directory; what goes meanwhile counts nothing.
+/// The total size of all files under a directory, ignoring files deleted during the scan.
 fn size(directory: &Path) -> u64 {
     let mut sum = 0;
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {

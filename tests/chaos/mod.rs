@@ -1,10 +1,10 @@
-//! Real nodes in network namespaces, killed, paused and cut off in one direction, under clients
-//! that go wherever they are served: nothing acknowledged is lost, nothing is done twice, and what
-//! all of them were told together is linearizable, by the checker that judges the simulator too.
+//! Real nodes in network namespaces are killed, paused and partitioned while clients fail over
+//! between them. No acknowledged write may be lost or applied twice, and the combined history must
+//! pass the linearizability checker that the simulator also uses.
 //!
-//! Needs root, `ip` and `nft`. `RAFTKV_CHAOS_SECONDS` is how long each test breaks things,
-//! `RAFTKV_CHAOS_SEED` what it draws from; the times are the machine's, so a seed gives the same
-//! draws and not the same run. `soak` takes minutes; `.ci/extended soak` runs it.
+//! Needs root, `ip` and `nft`. `RAFTKV_CHAOS_SECONDS` sets how long each test injects faults and
+//! `RAFTKV_CHAOS_SEED` seeds the RNG. Timing is real, so a seed repeats the random choices but not
+//! the run. `soak` takes minutes; `.ci/extended soak` runs it.
 
 mod faults;
 mod gauge;
@@ -21,19 +21,19 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::common::{Client, Cluster, Options, Reply, eventually};
 use faults::Faults;
 use network::{Cut, Network, Side};
-use workload::{Asked, Outcome, Story, Workload};
+use workload::{ClientHistory, Outcome, Request, Workload};
 
 const SECONDS: u64 = 20;
 /// How long healed nodes may take to agree and serve, on a busy machine.
 const CONVERGENCE: Duration = Duration::from_secs(15);
-/// Commands are given up by a node after so long, before most clients do.
+/// Nodes time out requests before most clients do.
 const TOML: &str = "\n[client]\nrequest_timeout_ms = 1500\n";
 
 fn from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}: {text:?}")))
 }
 
-/// What the faults and the load are drawn from: as it was asked for, or another one every time.
+/// The seed for faults and load: from the environment, or else different on each run.
 fn seed() -> u64 {
     from_environment("RAFTKV_CHAOS_SEED").unwrap_or_else(|| {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
@@ -50,8 +50,8 @@ fn wait_until_served(cluster: &Cluster, load: &Workload) {
     });
 }
 
-/// Waits until every node has committed and applied the same.
-fn wait_until_one(cluster: &Cluster) {
+/// Waits until all nodes have the same commit and applied index.
+fn wait_until_converged(cluster: &Cluster) {
     eventually("all nodes reach one commit index", CONVERGENCE, || {
         let mut indices = Vec::new();
         for position in 0..cluster.nodes.len() {
@@ -79,30 +79,30 @@ fn chaos(test: &str, nodes: usize) {
     let seconds = from_environment("RAFTKV_CHAOS_SECONDS").unwrap_or(SECONDS);
     let seed = seed();
     let network = Network::make(nodes).unwrap();
-    // Past the test runner's capture: it must be known also of a run that hangs.
+    // Bypass the test runner's output capture so that the seed is visible even if the run hangs.
     let line = format!("\n{test}: RAFTKV_CHAOS_SEED={seed}, {seconds} s\n");
     std::io::stderr().write_all(line.as_bytes()).unwrap();
 
-    // 1. All nodes are there.
+    // 1. Start all nodes.
     let mut cluster = start(&network, nodes);
 
     // 2. Faults under load.
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.client.clone()).collect();
     let load = Workload::begin(&addresses, workload::PAUSE_MS, seed);
     let mut faults = Faults::new(&mut cluster, &network, seed);
-    faults.rage(Duration::from_secs(seconds));
+    faults.inject_for(Duration::from_secs(seconds));
     let during = load.answered();
 
-    // 3. All is healed: every node serves the load that still goes on, and then they are one.
+    // 3. After healing, every node serves the ongoing load and all nodes converge.
     faults.heal();
     let healed = Instant::now();
-    let struck = faults.struck;
+    let injected = faults.injected;
     wait_until_served(&cluster, &load);
     let served = healed.elapsed();
-    let stories = load.finish();
-    wait_until_one(&cluster);
+    let histories = load.finish();
+    wait_until_converged(&cluster);
 
-    // 4. What the clients saw is possible, whichever node is asked, also of its own copy alone.
+    // 4. Check the history against every node, with both linearizable and stale reads.
     let mut last: Vec<Client> = (0..nodes).map(|position| cluster.client(position)).collect();
     for position in 0..nodes {
         let mut own = cluster.client(position);
@@ -110,18 +110,20 @@ fn chaos(test: &str, nodes: usize) {
         last.push(own);
     }
     let judging = Instant::now();
-    let checked = verdict::judge(&stories, &mut last);
-    tell(test, &stories, during, served);
-    println!("{struck:?}\n{checked:?} in {:?}", judging.elapsed());
-    assert!(checked.operations > during / 2, "most of what was answered is searched through");
+    let checked = verdict::check_histories(&histories, &mut last);
+    print_summary(test, &histories, during, served);
+    println!("{injected:?}\n{checked:?} in {:?}", judging.elapsed());
+    assert!(checked.operations > during / 2, "most answered commands are checked");
     assert!(during > 1000 || seconds < SECONDS, "only {during} commands were answered");
-    assert!(struck.len() == faults::KINDS.len() || seconds < SECONDS, "some never struck");
+    assert!(injected.len() == faults::KINDS.len() || seconds < SECONDS, "a fault kind is missing");
 }
 
-fn tell(test: &str, stories: &[Story], during: usize, served: Duration) {
-    let connections = stories.iter().map(|story| story.connections.len()).sum::<usize>();
+fn print_summary(test: &str, histories: &[ClientHistory], during: usize, served: Duration) {
+    let connections =
+        histories.iter().map(|client_history| client_history.connections.len()).sum::<usize>();
     let outcomes = || {
-        let operations = stories.iter().flat_map(|story| story.connections.iter().flatten());
+        let operations =
+            histories.iter().flat_map(|client_history| client_history.connections.iter().flatten());
         operations.map(|operation| &operation.outcome)
     };
     let in_doubt = outcomes().filter(|outcome| matches!(outcome, Outcome::InDoubt)).count();
@@ -132,17 +134,17 @@ fn tell(test: &str, stories: &[Story], during: usize, served: Duration) {
     );
 }
 
-/// Without this, a filter that dropped nothing would look like nodes that survive everything.
+/// Guards against a filter that drops nothing, which would make the chaos tests pass trivially.
 #[test]
 #[ignore = "needs netns"]
-fn network_cuts_what_is_cut_and_nothing_else() {
+fn packet_filter_cuts_only_the_requested_links() {
     let network = Network::make(3).unwrap();
     let cluster = start(&network, 3);
     let sides = [Side::Sender, Side::Receiver];
     for (deaf, side) in [true, false].into_iter().flat_map(|deaf| sides.map(|side| (deaf, side))) {
-        // 1. The leader hears nobody, or nobody hears it; each is enough to lose the lead.
+        // 1. Cutting either the leader's incoming or its outgoing traffic deposes it.
         let old = cluster.wait_for_leader();
-        let term = cluster.figure(old, "raft_term");
+        let term = cluster.info_number(old, "raft_term");
         let cuts: Vec<Cut> = cluster
             .others(old)
             .into_iter()
@@ -150,21 +152,21 @@ fn network_cuts_what_is_cut_and_nothing_else() {
             .map(|(from, to)| Cut { from, to, side })
             .collect();
         network.cut(&cuts);
-        eventually("the others lead, and the old leader cannot serve", CONVERGENCE, || {
+        eventually("a new leader is elected and the old one cannot serve", CONVERGENCE, || {
             let new = cluster.leader().filter(|new| *new != old)?;
-            let moved = cluster.figure(new, "raft_term") > term && !cluster.is_healthy(old);
+            let moved = cluster.info_number(new, "raft_term") > term && !cluster.is_healthy(old);
             moved.then_some(())
         });
-        // 2. Healed, all three serve again.
+        // 2. After healing, all three nodes serve again.
         network.cut(&[]);
-        wait_until_one(&cluster);
+        wait_until_converged(&cluster);
     }
 }
 
-/// Reads that are allowed to be stale, judged as if they were not: what the verdict is for.
+/// Checks stale-mode reads as if they were linearizable, to prove that the checker rejects them.
 #[test]
 #[ignore = "needs netns"]
-fn verdict_finds_the_stale_read_of_a_node_that_was_cut_off() {
+fn checker_detects_stale_read_from_partitioned_node() {
     let network = Network::make(3).unwrap();
     let cluster = start(&network, 3);
     let leader = cluster.wait_for_leader();
@@ -173,35 +175,37 @@ fn verdict_finds_the_stale_read_of_a_node_that_was_cut_off() {
     let mut reader = cluster.client(deaf);
     assert_eq!(reader.must(&["CLIENT", "READMODE", "stale"]), Reply::ok());
     let ask = |client: &mut Client, line: &str| {
-        let operations = workload::exchange(client, "a node", &[Asked::line(0, line)]);
+        let operations = workload::exchange(client, "a node", &[Request::line(0, line)]);
         let answered = matches!(operations[0].outcome, Outcome::Answered(..));
         assert!(answered, "{operations:?}");
         operations
     };
-    // 1. Everyone knows the first value.
+    // 1. All nodes apply the first value.
     let mut written = ask(&mut writer, "SET k 1");
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let mut read = ask(&mut reader, "GET k");
-    // 2. One follower does not hear of the second one, and says what it knows.
+    // 2. A partitioned follower misses the second value and returns the first.
     let cut = |from: usize| Cut { from, to: deaf, side: Side::Receiver };
     network.cut(&cluster.others(deaf).into_iter().map(cut).collect::<Vec<Cut>>());
     written.extend(ask(&mut writer, "SET k 2"));
-    let story =
-        |read: &[workload::Operation]| Story { connections: vec![written.clone(), read.to_vec()] };
-    registers::judge([&story(&read)]).expect("so far nothing is stale");
+    let client_history = |read: &[workload::Operation]| ClientHistory {
+        connections: vec![written.clone(), read.to_vec()],
+    };
+    registers::check_histories([&client_history(&read)]).expect("so far nothing is stale");
     read.extend(ask(&mut reader, "GET k"));
-    let failure = registers::judge([&story(&read)]).expect_err("the last read is stale");
+    let failure =
+        registers::check_histories([&client_history(&read)]).expect_err("the last read is stale");
     println!("{failure}");
 }
 
 #[test]
 #[ignore = "needs netns"]
-fn chaos_of_three_nodes_keeps_every_promise() {
-    chaos("chaos_of_three_nodes_keeps_every_promise", 3);
+fn three_nodes_stay_linearizable_under_faults() {
+    chaos("three_nodes_stay_linearizable_under_faults", 3);
 }
 
 #[test]
 #[ignore = "needs netns"]
-fn chaos_of_five_nodes_keeps_every_promise() {
-    chaos("chaos_of_five_nodes_keeps_every_promise", 5);
+fn five_nodes_stay_linearizable_under_faults() {
+    chaos("five_nodes_stay_linearizable_under_faults", 5);
 }

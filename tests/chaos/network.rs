@@ -1,9 +1,9 @@
-//! A network for one cluster: a namespace for each node, one that switches between them, and
-//! packet filters that cut one direction of one link.
+//! A private network for one cluster: a namespace per node, another for the switch, and packet
+//! filters that cut one direction of a link.
 //!
-//! Made with `ip` and `nft`, in 10.213.X.0/24, and reached from the test through one veth pair.
-//! Nothing outside is reachable from within. Called by the tests of chaos; all of it goes when
-//! this is dropped, and what a killed run left behind goes when the next one begins.
+//! It is built with `ip` and `nft` in 10.213.X.0/24, and the test reaches it through one veth pair.
+//! Nothing outside is reachable from within. It is removed on drop, and the next run removes
+//! whatever a killed run left behind.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -12,9 +12,9 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::Path;
 use std::process::{self, Command, Stdio};
 
-/// The start of each namespace's name; then come the process, the network and the node.
+/// Namespace name prefix, followed by the process ID, network number and node.
 const PREFIX: &str = "raftkv-chaos-";
-/// Where the names of namespaces are.
+/// The directory that lists named namespaces.
 const NAMESPACES: &str = "/run/netns";
 
 /// Where a packet is dropped.
@@ -26,7 +26,7 @@ pub enum Side {
     Receiver,
 }
 
-/// One direction of one link, closed; the nodes by position.
+/// One blocked direction of one link. Nodes are given by position.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Cut {
     pub from: usize,
@@ -39,12 +39,12 @@ pub struct Network {
     number: u8,
     nodes: usize,
     namespaces: Vec<String>,
-    /// Held for as long as the addresses are ours: two tests never take the same.
+    /// Reserves the subnet so that no other test uses it.
     _reserved: UnixListener,
 }
 
 impl Network {
-    /// Lays out the network for so many nodes, or says why it can't be done here.
+    /// Creates a network for `nodes` nodes, or returns the reason why this machine cannot.
     pub fn make(nodes: usize) -> Result<Network, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".to_owned());
@@ -58,7 +58,7 @@ impl Network {
         let pid = process::id();
         let namespaces = names.map(|name| format!("{PREFIX}{pid}-{number}-{name}")).collect();
         let network = Network { number, nodes, namespaces, _reserved: reserved };
-        // From here on `drop` removes what there is, also when a step fails.
+        // From here on, `drop` cleans up even if a step fails.
         network.lay_out()?;
         Ok(network)
     }
@@ -68,12 +68,12 @@ impl Network {
         format!("10.213.{}.{}", self.number, position + 1)
     }
 
-    /// What runs a program as this node.
+    /// The command prefix that runs a program in this node's namespace.
     pub fn wrapper(&self, position: usize) -> Vec<String> {
         ["ip", "netns", "exec", &self.namespaces[position]].map(str::to_owned).to_vec()
     }
 
-    /// Makes these cuts, and no others, those of one node in one step.
+    /// Replaces the active cuts with `cuts`. Each node's rules change atomically.
     pub fn cut(&self, cuts: &[Cut]) {
         for position in 0..self.nodes {
             let mut rules = "flush table inet chaos\n".to_owned();
@@ -96,11 +96,11 @@ impl Network {
             run("ip", &["-n", namespace, "link", "set", "lo", "up"])?;
         }
         let switch = self.namespaces.last().expect("the switch is the last one");
-        let in_switch = |words: &str| {
-            let words: Vec<&str> = words.split(' ').collect();
-            run("ip", &[&["-n", switch], &words[..]].concat())
+        let in_switch = |args: &str| {
+            let args: Vec<&str> = args.split(' ').collect();
+            run("ip", &[&["-n", switch], &args[..]].concat())
         };
-        // The bridge has a namespace of its own, so that no filter of this machine's sees it.
+        // The bridge has its own namespace so that the host's packet filters do not apply to it.
         in_switch("link add bridge type bridge")?;
         in_switch("link set bridge up")?;
         for (position, namespace) in self.namespaces[..self.nodes].iter().enumerate() {
@@ -127,7 +127,7 @@ impl Network {
         run("ip", &["link", "set", &ours, "up"])
     }
 
-    /// Gives a node's packet filter a script; all of it takes effect, or nothing.
+    /// Applies an nft script atomically to a node's packet filter.
     fn filter(&self, position: usize, script: &str) -> Result<(), String> {
         let mut child = Command::new("ip")
             .args(["netns", "exec", &self.namespaces[position], "nft", "-f", "-"])
@@ -136,7 +136,7 @@ impl Network {
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| format!("nft: {error}"))?;
-        child.stdin.take().expect("it is piped").write_all(script.as_bytes()).unwrap();
+        child.stdin.take().expect("stdin is piped").write_all(script.as_bytes()).unwrap();
         let output = child.wait_with_output().map_err(|error| format!("nft: {error}"))?;
         if output.status.success() {
             return Ok(());
@@ -147,7 +147,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // The links live in the namespaces, and our own end goes with its peer.
+        // Deleting a namespace deletes its links, including our end of the veth pair.
         for namespace in &self.namespaces {
             if Path::new(NAMESPACES).join(namespace).exists() {
                 let removed = run("ip", &["netns", "del", namespace]);
@@ -163,13 +163,13 @@ fn sweep() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let pid = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
         if pid.is_some_and(|pid| !Path::new("/proc").join(pid).exists()) {
-            // Another run may have been quicker.
+            // Another run may have removed it first.
             let _removed = run("ip", &["netns", "del", &name]);
         }
     }
 }
 
-/// A number X whose 10.213.X.0/24 no other test has, and this machine does not use.
+/// Reserves an X such that neither another test nor the host uses 10.213.X.0/24.
 fn reserve() -> Result<(u8, UnixListener), String> {
     let used = Command::new("ip").args(["-o", "-4", "route"]).output();
     let used = used.map_err(|error| format!("ip: {error}"))?.stdout;
@@ -178,7 +178,7 @@ fn reserve() -> Result<(u8, UnixListener), String> {
         if used.contains(&format!("10.213.{number}.")) {
             continue;
         }
-        // An abstract name: it goes with the process that holds it.
+        // An abstract socket name is released when its process exits.
         let name = SocketAddr::from_abstract_name(format!("{PREFIX}{number}")).unwrap();
         if let Ok(listener) = UnixListener::bind_addr(&name) {
             return Ok((number, listener));
@@ -187,12 +187,12 @@ fn reserve() -> Result<(u8, UnixListener), String> {
     Err("no part of 10.213.0.0/16 is free".to_owned())
 }
 
-fn run(program: &str, words: &[&str]) -> Result<(), String> {
-    let output = Command::new(program).args(words).stdin(Stdio::null()).output();
+fn run(program: &str, args: &[&str]) -> Result<(), String> {
+    let output = Command::new(program).args(args).stdin(Stdio::null()).output();
     let output = output.map_err(|error| format!("{program}: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("{program} {}: {}", words.join(" "), said.trim()))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(format!("{program} {}: {}", args.join(" "), stderr.trim()))
 }

@@ -1,7 +1,7 @@
-//! Somebody who changes the members of a cluster while it breaks: asks until it is done.
+//! Simulates an operator who retries a membership change until it completes despite faults.
 //!
-//! Called by the soak. It runs in a thread of its own, goes to another node where one cannot
-//! answer, and says the same again: each of its commands is good for that.
+//! It runs on its own thread and tries another node when one cannot answer. All of its commands are
+//! safe to repeat.
 
 use std::collections::BTreeSet;
 use std::thread::JoinHandle;
@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use crate::common::{Client, Reply};
 
-/// A change takes an election or two, and a learner that catches up, between two faults.
-const PATIENCE: Duration = Duration::from_secs(180);
+/// A change needs an election or two, and a learner must catch up between faults.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a command may take: the change is concluded before it is answered.
+/// Command timeout. The reply comes only after the change completes.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A change of members under way.
+/// A membership change in progress.
 pub struct Change {
     what: String,
     thread: JoinHandle<usize>,
@@ -23,10 +23,10 @@ pub struct Change {
 }
 
 impl Change {
-    /// Asks any of `addresses` for `words`, until exactly these servers vote.
-    pub fn begin(addresses: Vec<String>, words: Vec<String>, voters: BTreeSet<u64>) -> Change {
-        let what = words.join(" ");
-        let thread = std::thread::spawn(move || carry_out(&addresses, &words, &voters));
+    /// Sends `args` to `addresses` in turn until the voters are exactly `voters`.
+    pub fn begin(addresses: Vec<String>, args: Vec<String>, voters: BTreeSet<u64>) -> Change {
+        let what = args.join(" ");
+        let thread = std::thread::spawn(move || retry_until_done(&addresses, &args, &voters));
         Change { what, thread, began: Instant::now() }
     }
 
@@ -34,36 +34,36 @@ impl Change {
         self.thread.is_finished()
     }
 
-    /// Says how often it had to be asked for.
+    /// Waits for the change and prints the number of attempts.
     pub fn finish(self) {
-        let asked = self.thread.join().unwrap_or_else(|_| panic!("{} failed", self.what));
-        println!("{}: asked {asked} times, done after {:?}", self.what, self.began.elapsed());
+        let attempts = self.thread.join().unwrap_or_else(|_| panic!("{} failed", self.what));
+        println!("{}: asked {attempts} times, done after {:?}", self.what, self.began.elapsed());
     }
 }
 
-fn carry_out(addresses: &[String], words: &[String], voters: &BTreeSet<u64>) -> usize {
-    let end = Instant::now() + PATIENCE;
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let mut asked = 0;
-    let mut said = "nothing yet".to_owned();
+fn retry_until_done(addresses: &[String], args: &[String], voters: &BTreeSet<u64>) -> usize {
+    let end = Instant::now() + CHANGE_TIMEOUT;
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let mut attempts = 0;
+    let mut last_reply = "nothing yet".to_owned();
     for address in addresses.iter().cycle() {
-        assert!(Instant::now() < end, "{words:?} is not done; the last answer was: {said}");
+        assert!(Instant::now() < end, "{args:?} is not done; the last answer was: {last_reply}");
         std::thread::sleep(PAUSE);
         let Ok(mut client) = Client::connect(address) else { continue };
         client.set_timeout(TIMEOUT);
         if all_vote(&mut client, voters) {
-            return asked;
+            return attempts;
         }
-        asked += 1;
-        said = match client.call(&words) {
+        attempts += 1;
+        last_reply = match client.call(&args) {
             Ok(reply) => reply.text(),
             Err(error) => error.to_string(),
         };
     }
-    unreachable!("there are addresses, and they are tried again and again")
+    unreachable!("the address list is not empty, so the cycle never ends")
 }
 
-/// Whether a node knows these members and no others, all with a vote.
+/// Whether a node reports exactly these members, all as voters.
 fn all_vote(client: &mut Client, voters: &BTreeSet<u64>) -> bool {
     let Ok(Reply::Bulk(text)) = client.call(&["RAFT", "NODES"]) else { return false };
     let text = String::from_utf8_lossy(&text).into_owned();

@@ -1,9 +1,10 @@
-//! A cluster whose members all change while it is killed, paused and cut, under clients: three
-//! become five and three again, and then each founder is replaced. Nothing acknowledged is lost,
-//! nothing is done twice, and no node takes more and more of the machine.
+//! Soak test that replaces every member under client load while nodes are killed, paused and
+//! partitioned. The cluster grows from three to five nodes, shrinks to three, and then replaces
+//! each initial member. No acknowledged write may be lost or applied twice, and resource use must
+//! stay bounded.
 //!
-//! Needs root, `ip` and `nft`. `RAFTKV_SOAK_SECONDS` is how long (default 60; a thorough run takes
-//! 1800), `RAFTKV_CHAOS_SEED` what the faults are drawn from. `.ci/extended soak` runs it.
+//! Needs root, `ip` and `nft`. `RAFTKV_SOAK_SECONDS` sets the duration (default 60; 1800 for a
+//! thorough run) and `RAFTKV_CHAOS_SEED` seeds the faults. `.ci/extended soak` runs it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,20 +20,20 @@ use crate::common::{Client, Cluster, Options, Reply, eventually};
 
 const SECONDS: u64 = 60;
 const CONVERGENCE: Duration = Duration::from_secs(20);
-/// Small, so that snapshots are taken, logs let go, and newcomers brought up by a snapshot.
+/// Small limits, so that nodes take snapshots, compact logs and send snapshots to new members.
 const TOML: &str = "\n[client]\nrequest_timeout_ms = 1500\n\n[storage]\n\
                     segment_bytes = 4194304\nsnapshot_log_bytes = 1048576\n";
-/// Between two faults, in milliseconds: a member comes and goes in between.
+/// Delay between faults, in milliseconds: long enough to add or remove a member.
 const NEXT_MS: Range<u64> = 300..5_000;
-/// Between two pipelines of a client: what all clients saw stays in memory.
+/// Delay between a client's pipelines. It limits the history, which is kept in memory.
 const PAUSE_MS: Range<u64> = 10..80;
 const BOUNDS: Bounds = Bounds { memory: 128 << 20, files: 128, directory: 128 << 20 };
-/// How long it is calm at the end, at least.
-const CALM: Duration = Duration::from_secs(8);
-/// What a process may grow by in the calm at the end, when keys are still written.
+/// Minimum length of the final fault-free period.
+const QUIET_PERIOD: Duration = Duration::from_secs(8);
+/// Memory growth allowed during the final fault-free period, while keys are still being written.
 const SLACK: u64 = 8 << 20;
 
-/// What happens to the members, step by step.
+/// One membership change.
 #[derive(Clone, Copy)]
 enum Step {
     Add,
@@ -40,7 +41,7 @@ enum Step {
     Replace(usize),
 }
 
-/// Three, five, three, and three others.
+/// Grow to five nodes, shrink to three, then replace those three.
 const STEPS: [Step; 7] = [
     Step::Add,
     Step::Add,
@@ -52,7 +53,7 @@ const STEPS: [Step; 7] = [
 ];
 const SERVERS: usize = 8;
 
-/// The soak under way.
+/// State of a running soak test.
 struct Soak<'a> {
     faults: Faults<'a>,
     load: Workload,
@@ -70,14 +71,14 @@ impl Soak<'_> {
         positions.iter().map(|position| self.faults.cluster.nodes[*position].id).collect()
     }
 
-    /// One change of the members, asked for and concluded between faults.
+    /// Runs one membership change to completion while injecting faults.
     fn change(&mut self, step: Step) {
         let before = self.faults.members.clone();
         let leaves = match step {
             Step::Add => None,
             Step::Remove(position) | Step::Replace(position) => Some(position),
         };
-        let comes = match step {
+        let joins = match step {
             Step::Remove(_) => None,
             Step::Add | Step::Replace(_) => {
                 let position = self.faults.cluster.prepare_another();
@@ -86,22 +87,22 @@ impl Soak<'_> {
                 Some(position)
             }
         };
-        let introduced = comes.map(|position| self.faults.cluster.introduced(position).to_vec());
-        let introduced = introduced.unwrap_or_default();
+        let member_args = joins.map(|position| self.faults.cluster.member_args(position).to_vec());
+        let member_args = member_args.unwrap_or_default();
         let id = leaves.map(|position| self.faults.cluster.nodes[position].id.to_string());
-        let words = match step {
+        let args = match step {
             Step::Add => vec!["RAFT".to_owned(), "ADD".to_owned()],
             Step::Remove(_) => vec!["RAFT".to_owned(), "REMOVE".to_owned()],
             Step::Replace(_) => vec!["RAFT".to_owned(), "REPLACE".to_owned()],
         };
-        let words = words.into_iter().chain(id).chain(introduced).collect();
+        let args = args.into_iter().chain(id).chain(member_args).collect();
         let mut stay = self.faults.members.clone();
         stay.retain(|position| Some(*position) != leaves);
-        let asked = before.iter().filter(|position| stay.contains(position));
-        let asked = asked.map(|at| self.faults.cluster.nodes[*at].client.clone()).collect();
-        let change = Change::begin(asked, words, self.ids(&stay));
+        let targets = before.iter().filter(|position| stay.contains(position));
+        let targets = targets.map(|at| self.faults.cluster.nodes[*at].client.clone()).collect();
+        let change = Change::begin(targets, args, self.ids(&stay));
         while !change.is_over() {
-            self.strike();
+            self.inject();
         }
         change.finish();
         if let Some(position) = leaves {
@@ -110,30 +111,30 @@ impl Soak<'_> {
         self.load.move_to(&self.addresses());
     }
 
-    fn strike(&mut self) {
-        self.faults.strike_once();
-        self.gauge.look(self.faults.cluster, self.began.elapsed());
+    fn inject(&mut self) {
+        self.faults.inject_one();
+        self.gauge.sample_nodes(self.faults.cluster, self.began.elapsed());
     }
 
-    /// No faults until then; returns when it began.
+    /// Runs without faults until `until`. Returns when the measured period began.
     fn calm(&mut self, until: Instant) -> Duration {
         self.faults.heal();
-        // Nodes that were just started still grow to their size.
+        // Let recently started nodes reach their steady-state size.
         self.faults.wait_until(Instant::now() + Duration::from_secs(5));
         let since = self.began.elapsed();
-        // Also where the changes took longer than they were given.
-        let until = until.max(Instant::now() + CALM);
+        // Keep the minimum length even if the changes overran.
+        let until = until.max(Instant::now() + QUIET_PERIOD);
         while Instant::now() < until {
-            self.gauge.look(self.faults.cluster, self.began.elapsed());
+            self.gauge.sample_nodes(self.faults.cluster, self.began.elapsed());
             self.faults.wait_until(Instant::now() + Duration::from_secs(2));
         }
-        self.gauge.look(self.faults.cluster, self.began.elapsed());
+        self.gauge.sample_nodes(self.faults.cluster, self.began.elapsed());
         since
     }
 }
 
-/// Waits until the members serve and have committed and applied the same.
-fn wait_until_one(cluster: &Cluster, members: &[usize]) {
+/// Waits until all members are healthy and have the same commit and applied index.
+fn wait_until_converged(cluster: &Cluster, members: &[usize]) {
     eventually("all members serve, and reach one commit index", CONVERGENCE, || {
         let mut indices = Vec::new();
         for position in members {
@@ -149,7 +150,7 @@ fn wait_until_one(cluster: &Cluster, members: &[usize]) {
 
 #[test]
 #[ignore = "run by `.ci/extended soak`"]
-fn soak_of_a_cluster_whose_members_all_change() {
+fn soak_replaces_every_member_under_faults() {
     let seconds = from_environment("RAFTKV_SOAK_SECONDS").unwrap_or(SECONDS);
     let seed = seed();
     let network = Network::make(SERVERS).unwrap();
@@ -162,7 +163,7 @@ fn soak_of_a_cluster_whose_members_all_change() {
         ..Options::default()
     });
 
-    // 1. Changes one after the other, and faults before, during and behind each.
+    // 1. Run the changes in sequence, with faults before, during and after each.
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.client.clone()).collect();
     let load = Workload::begin(&addresses, PAUSE_MS, seed);
     let mut faults = Faults::new(&mut cluster, &network, seed);
@@ -174,31 +175,31 @@ fn soak_of_a_cluster_whose_members_all_change() {
     for (number, step) in (1..).zip(STEPS) {
         soak.change(step);
         while began.elapsed() < share * number {
-            soak.strike();
+            soak.inject();
         }
     }
 
-    // 2. Calm at the end: the load goes on, and nothing grows.
+    // 2. Without faults the load continues and resource use stays flat.
     let calm = soak.calm(began + all);
     let Soak { faults, load, gauge, .. } = soak;
-    let (members, struck) = (faults.members.clone(), faults.struck.clone());
+    let (members, injected) = (faults.members.clone(), faults.injected.clone());
     println!("{} commands were answered", load.answered());
-    let stories = load.finish();
+    let histories = load.finish();
     drop(faults);
-    wait_until_one(&cluster, &members);
-    gauge.tell();
+    wait_until_converged(&cluster, &members);
+    gauge.print_peaks();
     gauge.assert_bounded(BOUNDS);
     gauge.assert_flat(calm, SLACK);
 
-    // 3. What the clients saw is possible, whichever member is asked, also of its own copy alone.
+    // 3. Check the history against every member, with both linearizable and stale reads.
     let mut last: Vec<Client> = members.iter().map(|position| cluster.client(*position)).collect();
     for position in &members {
         let mut own = cluster.client(*position);
         assert_eq!(own.must(&["CLIENT", "READMODE", "stale"]), Reply::ok());
         last.push(own);
     }
-    let checked = verdict::judge(&stories, &mut last);
-    println!("{struck:?}\n{checked:?}");
+    let checked = verdict::check_histories(&histories, &mut last);
+    println!("{injected:?}\n{checked:?}");
     assert!(checked.operations > 100, "{checked:?}");
-    assert_eq!(members, [5, 6, 7], "every founder was replaced");
+    assert_eq!(members, [5, 6, 7], "every initial member was replaced");
 }

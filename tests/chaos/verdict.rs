@@ -1,52 +1,53 @@
-//! Whether what all clients saw together is possible, and all that was acknowledged is there.
+//! Checks, after healing, that the combined history is linearizable and no acknowledged write is
+//! lost.
 //!
-//! Registers are judged by `registers`, with the library's checker; counters, where each INCR has
-//! to count exactly once, by tests/common/history.rs; keys that are written once by what is left of
-//! them. Called by the tests of chaos after all was healed.
+//! Registers go through the library's checker. Counters, where each INCR must count exactly once,
+//! use tests/common/history.rs. Write-once keys are checked by their final values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::registers::{self, Checked};
-use super::workload::{self, Asked, COUNTERS, JOINED, Outcome, SINGLES, Story};
+use super::workload::{self, COUNTERS, ClientHistory, JOINED, Outcome, Request, SINGLES};
 use crate::common::history::{self, Action};
 use crate::common::{Client, Reply};
 
 /// How many keys one MGET asks for.
 const CHUNK: usize = 500;
 
-/// Panics where a client was told what cannot be. `last` reads each node.
-pub fn judge(stories: &[Story], last: &mut [Client]) -> Checked {
-    for story in stories {
-        story.connections.iter().for_each(|connection| assert_own_order(connection));
+/// Panics if any client saw an impossible reply. `last` holds a connection to each node.
+pub fn check_histories(histories: &[ClientHistory], last: &mut [Client]) -> Checked {
+    for client_history in histories {
+        client_history.connections.iter().for_each(|connection| assert_own_order(connection));
     }
-    assert_counters(stories, last);
+    assert_counters(histories, last);
     for client in &mut *last {
-        assert_kept(stories, client);
+        assert_kept(histories, client);
     }
-    let read_back = read_back(stories, last);
-    let checked = registers::judge(stories.iter().chain([&read_back]));
+    let read_back = read_back(histories, last);
+    let checked = registers::check_histories(histories.iter().chain([&read_back]));
     checked.unwrap_or_else(|failure| panic!("{failure}"))
 }
 
-/// A connection's commands take effect in their order: what it learns of a counter only grows.
+/// A connection's commands take effect in order, so the counter values it sees never decrease.
 fn assert_own_order(connection: &[workload::Operation]) {
     let mut least = [i64::MIN; COUNTERS];
     for operation in connection {
-        let (counter, grows) = match operation.asked {
-            Asked::Counted(Action::Increment(counter)) => (counter, 1),
-            Asked::Counted(Action::Read(counter)) => (counter, 0),
+        let (counter, grows) = match operation.request {
+            Request::Counted(Action::Increment(counter)) => (counter, 1),
+            Request::Counted(Action::Read(counter)) => (counter, 0),
             _ => continue,
         };
         let Some(number) = counted(operation).and_then(|one| one.number()) else { continue };
         let least = &mut least[counter];
-        assert!(number >= least.saturating_add(grows), "{least} was there before: {operation:?}");
+        assert!(number >= least.saturating_add(grows), "{least} was seen earlier: {operation:?}");
         *least = number;
     }
 }
 
-/// Each increment counted once, those in doubt at most once, on every node.
-fn assert_counters(stories: &[Story], last: &mut [Client]) {
-    let connections = stories.iter().flat_map(|story| story.connections.iter().flatten());
+/// Checks on every node that each increment counted once, or at most once if it is in doubt.
+fn assert_counters(histories: &[ClientHistory], last: &mut [Client]) {
+    let connections =
+        histories.iter().flat_map(|client_history| client_history.connections.iter().flatten());
     let all: Vec<history::Operation> = connections.filter_map(counted).collect();
     for client in last {
         let mut counters = BTreeMap::new();
@@ -58,9 +59,9 @@ fn assert_counters(stories: &[Story], last: &mut [Client]) {
     }
 }
 
-/// The operation on a counter, or on a key that is written once, unless it was surely not done.
+/// Converts an operation on a counter or write-once key, unless it was definitely not executed.
 fn counted(operation: &workload::Operation) -> Option<history::Operation> {
-    let Asked::Counted(action) = operation.asked else { return None };
+    let Request::Counted(action) = operation.request else { return None };
     let done = match &operation.outcome {
         Outcome::Answered(at, reply) => Some((*at, reply.clone())),
         Outcome::InDoubt => None,
@@ -70,11 +71,13 @@ fn counted(operation: &workload::Operation) -> Option<history::Operation> {
     Some(history::Operation { address, action, sent, done })
 }
 
-/// Keys that were written once: there if acknowledged, absent if surely not done.
-fn assert_kept(stories: &[Story], client: &mut Client) {
+/// A write-once key must be present if acknowledged and absent if definitely not executed.
+fn assert_kept(histories: &[ClientHistory], client: &mut Client) {
     let mut puts: Vec<(Action, Option<bool>)> = Vec::new();
-    for operation in stories.iter().flat_map(|story| story.connections.iter().flatten()) {
-        if let Asked::Counted(action @ Action::Put(..)) = operation.asked {
+    for operation in
+        histories.iter().flat_map(|client_history| client_history.connections.iter().flatten())
+    {
+        if let Request::Counted(action @ Action::Put(..)) = operation.request {
             let done = match operation.outcome {
                 Outcome::Answered(..) => Some(true),
                 Outcome::NotDone(_) => Some(false),
@@ -85,30 +88,34 @@ fn assert_kept(stories: &[Story], client: &mut Client) {
     }
     for chunk in puts.chunks(CHUNK) {
         let keys: Vec<String> =
-            chunk.iter().map(|(action, _)| action.words().swap_remove(1)).collect();
-        let words: Vec<&str> =
+            chunk.iter().map(|(action, _)| action.args().swap_remove(1)).collect();
+        let args: Vec<&str> =
             std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
-        let Reply::Array(values) = client.must(&words) else { panic!("MGET: no array") };
+        let Reply::Array(values) = client.must(&args) else { panic!("MGET: no array") };
         assert_eq!(values.len(), chunk.len());
         for ((action, done), value) in chunk.iter().zip(values) {
-            let there = value == Reply::Bulk(action.words().swap_remove(2).into_bytes());
+            let there = value == Reply::Bulk(action.args().swap_remove(2).into_bytes());
             assert!(there || value == Reply::Nil, "{action:?} left {value:?}");
-            assert!(done.is_none_or(|done| done == there), "{action:?}: {done:?} was said");
+            assert!(
+                done.is_none_or(|done| done == there),
+                "{action:?}: the reply implied {done:?}"
+            );
         }
     }
 }
 
-/// What every node says of every register after all else: an acknowledged write that is lost shows
-/// here, also where nobody had read it.
-fn read_back(stories: &[Story], last: &mut [Client]) -> Story {
-    let operations = stories.iter().flat_map(|story| story.connections.iter().flatten());
+/// Reads every register from every node at the end. This exposes a lost write even if no client had
+/// read it.
+fn read_back(histories: &[ClientHistory], last: &mut [Client]) -> ClientHistory {
+    let operations =
+        histories.iter().flat_map(|client_history| client_history.connections.iter().flatten());
     let generations: BTreeSet<u64> = operations
-        .filter_map(|operation| match &operation.asked {
-            Asked::Searched { generation, .. } => Some(*generation),
-            Asked::Counted(_) => None,
+        .filter_map(|operation| match &operation.request {
+            Request::Searched { generation, .. } => Some(*generation),
+            Request::Counted(_) => None,
         })
         .collect();
-    let mut story = Story::default();
+    let mut client_history = ClientHistory::default();
     for client in last {
         let mut connection = Vec::new();
         for &generation in &generations {
@@ -118,16 +125,16 @@ fn read_back(stories: &[Story], last: &mut [Client]) -> Story {
             lines.extend(
                 (0..SINGLES).map(|one| format!("GET {}", workload::single(generation, one))),
             );
-            let asked: Vec<Asked> =
-                lines.iter().map(|line| Asked::line(generation, line)).collect();
-            let operations = workload::exchange(client, "read back", &asked);
+            let request: Vec<Request> =
+                lines.iter().map(|line| Request::line(generation, line)).collect();
+            let operations = workload::exchange(client, "read back", &request);
             for operation in &operations {
                 let answered = matches!(operation.outcome, Outcome::Answered(..));
-                assert!(answered, "all is healed: {operation:?}");
+                assert!(answered, "no reply after healing: {operation:?}");
             }
             connection.extend(operations);
         }
-        story.connections.push(connection);
+        client_history.connections.push(connection);
     }
-    story
+    client_history
 }

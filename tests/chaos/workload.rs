@@ -1,8 +1,7 @@
-//! Clients that are thrown off and come back elsewhere, and write down what they sent and learned.
+//! Clients that fail over between nodes and record their requests and replies.
 //!
-//! Each sends pipelines of SET, GET, CAS, INCR, DEL, MSET and MGET on a few keys, waits for as long
-//! as it likes, and goes to another node when the connection breaks or the node says that it can't.
-//! Called by the tests of chaos; the history is judged by `verdict`.
+//! Each sends pipelines of SET, GET, CAS, INCR, DEL, MSET and MGET on a few keys with a random
+//! timeout. It moves to another node when the connection breaks or the node cannot serve.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,12 +17,11 @@ use crate::common::history::Action;
 use crate::common::{Client, Reply};
 
 pub const COUNTERS: usize = 2;
-/// Keys of one generation that are only used one by one.
+/// Keys per generation that only single-key commands use.
 pub const SINGLES: usize = 3;
-/// Keys of one generation that are also used together, and so are judged together.
+/// Keys per generation that multi-key commands also use, and so are checked together.
 pub const JOINED: usize = 2;
-/// For so long all clients use the same keys, and then other ones: what is judged together stays
-/// short enough to be searched through.
+/// How long clients use one set of keys. Rotating keys keeps each history short enough to check.
 pub const GENERATION: Duration = Duration::from_millis(500);
 const CLIENTS_PER_NODE: usize = 2;
 const PIPELINE: usize = 8;
@@ -32,36 +30,36 @@ const TIMEOUT_MS: Range<u64> = 200..2_500;
 /// How long a client waits between two pipelines, in milliseconds.
 pub const PAUSE_MS: Range<u64> = 0..5;
 
-/// What is asked, by how it will be judged.
+/// A request, classified by how it is checked.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Asked {
+pub enum Request {
     /// A counter, or a key that is written once.
     Counted(Action),
     /// A command on registers of one generation.
-    Searched { generation: u64, words: Vec<String> },
+    Searched { generation: u64, args: Vec<String> },
 }
 
-impl Asked {
+impl Request {
     /// The command `line` on registers of a generation.
-    pub fn line(generation: u64, line: &str) -> Asked {
-        Asked::Searched { generation, words: line.split(' ').map(str::to_owned).collect() }
+    pub fn line(generation: u64, line: &str) -> Request {
+        Request::Searched { generation, args: line.split(' ').map(str::to_owned).collect() }
     }
 
-    pub fn words(&self) -> Vec<String> {
+    pub fn args(&self) -> Vec<String> {
         match self {
-            Asked::Counted(action) => action.words(),
-            Asked::Searched { words, .. } => words.clone(),
+            Request::Counted(action) => action.args(),
+            Request::Searched { args, .. } => args.clone(),
         }
     }
 }
 
-/// What became of it, as far as its client can tell.
+/// The result of a request, as seen by its client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Answered(Instant, Reply),
-    /// The node said that it was surely not done.
+    /// The node replied that the command was definitely not executed.
     NotDone(Instant),
-    /// No reply, or one that says that it may or may not have been done.
+    /// No reply, or a reply that leaves the outcome unknown.
     InDoubt,
 }
 
@@ -70,14 +68,14 @@ pub enum Outcome {
 pub struct Operation {
     /// The node that it was sent to.
     pub address: String,
-    pub asked: Asked,
+    pub request: Request,
     pub sent: Instant,
     pub outcome: Outcome,
 }
 
 /// What one client saw.
 #[derive(Default)]
-pub struct Story {
+pub struct ClientHistory {
     /// By connection.
     pub connections: Vec<Vec<Operation>>,
 }
@@ -92,23 +90,23 @@ pub fn joined(generation: u64, number: usize) -> String {
     format!("joined:{generation}:{number}")
 }
 
-/// One pipeline: what became of each command, in order.
-pub fn exchange(client: &mut Client, address: &str, asked: &[Asked]) -> Vec<Operation> {
+/// Sends one pipeline and returns each command's outcome, in order.
+pub fn exchange(client: &mut Client, address: &str, request: &[Request]) -> Vec<Operation> {
     let mut bytes = Vec::new();
-    for one in asked {
-        let words = one.words();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        crate::common::client::encode(&words, &mut bytes);
+    for one in request {
+        let args = one.args();
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        crate::common::client::encode(&args, &mut bytes);
     }
     let sent = Instant::now();
     let mut connected = client.send_raw(&bytes).is_ok();
     let mut operations = Vec::new();
-    for one in asked {
+    for one in request {
         let reply = connected.then(|| client.receive()).and_then(Result::ok);
         connected &= reply.is_some();
         let outcome = reply.map_or(Outcome::InDoubt, |reply| outcome(Instant::now(), reply));
         let address = address.to_owned();
-        operations.push(Operation { address, asked: one.clone(), sent, outcome });
+        operations.push(Operation { address, request: one.clone(), sent, outcome });
     }
     operations
 }
@@ -122,16 +120,16 @@ fn outcome(now: Instant, reply: Reply) -> Outcome {
     }
 }
 
-/// Clients at work; they stop when this is dropped.
+/// A set of running clients, which stop on drop.
 pub struct Workload {
     addresses: Arc<Mutex<Vec<String>>>,
     stop: Arc<AtomicBool>,
     answered: Arc<AtomicUsize>,
-    threads: Vec<JoinHandle<Story>>,
+    threads: Vec<JoinHandle<ClientHistory>>,
 }
 
 impl Workload {
-    /// Some clients for each of these nodes, which pause for so long between pipelines.
+    /// Starts several clients per node. Each pauses for `pause_ms` between pipelines.
     pub fn begin(addresses: &[String], pause_ms: Range<u64>, seed: u64) -> Workload {
         let shared = Arc::new(Mutex::new(addresses.to_vec()));
         let stop = Arc::new(AtomicBool::new(false));
@@ -151,7 +149,7 @@ impl Workload {
                 generation: 0,
                 written: 0,
                 seen: BTreeMap::new(),
-                story: Story::default(),
+                client_history: ClientHistory::default(),
             };
             std::thread::spawn(move || worker.run())
         });
@@ -159,18 +157,18 @@ impl Workload {
         Workload { addresses: shared, stop, answered, threads }
     }
 
-    /// From now on clients that look for another node look among these.
+    /// Sets the addresses that clients choose from when they reconnect.
     pub fn move_to(&self, addresses: &[String]) {
         *self.addresses.lock().unwrap() = addresses.to_vec();
     }
 
-    /// Commands that were answered and done so far.
+    /// The number of commands executed and answered so far.
     pub fn answered(&self) -> usize {
         self.answered.load(Ordering::SeqCst)
     }
 
-    /// Sends nothing more, waits for what is under way, and gives each client's story.
-    pub fn finish(mut self) -> Vec<Story> {
+    /// Stops sending, waits for in-flight commands and returns each client's history.
+    pub fn finish(mut self) -> Vec<ClientHistory> {
         self.stop.store(true, Ordering::SeqCst);
         self.threads.drain(..).map(|thread| thread.join().unwrap()).collect()
     }
@@ -193,26 +191,26 @@ struct Worker {
     answered: Arc<AtomicUsize>,
     began: Instant,
     generation: u64,
-    /// How many values it has made up: each is written once.
+    /// How many values this client has generated. Each is written once.
     written: u64,
-    /// What each register of this generation last held, as far as it knows.
+    /// The last value seen in each register of this generation.
     seen: BTreeMap<String, String>,
-    story: Story,
+    client_history: ClientHistory,
 }
 
 impl Worker {
-    fn run(mut self) -> Story {
+    fn run(mut self) -> ClientHistory {
         while !self.stop.load(Ordering::SeqCst) {
             if let Ok(mut client) = Client::connect(&self.at) {
                 client.set_timeout(Duration::from_millis(self.random.random_range(TIMEOUT_MS)));
-                self.story.connections.push(Vec::new());
+                self.client_history.connections.push(Vec::new());
                 self.talk(&mut client);
             }
             let addresses = self.addresses.lock().unwrap().clone();
             self.at = addresses[self.random.random_range(0..addresses.len())].clone();
             std::thread::sleep(Duration::from_millis(self.random.random_range(1..20)));
         }
-        self.story
+        self.client_history
     }
 
     /// Sends pipelines until the connection breaks, or the node cannot serve.
@@ -220,19 +218,23 @@ impl Worker {
         while !self.stop.load(Ordering::SeqCst) {
             let count = self.random.random_range(1..=PIPELINE);
             self.enter_generation();
-            let asked: Vec<Asked> = (0..count).map(|_| self.draw()).collect();
-            let operations = exchange(client, &self.at, &asked);
+            let request: Vec<Request> = (0..count).map(|_| self.draw()).collect();
+            let operations = exchange(client, &self.at, &request);
             let mut served = true;
             for operation in &operations {
                 match &operation.outcome {
                     Outcome::Answered(_, reply) => {
-                        learn(&mut self.seen, &operation.asked.words(), reply);
+                        learn(&mut self.seen, &operation.request.args(), reply);
                         self.answered.fetch_add(1, Ordering::SeqCst);
                     }
                     Outcome::NotDone(_) | Outcome::InDoubt => served = false,
                 }
             }
-            self.story.connections.last_mut().expect("it is connected").extend(operations);
+            self.client_history
+                .connections
+                .last_mut()
+                .expect("a connection is open")
+                .extend(operations);
             if !served {
                 return;
             }
@@ -249,21 +251,21 @@ impl Worker {
         }
     }
 
-    fn draw(&mut self) -> Asked {
+    fn draw(&mut self) -> Request {
         self.written += 1;
         let counter = self.random.random_range(0..COUNTERS);
         match self.random.random_range(0..16) {
-            0..=1 => Asked::Counted(Action::Increment(counter)),
-            2 => Asked::Counted(Action::Read(counter)),
-            3 => Asked::Counted(Action::Put(self.number, self.written as usize)),
-            4..=6 => Asked::line(self.generation, &self.draw_joined()),
+            0..=1 => Request::Counted(Action::Increment(counter)),
+            2 => Request::Counted(Action::Read(counter)),
+            3 => Request::Counted(Action::Put(self.number, self.written as usize)),
+            4..=6 => Request::line(self.generation, &self.draw_joined()),
             _ => {
                 let number = self.random.random_range(0..SINGLES + JOINED);
                 let key = match number.checked_sub(SINGLES) {
                     None => single(self.generation, number),
                     Some(number) => joined(self.generation, number),
                 };
-                Asked::line(self.generation, &self.draw_one(&key))
+                Request::line(self.generation, &self.draw_one(&key))
             }
         }
     }
@@ -293,17 +295,17 @@ impl Worker {
         format!("MSET {}", pairs.join(" "))
     }
 
-    /// A number that nobody else writes. There is room behind it for what INCR adds.
+    /// A value that no other write uses, followed by a gap for INCR to count into.
     fn value(&self) -> u64 {
         ((self.number as u64 + 1) << 40) + (self.written << 10)
     }
 }
 
-/// What a reply says of a register: only a swap that names what is there can succeed.
-fn learn(seen: &mut BTreeMap<String, String>, words: &[String], reply: &Reply) {
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+/// Records the register values that a reply reveals, so that later CAS commands can succeed.
+fn learn(seen: &mut BTreeMap<String, String>, args: &[String], reply: &Reply) {
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let mut know = |key: &str, value: &str| seen.insert(key.to_owned(), value.to_owned());
-    match (&words[..], reply) {
+    match (&args[..], reply) {
         (["GET", key], Reply::Bulk(_)) => drop(know(key, &reply.text())),
         (["INCR", key], Reply::Integer(number)) => drop(know(key, &number.to_string())),
         (["CAS", key, _, new], Reply::Integer(1)) => drop(know(key, new)),

@@ -1,6 +1,6 @@
-//! What strangers, broken programs and absent-minded clients do to a real node's ports: every such
-//! connection ends as Redis ends it or stays harmless, nothing of it is run, and the node goes on
-//! serving the others.
+//! Malformed input and misbehaving clients on a real node's ports. Each such connection is closed
+//! as Redis would close it or stays harmless, none of its input is executed, and the node keeps
+//! serving other clients.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -16,7 +16,7 @@ use raftkv::types::{
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 const SECOND: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn single(toml: &str) -> Cluster {
     Cluster::start_with(Options { nodes: 1, toml: toml.to_owned(), ..Options::default() })
@@ -24,20 +24,20 @@ fn single(toml: &str) -> Cluster {
 
 fn connect(address: &str) -> TcpStream {
     let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream.set_write_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream
 }
 
-/// Sends `input`, then reads until the server closes. An error while sending only means that it has
-/// closed already.
+/// Sends `input`, then reads until the server closes. A send error only means that the server has
+/// already closed.
 fn converse(address: &str, input: &[u8]) -> Vec<u8> {
     let mut stream = connect(address);
     let _ = stream.write_all(input);
     rest(&mut stream)
 }
 
-/// All that comes until the server closes, which it has to do.
+/// Reads until the server closes the connection. Panics if it stays open.
 fn rest(stream: &mut TcpStream) -> Vec<u8> {
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
@@ -64,8 +64,7 @@ fn status_kib(process_id: u32, name: &str) -> u64 {
 /// Bytes of the value that [`with_a_large_value`] writes.
 const LARGE_BYTES: usize = 1024 * 1024;
 
-/// One node whose key `big` holds a large value, a client of it, and the memory that it takes, in
-/// KiB.
+/// Starts one node with a large value in `big`. Also returns a client and the node's RSS in KiB.
 fn with_a_large_value(toml: &str) -> (Cluster, Client, u64) {
     let cluster = single(toml);
     let mut client = cluster.client(0);
@@ -74,7 +73,7 @@ fn with_a_large_value(toml: &str) -> (Cluster, Client, u64) {
     (cluster, client, before)
 }
 
-/// Panics if the node ever took more than `before` KiB and so many clients' whole outputs.
+/// Panics if peak memory exceeded `before` KiB plus `outputs` full client output buffers.
 fn assert_peak_within(cluster: &Cluster, before: u64, outputs: u64) {
     let peak = status_kib(cluster.nodes[0].process_id(), "VmHWM:");
     let bound = before + outputs * (limits::CLIENT_OUTPUT_BYTES as u64 / 1024);
@@ -90,7 +89,7 @@ fn cpu_ticks(process_id: u32) -> u64 {
 }
 
 #[test]
-fn bad_text_gets_redis_errors_and_the_end() {
+fn malformed_resp_gets_redis_error_and_closes_connection() {
     let cluster = single("");
     let address = cluster.nodes[0].client.clone();
     let mut witness = cluster.client(0);
@@ -131,19 +130,19 @@ fn bad_text_gets_redis_errors_and_the_end() {
         assert_eq!(answer, expected, "{}", input[..input.len().min(40)].escape_ascii());
         assert_eq!(witness.must(&["PING"]), Reply::Simple("PONG".to_owned()));
     }
-    assert_eq!(witness.must(&["EXISTS", "evil"]), Reply::Integer(0), "nothing of it was run");
-    // What is merely too long is named, and the connection stays.
+    assert_eq!(witness.must(&["EXISTS", "evil"]), Reply::Integer(0), "no bad input was executed");
+    // An oversized key gets an error, and the connection stays open.
     let key = "k".repeat(limits::KEY_BYTES + 1);
-    let Reply::Error(text) = witness.must(&["SET", &key, "1"]) else { panic!("it was taken") };
+    let Reply::Error(text) = witness.must(&["SET", &key, "1"]) else { panic!("expected an error") };
     assert!(text.starts_with("ERR ") && text.len() < 300, "{text}");
     let Reply::Error(text) = witness.must(&["no\r\nsuch\x01", &key]) else {
-        panic!("it was taken")
+        panic!("expected an error")
     };
     assert!(!text.contains(['\r', '\n', '\x01']) && text.len() < 500, "{text}");
 }
 
 #[test]
-fn bad_frames_close_the_client_connection_and_run_nothing() {
+fn malformed_frames_close_client_connection_and_execute_nothing() {
     let cluster = single("");
     let address = cluster.nodes[0].client.clone();
     let greeting = |hello: &Hello| {
@@ -182,17 +181,17 @@ fn bad_frames_close_the_client_connection_and_run_nothing() {
 }
 
 #[test]
-fn bad_peers_are_closed_and_counted_and_change_nothing() {
+fn invalid_peer_connections_are_closed_counted_and_harmless() {
     let cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     let before = cluster.info(leader).unwrap();
     let own = ServerId(leader as u64 + 1);
-    let stranger = ServerId(if own == ServerId(1) { 2 } else { 1 });
+    let other_id = ServerId(if own == ServerId(1) { 2 } else { 1 });
     let hello = Hello {
         role: Role::Peer,
         cluster: "main".to_owned(),
-        sender: stranger,
+        sender: other_id,
         receiver: own,
         sender_incarnation: Incarnation(1),
         receiver_incarnation: Incarnation::ZERO,
@@ -208,13 +207,13 @@ fn bad_peers_are_closed_and_counted_and_change_nothing() {
         encode_frame(kind, 0, &mut bytes, |out| payload(out));
         bytes
     };
-    let said = |hello: Hello| framed(FrameKind::Hello, &|out| hello.encode(out));
-    let mut version = said(hello.clone());
+    let hello_frame = |hello: Hello| framed(FrameKind::Hello, &|out| hello.encode(out));
+    let mut version = hello_frame(hello.clone());
     version[4] += 1;
     let mut protocol = Vec::new();
     hello.encode(&mut protocol);
     protocol[0] += 1;
-    let mut bad_sum = said(hello.clone());
+    let mut bad_sum = hello_frame(hello.clone());
     *bad_sum.last_mut().unwrap() ^= 1;
     let header = |length: u32| {
         [&PREFACE[..], &length.to_le_bytes(), &[0; 4], &[FrameKind::Hello as u8, 0, 0, 0]].concat()
@@ -229,14 +228,14 @@ fn bad_peers_are_closed_and_counted_and_change_nothing() {
         ("a bad checksum", bad_sum),
         ("another frame version", version),
         ("another protocol version", framed(FrameKind::Hello, &|out| out.extend(&protocol))),
-        ("another cluster", said(Hello { cluster: "other".to_owned(), ..hello.clone() })),
-        ("another receiver", said(Hello { receiver: ServerId(99), ..hello.clone() })),
-        ("no member", said(Hello { sender: ServerId(u64::MAX), ..hello.clone() })),
-        ("itself", said(Hello { sender: own, ..hello.clone() })),
-        ("another directory", said(hello.clone())),
-        ("a client", said(Hello::client())),
+        ("another cluster", hello_frame(Hello { cluster: "other".to_owned(), ..hello.clone() })),
+        ("another receiver", hello_frame(Hello { receiver: ServerId(99), ..hello.clone() })),
+        ("no member", hello_frame(Hello { sender: ServerId(u64::MAX), ..hello.clone() })),
+        ("itself", hello_frame(Hello { sender: own, ..hello.clone() })),
+        ("another directory", hello_frame(hello.clone())),
+        ("a client", hello_frame(Hello::client())),
         ("a message before the hello", framed(FrameKind::Peer, &|out| out.extend(&[0xff; 64]))),
-        ("a refusal by a stranger", framed(FrameKind::HelloRefused, &|out| refusal.encode(out))),
+        ("a refusal by a non-member", framed(FrameKind::HelloRefused, &|out| refusal.encode(out))),
         ("an empty hello", framed(FrameKind::Hello, &|out| out.push(0))),
     ];
     let count = inputs.len() as u64;
@@ -244,15 +243,16 @@ fn bad_peers_are_closed_and_counted_and_change_nothing() {
         println!("{what}");
         converse(&peer_address(&cluster, leader), &input);
     }
-    // A frame that is cut short ends with its sender.
+    // A connection with a truncated frame closes when its sender does.
     let mut cut = connect(&peer_address(&cluster, leader));
-    cut.write_all(&said(hello)[..20]).unwrap();
+    cut.write_all(&hello_frame(hello)[..20]).unwrap();
     cut.shutdown(Shutdown::Write).unwrap();
     rest(&mut cut);
 
     let name = "raft_peer_rejects";
-    eventually("the refusals are counted", PATIENCE, || {
-        (cluster.figure(leader, name) >= before[name].parse::<u64>().unwrap() + count).then_some(())
+    eventually("the refusals are counted", WAIT_TIMEOUT, || {
+        (cluster.info_number(leader, name) >= before[name].parse::<u64>().unwrap() + count)
+            .then_some(())
     });
     let after = cluster.info(leader).unwrap();
     for name in ["raft_role", "raft_term", "raft_leader_id", "raft_commit_index"] {
@@ -261,7 +261,7 @@ fn bad_peers_are_closed_and_counted_and_change_nothing() {
 }
 
 #[test]
-fn silent_and_dripping_clients_are_closed_within_the_idle_limit() {
+fn idle_and_trickling_clients_are_closed_by_idle_timeout() {
     let cluster = single("\n[client]\nidle_timeout_ms = 500\n");
     let address = cluster.nodes[0].client.clone();
     let mut busy = cluster.client(0);
@@ -271,7 +271,7 @@ fn silent_and_dripping_clients_are_closed_within_the_idle_limit() {
     let mut dripping = connect(&address);
     let began = Instant::now();
     let mut is_closed = false;
-    while !is_closed && began.elapsed() < PATIENCE {
+    while !is_closed && began.elapsed() < WAIT_TIMEOUT {
         assert_eq!(busy.must(&["PING"]), Reply::Simple("PONG".to_owned()));
         is_closed = dripping.write_all(b"P").is_err();
         std::thread::sleep(Duration::from_millis(50));
@@ -285,45 +285,46 @@ fn silent_and_dripping_clients_are_closed_within_the_idle_limit() {
 
 #[test]
 #[ignore = "slow"]
-fn client_that_never_reads_costs_a_bounded_amount_of_memory() {
+fn client_that_never_reads_uses_bounded_memory() {
     let (cluster, mut other, before) =
         with_a_large_value("[limits]\nmax_client_buffers = 100000000\n");
-    // 1. It asks for more than it is ever sent, a little at a time, and reads nothing.
+    // 1. The client keeps requesting large replies and never reads them.
     let mut deaf = connect(&cluster.nodes[0].client);
     deaf.set_write_timeout(Some(SECOND)).unwrap();
     let mut asked = 0;
     // Long commands, so that not all of them fit in the sockets' buffers.
-    let questions = format!("MGET big {}\r\n", "k".repeat(4096)).repeat(10);
-    while asked < 100_000 && deaf.write_all(questions.as_bytes()).is_ok() {
+    let requests = format!("MGET big {}\r\n", "k".repeat(4096)).repeat(10);
+    while asked < 100_000 && deaf.write_all(requests.as_bytes()).is_ok() {
         asked += 10;
         if asked % 100 == 0 {
             assert_eq!(other.must(&["PING"]), Reply::Simple("PONG".to_owned()));
         }
     }
-    // 2. Its commands beyond the budget were discarded, and it is told so once it reads.
+    // 2. Commands beyond the budget were discarded, and the client gets an error once it reads.
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(deaf)).map(Result::unwrap);
-    let error = lines.find(|line| line.starts_with('-')).expect("all its commands were taken");
+    let error = lines.find(|line| line.starts_with('-')).expect("all commands were accepted");
     assert!(error.contains("max_client_buffers"), "{error}");
     assert_peak_within(&cluster, before, 3);
-    // 3. The end: the others are served.
+    // 3. Other clients are still served.
     assert_eq!(other.must(&["STRLEN", "big"]), Reply::Integer(LARGE_BYTES as i64));
 }
 
 #[test]
-fn packet_of_large_reads_costs_a_bounded_amount_of_memory() {
+fn burst_of_large_reads_uses_bounded_memory() {
     let (cluster, mut other, before) = with_a_large_value("");
-    // 1. A gibibyte of replies to a few kilobytes of commands: they come as they are taken.
+    // 1. A few kilobytes of commands yield a gibibyte of replies, produced as the client reads
+    //    them.
     let reads = b"GET big\r\n".repeat(1000);
     let mut greedy = connect(&cluster.nodes[0].client);
     greedy.write_all(&reads).unwrap();
     assert_eq!(other.must(&["PING"]), Reply::Simple("PONG".to_owned()));
     let length = (format!("${LARGE_BYTES}\r\n\r\n").len() + LARGE_BYTES) as u64 * 1000;
     let taken = std::io::copy(&mut greedy.take(length), &mut std::io::sink());
-    assert_eq!(taken.expect("nobody is cut off"), length);
+    assert_eq!(taken.expect("the connection stays open"), length);
     // 2. After a write they are part of its entry and cannot wait: the excess becomes errors.
     let mut greedy = connect(&cluster.nodes[0].client);
     greedy.write_all(&[&b"SET a 1\r\n"[..], &reads, b"SET done 1\r\n"].concat()).unwrap();
-    eventually("the pipeline has run", PATIENCE, || {
+    eventually("the pipeline has run", WAIT_TIMEOUT, || {
         (other.must(&["EXISTS", "done"]) == Reply::Integer(1)).then_some(())
     });
     greedy.write_all(b"QUIT\r\n").unwrap();
@@ -336,14 +337,14 @@ fn packet_of_large_reads_costs_a_bounded_amount_of_memory() {
 
 #[test]
 #[ignore = "slow"]
-fn many_commands_behind_one_that_waits_are_left_in_the_socket() {
+fn commands_after_a_blocked_write_stay_in_the_socket_buffer() {
     let toml = "[client]\nrequest_timeout_ms = 5000\n".to_owned();
     let mut cluster = Cluster::start_with(Options { toml, ..Options::default() });
     let leader = cluster.wait_for_leader();
     for other in cluster.others(leader) {
         cluster.kill(other);
     }
-    // A write that cannot be decided, and all the cheap commands that the connection takes.
+    // Send a write that cannot commit, then as many cheap commands as the connection accepts.
     let process_id = cluster.nodes[leader].process_id();
     let before = status_kib(process_id, "VmRSS:");
     let mut stream = connect(&cluster.nodes[leader].client);
@@ -356,9 +357,9 @@ fn many_commands_behind_one_that_waits_are_left_in_the_socket() {
     }
     let after = status_kib(process_id, "VmRSS:");
     println!("{sent} times {} bytes sent; {before} KiB before, {after} KiB after", pings.len());
-    assert!(sent < 500, "all of it was taken");
+    assert!(sent < 500, "the node read all input");
     assert!(after < before + 32 * 1024, "{after} KiB");
-    // The end: every command is answered, in order, once the first one is.
+    // Replies start, in order, once the write times out.
     let mut answer = vec![0; b"-INDOUBT".len()];
     stream.read_exact(&mut answer).unwrap();
     assert_eq!(answer, b"-INDOUBT");
@@ -366,8 +367,8 @@ fn many_commands_behind_one_that_waits_are_left_in_the_socket() {
 
 #[test]
 #[ignore = "slow"]
-fn ten_thousand_idle_clients_cost_memory_only() {
-    // As many as this process and the node may have, up to the default limit less a few.
+fn ten_thousand_idle_clients_use_little_memory_and_no_cpu() {
+    // As many as the descriptor limit allows, up to slightly under the default client limit.
     let limit = getrlimit(Resource::Nofile);
     let allowed = limit.maximum.unwrap_or(20_000).min(20_000);
     setrlimit(Resource::Nofile, Rlimit { current: Some(allowed), maximum: limit.maximum }).unwrap();
@@ -377,7 +378,7 @@ fn ten_thousand_idle_clients_cost_memory_only() {
     let mut witness = cluster.client(0);
     let before = status_kib(process_id, "VmRSS:");
     let mut idle: Vec<Client> = (0..count).map(|_| cluster.client(0)).collect();
-    // Each has said something once, so that whatever it costs to serve it was spent.
+    // Send one command on each connection so that its buffers have been allocated.
     for client in &mut idle {
         assert_eq!(client.must(&["PING"]), Reply::Simple("PONG".to_owned()));
     }
@@ -389,7 +390,7 @@ fn ten_thousand_idle_clients_cost_memory_only() {
     std::thread::sleep(2 * SECOND);
     let used = cpu_ticks(process_id) - ticks;
     println!("{used} hundredths of a second used in two");
-    assert!(used <= 20, "{used} hundredths of a second in two of idleness");
+    assert!(used <= 20, "{used} hundredths of a second of CPU in two idle seconds");
     let began = Instant::now();
     assert_eq!(witness.must(&["SET", "a", "1"]), Reply::ok());
     assert!(began.elapsed() < SECOND);
@@ -397,7 +398,7 @@ fn ten_thousand_idle_clients_cost_memory_only() {
 
 #[test]
 #[ignore = "slow"]
-fn no_descriptors_left_stops_neither_accepting_nor_anything_else() {
+fn node_keeps_serving_when_file_descriptors_run_out() {
     let shell = "ulimit -n 64; exec \"$@\"";
     let wrapper: Vec<String> = ["sh", "-c", shell, "sh"].map(str::to_owned).to_vec();
     let cluster =
@@ -406,14 +407,14 @@ fn no_descriptors_left_stops_neither_accepting_nor_anything_else() {
     let mut witness = cluster.client(0);
     assert_eq!(witness.must(&["SET", "n", "0"]), Reply::ok());
     for round in 0..2 {
-        // 1. Strangers take every descriptor that there is.
+        // 1. Idle connections to the peer port use up all descriptors.
         let peer_port = peer_address(&cluster, 0);
-        let strangers: Vec<TcpStream> = (0..80).map(|_| connect(&peer_port)).collect();
-        eventually("descriptors run out", PATIENCE, || {
+        let idle_peers: Vec<TcpStream> = (0..80).map(|_| connect(&peer_port)).collect();
+        eventually("descriptors run out", WAIT_TIMEOUT, || {
             let open = std::fs::read_dir(format!("/proc/{process_id}/fd")).unwrap().count();
             (open >= 63).then_some(())
         });
-        // 2. The node serves whom it has, and does not spin.
+        // 2. The node serves existing clients and does not spin.
         let ticks = cpu_ticks(process_id);
         let began = Instant::now();
         while began.elapsed() < SECOND {
@@ -422,14 +423,14 @@ fn no_descriptors_left_stops_neither_accepting_nor_anything_else() {
         }
         let used = cpu_ticks(process_id) - ticks;
         assert!(used < 30, "{used} hundredths of a second in one");
-        // 3. They leave, and whoever comes next is served.
-        drop(strangers);
-        eventually("a new client is served", PATIENCE, || {
+        // 3. Once those connections close, new clients are served.
+        drop(idle_peers);
+        eventually("a new client is served", WAIT_TIMEOUT, || {
             let mut client = Client::connect(&cluster.nodes[0].client).ok()?;
             client.call(&["PING"]).ok()
         });
     }
-    // 4. Clients alone never take the last descriptors: who is too many is told so.
+    // 4. Clients alone never use the last descriptors; excess clients get an error.
     let many: Vec<TcpStream> = (0..80).map(|_| connect(&cluster.nodes[0].client)).collect();
     let mut last = many.last().unwrap();
     let mut line = Vec::new();
@@ -460,22 +461,22 @@ fn pipelined_megabyte_values_are_answered_in_order() {
 }
 
 #[test]
-fn second_signal_ends_a_stop_that_takes_long() {
+fn second_signal_aborts_a_slow_shutdown() {
     let mut cluster = Cluster::start();
     let leader = cluster.wait_for_leader();
     for other in cluster.others(leader) {
         cluster.kill(other);
     }
-    // Something is undecided, so that the stop waits for it.
+    // Leave a write uncommitted so that shutdown waits for it.
     let mut client = cluster.client(leader);
     client.send(&["SET", "a", "1"]).unwrap();
     cluster.nodes[leader].signal(Signal::TERM);
-    eventually("the stop has begun", PATIENCE, || {
+    eventually("shutdown has begun", WAIT_TIMEOUT, || {
         cluster.nodes[leader].logged().contains("shutdown requested").then_some(())
     });
     let began = Instant::now();
     cluster.nodes[leader].signal(Signal::INT);
-    let status = cluster.nodes[leader].wait(PATIENCE);
+    let status = cluster.nodes[leader].wait(WAIT_TIMEOUT);
     assert_eq!(status.code(), Some(1));
     assert!(began.elapsed() < SECOND, "after {:?}", began.elapsed());
     assert!(cluster.nodes[leader].logged().contains("second signal"));

@@ -1,8 +1,8 @@
-//! A disk that is full, of bytes or of names: growth is refused, reads and deletions go on, nothing
-//! is lost, and writing resumes once there is room.
+//! Disks that run out of space or inodes. Writes that add data are rejected, reads and deletions
+//! continue, nothing is lost, and writes resume once space is freed.
 //!
-//! Each node gets a small file system of its own, or strace around it, which has calls find no
-//! space. The tests are `#[ignore]`d because they need mount privileges or strace.
+//! Each node gets its own small file system, or runs under strace with injected ENOSPC errors. The
+//! tests are `#[ignore]`d because they need mount privileges or strace.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::common::client::Client;
-use crate::common::cluster::PATIENCE;
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::{Cluster, Options, Reply, eventually, strace};
 
 const DISK: &str = "size=12m,nr_inodes=300";
@@ -38,13 +38,13 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         let mut command = Command::new("umount");
-        // Lazily: a node that is still ending may hold files for a moment.
+        // Unmount lazily: an exiting node may hold files for a moment.
         let status = command.arg("-l").arg(&self.path).status().unwrap();
         assert!(status.success() || std::thread::panicking(), "umount {}", self.path.display());
     }
 }
 
-/// Three nodes, each on a small disk, or why there are none.
+/// Starts three nodes, each on a small disk. Fails if mounting does.
 fn start(directory: &Path) -> Result<(Vec<SmallDisk>, Cluster), String> {
     let mount = |number| SmallDisk::mount(&directory.join(format!("disk{number}")));
     let disks: Vec<SmallDisk> = (0..3).map(mount).collect::<Result<_, String>>()?;
@@ -56,7 +56,7 @@ fn start(directory: &Path) -> Result<(Vec<SmallDisk>, Cluster), String> {
     Ok((disks, cluster))
 }
 
-/// Takes all the space that is left on a disk.
+/// Uses up all free space on a disk.
 fn fill(disk: &SmallDisk) -> Vec<PathBuf> {
     let path = disk.path.join("ballast");
     let mut file = std::fs::File::create(&path).unwrap();
@@ -70,8 +70,8 @@ fn fill(disk: &SmallDisk) -> Vec<PathBuf> {
     vec![path]
 }
 
-/// Takes all the names that a disk still has: nothing can be created, but what is there can grow.
-fn fill_with_names(disk: &SmallDisk) -> Vec<PathBuf> {
+/// Uses up all free inodes. No file can be created, but existing files can grow.
+fn exhaust_inodes(disk: &SmallDisk) -> Vec<PathBuf> {
     let mut made = Vec::new();
     loop {
         let path = disk.path.join(format!("ballast{}", made.len()));
@@ -89,7 +89,7 @@ fn fill_with_names(disk: &SmallDisk) -> Vec<PathBuf> {
 #[ignore = "needs mount"]
 fn full_disk_refuses_growth_and_loses_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    // The disks are unmounted after the nodes have ended.
+    // The disks are unmounted after the nodes have exited.
     let (_disks, mut cluster) = start(directory.path()).unwrap();
 
     // 1. Values are written until growth is refused, through each node in turn.
@@ -108,9 +108,9 @@ fn full_disk_refuses_growth_and_loses_nothing() {
     assert!(refusal.text().starts_with("MISCONF "), "{refusal:?}");
     assert!(written.len() > 50, "only {} values fit", written.len());
 
-    // 2. Every node refuses growth, serves reads, takes deletions, and still says that it is there. If
-    // the leader was just handing over, the next one first hears of the others how full they are.
-    eventually("growth is refused for good", PATIENCE, || {
+    // 2. Every node refuses growth but still serves reads, deletions and PING. If leadership was
+    //    just transferred, the new leader must first learn how full the other disks are.
+    eventually("growth is refused consistently", WAIT_TIMEOUT, || {
         // Compaction may still free some space, which a node notices within a second.
         std::thread::sleep(Duration::from_millis(1500));
         let before = written.len();
@@ -138,14 +138,14 @@ fn full_disk_refuses_growth_and_loses_nothing() {
     let deleted = written.remove(0);
     assert_eq!(clients[0].must(&["DEL", &deleted]), Reply::Integer(1));
 
-    // 3. All of it is there after all nodes were killed, and the deletion too.
+    // 3. All writes and the deletion survive killing every node.
     cluster.kill_all();
     for position in 0..3 {
         cluster.restart(position);
     }
     let mut client = eventually("a node leads again", Duration::from_secs(20), || {
         cluster.leader().map(|leader| cluster.client(leader)).or_else(|| {
-            // A node whose disk is full is not healthy: it is asked whether it answers reads.
+            // A node with a full disk is unhealthy, so check whether it answers reads instead.
             let mut client = cluster.client(0);
             client.call(&["GET", "key1"]).is_ok_and(|reply| !reply.is_error()).then_some(client)
         })
@@ -158,21 +158,21 @@ fn full_disk_refuses_growth_and_loses_nothing() {
 
 #[test]
 #[ignore = "needs mount"]
-fn a_full_disk_lets_writing_resume_by_itself_once_there_is_space() {
+fn writes_resume_automatically_when_disk_space_is_freed() {
     resumes_after(fill);
 }
 
 #[test]
 #[ignore = "needs mount"]
-fn a_disk_without_names_lets_writing_resume_by_itself_once_there_are_some() {
-    resumes_after(fill_with_names);
+fn writes_resume_automatically_when_inodes_are_freed() {
+    resumes_after(exhaust_inodes);
 }
 
-/// All disks are filled, and emptied again.
+/// Fills all disks, then frees them.
 fn resumes_after(fill: fn(&SmallDisk) -> Vec<PathBuf>) {
     let directory = tempfile::tempdir().unwrap();
     let (disks, mut cluster) = start(directory.path()).unwrap();
-    // 1. Something else fills all disks. The segment at hand is filled, and then growth refused.
+    // 1. Other files fill all disks. Growth is refused once the current segment is full.
     let ballast: Vec<PathBuf> = disks.iter().flat_map(fill).collect();
     let mut client = cluster.client(0);
     let value = "v".repeat(VALUE_BYTES);
@@ -186,42 +186,42 @@ fn resumes_after(fill: fn(&SmallDisk) -> Vec<PathBuf>) {
     };
     assert!(refusal.text().starts_with("MISCONF "), "{refusal:?}");
 
-    // 2. A snapshot, which would give some back, finds no space either: it is told, and harms nothing.
+    // 2. A snapshot, which would free space, does not fit either. This is logged and harmless.
     for position in 0..3 {
-        eventually("the node says that there is no space", PATIENCE, || {
+        eventually("the node logs the lack of space", WAIT_TIMEOUT, || {
             cluster.nodes[position].logged().contains("no space for a snapshot").then_some(())
         });
         assert_eq!(cluster.client(position).must(&["STRLEN", "key0"]).number(), Some(16 * 1024));
     }
 
-    // 3. The space is back: nobody restarts anything.
+    // 3. Free the space without restarting anything.
     ballast.iter().for_each(|path| std::fs::remove_file(path).unwrap());
-    eventually("growth is taken again", PATIENCE, || {
+    eventually("growth is accepted again", WAIT_TIMEOUT, || {
         let reply = client.must(&["SET", &format!("key{written}"), &value]);
         assert!(reply == Reply::ok() || reply.text().starts_with("MISCONF "), "{reply:?}");
         (reply == Reply::ok()).then_some(())
     });
-    eventually("the snapshots are tried again, and taken", PATIENCE, || {
-        let taken = |position| cluster.figure(position, "raft_snapshot_index") > 0;
+    eventually("the snapshots are tried again, and taken", WAIT_TIMEOUT, || {
+        let taken = |position| cluster.info_number(position, "raft_snapshot_index") > 0;
         (0..3).all(taken).then_some(())
     });
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     for position in 0..3 {
         let size = cluster.client(position).must(&["DBSIZE"]).number();
         assert_eq!(size, Some(written as i64 + 1), "node {}", position + 1);
-    } // 4. It was by themselves.
+    } // 4. No node exited.
     assert!(cluster.nodes.iter_mut().all(|node| node.ended().is_none()));
 }
 
 #[test]
 #[ignore = "needs mount"]
-fn one_full_disk_costs_no_client_anything_and_two_cost_growth() {
+fn one_full_disk_is_tolerated_and_two_refuse_growth() {
     let directory = tempfile::tempdir().unwrap();
     let (disks, mut cluster) = start(directory.path()).unwrap();
     assert_eq!(cluster.client(0).must(&["SET", "a", "1"]), Reply::ok());
-    cluster.wait_until_even();
-    // 1. The leader's disk is full: who has room leads, and the others' clients notice nothing. This
-    //    one follows as long as it can, and says so when it can't any more.
+    cluster.wait_until_caught_up();
+    // 1. The leader's disk fills. A node with free space takes over, and clients of other nodes
+    //    notice nothing. The old leader follows for as long as it can, then returns errors.
     let first = cluster.wait_for_leader();
     let mut ballast = fill(&disks[first]);
     let value = "v".repeat(VALUE_BYTES);
@@ -236,7 +236,7 @@ fn one_full_disk_costs_no_client_anything_and_two_cost_growth() {
             refusal = Some(reply);
         }
     }
-    let refusal = refusal.expect("its log is full some day");
+    let refusal = refusal.expect("the log eventually fills");
     assert!(refusal.text().starts_with("CLUSTERDOWN this node's disk is full"), "{refusal:?}");
     let health = clients[first].must(&["RAFT", "HEALTH"]);
     assert_eq!(health, refusal);
@@ -245,39 +245,38 @@ fn one_full_disk_costs_no_client_anything_and_two_cost_growth() {
     let next = cluster.wait_for_leader();
     assert_ne!(next, first);
 
-    // 2. The next one's is, too: only deletions go on.
+    // 2. The new leader's disk fills too, so only deletions succeed.
     ballast.extend(fill(&disks[next]));
-    let refusal = eventually("growth is refused", PATIENCE, || {
+    let refusal = eventually("growth is refused", WAIT_TIMEOUT, || {
         let reply = clients[next].must(&["SET", "more", &value]);
         (reply != Reply::ok()).then_some(reply)
     });
     assert!(refusal.text().starts_with("MISCONF too many "), "{refusal:?}");
     assert_eq!(clients[next].must(&["DEL", "key0"]), Reply::Integer(1));
 
-    // 3. There is room: who lagged catches up.
+    // 3. Once space is freed, the lagging nodes catch up.
     ballast.iter().for_each(|path| std::fs::remove_file(path).unwrap());
-    eventually("growth is taken again", PATIENCE, || {
+    eventually("growth is accepted again", WAIT_TIMEOUT, || {
         (clients[first].must(&["SET", "more", "1"]) == Reply::ok()).then_some(())
     });
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     assert!(cluster.nodes.iter_mut().all(|node| node.ended().is_none()));
 }
 
 #[test]
 #[ignore = "needs mount"]
-fn a_peer_that_restarts_ends_nobody_whose_disk_is_full() {
+fn peer_restart_does_not_crash_nodes_with_full_disks() {
     let directory = tempfile::tempdir().unwrap();
     let (disks, mut cluster) = start(directory.path()).unwrap();
     assert_eq!(cluster.client(0).must(&["SET", "a", "1"]), Reply::ok());
-    cluster.wait_until_even();
-    // 1. Two disks are full to the last byte; a node on the third one is killed and comes back, again
-    //    and again. Its new process is to be remembered by the others before it counts: each keeps some
-    //    space for that.
+    cluster.wait_until_caught_up();
+    // 1. Two disks are completely full while the third node restarts repeatedly. The others must
+    //    persist each new boot before it counts, and they reserve space for that.
     let ballast: Vec<PathBuf> = disks[..2].iter().flat_map(fill).collect();
     for _ in 0..3 {
         cluster.kill(2);
         cluster.restart(2);
-        eventually("it is one of them again", PATIENCE, || {
+        eventually("the node has rejoined", WAIT_TIMEOUT, || {
             let info = cluster.info(2)?;
             (info["raft_leader_id"] != "0" && info["raft_role"] != "recovering").then_some(())
         });
@@ -286,23 +285,23 @@ fn a_peer_that_restarts_ends_nobody_whose_disk_is_full() {
     for position in 0..3 {
         assert_eq!(cluster.client(position).must(&["GET", "a"]), Reply::bulk("1"));
     }
-    // 2. There is room.
+    // 2. Free the space.
     ballast.iter().for_each(|path| std::fs::remove_file(path).unwrap());
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let mut client = cluster.client(2);
-    eventually("growth is taken again", PATIENCE, || {
+    eventually("growth is accepted again", WAIT_TIMEOUT, || {
         (client.must(&["SET", "b", "2"]) == Reply::ok()).then_some(())
     });
     assert!(cluster.nodes.iter_mut().all(|node| node.ended().is_none()));
 }
 
-/// A node is started anew under strace, which has some of its calls find no space; `when` says
-/// which, in strace's words.
+/// Restarts a follower under strace, which fails `calls` with ENOSPC. `when` selects the failing
+/// calls in strace's syntax.
 fn with_failing_calls(calls: &str, when: &str) -> (Cluster, usize, PathBuf) {
     let toml = THREAD.to_owned();
     let mut cluster = Cluster::start_with(Options { toml, ..Options::default() });
     assert_eq!(cluster.client(0).must(&["SET", "a", "1"]), Reply::ok());
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     let victim = cluster.others(leader)[0];
     cluster.kill(victim);
@@ -311,11 +310,11 @@ fn with_failing_calls(calls: &str, when: &str) -> (Cluster, usize, PathBuf) {
     let wrapper = strace::wrapper(&prefix, &format!("trace={calls}"), &["-e", &inject]);
     cluster.set_wrapper(victim, wrapper);
     cluster.restart(victim);
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     (cluster, victim, prefix)
 }
 
-/// Writes values through another node than `victim`, each of which must be acknowledged.
+/// Writes values through a node other than `victim`. Each must be acknowledged.
 fn write_beside(cluster: &Cluster, victim: usize, from: usize, count: usize) {
     let mut client = cluster.client(cluster.others(victim)[0]);
     let value = "v".repeat(VALUE_BYTES);
@@ -326,59 +325,59 @@ fn write_beside(cluster: &Cluster, victim: usize, from: usize, count: usize) {
 
 #[test]
 #[ignore = "needs strace"]
-fn a_rename_without_space_is_tried_again_and_ends_nobody() {
-    // strace counts the calls of each thread: the first one of the loop is the meta file's at the
-    // start, and the first one of the background thread the first snapshot's.
+fn rename_failing_with_enospc_is_retried() {
+    // strace counts calls per thread. The event loop's first rename is the meta file's at startup,
+    // and the background thread's is the first snapshot's.
     let renames = "rename,renameat,renameat2";
     let (mut cluster, victim, prefix) = with_failing_calls(renames, "2..3");
     assert_eq!(cluster.client(victim).must(&["RAFT", "SNAPSHOT"]), Reply::ok());
-    let first = eventually("the first snapshot is taken", PATIENCE, || {
-        Some(cluster.figure(victim, "raft_snapshot_index")).filter(|index| *index > 0)
+    let first = eventually("the first snapshot is taken", WAIT_TIMEOUT, || {
+        Some(cluster.info_number(victim, "raft_snapshot_index")).filter(|index| *index > 0)
     });
     write_beside(&cluster, victim, 200, 1);
-    cluster.wait_until_even();
-    // 1. Neither a snapshot nor a segment of the log gets its name. The others don't mind.
+    cluster.wait_until_caught_up();
+    // 1. Renaming both a snapshot and a log segment fails. The other nodes are unaffected.
     assert_eq!(cluster.client(victim).must(&["RAFT", "SNAPSHOT"]), Reply::ok());
     write_beside(&cluster, victim, 0, 200);
-    eventually("it says that there is no space", PATIENCE, || {
+    eventually("the node logs the lack of space", WAIT_TIMEOUT, || {
         let log = cluster.nodes[victim].logged();
-        let has_said = log.contains("no space for a snapshot") && log.contains("WAL space:");
-        has_said.then_some(())
+        let has_logged = log.contains("no space for a snapshot") && log.contains("WAL space:");
+        has_logged.then_some(())
     });
-    // 2. There is space: the log and the snapshot go on by themselves.
-    cluster.wait_until_even();
-    eventually("the next snapshot is taken", PATIENCE, || {
-        (cluster.figure(victim, "raft_snapshot_index") > first).then_some(())
+    // 2. Renames succeed again, and the log and snapshot resume automatically.
+    cluster.wait_until_caught_up();
+    eventually("the next snapshot is taken", WAIT_TIMEOUT, || {
+        (cluster.info_number(victim, "raft_snapshot_index") > first).then_some(())
     });
     assert!(cluster.nodes[victim].ended().is_none());
     let failed = strace::calls(&prefix);
     let failed = failed.iter().filter(|call| call.line.contains("INJECTED")).count();
-    assert_eq!(failed, 4, "all that were to fail did");
+    assert_eq!(failed, 4, "all injected failures occurred");
     assert_eq!(cluster.client(victim).must(&["DBSIZE"]).number(), Some(202));
 }
 
 #[test]
 #[ignore = "needs strace"]
-fn a_directory_sync_without_space_ends_the_node_and_loses_nothing() {
-    // Only directories are synced by fsync. A sync that failed is final, whatever it says.
+fn directory_sync_failing_with_enospc_exits_without_data_loss() {
+    // Only directories are synced with fsync. A failed sync is fatal, whatever the error.
     let (mut cluster, victim, prefix) = with_failing_calls("fsync", "10+");
     let mut written = 0;
     while strace::ended(&prefix).is_none() {
         write_beside(&cluster, victim, written, 10);
         written += 10;
         assert!(written < 2000, "no directory was synced");
-        // It may be ending just now.
+        // The node may be exiting right now.
         if let Ok(mut client) = Client::connect(&cluster.nodes[victim].client) {
             let _asked = client.call(&["RAFT", "SNAPSHOT"]);
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-    assert_eq!(cluster.nodes[victim].wait(PATIENCE).code(), Some(1));
+    assert_eq!(cluster.nodes[victim].wait(WAIT_TIMEOUT).code(), Some(1));
     let log = cluster.nodes[victim].logged();
     assert!(log.contains("fsync failed on") && log.contains("os error 28"), "{log}");
     cluster.set_wrapper(victim, Vec::new());
     cluster.restart(victim);
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let size = cluster.client(victim).must(&["DBSIZE"]).number();
     assert_eq!(size, Some(written as i64 + 1));
 }

@@ -1,4 +1,4 @@
-//! The harness's own checks have teeth: histories that cannot be are refused.
+//! Tests that the harness's own checks reject impossible histories.
 //!
 //! No process is started here.
 
@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use crate::common::Reply;
 use crate::common::history::{self, Action, Operation};
 
-/// What was done, when it was sent, when it was answered and with which number; times are in
-/// milliseconds after some instant.
+/// An action, its send time, and its reply time and value. Times are in milliseconds.
 type Line = (Action, u64, Option<(u64, i64)>);
 
 fn history(operations: &[Line]) -> Vec<Operation> {
@@ -36,25 +35,25 @@ fn is_refused(operations: &[Line], last: i64) -> bool {
 }
 
 #[test]
-fn counters_that_lose_repeat_or_reorder_are_refused() {
+fn checker_rejects_lost_duplicated_or_reordered_increments() {
     use Action::{Increment, Read};
     let (inc, get) = (Increment(0), Read(0));
-    // Two at once may come in either order, and a read beside them may see either.
+    // Concurrent increments may come in either order, and a concurrent read may see either value.
     assert!(!is_refused(&[(inc, 0, Some((9, 2))), (inc, 1, Some((8, 1)))], 2));
     assert!(!is_refused(&[(inc, 0, Some((9, 1))), (get, 1, Some((8, 0)))], 1));
     assert!(!is_refused(&[(inc, 0, Some((9, 1))), (get, 1, Some((8, 1)))], 1));
-    // Unanswered: done or not.
+    // An unanswered increment may or may not take effect.
     assert!(!is_refused(&[(inc, 0, None), (inc, 1, Some((2, 1)))], 1));
     assert!(!is_refused(&[(inc, 0, None), (inc, 1, Some((2, 2)))], 2));
 
-    // One is lost; one was done twice; two got one number.
+    // A lost increment, a duplicated one, and two that return the same value.
     assert!(is_refused(&[(inc, 0, Some((1, 1))), (inc, 2, Some((3, 2)))], 1));
     assert!(is_refused(&[(inc, 0, Some((1, 1))), (inc, 2, Some((3, 2)))], 3));
     assert!(is_refused(&[(inc, 0, Some((1, 1))), (inc, 0, Some((1, 1)))], 2));
     assert!(is_refused(&[(inc, 0, None), (inc, 1, Some((2, 3)))], 3));
     // A later one got the smaller number.
     assert!(is_refused(&[(inc, 0, Some((1, 2))), (inc, 2, Some((3, 1)))], 2));
-    // A read that is stale; one that is ahead of time; two reads that go backwards.
+    // A stale read, a read from the future, and two reads that go backwards.
     assert!(is_refused(&[(inc, 0, Some((1, 1))), (get, 2, Some((3, 0)))], 1));
     assert!(is_refused(&[(get, 0, Some((1, 1))), (inc, 2, Some((3, 1)))], 1));
     assert!(is_refused(
@@ -64,7 +63,7 @@ fn counters_that_lose_repeat_or_reorder_are_refused() {
 }
 
 #[test]
-fn unanswered_and_refused_operations_are_found() {
+fn checker_detects_unanswered_and_failed_operations() {
     let inc = Action::Increment(0);
     let complete = history(&[(inc, 0, Some((1, 1)))]);
     history::assert_all_answered(&complete);
@@ -76,7 +75,7 @@ fn unanswered_and_refused_operations_are_found() {
 }
 
 #[test]
-fn writes_in_flight_counts_what_spans_the_instant() {
+fn writes_in_flight_counts_writes_spanning_the_instant() {
     let (inc, get) = (Action::Increment(0), Action::Read(0));
     let history = history(&[
         (inc, 0, Some((1, 1))),

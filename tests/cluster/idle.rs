@@ -1,7 +1,7 @@
-//! An idle cluster, after load, writes nothing to its disks and hardly runs.
+//! After load, an idle cluster writes nothing to disk and uses almost no CPU.
 //!
-//! A few seconds by default; `RAFTKV_IDLE_SECONDS=60` watches for longer, and then holds the
-//! processor time against its bound as well.
+//! The test watches for a few seconds by default. `RAFTKV_IDLE_SECONDS=60` watches for longer and
+//! also checks the CPU bound.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,9 +9,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::common::{Cluster, Options, Reply, eventually};
 
-/// Clock ticks a second in /proc, on every Linux that Rust runs on.
+/// Clock ticks per second in /proc, on every Linux that Rust supports.
 const TICKS_PER_SECOND: f64 = 100.0;
-/// Of one core, for each node.
+/// Each node's CPU limit, as a fraction of one core.
 const CPU_SHARE: f64 = 0.01;
 
 fn idle_time() -> Duration {
@@ -34,18 +34,18 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
     found
 }
 
-/// What a node has done so far, by the kernel's account.
+/// A node's disk activity so far, as reported by the kernel.
 #[derive(PartialEq, Debug)]
-struct Account {
+struct DiskActivity {
     written_bytes: String,
     files: BTreeMap<PathBuf, (u64, SystemTime)>,
 }
 
-fn account(cluster: &Cluster, position: usize) -> Account {
+fn disk_activity(cluster: &Cluster, position: usize) -> DiskActivity {
     let node = &cluster.nodes[position];
     let io = std::fs::read_to_string(format!("/proc/{}/io", node.process_id())).unwrap();
     let line = io.lines().find(|line| line.starts_with("write_bytes:")).unwrap();
-    Account { written_bytes: line.to_owned(), files: files(&node.data) }
+    DiskActivity { written_bytes: line.to_owned(), files: files(&node.data) }
 }
 
 fn cpu_seconds(process_id: u32) -> f64 {
@@ -56,12 +56,13 @@ fn cpu_seconds(process_id: u32) -> f64 {
     ticks / TICKS_PER_SECOND
 }
 
-/// What all nodes have done over `idle`, after the disks have become quiet.
+/// Waits for the disks to go quiet, then checks that no node writes during `idle`.
 fn assert_writes_nothing(cluster: &Cluster, idle: Duration) {
-    // The seal follows the last write within a second: quiet is when 1.5 s brought no change.
+    // The log is sealed within a second of the last write, so wait for 1.5 s without a change.
     let mut last = (Instant::now(), Vec::new());
     eventually("the disks are quiet", Duration::from_secs(20), || {
-        let now: Vec<Account> = (0..3).map(|position| account(cluster, position)).collect();
+        let now: Vec<DiskActivity> =
+            (0..3).map(|position| disk_activity(cluster, position)).collect();
         if now != last.1 {
             last = (Instant::now(), now);
         }
@@ -70,13 +71,13 @@ fn assert_writes_nothing(cluster: &Cluster, idle: Duration) {
     let cpu = |position: usize| cpu_seconds(cluster.nodes[position].process_id());
     let before: Vec<f64> = (0..3).map(cpu).collect();
     let began = Instant::now();
-    // Time itself is what this test is about: the nodes are left alone for so long.
+    // A fixed sleep is intended: the test measures an idle period.
     std::thread::sleep(idle);
     for (position, before) in before.into_iter().enumerate() {
-        assert_eq!(account(cluster, position), last.1[position], "node {position} wrote");
+        assert_eq!(disk_activity(cluster, position), last.1[position], "node {position} wrote");
         let share = (cpu(position) - before) / began.elapsed().as_secs_f64();
         println!("node {position} used {:.2} % of a core", share * 100.0);
-        // Over a few seconds the kernel's own ticks are too coarse to tell.
+        // Kernel ticks are too coarse to measure only a few seconds.
         if idle >= Duration::from_secs(30) {
             assert!(share < CPU_SHARE, "node {position} used {:.2} %", share * 100.0);
         }
@@ -91,9 +92,9 @@ fn idle_cluster_writes_nothing() {
             toml: format!("\n[storage]\nsync = \"{sync}\"\n"),
             ..Options::default()
         });
-        cluster.wait_until_even();
+        cluster.wait_until_caught_up();
 
-        // After load: keys that will expire only later don't wake it.
+        // Keys that expire later must not wake the cluster.
         let mut client = cluster.client(1);
         for number in 0..500 {
             let key = format!("key{number}");

@@ -1,4 +1,4 @@
-//! `kill -9` for all three nodes at once, ten times: all that was acknowledged is there.
+//! Kills all three nodes at once with SIGKILL, ten times. Every acknowledged write must survive.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ const WINDOW: usize = 8;
 const COUNTERS: usize = 2;
 
 #[test]
-fn kill_all_loses_nothing_that_was_acknowledged() {
+fn killing_all_nodes_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start();
     let mut all: Vec<Operation> = Vec::new();
     for round in 0..KILLS {
@@ -25,11 +25,11 @@ fn kill_all_loses_nothing_that_was_acknowledged() {
                 Action::Put(1_000 * round + connection, position)
             }
         });
-        eventually("the load is under way", crate::common::cluster::PATIENCE, || {
+        eventually("the load is running", crate::common::cluster::WAIT_TIMEOUT, || {
             (load.answered() > 600).then_some(())
         });
 
-        // 2. All die, and all come back.
+        // 2. Kill and restart all nodes.
         cluster.kill_all();
         for outcome in load.finish() {
             assert!(outcome.broken.is_some(), "its node is dead");
@@ -38,9 +38,9 @@ fn kill_all_loses_nothing_that_was_acknowledged() {
         for position in 0..3 {
             cluster.restart(position);
         }
-        cluster.wait_until_even();
+        cluster.wait_until_caught_up();
 
-        // 3. Each key that was acknowledged is there; asked through another node each time.
+        // 3. Every acknowledged key is present. Each round reads through a different node.
         let puts: Vec<&Operation> = all.iter().filter(|one| was_put(one)).collect();
         assert!(puts.len() > 100 * (round + 1) / 2, "{} keys were acknowledged", puts.len());
         let gets: Vec<Vec<String>> = puts.iter().map(|put| get(put)).collect();
@@ -50,7 +50,7 @@ fn kill_all_loses_nothing_that_was_acknowledged() {
             replies.extend(client.pipeline(some).unwrap());
         }
         for (put, reply) in puts.iter().zip(&replies) {
-            assert_eq!(*reply, Reply::bulk(&put.action.words()[2]), "round {round}: {put:?}");
+            assert_eq!(*reply, Reply::bulk(&put.action.args()[2]), "round {round}: {put:?}");
         }
     }
     let mut last = BTreeMap::new();
@@ -68,5 +68,5 @@ fn was_put(operation: &Operation) -> bool {
 }
 
 fn get(put: &Operation) -> Vec<String> {
-    vec!["GET".to_owned(), put.action.words()[1].clone()]
+    vec!["GET".to_owned(), put.action.args()[1].clone()]
 }

@@ -1,5 +1,5 @@
-//! `kill -9` for the leader, under load, twenty times: who is connected to another node notices
-//! nothing but a moment's delay.
+//! Kills the leader with SIGKILL under load, twenty times. Clients of other nodes must see only a
+//! brief delay.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::common::{Cluster, eventually};
 use rustix::process::Signal;
 
 const KILLS: usize = 20;
-/// A kill that found fewer writes under way is done again.
+/// A kill with fewer writes in flight does not count and is repeated.
 const IN_FLIGHT: usize = 50;
 const CONNECTIONS: usize = 6;
 const WINDOW: usize = 16;
@@ -28,16 +28,16 @@ fn plan(connection: usize, position: usize) -> Action {
     }
 }
 
-/// One kill and its recovery; what the survivors' clients saw, and how many writes were in flight.
+/// Kills and restarts the leader. Returns the clients' history and the number of in-flight writes.
 fn kill_once(cluster: &mut Cluster) -> (Vec<Operation>, usize) {
-    // 1. Everyone is there; clients connect to the followers only.
-    cluster.wait_until_even();
+    // 1. All nodes are up. Clients connect only to the followers.
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     let survivors: Vec<String> =
         cluster.others(leader).iter().map(|&at| cluster.nodes[at].client.clone()).collect();
     let load = Load::begin(&survivors, CONNECTIONS, WINDOW, plan);
-    eventually("the load is under way", crate::common::cluster::PATIENCE, || {
-        let busy = load.writes_under_way() >= 2 * IN_FLIGHT;
+    eventually("the load is running", crate::common::cluster::WAIT_TIMEOUT, || {
+        let busy = load.pending_writes() >= 2 * IN_FLIGHT;
         (busy && load.answered() > 500).then_some(())
     });
 
@@ -47,10 +47,10 @@ fn kill_once(cluster: &mut Cluster) -> (Vec<Operation>, usize) {
     let after = Instant::now();
     cluster.kill(leader);
 
-    // 3. All that was under way is answered, and as much again and more.
+    // 3. All in-flight commands are answered, and more than as many new ones.
     let answered = load.answered();
     let goal = answered + 2 * survivors.len() * CONNECTIONS * WINDOW;
-    eventually("the clients go on", crate::common::cluster::PATIENCE, || {
+    eventually("the clients make progress", crate::common::cluster::WAIT_TIMEOUT, || {
         (load.answered() > goal).then_some(())
     });
     let outcomes = load.finish();
@@ -66,7 +66,7 @@ fn kill_once(cluster: &mut Cluster) -> (Vec<Operation>, usize) {
 }
 
 #[test]
-fn kill_leader_costs_clients_of_other_nodes_nothing_but_a_moment() {
+fn killing_the_leader_only_briefly_delays_clients_of_other_nodes() {
     let mut cluster = Cluster::start();
     let mut all = Vec::new();
     let mut counted = 0;
@@ -84,8 +84,8 @@ fn kill_leader_costs_clients_of_other_nodes_nothing_but_a_moment() {
             break;
         }
     }
-    // The counters, read through every node, are what the whole history says.
-    cluster.wait_until_even();
+    // The counters on every node are consistent with the whole history.
+    cluster.wait_until_caught_up();
     for position in 0..3 {
         let mut client = cluster.client(position);
         let mut last = BTreeMap::new();

@@ -1,11 +1,11 @@
-//! `limits.max_memory`: growth is refused with -OOM on every node, reads and deletions go on, and
-//! growth resumes by itself.
+//! `limits.max_memory`: every node refuses growth with -OOM, reads and deletions continue, and
+//! growth resumes automatically.
 
-use crate::common::cluster::PATIENCE;
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::{Cluster, Options, Reply, eventually};
 
 #[test]
-fn a_full_memory_refuses_growth_and_resumes_by_itself() {
+fn max_memory_refuses_growth_until_keys_are_deleted() {
     let cluster = Cluster::start_with(Options {
         toml: "\n[limits]\nmax_memory = 1048576\n".to_owned(),
         ..Options::default()
@@ -24,7 +24,7 @@ fn a_full_memory_refuses_growth_and_resumes_by_itself() {
     };
     assert!(refusal.text().starts_with("OOM "), "{refusal:?}");
     assert!((100..=256).contains(&written), "{written} values of 4 KiB fit into 1 MiB");
-    // 2. Every node refuses growth, serves reads, and takes deletions.
+    // 2. Every node refuses growth but serves reads and deletions.
     for client in &mut clients {
         for growing in [&["SET", "more", &value][..], &["INCR", "n"], &["APPEND", "key1", "x"]] {
             let reply = client.must(growing);
@@ -37,9 +37,9 @@ fn a_full_memory_refuses_growth_and_resumes_by_itself() {
         let key = format!("key{number}");
         assert_eq!(clients[number % 3].must(&["DEL", &key]), Reply::Integer(1));
     }
-    // 3. Each lets growth in again as soon as it has applied the deletions.
+    // 3. Each node accepts growth again as soon as it has applied the deletions.
     for client in &mut clients {
-        eventually("growth is taken again", PATIENCE, || {
+        eventually("growth is accepted again", WAIT_TIMEOUT, || {
             let reply = client.must(&["SET", "more", &value]);
             assert!(reply == Reply::ok() || reply.text().starts_with("OOM "), "{reply:?}");
             (reply == Reply::ok()).then_some(())

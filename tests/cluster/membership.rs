@@ -1,12 +1,12 @@
-//! Members of a running cluster come and go: real processes, asked as an operator asks them.
+//! Membership changes on real processes, using operator commands.
 //!
-//! The same with a virtual clock, and in bad weather, is in `tests/raft/membership.rs`.
+//! `tests/raft/membership.rs` covers the same with a virtual clock and injected faults.
 
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::PATIENCE;
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::history::Action;
 use crate::common::load::{Load, Outcome};
 use crate::common::{Cluster, Reply, eventually};
@@ -28,9 +28,9 @@ fn members(cluster: &Cluster) -> Option<BTreeMap<u64, String>> {
     Some(text.lines().filter_map(line).collect())
 }
 
-/// Waits until exactly these vote, and no change is under way.
+/// Waits until the voters are exactly `expected` and no change is in progress.
 fn wait_for_voters(cluster: &Cluster, expected: &[u64]) {
-    eventually(&format!("the voters are {expected:?}"), PATIENCE, || {
+    eventually(&format!("the voters are {expected:?}"), WAIT_TIMEOUT, || {
         let members = members(cluster)?;
         let all_vote = members.values().all(|line| line.contains(" vote=yes "));
         (all_vote && members.keys().eq(expected)).then_some(())
@@ -38,18 +38,18 @@ fn wait_for_voters(cluster: &Cluster, expected: &[u64]) {
 }
 
 /// Asks a node for a change, and expects OK.
-fn ask(cluster: &Cluster, through: usize, words: &[&str]) {
-    let reply = cluster.client(through).must(words);
-    assert_eq!(reply, Reply::ok(), "{words:?}");
+fn ask(cluster: &Cluster, through: usize, args: &[&str]) {
+    let reply = cluster.client(through).must(args);
+    assert_eq!(reply, Reply::ok(), "{args:?}");
 }
 
 fn add(cluster: &Cluster, through: usize, position: usize) {
-    let [id, peer, client] = cluster.introduced(position);
+    let [id, peer, client] = cluster.member_args(position);
     ask(cluster, through, &["RAFT", "ADD", &id, &peer, &client]);
 }
 
-/// Two more servers, through node 1, one after the other.
-fn let_two_in(cluster: &mut Cluster) {
+/// Adds two nodes through node 1, one at a time.
+fn add_two_nodes(cluster: &mut Cluster) {
     for _ in 0..2 {
         let position = cluster.prepare_another();
         cluster.restart(position);
@@ -59,7 +59,7 @@ fn let_two_in(cluster: &mut Cluster) {
     }
 }
 
-/// Every command was answered with a number. Returns how many there were, and the longest wait.
+/// Asserts that every command returned a number. Returns the count and the longest wait.
 fn all_done(outcomes: &[Outcome]) -> (usize, Duration) {
     let mut longest = Duration::ZERO;
     let mut count = 0;
@@ -76,17 +76,17 @@ fn all_done(outcomes: &[Outcome]) -> (usize, Duration) {
 }
 
 #[test]
-fn three_four_five_three_under_load_without_an_error() {
+fn growing_to_five_and_shrinking_to_three_under_load_causes_no_errors() {
     let mut cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let stays = cluster.nodes[2].client.clone();
     let load = Load::begin(&[stays], 4, 16, plan);
     let more = |load: &Load| {
         let goal = load.answered() + 200;
-        eventually("the load goes on", PATIENCE, || (load.answered() > goal).then_some(()));
+        eventually("the load continues", WAIT_TIMEOUT, || (load.answered() > goal).then_some(()));
     };
     more(&load);
-    // 1. Two more, each through another node.
+    // 1. Add two nodes, each through a different member.
     for through in [0, 1] {
         let position = cluster.prepare_another();
         cluster.restart(position);
@@ -99,7 +99,7 @@ fn three_four_five_three_under_load_without_an_error() {
     let newcomers = [cluster.nodes[3].client.clone(), cluster.nodes[4].client.clone()];
     let second = Load::begin(&newcomers, 2, 16, plan);
     more(&second);
-    // 3. Two of the founders leave; whoever leads among them hands over.
+    // 3. Remove two initial members. If one is the leader, it transfers leadership.
     ask(&cluster, 4, &["RAFT", "REMOVE", "1"]);
     more(&load);
     ask(&cluster, 3, &["RAFT", "REMOVE", "2"]);
@@ -109,37 +109,38 @@ fn three_four_five_three_under_load_without_an_error() {
     let outcomes: Vec<Outcome> = load.finish().into_iter().chain(second.finish()).collect();
     let (count, longest) = all_done(&outcomes);
     println!("{count} commands, none failed, the longest took {longest:?}");
-    let total = outcomes[0].operations[0].action.words()[1].clone();
+    let total = outcomes[0].operations[0].action.args()[1].clone();
     let value = cluster.client(3).must(&["GET", &total]).number();
-    assert_eq!(value, Some(count as i64), "each was done once");
+    assert_eq!(value, Some(count as i64), "each increment was applied once");
     for position in [3, 4] {
         let log = cluster.nodes[position].logged();
-        assert!(!log.contains("was removed"), "it came, and did not leave: {log}");
+        assert!(!log.contains("was removed"), "a new member logged its removal: {log}");
     }
-    // 4. Those who left say so in their logs, and stay quiet.
+    // 4. The removed nodes log their removal and do not disrupt the cluster.
     for position in [0, 1] {
-        let what = format!("node {} says that it was removed", position + 1);
-        eventually(&what, PATIENCE, || {
+        let what = format!("node {} logs its removal", position + 1);
+        eventually(&what, WAIT_TIMEOUT, || {
             let is_removed = cluster.info(position)?.get("raft_role")? == "removed";
-            let says_so = cluster.nodes[position].logged().contains("was removed from the cluster");
-            (is_removed && says_so).then_some(())
+            let has_logged =
+                cluster.nodes[position].logged().contains("was removed from the cluster");
+            (is_removed && has_logged).then_some(())
         });
     }
-    let term = cluster.figure(2, "raft_term");
+    let term = cluster.info_number(2, "raft_term");
     std::thread::sleep(Duration::from_secs(2));
     cluster.kill(0);
     cluster.restart(0);
-    eventually("it is still removed", PATIENCE, || {
+    eventually("it is still removed", WAIT_TIMEOUT, || {
         (cluster.info(0)?.get("raft_role")? == "removed").then_some(())
     });
     std::thread::sleep(Duration::from_secs(1));
-    assert_eq!(cluster.figure(2, "raft_term"), term, "nobody was disturbed");
+    assert_eq!(cluster.info_number(2, "raft_term"), term, "no election took place");
 }
 
 #[test]
-fn the_leader_is_removed_through_itself() {
+fn leader_can_remove_itself() {
     let mut cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     let others: Vec<String> =
         cluster.others(leader).iter().map(|at| cluster.nodes[*at].client.clone()).collect();
@@ -148,13 +149,15 @@ fn the_leader_is_removed_through_itself() {
     let asked = Instant::now();
     ask(&cluster, leader, &["RAFT", "REMOVE", &id]);
     let answered = asked.elapsed();
-    eventually("another leads", PATIENCE, || cluster.leader().filter(|at| *at != leader));
+    eventually("a new leader is elected", WAIT_TIMEOUT, || {
+        cluster.leader().filter(|at| *at != leader)
+    });
     let goal = load.answered() + 500;
-    eventually("the load goes on", PATIENCE, || (load.answered() > goal).then_some(()));
+    eventually("the load continues", WAIT_TIMEOUT, || (load.answered() > goal).then_some(()));
     let (_, longest) = all_done(&load.finish());
     println!("answered after {answered:?}; the longest wait was {longest:?}");
     assert_eq!(members(&cluster).unwrap().len(), 2);
-    // What is left is a cluster like any other, also after everybody starts again.
+    // The remaining cluster still works after a full restart.
     cluster.kill_all();
     for position in 0..3 {
         cluster.restart(position);
@@ -164,30 +167,30 @@ fn the_leader_is_removed_through_itself() {
 }
 
 #[test]
-fn a_wiped_node_is_readmitted_by_one_command() {
+fn wiped_node_is_readmitted_by_raft_add() {
     let mut cluster = Cluster::start();
     for value in 0..200 {
         cluster.client(0).must(&["SET", &format!("key{value}"), "1"]);
     }
     let leader = cluster.wait_for_leader();
-    let [wiped, other] = cluster.others(leader)[..] else { panic!("three nodes run") };
+    let [wiped, other] = cluster.others(leader)[..] else { panic!("expected three running nodes") };
     cluster.kill(wiped);
     std::fs::remove_dir_all(&cluster.nodes[wiped].data).unwrap();
     cluster.restart(wiped);
-    eventually("the wiped node says that it is recovering", PATIENCE, || {
+    eventually("the wiped node reports that it is recovering", WAIT_TIMEOUT, || {
         (cluster.info(wiped)?.get("raft_role")? == "recovering").then_some(())
     });
-    // 1. One command, through a follower, or through the wiped node's neighbour.
+    // 1. Send RAFT ADD through a follower.
     let id = cluster.nodes[wiped].id.to_string();
-    //    Until the leader has heard its hello, the answer is to say it again.
-    eventually("the leader has met the wiped node", PATIENCE, || {
+    // Until the leader has received the node's handshake, the reply asks for a retry.
+    eventually("the leader has met the wiped node", WAIT_TIMEOUT, || {
         let reply = cluster.client(other).must(&["RAFT", "ADD", &id]);
         let is_early = matches!(&reply, Reply::Error(text) if text.contains("then retry"));
         assert!(is_early || reply == Reply::ok(), "{reply:?}");
         (!is_early).then_some(())
     });
     wait_for_voters(&cluster, &[1, 2, 3]);
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     // 2. It votes and serves as before, and has everything.
     cluster.kill(leader);
     cluster.wait_for_leader();
@@ -196,44 +199,44 @@ fn a_wiped_node_is_readmitted_by_one_command() {
 }
 
 #[test]
-fn a_wiped_node_is_readmitted_by_itself() {
+fn wiped_node_is_readmitted_automatically() {
     let options = crate::common::Options {
         toml: "\n[cluster]\nreadmit = \"auto\"\n".to_owned(),
         ..crate::common::Options::default()
     };
     let mut cluster = Cluster::start_with(options);
     cluster.client(0).must(&["SET", "a", "1"]);
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     cluster.kill(leader);
     std::fs::remove_dir_all(&cluster.nodes[leader].data).unwrap();
     cluster.restart(leader);
-    eventually("it is healthy again", PATIENCE, || cluster.is_healthy(leader).then_some(()));
+    eventually("it is healthy again", WAIT_TIMEOUT, || cluster.is_healthy(leader).then_some(()));
     wait_for_voters(&cluster, &[1, 2, 3]);
     assert_eq!(cluster.client(leader).must(&["GET", "a"]), Reply::bulk("1"));
 }
 
 #[test]
-fn a_change_goes_on_after_the_leader_is_killed_midway() {
+fn membership_change_completes_after_leader_is_killed() {
     let mut cluster = Cluster::start();
     for round in 0..5 {
-        cluster.wait_until_even();
+        cluster.wait_until_caught_up();
         let leader = cluster.wait_for_leader();
         let others = cluster.others(leader);
         let old = cluster.nodes[others[0]].id;
         let position = cluster.prepare_another();
         cluster.restart(position);
-        let [id, peer, client] = cluster.introduced(position);
-        // 1. The leader dies some milliseconds after it was asked.
+        let [id, peer, client] = cluster.member_args(position);
+        // 1. Kill the leader a few milliseconds after the request.
         let mut asking = cluster.client(others[1]);
         asking.send(&["RAFT", "REPLACE", &old.to_string(), &id, &peer, &client]).unwrap();
         std::thread::sleep(Duration::from_millis(3 * round));
         cluster.kill(leader);
-        // 2. The others go on with it, all of it.
+        // 2. The remaining nodes complete the whole change.
         let reply = asking.receive().unwrap();
         assert!(reply == Reply::ok() || reply.text().starts_with("INDOUBT"), "{reply:?}");
         cluster.wait_for_leader();
-        let settled = eventually("the change is over", PATIENCE, || {
+        let settled = eventually("the change is over", WAIT_TIMEOUT, || {
             let members = members(&cluster)?;
             let is_over = members.values().all(|line| line.contains(" vote=yes "));
             is_over.then_some(members)
@@ -247,73 +250,73 @@ fn a_change_goes_on_after_the_leader_is_killed_midway() {
 }
 
 #[test]
-fn a_node_that_was_away_while_everyone_else_changed_finds_back() {
+fn node_rejoins_after_all_members_it_knew_were_replaced() {
     let mut cluster = Cluster::start();
-    cluster.wait_until_even();
-    // 1. Node 3 knows nodes 1 and 2 alone, and those leave.
+    cluster.wait_until_caught_up();
+    // 1. Node 3 knows only nodes 1 and 2, and both are removed.
     cluster.kill(2);
-    let_two_in(&mut cluster);
+    add_two_nodes(&mut cluster);
     for id in ["1", "2"] {
         ask(&cluster, 4, &["RAFT", "REMOVE", id]);
     }
     wait_for_voters(&cluster, &[3, 4, 5]);
     cluster.kill(0);
     cluster.kill(1);
-    // 2. It is back, and whoever leads has a greater id: it is dialled.
+    // 2. Node 3 restarts. The leader has a higher ID but dials it anyway.
     cluster.restart(2);
-    eventually("it is healthy", PATIENCE, || cluster.is_healthy(2).then_some(()));
+    eventually("it is healthy", WAIT_TIMEOUT, || cluster.is_healthy(2).then_some(()));
     assert_eq!(cluster.client(2).must(&["SET", "a", "1"]), Reply::ok());
 }
 
 #[test]
-fn a_node_moves_to_other_addresses() {
+fn follower_moves_to_new_addresses() {
     let mut cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     let moving = cluster.others(leader)[0];
     let (peer, client) = cluster.reserve_addresses();
     let id = cluster.nodes[moving].id.to_string();
-    // 1. The cluster is told, then the node is started there.
+    // 1. Announce the move, then restart the node at the new addresses.
     ask(&cluster, moving, &["RAFT", "MOVE", &id, &peer, &client]);
     cluster.kill(moving);
     cluster.peers[moving] = peer.clone();
     cluster.nodes[moving].client = client;
-    cluster.write_alone(moving);
+    cluster.write_solo_config(moving);
     cluster.restart(moving);
-    eventually("it is healthy there", PATIENCE, || cluster.is_healthy(moving).then_some(()));
-    // 2. The others reach it at its new address whoever dials.
+    eventually("it is healthy there", WAIT_TIMEOUT, || cluster.is_healthy(moving).then_some(()));
+    // 2. The others reach it at its new address, whichever side dials.
     let shown = members(&cluster).unwrap();
     assert!(shown[&cluster.nodes[moving].id].contains(&peer), "{shown:?}");
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_leader_moves_to_other_addresses_and_nobody_storms() {
+fn leader_moves_to_new_addresses_without_a_reconnect_storm() {
     let mut cluster = Cluster::start();
-    cluster.wait_until_even();
-    // 1. The largest id leads: as a rule the others dial it.
+    cluster.wait_until_caught_up();
+    // 1. Make the highest ID the leader. Normally the others dial it.
     ask(&cluster, 0, &["RAFT", "TRANSFER", "3"]);
-    eventually("node 3 leads", PATIENCE, || cluster.leader().filter(|at| *at == 2));
+    eventually("node 3 leads", WAIT_TIMEOUT, || cluster.leader().filter(|at| *at == 2));
     let (peer, client) = cluster.reserve_addresses();
     ask(&cluster, 0, &["RAFT", "MOVE", "3", &peer, &client]);
-    // 2. It has not moved yet. The others start again, and can't reach it where it will be.
+    // 2. Before the leader moves, the others restart and cannot reach it at its new address.
     for position in [0, 1] {
         cluster.kill(position);
         cluster.restart(position);
-        eventually("it is healthy", PATIENCE, || cluster.is_healthy(position).then_some(()));
+        eventually("it is healthy", WAIT_TIMEOUT, || cluster.is_healthy(position).then_some(()));
         assert_eq!(cluster.client(position).must(&["SET", "a", "1"]), Reply::ok());
     }
     std::thread::sleep(Duration::from_secs(3));
-    // 3. It moves, and whoever leads then reaches it there.
+    // 3. The node moves, and the current leader reaches it there.
     cluster.kill(2);
     cluster.peers[2] = peer;
     cluster.nodes[2].client = client;
-    cluster.write_alone(2);
+    cluster.write_solo_config(2);
     cluster.restart(2);
-    eventually("it is healthy there", PATIENCE, || cluster.is_healthy(2).then_some(()));
-    cluster.wait_until_even();
-    // 4. None of them has much to say about all this.
+    eventually("it is healthy there", WAIT_TIMEOUT, || cluster.is_healthy(2).then_some(()));
+    cluster.wait_until_caught_up();
+    // 4. No node floods its log with peer messages.
     for node in &cluster.nodes {
         let lines = node.logged().lines().filter(|line| line.contains("peer ")).count();
         assert!(lines < 40, "node {}: {lines} lines about peers", node.id);
@@ -321,26 +324,26 @@ fn a_leader_moves_to_other_addresses_and_nobody_storms() {
 }
 
 #[test]
-fn a_founder_that_listed_itself_alone_founds_nothing_anew() {
-    // Node 1 founded alone and let two others in; then it loses its disk.
+fn wiped_sole_initial_member_does_not_bootstrap_again() {
+    // Node 1 bootstraps alone, adds two nodes and then loses its disk.
     let mut cluster =
         Cluster::start_with(crate::common::Options { nodes: 1, ..Default::default() });
-    let_two_in(&mut cluster);
+    add_two_nodes(&mut cluster);
     cluster.client(0).must(&["SET", "a", "1"]);
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     cluster.kill(0);
     std::fs::remove_dir_all(&cluster.nodes[0].data).unwrap();
-    eventually("another leads", PATIENCE, || cluster.leader().filter(|at| *at != 0));
-    // However often it is started: each process has to be told anew.
+    eventually("a new leader is elected", WAIT_TIMEOUT, || cluster.leader().filter(|at| *at != 0));
+    // Each new process has to learn from its peers that the cluster exists.
     for _ in 0..3 {
         cluster.restart(0);
-        eventually("it is recovering", PATIENCE, || {
+        eventually("it is recovering", WAIT_TIMEOUT, || {
             (cluster.info(0)?.get("raft_role")? == "recovering").then_some(())
         });
         cluster.kill(0);
     }
     cluster.restart(0);
-    eventually("one command lets it in", PATIENCE, || {
+    eventually("RAFT ADD readmits the node", WAIT_TIMEOUT, || {
         (cluster.client(1).must(&["RAFT", "ADD", "1"]) == Reply::ok()).then_some(())
     });
     wait_for_voters(&cluster, &[1, 2, 3]);
@@ -352,10 +355,10 @@ fn rkv_cli_shows_the_progress_of_a_new_member() {
     let mut cluster = Cluster::start();
     let position = cluster.prepare_another();
     cluster.restart(position);
-    eventually("it says what it waits for", PATIENCE, || {
+    eventually("the node logs that it is waiting to be added", WAIT_TIMEOUT, || {
         cluster.nodes[position].logged().contains("waiting to be added").then_some(())
     });
-    let [id, peer, client] = cluster.introduced(position);
+    let [id, peer, client] = cluster.member_args(position);
     let output = Command::new(env!("CARGO_BIN_EXE_rkv-cli"))
         .args(["-c", &cluster.nodes[0].client, "RAFT", "ADD", &id, &peer, &client])
         .output()

@@ -1,12 +1,12 @@
-//! Real nodes, three and more processes on loopback: what they promise, under kills, full and
-//! failing disks, bad input and changes of members.
+//! Tests of real nodes on loopback under kills, full and failing disks, bad input and membership
+//! changes.
 //!
-//! `chaos` does it in network namespaces.
+//! `chaos` covers faults that need network namespaces.
 
 #[cfg(feature = "tools")]
 mod backup;
 mod bad_input;
-mod damage;
+mod corruption;
 mod divergence;
 mod full_disk;
 mod harness;

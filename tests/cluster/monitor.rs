@@ -1,18 +1,18 @@
-//! MONITOR and CONFIG SET timeout and maxclients on real nodes: what the sockets make of them.
+//! Socket-level behaviour of MONITOR and of CONFIG SET timeout and maxclients on real nodes.
 
 use std::time::Duration;
 
 use crate::common::client::{Client, Reply};
 use crate::common::{Cluster, Options, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn ok() -> Reply {
     Reply::ok()
 }
 
 #[test]
-fn a_monitor_that_reads_too_slowly_is_closed_and_holds_nobody_up() {
+fn slow_monitor_is_closed_without_blocking_other_clients() {
     let cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     let mut slow = cluster.client(0);
     let mut quick = cluster.client(0);
@@ -23,7 +23,7 @@ fn a_monitor_that_reads_too_slowly_is_closed_and_holds_nobody_up() {
     let monitors =
         |client: &mut Client| client.must(&["CLIENT", "LIST"]).text().matches(" flags=O ").count();
     assert_eq!(monitors(&mut client), 2);
-    // More than sockets and the bound take; the other one reads along.
+    // Write more than the socket buffers and the output limit hold. Only the quick monitor reads.
     let value = "x".repeat(1 << 20);
     for number in 0..40 {
         assert_eq!(client.must(&["SET", "big", &value]), ok());
@@ -40,11 +40,11 @@ fn a_monitor_that_reads_too_slowly_is_closed_and_holds_nobody_up() {
     while slow.receive().is_ok() {
         shown += 1;
     }
-    assert!((1..80).contains(&shown), "{shown} of 80 lines, and then the end");
+    assert!((1..80).contains(&shown), "{shown} of 80 lines before the close");
 }
 
 #[test]
-fn maxclients_and_timeout_change_while_the_node_runs() {
+fn maxclients_and_timeout_can_be_changed_at_runtime() {
     let cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     let mut client = cluster.client(0);
     let address = &cluster.nodes[0].client;
@@ -55,12 +55,12 @@ fn maxclients_and_timeout_change_while_the_node_runs() {
     let refused = Reply::Error("ERR max number of clients reached".to_owned());
     assert_eq!(third.receive().unwrap(), refused);
     assert!(third.receive().is_err(), "it is closed");
-    // Fewer than there are closes nobody.
+    // A limit below the current count closes no connection.
     assert_eq!(client.must(&["CONFIG", "SET", "maxclients", "1"]), ok());
     assert_eq!(second.must(&["PING"]), Reply::Simple("PONG".to_owned()));
     assert_eq!(client.must(&["CONFIG", "SET", "maxclients", "100", "timeout", "1"]), ok());
-    // Who says something stays; the other one goes.
-    eventually("the idle one is closed", PATIENCE, || {
+    // The active client stays connected and the idle one is closed.
+    eventually("the idle one is closed", WAIT_TIMEOUT, || {
         assert_eq!(client.must(&["PING"]), Reply::Simple("PONG".to_owned()));
         let list = client.must(&["CLIENT", "LIST"]).text();
         (list.lines().count() == 1).then_some(())

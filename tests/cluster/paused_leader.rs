@@ -1,5 +1,5 @@
-//! A leader that was stopped for longer than its timeout finds reads in its sockets when it wakes:
-//! none of them may be answered with what has been overwritten meanwhile.
+//! A leader paused for longer than the election timeout finds reads queued in its sockets when it
+//! resumes. It must not answer them with values that were overwritten in the meantime.
 
 use crate::common::{Client, Cluster, Reply, eventually};
 
@@ -11,7 +11,7 @@ fn paused_leader_never_answers_with_a_stale_value() {
     let cluster = Cluster::start();
     for round in 0..ROUNDS {
         // 1. Clients are connected to the leader, and have read from it.
-        cluster.wait_until_even();
+        cluster.wait_until_caught_up();
         let leader = cluster.wait_for_leader();
         let (old, new) = (format!("old{round}"), format!("new{round}"));
         cluster.client(leader).must(&["SET", "x", &old]);
@@ -20,17 +20,19 @@ fn paused_leader_never_answers_with_a_stale_value() {
             assert_eq!(reader.must(&["GET", "x"]), Reply::bulk(&old));
         }
 
-        // 2. It stops; a read is waiting already when the others go on without it.
+        // 2. Pause the leader with one read queued while the others elect a new leader.
         cluster.pause(leader);
         readers[0].send(&["GET", "x"]).unwrap();
         let survivor = cluster.others(leader)[0];
         let mut writer = cluster.client(survivor);
-        eventually("the others elect a leader and write", crate::common::cluster::PATIENCE, || {
-            (writer.must(&["SET", "x", &new]) == Reply::ok()).then_some(())
-        });
+        eventually(
+            "the others elect a leader and write",
+            crate::common::cluster::WAIT_TIMEOUT,
+            || (writer.must(&["SET", "x", &new]) == Reply::ok()).then_some(()),
+        );
         assert_eq!(cluster.client(survivor).must(&["GET", "x"]), Reply::bulk(&new));
 
-        // 3. Reads that begin after the write was acknowledged, queued in the sleeper's sockets.
+        // 3. Queue reads on the paused node that begin after the new write was acknowledged.
         for (number, reader) in readers.iter_mut().enumerate() {
             if number % 2 == 0 {
                 reader.send(&["GET", "x"]).unwrap();
@@ -39,7 +41,7 @@ fn paused_leader_never_answers_with_a_stale_value() {
             }
         }
 
-        // 4. It wakes. The first reader's first read began before the write: it may see either.
+        // 4. Resume. The first read began before the write, so it may see either value.
         cluster.resume(leader);
         let early = readers[0].receive().unwrap();
         assert!([Reply::bulk(&old), Reply::bulk(&new)].contains(&early), "{early:?}");
@@ -53,12 +55,12 @@ fn paused_leader_never_answers_with_a_stale_value() {
 }
 
 #[test]
-fn paused_leader_does_not_acknowledge_what_it_cannot_commit() {
+fn paused_leader_forwards_queued_writes_to_the_new_leader() {
     let cluster = Cluster::start();
     let leader = cluster.wait_for_leader();
     let mut client = cluster.client(leader);
     client.must(&["SET", "n", "0"]);
-    // 1. Writes wait in the sleeper's socket while another leads.
+    // 1. Writes queue in the paused node's socket while another node leads.
     cluster.pause(leader);
     for _ in 0..50 {
         client.send(&["INCR", "n"]).unwrap();
@@ -66,7 +68,7 @@ fn paused_leader_does_not_acknowledge_what_it_cannot_commit() {
     let survivor = cluster.others(leader)[0];
     let mut writer = cluster.client(survivor);
     assert_eq!(writer.must(&["INCR", "n"]), Reply::Integer(1));
-    // 2. It wakes, and forwards them to whoever leads now: each counts once, in order.
+    // 2. On resuming, it forwards them to the new leader. Each applies once, in order.
     cluster.resume(leader);
     for expected in 2..=51 {
         assert_eq!(client.receive().unwrap(), Reply::Integer(expected));

@@ -9,20 +9,20 @@ fn with_notifications() -> Cluster {
     Cluster::start_with(Options { toml, ..Options::default() })
 }
 
-fn words(words: &[&str]) -> Reply {
-    Reply::Array(words.iter().map(|word| Reply::bulk(word)).collect())
+fn bulks(bulks: &[&str]) -> Reply {
+    Reply::Array(bulks.iter().map(|text| Reply::bulk(text)).collect())
 }
 
-fn confirmed(word: &str, name: &str, count: i64) -> Reply {
-    Reply::Array(vec![Reply::bulk(word), Reply::bulk(name), Reply::Integer(count)])
+fn confirmed(text: &str, name: &str, count: i64) -> Reply {
+    Reply::Array(vec![Reply::bulk(text), Reply::bulk(name), Reply::Integer(count)])
 }
 
 fn next(client: &mut Client) -> Reply {
-    client.receive().expect("it is told something")
+    client.receive().expect("a message arrives")
 }
 
 #[test]
-fn publish_reaches_subscribers_of_every_node_in_one_order() {
+fn publish_reaches_subscribers_on_every_node_in_the_same_order() {
     let cluster = Cluster::start();
     let mut subscribers: Vec<Client> = (0..3).map(|position| cluster.client(position)).collect();
     for subscriber in &mut subscribers {
@@ -31,7 +31,7 @@ fn publish_reaches_subscribers_of_every_node_in_one_order() {
         assert_eq!(next(subscriber), confirmed("subscribe", "other", 2));
         assert_eq!(subscriber.must(&["PSUBSCRIBE", "n*"]), confirmed("psubscribe", "n*", 3));
     }
-    // 1. Published everywhere; the answer counts the receivers at the publisher's node.
+    // 1. Publish through every node. The reply counts the receivers on the publisher's node.
     for number in 0..9 {
         let mut publisher = cluster.client(number % 3);
         let receivers = publisher.must(&["PUBLISH", "news", &number.to_string()]);
@@ -41,26 +41,26 @@ fn publish_reaches_subscribers_of_every_node_in_one_order() {
     for subscriber in &mut subscribers {
         for number in 0..9 {
             let number = number.to_string();
-            assert_eq!(next(subscriber), words(&["message", "news", &number]));
-            assert_eq!(next(subscriber), words(&["pmessage", "n*", "news", &number]));
-            assert_eq!(next(subscriber), words(&["pmessage", "n*", "nobody-here", "x"]));
+            assert_eq!(next(subscriber), bulks(&["message", "news", &number]));
+            assert_eq!(next(subscriber), bulks(&["pmessage", "n*", "news", &number]));
+            assert_eq!(next(subscriber), bulks(&["pmessage", "n*", "nobody-here", "x"]));
         }
     }
-    // 2. What a subscribed connection may say in RESP2.
+    // 2. RESP2 restricts the commands of a subscribed connection.
     let subscriber = &mut subscribers[0];
     let refused = "ERR Can't execute 'get': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
                    RESET are allowed in this context";
     assert_eq!(subscriber.must(&["GET", "a"]), Reply::Error(refused.to_owned()));
-    assert_eq!(subscriber.must(&["PING"]), words(&["pong", ""]));
-    assert_eq!(subscriber.must(&["PING", "hello"]), words(&["pong", "hello"]));
+    assert_eq!(subscriber.must(&["PING"]), bulks(&["pong", ""]));
+    assert_eq!(subscriber.must(&["PING", "hello"]), bulks(&["pong", "hello"]));
     // 3. PUBSUB counts the subscribers of all nodes.
     let mut other = cluster.client(0);
-    assert_eq!(other.must(&["PUBSUB", "CHANNELS"]), words(&["news", "other"]));
-    assert_eq!(other.must(&["PUBSUB", "CHANNELS", "o*"]), words(&["other"]));
+    assert_eq!(other.must(&["PUBSUB", "CHANNELS"]), bulks(&["news", "other"]));
+    assert_eq!(other.must(&["PUBSUB", "CHANNELS", "o*"]), bulks(&["other"]));
     let counts = vec![Reply::bulk("news"), Reply::Integer(3), Reply::bulk("x"), Reply::Integer(0)];
     assert_eq!(other.must(&["PUBSUB", "NUMSUB", "news", "x"]), Reply::Array(counts));
     assert_eq!(other.must(&["PUBSUB", "NUMPAT"]), Reply::Integer(1));
-    // 4. It ends, and the connection is like any other again.
+    // 4. After unsubscribing, the connection accepts all commands again.
     subscriber.send(&["UNSUBSCRIBE"]).unwrap();
     assert_eq!(next(subscriber), confirmed("unsubscribe", "news", 2));
     assert_eq!(next(subscriber), confirmed("unsubscribe", "other", 1));
@@ -72,7 +72,7 @@ fn publish_reaches_subscribers_of_every_node_in_one_order() {
 }
 
 #[test]
-fn keyspace_notifications_come_at_every_node_whoever_wrote() {
+fn keyspace_notifications_reach_subscribers_on_every_node() {
     let cluster = with_notifications();
     let mut keys: Vec<Client> = (0..3).map(|position| cluster.client(position)).collect();
     let mut events: Vec<Client> = (0..3).map(|position| cluster.client(position)).collect();
@@ -107,26 +107,26 @@ fn keyspace_notifications_come_at_every_node_whoever_wrote() {
         ("k", "expire"),
     ];
     for client in &mut keys {
-        let mut told = Vec::new();
+        let mut received = Vec::new();
         for _ in 0..13 {
             let Reply::Array(message) = next(client) else { panic!("a message is an array") };
             let channel = message[2].text();
             let key = channel.strip_prefix("__keyspace@0__:").unwrap().to_owned();
-            told.push((key, message[3].text()));
+            received.push((key, message[3].text()));
         }
-        let told: Vec<(&str, &str)> =
-            told.iter().map(|(key, event)| (key.as_str(), event.as_str())).collect();
+        let received: Vec<(&str, &str)> =
+            received.iter().map(|(key, event)| (key.as_str(), event.as_str())).collect();
         // RENAME is two changes, in whichever order they are made.
-        let mut renamed = told[7..9].to_vec();
+        let mut renamed = received[7..9].to_vec();
         renamed.sort_unstable();
         assert_eq!(renamed, [("k", "rename_from"), ("k2", "rename_to")]);
-        assert_eq!(told[..7], expected);
+        assert_eq!(received[..7], expected);
         let rest = [("k2", "del"), ("k3", "set"), ("k3", "expire"), ("k3", "expired")];
-        assert_eq!(told[9..], rest);
+        assert_eq!(received[9..], rest);
     }
     for client in &mut events {
-        assert_eq!(next(client), words(&["message", "__keyevent@0__:expired", "k3"]));
+        assert_eq!(next(client), bulks(&["message", "__keyevent@0__:expired", "k3"]));
     }
     let shown = writer.must(&["CONFIG", "GET", "notify-keyspace-events"]);
-    assert_eq!(shown, words(&["notify-keyspace-events", "AKE"]));
+    assert_eq!(shown, bulks(&["notify-keyspace-events", "AKE"]));
 }

@@ -1,4 +1,4 @@
-//! Data directories and backups written by released versions open whole.
+//! Data directories and backups written by released versions load completely.
 
 use crate::common::{Cluster, Options};
 use raftkv::config::SyncMode;

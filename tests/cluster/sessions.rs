@@ -1,12 +1,12 @@
-//! `kill -9` for the very node that a client is connected to, again and again: with a session the
-//! client notices a delay, and each of its writes is done once.
+//! Repeatedly kills the node that a client is connected to. With a session, the client sees only a
+//! delay and each write is applied once.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::cluster::PATIENCE;
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::{Cluster, eventually};
 use raftkv::client::{Client, Options};
 use raftkv::proto::reply_decoder::Value;
@@ -15,7 +15,7 @@ const KILLS: usize = 12;
 const WINDOW: usize = 32;
 const CLIENTS: usize = 3;
 
-/// What a client does until it is told to stop.
+/// State shared between the test and its client threads.
 #[derive(Default)]
 struct Shared {
     stop: AtomicBool,
@@ -27,7 +27,7 @@ struct Shared {
 fn client_of(cluster: &Cluster) -> Client {
     let endpoints = cluster.nodes.iter().map(|node| node.client.clone()).collect();
     let mut options = Options::new(endpoints);
-    options.retry_timeout = PATIENCE;
+    options.retry_timeout = WAIT_TIMEOUT;
     Client::new(options)
 }
 
@@ -36,8 +36,8 @@ fn number(value: Value) -> i64 {
     number
 }
 
-/// Increments its own counter, one by one, many ahead, or two at once in a transaction; each reply is
-/// one more than the last.
+/// Increments this client's counter singly, in a pipeline or twice per transaction. Each reply must
+/// be one more than the last.
 fn count(mut client: Client, place: usize, shared: &Shared) -> i64 {
     let key = format!("counter:{place}");
     let increment = vec!["INCR".to_owned(), key];
@@ -48,7 +48,7 @@ fn count(mut client: Client, place: usize, shared: &Shared) -> i64 {
             0 => vec![client.command(&increment)],
             1 => client.pipeline(&window),
             _ => {
-                let done = client.transaction(&window[..2]).expect("it is done, and known to be");
+                let done = client.transaction(&window[..2]).expect("the transaction succeeds");
                 let Value::Array(replies) = done else { panic!("{done:?}") };
                 replies.into_iter().map(Ok).collect()
             }
@@ -66,7 +66,7 @@ fn count(mut client: Client, place: usize, shared: &Shared) -> i64 {
 
 #[test]
 #[ignore = "slow"]
-fn killing_the_node_that_a_client_is_connected_to_costs_it_a_moment_and_no_doubt() {
+fn session_client_applies_writes_exactly_once_when_its_node_is_killed() {
     let mut cluster = Cluster::start();
     let shared = Arc::new(Shared {
         endpoints: Mutex::new(vec![String::new(); CLIENTS]),
@@ -80,9 +80,9 @@ fn killing_the_node_that_a_client_is_connected_to_costs_it_a_moment_and_no_doubt
         .collect();
     let mut leaders = 0;
     for kill in 0..KILLS {
-        // 1. The node that one of them is connected to, in the middle of its load.
+        // 1. Kill the node that one of the clients is using, under load.
         let before = shared.done.load(Ordering::Relaxed);
-        eventually("the clients go on", PATIENCE, || {
+        eventually("the clients make progress", WAIT_TIMEOUT, || {
             (shared.done.load(Ordering::Relaxed) > before + 100).then_some(())
         });
         let endpoint = shared.endpoints.lock().unwrap()[kill % CLIENTS].clone();
@@ -90,13 +90,13 @@ fn killing_the_node_that_a_client_is_connected_to_costs_it_a_moment_and_no_doubt
         leaders += usize::from(cluster.leader() == Some(node));
         cluster.kill(node);
         thread::sleep(Duration::from_millis(300));
-        // 2. It is back before the next one goes.
+        // 2. Restart it before the next kill.
         cluster.restart(node);
-        eventually("it serves again", PATIENCE, || cluster.is_healthy(node).then_some(()));
+        eventually("it serves again", WAIT_TIMEOUT, || cluster.is_healthy(node).then_some(()));
     }
     shared.stop.store(true, Ordering::Relaxed);
     let counted: Vec<i64> = clients.into_iter().map(|client| client.join().unwrap()).collect();
-    // 3. Every node says what the clients were told.
+    // 3. Every node agrees with the replies that the clients received.
     for position in 0..3 {
         let mut client = cluster.client(position);
         for (place, counted) in counted.iter().enumerate() {

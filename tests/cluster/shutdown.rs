@@ -1,4 +1,4 @@
-//! SIGTERM: a node hands over what it leads and leaves with 0; other nodes' clients notice little.
+//! Graceful shutdown: a node transfers leadership and exits with 0, barely delaying other clients.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -14,12 +14,12 @@ const LEAVES_WITHIN: Duration = Duration::from_secs(5);
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 #[test]
-fn shutdown_of_the_leader_hands_over_and_exits_cleanly() {
+fn leader_shutdown_transfers_leadership_and_exits_cleanly() {
     let mut cluster = Cluster::start();
     let mut all = Vec::new();
     for signal in [Signal::TERM, Signal::INT, Signal::TERM] {
         // 1. Clients work through the other nodes.
-        cluster.wait_until_even();
+        cluster.wait_until_caught_up();
         let leader = cluster.wait_for_leader();
         let others = cluster.others(leader);
         let addresses: Vec<String> =
@@ -27,19 +27,19 @@ fn shutdown_of_the_leader_hands_over_and_exits_cleanly() {
         let load = Load::begin(&addresses, 4, 8, |_, position| {
             if position % 3 == 2 { Action::Read(0) } else { Action::Increment(0) }
         });
-        eventually("the load is under way", crate::common::cluster::PATIENCE, || {
+        eventually("the load is running", crate::common::cluster::WAIT_TIMEOUT, || {
             (load.answered() > 300).then_some(())
         });
-        // 2. The leader is asked to leave, and does.
+        // 2. Signal the leader and wait for it to exit.
         let began = Instant::now();
         cluster.nodes[leader].signal(signal);
         let status = cluster.nodes[leader].wait(LEAVES_WITHIN);
         assert_eq!(status.code(), Some(0), "after {:?}", began.elapsed());
         let goal = load.answered() + 300;
-        eventually("the clients go on", crate::common::cluster::PATIENCE, || {
+        eventually("the clients make progress", crate::common::cluster::WAIT_TIMEOUT, || {
             (load.answered() > goal).then_some(())
         });
-        // 3. Nobody saw an error or waited long.
+        // 3. No client saw an error or a long delay.
         for outcome in load.finish() {
             assert!(outcome.broken.is_none(), "{:?}", outcome.broken);
             history::assert_all_answered(&outcome.operations);
@@ -55,11 +55,11 @@ fn shutdown_of_the_leader_hands_over_and_exits_cleanly() {
 }
 
 #[test]
-fn shutdown_of_all_nodes_and_a_single_one_is_clean() {
+fn simultaneous_shutdown_is_clean_with_one_or_three_nodes() {
     for nodes in [1, 3] {
         let mut cluster = Cluster::start_with(Options { nodes, ..Options::default() });
         cluster.client(0).must(&["SET", "a", "1"]);
-        // All at once: the last ones have nobody to hand over to, and leave all the same.
+        // Signal all at once. The last nodes have no transfer target but must still exit.
         for node in &cluster.nodes {
             node.signal(Signal::TERM);
         }
@@ -75,31 +75,31 @@ fn shutdown_of_all_nodes_and_a_single_one_is_clean() {
 }
 
 #[test]
-fn shutdown_by_a_client_hands_over_and_exits_cleanly() {
+fn shutdown_command_transfers_leadership_and_exits_cleanly() {
     let mut cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     let other = cluster.others(leader)[0];
-    // 1. What was sent before it is answered; it is not, and the connection ends.
+    // 1. Earlier commands are answered. SHUTDOWN gets no reply and the connection closes.
     let mut client = cluster.client(leader);
     assert_eq!(client.must(&["SET", "a", "1"]), Reply::ok());
     client.send(&["INCR", "a"]).unwrap();
     client.send(&["SHUTDOWN", "NOSAVE"]).unwrap();
-    assert_eq!(client.receive().expect("it comes first"), Reply::Integer(2));
+    assert_eq!(client.receive().expect("the INCR is answered"), Reply::Integer(2));
     assert_eq!(cluster.nodes[leader].wait(LEAVES_WITHIN).code(), Some(0));
     assert_eq!(client.read_to_end().unwrap(), b"", "there is no answer to SHUTDOWN");
-    // 2. The others go on at once.
+    // 2. The other nodes keep serving.
     assert_eq!(cluster.client(other).must(&["INCR", "a"]), Reply::Integer(3));
 }
 
-/// A connection that is closed with unread commands is reset, and the replies that are on their way
-/// are lost: this client was told of 20,000 commands of 200,000 that had been done.
+/// Closing a socket with unread input resets the connection and discards replies in flight. The
+/// client would then not learn of commands that were executed.
 #[test]
-fn shutdown_tells_who_sends_on_of_all_that_was_done() {
+fn shutdown_delivers_all_replies_to_a_client_that_keeps_sending() {
     let mut cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
-    // 1. A client sends without an end.
+    // 1. A client sends continuously.
     let mut stream = TcpStream::connect(&cluster.nodes[0].client).unwrap();
-    stream.set_read_timeout(Some(crate::common::cluster::PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(crate::common::cluster::WAIT_TIMEOUT)).unwrap();
     let mut sender = stream.try_clone().unwrap();
     let sending = std::thread::spawn(move || {
         let commands = b"INCR n\r\n".repeat(100);
@@ -107,7 +107,7 @@ fn shutdown_tells_who_sends_on_of_all_that_was_done() {
     });
     let mut replies = vec![0; 10_000];
     stream.read_exact(&mut replies).unwrap();
-    // 2. The node stops, and the client takes its time to read: the end comes behind the last reply.
+    // 2. The node shuts down while the client reads slowly. EOF follows the last reply.
     std::thread::sleep(Duration::from_millis(200));
     cluster.nodes[0].signal(Signal::TERM);
     std::thread::sleep(Duration::from_millis(500));
@@ -115,7 +115,7 @@ fn shutdown_tells_who_sends_on_of_all_that_was_done() {
     let _ = stream.shutdown(Shutdown::Both);
     sending.join().unwrap();
     assert_eq!(cluster.nodes[0].wait(LEAVES_WITHIN).code(), Some(0));
-    // 3. Nothing was done that it wasn't told of.
+    // 3. Every executed command was acknowledged.
     cluster.restart(0);
     cluster.wait_for_leader();
     let done = cluster.client(0).must(&["GET", "n"]).text();
@@ -123,9 +123,9 @@ fn shutdown_tells_who_sends_on_of_all_that_was_done() {
     assert!(last.ends_with(&format!(":{done}\r\n")), "{done}: {last:?}");
 }
 
-/// A terminal that closes sends SIGHUP to its jobs, the shell and the kernel one each.
+/// When a terminal closes, both the shell and the kernel send SIGHUP to its jobs.
 #[test]
-fn hangups_are_one_clean_stop_and_none_where_they_are_ignored() {
+fn repeated_sighup_shuts_down_cleanly_unless_ignored() {
     let mut cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     for _ in 0..3 {
         cluster.nodes[0].signal(Signal::HUP);
@@ -144,20 +144,24 @@ fn hangups_are_one_clean_stop_and_none_where_they_are_ignored() {
 }
 
 #[test]
-fn signal_behind_a_clients_shutdown_is_the_first_one() {
+fn signal_after_shutdown_command_does_not_abort_shutdown() {
     let mut cluster = Cluster::start();
     let leader = cluster.wait_for_leader();
-    // With nobody to hand over to, leaving takes its time: long enough for a supervisor's signal.
+    // With no transfer target, shutdown takes long enough for a supervisor's signal to arrive.
     for other in cluster.others(leader) {
         cluster.nodes[other].signal(Signal::STOP);
     }
     let mut client = cluster.client(leader);
     client.send(&["SHUTDOWN", "NOSAVE"]).unwrap();
-    eventually("it has heard", crate::common::cluster::PATIENCE, || {
+    eventually("the node has stopped listening", crate::common::cluster::WAIT_TIMEOUT, || {
         std::net::TcpStream::connect(&cluster.nodes[leader].client).is_err().then_some(())
     });
     cluster.nodes[leader].signal(Signal::TERM);
-    assert_eq!(cluster.nodes[leader].wait(LEAVES_WITHIN).code(), Some(0), "it isn't cut short");
+    assert_eq!(
+        cluster.nodes[leader].wait(LEAVES_WITHIN).code(),
+        Some(0),
+        "shutdown is not aborted"
+    );
     for other in cluster.others(leader) {
         cluster.nodes[other].signal(Signal::CONT);
     }
@@ -182,21 +186,21 @@ fn second_process_on_a_data_directory_exits_at_once() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_raftkvd"));
     let output = command.arg("-c").arg(&file).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
-    // A second is promised; another is for a machine that is busy with other tests.
+    // The promised limit is one second; allow another for a busy machine.
     assert!(began.elapsed() < Duration::from_secs(2), "it took {:?}", began.elapsed());
     let stderr = String::from_utf8(output.stderr).unwrap();
     let holder = cluster.nodes[0].process_id().to_string();
-    assert!(stderr.contains("LOCK") && stderr.contains(&holder), "who holds it: {stderr}");
-    // Who has emptied the directory meanwhile has taken the lock's file away, and not the lock.
+    assert!(stderr.contains("LOCK") && stderr.contains(&holder), "lock holder not named: {stderr}");
+    // Deleting the LOCK file does not release the lock.
     std::fs::remove_file(cluster.nodes[0].data.join("LOCK")).unwrap();
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_raftkvd"));
     let output = command.arg("-c").arg(&file).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// systemd makes a link of a service's state directory.
+/// systemd makes a service's state directory a symlink.
 #[test]
-fn data_directory_may_be_a_link() {
+fn data_directory_may_be_a_symlink() {
     let elsewhere = tempfile::tempdir().unwrap();
     let link = elsewhere.path().join("link");
     std::os::unix::fs::symlink(elsewhere.path().join("data"), &link).unwrap();
@@ -211,7 +215,7 @@ fn data_directory_may_be_a_link() {
 }
 
 #[test]
-fn port_in_use_is_named_with_its_key() {
+fn port_in_use_error_names_the_config_key() {
     let cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     let directory = tempfile::tempdir().unwrap();
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_raftkvd"));

@@ -1,8 +1,8 @@
-//! Three real nodes answer what `nc` sends, every one of them, and soon.
+//! Smoke tests: every node of a real cluster promptly answers basic commands, as sent by `nc`.
 
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::PATIENCE;
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::{Cluster, Options, Reply, eventually};
 
 #[test]
@@ -25,7 +25,7 @@ fn cluster_answers_inline_commands_on_every_node() {
 }
 
 #[test]
-fn cluster_takes_lines_that_end_in_a_newline_alone_and_byte_by_byte() {
+fn cluster_accepts_lf_terminated_commands_sent_byte_by_byte() {
     let cluster = Cluster::start();
     let mut client = cluster.client(1);
     for byte in b"SET \"a b\" 'c d'\nGET \"a b\"\n" {
@@ -60,8 +60,8 @@ fn cluster_executes_pipelines_in_order_on_every_node() {
         let mut commands = Vec::new();
         let mut expected = Vec::new();
         for number in 1..=500 {
-            for words in [vec!["INCR", &key], vec!["GET", &key]] {
-                commands.push(words.into_iter().map(str::to_owned).collect());
+            for args in [vec!["INCR", &key], vec!["GET", &key]] {
+                commands.push(args.into_iter().map(str::to_owned).collect());
             }
             expected.extend([Reply::Integer(number), Reply::bulk(&number.to_string())]);
         }
@@ -71,7 +71,7 @@ fn cluster_executes_pipelines_in_order_on_every_node() {
 }
 
 #[test]
-fn single_node_serves_alone() {
+fn single_node_serves_and_survives_a_restart() {
     let mut cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     assert_eq!(cluster.client(0).must(&["SET", "a", "1"]), Reply::ok());
     cluster.kill(0);
@@ -80,15 +80,15 @@ fn single_node_serves_alone() {
     assert_eq!(cluster.client(0).must(&["GET", "a"]), Reply::bulk("1"));
 }
 
-/// A client in Redis Cluster's mode that is told of no master gives up; commands wait for one here.
+/// A Redis Cluster client gives up if no master is listed, whereas raftkv waits for a leader.
 #[test]
-fn cluster_slots_names_a_master_also_where_nobody_leads() {
+fn cluster_slots_lists_a_master_even_without_a_leader() {
     let toml = "[client]\nredirect = \"moved\"\n".to_owned();
     let mut cluster = Cluster::start_with(Options { toml, ..Options::default() });
     cluster.wait_for_leader();
     cluster.kill(1);
     cluster.kill(2);
-    eventually("nobody leads", PATIENCE, || {
+    eventually("there is no leader", WAIT_TIMEOUT, || {
         (cluster.info(0)?.get("raft_leader_id")? == "0").then_some(())
     });
     let Reply::Array(ranges) = cluster.client(0).must(&["CLUSTER", "SLOTS"]) else {

@@ -1,10 +1,10 @@
-//! Real nodes under load: their logs stay bounded, who was away is brought up to date by a snapshot,
-//! and what all of them load after `kill -9` is the same.
+//! Snapshots on real nodes under load: logs stay bounded, a lagging node catches up from a
+//! snapshot, and all nodes load the same state after `kill -9`.
 
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::cluster::PATIENCE;
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::{Client, Cluster, Options, Reply, eventually};
 
 const SEGMENT_BYTES: u64 = 256 * 1024;
@@ -13,10 +13,10 @@ const VALUE_BYTES: usize = 1000;
 const KEYS: usize = 2000;
 const BATCH: usize = 50;
 
-/// What the state takes in a snapshot; twice as much log makes the next one due.
+/// Snapshot size of the state. The next snapshot is due after twice this much log.
 const STATE_BYTES: u64 = (KEYS * (VALUE_BYTES + 100)) as u64;
 
-/// Segments that hold what two snapshots leave to the log, the current one, and the next one.
+/// The log retained for two snapshots, plus the current and next segments.
 const LOG_BYTES: u64 = 5 * STATE_BYTES + 4 * SEGMENT_BYTES;
 
 fn options() -> Options {
@@ -26,7 +26,7 @@ fn options() -> Options {
     Options { toml, ..Options::default() }
 }
 
-/// Writes `rounds` times over all keys, and counts each round; returns the rounds so far.
+/// Overwrites all keys `rounds` times and increments a counter after each round.
 fn load(client: &mut Client, from: usize, rounds: usize) {
     for round in from..from + rounds {
         for first in (0..KEYS).step_by(BATCH) {
@@ -48,13 +48,13 @@ fn value(key: usize, round: usize) -> String {
     format!("{round}:{key}:{}", "v".repeat(VALUE_BYTES))
 }
 
-/// Bytes of the files in a directory whose names end like this, and how many there are.
-fn held(directory: &Path, suffix: &str) -> (u64, usize) {
+/// Total size and number of the files in a directory whose names end in `suffix`.
+fn file_usage(directory: &Path, suffix: &str) -> (u64, usize) {
     let mut bytes = 0;
     let mut files = 0;
     for entry in std::fs::read_dir(directory).unwrap() {
         let entry = entry.unwrap();
-        // One may be removed while we look.
+        // A file may be removed during the scan.
         if entry.file_name().to_string_lossy().ends_with(suffix)
             && let Ok(data) = entry.metadata()
         {
@@ -67,9 +67,9 @@ fn held(directory: &Path, suffix: &str) -> (u64, usize) {
 
 fn assert_bounded(cluster: &Cluster, position: usize) {
     let data = &cluster.nodes[position].data;
-    eventually("what is no longer needed is gone", PATIENCE, || {
-        let (log_bytes, _) = held(&data.join("log"), ".wal");
-        let (_, snapshots) = held(&data.join("snap"), ".snap");
+    eventually("obsolete files are deleted", WAIT_TIMEOUT, || {
+        let (log_bytes, _) = file_usage(&data.join("log"), ".wal");
+        let (_, snapshots) = file_usage(&data.join("snap"), ".snap");
         (log_bytes <= LOG_BYTES && snapshots <= 2).then_some(())
     });
 }
@@ -83,29 +83,29 @@ fn dump(cluster: &Cluster, position: usize) -> Vec<Reply> {
 }
 
 #[test]
-fn a_log_stays_bounded_and_snapshots_bring_back_who_was_away() {
+fn log_stays_bounded_and_lagging_node_catches_up_from_snapshot() {
     let mut cluster = Cluster::start_with(options());
     let leader = cluster.wait_for_leader();
     let mut client = cluster.client(leader);
 
-    // 1. Ten times what makes a snapshot due: every node has taken some, and its log is short.
+    // 1. Write ten times the snapshot threshold. Every node takes snapshots and keeps a short log.
     load(&mut client, 0, 5);
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     for position in 0..3 {
-        let taken = || (cluster.figure(position, "raft_snapshot_index") > 1).then_some(());
-        eventually("a snapshot is taken", PATIENCE, taken);
+        let taken = || (cluster.info_number(position, "raft_snapshot_index") > 1).then_some(());
+        eventually("a snapshot is taken", WAIT_TIMEOUT, taken);
         assert_bounded(&cluster, position);
     }
 
-    // 2. One dies, and the others compact past it.
+    // 2. Kill one node. The others compact past its last entry.
     let away = cluster.others(leader)[0];
-    let reached = cluster.figure(away, "raft_last_log_index");
+    let reached = cluster.info_number(away, "raft_last_log_index");
     cluster.kill(away);
     let mut rounds = 5;
-    eventually("the log begins behind what the dead node has", 3 * PATIENCE, || {
+    eventually("the log is compacted past the dead node's last entry", 3 * WAIT_TIMEOUT, || {
         load(&mut client, rounds, 1);
         rounds += 1;
-        (cluster.figure(leader, "raft_first_log_index") > reached + 1).then_some(())
+        (cluster.info_number(leader, "raft_first_log_index") > reached + 1).then_some(())
     });
     let before = rounds;
 
@@ -113,7 +113,7 @@ fn a_log_stays_bounded_and_snapshots_bring_back_who_was_away() {
     cluster.restart(away);
     load(&mut client, rounds, 3);
     rounds += 3;
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let log = cluster.nodes[away].logged();
     assert!(log.contains("received"), "by a snapshot:\n{log}");
     assert!(log.contains("loaded the state up to entry"), "{log}");
@@ -123,12 +123,12 @@ fn a_log_stays_bounded_and_snapshots_bring_back_who_was_away() {
         assert!(dump(&cluster, position) == expected, "node {position} holds the last round");
     }
 
-    // 4. All die, and all load what they had.
+    // 4. Kill all nodes. Each reloads its state.
     cluster.kill_all();
     for position in 0..3 {
         cluster.restart(position);
     }
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     for position in 0..3 {
         assert!(dump(&cluster, position) == expected, "node {position} after its restart");
         let mut client = cluster.client(position);
@@ -136,25 +136,25 @@ fn a_log_stays_bounded_and_snapshots_bring_back_who_was_away() {
         assert_bounded(&cluster, position);
     }
 
-    // 5. A clean stop and a start: nothing is lost either, and the log on disk goes on.
+    // 5. A clean restart also loses nothing and continues the on-disk log.
     let stopped = cluster.others(cluster.wait_for_leader())[0];
     cluster.nodes[stopped].signal(rustix::process::Signal::TERM);
-    assert!(cluster.nodes[stopped].wait(PATIENCE).success());
+    assert!(cluster.nodes[stopped].wait(WAIT_TIMEOUT).success());
     cluster.restart(stopped);
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     assert!(dump(&cluster, stopped) == expected);
 }
 
 #[test]
-fn raft_snapshot_makes_one_at_once() {
+fn raft_snapshot_command_takes_a_snapshot_immediately() {
     let cluster = Cluster::start_with(options());
     let leader = cluster.wait_for_leader();
     let mut client = cluster.client(leader);
     assert_eq!(client.must(&["SET", "a", "1"]), Reply::ok());
     assert_eq!(client.must(&["RAFT", "SNAPSHOT"]), Reply::ok());
     eventually("it is taken", Duration::from_secs(5), || {
-        (cluster.figure(leader, "raft_snapshot_index") > 1).then_some(())
+        (cluster.info_number(leader, "raft_snapshot_index") > 1).then_some(())
     });
-    let (bytes, files) = held(&cluster.nodes[leader].data.join("snap"), ".snap");
-    assert_eq!((bytes, files), (cluster.figure(leader, "raft_snapshot_bytes"), 1));
+    let (bytes, files) = file_usage(&cluster.nodes[leader].data.join("snap"), ".snap");
+    assert_eq!((bytes, files), (cluster.info_number(leader, "raft_snapshot_bytes"), 1));
 }

@@ -1,4 +1,4 @@
-//! A failed fdatasync is final: the node says so and ends, and the cluster goes on without it.
+//! A failed fdatasync is fatal: the node logs it and exits, and the cluster continues without it.
 //!
 //! strace makes the calls fail. The tests are `#[ignore]`d because they need strace.
 
@@ -9,13 +9,13 @@ use crate::common::{Cluster, Options, Reply, eventually};
 
 const THREAD: &str = "\n[storage]\nsync = \"thread\"\n";
 const INJECT: &str = "inject=fdatasync,fsync:error=EIO:when=5+";
-/// From the failed call to the end of the process.
-const AT_ONCE: f64 = 2.0;
+/// Maximum seconds from the failed call to process exit.
+const MAX_EXIT_SECONDS: f64 = 2.0;
 
 #[test]
 #[ignore = "needs strace"]
-fn sync_failure_ends_a_follower_and_not_the_cluster() {
-    // 1. A cluster that has run before, so that the calls of its foundation are behind it.
+fn follower_exits_on_sync_failure_and_cluster_continues() {
+    // 1. Run the cluster first so that the syncs during bootstrap are not counted.
     let mut cluster =
         Cluster::start_with(Options { toml: THREAD.to_owned(), ..Options::default() });
     let mut client = cluster.client(0);
@@ -47,21 +47,22 @@ fn sync_failure_ends_a_follower_and_not_the_cluster() {
         assert!(number < 20_000, "the disk never failed");
     };
 
-    // 3. It ended by itself, at once, and said why.
+    // 3. The node exited promptly and logged the reason.
     assert_eq!(status.code(), Some(1));
     let calls = strace::calls(&prefix);
     let failed = calls.iter().find(|call| call.line.contains("INJECTED")).expect("a call failed");
     let ended = strace::ended(&prefix).unwrap();
-    assert!(ended - failed.ended < AT_ONCE, "it lived on for {} s", ended - failed.ended);
+    assert!(ended - failed.ended < MAX_EXIT_SECONDS, "it lived on for {} s", ended - failed.ended);
     let log = cluster.nodes[victim].logged();
-    let said = log.lines().any(|line| line.contains("[ERROR]") && line.contains("os error 5"));
-    assert!(said, "its log names the error: {log}");
+    let has_logged =
+        log.lines().any(|line| line.contains("[ERROR]") && line.contains("os error 5"));
+    assert!(has_logged, "its log names the error: {log}");
 
-    // 4. The others go on; nothing that was acknowledged is lost, there or on the node itself.
+    // 4. The others continue, and no node has lost an acknowledged write.
     assert_eq!(client.must(&["SET", "after", "1"]), Reply::ok());
     cluster.set_wrapper(victim, Vec::new());
     cluster.restart(victim);
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     for position in 0..3 {
         let mut client = cluster.client(position);
         for (key, value) in &acknowledged {
@@ -72,7 +73,7 @@ fn sync_failure_ends_a_follower_and_not_the_cluster() {
 
 #[test]
 #[ignore = "needs strace"]
-fn sync_failure_ends_a_single_node() {
+fn single_node_exits_on_sync_failure() {
     let mut cluster =
         Cluster::start_with(Options { nodes: 1, toml: THREAD.to_owned(), ..Options::default() });
     cluster.client(0).must(&["SET", "a", "1"]);
@@ -82,8 +83,8 @@ fn sync_failure_ends_a_single_node() {
     cluster.set_wrapper(0, strace::wrapper(&prefix, "trace=fdatasync,fsync", &["-e", late]));
     cluster.restart(0);
     cluster.wait_for_leader();
-    // Its client sees acknowledgements until the disk fails, then the end of the connection, and
-    // never an acknowledgement of what is not there.
+    // The client gets acknowledgements until the disk fails, then the connection closes. Every
+    // acknowledged write must be durable.
     let mut client = cluster.client(0);
     let mut acknowledged = 0;
     while let Ok(reply) = client.call(&["SET", "n", &(acknowledged + 1).to_string()]) {
@@ -102,8 +103,8 @@ fn sync_failure_ends_a_single_node() {
 
 #[test]
 #[ignore = "needs strace"]
-fn sync_failure_ends_a_leader_and_not_the_cluster() {
-    // 1. One node's disk will fail, later than it takes to become leader.
+fn leader_exits_on_sync_failure_and_cluster_continues() {
+    // 1. One node's disk will fail, but only after it has had time to become leader.
     let mut cluster =
         Cluster::start_with(Options { toml: THREAD.to_owned(), ..Options::default() });
     let victim = cluster.wait_for_leader();
@@ -112,9 +113,9 @@ fn sync_failure_ends_a_leader_and_not_the_cluster() {
     let late = "inject=fdatasync,fsync:error=EIO:when=60+";
     cluster.set_wrapper(victim, strace::wrapper(&prefix, "trace=fdatasync,fsync", &["-e", late]));
     cluster.restart(victim);
-    // 2. Whoever else leads is killed and comes back, until this one does.
+    // 2. Kill and restart each other leader until the victim is elected.
     eventually("the victim leads", Duration::from_secs(60), || {
-        cluster.wait_until_even();
+        cluster.wait_until_caught_up();
         let leader = cluster.wait_for_leader();
         if leader == victim {
             return Some(());

@@ -1,7 +1,7 @@
-//! Durability is counted, not claimed: before each acknowledgement a majority has synced.
+//! Counts system calls to check that a majority has synced before each acknowledgement.
 //!
-//! One client, one command at a time. strace writes down every fdatasync of every node. The test is
-//! `#[ignore]`d because it needs strace.
+//! One client sends one command at a time while strace records every node's fdatasync calls. The
+//! test is `#[ignore]`d because it needs strace.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,8 +10,8 @@ use crate::common::strace::{self, Call};
 use crate::common::{Cluster, Options, Reply, eventually};
 
 const WRITES: usize = 100;
-/// strace's clock is read before the call is let go, ours after the reply was read: both are the
-/// same clock, and an interval of ours can only be too long.
+/// strace reads the clock before the call returns, and the test reads the same clock after the
+/// reply arrives. The test's intervals can therefore only be too long.
 const CALLS: &str = "trace=fdatasync,fsync,pwrite64,pwritev,pwritev2,write";
 
 fn now() -> f64 {
@@ -24,10 +24,10 @@ fn is_sync(call: &Call) -> bool {
 
 #[test]
 #[ignore = "needs strace"]
-fn synced_writes_are_no_fewer_than_acknowledgements_need() {
+fn majority_syncs_before_each_acknowledgement() {
     // 1. Three nodes, each traced into files of its own.
     let mut cluster = Cluster::prepare(Options {
-        // A traced node is slow: it shall not lose its leadership over it.
+        // Tracing slows a node down, so use timeouts that keep it from losing leadership.
         toml: "\n[raft]\nelection_timeout_ms = [1000, 2000]\nheartbeat_ms = 100\n\
                [storage]\nsync = \"thread\"\n"
             .to_owned(),
@@ -40,9 +40,9 @@ fn synced_writes_are_no_fewer_than_acknowledgements_need() {
         cluster.restart(position);
         prefixes.push(prefix);
     }
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
 
-    // 2. One client at one node that does not lead.
+    // 2. One client connects to a follower.
     let leader = cluster.wait_for_leader();
     let mut client = cluster.client(cluster.others(leader)[0]);
     let mut intervals = Vec::new();
@@ -52,7 +52,7 @@ fn synced_writes_are_no_fewer_than_acknowledgements_need() {
         intervals.push((sent, now()));
     }
 
-    // 3. strace has written everything down once the nodes have ended.
+    // 3. The traces are complete once the nodes have exited.
     cluster.kill_all();
     eventually("strace has ended", Duration::from_secs(10), || {
         let ended = |prefix: &PathBuf| {
@@ -66,7 +66,7 @@ fn synced_writes_are_no_fewer_than_acknowledgements_need() {
         .map(|prefix| strace::calls(prefix).into_iter().filter(is_sync).map(|c| c.ended).collect())
         .collect();
 
-    // 4. Within each write's time at least two of the three synced.
+    // 4. At least two of the three nodes synced during each write.
     for (number, &(sent, acknowledged)) in intervals.iter().enumerate() {
         let within = |at: &&f64| (sent..=acknowledged).contains(*at);
         let nodes = syncs.iter().filter(|node| node.iter().any(|at| within(&at))).count();

@@ -24,6 +24,6 @@ fn commands_and_a_watch_survive_the_loss_of_each_node() {
             assert_eq!(change.value, value.map(Vec::from));
         }
         cluster.restart(position);
-        cluster.wait_until_even();
+        cluster.wait_until_caught_up();
     }
 }

@@ -1,5 +1,5 @@
-//! Watching real nodes: a watcher whose node is killed goes on at another one, by the last revision
-//! that it was told, and has missed nothing and been told nothing twice. And many watchers.
+//! KWATCH on real nodes. A watcher whose node is killed resumes on another from its last revision,
+//! with no missed or duplicated events. Also covers slow watchers and many watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +13,10 @@ const WATCHERS: usize = 1000;
 
 /// A message to a watcher: event, revision, key, value.
 fn message(reply: Reply) -> (String, i64, Vec<String>) {
-    let Reply::Array(words) = reply else { panic!("{reply:?}") };
-    assert_eq!(words[0].text(), "kwatch");
-    let revision = words[3].number().expect("the fourth word is a revision");
-    (words[2].text(), revision, words[4..].iter().map(Reply::text).collect())
+    let Reply::Array(fields) = reply else { panic!("{reply:?}") };
+    assert_eq!(fields[0].text(), "kwatch");
+    let revision = fields[3].number().expect("the fourth element is a revision");
+    (fields[2].text(), revision, fields[4..].iter().map(Reply::text).collect())
 }
 
 /// Writes numbers to a few keys until told to stop; returns how many were acknowledged.
@@ -34,7 +34,7 @@ fn write_on(address: String, stop: Arc<AtomicBool>) -> thread::JoinHandle<u64> {
 }
 
 #[test]
-fn a_watcher_goes_on_at_another_node_when_its_own_is_killed() {
+fn watcher_resumes_on_another_node_after_its_node_is_killed() {
     let mut cluster = Cluster::start();
     let leader = cluster.wait_for_leader();
     let writer_at = cluster.others(leader)[0];
@@ -45,17 +45,17 @@ fn a_watcher_goes_on_at_another_node_when_its_own_is_killed() {
     let mut values: Vec<u64> = Vec::new();
     let mut position = leader;
     for round in 0..4 {
-        // 1. It watches from where it was.
+        // 1. Resume watching from the last revision.
         let mut client = cluster.client(position);
         let begun = client.must(&["KWATCH", "w:", "FROM", &last.to_string()]);
         assert_eq!(begun, Reply::Integer(last));
         let wanted = values.len() + 300;
         while values.len() < wanted {
-            let (event, revision, words) = message(client.receive().unwrap());
-            assert!(revision > last || event == "progress", "{event} {revision} behind {last}");
+            let (event, revision, fields) = message(client.receive().unwrap());
+            assert!(revision > last || event == "progress", "{event} {revision} after {last}");
             last = revision;
             if event == "set" {
-                values.push(words[1].parse().unwrap());
+                values.push(fields[1].parse().unwrap());
             }
         }
         // 2. Its node dies; the writer's node stays.
@@ -66,7 +66,7 @@ fn a_watcher_goes_on_at_another_node_when_its_own_is_killed() {
             position = writer_at;
         }
         cluster.restart(victim);
-        cluster.wait_until_even();
+        cluster.wait_until_caught_up();
         if position == writer_at && round < 3 {
             // The next one to die must not be the writer's.
             position = cluster.others(writer_at)[round % 2];
@@ -75,36 +75,36 @@ fn a_watcher_goes_on_at_another_node_when_its_own_is_killed() {
     stop.store(true, Ordering::Relaxed);
     let written = writer.join().unwrap();
 
-    // 3. The rest, at the writer's node: each value was told once, in order, to the last.
+    // 3. Read the rest on the writer's node. Every value was delivered once, in order.
     let mut client = cluster.client(writer_at);
     client.must(&["KWATCH", "w:", "FROM", &last.to_string()]);
     while values.last() != Some(&written) {
-        let (event, revision, words) = message(client.receive().unwrap());
+        let (event, revision, fields) = message(client.receive().unwrap());
         assert!(revision > last || event == "progress");
         last = revision;
         if event == "set" {
-            values.push(words[1].parse().unwrap());
+            values.push(fields[1].parse().unwrap());
         }
     }
     assert_eq!(values, (1..=written).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_watcher_that_does_not_read_is_bounded_and_goes_on_or_is_told() {
+fn watcher_that_falls_behind_the_history_gets_a_compacted_event() {
     let cluster = Cluster::start();
     let leader = cluster.wait_for_leader();
     let mut slow = cluster.client(leader);
     assert_eq!(slow.must(&["KWATCH", "k"]), Reply::Integer(0));
-    // 1. More than the history keeps is written while it doesn't read.
+    // 1. Write more than the history retains while the watcher is not reading.
     let mut writer = cluster.client(leader);
     let value = "v".repeat(1024 * 1024);
     for number in 0..40 {
         let key = format!("k{number}");
         assert_eq!(writer.must(&["SET", &key, &value]), Reply::ok());
     }
-    // 2. What it is told then is in order and ends with a clear word, the connection stays.
+    // 2. Events arrive in order and end with `compacted`. The connection stays open.
     let mut last = 0;
-    let mut told = 0;
+    let mut received = 0;
     let end = loop {
         let (event, revision, _) = message(slow.receive().unwrap());
         if event != "set" {
@@ -112,10 +112,10 @@ fn a_watcher_that_does_not_read_is_bounded_and_goes_on_or_is_told() {
         }
         assert_eq!(revision, last + 1, "nothing is left out before the end");
         last = revision;
-        told += 1;
+        received += 1;
     };
-    assert_eq!(end.0, "compacted", "after {told} changes");
-    assert!(end.1 > last && told < 30, "{told} changes, then {end:?}");
+    assert_eq!(end.0, "compacted", "after {received} changes");
+    assert!(end.1 > last && received < 30, "{received} changes, then {end:?}");
     assert_eq!(slow.must(&["PING"]), Reply::Simple("PONG".to_owned()));
     assert!(slow.must(&["KWATCH", "k", "FROM", "1"]).text().starts_with("COMPACTED "));
     let again = slow.must(&["KWATCH", "k", "FROM", &end.1.to_string()]);
@@ -123,7 +123,7 @@ fn a_watcher_that_does_not_read_is_bounded_and_goes_on_or_is_told() {
 }
 
 #[test]
-fn a_thousand_watchers_of_one_prefix_are_all_told_everything() {
+fn thousand_watchers_of_one_prefix_receive_every_event() {
     const WRITES: usize = 200;
     let cluster = Cluster::start();
     let leader = cluster.wait_for_leader();
@@ -145,9 +145,9 @@ fn a_thousand_watchers_of_one_prefix_are_all_told_everything() {
     let written = begun.elapsed();
     for watcher in &mut watchers {
         for number in 0..WRITES {
-            let (event, revision, words) = message(watcher.receive().unwrap());
+            let (event, revision, fields) = message(watcher.receive().unwrap());
             assert_eq!((event.as_str(), revision), ("set", number as i64 + 1));
-            assert_eq!(words[1], number.to_string());
+            assert_eq!(fields[1], number.to_string());
         }
     }
     println!("{WRITES} writes took {written:?}; all {WATCHERS} told {:?}", begun.elapsed());

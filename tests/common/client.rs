@@ -1,13 +1,13 @@
-//! A small client of the text protocol, for tests: one command at a time, pipelines, raw bytes.
+//! A small RESP2 client for tests: single commands, pipelines and raw bytes.
 //!
-//! It knows nothing of the server's own code, so that an error in one is not hidden by the same
-//! error in the other. Speaks RESP2.
+//! It shares no code with the server, so a bug in one cannot be masked by the same bug in the
+//! other.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
-/// How long a reply may take, unless a test says otherwise.
+/// Default reply timeout.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One reply.
@@ -75,20 +75,20 @@ impl Client {
     }
 
     /// Sends one command and waits for its reply.
-    pub fn call(&mut self, words: &[&str]) -> io::Result<Reply> {
-        self.send(words)?;
+    pub fn call(&mut self, args: &[&str]) -> io::Result<Reply> {
+        self.send(args)?;
         self.receive()
     }
 
-    /// Sends one command and waits for its reply, which must come.
-    pub fn must(&mut self, words: &[&str]) -> Reply {
-        self.call(words).unwrap_or_else(|error| panic!("{words:?}: {error}"))
+    /// Sends one command and waits for its reply. Panics on an I/O error.
+    pub fn must(&mut self, args: &[&str]) -> Reply {
+        self.call(args).unwrap_or_else(|error| panic!("{args:?}: {error}"))
     }
 
     /// Sends one command.
-    pub fn send(&mut self, words: &[&str]) -> io::Result<()> {
+    pub fn send(&mut self, args: &[&str]) -> io::Result<()> {
         let mut bytes = Vec::new();
-        encode(words, &mut bytes);
+        encode(args, &mut bytes);
         self.send_raw(&bytes)
     }
 
@@ -96,8 +96,8 @@ impl Client {
     pub fn pipeline(&mut self, commands: &[Vec<String>]) -> io::Result<Vec<Reply>> {
         let mut bytes = Vec::new();
         for command in commands {
-            let words: Vec<&str> = command.iter().map(String::as_str).collect();
-            encode(&words, &mut bytes);
+            let args: Vec<&str> = command.iter().map(String::as_str).collect();
+            encode(&args, &mut bytes);
         }
         self.send_raw(&bytes)?;
         commands.iter().map(|_| self.receive()).collect()
@@ -107,12 +107,12 @@ impl Client {
         self.stream.write_all(bytes)
     }
 
-    /// Says that nothing more will be sent, as `nc` does at the end of its input.
+    /// Half-closes the connection, as `nc` does at the end of its input.
     pub fn finish_sending(&mut self) -> io::Result<()> {
         self.stream.shutdown(Shutdown::Write)
     }
 
-    /// All that still comes until the server closes.
+    /// Reads all remaining bytes until the server closes the connection.
     pub fn read_to_end(&mut self) -> io::Result<Vec<u8>> {
         let mut rest = self.input.split_off(self.consumed);
         self.stream.read_to_end(&mut rest)?;
@@ -148,11 +148,11 @@ impl Client {
 }
 
 /// Appends a command as an array of bulks.
-pub fn encode(words: &[&str], out: &mut Vec<u8>) {
-    out.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
-    for word in words {
-        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        out.extend_from_slice(word.as_bytes());
+pub fn encode(args: &[&str], out: &mut Vec<u8>) {
+    out.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
+    for arg in args {
+        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+        out.extend_from_slice(arg.as_bytes());
         out.extend_from_slice(b"\r\n");
     }
 }

@@ -1,6 +1,4 @@
-//! Several real nodes in a directory of their own: started, asked, killed, paused, brought back.
-//!
-//! Called by every test of real processes.
+//! A cluster of real nodes in a temporary directory, which tests query, kill, pause and restart.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,34 +13,34 @@ use super::eventually;
 use super::node::Node;
 use super::ports::{self, Ports};
 
-/// How long a cluster may take to do what it should do in milliseconds: the machine may be busy.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for steps that normally take milliseconds. It is generous because the machine may be
+/// busy.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a cluster is started with.
+/// Cluster startup options.
 #[derive(Clone, Default)]
 pub struct Options {
     /// How many nodes; 0 means three.
     pub nodes: usize,
-    /// More of node.toml, after the list of nodes.
+    /// Extra configuration, appended to node.toml after the node list.
     pub toml: String,
-    /// Data directories elsewhere than in the cluster's own.
+    /// Data directories that override the defaults, by position.
     pub data: Vec<PathBuf>,
-    /// A program that runs the nodes, by position; also those that are prepared later.
+    /// Wrapper commands that run the nodes, by position. Also applies to nodes added later.
     pub wrappers: Vec<Vec<String>>,
-    /// The addresses of the nodes, by position, where they are not all on the loopback; also of
-    /// those that are prepared later.
+    /// Node addresses by position, if not loopback. Also applies to nodes added later.
     pub addresses: Vec<String>,
 }
 
 const LOOPBACK: &str = "127.0.0.1";
 
-/// A cluster; its nodes are named by their position, 0 and up (node 0 has the id 1).
+/// A cluster. Nodes are addressed by zero-based position (position 0 has ID 1).
 pub struct Cluster {
     pub nodes: Vec<Node>,
     /// Where peers reach the nodes, by position.
     pub peers: Vec<String>,
     wrappers: Vec<Vec<String>>,
-    /// The host of each node, by position; the loopback behind the end.
+    /// The host of each node, by position. Nodes past the end use loopback.
     addresses: Vec<String>,
     toml: String,
     // Dropped after the nodes, which still use them.
@@ -51,7 +49,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Three nodes with the defaults, which have a leader.
+    /// Starts three nodes with default settings and waits for a leader.
     pub fn start() -> Cluster {
         Cluster::start_with(Options::default())
     }
@@ -105,8 +103,8 @@ impl Cluster {
         Cluster { nodes, peers, wrappers, addresses, toml, ports, directory }
     }
 
-    /// Writes the configuration of one more node, which is to join; returns its position. It is
-    /// not started, and nobody is asked to take it.
+    /// Writes the configuration of a joining node and returns its position. The node is neither
+    /// started nor added to the membership.
     pub fn prepare_another(&mut self) -> usize {
         let position = self.nodes.len();
         let id = position as u64 + 1;
@@ -121,24 +119,24 @@ impl Cluster {
         self.nodes.push(node);
         self.peers.push(peer);
         self.wrappers.resize(self.wrappers.len().max(position + 1), Vec::new());
-        self.write_alone(position);
+        self.write_solo_config(position);
         position
     }
 
-    /// A peer and a client address that nobody uses.
+    /// Reserves an unused peer address and client address.
     pub fn reserve_addresses(&mut self) -> (String, String) {
         self.reserve_addresses_at(LOOPBACK)
     }
 
     fn reserve_addresses_at(&mut self, host: &str) -> (String, String) {
         let ports = ports::reserve(2);
-        let [client, peer] = ports.numbers[..] else { panic!("two were asked for") };
+        let [client, peer] = ports.numbers[..] else { panic!("two ports were reserved") };
         self.ports.push(ports);
         (format!("{host}:{peer}"), format!("{host}:{client}"))
     }
 
-    /// Writes a configuration that lists a node alone, at its addresses as they are now.
-    pub fn write_alone(&self, position: usize) {
+    /// Writes a configuration that lists only this node, at its current addresses.
+    pub fn write_solo_config(&self, position: usize) {
         let node = &self.nodes[position];
         let (id, data) = (node.id, node.data.display().to_string());
         let text = format!(
@@ -149,8 +147,8 @@ impl Cluster {
         std::fs::write(&node.file, text).unwrap();
     }
 
-    /// What RAFT ADD and its like want to know of a node: its id and addresses.
-    pub fn introduced(&self, position: usize) -> [String; 3] {
+    /// A node's ID and addresses, as arguments for RAFT ADD and similar commands.
+    pub fn member_args(&self, position: usize) -> [String; 3] {
         let node = &self.nodes[position];
         [node.id.to_string(), self.peers[position].clone(), node.client.clone()]
     }
@@ -163,7 +161,7 @@ impl Cluster {
         self.wrappers[position] = wrapper;
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     pub fn restart(&mut self, position: usize) {
         let wrapper = &self.wrappers[position];
         self.nodes[position].start(wrapper);
@@ -174,13 +172,13 @@ impl Cluster {
         self.nodes[position].kill();
     }
 
-    /// `kill -9` for all, all signals first.
+    /// Sends SIGKILL to all nodes before waiting for any of them.
     pub fn kill_all(&mut self) {
-        for node in self.nodes.iter().filter(|node| node.runs()) {
+        for node in self.nodes.iter().filter(|node| node.is_running()) {
             node.signal(Signal::KILL);
         }
-        for node in self.nodes.iter_mut().filter(|node| node.runs()) {
-            node.wait(PATIENCE);
+        for node in self.nodes.iter_mut().filter(|node| node.is_running()) {
+            node.wait(WAIT_TIMEOUT);
         }
     }
 
@@ -192,15 +190,15 @@ impl Cluster {
         self.nodes[position].signal(Signal::CONT);
     }
 
-    /// A connection to a node that should accept one.
+    /// Connects to a node, retrying until it accepts.
     pub fn client(&self, position: usize) -> Client {
         let address = &self.nodes[position].client;
-        eventually(&format!("node {} accepts", self.nodes[position].id), PATIENCE, || {
+        eventually(&format!("node {} accepts", self.nodes[position].id), WAIT_TIMEOUT, || {
             Client::connect(address).ok()
         })
     }
 
-    /// The lines of a node's `INFO raft`, or nothing where it does not answer.
+    /// The fields of a node's `INFO raft`, or `None` if it does not answer.
     pub fn info(&self, position: usize) -> Option<BTreeMap<String, String>> {
         let mut client = Client::connect(&self.nodes[position].client).ok()?;
         client.set_timeout(Duration::from_secs(2));
@@ -209,13 +207,13 @@ impl Cluster {
         Some(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
     }
 
-    /// One number of a node's `INFO raft`; 0 where it does not answer.
-    pub fn figure(&self, position: usize, name: &str) -> u64 {
+    /// A numeric field of a node's `INFO raft`, or 0 if it does not answer.
+    pub fn info_number(&self, position: usize, name: &str) -> u64 {
         let info = self.info(position).unwrap_or_default();
         info.get(name).and_then(|value| value.parse().ok()).unwrap_or(0)
     }
 
-    /// The position of the node that says it leads and can serve a write, if there is one.
+    /// The position of a node that reports being leader and can serve a write, if any.
     pub fn leader(&self) -> Option<usize> {
         self.running().into_iter().find(|&position| {
             let leads = self
@@ -225,7 +223,7 @@ impl Cluster {
         })
     }
 
-    /// Whether a node says that it can serve a linearizable write now.
+    /// Whether a node reports that it can serve a linearizable write now.
     pub fn is_healthy(&self, position: usize) -> bool {
         let client = Client::connect(&self.nodes[position].client);
         let reply = client.and_then(|mut client| {
@@ -236,28 +234,28 @@ impl Cluster {
     }
 
     pub fn wait_for_leader(&self) -> usize {
-        eventually("a node leads", PATIENCE, || self.leader())
+        eventually("a leader is elected", WAIT_TIMEOUT, || self.leader())
     }
 
     /// Waits until all running nodes can serve and have applied what the leader had committed.
-    pub fn wait_until_even(&self) {
+    pub fn wait_until_caught_up(&self) {
         let leader = self.wait_for_leader();
-        let goal = self.figure(leader, "raft_commit_index");
+        let goal = self.info_number(leader, "raft_commit_index");
         for position in self.running() {
             let what = format!("node {} has applied {goal}", self.nodes[position].id);
-            eventually(&what, PATIENCE, || {
-                let applied = self.figure(position, "raft_applied_index");
+            eventually(&what, WAIT_TIMEOUT, || {
+                let applied = self.info_number(position, "raft_applied_index");
                 (applied >= goal && self.is_healthy(position)).then_some(())
             });
         }
     }
 
-    /// The positions of the nodes that run.
+    /// The positions of the running nodes.
     pub fn running(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|&position| self.nodes[position].runs()).collect()
+        (0..self.nodes.len()).filter(|&position| self.nodes[position].is_running()).collect()
     }
 
-    /// The positions of the running nodes but this one.
+    /// The positions of the other running nodes.
     pub fn others(&self, position: usize) -> Vec<usize> {
         self.running().into_iter().filter(|&other| other != position).collect()
     }

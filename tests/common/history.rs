@@ -1,8 +1,7 @@
-//! What clients saw, operation by operation, and what must be true of it.
+//! Client operation histories and the checks on them.
 //!
-//! The counters are what makes it checkable: each INCR's reply is its place in the order, so a lost
-//! one is a hole, one done twice is a hole as well, and whether reads are linearizable can be
-//! decided by sorting. Called by `load` and the tests that use it.
+//! Counters make a history cheap to check. An INCR's reply is its position in the order, so a lost
+//! or duplicated increment leaves a gap, and sorting decides whether reads are linearizable.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,7 +20,7 @@ pub enum Action {
 }
 
 impl Action {
-    pub fn words(self) -> Vec<String> {
+    pub fn args(self) -> Vec<String> {
         let text = match self {
             Action::Increment(counter) => format!("INCR counter:{counter}"),
             Action::Read(counter) => format!("GET counter:{counter}"),
@@ -38,19 +37,19 @@ impl Action {
 /// One operation of one client.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Where the client was connected to.
-    #[allow(dead_code, reason = "a history that cannot be is printed with it")]
+    /// The address that the client was connected to.
+    #[allow(dead_code, reason = "printed when a history fails a check")]
     pub address: String,
     pub action: Action,
     pub sent: Instant,
-    /// When the reply came, and what it was; nothing if the connection broke before.
+    /// The reply and its arrival time, or `None` if the connection broke first.
     pub done: Option<(Instant, Reply)>,
 }
 
 impl Operation {
     pub fn number(&self) -> Option<i64> {
         match self.done.as_ref()?.1 {
-            // A counter that nobody has counted up is not there yet.
+            // A counter that was never incremented does not exist yet.
             Reply::Nil => Some(0),
             ref reply => reply.number(),
         }
@@ -84,11 +83,10 @@ pub fn assert_all_answered(history: &[Operation]) {
     }
 }
 
-/// Panics unless the counters' replies are those of some order that agrees with time, and the
-/// counters end where that order ends. `last` gives each counter's value after the history.
+/// Panics unless the counter replies fit an order consistent with real time that ends at the final
+/// values given in `last`.
 ///
-/// An increment that was never answered may or may not have happened, once; all others happened
-/// exactly once.
+/// An unanswered increment takes effect at most once; every other increment exactly once.
 pub fn assert_counters_linearizable(history: &[Operation], last: &BTreeMap<usize, i64>) {
     for (&counter, &last) in last {
         let of = |action: Action| -> Vec<&Operation> {
@@ -99,9 +97,12 @@ pub fn assert_counters_linearizable(history: &[Operation], last: &BTreeMap<usize
         let (sent, answered) = (increments.len() as i64, values.len() as i64);
         values.sort_unstable();
         let twice = values.windows(2).find(|pair| pair[0] == pair[1]);
-        assert_eq!(twice, None, "counter {counter}: two increments got one number");
+        assert_eq!(twice, None, "counter {counter}: two increments returned the same value");
         let highest = values.last().copied().unwrap_or(0);
-        assert!(highest <= last, "counter {counter}: {highest} was acknowledged, {last} is left");
+        assert!(
+            highest <= last,
+            "counter {counter}: {highest} was acknowledged, but ends at {last}"
+        );
         assert!(
             (answered..=sent).contains(&last),
             "counter {counter} is {last}; {answered} increments were acknowledged of {sent} sent"
@@ -110,8 +111,8 @@ pub fn assert_counters_linearizable(history: &[Operation], last: &BTreeMap<usize
     }
 }
 
-/// In the order of their numbers, no operation may have ended before an earlier one began. Reads
-/// of one number have no order among themselves, and stand behind the increment that made it.
+/// Checks that, in order of value, no operation ended before an earlier one began. Reads of the
+/// same value are mutually unordered and follow the increment that produced it.
 fn assert_in_order(counter: usize, increments: &[&Operation], reads: &[&Operation]) {
     let mut places: BTreeMap<(i64, bool), Vec<&Operation>> = BTreeMap::new();
     for (operations, read) in [(increments, false), (reads, true)] {
@@ -124,7 +125,7 @@ fn assert_in_order(counter: usize, increments: &[&Operation], reads: &[&Operatio
     let mut latest: Option<&Operation> = None;
     for group in places.values() {
         for operation in group {
-            let (done, _) = operation.done.as_ref().expect("it has a number");
+            let (done, _) = operation.done.as_ref().expect("the operation was answered");
             if let Some(earlier) = latest.filter(|earlier| *done < earlier.sent) {
                 panic!("counter {counter}: {operation:?} ended before {earlier:?} began");
             }

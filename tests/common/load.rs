@@ -1,7 +1,6 @@
-//! Clients that keep a number of commands under way each and write down what they see.
+//! A load generator whose clients keep a window of commands in flight and record a history.
 //!
-//! Called by the tests that break something meanwhile. A client never connects twice: a broken
-//! connection ends it, and its history says so.
+//! A client never reconnects. It stops when its connection breaks and records the error.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,23 +19,23 @@ pub struct Outcome {
     pub broken: Option<io::Error>,
 }
 
-/// Clients at work.
+/// A set of running clients.
 pub struct Load {
     stop: Arc<AtomicBool>,
-    writes_under_way: Arc<AtomicUsize>,
+    pending_writes: Arc<AtomicUsize>,
     answered: Arc<AtomicUsize>,
     threads: Vec<JoinHandle<Outcome>>,
 }
 
 impl Load {
-    /// Connects `connections` clients to each of `addresses`; each keeps `window` commands under
-    /// way. `plan` says what the client of this number sends as its Nth command.
+    /// Connects `connections` clients to each of `addresses`. Each keeps `window` commands in
+    /// flight. `plan(client, n)` returns that client's nth command.
     pub fn begin<P>(addresses: &[String], connections: usize, window: usize, plan: P) -> Load
     where
         P: Fn(usize, usize) -> Action + Send + Copy + 'static,
     {
         let stop = Arc::new(AtomicBool::new(false));
-        let writes_under_way = Arc::new(AtomicUsize::new(0));
+        let pending_writes = Arc::new(AtomicUsize::new(0));
         let answered = Arc::new(AtomicUsize::new(0));
         let mut threads = Vec::new();
         for number in 0..addresses.len() * connections {
@@ -47,7 +46,7 @@ impl Load {
                 client,
                 window,
                 stop: Arc::clone(&stop),
-                writes_under_way: Arc::clone(&writes_under_way),
+                pending_writes: Arc::clone(&pending_writes),
                 answered: Arc::clone(&answered),
                 operations: Vec::new(),
                 waiting: VecDeque::new(),
@@ -55,11 +54,11 @@ impl Load {
             let plan = move |position| plan(number, position);
             threads.push(std::thread::spawn(move || worker.run(plan)));
         }
-        Load { stop, writes_under_way, answered, threads }
+        Load { stop, pending_writes, answered, threads }
     }
 
-    pub fn writes_under_way(&self) -> usize {
-        self.writes_under_way.load(Ordering::SeqCst)
+    pub fn pending_writes(&self) -> usize {
+        self.pending_writes.load(Ordering::SeqCst)
     }
 
     /// Commands that were answered so far.
@@ -67,7 +66,7 @@ impl Load {
         self.answered.load(Ordering::SeqCst)
     }
 
-    /// Sends nothing more, waits for what is under way, and gives each client's story.
+    /// Stops sending, waits for in-flight commands and returns each client's history.
     pub fn finish(self) -> Vec<Outcome> {
         self.stop.store(true, Ordering::SeqCst);
         self.threads.into_iter().map(|thread| thread.join().unwrap()).collect()
@@ -79,7 +78,7 @@ struct Worker {
     client: Client,
     window: usize,
     stop: Arc<AtomicBool>,
-    writes_under_way: Arc<AtomicUsize>,
+    pending_writes: Arc<AtomicUsize>,
     answered: Arc<AtomicUsize>,
     operations: Vec<Operation>,
     /// Positions in `operations` that have no reply yet.
@@ -90,7 +89,7 @@ impl Worker {
     fn run(mut self, plan: impl Fn(usize) -> Action) -> Outcome {
         let broken = self.work(plan).err();
         let open = self.waiting.iter().filter(|&&at| self.operations[at].action.writes()).count();
-        self.writes_under_way.fetch_sub(open, Ordering::SeqCst);
+        self.pending_writes.fetch_sub(open, Ordering::SeqCst);
         Outcome { operations: self.operations, broken }
     }
 
@@ -99,9 +98,9 @@ impl Worker {
             let mut bytes = Vec::new();
             while self.waiting.len() < self.window && !self.stop.load(Ordering::SeqCst) {
                 let action = plan(self.operations.len());
-                let words = action.words();
-                let words: Vec<&str> = words.iter().map(String::as_str).collect();
-                encode(&words, &mut bytes);
+                let args = action.args();
+                let args: Vec<&str> = args.iter().map(String::as_str).collect();
+                encode(&args, &mut bytes);
                 self.waiting.push_back(self.operations.len());
                 self.operations.push(Operation {
                     address: self.address.clone(),
@@ -109,7 +108,7 @@ impl Worker {
                     sent: Instant::now(),
                     done: None,
                 });
-                self.writes_under_way.fetch_add(usize::from(action.writes()), Ordering::SeqCst);
+                self.pending_writes.fetch_add(usize::from(action.writes()), Ordering::SeqCst);
             }
             self.client.send_raw(&bytes)?;
             let Some(&oldest) = self.waiting.front() else {
@@ -119,7 +118,7 @@ impl Worker {
             let operation = &mut self.operations[oldest];
             operation.done = Some((Instant::now(), reply));
             let wrote = usize::from(operation.action.writes());
-            self.writes_under_way.fetch_sub(wrote, Ordering::SeqCst);
+            self.pending_writes.fetch_sub(wrote, Ordering::SeqCst);
             self.answered.fetch_add(1, Ordering::SeqCst);
             self.waiting.pop_front();
         }

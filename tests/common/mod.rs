@@ -1,7 +1,6 @@
-//! What the tests of real processes stand on: nodes, clients, load, and what the kernel saw.
+//! Harness for tests of real processes: nodes, clients, load and system call traces.
 //!
-//! Used by `cluster` and `clients`. Nothing here sleeps to let something happen:
-//! it polls until it has happened, with a deadline.
+//! Helpers poll for a condition with a deadline instead of sleeping for a fixed time.
 
 pub mod client;
 pub mod cluster;
@@ -16,7 +15,7 @@ use std::time::{Duration, Instant};
 pub use client::{Client, Reply};
 pub use cluster::{Cluster, Options};
 
-/// Asks `attempt` until it has an answer, and panics with `what` once `within` has passed.
+/// Polls `attempt` until it returns `Some`. Panics with `what` once `within` has passed.
 pub fn eventually<T>(what: &str, within: Duration, mut attempt: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + within;
     loop {

@@ -1,6 +1,6 @@
-//! One real node: a process of raftkvd with its own directory, configuration and log.
+//! A raftkvd process with its own directory, configuration and log.
 //!
-//! Called by `cluster`. It dies with the test, whatever the test does.
+//! The process never outlives the test.
 
 use std::fs::OpenOptions;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::eventually;
 
-/// A node, whether it runs or not.
+/// A node, running or stopped.
 pub struct Node {
     pub id: u64,
     /// Where clients reach it.
@@ -19,7 +19,7 @@ pub struct Node {
     pub file: PathBuf,
     pub data: PathBuf,
     pub log: PathBuf,
-    /// More of its command line.
+    /// Extra command-line arguments.
     pub arguments: Vec<String>,
     child: Option<Child>,
 }
@@ -29,18 +29,18 @@ impl Node {
         Node { id, client, file, data, log, arguments: Vec::new(), child: None }
     }
 
-    /// Starts it. `wrapper` is a program that runs it, such as strace with its options.
+    /// Starts the node. `wrapper` is a command that runs it, such as strace with its options.
     pub fn start(&mut self, wrapper: &[String]) {
-        assert!(self.child.is_none(), "node {} runs already", self.id);
+        assert!(self.child.is_none(), "node {} is already running", self.id);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
         let program = env!("CARGO_BIN_EXE_raftkvd").to_owned();
-        let words: Vec<String> = wrapper.iter().cloned().chain([program]).collect();
-        let child = Command::new(&words[0])
-            .args(&words[1..])
+        let args: Vec<String> = wrapper.iter().cloned().chain([program]).collect();
+        let child = Command::new(&args[0])
+            .args(&args[1..])
             .arg("-c")
             .arg(&self.file)
-            // Should the test be killed, its nodes end too. (A wrapper that stays our direct child
-            // breaks the relation; `strace -D` doesn't.)
+            // Make the node exit if the test is killed. A wrapper that remains our direct child
+            // breaks this; `strace -D` does not.
             .arg("--end-with-parent")
             .arg(std::process::id().to_string())
             .args(&self.arguments)
@@ -48,21 +48,21 @@ impl Node {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
-            .unwrap_or_else(|error| panic!("{}: {error}", words[0]));
+            .unwrap_or_else(|error| panic!("{}: {error}", args[0]));
         self.child = Some(child);
     }
 
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
-    /// How it ended, if it was started and has ended by itself since.
+    /// The exit status, if the node was started and has since exited on its own.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().unwrap()
     }
 
     pub fn process_id(&self) -> u32 {
-        self.child.as_ref().expect("the node runs").id()
+        self.child.as_ref().expect("the node is running").id()
     }
 
     pub fn signal(&self, signal: Signal) {
@@ -70,7 +70,7 @@ impl Node {
         kill_process(pid, signal).unwrap();
     }
 
-    /// `kill -9`, and the corpse is collected.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
         if self.child.is_some() {
             self.signal(Signal::KILL);
@@ -78,16 +78,16 @@ impl Node {
         }
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the process to exit.
     pub fn wait(&mut self, within: Duration) -> ExitStatus {
-        let child = self.child.as_mut().expect("the node runs");
-        let what = format!("node {} ends", self.id);
+        let child = self.child.as_mut().expect("the node is running");
+        let what = format!("node {} exits", self.id);
         let status = eventually(&what, within, || child.try_wait().unwrap());
         self.child = None;
         status
     }
 
-    /// What it has logged since its first start.
+    /// Everything that the node has logged since its first start.
     pub fn logged(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
@@ -96,7 +96,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            // It may have ended meanwhile: nothing is left to do then.
+            // Ignore errors: the process may already have exited.
             let _ended = child.kill();
             let _collected = child.wait();
         }

@@ -1,9 +1,8 @@
-//! Ports that belong to one cluster for as long as it lives.
+//! Port reservations that last for the lifetime of a cluster.
 //!
-//! They lie below the range from which the kernel takes the ports of outgoing connections: a killed
-//! node's port would otherwise be taken by any client before the node is back. A UDP socket of
-//! the same number, held for the cluster's life, keeps other tests off. `rkv-bench`, which knows
-//! nothing of that, takes its ports below these.
+//! The ports lie below the kernel's ephemeral range; otherwise an outgoing connection could take a
+//! killed node's port before it restarts. A UDP socket bound to the same number keeps other tests
+//! from choosing it. `rkv-bench` does not use this scheme, so it takes lower ports.
 
 use std::net::{TcpListener, UdpSocket};
 use std::process;
@@ -21,7 +20,7 @@ pub struct Ports {
 /// Reserves `count` ports on the loopback interface.
 pub fn reserve(count: usize) -> Ports {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Test processes that run side by side begin far apart.
+    // Spread out the starting points of concurrent test processes.
     let start = (process::id() as u16).wrapping_mul(251) % COUNT;
     let mut numbers = Vec::new();
     let mut reserved = Vec::new();

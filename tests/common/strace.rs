@@ -1,7 +1,7 @@
-//! What the kernel was asked: strace around a node, and its account read back.
+//! Runs a node under strace and parses the trace.
 //!
-//! Called by the tests of durability. strace runs detached (`-D`), so that the node stays our
-//! child with its own exit code, and writes one file per thread (`-ff`), so that no line is split.
+//! strace runs detached (`-D`) so that the node remains our child and keeps its exit code. It
+//! writes one file per thread (`-ff`) so that no line is split.
 
 use std::path::{Path, PathBuf};
 
@@ -15,16 +15,16 @@ pub struct Call {
     pub line: String,
 }
 
-/// The command line that traces `calls` of a program, and `more` options, into `prefix.TID`.
+/// The command line that traces `calls` into `prefix.TID`, with the extra options in `more`.
 pub fn wrapper(prefix: &Path, calls: &str, more: &[&str]) -> Vec<String> {
     let options = ["strace", "-D", "-ff", "-q", "-ttt", "-T", "-e", calls];
-    let mut words: Vec<String> = options.iter().map(|word| (*word).to_owned()).collect();
-    words.extend(more.iter().map(|word| (*word).to_owned()));
-    words.extend(["-o".to_owned(), prefix.display().to_string()]);
-    words
+    let mut args: Vec<String> = options.iter().map(|arg| (*arg).to_owned()).collect();
+    args.extend(more.iter().map(|arg| (*arg).to_owned()));
+    args.extend(["-o".to_owned(), prefix.display().to_string()]);
+    args
 }
 
-/// All calls in the files `prefix.TID`, by the time of their end.
+/// All calls in the files `prefix.TID`, sorted by completion time.
 pub fn calls(prefix: &Path) -> Vec<Call> {
     let mut calls = Vec::new();
     for path in files(prefix) {
@@ -35,7 +35,7 @@ pub fn calls(prefix: &Path) -> Vec<Call> {
     calls
 }
 
-/// When the last thread ended, in seconds since the epoch, if it has.
+/// When the last thread exited, in seconds since the epoch, if it has.
 pub fn ended(prefix: &Path) -> Option<f64> {
     let exits = files(prefix).into_iter().filter_map(|path| {
         let text = std::fs::read_to_string(path).unwrap();
@@ -52,7 +52,7 @@ fn files(prefix: &Path) -> Vec<PathBuf> {
     paths.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with(&name)).collect()
 }
 
-/// From `1700000000.123456 fdatasync(5) = 0 <0.000123>`.
+/// Parses a line such as `1700000000.123456 fdatasync(5) = 0 <0.000123>`.
 fn parse(line: &str) -> Option<Call> {
     let (began, rest) = line.split_once(' ')?;
     let (name, _) = rest.split_once('(')?;

@@ -1,5 +1,5 @@
-//! A disk goes bad under a real node: it says what is wrong and keeps the files, takes part in
-//! nothing, and is one of the cluster again after one command, or by itself.
+//! On-disk corruption under a real node. The node reports it, quarantines the files and stops
+//! participating until it is readmitted by one command or automatically.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -7,30 +7,30 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use crate::common::cluster::PATIENCE;
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::{Cluster, Options, Reply, eventually};
 
-fn raftkvd(words: &[&str], dir: &Path) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_raftkvd")).args(words).arg(dir).output().unwrap()
+fn raftkvd(args: &[&str], dir: &Path) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_raftkvd")).args(args).arg(dir).output().unwrap()
 }
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// A cluster with some keys, in which everybody has them.
+/// Starts a cluster and replicates some keys to every node.
 fn cluster(readmit: &str) -> Cluster {
     let toml = format!("\n[cluster]\nreadmit = \"{readmit}\"\n");
     let cluster = Cluster::start_with(Options { toml, ..Options::default() });
     for key in 0..100 {
         cluster.client(0).must(&["SET", &format!("key{key}"), "value"]);
     }
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     cluster
 }
 
-/// Flips a byte in the middle of what a stopped node's log holds; the file.
-fn damage(cluster: &Cluster, position: usize) -> PathBuf {
+/// Flips a bit in the middle of a stopped node's log and returns the file's path.
+fn corrupt_log(cluster: &Cluster, position: usize) -> PathBuf {
     let path = cluster.nodes[position].data.join("log/0000000000000001.wal");
     let content = fs::read(&path).unwrap();
     let end = content.iter().rposition(|byte| *byte != 0).unwrap();
@@ -42,15 +42,15 @@ fn damage(cluster: &Cluster, position: usize) -> PathBuf {
 
 fn wait_until_recovering(cluster: &Cluster, position: usize) -> String {
     let what = format!("node {} is recovering", position + 1);
-    eventually(&what, PATIENCE, || {
+    eventually(&what, WAIT_TIMEOUT, || {
         let info = cluster.info(position)?;
         (info.get("raft_role")? == "recovering").then(|| info["raft_recovering_reason"].clone())
     })
 }
 
-/// Waits until all three vote, by the leader's word.
+/// Waits until the leader reports all three nodes as voters.
 fn wait_for_voters(cluster: &Cluster) {
-    eventually("all three vote", PATIENCE, || {
+    eventually("all three vote", WAIT_TIMEOUT, || {
         let leader = cluster.leader()?;
         let nodes = cluster.client(leader).must(&["RAFT", "NODES"]).text();
         let votes = nodes.lines().filter(|line| line.contains(" vote=yes ")).count();
@@ -59,10 +59,10 @@ fn wait_for_voters(cluster: &Cluster) {
     });
 }
 
-/// It votes and serves: with it, one of the others may go.
+/// Checks that the node votes and serves, by killing one of the others.
 fn check_takes_part(cluster: &mut Cluster, position: usize) {
     wait_for_voters(cluster);
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let other = cluster.others(position)[0];
     cluster.kill(other);
     cluster.wait_for_leader();
@@ -71,12 +71,12 @@ fn check_takes_part(cluster: &mut Cluster, position: usize) {
 }
 
 #[test]
-fn a_damaged_log_is_set_aside_and_one_command_readmits_its_node() {
+fn corrupt_log_is_quarantined_and_raft_add_readmits_the_node() {
     let mut cluster = cluster("manual");
     let leader = cluster.wait_for_leader();
     let bad = cluster.others(leader)[0];
     let data = cluster.nodes[bad].data.clone();
-    // 1. Sound, and looked at while it runs, then stopped.
+    // 1. `verify` refuses while the node runs and passes once it is stopped.
     let busy = raftkvd(&["verify"], &data);
     assert_eq!(busy.status.code(), Some(1));
     let pid = format!("process {}", cluster.nodes[bad].process_id());
@@ -85,76 +85,76 @@ fn a_damaged_log_is_set_aside_and_one_command_readmits_its_node() {
     let sound = raftkvd(&["verify"], &data);
     assert_eq!(sound.status.code(), Some(0), "{}", text(&sound.stderr));
     println!("{}{}", text(&sound.stdout), text(&raftkvd(&["inspect"], &data).stdout));
-    // 2. A byte flips. Verify names it, and says what the next start does.
-    let file = damage(&cluster, bad);
+    // 2. After a bit flip, `verify` reports the offset and what the next start will do.
+    let file = corrupt_log(&cluster, bad);
     let verified = raftkvd(&["verify"], &data);
-    let (shown, said) = (text(&verified.stdout), text(&verified.stderr));
-    println!("{shown}{said}");
+    let (shown, message) = (text(&verified.stdout), text(&verified.stderr));
+    println!("{shown}{message}");
     assert_eq!(verified.status.code(), Some(1));
-    assert!(said.contains(&format!("{} is corrupt at offset ", file.display())), "{said}");
+    assert!(message.contains(&format!("{} is corrupt at offset ", file.display())), "{message}");
     assert!(shown.contains("startup quarantines all files in"), "{shown}");
     assert!(!data.join("damaged-1").exists(), "verify changes nothing");
-    // 3. The start does so, and tells it in its log and in INFO; the leader shows it too.
+    // 3. Startup quarantines the files and reports it in the log and INFO. The leader shows it too.
     cluster.restart(bad);
     let why = wait_until_recovering(&cluster, bad);
     assert!(why.contains("is corrupt at offset") && why.contains("damaged-1"), "{why}");
-    let offset = said.split(" offset ").nth(1).unwrap().split(':').next().unwrap();
-    assert!(why.contains(&format!("offset {offset}:")), "{why} / {said}");
+    let offset = message.split(" offset ").nth(1).unwrap().split(':').next().unwrap();
+    assert!(why.contains(&format!("offset {offset}:")), "{why} / {message}");
     let logged = cluster.nodes[bad].logged();
     let id = cluster.nodes[bad].id.to_string();
     assert!(logged.contains(&format!("RAFT ADD {id} on any member")), "{logged}");
-    eventually("the leader shows it", PATIENCE, || {
+    eventually("the leader shows it", WAIT_TIMEOUT, || {
         let nodes = cluster.client(leader).must(&["RAFT", "NODES"]).text();
         let line = nodes.lines().find(|line| line.starts_with(&format!("id={id} ")))?.to_owned();
         line.contains("role=recovering").then_some(())
     });
-    // 4. It stays so, over restarts, and nothing else is set aside.
+    // 4. The state survives a restart, and nothing more is quarantined.
     cluster.kill(bad);
     cluster.restart(bad);
     assert_eq!(wait_until_recovering(&cluster, bad), why);
     assert!(!data.join("damaged-2").exists());
-    // 5. One command.
-    eventually("it is readmitted", PATIENCE, || {
+    // 5. One command readmits the node.
+    eventually("it is readmitted", WAIT_TIMEOUT, || {
         let output = Command::new(env!("CARGO_BIN_EXE_rkv-cli"))
             .args(["-c", &cluster.nodes[leader].client, "RAFT", "ADD", &id])
             .output()
             .unwrap();
-        let said = text(&output.stdout) + &text(&output.stderr);
-        let is_early = said.contains("then retry");
-        assert!(output.status.success() || is_early, "{said}");
+        let message = text(&output.stdout) + &text(&output.stderr);
+        let is_early = message.contains("then retry");
+        assert!(output.status.success() || is_early, "{message}");
         (!is_early).then_some(())
     });
     check_takes_part(&mut cluster, bad);
-    // 6. What was set aside is as bad as it was, and can be looked at while the node runs.
+    // 6. The quarantined files are unchanged and can be verified while the node runs.
     let kept = raftkvd(&["verify"], &data.join("damaged-1"));
     assert_eq!(kept.status.code(), Some(1));
     assert!(text(&kept.stderr).contains(&format!("offset {offset}")), "{}", text(&kept.stderr));
-    // 7. Behind a clean stop it is a directory like any other.
+    // 7. After a clean shutdown, the new directory passes `verify`.
     cluster.nodes[bad].signal(rustix::process::Signal::TERM);
-    cluster.nodes[bad].wait(PATIENCE);
+    cluster.nodes[bad].wait(WAIT_TIMEOUT);
     let sound = raftkvd(&["verify"], &data);
     assert_eq!(sound.status.code(), Some(0), "{}", text(&sound.stderr));
 }
 
 #[test]
-fn a_damaged_log_is_readmitted_by_itself_where_that_is_configured() {
+fn node_with_corrupt_log_is_readmitted_automatically_if_configured() {
     let mut cluster = cluster("auto");
     let leader = cluster.wait_for_leader();
-    // The leader's own, for once.
+    // This time, corrupt the leader's log.
     cluster.kill(leader);
-    damage(&cluster, leader);
+    corrupt_log(&cluster, leader);
     cluster.restart(leader);
-    eventually("it is healthy again", PATIENCE, || cluster.is_healthy(leader).then_some(()));
+    eventually("it is healthy again", WAIT_TIMEOUT, || cluster.is_healthy(leader).then_some(()));
     assert!(cluster.nodes[leader].data.join("damaged-1/meta").exists());
     check_takes_part(&mut cluster, leader);
 }
 
 #[test]
-fn an_old_copy_is_set_aside_and_readmitted_without_a_restart() {
+fn outdated_directory_copy_is_quarantined_and_readmitted_in_the_same_process() {
     let mut cluster = cluster("auto");
     let leader = cluster.wait_for_leader();
     let position = cluster.others(leader)[0];
-    // 1. A copy of a stopped node's directory; the node runs on, two boots more.
+    // 1. Copy a stopped node's directory, then boot the node twice more.
     cluster.kill(position);
     let data = cluster.nodes[position].data.clone();
     let copy = data.with_extension("copy");
@@ -162,18 +162,19 @@ fn an_old_copy_is_set_aside_and_readmitted_without_a_restart() {
     assert!(copied.unwrap().success());
     for _ in 0..2 {
         cluster.restart(position);
-        eventually("it is back", PATIENCE, || cluster.is_healthy(position).then_some(()));
+        eventually("it is back", WAIT_TIMEOUT, || cluster.is_healthy(position).then_some(()));
         cluster.kill(position);
     }
-    // 2. The copy takes its place. The process is told, starts over, and is let in again.
+    // 2. Swap in the copy. Peers flag it as outdated, and the process starts over and is
+    //    readmitted.
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&copy, &data).unwrap();
     cluster.restart(position);
     let process = cluster.nodes[position].process_id();
-    eventually("it says so", PATIENCE, || {
+    eventually("the node logs the quarantine", WAIT_TIMEOUT, || {
         cluster.nodes[position].logged().contains("restarting to quarantine").then_some(())
     });
-    eventually("it is healthy again", PATIENCE, || cluster.is_healthy(position).then_some(()));
+    eventually("it is healthy again", WAIT_TIMEOUT, || cluster.is_healthy(position).then_some(()));
     assert_eq!(cluster.nodes[position].process_id(), process);
     assert!(data.join("damaged-1/log/0000000000000001.wal").exists());
     check_takes_part(&mut cluster, position);
@@ -181,11 +182,11 @@ fn an_old_copy_is_set_aside_and_readmitted_without_a_restart() {
 
 #[test]
 #[ignore = "slow"]
-fn nodes_that_are_all_damaged_found_no_empty_cluster() {
+fn nodes_that_are_all_corrupt_do_not_bootstrap_an_empty_cluster() {
     let mut cluster = cluster("auto");
     cluster.kill_all();
     for position in 0..3 {
-        damage(&cluster, position);
+        corrupt_log(&cluster, position);
     }
     for position in 0..3 {
         cluster.restart(position);
@@ -202,17 +203,17 @@ fn nodes_that_are_all_damaged_found_no_empty_cluster() {
 }
 
 #[test]
-fn a_node_that_is_alone_refuses_to_start_on_damage_and_keeps_everything() {
+fn single_node_with_corrupt_log_refuses_to_start_and_keeps_its_files() {
     let mut cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     for key in 0..100 {
         cluster.client(0).must(&["SET", &format!("key{key}"), "value"]);
     }
     cluster.kill(0);
     let data = cluster.nodes[0].data.clone();
-    let file = damage(&cluster, 0);
+    let file = corrupt_log(&cluster, 0);
     let before = fs::read(&file).unwrap();
     cluster.restart(0);
-    let status = cluster.nodes[0].wait(PATIENCE);
+    let status = cluster.nodes[0].wait(WAIT_TIMEOUT);
     assert_eq!(status.code(), Some(1));
     let logged = cluster.nodes[0].logged();
     let named = format!("{} is corrupt at offset ", file.display());
@@ -230,14 +231,14 @@ fn verify_and_inspect_print_json() {
     for key in 0..200 {
         cluster.client(0).must(&["SET", &format!("key{key}"), &"v".repeat(1000)]);
     }
-    eventually("there is a snapshot", PATIENCE, || {
-        (cluster.figure(0, "raft_snapshot_index") > 0).then_some(())
+    eventually("there is a snapshot", WAIT_TIMEOUT, || {
+        (cluster.info_number(0, "raft_snapshot_index") > 0).then_some(())
     });
     cluster.nodes[0].signal(rustix::process::Signal::TERM);
-    cluster.nodes[0].wait(PATIENCE);
+    cluster.nodes[0].wait(WAIT_TIMEOUT);
     let data = cluster.nodes[0].data.clone();
-    let parse = |words: &[&str]| -> Vec<serde_json::Value> {
-        let output = raftkvd(words, &data);
+    let parse = |args: &[&str]| -> Vec<serde_json::Value> {
+        let output = raftkvd(args, &data);
         assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
         text(&output.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     };
@@ -261,10 +262,12 @@ fn verify_and_inspect_print_json() {
     let last = all.iter().rev().find(|one| one["kind"] == "batch" || one["kind"] == "empty");
     assert_eq!(last.unwrap()["index"], inspected["start"]["last_index"]);
     assert_eq!(all.last().unwrap()["kind"], "seal");
-    // 3. The same for people.
+    // 3. The human-readable output.
     let shown = text(&raftkvd(&["inspect", "--log"], &data).stdout);
     println!("{}", shown.lines().take(40).collect::<Vec<_>>().join("\n"));
-    for word in ["incarnation", "snapshot ", "revision", "segment ", "sealed by boot 1", "batch"] {
-        assert!(shown.contains(word), "{word}: {shown}");
+    for expected in
+        ["incarnation", "snapshot ", "revision", "segment ", "sealed by boot 1", "batch"]
+    {
+        assert!(shown.contains(expected), "{expected}: {shown}");
     }
 }
