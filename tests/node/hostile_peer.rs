@@ -1,9 +1,9 @@
-//! Messages that are well formed and make no sense: numbers at the end of their range, answers to
-//! questions that nobody asked, batches over the limit. A member sends them (a stranger's hello is
-//! refused), and no node may panic, spin or lose what it has.
+//! Well-formed but absurd peer messages: extreme numbers, unsolicited responses and oversized
+//! batches. They come from a member, since a non-member's hello is refused. No node may panic, spin
+//! or lose data.
 //!
-//! What would break Raft itself if a member said it (votes and acknowledgements that it did not
-//! give) is not among them: members are trusted to follow the protocol, not to count.
+//! Messages that would break Raft itself, such as false votes and acknowledgements, are out of
+//! scope. Members are trusted to follow the protocol, but not to send sensible numbers.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use raftkv::types::{
     BatchSeq, Boot, ClusterId, ClusterTime, LogIndex, ReadRound, Room, ServerId, SnapshotId, Term,
 };
 
-/// The numbers that arithmetic goes wrong at.
+/// Boundary values for arithmetic.
 const ABSURD: [u64; 4] = [0, 1, u64::MAX - 1, u64::MAX];
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -37,10 +37,10 @@ fn ok() -> Value {
     Value::Simple("OK".to_owned())
 }
 
-fn founded(seed: u64) -> (Cluster, ServerId) {
+fn bootstrapped(seed: u64) -> (Cluster, ServerId) {
     let mut cluster = Cluster::new(3, seed);
     cluster.run_until(2 * SECOND, "the first leader", |c| c.leader().is_some());
-    let leader = cluster.leader().expect("just seen");
+    let leader = cluster.leader().expect("there is a leader");
     cluster.converge(2 * SECOND);
     (cluster, leader)
 }
@@ -49,7 +49,7 @@ fn follower(cluster: &Cluster, leader: ServerId) -> ServerId {
     cluster.ids().into_iter().find(|id| *id != leader).expect("three nodes")
 }
 
-/// Gives `to` a message in the name of `from`, whose envelope is in order.
+/// Delivers a message to `to` with a valid envelope from `from`.
 fn forge(cluster: &mut Cluster, from: ServerId, to: ServerId, message: Message) {
     let ours = cluster.node(from).expect("alive").hello_to(to);
     let theirs = cluster.node(to).expect("alive").hello_to(from);
@@ -81,14 +81,14 @@ fn appending(term: Term, prev: u64) -> AppendEntries {
 }
 
 #[test]
-fn messages_of_absurd_numbers_change_nothing_and_stop_nobody() {
-    let (mut cluster, leader) = founded(1);
+fn messages_with_extreme_numbers_have_no_effect() {
+    let (mut cluster, leader) = bootstrapped(1);
     let follower = follower(&cluster, leader);
     assert_eq!(cluster.call(leader, "INCR n"), Value::Integer(1));
     let term = term_of(&cluster, leader);
     for a in ABSURD {
         for b in ABSURD {
-            // 1. Answers to the leader, about entries that it doesn't have.
+            // 1. Responses about entries that the leader does not have.
             let conflict = AppendOutcome::Conflict {
                 rejected_index: LogIndex(a),
                 hint_index: LogIndex(b),
@@ -102,7 +102,7 @@ fn messages_of_absurd_numbers_change_nothing_and_stop_nobody() {
                 let response = AppendEntriesResponse { term, read_round, room, outcome };
                 forge(&mut cluster, follower, leader, Message::AppendEntriesResponse(response));
             }
-            // 2. Reads that nobody waits for.
+            // 2. Unsolicited read index messages.
             let id = ReadId { boot: Boot(a), number: b };
             for to in [leader, follower] {
                 let from = if to == leader { follower } else { leader };
@@ -110,7 +110,7 @@ fn messages_of_absurd_numbers_change_nothing_and_stop_nobody() {
                 let index = LogIndex(b);
                 forge(&mut cluster, from, to, Message::ReadIndexResponse { id, index });
             }
-            // 3. Entries behind a place that the follower doesn't have.
+            // 3. Entries after an index that the follower does not have.
             let entry = Entry {
                 index: LogIndex(a.saturating_add(1)),
                 term: Term(b),
@@ -122,8 +122,8 @@ fn messages_of_absurd_numbers_change_nothing_and_stop_nobody() {
             request.cluster_time = ClusterTime::ZERO;
             request.entries = vec![entry];
             forge(&mut cluster, leader, follower, Message::AppendEntries(request));
-            // 4. Questions and answers of terms that are over.
-            let question = RequestVote {
+            // 4. Requests and responses from past terms.
+            let vote_request = RequestVote {
                 term: Term(a.min(1)),
                 pre_vote: b > 1,
                 transfer: a > 1,
@@ -131,16 +131,16 @@ fn messages_of_absurd_numbers_change_nothing_and_stop_nobody() {
                 last_log_index: LogIndex(a),
                 last_log_term: Term(b),
             };
-            forge(&mut cluster, follower, leader, Message::RequestVote(question));
+            forge(&mut cluster, follower, leader, Message::RequestVote(vote_request));
             let cluster_time = Some(ClusterTime(a));
             let vote =
                 Vote { term: Term(1), pre_vote: b > 1, granted: true, cluster_time, wall: None };
             forge(&mut cluster, follower, leader, Message::Vote(vote));
             let stale = Message::TimeoutNow { term: Term(a) };
             forge(&mut cluster, leader, follower, stale);
-            // 5. Snapshots that are none, and answers about some that nobody sent.
+            // 5. Invalid snapshots, and responses about snapshots that were never sent.
             let snapshot = SnapshotId { index: LogIndex(a), term: Term(b) };
-            let piece = InstallSnapshot {
+            let chunk = InstallSnapshot {
                 term,
                 snapshot,
                 offset: 0,
@@ -148,9 +148,9 @@ fn messages_of_absurd_numbers_change_nothing_and_stop_nobody() {
                 cluster_time: ClusterTime::ZERO,
                 bytes: Bytes::from_static(b"no snapshot"),
             };
-            let beyond = InstallSnapshot { offset: a / 2, total: u64::MAX, ..piece.clone() };
-            for piece in [piece, beyond] {
-                forge(&mut cluster, leader, follower, Message::InstallSnapshot(piece));
+            let beyond = InstallSnapshot { offset: a / 2, total: u64::MAX, ..chunk.clone() };
+            for chunk in [chunk, beyond] {
+                forge(&mut cluster, leader, follower, Message::InstallSnapshot(chunk));
             }
             for outcome in [InstallOutcome::Refused, InstallOutcome::Next { offset: b }] {
                 let response = InstallSnapshotResponse { term, snapshot, asked: a, outcome };
@@ -165,11 +165,11 @@ fn messages_of_absurd_numbers_change_nothing_and_stop_nobody() {
 }
 
 #[test]
-fn the_last_of_all_terms_is_the_end_of_elections_and_not_of_processes() {
-    let (mut cluster, leader) = founded(2);
+fn maximum_term_stops_elections_without_crashing_nodes() {
+    let (mut cluster, leader) = bootstrapped(2);
     let follower = follower(&cluster, leader);
-    // 1. A member asks for a vote in the last term that there is.
-    let question = RequestVote {
+    // 1. A member requests votes in the maximum term.
+    let vote_request = RequestVote {
         term: Term(u64::MAX),
         pre_vote: false,
         transfer: true,
@@ -178,10 +178,10 @@ fn the_last_of_all_terms_is_the_end_of_elections_and_not_of_processes() {
         last_log_term: Term(0),
     };
     for to in cluster.ids().into_iter().filter(|id| *id != follower) {
-        forge(&mut cluster, follower, to, Message::RequestVote(question));
+        forge(&mut cluster, follower, to, Message::RequestVote(vote_request));
     }
     cluster.run_for(SECOND);
-    // 2. Whoever is told to campaign has no term left for it.
+    // 2. A node that is told to campaign has no higher term to use.
     let term = Term(u64::MAX);
     let mut request = appending(term, 0);
     request.leader_commit = LogIndex(0);
@@ -195,20 +195,20 @@ fn the_last_of_all_terms_is_the_end_of_elections_and_not_of_processes() {
         }
     }
     cluster.run_for(SECOND);
-    // 3. The end: nobody leads, and every node lives and says so.
-    let Value::Error(text) = cluster.call(leader, "SET x 1") else { panic!("somebody leads") };
+    // 3. There is no leader, but the nodes stay up and report it.
+    let Value::Error(text) = cluster.call(leader, "SET x 1") else { panic!("a leader exists") };
     assert!(text.starts_with("CLUSTERDOWN"), "{text}");
 }
 
 #[test]
-fn term_zero_is_nobodys() {
-    // A node that knows no term yet, and whose mail can only come from a member.
+fn append_entries_with_term_zero_is_refused() {
+    // The node has no term yet and accepts messages only from members.
     let mut cluster = Cluster::new(3, 8);
     let (from, to) = (ServerId(2), ServerId(1));
     let linked = |c: &Cluster| c.node(to).expect("alive").raft().has_link(from);
     cluster.run_until(SECOND, "the members are linked", linked);
     let before = cluster.node(to).expect("alive").status();
-    assert_eq!(before.current_term, Term::ZERO, "nobody has campaigned yet");
+    assert_eq!(before.current_term, Term::ZERO, "no election has started");
     for entry_terms in [vec![], vec![0], vec![0, 0]] {
         let mut request = appending(Term::ZERO, 0);
         let entry = |(position, term): (usize, &u64)| Entry {
@@ -228,7 +228,7 @@ fn term_zero_is_nobodys() {
 
 #[test]
 fn second_leader_of_a_term_is_refused_by_leader_and_follower() {
-    let (mut cluster, leader) = founded(9);
+    let (mut cluster, leader) = bootstrapped(9);
     let liar = follower(&cluster, leader);
     let term = term_of(&cluster, leader);
     let others: Vec<ServerId> = cluster.ids().into_iter().filter(|id| *id != liar).collect();
@@ -254,12 +254,12 @@ fn second_leader_of_a_term_is_refused_by_leader_and_follower() {
 }
 
 #[test]
-fn cluster_time_at_its_end_expires_keys_and_breaks_nothing() {
-    let (mut cluster, leader) = founded(3);
+fn maximum_cluster_time_expires_keys_and_breaks_nothing() {
+    let (mut cluster, leader) = bootstrapped(3);
     assert_eq!(cluster.call(leader, "SET plain 1"), ok());
     assert_eq!(cluster.call(leader, "SET mortal 1 EX 1000"), ok());
     cluster.converge(SECOND);
-    // 1. The followers hear that it is the end of time, and one of them leads from there on.
+    // 1. The followers receive the maximum cluster time, and one of them becomes leader.
     for to in cluster.ids().into_iter().filter(|id| *id != leader) {
         let mut request = appending(term_of(&cluster, leader), 0);
         request.leader_commit = LogIndex(0);
@@ -267,9 +267,9 @@ fn cluster_time_at_its_end_expires_keys_and_breaks_nothing() {
     }
     cluster.run_for(Duration::from_millis(1));
     cluster.kill(leader);
-    cluster.run_until(2 * SECOND, "another leads", |c| c.leader().is_some());
-    let leader = cluster.leader().expect("just seen");
-    // 2. Everything that tells a time still answers.
+    cluster.run_until(2 * SECOND, "a new leader is elected", |c| c.leader().is_some());
+    let leader = cluster.leader().expect("there is a leader");
+    // 2. Every time-related command still answers.
     assert_eq!(cluster.call(leader, "GET plain"), bulk("1"));
     for line in [
         "PTTL mortal",
@@ -292,9 +292,9 @@ fn cluster_time_at_its_end_expires_keys_and_breaks_nothing() {
 }
 
 #[test]
-fn deadlines_at_the_end_of_time_make_no_node_spin() {
-    let (mut cluster, leader) = founded(4);
-    // 2^58 ms are a multiple of 2^64 ns: where nanoseconds wrap round, such a wait is none at all.
+fn far_future_expiry_times_do_not_busy_loop() {
+    let (mut cluster, leader) = bootstrapped(4);
+    // 2^58 ms is a multiple of 2^64 ns, so the wait would become zero if nanoseconds wrapped.
     for wait_ms in [i64::MAX / 2, 1 << 58, (1 << 58) + 50, (1 << 62) + 1] {
         let line = format!("SET k 1 PX {wait_ms}");
         assert_eq!(cluster.call(leader, &line), ok());
@@ -309,7 +309,7 @@ fn deadlines_at_the_end_of_time_make_no_node_spin() {
 
 #[test]
 fn expired_keys_wait_without_spinning_while_nothing_can_be_appended() {
-    let (mut cluster, leader) = founded(5);
+    let (mut cluster, leader) = bootstrapped(5);
     assert_eq!(cluster.call(leader, "SET k 1 PX 500"), ok());
     for id in cluster.ids() {
         cluster.give(id, Input::LogRoom { room: Room::Exhausted.into() });
@@ -327,12 +327,12 @@ fn batch(cluster: &Cluster, from: ServerId, bytes: usize) -> Bytes {
     let mut builder = BatchBuilder::default();
     let fixed = builder.bytes() + 10 + 3 * 4 + "set".len() + "k".len();
     let mut encoded = Vec::new();
-    for word in [&b"set"[..], b"k", &vec![b'v'; bytes - fixed]] {
-        push_arg(&mut encoded, word);
+    for arg in [&b"set"[..], b"k", &vec![b'v'; bytes - fixed]] {
+        push_arg(&mut encoded, arg);
     }
     builder.push(1, &Args::new(3, &encoded));
     let node = cluster.node(from).expect("alive");
-    let member = node.raft().membership().member(from).expect("a founder");
+    let member = node.raft().membership().member(from).expect("an initial member");
     let (incarnation, admitted) = (member.incarnation, member.admitted);
     let gateway = GatewayId { server: from, incarnation, admitted };
     let payload = builder.finish(BatchId { gateway, epoch: Boot(1000), seq: BatchSeq(1) });
@@ -341,8 +341,8 @@ fn batch(cluster: &Cluster, from: ServerId, bytes: usize) -> Bytes {
 }
 
 #[test]
-fn forwarded_batch_over_the_limit_is_refused_and_wedges_nothing() {
-    let (mut cluster, leader) = founded(6);
+fn oversized_forwarded_batch_is_refused_without_blocking_replication() {
+    let (mut cluster, leader) = bootstrapped(6);
     let follower = follower(&cluster, leader);
     let before = cluster.node(leader).expect("alive").status().last_log_index;
     // A payload that fits a frame on its own, but not in an AppendEntries any more.
@@ -361,8 +361,8 @@ fn forwarded_batch_over_the_limit_is_refused_and_wedges_nothing() {
 }
 
 #[test]
-fn forwarded_batch_in_another_gateways_name_is_refused() {
-    let (mut cluster, leader) = founded(7);
+fn forwarded_batch_with_another_gateways_id_is_refused() {
+    let (mut cluster, leader) = bootstrapped(7);
     let follower = follower(&cluster, leader);
     let before = cluster.node(leader).expect("alive").status().last_log_index;
     // The leader's own gateway never sent this: applying it would find no client to answer.

@@ -1,6 +1,6 @@
-//! Lineages: what lies before a restore is never heard behind it, and blank servers are let in.
+//! Lineages: data from before a restore is never accepted after it, and empty nodes are admitted.
 //!
-//! Two nodes and their hellos, by hand; the same with real processes is in `cluster/backup.rs`.
+//! These tests exchange hellos between two nodes directly. `cluster/backup.rs` uses real processes.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ fn member(id: u64, is_met: bool) -> Member {
     }
 }
 
-/// A server whose log has one entry, with these members; or none.
+/// A node whose log has one membership entry, or is empty if `members` is.
 fn node(id: u64, lineage: Lineage, members: Vec<Member>) -> Node {
     let text = format!(
         "id = {id}\n[[cluster.node]]\nid = {id}\npeer = \"10.0.0.{id}:7201\"\n\
@@ -76,26 +76,26 @@ fn node(id: u64, lineage: Lineage, members: Vec<Member>) -> Node {
 }
 
 #[test]
-fn a_blank_server_takes_over_the_lineage_of_who_admits_it() {
+fn empty_node_adopts_the_lineage_of_the_cluster_that_admits_it() {
     let mut member_one = node(1, NEW, vec![member(1, true), member(2, false)]);
     let mut blank = node(2, OLD, Vec::new());
-    // 1. Whoever says hello first, the member takes it as it is.
+    // 1. The member accepts the empty node, whichever sends its hello first.
     let verdict = member_one.judge_hello(NOW, &blank.hello_to(ServerId(1))).unwrap();
     assert_eq!(verdict.adopt, None);
-    // 2. The blank one hears which lineage it is let into, and is of it from then on.
+    // 2. The empty node adopts the member's lineage.
     let verdict = blank.judge_hello(NOW, &member_one.hello_to(ServerId(2))).unwrap();
     assert_eq!(verdict.adopt, Some(NEW));
     let recorded = verdict.record.unwrap();
     assert_eq!(recorded.cluster, ClusterId::from_name("main").of_lineage(NEW));
     assert_eq!(blank.hello_to(ServerId(1)).lineage, NEW);
-    assert_eq!(blank.take_notices().len(), 1, "it says so");
-    // 3. That was news once.
+    assert_eq!(blank.take_notices().len(), 1, "the adoption is logged");
+    // 3. It adopts the lineage only once.
     let verdict = blank.judge_hello(NOW, &member_one.hello_to(ServerId(2))).unwrap();
     assert_eq!(verdict.adopt, None);
 }
 
 #[test]
-fn a_blank_server_keeps_its_lineage_where_it_is_not_let_in() {
+fn empty_node_keeps_its_lineage_when_the_handshake_is_refused() {
     let member_one = node(1, NEW, vec![member(1, true), member(2, true)]);
     let mut blank = node(2, OLD, Vec::new());
     let mut hello = member_one.hello_to(ServerId(2));
@@ -116,25 +116,25 @@ fn refusal_between_empty_nodes_is_not_a_cluster_mismatch() {
 }
 
 #[test]
-fn data_of_two_lineages_never_meets() {
+fn nodes_with_data_of_different_lineages_refuse_each_other() {
     let members = || vec![member(1, true), member(2, true)];
     let mut new = node(1, NEW, members());
     let mut old = node(2, OLD, members());
-    // 1. Neither accepts the other, and both say who belongs to the cluster before.
-    let told_by_new = new.judge_hello(NOW, &old.hello_to(ServerId(1))).unwrap_err();
-    let told_by_old = old.judge_hello(NOW, &new.hello_to(ServerId(2))).unwrap_err();
-    for refused in [&told_by_new, &told_by_old] {
+    // 1. Each refuses the other, and both name the node from the old cluster.
+    let refused_by_new = new.judge_hello(NOW, &old.hello_to(ServerId(1))).unwrap_err();
+    let refused_by_old = old.judge_hello(NOW, &new.hello_to(ServerId(2))).unwrap_err();
+    for refused in [&refused_by_new, &refused_by_old] {
         assert_eq!(refused.code, Refusal::Lineage);
         assert!(refused.text.contains("server 2 belongs to the old cluster"), "{refused:?}");
         assert!(refused.text.len() <= raftkv::limits::REFUSAL_BYTES, "{}", refused.text.len());
     }
-    // 2. Once each, however often they try.
+    // 2. Each logs it once, however often they retry.
     new.judge_hello(NOW, &old.hello_to(ServerId(1))).unwrap_err();
-    new.hello_refused(NOW, Some(ServerId(2)), &told_by_old);
+    new.hello_refused(NOW, Some(ServerId(2)), &refused_by_old);
     assert_eq!(new.take_notices().len(), 1);
-    old.hello_refused(NOW, Some(ServerId(1)), &told_by_new);
+    old.hello_refused(NOW, Some(ServerId(1)), &refused_by_new);
     assert_eq!(old.take_notices().len(), 1);
-    // 3. A message of the old one that gets through all the same is nobody's.
+    // 3. A message from the old lineage is ignored even if it gets through.
     let envelope = Envelope {
         cluster: ClusterId::from_name("main"),
         from: ServerId(2),
@@ -159,11 +159,11 @@ fn data_of_two_lineages_never_meets() {
     assert_eq!(new.status().current_term, Term(1));
     let packet = request(envelope.cluster.of_lineage(NEW));
     new.handle(later, Input::Receive { packet }, &mut Vec::new());
-    assert_eq!(new.status().current_term, Term(9), "one of its own lineage is heard");
+    assert_eq!(new.status().current_term, Term(9), "a message of its own lineage is accepted");
 }
 
 #[test]
-fn a_directory_keeps_the_lineage_that_it_took_over() {
+fn adopted_lineage_survives_reopening_the_directory() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options {
         dir: directory.path().join("data"),

@@ -1,7 +1,7 @@
-//! A node that loads a snapshot: what it takes meanwhile is bounded, in memory and by the quota; and
-//! what it would not be able to load it doesn't take in the first place.
+//! While a node loads a snapshot, the input that it accepts is bounded by memory and the quota. It
+//! refuses snapshots that it could not load.
 //!
-//! One real node; the disk, the clock and the leader are played.
+//! One real node, with the disk, clock and leader played by the test.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const CLUSTER: ClusterId = ClusterId(7);
 const LAST: SnapshotId = SnapshotId { index: LogIndex(10), term: Term(1) };
 const MIB: usize = 1024 * 1024;
 
-/// A node that starts from a snapshot and whose disk reads nothing before it is told to.
+/// A node that starts from a snapshot and whose disk completes reads only on request.
 struct Loading {
     node: Node,
     now: Instant,
@@ -34,7 +34,7 @@ struct Loading {
     read: Option<(u64, usize)>,
     written: Option<Input>,
     sent: Vec<Message>,
-    /// Snapshots from a leader that it gave up.
+    /// The number of received snapshots that the node abandoned.
     abandoned: u32,
     stores_snapshots: bool,
 }
@@ -143,7 +143,7 @@ impl Loading {
         }
     }
 
-    /// Server 2 says something.
+    /// Delivers a message from node 2.
     fn receive(&mut self, message: Message) {
         let envelope = Envelope {
             cluster: CLUSTER,
@@ -156,7 +156,7 @@ impl Loading {
         self.turn();
     }
 
-    /// A turn, behind which the disk has what it was given.
+    /// Runs one turn and completes its writes.
     fn turn(&mut self) {
         self.now = self.now.after(Duration::from_millis(10));
         self.handle(Input::Tick { wall: WallClock(1_700_000_000_000) });
@@ -167,7 +167,7 @@ impl Loading {
         }
     }
 
-    /// The disk answers what was asked of it.
+    /// Completes snapshot reads until loading finishes.
     fn load(&mut self) {
         while let Some((offset, length)) = self.read.take() {
             let bytes = &self.file[offset as usize..offset as usize + length];
@@ -179,7 +179,7 @@ impl Loading {
         assert_eq!(self.node.status().loading_percent, None);
     }
 
-    /// Server 2 leads, and appends an entry of a MiB behind what this server has said it has.
+    /// Leader 2 sends a 1 MiB entry at `index`.
     fn append(&mut self, index: u64) {
         let prev_log_index = LogIndex(index - 1);
         let term = if index == LAST.index.0 + 1 { LAST.term } else { Term(2) };
@@ -217,7 +217,7 @@ impl Loading {
 }
 
 #[test]
-fn a_leader_that_loads_knows_what_memory_its_state_will_take() {
+fn loading_leader_applies_max_memory_to_the_snapshots_declared_size() {
     for (max_memory, refusal) in [(4_000, Some(GrowthRefusal::Memory)), (1 << 20, None)] {
         let mut loading = start(1, 5_000, max_memory);
         while !loading.node.raft().is_leader() {
@@ -226,18 +226,18 @@ fn a_leader_that_loads_knows_what_memory_its_state_will_take() {
         loading.turn();
         assert_eq!(loading.node.status().loading_percent, Some(0), "the disk has read nothing");
         assert_eq!(loading.node.raft().growth_refusal(), refusal);
-        // What there is, once it is there, counts.
+        // Once loaded, the actual size counts.
         loading.load();
         loading.turn();
-        assert_eq!(loading.node.raft().growth_refusal(), None, "it was little");
+        assert_eq!(loading.node.raft().growth_refusal(), None, "the actual state is small");
     }
 }
 
 #[test]
-fn a_follower_that_loads_takes_no_more_of_the_log_than_fits() {
+fn loading_follower_bounds_the_log_that_it_accepts() {
     let mut loading = start(3, 100, 0);
     loading.handle(Input::PeerUp { peer: ServerId(2), incarnation: incarnation(2) });
-    // 1. The leader sends more than it may hold; whatever it acknowledges, it has.
+    // 1. The leader sends more than the limit. The follower acknowledges only what it has.
     let first = LAST.index.0 + 1;
     let most = (limits::LOADING_LOG_BYTES / MIB) as u64;
     for index in first..first + 2 * most {
@@ -248,8 +248,8 @@ fn a_follower_that_loads_takes_no_more_of_the_log_than_fits() {
     let raft = loading.node.raft();
     assert!(raft.log().bytes() <= limits::LOADING_LOG_BYTES + 2 * MIB, "{}", raft.log().bytes());
     assert!(raft.log().bytes() >= limits::LOADING_LOG_BYTES);
-    assert_eq!(raft.leader(), Some(ServerId(2)), "it heard the leader all the while");
-    // 2. It has loaded: it goes on where it stopped, and has lost nothing.
+    assert_eq!(raft.leader(), Some(ServerId(2)), "it still follows the leader");
+    // 2. After loading, replication resumes where it stopped.
     let stopped = loading.acknowledged();
     loading.load();
     loading.turn();
@@ -258,7 +258,7 @@ fn a_follower_that_loads_takes_no_more_of_the_log_than_fits() {
 }
 
 #[test]
-fn a_follower_refuses_a_snapshot_with_a_key_twice_or_out_of_order() {
+fn follower_refuses_snapshot_with_duplicate_or_unordered_keys() {
     let id = SnapshotId { index: LogIndex(20), term: Term(2) };
     for keys in [&[&b"a"[..], b"b", b"b"], &[&b"a"[..], b"c", b"b"]] {
         let mut loading = start(3, 100, 0);
@@ -274,7 +274,7 @@ fn a_follower_refuses_a_snapshot_with_a_key_twice_or_out_of_order() {
             cluster_time: ClusterTime(6),
             bytes: Bytes::from(file),
         }));
-        // Nothing of it was written or replaced, and the leader is told.
+        // Nothing was written or replaced, and the leader gets a refusal.
         assert_eq!(loading.abandoned, 1);
         assert_eq!(loading.node.status().snapshot.map(|(id, _)| id), Some(LAST));
         let is_refusal = |message: &Message| match message {

@@ -1,5 +1,5 @@
-//! A turn of the loop is short whatever clients ask for: what doesn't fit into one goes on in the next,
-//! and nobody can tell but by the time that it takes.
+//! Turns stay short whatever clients request. Work that does not fit continues in the next turn,
+//! which clients notice only as latency.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,18 +12,18 @@ use raftkv::sim::{Cluster, Connection};
 use raftkv::testing::{Mark, mark};
 use raftkv::types::ServerId;
 
-use super::values::{bulk, founded, founded_with, ok, simple};
+use super::values::{bootstrapped, bootstrapped_with, bulk, ok, simple};
 
 /// A cluster whose turns have time for one command each.
 fn slow(seed: u64) -> (Cluster, ServerId) {
-    founded_with(seed, Settings { turn_work: 1, ..Cluster::calm() })
+    bootstrapped_with(seed, Settings { turn_work: 1, ..Cluster::calm() })
 }
 
 fn times(wanted: Mark) -> u64 {
     mark::take().into_iter().find(|(mark, _)| *mark == wanted).map_or(0, |(_, times)| times)
 }
 
-/// Sends lines, and takes what has come a while later.
+/// Sends `lines` and returns the replies that arrive within `ms`.
 fn after(cluster: &mut Cluster, client: Connection, ms: u64, lines: &[&str]) -> Vec<Value> {
     cluster.send(client, lines);
     cluster.run_for(Duration::from_millis(ms));
@@ -31,11 +31,11 @@ fn after(cluster: &mut Cluster, client: Connection, ms: u64, lines: &[&str]) -> 
 }
 
 #[test]
-fn a_batch_goes_on_in_the_next_turn() {
+fn long_batch_continues_in_the_next_turn() {
     let (mut cluster, _) = slow(1);
     mark::take();
     for id in cluster.ids() {
-        // 1. Reads and writes in turn: one batch, and each command sees what was before it.
+        // 1. Alternating reads and writes form one batch, and each command sees the earlier ones.
         let client = cluster.connect(id);
         let lines: Vec<&str> = std::iter::repeat_n(["INCR a", "GET a"], 20).flatten().collect();
         cluster.send(client, &[&["SET a 0"], &lines[..]].concat());
@@ -51,7 +51,7 @@ fn a_batch_goes_on_in_the_next_turn() {
 }
 
 #[test]
-fn reads_go_on_in_the_next_turn() {
+fn long_read_pipeline_continues_in_the_next_turn() {
     let (mut cluster, leader) = slow(2);
     assert_eq!(cluster.call(leader, "SET a 1"), ok());
     cluster.converge(Duration::from_secs(1));
@@ -73,9 +73,9 @@ fn reads_go_on_in_the_next_turn() {
     }
 }
 
-/// Who reads without a read index came before all others as long as more of it came.
+/// Reads that need no read index must not take priority indefinitely.
 #[test]
-fn stale_reads_without_end_keep_no_other_read_from_being_answered() {
+fn continuous_stale_reads_do_not_starve_other_reads() {
     let (mut cluster, leader) = slow(6);
     let (busy, other) = (cluster.connect(leader), cluster.connect(leader));
     assert_eq!(after(&mut cluster, busy, 100, &["CLIENT READMODE stale"]), [ok()]);
@@ -86,17 +86,17 @@ fn stale_reads_without_end_keep_no_other_read_from_being_answered() {
         if !cluster.replies(other).is_empty() {
             return;
         }
-        // As many as were answered come again.
+        // Replace every answered read with a new one.
         let answered = cluster.replies(busy).len();
         cluster.send(busy, &vec!["GET a"; answered]);
     }
-    panic!("one read in a second is not too much to ask");
+    panic!("the other client's read was starved for a second");
 }
 
-/// Of more than a turn's keys KEYS listed what the commands behind it had left.
+/// A KEYS that spans several turns must not see the effects of later commands.
 #[test]
-fn keys_of_many_turns_are_those_from_before_the_next_write() {
-    let (mut cluster, leader) = founded(7);
+fn multi_turn_keys_does_not_see_later_writes() {
+    let (mut cluster, leader) = bootstrapped(7);
     let client = cluster.connect(leader);
     let count = 2 * limits::KEYS_SLICE;
     let pairs =
@@ -104,7 +104,7 @@ fn keys_of_many_turns_are_those_from_before_the_next_write() {
     let fill: Vec<String> = (0..count).step_by(1024).map(|n| format!("MSET{}", pairs(n))).collect();
     let fill: Vec<&str> = fill.iter().map(String::as_str).collect();
     let filled = vec![ok(); fill.len()];
-    // Alone, and behind writes, where KEYS is part of their batch.
+    // Run KEYS alone, then after writes, where it is part of their batch.
     for first in [&[][..], &fill] {
         if first.is_empty() {
             assert_eq!(after(&mut cluster, client, 500, &fill), filled);
@@ -116,11 +116,11 @@ fn keys_of_many_turns_are_those_from_before_the_next_write() {
     }
 }
 
-/// An entry removes some of the dead keys, and may give more of them their time to live: under load
-/// they were never caught up with.
+/// One entry can set more TTLs than it removes expired keys, so expiry could fall behind under
+/// load.
 #[test]
-fn keys_that_die_under_load_are_removed_as_fast_as_they_come() {
-    let (mut cluster, leader) = founded(8);
+fn key_expiry_keeps_up_with_write_load() {
+    let (mut cluster, leader) = bootstrapped(8);
     let client = cluster.connect(leader);
     for round in 0..100 {
         let lines: Vec<String> = (0..2000).map(|n| format!("SET {round}:{n} v PX 10")).collect();
@@ -132,8 +132,8 @@ fn keys_that_die_under_load_are_removed_as_fast_as_they_come() {
 }
 
 #[test]
-fn what_a_pause_has_held_up_goes_on_in_parts() {
-    let (mut cluster, leader) = founded(3);
+fn backlog_after_client_pause_runs_across_several_turns() {
+    let (mut cluster, leader) = bootstrapped(3);
     let (operator, client) = (cluster.connect(leader), cluster.connect(leader));
     cluster.send(operator, &["CLIENT PAUSE 300"]);
     cluster.run_for(Duration::from_millis(10));
@@ -149,10 +149,10 @@ fn what_a_pause_has_held_up_goes_on_in_parts() {
 }
 
 #[test]
-fn what_a_node_answers_by_itself_goes_on_in_the_next_turn() {
+fn local_commands_continue_in_the_next_turn() {
     let (mut cluster, _) = slow(4);
     for id in cluster.ids() {
-        // 1. One connection asks for much, and what it sets holds from turn to turn.
+        // 1. One connection sends many commands. Its settings persist across turns.
         let (client, other) = (cluster.connect(id), cluster.connect(id));
         mark::take();
         let many = ["CLIENT GETNAME"; 20];
@@ -176,8 +176,8 @@ fn what_a_node_answers_by_itself_goes_on_in_the_next_turn() {
 }
 
 #[test]
-fn a_transaction_of_what_a_node_answers_by_itself_ends_in_its_turn() {
-    let (mut cluster, leader) = founded(5);
+fn transaction_of_local_commands_finishes_within_one_turn() {
+    let (mut cluster, leader) = bootstrapped(5);
     let client = cluster.connect(leader);
     let lines = ["COMMAND LIST FILTERBY PATTERN none*"; 3000];
     cluster.send(client, &[&["MULTI"], &lines[..], &["EXEC"]].concat());
@@ -190,22 +190,22 @@ fn a_transaction_of_what_a_node_answers_by_itself_ends_in_its_turn() {
 }
 
 #[test]
-fn what_waits_behind_a_second_wait_keeps_nobody_else_from_being_heard() {
-    let (mut cluster, leader) = founded(31);
+fn backlog_after_a_second_wait_does_not_block_other_clients() {
+    let (mut cluster, leader) = bootstrapped(31);
     let (client, other) = (cluster.connect(leader), cluster.connect(leader));
-    // 1. Between the commands of one turn and the rest stands another WAIT.
+    // 1. A second WAIT separates one turn's commands from the rest.
     let filler = format!("NOSUCH {}", "x".repeat(limits::TURN_BYTES - 252));
     cluster.send(client, &["WAIT 9 100", &filler, "WAIT 9 0", "PING"]);
     cluster.run_for(Duration::from_millis(300));
-    // 2. Who goes on sending is cut off, and not everybody.
+    // 2. Only the client that keeps sending is disconnected.
     let long = format!("PING {}", "x".repeat(limits::HELD_CLIENT_BYTES / 3));
     cluster.send(client, &[&long, &long, &long, &long]);
     assert_eq!(after(&mut cluster, other, 2000, &["PING"]), [simple("PONG")]);
 }
 
 #[test]
-fn the_longest_turn_is_kept_until_resetstat() {
-    let (mut cluster, leader) = founded(8);
+fn longest_turn_metric_is_kept_until_resetstat() {
+    let (mut cluster, leader) = bootstrapped(8);
     let client = cluster.connect(leader);
     let shown = |cluster: &mut Cluster| {
         let replies = after(cluster, client, 200, &["INFO raft"]);

@@ -1,6 +1,6 @@
 //! One `Node`, driven through its inputs and effects, and small clusters of them in memory.
 //!
-//! Its peers, its disk, its clock and its clients are played by the tests: no sockets, no waiting.
+//! The tests play its peers, disk, clock and clients, so there are no sockets or sleeps.
 
 mod divergence;
 mod exactly_once;

@@ -1,8 +1,8 @@
-//! Every command's replies, byte for byte: `redis_replies.txt` holds what a real Redis 7 answers,
-//! `own_replies.txt` what we answer where Redis has no such command.
+//! Byte-exact replies of every command. `redis_replies.txt` holds the replies of a real Redis 7,
+//! and `own_replies.txt` those of commands that Redis lacks.
 //!
-//! With `RAFTKV_REDIS=host:port` the first file is written anew from the server there, which is
-//! emptied. A change is committed only when it is understood.
+//! With `RAFTKV_REDIS=host:port`, the first file is regenerated from that server, which is flushed.
+//! Commit a change only once you understand it.
 
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write as _};
@@ -84,9 +84,9 @@ fn execute(store: &mut Store, args: Args<'_>) -> Result<Reply, CommandError> {
     }
 }
 
-/// The sections whose replies are not what the file says, told line by line.
+/// Reports every line whose reply differs from the recording.
 fn differences(sections: &[Section]) -> String {
-    let mut told = String::new();
+    let mut report = String::new();
     for section in sections {
         let mut store = Store::new();
         store.advance_clock(NOW);
@@ -97,15 +97,15 @@ fn differences(sections: &[Section]) -> String {
                 let Row { line, reply } = row;
                 let title = &section.title;
                 let found = escape(&bytes);
-                writeln!(told, "{title}: {line}\n expected {reply}\n    found {found}").unwrap();
+                writeln!(report, "{title}: {line}\n expected {reply}\n    found {found}").unwrap();
             }
         }
     }
-    told
+    report
 }
 
 #[test]
-fn replies_are_those_of_redis() {
+fn replies_match_redis() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/redis_replies.txt");
     let golden = std::fs::read_to_string(path).unwrap();
     let mut sections = read_golden(&golden);
@@ -116,14 +116,14 @@ fn replies_are_those_of_redis() {
     }
     let lines: usize = sections.iter().map(|section| section.rows.len()).sum();
     assert!(lines > 300, "the golden file has shrunk to {lines} lines");
-    let told = differences(&sections);
-    assert!(told.is_empty(), "{told}");
+    let report = differences(&sections);
+    assert!(report.is_empty(), "{report}");
 }
 
 #[test]
-fn replies_of_our_own_are_as_written() {
-    let told = differences(&read_golden(include_str!("own_replies.txt")));
-    assert!(told.is_empty(), "{told}");
+fn raftkv_specific_replies_match_the_recording() {
+    let report = differences(&read_golden(include_str!("own_replies.txt")));
+    assert!(report.is_empty(), "{report}");
 }
 
 fn written(head: &str, sections: &[Section]) -> String {

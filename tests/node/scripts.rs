@@ -10,11 +10,12 @@ use raftkv::sim::{Cluster, Connection};
 
 use raftkv::types::ServerId;
 
-use super::values::{bulk, founded_with, ok};
+use super::values::{bootstrapped_with, bulk, ok};
 
 /// Three nodes with the default request timeout: the leader, then the followers.
 fn trio(seed: u64, settings: Settings) -> (Cluster, [ServerId; 3]) {
-    let (cluster, leader) = founded_with(seed, Settings { request_timeout_ms: 2500, ..settings });
+    let (cluster, leader) =
+        bootstrapped_with(seed, Settings { request_timeout_ms: 2500, ..settings });
     let mut ids: [ServerId; 3] = cluster.ids().try_into().unwrap();
     ids.sort_by_key(|id| *id != leader);
     (cluster, ids)
@@ -71,7 +72,7 @@ fn lock_taken_while_scripts_run_lasts_its_whole_ttl() {
     let commands = ["SET lock a NX PX 408", "EVAL return(redis.call('SET','lock','a','PX',408)) 0"];
     for (seed, command) in (0..6).zip(commands.iter().cycle()) {
         let settings = Settings { turn_work: 1, turn_us: 8000, ..Cluster::calm() };
-        let (mut cluster, leader) = founded_with(seed, settings);
+        let (mut cluster, leader) = bootstrapped_with(seed, settings);
         let node = cluster.ids()[seed as usize / 2];
         let [busy, client] = [leader, node].map(|id| cluster.connect(id));
         cluster.send(busy, &["EVAL return(redis.call('INCR','n')) 0"; 64]);
@@ -89,7 +90,7 @@ fn lock_taken_while_scripts_run_lasts_its_whole_ttl() {
 #[test]
 #[ignore = "slow"]
 fn transaction_of_refused_scripts_never_outgrows_a_frame() {
-    let (mut cluster, leader) = founded_with(1, Cluster::calm());
+    let (mut cluster, leader) = bootstrapped_with(1, Cluster::calm());
     let client = cluster.connect(leader);
     let Value::Bulk(digest) = call(&mut cluster, client, "SCRIPT LOAD #!lua\nreturn(1)") else {
         panic!("no digest")
@@ -127,7 +128,7 @@ fn scripts_in_flight_together_take_one_round_trip() {
 
 /// Every way to stop a script, in every kind of command that can contain one.
 #[test]
-fn stopped_script_voids_its_whole_command_and_nothing_else() {
+fn aborted_script_rolls_back_its_whole_command_and_nothing_else() {
     let stops = [
         ("scripts.time_limit_ms", "while true do end"),
         ("scripts.max_memory", "pcall(string.rep,'x',2^40)"),
@@ -180,7 +181,7 @@ fn scripts_of_a_transaction_share_the_time_limit() {
 
 /// The leader dies after each possible number of parts, with a snapshot requested in between.
 #[test]
-fn script_in_parts_takes_effect_once_through_snapshots_and_failover() {
+fn multi_entry_script_takes_effect_once_across_snapshots_and_failover() {
     let script = eval(
         "for i=1,40 do redis.call('RPUSH','list',string.rep('x',1000)) end \
          return redis.call('INCR','n')",
@@ -218,9 +219,9 @@ fn script_in_parts_takes_effect_once_through_snapshots_and_failover() {
     assert!(crashes_between_parts >= 10, "only {crashes_between_parts} runs tested parts");
 }
 
-/// Every kind of waiting command, on every node, behind each kind of script.
+/// Every kind of waiting command, on every node, after each kind of script.
 #[test]
-fn command_behind_a_long_script_waits_unless_a_timeout_is_set_or_the_majority_is_lost() {
+fn command_after_a_long_script_waits_unless_a_timeout_is_set_or_the_majority_is_lost() {
     let commands =
         ["INCR n", "GET n", &eval("return 1"), &eval("return 1").replace("EVAL", "EVAL_RO")];
     for (name, is_explicit, loses_majority) in ["EVAL", "EVAL_RO"]
@@ -229,7 +230,7 @@ fn command_behind_a_long_script_waits_unless_a_timeout_is_set_or_the_majority_is
     {
         let request_timeout_ms = if is_explicit { 2400 } else { 2500 };
         let (mut cluster, leader) =
-            founded_with(1, Settings { request_timeout_ms, ..Cluster::calm() });
+            bootstrapped_with(1, Settings { request_timeout_ms, ..Cluster::calm() });
         let ids = cluster.ids();
         // The key is overdue during the script, so reads on followers have to wait too.
         assert_eq!(cluster.call(leader, "SET lock 1 PX 100"), ok());
@@ -304,7 +305,7 @@ fn eval_evicts_only_unused_scripts_of_eval() {
 }
 
 #[test]
-fn idle_workers_on_all_nodes_take_turns() {
+fn blocked_workers_on_all_nodes_are_served_round_robin() {
     let queues = [
         ("LPUSH q job", "BRPOP q 0"),
         ("LPUSH q job", "BLMOVE q active RIGHT LEFT 0"),

@@ -1,4 +1,4 @@
-//! What tests of clusters in memory begin with: a cluster with a leader, and replies by short names.
+//! Shared helpers for in-memory cluster tests: cluster setup and reply constructors.
 
 use std::time::Duration;
 
@@ -23,19 +23,19 @@ pub fn error(text: &str) -> Value {
     Value::Error(text.to_owned())
 }
 
-/// Three nodes, and the one that leads.
-pub fn founded(seed: u64) -> (Cluster, ServerId) {
+/// A three-node cluster and its leader.
+pub fn bootstrapped(seed: u64) -> (Cluster, ServerId) {
     led(Cluster::new(3, seed))
 }
 
-/// The same with other settings.
-pub fn founded_with(seed: u64, settings: Settings) -> (Cluster, ServerId) {
+/// Like `bootstrapped`, with custom settings.
+pub fn bootstrapped_with(seed: u64, settings: Settings) -> (Cluster, ServerId) {
     led(Cluster::with(seed, settings))
 }
 
 fn led(mut cluster: Cluster) -> (Cluster, ServerId) {
     cluster.run_until(Duration::from_secs(2), "the first leader", |c| c.leader().is_some());
-    let leader = cluster.leader().expect("just seen");
+    let leader = cluster.leader().expect("there is a leader");
     cluster.converge(Duration::from_secs(2));
     (cluster, leader)
 }

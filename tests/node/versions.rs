@@ -1,7 +1,7 @@
-//! Versions of the command set: in force once every member knows one, refused before, and fatal to
-//! a build that is too old.
+//! Command set versions. A version becomes active once every member supports it, is refused before
+//! that, and is fatal to a build that is too old.
 //!
-//! Single nodes and hellos, by hand; whole upgrades are in the simulator's seeds.
+//! These tests drive single nodes and hellos directly. The simulator covers whole upgrades.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const NEWER: &[(&str, CommandSet)] = &[("append", CommandSet(2))];
 const OLD: Build = Build { known: CommandSet::FIRST, newer: NEWER };
 const NEW: Build = Build { known: CommandSet(2), newer: NEWER };
 
-/// The first server votes; another one is a learner.
+/// The first node votes; another one is a learner.
 fn member(id: u64) -> Member {
     Member {
         id: ServerId(id),
@@ -37,8 +37,8 @@ fn member(id: u64) -> Member {
     }
 }
 
-/// A server of that build; its log has the membership of so many servers and, perhaps, a version
-/// of the command set.
+/// A node of `build` whose log holds a membership of `members` nodes and optionally a command set
+/// version.
 fn node(id: u64, build: Build, members: u64, in_force: Option<CommandSet>) -> Node {
     let text = format!(
         "id = {id}\n[[cluster.node]]\nid = {id}\npeer = \"10.0.0.{id}:7201\"\n\
@@ -52,8 +52,8 @@ fn node(id: u64, build: Build, members: u64, in_force: Option<CommandSet>) -> No
         kind,
         payload,
     };
-    let founders = Membership::new((1..=members).map(member).collect());
-    let mut entries = vec![entry(1, EntryKind::Membership, founders.encode())];
+    let initial_members = Membership::new((1..=members).map(member).collect());
+    let mut entries = vec![entry(1, EntryKind::Membership, initial_members.encode())];
     let payload = in_force.map(|set| Bytes::copy_from_slice(&command_set::encode(set)));
     entries.extend(payload.map(|payload| entry(2, EntryKind::CommandSet, payload)));
     let recovered = Recovered {
@@ -74,9 +74,10 @@ fn node(id: u64, build: Build, members: u64, in_force: Option<CommandSet>) -> No
     Node::recover(&config, recovered, 1, Instant(1_000_000_000)).of_build(build)
 }
 
-/// Lets a second and a bit pass, from this one on; the disk is quick, and no peer is there. Returns what the node wants that is neither the disk's nor a peer's.
+/// Runs the node for 1.2 s from `from_s` with an instant disk and no peers. Returns all effects
+/// other than `Persist`.
 fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
-    let mut told = Vec::new();
+    let mut unhandled = Vec::new();
     let mut now = Instant(from_s * 1_000_000_000);
     for turn in 0..60 {
         now = now.after(Duration::from_millis(20));
@@ -90,16 +91,16 @@ fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
                         node.handle(now, Input::Persisted { through: seq }, &mut effects);
                         node.handle(now, Input::EndOfTurn, &mut effects);
                     }
-                    effect => told.push(effect),
+                    effect => unhandled.push(effect),
                 }
             }
         }
     }
-    told
+    unhandled
 }
 
 #[test]
-fn a_leader_alone_puts_in_force_what_it_knows() {
+fn sole_leader_activates_its_newest_command_set() {
     for (build, in_force) in [(THIS, CommandSet(4)), (OLD, CommandSet::FIRST), (NEW, NEW.known)] {
         let mut node = node(1, build, 1, None);
         assert!(run(&mut node, 1).is_empty());
@@ -109,11 +110,11 @@ fn a_leader_alone_puts_in_force_what_it_knows() {
 }
 
 #[test]
-fn a_leader_awaits_that_every_member_knows_it() {
+fn leader_activates_a_command_set_only_when_every_member_supports_it() {
     let mut leader = node(1, NEW, 2, None);
     run(&mut leader, 1);
     assert!(leader.raft().is_leader(), "the other one is a learner");
-    assert_eq!(leader.machine().command_set(), CommandSet::FIRST, "nobody has said what 2 knows");
+    assert_eq!(leader.machine().command_set(), CommandSet::FIRST, "node 2's version is unknown");
     for (second, build, in_force) in [(3, OLD, CommandSet::FIRST), (5, NEW, CommandSet(2))] {
         let hello = node(2, build, 2, None).hello_to(ServerId(1));
         assert_eq!(hello.command_set, build.known);
@@ -124,22 +125,22 @@ fn a_leader_awaits_that_every_member_knows_it() {
 }
 
 #[test]
-fn a_build_that_is_too_old_for_the_log_ends_before_it_applies_anything_more() {
+fn outdated_build_stops_before_applying_entries_of_a_newer_command_set() {
     let mut old = node(1, OLD, 1, Some(CommandSet(2)));
-    let told = run(&mut old, 1);
+    let unhandled = run(&mut old, 1);
     let is_end = |effect: &Effect| {
         matches!(effect, Effect::Outdated { in_force: CommandSet(2), known: CommandSet::FIRST })
     };
-    assert!(told.iter().any(is_end), "{told:?}");
+    assert!(unhandled.iter().any(is_end), "{unhandled:?}");
     assert_eq!(old.machine().last_applied(), LogIndex(2));
-    // The same log is no harm to a newer one.
+    // A newer build applies the same log.
     let mut new = node(1, NEW, 1, Some(CommandSet(2)));
     assert!(run(&mut new, 1).is_empty());
     assert!(new.machine().last_applied() > LogIndex(2));
 }
 
 #[test]
-fn a_server_that_was_left_behind_is_refused_and_told_why() {
+fn outdated_peer_is_refused_with_the_reason() {
     let now = Instant(3_000_000_000);
     let mut leader = node(1, NEW, 2, Some(CommandSet(2)));
     let hello = |build| node(2, build, 2, None).hello_to(ServerId(1));

@@ -1,5 +1,5 @@
-//! KWATCH on a cluster in memory: every change in order, on whichever node, through fail-overs and
-//! installed snapshots; nothing missed and nothing told twice.
+//! KWATCH on an in-memory cluster. Every change is delivered once and in order, on any node, across
+//! failovers and snapshot installs.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use raftkv::sim::script::Settings;
 use raftkv::sim::{Cluster, Connection};
 use raftkv::types::{Revision, ServerId};
 
-use super::values::{bulk, founded_with as founded};
+use super::values::{bootstrapped_with as bootstrapped, bulk};
 
 fn calm() -> Settings {
     Settings { nodes: 3, ..Cluster::calm() }
 }
 
 /// A message to a watcher: event, revision, and what follows as text.
-type Told = (String, u64, Vec<String>);
+type WatchEvent = (String, u64, Vec<String>);
 
 fn text(value: &Value) -> String {
     match value {
@@ -27,20 +27,20 @@ fn text(value: &Value) -> String {
     }
 }
 
-fn message(value: Value) -> Told {
-    let (Value::Array(words) | Value::Push(words)) = value else { panic!("{value:?}") };
-    let words: Vec<String> = words.iter().map(text).collect();
-    assert_eq!(words[0], "kwatch");
-    (words[2].clone(), words[3].parse().unwrap(), words[4..].to_vec())
+fn message(value: Value) -> WatchEvent {
+    let (Value::Array(items) | Value::Push(items)) = value else { panic!("{value:?}") };
+    let items: Vec<String> = items.iter().map(text).collect();
+    assert_eq!(items[0], "kwatch");
+    (items[2].clone(), items[3].parse().unwrap(), items[4..].to_vec())
 }
 
-/// Everything that a connection was told, marks left out.
-fn told(cluster: &mut Cluster, connection: Connection) -> Vec<Told> {
+/// Takes a connection's events, without progress events.
+fn received(cluster: &mut Cluster, connection: Connection) -> Vec<WatchEvent> {
     let messages = cluster.replies(connection).into_iter().map(message);
     messages.filter(|(event, ..)| event != "progress").collect()
 }
 
-/// Begins a watch and returns the revision that it begins behind.
+/// Starts a watch. Returns the connection and the reply, which is the starting revision.
 fn watch(cluster: &mut Cluster, id: ServerId, line: &str) -> (Connection, Value) {
     let connection = cluster.connect(id);
     cluster.send(connection, &[line]);
@@ -52,10 +52,11 @@ fn watch(cluster: &mut Cluster, id: ServerId, line: &str) -> (Connection, Value)
     (connection, first)
 }
 
-/// What a node's history has behind a revision, as a watcher of everything is told it.
-fn history(cluster: &Cluster, id: ServerId, from: u64) -> Vec<Told> {
-    let history = cluster.node(id).expect("it runs").machine().store().history();
-    let mut position = history.behind_revision(Revision(from)).expect("it reaches back so far");
+/// A node's history after revision `from`, as a watcher of all keys would receive it.
+fn history(cluster: &Cluster, id: ServerId, from: u64) -> Vec<WatchEvent> {
+    let history = cluster.node(id).expect("the node is running").machine().store().history();
+    let mut position =
+        history.behind_revision(Revision(from)).expect("the revision is still in the history");
     let mut all = Vec::new();
     while let Some(change) = history.next(&mut position) {
         let event = match (change.kind, change.deadline) {
@@ -69,22 +70,22 @@ fn history(cluster: &Cluster, id: ServerId, from: u64) -> Vec<Told> {
             (ChangeKind::Message, _) => continue,
         };
         let string = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let mut words = Vec::new();
+        let mut items = Vec::new();
         if change.kind != ChangeKind::Cleared {
-            words.push(string(change.key));
+            items.push(string(change.key));
         }
         if matches!(change.kind, ChangeKind::Set | ChangeKind::Appended) {
-            words.push(string(change.value));
+            items.push(string(change.value));
         }
-        words.extend(change.deadline.map(|time| time.0.to_string()));
-        all.push((event.to_owned(), change.revision.0, words));
+        items.extend(change.deadline.map(|time| time.0.to_string()));
+        all.push((event.to_owned(), change.revision.0, items));
     }
     all
 }
 
 #[test]
-fn kwatch_tells_every_kind_of_change_in_order_on_every_node() {
-    let (mut cluster, leader) = founded(1, calm());
+fn kwatch_delivers_every_kind_of_change_in_order_on_every_node() {
+    let (mut cluster, leader) = bootstrapped(1, calm());
     let watchers: Vec<_> =
         cluster.ids().into_iter().map(|id| watch(&mut cluster, id, "KWATCH a")).collect();
     for (_, answer) in &watchers {
@@ -107,12 +108,12 @@ fn kwatch_tells_every_kind_of_change_in_order_on_every_node() {
     cluster.call(leader, "FLUSHALL");
     cluster.run_for(Duration::from_millis(100));
     for (connection, _) in watchers {
-        let mut told = told(&mut cluster, connection);
+        let mut received = received(&mut cluster, connection);
         // Deadlines are times of the cluster's clock.
-        for (event, _, words) in &mut told {
-            if event == "expire" || words.first().is_some_and(|key| key == "a5") {
+        for (event, _, items) in &mut received {
+            if event == "expire" || items.first().is_some_and(|key| key == "a5") {
                 let fields = if event == "set" { 2 } else { 1 };
-                words.truncate(fields);
+                items.truncate(fields);
             }
         }
         let expected = [
@@ -127,32 +128,32 @@ fn kwatch_tells_every_kind_of_change_in_order_on_every_node() {
             ("expired", 12, &["a5"]),
             ("clear", 13, &[]),
         ];
-        let expected: Vec<Told> = expected
+        let expected: Vec<WatchEvent> = expected
             .into_iter()
-            .map(|(event, revision, words)| {
-                let words = words.iter().map(|word| (*word).to_owned()).collect();
-                (event.to_owned(), revision, words)
+            .map(|(event, revision, items)| {
+                let items = items.iter().map(|item| (*item).to_owned()).collect();
+                (event.to_owned(), revision, items)
             })
             .collect();
-        assert_eq!(told, expected);
+        assert_eq!(received, expected);
     }
 }
 
 #[test]
-fn kwatch_speaks_the_connections_protocol_and_keeps_replies_apart() {
-    let (mut cluster, leader) = founded(2, calm());
+fn kwatch_uses_resp3_pushes_separate_from_replies() {
+    let (mut cluster, leader) = bootstrapped(2, calm());
     let connection = cluster.connect(leader);
     cluster.send(connection, &["HELLO 3", "KWATCH k", "SET k 1", "GET k"]);
     cluster.run_for(Duration::from_millis(200));
     let replies = cluster.replies(connection);
     let push =
         vec![bulk("kwatch"), bulk("k"), bulk("set"), Value::Integer(1), bulk("k"), bulk("1")];
-    // What was asked is answered first; the change to what was read comes behind it.
+    // Replies come first, then the event.
     assert_eq!(
         replies[1..],
         [Value::Integer(0), Value::Simple("OK".to_owned()), bulk("1"), Value::Push(push)]
     );
-    // It may not be part of a transaction, and ends when it is told to.
+    // KWATCH is not allowed in a transaction, and KUNWATCH ends it.
     cluster
         .send(connection, &["MULTI", "KWATCH k", "DISCARD", "KUNWATCH k", "KUNWATCH", "SET k 2"]);
     cluster.run_for(Duration::from_millis(200));
@@ -163,8 +164,8 @@ fn kwatch_speaks_the_connections_protocol_and_keeps_replies_apart() {
 }
 
 #[test]
-fn kwatch_from_tells_what_was_before_and_nothing_twice() {
-    let (mut cluster, leader) = founded(3, calm());
+fn kwatch_from_replays_history_without_duplicates() {
+    let (mut cluster, leader) = bootstrapped(3, calm());
     for number in 1..=20 {
         cluster.call(leader, &format!("SET k{number} v"));
     }
@@ -173,53 +174,52 @@ fn kwatch_from_tells_what_was_before_and_nothing_twice() {
         for from in [0, 1, 7, 19, 20] {
             let (connection, answer) = watch(&mut cluster, id, &format!("KWATCH k FROM {from}"));
             assert_eq!(answer, Value::Integer(from));
-            // `watch` has dropped what came with the answer: nothing comes again.
+            // `watch` discarded the replayed events, and none is repeated.
             cluster.run_for(Duration::from_millis(20));
-            assert_eq!(told(&mut cluster, connection), []);
+            assert_eq!(received(&mut cluster, connection), []);
         }
-        // All of it, in one piece.
+        // The replay matches the history.
         let connection = cluster.connect(id);
         cluster.send(connection, &["KWATCH k FROM 7"]);
         cluster.run_for(Duration::from_millis(20));
         let replies = cluster.replies(connection);
-        let whole: Vec<Told> = replies.into_iter().skip(1).map(message).collect();
+        let whole: Vec<WatchEvent> = replies.into_iter().skip(1).map(message).collect();
         assert_eq!(whole, history(&cluster, id, 7));
-        // A revision that this node hasn't reached: what another node has told isn't told again.
+        // Starting from a revision that this node has not reached skips events up to it.
         let ahead = cluster.node(leader).unwrap().machine().store().revision().0 + 2;
         let (connection, _) = watch(&mut cluster, id, &format!("KWATCH k FROM {ahead}"));
         for _ in 0..4 {
             cluster.call(leader, "SET k-more v");
         }
         cluster.run_for(Duration::from_millis(50));
-        let told = told(&mut cluster, connection);
-        let revisions: Vec<u64> = told.iter().map(|(_, revision, _)| *revision).collect();
+        let received = received(&mut cluster, connection);
+        let revisions: Vec<u64> = received.iter().map(|(_, revision, _)| *revision).collect();
         assert_eq!(revisions, [ahead + 1, ahead + 2], "{id}");
     }
 }
 
 #[test]
-fn idle_watchers_are_told_how_far_they_are() {
-    let (mut cluster, leader) = founded(4, calm());
+fn idle_watchers_receive_progress_events() {
+    let (mut cluster, leader) = bootstrapped(4, calm());
     let (connection, _) = watch(&mut cluster, leader, "KWATCH other");
     cluster.call(leader, "SET k v");
     cluster.run_for(Duration::from_secs(6));
-    let marks: Vec<Told> = cluster.replies(connection).into_iter().map(message).collect();
+    let marks: Vec<WatchEvent> = cluster.replies(connection).into_iter().map(message).collect();
     assert_eq!(marks, [("progress".to_owned(), 1, Vec::new())]);
 }
 
-/// A node that was cut off or removed said that it was up to date, for as long as it ran.
 fn watch_count(cluster: &mut Cluster, node: ServerId) -> u64 {
     let Value::Bulk(stats) = cluster.call(node, "RAFT REPORT STATS") else { panic!("no report") };
     serde_json::from_slice::<serde_json::Value>(&stats).unwrap()["watchers"].as_u64().unwrap()
 }
 
 #[test]
-fn watchers_of_a_node_that_hears_nobody_are_disconnected() {
-    let (mut cluster, leader) = founded(11, calm());
-    let follower = *cluster.ids().iter().find(|id| **id != leader).expect("three run");
+fn watchers_on_a_partitioned_or_removed_node_are_disconnected() {
+    let (mut cluster, leader) = bootstrapped(11, calm());
+    let follower = *cluster.ids().iter().find(|id| **id != leader).expect("three nodes");
     let (connection, _) = watch(&mut cluster, follower, "KWATCH other");
     let others: Vec<ServerId> = cluster.ids().into_iter().filter(|id| *id != follower).collect();
-    // 1. In touch it says so every five seconds. The last one may be true when it is cut off.
+    // 1. A connected node reports progress every five seconds. One more report may follow the cut.
     cluster.run_for(Duration::from_secs(11));
     assert_eq!(cluster.replies(connection).len(), 2);
     others.iter().for_each(|other| cluster.cut(follower, *other));
@@ -235,7 +235,7 @@ fn watchers_of_a_node_that_hears_nobody_are_disconnected() {
     cluster.run_for(Duration::from_secs(12));
     assert!(!cluster.replies(connection).is_empty());
     assert_eq!(watch_count(&mut cluster, follower), 1);
-    // 3. Removed, it hears nobody any more.
+    // 3. Removing the node also ends its watches.
     assert_eq!(
         cluster.call(leader, &format!("RAFT REMOVE {follower}")),
         Value::Simple("OK".into())
@@ -247,7 +247,7 @@ fn watchers_of_a_node_that_hears_nobody_are_disconnected() {
     assert_eq!(cluster.replies(connection), []);
 }
 
-/// Writes that differ, so that a change that is missed or told twice shows.
+/// Sends distinct writes, so that a missed or duplicated event is visible.
 fn write(cluster: &mut Cluster, writers: &[Connection], number: u64) {
     let writer = writers[(number % writers.len() as u64) as usize];
     let lines = match number % 5 {
@@ -261,17 +261,17 @@ fn write(cluster: &mut Cluster, writers: &[Connection], number: u64) {
     cluster.send(writer, &lines);
 }
 
-/// A watcher that goes from node to node and remembers how far it was told.
-struct Wanderer {
+/// A watcher that moves between nodes and resumes from its last revision.
+struct RoamingWatcher {
     connection: Option<(Connection, ServerId)>,
     last: u64,
-    told: Vec<Told>,
+    received: Vec<WatchEvent>,
     compacted: u32,
 }
 
-impl Wanderer {
-    fn new() -> Wanderer {
-        Wanderer { connection: None, last: 0, told: Vec::new(), compacted: 0 }
+impl RoamingWatcher {
+    fn new() -> RoamingWatcher {
+        RoamingWatcher { connection: None, last: 0, received: Vec::new(), compacted: 0 }
     }
 
     fn listen(&mut self, cluster: &mut Cluster) {
@@ -287,17 +287,17 @@ impl Wanderer {
                     return;
                 }
                 value => {
-                    let (event, revision, words) = message(value);
+                    let (event, revision, items) = message(value);
                     if event == "compacted" {
-                        assert!(revision > self.last, "nothing is gone that was not told");
+                        assert!(revision > self.last, "compacted only if events were missed");
                         self.compacted += 1;
                         self.connection = None;
                         return;
                     }
-                    assert!(revision >= self.last, "{event} {revision} behind {}", self.last);
+                    assert!(revision >= self.last, "{event} {revision} is before {}", self.last);
                     if event != "progress" {
-                        assert!(revision > self.last, "told twice: {event} {revision}");
-                        self.told.push((event, revision, words));
+                        assert!(revision > self.last, "duplicate: {event} {revision}");
+                        self.received.push((event, revision, items));
                     }
                     self.last = revision;
                 }
@@ -313,22 +313,22 @@ impl Wanderer {
 }
 
 #[test]
-fn watchers_that_go_from_node_to_node_miss_nothing_and_are_told_nothing_twice() {
+fn watchers_moving_between_nodes_get_every_event_exactly_once() {
     for seed in 10..16 {
-        let (mut cluster, _) = founded(seed, calm());
-        let mut wanderers: Vec<Wanderer> = (0..6).map(|_| Wanderer::new()).collect();
+        let (mut cluster, _) = bootstrapped(seed, calm());
+        let mut watchers: Vec<RoamingWatcher> = (0..6).map(|_| RoamingWatcher::new()).collect();
         let mut number = 0;
         for round in 0..6 {
-            // 1. Everyone who watches nothing goes somewhere; others move on for no reason.
+            // 1. Disconnected watchers pick a node, and some others move at random.
             let alive = cluster.alive();
-            for wanderer in &mut wanderers {
-                if wanderer.connection.is_none() || cluster.draw(3) == 0 {
-                    wanderer.listen(&mut cluster);
+            for watcher in &mut watchers {
+                if watcher.connection.is_none() || cluster.draw(3) == 0 {
+                    watcher.listen(&mut cluster);
                     let id = alive[cluster.draw(alive.len() as u64) as usize];
-                    wanderer.go_to(&mut cluster, id);
+                    watcher.go_to(&mut cluster, id);
                 }
             }
-            // 2. Writes by clients of a node that stays.
+            // 2. Clients write through a node that stays up.
             let victim = match round % 3 {
                 0 => cluster.leader().unwrap_or(alive[0]),
                 _ => alive[cluster.draw(alive.len() as u64) as usize],
@@ -339,48 +339,48 @@ fn watchers_that_go_from_node_to_node_miss_nothing_and_are_told_nothing_twice() 
                 number += 1;
                 write(&mut cluster, &writers, number);
                 cluster.run_for(Duration::from_millis(5));
-                // 3. In the middle of it a node dies, the leader every third time.
+                // 3. Kill a node midway; every third time it is the leader.
                 if step == 15 {
                     cluster.kill(victim);
-                    for wanderer in &mut wanderers {
-                        if wanderer.connection.is_some_and(|(_, id)| id == victim) {
-                            wanderer.listen(&mut cluster);
-                            wanderer.connection = None;
-                            wanderer.go_to(&mut cluster, stays);
+                    for watcher in &mut watchers {
+                        if watcher.connection.is_some_and(|(_, id)| id == victim) {
+                            watcher.listen(&mut cluster);
+                            watcher.connection = None;
+                            watcher.go_to(&mut cluster, stays);
                         }
                     }
                 }
-                for wanderer in &mut wanderers {
-                    wanderer.listen(&mut cluster);
+                for watcher in &mut watchers {
+                    watcher.listen(&mut cluster);
                 }
             }
             cluster.start(victim);
             cluster.run_for(Duration::from_secs(1));
             cluster.converge(Duration::from_secs(5));
         }
-        // 4. The end: each was told exactly what has happened.
+        // 4. Every watcher received exactly the history.
         cluster.run_for(Duration::from_secs(1));
         let id = cluster.alive()[0];
         let all = history(&cluster, id, 0);
         assert!(all.len() > 200, "{} changes", all.len());
-        for wanderer in &mut wanderers {
-            wanderer.listen(&mut cluster);
-            assert_eq!((wanderer.compacted, &wanderer.told), (0, &all), "seed {seed}");
+        for watcher in &mut watchers {
+            watcher.listen(&mut cluster);
+            assert_eq!((watcher.compacted, &watcher.received), (0, &all), "seed {seed}");
         }
     }
 }
 
 #[test]
-fn a_node_that_installs_a_snapshot_ends_its_watches_and_others_go_on() {
+fn snapshot_install_ends_watches_on_that_node_only() {
     const KIB: u64 = 64;
     let settings = Settings { snapshot_kib: KIB, segment_kib: 64, ..calm() };
-    let (mut cluster, leader) = founded(20, settings);
+    let (mut cluster, leader) = bootstrapped(20, settings);
     let cut = cluster.ids().into_iter().find(|id| *id != leader).expect("three nodes");
     let other = cluster.ids().into_iter().find(|id| *id != leader && *id != cut).expect("three");
     let (whole, _) = watch(&mut cluster, other, "KWATCH a");
     cluster.call(leader, "SET a 0");
     cluster.converge(Duration::from_secs(1));
-    // 1. A node is away while so much is written that it will be sent a snapshot.
+    // 1. Partition a node and write enough that it will need a snapshot.
     for id in cluster.ids() {
         if id != cut {
             cluster.cut(id, cut);
@@ -392,7 +392,7 @@ fn a_node_that_installs_a_snapshot_ends_its_watches_and_others_go_on() {
     }
     cluster.run_for(Duration::from_secs(3));
     // Clients that had come earlier would have been disconnected by now.
-    let (behind, _) = watch(&mut cluster, cut, "KWATCH a");
+    let (lagging, _) = watch(&mut cluster, cut, "KWATCH a");
     let subscriber = cluster.connect(cut);
     cluster.send(subscriber, &["SUBSCRIBE news"]);
     cluster.run_for(Duration::from_millis(20));
@@ -400,17 +400,17 @@ fn a_node_that_installs_a_snapshot_ends_its_watches_and_others_go_on() {
     cluster.converge(Duration::from_secs(20));
     let floor = |c: &Cluster| c.node(cut).unwrap().machine().store().history().floor().0;
     cluster.run_until(Duration::from_secs(20), "a snapshot is installed", |c| floor(c) > 1);
-    // 2. Its watchers are told that they have missed something, and nothing behind it.
+    // 2. Its watchers get `compacted` and nothing after it.
     cluster.call(leader, "SET a-last v");
     cluster.run_for(Duration::from_millis(200));
     let floor = floor(&cluster);
-    let end = told(&mut cluster, behind);
+    let end = received(&mut cluster, lagging);
     assert_eq!(end, [("compacted".to_owned(), floor, Vec::new())]);
-    //    Nor does a subscriber wait for messages that it can't be given: its connection has ended.
+    // Subscribers, which also missed messages, are disconnected.
     let listening = cluster.call(cut, "PUBSUB NUMSUB news");
-    let nobody = [Value::Bulk(b"news".to_vec()), Value::Integer(0)];
-    assert_eq!(listening, Value::Array(nobody.into()));
-    // 3. There a watch can't begin before the snapshot, and begins behind it.
+    let no_subscribers = [Value::Bulk(b"news".to_vec()), Value::Integer(0)];
+    assert_eq!(listening, Value::Array(no_subscribers.into()));
+    // 3. On that node a watch can start at the snapshot but not before it.
     let (_, refused) = watch(&mut cluster, cut, &format!("KWATCH a FROM {}", floor - 1));
     assert!(
         matches!(&refused, Value::Error(text) if text.starts_with("COMPACTED ")),
@@ -418,26 +418,28 @@ fn a_node_that_installs_a_snapshot_ends_its_watches_and_others_go_on() {
     );
     let (_, answer) = watch(&mut cluster, cut, &format!("KWATCH a FROM {floor}"));
     assert_eq!(answer, Value::Integer(floor as i64));
-    // 4. Who watched elsewhere was told all of it.
-    let all = told(&mut cluster, whole);
+    // 4. A watcher on another node received everything.
+    let all = received(&mut cluster, whole);
     assert_eq!(all, history(&cluster, other, 0));
     assert_eq!(all.len(), 202);
 }
 
 #[test]
-fn who_has_left_refuses_watches() {
-    let (mut cluster, leader) = founded(9, calm());
+fn removed_node_refuses_watches() {
+    let (mut cluster, leader) = bootstrapped(9, calm());
     let left = cluster.ids().into_iter().find(|id| *id != leader).expect("three nodes");
     assert_eq!(cluster.call(left, "KWATCH a"), Value::Integer(0));
     assert_eq!(cluster.call(leader, &format!("RAFT REMOVE {left}")), Value::Simple("OK".into()));
     cluster.run_for(Duration::from_secs(2));
-    let Value::Error(text) = cluster.call(left, "KWATCH a") else { panic!("it watches") };
+    let Value::Error(text) = cluster.call(left, "KWATCH a") else {
+        panic!("the watch was accepted")
+    };
     assert_eq!(text, "CLUSTERDOWN this node was removed from the cluster");
 }
 
 #[test]
-fn one_watch_of_a_client_too_many_is_refused_and_others_go_on() {
-    let (mut cluster, leader) = founded(10, calm());
+fn watch_over_the_per_client_limit_is_refused_without_affecting_others() {
+    let (mut cluster, leader) = bootstrapped(10, calm());
     let (client, other) = (cluster.connect(leader), cluster.connect(leader));
     let lines: Vec<String> =
         (0..=limits::CLIENT_WATCHES).map(|number| format!("KWATCH k{number}")).collect();

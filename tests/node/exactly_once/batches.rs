@@ -1,4 +1,4 @@
-//! A follower's gateway: numbering, sending again, giving up.
+//! A follower's gateway: batch numbering, resending and timeouts.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn seq(payload: &[u8]) -> u64 {
 }
 
 #[test]
-fn batch_of_a_turn_is_numbered_once_and_answered_when_applied_here() {
+fn writes_of_one_turn_form_one_batch_answered_after_local_apply() {
     // 1. Two clients write in one turn: one batch, forwarded to the leader.
     let mut world = World::following();
     world.request_without_end(1, "SET a 1");
@@ -51,7 +51,7 @@ fn batch_that_is_logged_twice_is_applied_and_answered_once() {
 }
 
 #[test]
-fn batch_behind_a_gap_is_skipped_and_everything_is_sent_again_in_order() {
+fn batch_after_a_gap_is_skipped_and_all_are_resent_in_order() {
     // 1. Three batches, of which the leader gets the second and third.
     let mut world = World::following();
     for _ in 0..3 {
@@ -62,11 +62,11 @@ fn batch_behind_a_gap_is_skipped_and_everything_is_sent_again_in_order() {
     assert_eq!(world.replies(1), [""; 0]);
     assert_eq!(world.value("n"), None);
 
-    // 2. More such gaps in the same moment cost nothing: what was sent may be on its way still.
+    // 2. Further gaps at the same time trigger nothing, because a resend may still be in flight.
     world.commit(&batches[2..]);
     assert!(world.forwarded(2).is_empty());
 
-    // 3. A heartbeat later all three are sent again, the same bytes, and take effect once.
+    // 3. One heartbeat later all three are resent unchanged and take effect once.
     world.wait(Duration::from_millis(50));
     let again = world.forwarded(2);
     assert_eq!(again, batches);
@@ -75,8 +75,8 @@ fn batch_behind_a_gap_is_skipped_and_everything_is_sent_again_in_order() {
 }
 
 #[test]
-fn batch_goes_to_whoever_leads_now() {
-    // 1. Sent to server 2, which is deposed: server 3 leads in term 3.
+fn pending_batch_is_resent_on_leader_change_reconnect_and_timeout() {
+    // 1. Sent to node 2, which is deposed: node 3 leads in term 3.
     let mut world = World::following();
     world.request(1, "INCR n");
     let batches = world.forwarded(2);
@@ -98,7 +98,7 @@ fn batch_goes_to_whoever_leads_now() {
 }
 
 #[test]
-fn batch_is_taken_over_when_its_own_node_leads() {
+fn pending_batch_is_appended_locally_when_its_node_becomes_leader() {
     let mut world = World::following();
     world.request(1, "INCR n");
     let batches = world.forwarded(2);
@@ -110,7 +110,7 @@ fn batch_is_taken_over_when_its_own_node_leads() {
 }
 
 #[test]
-fn clusterdown_when_it_was_never_numbered() {
+fn request_never_assigned_to_a_batch_times_out_with_clusterdown() {
     let mut world = World::start(1);
     world.request(1, "SET a 1");
     world.request(2, "GET a");
@@ -120,7 +120,7 @@ fn clusterdown_when_it_was_never_numbered() {
     assert!(world.replies(1)[0].starts_with("-CLUSTERDOWN "));
     assert!(world.replies(2)[0].starts_with("-CLUSTERDOWN "));
 
-    // It was dropped: a leader that comes later gets the next write under the first number.
+    // The write was dropped, so the next one gets the first sequence number.
     world.append_from(2, 2, 1);
     assert_eq!(world.forwarded(2).len(), 0);
     world.request(1, "SET a 2");
@@ -128,8 +128,8 @@ fn clusterdown_when_it_was_never_numbered() {
 }
 
 #[test]
-fn indoubt_when_it_was_numbered_and_then_it_is_emptied_under_its_own_number() {
-    // 1. A write and a read behind it, sent, and no majority.
+fn timed_out_batch_returns_indoubt_and_is_resent_empty_with_same_number() {
+    // 1. A write followed by a read is forwarded but never committed.
     let mut world = World::following();
     world.request(1, "INCR n;GET n");
     let whole = world.forwarded(2);
@@ -138,7 +138,7 @@ fn indoubt_when_it_was_numbered_and_then_it_is_emptied_under_its_own_number() {
     assert!(replies[0].starts_with("-INDOUBT "), "{replies:?}");
     assert!(replies[1].starts_with("-CLUSTERDOWN "), "a read has no effect");
 
-    // 2. What is sent from now on has the number and nothing else; the next batch is no gap.
+    // 2. Resends keep the sequence number but drop the commands, so the next batch leaves no gap.
     world.append_from(3, 3, 1);
     world.request(1, "INCR n");
     let sent = world.forwarded(3);
@@ -156,7 +156,7 @@ fn indoubt_when_it_was_numbered_and_then_it_is_emptied_under_its_own_number() {
 }
 
 #[test]
-fn indoubt_the_whole_copy_may_still_take_effect_and_is_answered_once() {
+fn timed_out_batch_may_still_apply_but_is_answered_only_once() {
     let mut world = World::following();
     world.request(1, "INCR n;GET n");
     let whole = world.forwarded(2);
@@ -166,18 +166,18 @@ fn indoubt_the_whole_copy_may_still_take_effect_and_is_answered_once() {
     world.commit(&whole);
     assert_eq!(world.replies(1), [""; 0]);
     assert_eq!(world.value("n").as_deref(), Some("1"));
-    // The connection's order is unharmed: its next read waits for nothing but its read index.
+    // The connection is not blocked: its next read waits only for its read index.
     world.request(1, "GET n");
-    let [(2, id)] = world.asked()[..] else {
-        panic!("one question");
+    let [(2, id)] = world.read_requests()[..] else {
+        panic!("expected one ReadIndex request");
     };
     world.answer_read(id, 2);
     assert_eq!(world.replies(1), ["$1 1"]);
 }
 
 #[test]
-fn restart_begins_a_new_epoch_and_the_old_one_is_over() {
-    // 1. A batch of boot 1 is under way when the node restarts.
+fn batch_from_previous_epoch_is_ignored_once_the_new_epoch_starts() {
+    // 1. A batch from boot 1 is in flight when the node restarts.
     let mut world = World::following();
     world.request(1, "INCR n");
     let old = world.forwarded(2);
@@ -197,7 +197,7 @@ fn restart_begins_a_new_epoch_and_the_old_one_is_over() {
 }
 
 #[test]
-fn refusal_of_growth_is_answered_before_numbering() {
+fn refused_growth_is_rejected_before_taking_a_sequence_number() {
     for (refused, error) in [(GrowthRefusal::Disk, "-MISCONF "), (GrowthRefusal::Memory, "-OOM ")] {
         let mut world = World::following();
         world.refuses_growth = Some(refused);
@@ -207,7 +207,7 @@ fn refusal_of_growth_is_answered_before_numbering() {
         assert!(replies[0].starts_with(error), "{replies:?}");
         assert_eq!(world.forwarded(2).len(), 0);
 
-        // What doesn't grow the store goes on.
+        // Commands that do not grow the store still work.
         world.request(1, "DEL a");
         let batches = world.forwarded(2);
         assert_eq!(seq(&batches[0]), 1);
@@ -217,7 +217,7 @@ fn refusal_of_growth_is_answered_before_numbering() {
 }
 
 #[test]
-fn refusal_of_growth_by_the_leader_is_the_batchs_result() {
+fn batch_emptied_by_the_leader_for_full_disk_fails_its_writes() {
     let mut world = World::following();
     world.request(1, "SET a 1;GET a;DEL b");
     let batches = world.forwarded(2);
@@ -231,20 +231,20 @@ fn refusal_of_growth_by_the_leader_is_the_batchs_result() {
 }
 
 #[test]
-fn client_that_left_leaves_nothing_behind() {
-    // 1. One with a write, a held read and parked commands goes; its place is taken by another.
+fn disconnected_clients_leave_no_pending_state() {
+    // 1. Two clients disconnect: one with a pending write, one with a held read and a parked write.
     let mut world = World::following();
     world.request(1, "SET a 1");
     let batches = world.forwarded(2);
     world.request(2, "GET a");
-    let [(2, id)] = world.asked()[..] else {
-        panic!("one question");
+    let [(2, id)] = world.read_requests()[..] else {
+        panic!("expected one ReadIndex request");
     };
     world.request(2, "SET a 2");
     world.leave(1);
     world.leave(2);
 
-    // 2. Its write takes effect all the same; what was parked never began.
+    // 2. The forwarded write still takes effect; the parked one never starts.
     world.commit(&batches);
     world.answer_read(id, 2);
     assert_eq!((world.replies(1), world.replies(2)), (vec![], vec![]));
@@ -254,35 +254,35 @@ fn client_that_left_leaves_nothing_behind() {
 }
 
 #[test]
-fn deadline_of_an_overdue_batch_without_a_leader_is_not_in_the_past() {
-    // 1. A batch is sent; its leader falls silent, nobody else leads.
+fn overdue_batch_without_a_leader_does_not_busy_loop() {
+    // 1. A batch is sent, the leader goes silent, and no other node is elected.
     let mut world = World::following();
     world.request(1, "SET a 1");
     let begin = world.now;
 
-    // 2. Until it is given up, a driver that follows the deadlines is woken for elections and for
-    //    sending again, not all the time.
-    let mut wakings = 0;
+    // 2. Until the batch times out, the node's deadlines wake the driver only for elections and
+    //    resends.
+    let mut wakeups = 0;
     while world.now.since(begin) < REQUEST_TIMEOUT * 2 {
         let deadline = world.node.deadline(world.now);
         assert!(deadline > world.now, "after {:?}", world.now.since(begin));
         world.wait(deadline.since(world.now));
-        wakings += 1;
-        assert!(wakings < 200);
+        wakeups += 1;
+        assert!(wakeups < 200);
     }
     assert!(world.replies(1)[0].starts_with("-INDOUBT "));
 }
 
 #[test]
-fn mail_for_someone_else_is_dropped_and_counted() {
+fn misdirected_messages_are_dropped_and_counted() {
     let mut world = World::start(1);
     let good = world.envelope(3);
-    let mut strangers = [good; 5];
-    strangers[0].cluster.0 += 1;
-    strangers[1].to.0 = 2;
-    strangers[2].to_incarnation = Incarnation(12);
-    strangers[3].from_incarnation = Incarnation(34);
-    strangers[4].from.0 = 9;
+    let mut misdirected = [good; 5];
+    misdirected[0].cluster.0 += 1;
+    misdirected[1].to.0 = 2;
+    misdirected[2].to_incarnation = Incarnation(12);
+    misdirected[3].from_incarnation = Incarnation(34);
+    misdirected[4].from.0 = 9;
     let message = || {
         Message::Vote(raftkv::proto::message::Vote {
             term: raftkv::types::Term(99),
@@ -292,7 +292,7 @@ fn mail_for_someone_else_is_dropped_and_counted() {
             wall: None,
         })
     };
-    for envelope in strangers {
+    for envelope in misdirected {
         world.receive_packet(envelope, message());
     }
     assert_eq!(world.node.status().current_term.0, 1);
@@ -306,8 +306,8 @@ fn mail_for_someone_else_is_dropped_and_counted() {
 }
 
 #[test]
-fn what_an_installed_snapshot_covers_is_in_doubt_at_once_and_the_rest_goes_on() {
-    // 1. Three batches are on their way; the second has a read in its place.
+fn batches_covered_by_installed_snapshot_return_indoubt_and_later_ones_apply() {
+    // 1. Three batches are in flight. The second includes a read.
     let mut world = World::following();
     world.request(1, "INCR a");
     world.request(2, "INCR a;GET a");
@@ -315,7 +315,7 @@ fn what_an_installed_snapshot_covers_is_in_doubt_at_once_and_the_rest_goes_on() 
     let batches = world.forwarded(2);
     assert_eq!(batches.len(), 3);
 
-    // 2. A snapshot comes in which the first two are counted.
+    // 2. A snapshot arrives that covers the first two.
     world.install(9, 2);
     let replies = world.replies(1);
     assert!(replies[0].starts_with("-INDOUBT this node was brought up to date"), "{replies:?}");
@@ -324,14 +324,15 @@ fn what_an_installed_snapshot_covers_is_in_doubt_at_once_and_the_rest_goes_on() 
     assert!(replies[1].starts_with("-CLUSTERDOWN "), "a read has no effect: {replies:?}");
     assert_eq!(world.replies(3), Vec::<String>::new());
 
-    // 3. The third one is applied behind it, once, and answered as ever.
-    let behind = |index: u64, payload: &bytes::Bytes| raftkv::proto::entry::Entry {
+    // 3. The third is applied once after the snapshot and answered normally.
+    let entry_at = |index: u64, payload: &bytes::Bytes| raftkv::proto::entry::Entry {
         index: raftkv::types::LogIndex(index),
         payload: payload.clone(),
         ..world.entry_of_term_2()
     };
-    let entries = vec![behind(10, &batches[1]), behind(11, &batches[2]), behind(12, &batches[2])];
-    world.append_behind(9, entries);
+    let entries =
+        vec![entry_at(10, &batches[1]), entry_at(11, &batches[2]), entry_at(12, &batches[2])];
+    world.append_after(9, entries);
     assert_eq!(world.replies(3), [":8"]);
     world.request(1, "INCR a");
     assert_eq!(world.forwarded(2).len(), 1, "and the next one has the next number");

@@ -1,4 +1,4 @@
-//! The leader's side: forwarded batches, followers' reads, growth, the timekeeper, stopping.
+//! The leader's side: forwarded batches, follower reads, growth refusal, expiry and shutdown.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use raftkv::types::{Boot, Term};
 
 use super::support::*;
 
-/// A batch as the gateway of node 3 would send it: taken from node 1's and renamed.
+/// A batch from node 3's gateway, made by patching the IDs in one of node 1's.
 fn foreign_batch(commands: &str) -> bytes::Bytes {
     let mut world = World::following();
     world.request(1, commands);
@@ -22,7 +22,7 @@ fn foreign_batch(commands: &str) -> bytes::Bytes {
 }
 
 #[test]
-fn forwarded_batch_is_appended_by_the_leader_and_by_no_one_else() {
+fn only_the_leader_appends_a_forwarded_batch() {
     let batch = foreign_batch("INCR n");
     let forward = || Message::Forward { batch: batch.clone() };
 
@@ -35,20 +35,20 @@ fn forwarded_batch_is_appended_by_the_leader_and_by_no_one_else() {
     let mut follower = World::following();
     follower.receive(3, forward());
     assert_eq!(follower.logged().len(), 0);
-    assert_eq!(follower.forwarded(2).len(), 0, "its gateway sends it again itself");
+    assert_eq!(follower.forwarded(2).len(), 0, "a follower does not relay the batch");
 }
 
 #[test]
-fn forwarded_nonsense_is_dropped() {
+fn truncated_or_misattributed_forwarded_batch_is_dropped() {
     let mut leader = World::leading();
     let batch = foreign_batch("INCR n");
     leader.receive(3, Message::Forward { batch: batch.slice(..20) });
     leader.receive(2, Message::Forward { batch });
-    assert_eq!(leader.logged().len(), 0, "neither half a batch nor another's");
+    assert_eq!(leader.logged().len(), 0, "both batches are dropped");
 }
 
 #[test]
-fn forwarded_growth_is_appended_emptied_while_it_is_refused() {
+fn leader_appends_growing_batch_emptied_while_growth_is_refused() {
     let mut leader = World::leading();
     leader.fill_all(Room::Scarce);
     leader.receive(3, Message::Forward { batch: foreign_batch("SET a 1") });
@@ -62,7 +62,7 @@ fn forwarded_growth_is_appended_emptied_while_it_is_refused() {
 }
 
 #[test]
-fn full_log_of_the_leader_appends_nothing_and_serves_reads() {
+fn leader_with_full_log_appends_nothing_and_serves_reads() {
     let mut leader = World::leading();
     leader.request(1, "SET a 1");
     leader.confirm();
@@ -73,7 +73,7 @@ fn full_log_of_the_leader_appends_nothing_and_serves_reads() {
     leader.request(1, "GET a");
     leader.confirm();
     assert_eq!(leader.replies(1), ["$1 1"]);
-    // Nor where both come at once.
+    // The same holds for a write and a read in one pipeline.
     leader.request(1, "SET a 2;GET a");
     leader.confirm();
     let replies = leader.replies(1);
@@ -82,18 +82,18 @@ fn full_log_of_the_leader_appends_nothing_and_serves_reads() {
 }
 
 #[test]
-fn leaders_commands_gather_while_its_last_entry_is_on_its_way_to_the_disk() {
+fn leader_batches_its_commands_while_its_last_entry_is_syncing() {
     let commands = |payload: &bytes::Bytes| Batch::decode(payload).expect("a batch").len();
     let mut leader = World::leading();
 
-    // 1. The first one is appended at once. What comes while the disk is at it is not.
+    // 1. The first command is appended at once. Those that arrive during the sync wait.
     leader.disk_works = false;
     leader.request(1, "INCR n");
     leader.request(2, "INCR n");
     leader.request(3, "INCR n;GET n");
     assert_eq!(leader.logged().iter().map(commands).collect::<Vec<_>>(), [1]);
 
-    // 2. The disk has it: the others are one entry, in the order in which they came.
+    // 2. After the sync, the waiting commands form one entry in arrival order.
     leader.disk_works = true;
     leader.durable();
     assert_eq!(leader.logged().iter().map(commands).collect::<Vec<_>>(), [1, 2]);
@@ -105,13 +105,13 @@ fn leaders_commands_gather_while_its_last_entry_is_on_its_way_to_the_disk() {
 }
 
 #[test]
-fn leaders_own_disk_keeps_nothing_back_that_a_majority_takes() {
+fn stalled_leader_disk_does_not_block_commits_by_followers() {
     let mut leader = World::leading();
     leader.disk_works = false;
     leader.request(1, "SET a 1");
     leader.request(2, "SET b 1");
     assert_eq!(leader.logged().len(), 1);
-    // Server 2 and server 3 are a majority without us.
+    // Node 2 and node 3 are a majority without us.
     leader.confirm_as(2);
     leader.confirm_as(3);
     assert_eq!(leader.replies(1), ["+OK"]);
@@ -119,14 +119,14 @@ fn leaders_own_disk_keeps_nothing_back_that_a_majority_takes() {
 }
 
 #[test]
-fn leaders_own_commands_wait_for_no_entry_that_others_forward_behind_the_first() {
+fn later_forwarded_entries_do_not_delay_the_leaders_own_commands() {
     let mut leader = World::leading();
     leader.disk_works = false;
     leader.request(1, "INCR n");
     leader.request(2, "INCR n");
-    assert_eq!(leader.logged().len(), 1, "the second one gathers");
-    // There is always something under way, and yet it is not kept back any longer.
-    leader.durable_behind(|leader| {
+    assert_eq!(leader.logged().len(), 1, "the second command waits");
+    // Another entry is still syncing, but the waiting command is appended anyway.
+    leader.durable_after(|leader| {
         leader.receive(3, Message::Forward { batch: foreign_batch("SET a 1") });
         assert_eq!(leader.logged().len(), 2);
     });
@@ -134,7 +134,7 @@ fn leaders_own_commands_wait_for_no_entry_that_others_forward_behind_the_first()
 }
 
 #[test]
-fn leaders_gathered_commands_are_surely_not_done_where_nobody_confirms_the_first() {
+fn commands_waiting_on_an_uncommitted_entry_time_out_with_clusterdown() {
     let mut leader = World::leading();
     leader.disk_works = false;
     leader.request(1, "SET a 1");
@@ -145,7 +145,7 @@ fn leaders_gathered_commands_are_surely_not_done_where_nobody_confirms_the_first
 }
 
 #[test]
-fn followers_question_is_answered_once_its_round_is_confirmed() {
+fn follower_read_index_request_is_answered_after_round_is_confirmed() {
     let mut leader = World::leading();
     let id = ReadId { boot: Boot(4), number: 9 };
     leader.receive(3, Message::ReadIndex { id });
@@ -155,23 +155,23 @@ fn followers_question_is_answered_once_its_round_is_confirmed() {
 }
 
 #[test]
-fn read_is_not_released_by_a_leader_that_is_deposed_meanwhile() {
+fn read_is_not_released_by_a_leader_deposed_while_it_waits() {
     // 1. A read waits for its round; a newer term shows up instead.
     let mut world = World::leading();
     world.request(1, "GET a");
     world.append_from(2, 5, 1);
     assert_eq!(world.replies(1), [""; 0]);
 
-    // 2. It is asked again of the new leader.
-    let [(2, id)] = world.asked()[..] else {
-        panic!("one question");
+    // 2. The node requests a read index from the new leader.
+    let [(2, id)] = world.read_requests()[..] else {
+        panic!("expected one ReadIndex request");
     };
     world.answer_read(id, 1);
     assert_eq!(world.replies(1), ["$-1"]);
 }
 
 #[test]
-fn deadline_of_a_due_key_on_a_full_log_is_not_in_the_past() {
+fn expired_key_on_a_full_log_does_not_busy_loop() {
     // 1. A key with a deadline; then the log is full.
     let mut leader = World::leading();
     leader.request(1, "SET a 1 PX 100");
@@ -179,7 +179,7 @@ fn deadline_of_a_due_key_on_a_full_log_is_not_in_the_past() {
     leader.input(Input::LogRoom { room: Room::Exhausted.into() });
     leader.turn();
 
-    // 2. The key is due, and nothing can be appended for it: the driver isn't woken in vain.
+    // 2. The key is due but nothing can be appended. The driver must not be woken needlessly.
     for _ in 0..100 {
         let deadline = leader.node.deadline(leader.now);
         assert!(deadline > leader.now);
@@ -187,7 +187,7 @@ fn deadline_of_a_due_key_on_a_full_log_is_not_in_the_past() {
         leader.confirm();
     }
 
-    // 3. There is room again: the key expires.
+    // 3. With free space again, the key expires.
     leader.input(Input::LogRoom { room: Room::Ample.into() });
     leader.turn();
     leader.wait(Duration::from_millis(50));
@@ -196,12 +196,12 @@ fn deadline_of_a_due_key_on_a_full_log_is_not_in_the_past() {
 }
 
 #[test]
-fn lease_that_falls_due_is_ended_by_an_entry_with_all_of_its_keys() {
+fn expired_lease_and_its_keys_are_removed_by_one_entry() {
     let mut leader = World::leading();
     leader.request(1, "LEASE GRANT 200 7;SET a 1 LEASE 7;SET b 1 LEASE 7;SET c 1");
     leader.confirm();
     assert_eq!(leader.replies(1), [":7", "+OK", "+OK", "+OK"]);
-    // 1. Kept alive it lasts longer, and nothing is appended for it in the meantime.
+    // 1. KEEPALIVE extends the lease, and nothing is appended in the meantime.
     leader.wait(Duration::from_millis(150));
     leader.request(1, "LEASE KEEPALIVE 7");
     leader.confirm();
@@ -210,7 +210,7 @@ fn lease_that_falls_due_is_ended_by_an_entry_with_all_of_its_keys() {
     leader.confirm();
     assert_eq!(leader.node.raft().log().last_index(), last);
     assert_eq!(leader.value("a").as_deref(), Some("1"));
-    // 2. When it is due the leader says so, once.
+    // 2. When the lease expires, the leader appends exactly one entry.
     leader.wait(Duration::from_millis(100));
     leader.confirm();
     assert_eq!(leader.node.raft().log().last_index(), last.next());
@@ -222,7 +222,7 @@ fn lease_that_falls_due_is_ended_by_an_entry_with_all_of_its_keys() {
 }
 
 #[test]
-fn deadline_of_a_leader_whose_own_batch_takes_long_is_not_in_the_past() {
+fn leader_with_a_slow_own_batch_does_not_busy_loop() {
     let mut leader = World::leading();
     leader.disk_works = false;
     leader.request(1, "SET a 1");
@@ -231,15 +231,15 @@ fn deadline_of_a_leader_whose_own_batch_takes_long_is_not_in_the_past() {
         let deadline = leader.node.deadline(leader.now);
         assert!(deadline > leader.now, "after {:?}", leader.now.since(begin));
         leader.wait(deadline.since(leader.now));
-        leader.hear_from(3);
+        leader.heartbeat_from(3);
     }
     assert!(leader.node.raft().is_leader());
 }
 
-/// Followers that answer and write nothing, as their disks hang: every gateway sends again and again.
+/// Followers with stalled disks respond but persist nothing, so every gateway keeps resending.
 #[test]
-fn log_that_nobody_else_writes_is_bounded_and_goes_on_when_they_do() {
-    // 1. Server 3 forwards 240 MiB.
+fn uncommitted_log_is_bounded_and_writes_resume_when_followers_recover() {
+    // 1. Node 3 forwards 240 MiB.
     let mut leader = World::leading();
     let batch = foreign_batch(&format!("SET k {}", "v".repeat(limits::VALUE_BYTES)));
     for _ in 0..30 {
@@ -249,7 +249,7 @@ fn log_that_nobody_else_writes_is_bounded_and_goes_on_when_they_do() {
     let tail = limits::LOG_INSTALL_TAILS * limits::LOG_TAIL_BYTES as usize;
     let least = limits::UNCOMMITTED_BYTES + tail;
     assert!((least..=least + limits::BATCH_BYTES).contains(&held), "{held}");
-    // 2. Its own clients' writes wait, and are done when the disks go on.
+    // 2. The leader's own clients wait, and their writes complete when the disks recover.
     leader.request(1, "SET a 1");
     assert!(leader.replies(1).is_empty());
     for _ in 0..20 {
@@ -260,18 +260,18 @@ fn log_that_nobody_else_writes_is_bounded_and_goes_on_when_they_do() {
 }
 
 #[test]
-fn stop_hands_over_and_answers_everyone() {
-    // 1. A leader with an undecided write is asked to stop.
+fn shutdown_answers_pending_writes_and_transfers_leadership() {
+    // 1. A leader with an uncommitted write is asked to stop.
     let mut leader = World::leading();
     leader.request(1, "SET a 1");
     leader.input(Input::Stop);
     leader.turn();
     assert!(!leader.node.accepts_requests() && !leader.node.may_exit());
 
-    // 2. The write is decided; the successor has everything, takes over, and is followed.
+    // 2. The write commits. The successor is up to date and takes over, and this node follows it.
     leader.confirm();
     assert_eq!(leader.replies(1), ["+OK"]);
-    assert!(leader.told_to_campaign().contains(&(3, Term(2))));
+    assert!(leader.timeout_now_targets().contains(&(3, Term(2))));
     let mut successor_log = leader.whole_log();
     std::mem::swap(&mut leader.log, &mut successor_log);
     leader.append_from(3, 3, 1);
@@ -279,7 +279,7 @@ fn stop_hands_over_and_answers_everyone() {
 }
 
 #[test]
-fn stop_without_a_successor_ends_all_the_same() {
+fn shutdown_completes_without_a_successor() {
     let mut leader = World::leading();
     leader.request(1, "SET a 1");
     leader.peer_down(2);
@@ -292,8 +292,8 @@ fn stop_without_a_successor_ends_all_the_same() {
 }
 
 #[test]
-fn stop_lets_go_who_waits_and_does_what_is_behind() {
-    // 1. One waits for more nodes than there are: it is answered, and what it has sent behind is done.
+fn shutdown_unblocks_wait_but_does_not_run_paused_commands() {
+    // 1. A client WAITs for more nodes than exist. It is answered and its next command runs.
     let mut world = World::following();
     world.request(1, "WAIT 9 60000;SET a 1");
     assert!(world.replies(1).is_empty());
@@ -305,7 +305,7 @@ fn stop_lets_go_who_waits_and_does_what_is_behind() {
     assert_eq!(world.replies(1), [":1", "+OK"]);
     assert!(world.node.may_exit());
 
-    // 2. What a pause holds back is not done.
+    // 2. Commands held by CLIENT PAUSE are not executed.
     let mut world = World::following();
     world.request(2, "CLIENT PAUSE 60000");
     world.request(3, "SET a 2");
@@ -316,8 +316,8 @@ fn stop_lets_go_who_waits_and_does_what_is_behind() {
 }
 
 #[test]
-fn stop_awaits_a_keys_that_takes_several_turns() {
-    // 1. There are more keys than a turn looks at.
+fn shutdown_waits_for_a_keys_command_that_spans_several_turns() {
+    // 1. Create more keys than one turn scans.
     let mut world = World::following();
     for half in ["a", "b"] {
         let pairs: String = (0..4000).map(|key| format!(" {half}{key} 1")).collect();
@@ -338,7 +338,7 @@ fn stop_awaits_a_keys_that_takes_several_turns() {
 }
 
 #[test]
-fn wait_on_a_follower_counts_no_voters_that_are_not_yet_committed() {
+fn wait_on_a_follower_ignores_uncommitted_voters() {
     use raftkv::proto::entry::{Entry, EntryKind};
     use raftkv::raft::membership::{Member, Membership};
     use raftkv::types::{Incarnation, LogIndex, ServerId};
@@ -347,8 +347,8 @@ fn wait_on_a_follower_counts_no_voters_that_are_not_yet_committed() {
     let batch = world.forwarded(2)[0].clone();
     world.commit(&[batch]);
     assert_eq!(world.replies(1), ["+OK"]);
-    // Server 2 leads, and 1 has it: a majority of three. Server 4 is about to vote; nobody has said
-    // that it, or server 3, has the write.
+    // Leader 2 and node 1 have the write: a majority of three. Node 4 is about to become a voter,
+    // but neither it nor node 3 is known to have the write.
     let index = LogIndex(world.log.len() as u64 + 1);
     let member = |id: u64| Member {
         id: ServerId(id),
@@ -374,11 +374,11 @@ fn wait_on_a_follower_counts_no_voters_that_are_not_yet_committed() {
     world.log.push(entry);
     world.append_from(2, 2, index.0 - 1);
     world.request(1, "WAIT 2 0");
-    assert_eq!(world.replies(1), [":1"], "besides the leader only this node surely has it");
+    assert_eq!(world.replies(1), [":1"], "only this follower is known to have the write");
 }
 
-/// Followers answer heartbeats and put nothing on disk (their disks hang, or are full), while the
-/// gateway of one sends its window of 16 MiB again every 600 ms.
+/// Followers answer heartbeats but persist nothing (stalled or full disks), while one gateway
+/// resends its 16 MiB window every 600 ms.
 #[test]
 fn log_of_a_leader_that_commits_nothing_is_bounded() {
     let mut leader = World::leading();
@@ -386,8 +386,8 @@ fn log_of_a_leader_that_commits_nothing_is_bounded() {
     let batch = foreign_batch(&format!("SET a {value}"));
     for step in 0..600 {
         leader.wait(Duration::from_millis(100));
-        leader.hear_from(3);
-        leader.hear_from(2);
+        leader.heartbeat_from(3);
+        leader.heartbeat_from(2);
         if step % 6 == 0 {
             for _ in 0..16 {
                 leader.receive(3, Message::Forward { batch: batch.clone() });
@@ -401,7 +401,7 @@ fn log_of_a_leader_that_commits_nothing_is_bounded() {
 
 /// A candidate that has just started continues the cluster clock from the time in this vote.
 #[test]
-fn vote_that_waited_for_the_disk_carries_the_time_at_which_it_is_sent() {
+fn vote_delayed_by_the_disk_carries_its_send_time() {
     let mut world = World::leading();
     let log = world.node.raft().log();
     let request = RequestVote {

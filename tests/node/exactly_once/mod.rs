@@ -1,6 +1,6 @@
-//! Exactly once, and in order: one `Node` driven through its inputs and effects. Its peers are
-//! played by the test: what the log holds, and who leads, is what the steps say. No sockets, no
-//! files, no waiting.
+//! Exactly-once and ordering guarantees of one `Node`, driven through its inputs and effects. The
+//! tests play its peers and so control the log and leadership. There are no sockets, files or
+//! sleeps.
 
 mod batches;
 mod leader;

@@ -7,12 +7,12 @@ use raftkv::limits;
 use super::support::*;
 
 #[test]
-fn write_behind_a_held_read_waits_for_it() {
-    // 1. A read asks for its index; a write comes behind it, in a later turn.
+fn write_after_a_pending_read_waits_for_it() {
+    // 1. A read requests its read index, and a write follows in a later turn.
     let mut world = World::following();
     world.request(1, "GET a");
-    let [(2, id)] = world.asked()[..] else {
-        panic!("one question");
+    let [(2, id)] = world.read_requests()[..] else {
+        panic!("expected one ReadIndex request");
     };
     world.request(1, "SET a 1;GET a");
     assert_eq!(world.forwarded(2).len(), 0, "the read might see the write");
@@ -22,7 +22,7 @@ fn write_behind_a_held_read_waits_for_it() {
     let others = world.forwarded(2);
     assert_eq!(others.len(), 1);
 
-    // 3. The read is released, and the write goes on its way with what is behind it.
+    // 3. The read is released, and the write is forwarded with the command after it.
     world.answer_read(id, 1);
     assert_eq!(world.replies(1), ["$-1"]);
     let own = world.forwarded(2);
@@ -34,7 +34,7 @@ fn write_behind_a_held_read_waits_for_it() {
 }
 
 #[test]
-fn run_with_a_write_goes_through_the_batch_as_a_whole() {
+fn pipeline_containing_a_write_goes_into_one_batch() {
     let mut world = World::following();
     world.request(1, "GET n;INCR n;GET n;PING;INCR n;GET n");
     let batches = world.forwarded(2);
@@ -46,14 +46,14 @@ fn run_with_a_write_goes_through_the_batch_as_a_whole() {
 }
 
 #[test]
-fn read_behind_an_unapplied_write_waits_for_its_own_batch() {
-    // 1. A write is under way; a read comes in the next turn.
+fn read_after_an_unapplied_write_goes_through_the_log() {
+    // 1. A write is in flight when a read arrives in the next turn.
     let mut world = World::following();
     world.request(1, "SET a 1");
     let first = world.forwarded(2);
     world.request(1, "GET a");
     let second = world.forwarded(2);
-    assert_eq!(second.len(), 1, "it travels behind the write");
+    assert_eq!(second.len(), 1, "the read is batched after the write");
 
     // 2. The write is applied; the read still waits for its place in the log.
     world.commit(&first);
@@ -61,26 +61,26 @@ fn read_behind_an_unapplied_write_waits_for_its_own_batch() {
     world.commit(&second);
     assert_eq!(world.replies(1), ["$1 1"]);
 
-    // 3. Nothing is left of it: the next read asks for an index again.
+    // 3. With no write pending, the next read uses a read index again.
     world.request(1, "GET a");
-    assert_eq!(world.asked().len(), 1);
+    assert_eq!(world.read_requests().len(), 1);
 }
 
 #[test]
-fn reads_of_one_turn_ask_once_and_a_late_answer_serves_no_later_question() {
-    // 1. Two clients' reads: one question.
+fn reads_of_one_turn_share_a_read_index_and_stale_responses_are_ignored() {
+    // 1. Reads from two clients share one request.
     let mut world = World::following();
     world.request_without_end(1, "GET a");
     world.request_without_end(2, "GET a");
     world.turn();
-    let [(2, first)] = world.asked()[..] else {
-        panic!("one question");
+    let [(2, first)] = world.read_requests()[..] else {
+        panic!("expected one ReadIndex request");
     };
 
-    // 2. A new leader is asked anew; the old question's answer is nobody's any more.
+    // 2. The request is repeated to a new leader, and the response to the old one is ignored.
     world.append_from(3, 3, 1);
-    let [(3, second)] = world.asked()[..] else {
-        panic!("one question");
+    let [(3, second)] = world.read_requests()[..] else {
+        panic!("expected one ReadIndex request");
     };
     assert!(second > first);
     world.answer_read(first, 1);
@@ -95,8 +95,8 @@ fn read_waits_until_its_index_is_applied() {
     world.request(2, "SET a 1");
     let batches = world.forwarded(2);
     world.request(1, "GET a");
-    let [(2, id)] = world.asked()[..] else {
-        panic!("one question");
+    let [(2, id)] = world.read_requests()[..] else {
+        panic!("expected one ReadIndex request");
     };
     world.answer_read(id, 2);
     assert_eq!(world.replies(1), [""; 0], "entry 2 is not here yet");
@@ -105,7 +105,7 @@ fn read_waits_until_its_index_is_applied() {
 }
 
 #[test]
-fn parked_commands_go_on_when_the_read_before_them_times_out() {
+fn parked_commands_resume_when_the_preceding_read_times_out() {
     let mut world = World::start(1);
     world.request(1, "GET a");
     world.request(1, "SET a 1");
@@ -121,7 +121,7 @@ fn parked_commands_go_on_when_the_read_before_them_times_out() {
 }
 
 #[test]
-fn quit_closes_once_behind_the_last_reply() {
+fn quit_closes_once_after_the_last_reply() {
     let mut world = World::following();
     world.request(1, "SET a 1;QUIT;SET a 2");
     assert_eq!(world.closed(), [0; 0]);
@@ -133,13 +133,13 @@ fn quit_closes_once_behind_the_last_reply() {
 }
 
 #[test]
-fn malformed_bytes_behind_quit_close_once() {
+fn malformed_bytes_after_quit_close_the_connection_once() {
     let mut world = World::following();
     world.request(1, "QUIT;!ERR Protocol error");
     assert_eq!(world.replies(1), ["+OK"]);
     assert_eq!(world.closed(), [1]);
 
-    // Alone they are answered, behind what is under way.
+    // Without QUIT, the error is sent after the pending replies.
     world.request(2, "SET a 1;!ERR Protocol error");
     let batches = world.forwarded(2);
     world.commit(&batches);
@@ -150,24 +150,25 @@ fn malformed_bytes_behind_quit_close_once() {
 }
 
 #[test]
-fn lease_read_stays_behind_a_read_that_waits() {
-    // 1. A leader whose lease has run out, while a round of its is under way.
+fn lease_read_does_not_overtake_an_earlier_pending_read() {
+    // 1. The leader's lease has expired while a heartbeat round is in flight.
     let mut world = World::leading_with_leases();
     world.request(1, "CLIENT READMODE lease");
     assert_eq!(world.replies(1), ["+OK"]);
     world.wait(Duration::from_millis(130));
-    let under_way = world.round_begun;
+    let in_flight = world.round_begun;
 
-    // 2. A read waits for the next round; then the one under way is confirmed, and the lease holds.
+    // 2. A read waits for the next round. The in-flight round is then confirmed, renewing the
+    //    lease.
     world.request(1, "GET a");
     let next = world.round_begun;
-    assert!(next > under_way && world.replies(1).is_empty());
-    world.round_begun = under_way;
+    assert!(next > in_flight && world.replies(1).is_empty());
+    world.round_begun = in_flight;
     world.confirm();
     assert!(world.node.raft().has_lease(world.now));
 
-    // 3. A second read of that connection, and a write that is committed with the first one's round:
-    //    it must not show in the first read and be missing in the second.
+    // 3. The same connection reads again, and a write commits with the first read's round. The
+    //    write must not be visible to the first read and missing from the second.
     world.request(1, "GET a");
     world.request(2, "SET a 2");
     world.round_begun = world.round_begun.max(next);
@@ -178,7 +179,7 @@ fn lease_read_stays_behind_a_read_that_waits() {
 }
 
 #[test]
-fn who_is_cut_off_behind_what_holds_it_is_told_by_what() {
+fn blocked_client_closed_for_excess_input_is_logged_with_the_blocking_command() {
     let mut config = config();
     config.client.debug_commands = true;
     let line = format!("SET a {}", "x".repeat(1_000_000));
@@ -191,13 +192,13 @@ fn who_is_cut_off_behind_what_holds_it_is_told_by_what() {
         }
         assert_eq!(world.closed(), [1], "{held_by}");
         let notices = world.node.take_notices();
-        let said = format!("bytes while blocked in {held_by} (");
-        assert!(notices.iter().any(|notice| notice.contains(&said)), "{notices:?}");
+        let expected = format!("bytes while blocked in {held_by} (");
+        assert!(notices.iter().any(|notice| notice.contains(&expected)), "{notices:?}");
     }
 }
 
 #[test]
-fn paused_client_with_much_parked_does_not_spin() {
+fn paused_client_with_a_large_backlog_does_not_busy_loop() {
     let mut world = World::leading();
     world.request(1, "GET a");
     world.request(2, "CLIENT PAUSE 60000");
@@ -211,11 +212,11 @@ fn paused_client_with_much_parked_does_not_spin() {
     for _ in 0..100 {
         world.turn();
     }
-    assert!(world.node.deadline(world.now) > world.now, "it wants another turn at once, forever");
+    assert!(world.node.deadline(world.now) > world.now, "the node requests turns in a busy loop");
 }
 
 #[test]
-fn who_sends_on_when_a_pause_has_just_ended_is_not_cut_off() {
+fn client_that_keeps_sending_right_after_a_pause_is_not_closed() {
     let mut world = World::leading();
     world.request(3, "CLIENT PAUSE 100");
     let line = format!("NOSUCH {}", "x".repeat(1_000_000));
@@ -233,15 +234,15 @@ fn who_sends_on_when_a_pause_has_just_ended_is_not_cut_off() {
     assert!(world.node.accepts_requests() && world.closed().is_empty());
 }
 
-/// A batch that the leader dropped (an aborted transfer, a log that was full for a moment) is
-/// sent again, however many others come behind it.
+/// A batch that the leader dropped (aborted transfer, briefly full log) is resent, however many
+/// batches follow it.
 #[test]
-fn gap_is_closed_while_writes_keep_coming() {
+fn dropped_batch_is_resent_under_continuous_writes() {
     let mut world = World::following();
-    // 1. The leader drops the first batch: it hands over, and nobody takes over.
+    // 1. The leader drops the first batch during a transfer that fails.
     world.request(1, "INCR n");
     let lost = world.forwarded(2)[0].clone();
-    // 2. It leads on in the same term, and takes what comes behind. Clients write at 25 a second.
+    // 2. It remains leader in the same term and accepts later batches. Clients write 25 per second.
     let mut sent_again = None;
     for round in 0..1000 {
         world.wait(Duration::from_millis(40));
@@ -256,10 +257,10 @@ fn gap_is_closed_while_writes_keep_coming() {
     assert!(sent_again.is_some(), "after 40 s nothing was sent again: {:?}", world.replies(2));
 }
 
-/// Each copy stands behind the one before it in the link's buffer: where the link is slow they would
-/// fill it faster than it empties.
+/// Each copy queues after the previous one, so without backoff a slow link's buffer would fill
+/// faster than it drains.
 #[test]
-fn what_stays_undecided_is_sent_again_ever_later() {
+fn uncommitted_batch_is_resent_with_backoff() {
     let mut world = World::following();
     world.request(1, "SET a 1");
     let batch = world.forwarded(2)[0].clone();

@@ -1,4 +1,4 @@
-//! Client sessions through a node: what comes again is answered as it was, wherever it comes from.
+//! Client sessions: a retried command gets its original reply, whichever node it arrives through.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use raftkv::types::Room;
 
 use super::support::*;
 
-/// A leader with a session, and its number.
+/// A leader with an open session, and the session's ID.
 fn opened() -> (World, String) {
     let mut world = World::leading();
     let id = ask(&mut world, 1, "SESSION OPEN");
@@ -22,15 +22,15 @@ fn ask(world: &mut World, slot: u32, commands: &str) -> Vec<String> {
 }
 
 #[test]
-fn command_that_comes_again_on_another_connection_is_answered_and_not_done() {
+fn command_retried_on_another_connection_gets_cached_reply_without_executing() {
     let (mut world, id) = opened();
     assert_eq!(ask(&mut world, 1, &format!("SESSION DO {id} 1 1 INCR n")), [":1"]);
     world.leave(1);
-    // 1. The client is back, on another connection and in doubt; other clients have gone on.
+    // 1. The client retries on another connection after other clients have written.
     ask(&mut world, 3, "INCR n");
     assert_eq!(ask(&mut world, 2, &format!("SESSION DO {id} 1 1 INCR n")), [":1"]);
     assert_eq!(world.value("n").as_deref(), Some("2"));
-    // 2. What it answered is kept while it is awaited.
+    // 2. A reply stays cached while the client may still be waiting for it.
     let both = format!("SESSION DO {id} 2 1 INCR n;SESSION DO {id} 1 1 INCR n");
     assert_eq!(ask(&mut world, 2, &both), [":3", ":1"]);
     let late = format!("SESSION DO {id} 3 3 INCR n;SESSION DO {id} 2 2 INCR n");
@@ -41,7 +41,7 @@ fn command_that_comes_again_on_another_connection_is_answered_and_not_done() {
 }
 
 #[test]
-fn command_behind_a_missing_one_is_refused_without_effect() {
+fn command_after_a_sequence_gap_is_rejected_without_effect() {
     let (mut world, id) = opened();
     let replies = ask(&mut world, 1, &format!("SESSION DO {id} 2 1 INCR n"));
     assert!(replies[0].starts_with("-SESSIONGAP 1 "), "{replies:?}");
@@ -51,7 +51,7 @@ fn command_behind_a_missing_one_is_refused_without_effect() {
 }
 
 #[test]
-fn error_of_a_command_is_kept_like_a_reply_and_a_refusal_uses_no_number() {
+fn execution_error_is_cached_and_rejection_uses_no_sequence_number() {
     let (mut world, id) = opened();
     ask(&mut world, 1, "SET word x");
     let wrong = format!("SESSION DO {id} 1 1 INCR word");
@@ -59,7 +59,7 @@ fn error_of_a_command_is_kept_like_a_reply_and_a_refusal_uses_no_number() {
     assert!(error[0].starts_with("-ERR value is not an integer"), "{error:?}");
     ask(&mut world, 1, "SET word 5");
     assert_eq!(ask(&mut world, 1, &wrong), error);
-    // 1. What is wrong by itself never reaches the session; nor does what a full disk refuses.
+    // 1. Neither a malformed command nor one refused for a full disk reaches the session.
     let syntax = ask(&mut world, 1, &format!("SESSION DO {id} 2 2 SET a"));
     assert!(syntax[0].starts_with("-ERR wrong number"), "{syntax:?}");
     world.fill_all(Room::Scarce);
@@ -69,7 +69,7 @@ fn error_of_a_command_is_kept_like_a_reply_and_a_refusal_uses_no_number() {
 }
 
 #[test]
-fn read_of_a_session_is_a_read_and_has_no_number() {
+fn session_read_uses_no_sequence_number_or_log_entry() {
     let (mut world, id) = opened();
     assert_eq!(ask(&mut world, 1, &format!("SESSION DO {id} 7 7 GET n")), ["$-1"]);
     assert_eq!(ask(&mut world, 1, &format!("SESSION DO {id} 1 1 INCR n")), [":1"]);
@@ -79,20 +79,20 @@ fn read_of_a_session_is_a_read_and_has_no_number() {
 }
 
 #[test]
-fn transaction_is_one_command_of_its_session() {
+fn transaction_counts_as_one_session_command() {
     let (mut world, id) = opened();
     let exec = format!("MULTI;INCR n;INCR n;SESSION DO {id} 1 1 EXEC");
     assert_eq!(ask(&mut world, 1, &exec)[3], "*2 :1 :2");
     assert_eq!(ask(&mut world, 2, &exec)[3], "*2 :1 :2");
     assert_eq!(world.value("n").as_deref(), Some("2"));
-    // A command that is queued has no number, whatever it bears.
+    // A queued command's sequence number is ignored.
     let queued = format!("MULTI;SESSION DO {id} 9 9 INCR n;EXEC");
     assert_eq!(ask(&mut world, 1, &queued), ["+OK", "+QUEUED", "*1 :3"]);
     assert_eq!(ask(&mut world, 1, &format!("SESSION DO {id} 2 2 INCR n")), [":4"]);
 }
 
 #[test]
-fn session_that_is_over_or_closed_does_nothing() {
+fn closed_or_invalid_session_executes_nothing() {
     let (mut world, id) = opened();
     let first = format!("SESSION DO {id} 1 1 INCR n");
     assert_eq!(ask(&mut world, 1, &first), [":1"]);
@@ -111,31 +111,31 @@ fn session_that_is_over_or_closed_does_nothing() {
 }
 
 #[test]
-fn copy_that_another_gateway_sends_later_is_not_done_again() {
-    // 1. The client's node forwards its command and is not heard of any more.
+fn late_copy_from_another_gateway_is_not_executed_again() {
+    // 1. The client's node forwards its command and then goes silent.
     let (mut world, id) = opened();
     let command = format!("SESSION DO {id} 1 1 INCR n");
     let mut other = World::following();
     other.request(1, &command);
     let mut copy = other.forwarded(2)[0].to_vec();
     (copy[0], copy[8]) = (3, 33);
-    // 2. The client asks here.
+    // 2. The client retries on this node.
     assert_eq!(ask(&mut world, 1, &command), [":1"]);
-    // 3. Now the copy comes, in a batch of its own that was never applied.
+    // 3. The copy arrives in a batch that was never applied.
     world.receive(3, raftkv::proto::message::Message::Forward { batch: copy.into() });
     world.confirm();
     assert_eq!(world.value("n").as_deref(), Some("1"));
 }
 
 #[test]
-fn session_that_is_opened_again_under_its_token_is_the_same_until_it_is_used() {
+fn session_open_with_same_token_is_idempotent_until_first_use() {
     let mut world = World::leading();
     let first = ask(&mut world, 1, "SESSION OPEN mine");
     // 1. The answer was lost, and the client asks on another connection.
     assert_eq!(ask(&mut world, 2, "SESSION OPEN mine"), first);
     assert_ne!(ask(&mut world, 2, "SESSION OPEN yours"), first);
     assert_ne!(ask(&mut world, 2, "SESSION OPEN"), first);
-    // 2. Once something was done in it, who says the same means another one.
+    // 2. Once the session has been used, the same token opens a new one.
     let id = first[0].strip_prefix(':').expect("a number").to_owned();
     assert_eq!(ask(&mut world, 1, &format!("SESSION DO {id} 1 1 INCR n")), [":1"]);
     let second = ask(&mut world, 2, "SESSION OPEN mine");

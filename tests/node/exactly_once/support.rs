@@ -1,4 +1,4 @@
-//! Node 1 of three, and the peers and clients that the test plays.
+//! Test harness: node 1 of three, with its peers and clients played by the test.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -27,16 +27,16 @@ use raftkv::types::{
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CLUSTER: &str = "test";
 
-/// Node 1, and everything around it.
+/// Node 1 and its simulated environment.
 pub struct World {
     pub node: Node,
     pub now: Instant,
-    /// Whether writes become durable by themselves.
+    /// Whether writes become durable automatically.
     pub disk_works: bool,
-    /// The log as the leader that the test plays has it.
+    /// The log of the simulated leader.
     pub log: Vec<Entry>,
     pub refuses_growth: Option<GrowthRefusal>,
-    /// What the other servers' logs have room for.
+    /// The free log space that the other nodes report.
     pub others_room: Room,
     /// The newest round that this node has begun as a leader.
     pub round_begun: ReadRound,
@@ -46,7 +46,7 @@ pub struct World {
     closed: Vec<u32>,
     /// The snapshot that is being received, or was.
     snapshot: Vec<u8>,
-    /// What the disk says of it in the next turn.
+    /// Snapshot I/O completions to deliver in the next turn.
     completions: Vec<Input>,
 }
 
@@ -85,7 +85,7 @@ pub fn config() -> Config {
     }
 }
 
-fn founding() -> Entry {
+fn bootstrap_entry() -> Entry {
     let member = |id: u64| Member {
         id: ServerId(id),
         incarnation: Incarnation(id * 11),
@@ -108,7 +108,7 @@ fn founding() -> Entry {
 }
 
 impl World {
-    /// A node of a founded cluster, in its `boot`, that knows no leader yet.
+    /// A node of a bootstrapped cluster, in boot `boot`, with no known leader.
     pub fn start(boot: u64) -> World {
         World::start_with(&config(), boot)
     }
@@ -120,7 +120,7 @@ impl World {
             lineage: Lineage::ZERO,
             hard_state: HardState { current_term: Term(1), voted_for: None },
             snapshot: None,
-            entries: vec![founding()],
+            entries: vec![bootstrap_entry()],
             known_peers: Vec::new(),
             recovering: None,
         };
@@ -128,7 +128,7 @@ impl World {
             node: Node::recover(config, recovered, 1, now),
             now,
             disk_works: true,
-            log: vec![founding()],
+            log: vec![bootstrap_entry()],
             refuses_growth: None,
             others_room: Room::Ample,
             round_begun: ReadRound::ZERO,
@@ -148,7 +148,7 @@ impl World {
         world
     }
 
-    /// The same, following server 2 in term 2, with everything committed applied.
+    /// A node that follows node 2 in term 2 and has applied all committed entries.
     pub fn following() -> World {
         let mut world = World::start(1);
         world.append_from(2, 2, 1);
@@ -156,12 +156,12 @@ impl World {
         world
     }
 
-    /// The same, leading in term 2, its first entry committed.
+    /// A node that leads in term 2 and has committed its first entry.
     pub fn leading() -> World {
         World::start(1).elected()
     }
 
-    /// The same, where leases are on.
+    /// Like `leading`, with leader leases enabled.
     pub fn leading_with_leases() -> World {
         let mut config = config();
         config.raft.lease = true;
@@ -192,12 +192,12 @@ impl World {
         assert!(self.node.raft().is_leader());
     }
 
-    /// Server 3 acknowledges all that this leader has, and the newest round.
+    /// Node 3 acknowledges the leader's whole log and the newest round.
     pub fn confirm(&mut self) {
         self.confirm_as(3);
     }
 
-    /// Another server does.
+    /// Like `confirm`, from the given node.
     pub fn confirm_as(&mut self, server: u64) {
         let raft = self.node.raft();
         let response = AppendEntriesResponse {
@@ -209,7 +209,7 @@ impl World {
         self.receive(server, Message::AppendEntriesResponse(response));
     }
 
-    /// Every server's disk is as full as this.
+    /// Sets the free log space of every node.
     pub fn fill_all(&mut self, room: Room) {
         self.others_room = room;
         self.confirm_as(2);
@@ -218,28 +218,28 @@ impl World {
         self.turn();
     }
 
-    /// What was handed out to the disk is durable by now.
+    /// Reports all submitted writes as durable.
     pub fn durable(&mut self) {
         self.input(Input::Persisted { through: self.written });
         self.turn();
     }
 
-    /// The disk has what it was handed out until now, but hears of more before it says so.
-    pub fn durable_behind(&mut self, more: impl FnOnce(&mut World)) {
+    /// Reports the writes submitted so far as durable, but only after running `more`.
+    pub fn durable_after(&mut self, more: impl FnOnce(&mut World)) {
         let through = self.written;
         more(self);
         self.input(Input::Persisted { through });
         self.turn();
     }
 
-    /// Gives an input without ending the turn.
+    /// Delivers an input without ending the turn.
     pub fn input(&mut self, input: Input) {
         let mut effects = Vec::new();
         self.node.handle(self.now, input, &mut effects);
-        self.carry_out(effects);
+        self.execute_effects(effects);
     }
 
-    /// Ends the turn, and those that the disk begins, until nothing happens any more.
+    /// Ends the turn and delivers disk completions until the node is idle.
     pub fn turn(&mut self) {
         loop {
             let before = self.written;
@@ -258,7 +258,7 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) {
+    fn execute_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Persist { seq, .. } => self.written = seq,
@@ -333,8 +333,8 @@ impl World {
         self.input(Input::ClientGone { client });
     }
 
-    /// A client sends commands, separated by `;`, in one turn. One that begins with `!` stands for
-    /// bytes that make no sense, and the error that answers them.
+    /// A client sends commands, separated by `;`, in one turn. A leading `!` stands for malformed
+    /// input and is followed by its error text.
     pub fn request(&mut self, slot: u32, commands: &str) {
         self.request_without_end(slot, commands);
         self.turn();
@@ -347,16 +347,16 @@ impl World {
                 batch.push_malformed(client(slot), error);
                 continue;
             }
-            let words: Vec<&str> = command.split_whitespace().collect();
-            for word in &words {
-                push_arg(batch.arena(), word.as_bytes());
+            let args: Vec<&str> = command.split_whitespace().collect();
+            for arg in &args {
+                push_arg(batch.arena(), arg.as_bytes());
             }
-            batch.push_command(client(slot), words.len() as u32);
+            batch.push_command(client(slot), args.len() as u32);
         }
         self.input(Input::Requests { batch });
     }
 
-    /// A packet from a peer, and the end of the turn.
+    /// Delivers a packet from a peer and ends the turn.
     pub fn receive(&mut self, from: u64, message: Message) {
         self.receive_packet(self.envelope(from), message);
     }
@@ -377,7 +377,7 @@ impl World {
         }
     }
 
-    /// The leader that the test plays appends a batch to its log.
+    /// The simulated leader appends a batch to its log.
     pub fn append(&mut self, term: u64, payload: &Bytes) {
         let index = LogIndex(self.log.len() as u64 + 1);
         self.log.push(Entry {
@@ -389,7 +389,7 @@ impl World {
         });
     }
 
-    /// Server `leader` sends its whole log in `term`, of which `commit` entries are committed.
+    /// Node `leader` sends its whole log in `term`, of which `commit` entries are committed.
     pub fn append_from(&mut self, leader: u64, term: u64, commit: u64) {
         let request = AppendEntries {
             term: Term(term),
@@ -404,8 +404,8 @@ impl World {
         self.receive(leader, Message::AppendEntries(request));
     }
 
-    /// Server 2 sends a snapshot that ends with entry `index` of term 2 and holds one key, `a` = 7.
-    /// Of this node's batches it includes those up to `batches`.
+    /// Node 2 sends a snapshot that ends at entry `index` of term 2 and holds one key, `a` = 7. It
+    /// covers this node's batches up to sequence number `batches`.
     pub fn install(&mut self, index: u64, batches: u64) {
         let gateway =
             GatewayId { server: ServerId(1), incarnation: Incarnation(11), admitted: LogIndex(1) };
@@ -414,7 +414,7 @@ impl World {
             cluster: ClusterId::from_name(CLUSTER),
             id: snapshot,
             membership_index: LogIndex(1),
-            membership: founding().payload,
+            membership: bootstrap_entry().payload,
             clock: ClusterTime(1_000),
             revision: Revision(1),
             digest: 0,
@@ -439,7 +439,7 @@ impl World {
         };
         self.snapshot.clear();
         self.receive(2, Message::InstallSnapshot(request));
-        // What it brought is the leader's log from now on, behind its end.
+        // From here on, the leader's log continues after the snapshot.
         self.turn();
         assert_eq!(self.node.machine().last_applied(), LogIndex(index));
     }
@@ -455,13 +455,13 @@ impl World {
         }
     }
 
-    /// Server 2 sends entries that follow on entry `prev` of term 2, all of them committed.
-    pub fn append_behind(&mut self, prev: u64, entries: Vec<Entry>) {
+    /// Node 2 sends committed entries that follow entry `prev` of term 2.
+    pub fn append_after(&mut self, prev: u64, entries: Vec<Entry>) {
         let request = AppendEntries {
             term: Term(2),
             prev_log_index: LogIndex(prev),
             prev_log_term: Term(2),
-            leader_commit: entries.last().expect("there are some").index,
+            leader_commit: entries.last().expect("entries is not empty").index,
             read_round: ReadRound::ZERO,
             cluster_time: ClusterTime(1_000),
             refuses_growth: None,
@@ -470,7 +470,7 @@ impl World {
         self.receive(2, Message::AppendEntries(request));
     }
 
-    /// Server 2 appends these batches in term 2, and they are committed.
+    /// Node 2 appends these batches in term 2, and they are committed.
     pub fn commit(&mut self, batches: &[Bytes]) {
         for batch in batches {
             self.append(2, batch);
@@ -482,7 +482,7 @@ impl World {
         std::mem::take(&mut self.sent)
     }
 
-    /// The batches that were forwarded to `to` since the last look; other mail is thrown away.
+    /// Takes the batches forwarded to `to`, discarding all other sent messages.
     pub fn forwarded(&mut self, to: u64) -> Vec<Bytes> {
         let batch = |(receiver, message): (u64, Message)| match message {
             Message::Forward { batch } if receiver == to => Some(batch),
@@ -491,13 +491,13 @@ impl World {
         self.take_sent().into_iter().filter_map(batch).collect()
     }
 
-    /// The read indexes that were asked for since the last look.
-    pub fn asked(&mut self) -> Vec<(u64, ReadId)> {
-        let question = |(to, message)| match message {
+    /// Takes the ReadIndex requests, discarding all other sent messages.
+    pub fn read_requests(&mut self) -> Vec<(u64, ReadId)> {
+        let read_request = |(to, message)| match message {
             Message::ReadIndex { id } => Some((to, id)),
             _ => None,
         };
-        self.take_sent().into_iter().filter_map(question).collect()
+        self.take_sent().into_iter().filter_map(read_request).collect()
     }
 
     pub fn answer_read(&mut self, id: ReadId, index: u64) {
@@ -505,7 +505,7 @@ impl World {
         self.receive(2, Message::ReadIndexResponse { id, index });
     }
 
-    /// The read indexes that were answered since the last look.
+    /// Takes the ReadIndex responses, discarding all other sent messages.
     pub fn read_answers(&mut self) -> Vec<(u64, ReadId, u64)> {
         let answer = |(to, message)| match message {
             Message::ReadIndexResponse { id, index } => Some((to, id, index.0)),
@@ -514,13 +514,13 @@ impl World {
         self.take_sent().into_iter().filter_map(answer).collect()
     }
 
-    /// Who was told to campaign since the last look, and in which term.
-    pub fn told_to_campaign(&mut self) -> Vec<(u64, Term)> {
-        let told = |(to, message)| match message {
+    /// Takes the targets and terms of TimeoutNow messages, discarding all other sent messages.
+    pub fn timeout_now_targets(&mut self) -> Vec<(u64, Term)> {
+        let target = |(to, message)| match message {
             Message::TimeoutNow { term } => Some((to, term)),
             _ => None,
         };
-        self.take_sent().into_iter().filter_map(told).collect()
+        self.take_sent().into_iter().filter_map(target).collect()
     }
 
     /// This node's own log.
@@ -531,7 +531,7 @@ impl World {
     }
 
     /// A peer answers a heartbeat, with nothing new.
-    pub fn hear_from(&mut self, peer: u64) {
+    pub fn heartbeat_from(&mut self, peer: u64) {
         let response = AppendEntriesResponse {
             term: self.node.raft().current_term(),
             read_round: ReadRound::ZERO,
@@ -541,7 +541,7 @@ impl World {
         self.receive(peer, Message::AppendEntriesResponse(response));
     }
 
-    /// The replies to one client since the last look; those to others are kept.
+    /// Takes the replies to one client, keeping those to others.
     pub fn replies(&mut self, slot: u32) -> Vec<String> {
         let (own, others) =
             std::mem::take(&mut self.replies).into_iter().partition(|(client, _)| *client == slot);
