@@ -1,5 +1,5 @@
-//! A cluster of real nodes in memory, with a virtual clock: elections, replication, exactly-once,
-//! reads and recovery, also in bad weather. The seeds are drawn anew by `SIM_SEEDS=from..to`.
+//! Real nodes in memory with a virtual clock: elections, replication, exactly-once writes, reads
+//! and recovery, with and without faults. `SIM_SEEDS=from..to` selects other seeds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use raftkv::sim::script::{Kind, Settings};
 use raftkv::sim::{Cluster, Connection};
 use raftkv::types::ServerId;
 
-use super::support::{bad_weather, ok};
+use super::support::{ok, unreliable_settings};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -18,17 +18,17 @@ fn bulk(text: &str) -> Value {
     Value::Bulk(text.as_bytes().to_vec())
 }
 
-fn founded(count: u64, seed: u64) -> (Cluster, ServerId) {
+fn bootstrapped(count: u64, seed: u64) -> (Cluster, ServerId) {
     let mut cluster = Cluster::new(count, seed);
     cluster.run_until(Duration::from_secs(2), "the first leader", |c| c.leader().is_some());
-    let leader = cluster.leader().expect("just seen");
+    let leader = cluster.leader().expect("there is a leader");
     cluster.converge(Duration::from_secs(2));
     (cluster, leader)
 }
 
 #[test]
 fn every_node_serves_writes_and_reads() {
-    let (mut cluster, _) = founded(3, 1);
+    let (mut cluster, _) = bootstrapped(3, 1);
     for id in cluster.ids() {
         let key = format!("key{id}");
         assert_eq!(cluster.call(id, &format!("SET {key} 1")), ok());
@@ -39,15 +39,15 @@ fn every_node_serves_writes_and_reads() {
 }
 
 #[test]
-fn a_single_node_serves_at_once() {
-    let (mut cluster, leader) = founded(1, 2);
+fn single_node_serves_immediately() {
+    let (mut cluster, leader) = bootstrapped(1, 2);
     assert_eq!(cluster.call(leader, "INCR n"), Value::Integer(1));
     assert_eq!(cluster.call(leader, "GET n"), bulk("1"));
 }
 
 #[test]
-fn a_pipeline_that_mixes_reads_and_writes_keeps_its_order_on_every_node() {
-    let (mut cluster, _) = founded(3, 3);
+fn mixed_read_write_pipeline_keeps_its_order_on_every_node() {
+    let (mut cluster, _) = bootstrapped(3, 3);
     for id in cluster.ids() {
         let client = cluster.connect(id);
         let lines = ["SET x 1", "GET x", "INCR x", "GET x", "PING", "DEL x", "GET x"];
@@ -67,12 +67,12 @@ fn a_pipeline_that_mixes_reads_and_writes_keeps_its_order_on_every_node() {
 }
 
 #[test]
-fn killing_the_leader_costs_clients_of_the_others_nothing_but_a_moment() {
+fn killing_the_leader_only_briefly_delays_clients_of_other_nodes() {
     for seed in 0..20 {
-        let (mut cluster, leader) = founded(3, seed);
+        let (mut cluster, leader) = bootstrapped(3, seed);
         let follower = cluster.ids().into_iter().find(|id| *id != leader).expect("three nodes");
         let client = cluster.connect(follower);
-        // 1. Fifty writes are on their way.
+        // 1. Fifty writes are in flight.
         cluster.send(client, &["INCR n"; 50]);
         cluster.run_for(Duration::from_micros(cluster.now().0 % 300));
         // 2. The leader dies.
@@ -92,10 +92,10 @@ fn killing_the_leader_costs_clients_of_the_others_nothing_but_a_moment() {
 }
 
 #[test]
-fn failing_over_takes_some_ten_milliseconds() {
+fn median_failover_takes_under_30_ms() {
     let mut waits = Vec::new();
     for seed in 0..100 {
-        let (mut cluster, leader) = founded(3, seed);
+        let (mut cluster, leader) = bootstrapped(3, seed);
         let survivor = cluster.ids().into_iter().find(|id| *id != leader).expect("three nodes");
         let killed_at = cluster.now();
         cluster.kill(leader);
@@ -103,23 +103,23 @@ fn failing_over_takes_some_ten_milliseconds() {
         waits.push(cluster.now().since(killed_at));
     }
     waits.sort();
-    // Virtual time: the figure depends on the seeds alone.
+    // Time is virtual, so the result depends only on the seeds.
     assert!(waits[50] < Duration::from_millis(30), "median {:?}", waits[50]);
     assert!(waits[99] < Duration::from_millis(400), "longest {:?}", waits[99]);
 }
 
 #[test]
-fn standing_still_in_a_turn_is_not_taken_for_a_dead_leader() {
-    let (mut cluster, leader) = founded(3, 8);
+fn follower_stall_within_a_turn_is_not_mistaken_for_leader_failure() {
+    let (mut cluster, leader) = bootstrapped(3, 8);
     let follower = cluster.ids().into_iter().find(|id| *id != leader).expect("three nodes");
     let pause_ms = 1000;
-    // Between the poll and the reads, before the node decides, before anything is sent.
+    // Stall between the poll and the reads, before the node decides, and before it sends.
     for (stage, struck) in (0..3).zip(1..) {
         cluster.strike(Kind::Stumble, follower.0, pause_ms, stage);
         let end = cluster.now().after(Duration::from_millis(2 * pause_ms));
         while cluster.now() < end {
             cluster.step();
-            let status = cluster.node(follower).expect("nobody dies").status();
+            let status = cluster.node(follower).expect("the node is running").status();
             assert_eq!(status.role, Role::Follower, "stage {stage}");
             assert_eq!(status.leader, Some(leader), "stage {stage}");
         }
@@ -128,9 +128,9 @@ fn standing_still_in_a_turn_is_not_taken_for_a_dead_leader() {
 }
 
 #[test]
-fn a_silent_partition_of_the_leader_ends_with_another_one_and_no_stale_read() {
+fn partitioned_leader_is_replaced_and_serves_no_stale_read() {
     for seed in 0..20 {
-        let (mut cluster, old_leader) = founded(3, seed);
+        let (mut cluster, old_leader) = bootstrapped(3, seed);
         assert_eq!(cluster.call(old_leader, "SET x old"), ok());
         let others: Vec<ServerId> =
             cluster.ids().into_iter().filter(|id| *id != old_leader).collect();
@@ -140,13 +140,13 @@ fn a_silent_partition_of_the_leader_ends_with_another_one_and_no_stale_read() {
         // 1. A read arrives at the cut-off leader, which does not know yet.
         let reader = cluster.connect(old_leader);
         cluster.send(reader, &["GET x"]);
-        // 2. The others go on without it.
+        // 2. The others elect a new leader and write.
         cluster.run_until(Duration::from_secs(5), "another leader", |c| {
             c.leader().is_some_and(|leader| leader != old_leader)
         });
         assert_eq!(cluster.call(others[0], "SET x new"), ok());
         assert_eq!(cluster.replies(reader), [], "seed {seed}: no majority, no read");
-        // 3. Healed, the read sees what was acknowledged meanwhile, or was given up.
+        // 3. After healing, the read sees the new value or has timed out.
         cluster.heal();
         cluster.run_for(Duration::from_secs(6));
         let replies = cluster.replies(reader);
@@ -157,19 +157,19 @@ fn a_silent_partition_of_the_leader_ends_with_another_one_and_no_stale_read() {
 }
 
 #[test]
-fn a_wiped_server_votes_for_nobody_and_says_why() {
-    let (mut cluster, leader) = founded(3, 7);
+fn wiped_node_does_not_vote_and_reports_the_reason() {
+    let (mut cluster, leader) = bootstrapped(3, 7);
     assert_eq!(cluster.call(leader, "SET x 1"), ok());
     let others: Vec<ServerId> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
-    // 1. One disk is lost: its server is told so, and stays out.
+    // 1. A node loses its disk, learns of it from its peers, and stays out.
     cluster.kill(others[0]);
     cluster.wipe(others[0]);
     cluster.start(others[0]);
     cluster.run_for(Duration::from_secs(2));
-    let wiped = cluster.node(others[0]).expect("it runs");
+    let wiped = cluster.node(others[0]).expect("the node is running");
     assert_eq!(wiped.status().role, Role::Recovering);
     assert!(wiped.recovering_reason().is_some_and(|reason| reason.contains("data directory")));
-    // 2. Without it there is no majority once the leader dies: nobody is elected.
+    // 2. When the leader dies, no majority is left to elect another.
     cluster.kill(leader);
     cluster.run_for(Duration::from_secs(5));
     assert_eq!(cluster.leader(), None);
@@ -180,8 +180,8 @@ fn a_wiped_server_votes_for_nobody_and_says_why() {
 }
 
 #[test]
-fn wiped_servers_never_found_a_second_cluster() {
-    let (mut cluster, leader) = founded(3, 8);
+fn wiped_nodes_never_bootstrap_a_second_cluster() {
+    let (mut cluster, leader) = bootstrapped(3, 8);
     assert_eq!(cluster.call(leader, "SET x 1"), ok());
     for id in cluster.ids() {
         cluster.kill(id);
@@ -200,8 +200,8 @@ fn wiped_servers_never_found_a_second_cluster() {
 }
 
 #[test]
-fn keys_expire_by_the_cluster_clock_also_without_traffic() {
-    let (mut cluster, leader) = founded(3, 9);
+fn keys_expire_by_the_cluster_clock_without_traffic() {
+    let (mut cluster, leader) = bootstrapped(3, 9);
     assert_eq!(cluster.call(leader, "SET x 1 PX 500"), ok());
     cluster.run_for(Duration::from_millis(400));
     let Value::Integer(left_ms) = cluster.call(leader, "PTTL x") else { panic!("no integer") };
@@ -218,8 +218,8 @@ fn keys_expire_by_the_cluster_clock_also_without_traffic() {
 }
 
 #[test]
-fn a_majority_gone_is_clusterdown_or_indoubt_and_never_anything_else() {
-    let (mut cluster, leader) = founded(3, 10);
+fn lost_majority_yields_only_clusterdown_or_indoubt() {
+    let (mut cluster, leader) = bootstrapped(3, 10);
     let others: Vec<ServerId> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
     for other in &others {
         cluster.kill(*other);
@@ -238,12 +238,12 @@ fn a_majority_gone_is_clusterdown_or_indoubt_and_never_anything_else() {
     };
     assert_eq!(code(cluster.replies(client)), "INDOUBT", "it was numbered and appended");
     assert_eq!(code(cluster.replies(reader)), "CLUSTERDOWN");
-    assert_eq!(code(cluster.replies(late)), "CLUSTERDOWN", "nobody led all the while");
+    assert_eq!(code(cluster.replies(late)), "CLUSTERDOWN", "there was no leader");
 }
 
 #[test]
-fn a_clean_stop_hands_leadership_over() {
-    let (mut cluster, leader) = founded(3, 11);
+fn clean_shutdown_transfers_leadership() {
+    let (mut cluster, leader) = bootstrapped(3, 11);
     let other = cluster.ids().into_iter().find(|id| *id != leader).expect("three nodes");
     let client = cluster.connect(other);
     cluster.send(client, &["INCR n"; 20]);
@@ -258,13 +258,13 @@ fn a_clean_stop_hands_leadership_over() {
     assert_eq!(cluster.replies(client), expected);
 }
 
-/// One seed of bad weather: kills, cuts, heals and pauses of the network under load; then
-/// everything is mended, and every counter must be what its client was told.
+/// Runs one seed of kills, partitions, heals and network stalls under load. After everything heals,
+/// each counter must match the replies that its client received.
 fn storm(count: u64, seed: u64) -> u64 {
-    let mut cluster = Cluster::with(seed, bad_weather(count));
+    let mut cluster = Cluster::with(seed, unreliable_settings(count));
     let mut clients: BTreeMap<ServerId, Connection> = BTreeMap::new();
-    // What each server's client has been told of its own counter, and how often it doesn't know.
-    let mut told: BTreeMap<ServerId, i64> = BTreeMap::new();
+    // Per node: the last counter value acknowledged to its client, and the writes in doubt.
+    let mut acked: BTreeMap<ServerId, i64> = BTreeMap::new();
     let mut in_doubt: BTreeMap<ServerId, i64> = BTreeMap::new();
     let ids = cluster.ids();
     for _ in 0..120 {
@@ -272,10 +272,10 @@ fn storm(count: u64, seed: u64) -> u64 {
         let id = ids[cluster.draw(count) as usize];
         match cluster.draw(12) {
             0 if cluster.node(id).is_some() => {
-                collect(&mut cluster, id, &mut clients, &mut told, &mut in_doubt);
+                collect(&mut cluster, id, &mut clients, &mut acked, &mut in_doubt);
                 cluster.kill(id);
                 if clients.remove(&id).is_some() {
-                    *in_doubt.entry(id).or_default() += outstanding(&mut told, id);
+                    *in_doubt.entry(id).or_default() += outstanding(&mut acked, id);
                 }
             }
             1..=3 if cluster.node(id).is_none() => cluster.start(id),
@@ -290,12 +290,12 @@ fn storm(count: u64, seed: u64) -> u64 {
                 let client = *clients.entry(id).or_insert_with(|| cluster.connect(id));
                 let lines = [&format!("INCR counter{id}")[..], &format!("GET counter{id}")];
                 cluster.send(client, &lines);
-                *told.entry(ServerId(id.0 + 100)).or_default() += 1;
+                *acked.entry(ServerId(id.0 + 100)).or_default() += 1;
             }
             _ => {}
         }
         for id in cluster.alive() {
-            collect(&mut cluster, id, &mut clients, &mut told, &mut in_doubt);
+            collect(&mut cluster, id, &mut clients, &mut acked, &mut in_doubt);
         }
     }
     cluster.calm_down();
@@ -308,10 +308,10 @@ fn storm(count: u64, seed: u64) -> u64 {
     cluster.run_for(Duration::from_secs(7));
     cluster.converge(Duration::from_secs(10));
     for id in cluster.alive() {
-        collect(&mut cluster, id, &mut clients, &mut told, &mut in_doubt);
+        collect(&mut cluster, id, &mut clients, &mut acked, &mut in_doubt);
     }
     for id in ids {
-        let least = told.get(&id).copied().unwrap_or(0);
+        let least = acked.get(&id).copied().unwrap_or(0);
         let most = least + in_doubt.get(&id).copied().unwrap_or(0);
         let value = match cluster.call(id, &format!("GET counter{id}")) {
             Value::Bulk(bytes) => String::from_utf8_lossy(&bytes).parse().expect("a number"),
@@ -326,15 +326,15 @@ fn storm(count: u64, seed: u64) -> u64 {
 }
 
 /// Commands sent and not yet answered on the connection that is lost.
-fn outstanding(told: &mut BTreeMap<ServerId, i64>, id: ServerId) -> i64 {
-    told.insert(ServerId(id.0 + 100), 0).unwrap_or(0)
+fn outstanding(acked: &mut BTreeMap<ServerId, i64>, id: ServerId) -> i64 {
+    acked.insert(ServerId(id.0 + 100), 0).unwrap_or(0)
 }
 
 fn collect(
     cluster: &mut Cluster,
     id: ServerId,
     clients: &mut BTreeMap<ServerId, Connection>,
-    told: &mut BTreeMap<ServerId, i64>,
+    acked: &mut BTreeMap<ServerId, i64>,
     in_doubt: &mut BTreeMap<ServerId, i64>,
 ) {
     let Some(client) = clients.get(&id) else {
@@ -344,16 +344,16 @@ fn collect(
         match reply {
             Value::Integer(value) => {
                 let doubt = in_doubt.get(&id).copied().unwrap_or(0);
-                let before = told.get(&id).copied().unwrap_or(0);
+                let before = acked.get(&id).copied().unwrap_or(0);
                 let expected = before + 1..=before + 1 + doubt;
                 assert!(expected.contains(&value), "exactly-once: {value} after {before}");
                 *in_doubt.entry(id).or_default() -= value - before - 1;
-                told.insert(id, value);
-                *told.entry(ServerId(id.0 + 100)).or_default() -= 1;
+                acked.insert(id, value);
+                *acked.entry(ServerId(id.0 + 100)).or_default() -= 1;
             }
             Value::Bulk(bytes) => {
                 let value: i64 = String::from_utf8_lossy(&bytes).parse().expect("a number");
-                let least = told.get(&id).copied().unwrap_or(0);
+                let least = acked.get(&id).copied().unwrap_or(0);
                 let most = least + in_doubt.get(&id).copied().unwrap_or(0);
                 assert!(
                     (least..=most).contains(&value),
@@ -362,16 +362,16 @@ fn collect(
             }
             Value::Error(text) if text.starts_with("INDOUBT") => {
                 *in_doubt.entry(id).or_default() += 1;
-                *told.entry(ServerId(id.0 + 100)).or_default() -= 1;
+                *acked.entry(ServerId(id.0 + 100)).or_default() -= 1;
             }
             Value::Error(text) if text.starts_with("CLUSTERDOWN") => {}
             Value::Nil => {}
-            other => panic!("a reply that nobody asked for: {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
 }
 
-/// The seeds to run: a small fixed set, or what `SIM_SEEDS` says.
+/// The seeds to run: `SIM_SEEDS` if set, or else a small fixed range.
 fn seeds(default: u64) -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("SIM_SEEDS") else {
         return 0..default;
@@ -381,27 +381,27 @@ fn seeds(default: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn three_nodes_survive_bad_weather() {
+fn three_nodes_survive_random_faults() {
     for seed in seeds(60) {
         storm(3, seed);
     }
 }
 
 #[test]
-fn five_nodes_survive_bad_weather() {
+fn five_nodes_survive_random_faults() {
     for seed in seeds(30) {
         storm(5, seed);
     }
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() {
+fn same_seed_gives_the_same_trace() {
     assert_eq!(storm(3, 42), storm(3, 42), "reproducible");
     assert_ne!(storm(3, 42), storm(3, 43));
 }
 
-/// Disks that take longer than an election timeout for each write: nobody was elected, or each
-/// leader handed over to the next.
+/// When every disk write outlasts an election timeout, elections must still succeed, and leaders
+/// must not keep handing over to each other.
 #[test]
 fn slow_disks_elect_a_leader_and_keep_it() {
     for seed in 0..5 {
@@ -421,16 +421,16 @@ fn slow_disks_elect_a_leader_and_keep_it() {
         cluster.run_for(MINUTE);
         let expected: Vec<Value> = (1..=60).map(Value::Integer).collect();
         assert_eq!(cluster.replies(client), expected, "seed {seed}");
-        assert_eq!(term(&cluster, leader), before, "seed {seed}: it kept its place");
+        assert_eq!(term(&cluster, leader), before, "seed {seed}: the leader is stable");
     }
 }
 
-/// One slow disk was enough: the fast ones never waited for its vote.
+/// Nodes with fast disks must wait long enough for a slow node's vote.
 #[test]
-fn one_slow_disk_among_those_that_are_needed_keeps_nobody_from_being_elected() {
+fn election_succeeds_when_a_required_voter_has_a_slow_disk() {
     for seed in 0..5 {
         let slow = Duration::from_millis(350);
-        // 1. Founding needs everybody's vote.
+        // 1. Bootstrapping needs every node's vote.
         let mut cluster = Cluster::new(3, seed);
         cluster.slow_down(ServerId(2), slow);
         cluster.run_until(MINUTE, "the first leader", |c| c.leader().is_some());

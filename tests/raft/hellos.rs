@@ -1,8 +1,8 @@
-//! What a server makes of a hello: whom it lets in, whom it takes for an old copy, and when it learns
-//! that it is not whom the others know.
+//! Hello handling: which peers a node admits, how it detects outdated directory copies, and when it
+//! learns that it has lost its own disk.
 //!
-//! Single nodes, and clusters in which one is greeted by somebody who isn't there. What follows
-//! from it for the links of a whole cluster is in `membership_links.rs`.
+//! The tests use single nodes, and clusters that receive fabricated hellos. `membership_links.rs`
+//! covers the effect on a whole cluster's connections.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use raftkv::types::{
     ServerId, Term, WallClock,
 };
 
-use super::support::{SECOND, founded, server};
+use super::support::{SECOND, bootstrapped, server};
 
 fn identity(id: u64) -> Identity {
     Identity {
@@ -30,7 +30,7 @@ fn identity(id: u64) -> Identity {
     }
 }
 
-/// A node that has nothing.
+/// A node with an empty data directory.
 fn blank(id: u64, edit: impl FnOnce(&mut Config)) -> Node {
     let mut config = Config::single(&Overrides::default()).unwrap();
     config.id = server(id);
@@ -48,7 +48,7 @@ fn blank(id: u64, edit: impl FnOnce(&mut Config)) -> Node {
     Node::recover(&config, recovered, 1, Instant(1_000_000_000))
 }
 
-/// What server `from` would say to `node`.
+/// The hello that node `from` would send to `node`.
 fn hello(node: &Node, from: u64) -> Hello {
     let own = node.hello_to(server(from));
     Hello {
@@ -63,16 +63,16 @@ fn hello(node: &Node, from: u64) -> Hello {
 }
 
 #[test]
-fn strangers_cannot_fill_what_a_server_remembers() {
+fn number_of_remembered_non_members_is_bounded() {
     let now = Instant(1_000_000_000);
-    // 1. A server that waits to be let in takes anyone for a member, up to a bound: of those that
-    //    are there at once, and of those that come and go.
+    // 1. A joining node accepts any peer, up to one limit for concurrent peers and another for the
+    //    total.
     for leave in [false, true] {
         let mut joining = blank(7, |config| config.join = vec!["10.0.0.1:7201".to_owned()]);
         let mut recorded = 0;
-        for stranger in 100..100 + 2 * limits::KNOWN_PEERS as u64 {
-            let greeting = hello(&joining, stranger);
-            let (peer, incarnation) = (server(stranger), greeting.sender_incarnation);
+        for non_member in 100..100 + 2 * limits::KNOWN_PEERS as u64 {
+            let greeting = hello(&joining, non_member);
+            let (peer, incarnation) = (server(non_member), greeting.sender_incarnation);
             match joining.judge_hello(now, &greeting) {
                 Ok(verdict) => {
                     recorded += usize::from(verdict.record.is_some());
@@ -85,17 +85,17 @@ fn strangers_cannot_fill_what_a_server_remembers() {
             }
         }
         let expected = if leave { limits::KNOWN_STRANGERS } else { limits::GUESTS };
-        assert_eq!(recorded, expected, "the storage refuses more than a bound, for good");
+        assert_eq!(recorded, expected, "the number of persisted peers is bounded");
     }
-    // 2. In a cluster they can claim to know a later membership.
-    let (mut cluster, leader) = founded(3, 1);
+    // 2. Non-members can reach a cluster member by claiming a newer membership.
+    let (mut cluster, leader) = bootstrapped(3, 1);
     let node = cluster.node(leader).unwrap();
     let own = node.status().incarnation;
     let greetings: Vec<Hello> = (100..100 + 2 * limits::KNOWN_PEERS as u64)
-        .map(|stranger| Hello {
+        .map(|non_member| Hello {
             receiver_incarnation: own,
             membership_index: LogIndex(u64::MAX),
-            ..hello(node, stranger)
+            ..hello(node, non_member)
         })
         .collect();
     let others: Vec<ServerId> = cluster.alive().into_iter().filter(|id| *id != leader).collect();
@@ -107,14 +107,14 @@ fn strangers_cannot_fill_what_a_server_remembers() {
         }
     }
     assert_eq!(accepted, limits::GUESTS);
-    // 3. Whoever is a member is accepted all the same.
+    // 3. Members are still accepted.
     for other in others {
         let greeting = cluster.node(other).unwrap().hello_to(leader);
         assert!(cluster.greet(leader, &greeting).is_ok());
     }
 }
 
-/// Lets a node that stands alone go on for that long; its disk writes at once.
+/// Runs a node without peers for `duration`, with an instant disk.
 fn run_alone(node: &mut Node, from: Instant, duration: Duration) -> Instant {
     let mut now = from;
     while now < from.after(duration) {
@@ -133,57 +133,58 @@ fn run_alone(node: &mut Node, from: Instant, duration: Duration) -> Instant {
 }
 
 #[test]
-fn founder_of_a_list_of_one_that_has_founded_anew_says_so_to_both_sides() {
-    // 1. Nobody called in time: it cannot know.
+fn sole_initial_member_that_bootstrapped_again_reports_the_conflict() {
+    // 1. No peer connected in time, so the node cannot know about the old cluster.
     let mut alone = blank(1, |_| {});
     let now = run_alone(&mut alone, Instant(1_000_000_000), 2 * SECOND);
     assert_eq!(alone.status().role, Role::Leader);
-    // 2. Server 2 knows it on another directory. Neither joins the other.
+    // 2. Node 2 expects another incarnation. Neither joins the other.
     let greeting = Hello {
         receiver_incarnation: Incarnation(77),
         membership_index: LogIndex(9),
         ..hello(&alone, 2)
     };
     let refused = alone.judge_hello(now, &greeting).unwrap_err();
-    assert_eq!(refused.code, Refusal::ReceiverIncarnation, "so that the other one notes it");
-    assert_eq!(alone.status().role, Role::Leader, "what it was told to keep since is kept");
+    assert_eq!(refused.code, Refusal::ReceiverIncarnation, "the peer must learn of the conflict");
+    assert_eq!(alone.status().role, Role::Leader, "writes accepted since then are kept");
     let notices = alone.take_notices();
     assert!(
         notices.iter().any(|line| line.contains("bootstrapped a separate cluster")),
         "{notices:?}"
     );
-    // 3. It says so once.
+    // 3. The conflict is logged once.
     alone.judge_hello(now, &greeting).unwrap_err();
     assert!(alone.take_notices().is_empty());
 }
 
 #[test]
-fn founder_of_a_list_of_one_that_others_know_founds_nothing_when_they_die() {
+fn sole_initial_member_known_to_peers_does_not_bootstrap_when_they_die() {
     let now = Instant(1_000_000_000);
-    for was_told in [true, false] {
-        // 1. It has lost its disk, and may have been told so.
+    for was_notified in [true, false] {
+        // 1. The node has lost its disk, and a peer may have notified it.
         let mut node = blank(1, |_| {});
         let older = Hello {
             receiver_incarnation: Incarnation(77),
             membership_index: LogIndex(9),
             ..hello(&node, 2)
         };
-        if was_told {
+        if was_notified {
             node.judge_hello(now, &older).unwrap_err();
             assert_eq!(node.status().role, Role::Recovering);
         }
-        // 2. It is let in again; but before it has any of the log, who would send it is gone.
+        // 2. It is readmitted, but the peer dies before sending any of the log.
         let greeting = Hello { membership_index: LogIndex(10), ..hello(&node, 2) };
         node.judge_hello(now, &greeting).unwrap();
         run_alone(&mut node, now, 2 * SECOND);
-        assert_eq!(node.status().last_log_index, LogIndex::ZERO, "told: {was_told}");
+        assert_eq!(node.status().last_log_index, LogIndex::ZERO, "notified: {was_notified}");
         assert_eq!(node.status().leader, None);
     }
 }
 
 #[test]
-fn founder_of_a_list_of_one_that_is_found_while_it_votes_founds_nothing() {
-    // 1. Nobody has called yet; its own vote, which would be enough, is on its way to the disk.
+fn sole_initial_member_contacted_during_its_election_does_not_bootstrap() {
+    // 1. No peer has connected. The node's own vote, which would elect it, is still being
+    //    persisted.
     let mut node = blank(1, |_| {});
     let (mut now, mut effects) = (Instant(1_000_000_000), Vec::new());
     while node.status().role != Role::Candidate {
@@ -191,7 +192,7 @@ fn founder_of_a_list_of_one_that_is_found_while_it_votes_founds_nothing() {
         node.handle(now, Input::Tick { wall: WallClock(1_700_000_000_000) }, &mut effects);
         node.handle(now, Input::EndOfTurn, &mut effects);
     }
-    // 2. A member awaits it on whichever directory it has now.
+    // 2. A member connects and accepts any incarnation of it.
     let greeting = Hello {
         receiver_incarnation: Incarnation::ZERO,
         membership_index: LogIndex(9),
@@ -208,9 +209,9 @@ fn founder_of_a_list_of_one_that_is_found_while_it_votes_founds_nothing() {
 }
 
 #[test]
-fn a_learner_that_catches_up_is_not_put_off_by_a_member_that_lags() {
+fn catching_up_learner_ignores_refusal_from_an_outdated_member() {
     let now = Instant(1_000_000_000);
-    // 1. Server 4 lost its disk. The leader has met it, and replicates to it.
+    // 1. Node 4 lost its disk. The leader has met it, and replicates to it.
     let mut node = blank(4, |config| config.cluster.nodes = super::support::listed(4));
     let identity = node.hello_to(server(1));
     let greeting = Hello { membership_index: LogIndex(9), ..hello(&node, 1) };
@@ -235,7 +236,7 @@ fn a_learner_that_catches_up_is_not_put_off_by_a_member_that_lags() {
     });
     let packet = Packet { envelope, message };
     node.handle(now, Input::Receive { packet }, &mut Vec::new());
-    // 2. Server 2 was away and knows its old directory.
+    // 2. Node 2 was down and still expects the old incarnation.
     let expects = |node: &Node, index| Hello {
         receiver_incarnation: Incarnation(77),
         membership_index: LogIndex(index),
@@ -246,31 +247,31 @@ fn a_learner_that_catches_up_is_not_put_off_by_a_member_that_lags() {
     assert_eq!(refused.code, Refusal::ReceiverIncarnation);
     let refused = HelloRefused { code: Refusal::LostDisk, text: "another".to_owned() };
     node.hello_refused(now, Some(server(2)), &refused);
-    assert_eq!(node.status().role, Role::Follower, "it was taken in since");
-    // 3. Whoever knows a later membership is believed.
+    assert_eq!(node.status().role, Role::Follower, "it has been readmitted");
+    // 3. A peer with a newer membership is believed.
     let greeting = expects(&node, 10);
     node.judge_hello(now, &greeting).unwrap_err();
     assert_eq!(node.status().role, Role::Recovering);
 }
 
 #[test]
-fn a_copy_of_a_directory_in_use_takes_nothing_from_its_original() {
-    let (mut cluster, leader) = founded(3, 12);
+fn copy_of_a_directory_in_use_cannot_displace_the_original() {
+    let (mut cluster, leader) = bootstrapped(3, 12);
     let other = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
-    // 1. Somebody has started a copy of the leader's directory elsewhere: it counts one boot more.
+    // 1. A copy of the leader's directory starts elsewhere, with a boot count one higher.
     let original = cluster.node(leader).unwrap().hello_to(other);
     let copy = Hello { boot: original.boot.next(), nonce: Nonce(77), ..original.clone() };
     assert_eq!(cluster.greet(other, &copy).unwrap_err().code, Refusal::InUse);
-    //    However long it tries: the original shows that it lives.
+    // Retrying does not help while the original shows signs of life.
     for _ in 0..20 {
         cluster.run_for(limits::PEER_SILENCE / 4);
         assert_eq!(cluster.greet(other, &copy).unwrap_err().code, Refusal::InUse);
     }
-    // 2. The original is still who it was, also over a new connection.
+    // 2. The original is still accepted, even on a new connection.
     cluster.strike(Kind::Reset, leader.0, other.0, 0);
     assert!(cluster.greet(other, &original).is_ok());
     cluster.converge(2 * SECOND);
-    // 3. Behind the end of its process whoever comes next is the next process.
+    // 3. Once the original exits, the copy is accepted as its next boot.
     cluster.kill(leader);
     cluster.run_until(SECOND, "the link is gone", |c| {
         c.node(other).unwrap().raft().link(leader).is_none()
@@ -279,11 +280,11 @@ fn a_copy_of_a_directory_in_use_takes_nothing_from_its_original() {
 }
 
 #[test]
-fn a_process_that_gives_no_sign_of_life_makes_way_for_the_next_one() {
-    let (mut cluster, leader) = founded(3, 14);
+fn silent_process_is_replaced_by_its_next_boot_after_a_timeout() {
+    let (mut cluster, leader) = bootstrapped(3, 14);
     let followers: Vec<ServerId> = cluster.alive().into_iter().filter(|id| *id != leader).collect();
     let [hung, other] = followers[..] else { panic!("three servers") };
-    // Nothing passes between the two, and yet their connection stands.
+    // No traffic passes between the two, but their connection stays open.
     let next = cluster.node(hung).unwrap().hello_to(other);
     let next = Hello { boot: next.boot.next(), nonce: Nonce(77), ..next };
     cluster.cut(hung, other);
@@ -294,9 +295,9 @@ fn a_process_that_gives_no_sign_of_life_makes_way_for_the_next_one() {
 }
 
 #[test]
-fn who_lost_its_disk_takes_no_silence_for_the_end_of_a_process() {
+fn recovering_node_does_not_treat_peer_silence_as_exit() {
     let now = Instant(1_000_000_000);
-    // 1. A server is linked with another one, and learns that it has lost its disk.
+    // 1. A node is linked with another one, and learns that it has lost its disk.
     let mut node = blank(1, |config| config.cluster.nodes = super::support::listed(3));
     let original = hello(&node, 2);
     let (peer, incarnation) = (original.sender, original.sender_incarnation);
@@ -305,34 +306,35 @@ fn who_lost_its_disk_takes_no_silence_for_the_end_of_a_process() {
     let refused = HelloRefused { code: Refusal::LostDisk, text: "another".to_owned() };
     node.hello_refused(now, Some(server(3)), &refused);
     assert_eq!(node.status().role, Role::Recovering);
-    // 2. A copy of the other one comes. The original is asked nothing, so it says nothing.
+    // 2. A copy of the peer connects. The original is silent only because it is sent no requests.
     let copy = Hello { boot: original.boot.next(), nonce: Nonce(77), ..original.clone() };
     let later = now.after(10 * limits::PEER_SILENCE);
     for at in [now, later] {
         assert_eq!(node.judge_hello(at, &copy).unwrap_err().code, Refusal::InUse);
     }
-    node.judge_hello(later, &original).expect("it is no old copy");
-    // 3. The end of its connection makes way.
+    node.judge_hello(later, &original).expect("the original is not outdated");
+    // 3. The copy is accepted once the original disconnects.
     node.handle(later, Input::PeerDown { peer }, &mut Vec::new());
     node.judge_hello(later, &copy).unwrap();
 }
 
 #[test]
-fn that_a_server_was_removed_is_believed_of_a_member_alone() {
-    let (mut cluster, _) = founded(3, 15);
+fn node_believes_it_was_removed_only_if_a_member_confirms() {
+    let (mut cluster, _) = bootstrapped(3, 15);
     let (own, later) = (server(1), LogIndex(1000));
     let member = cluster.node(server(2)).unwrap().hello_to(own);
     cluster.call(own, "SET a 1");
     let committed = cluster.node(own).unwrap().status().commit_index;
-    let stranger = Hello { membership_index: later, ..hello(cluster.node(own).unwrap(), 9) };
+    let non_member = Hello { membership_index: later, ..hello(cluster.node(own).unwrap(), 9) };
     cluster.kill(server(2));
     cluster.kill(server(3));
     cluster.run_for(2 * SECOND);
-    // 1. A stranger awaits a server of this id: it may be of another cluster, however often it says so.
+    // 1. A non-member expects a node with this ID. It may belong to another cluster, so repetition
+    //    proves nothing.
     for _ in 0..2 {
-        assert_eq!(cluster.greet(own, &stranger).unwrap_err().code, Refusal::Sender);
+        assert_eq!(cluster.greet(own, &non_member).unwrap_err().code, Refusal::Sender);
     }
-    // 2. A member that lags hasn't met this server yet, or goes by an entry that was replaced.
+    // 2. A lagging member has not met this node yet, or relies on an entry that was overwritten.
     let awaits = |membership_index| Hello {
         receiver_incarnation: Incarnation::ZERO,
         membership_index,
@@ -340,21 +342,23 @@ fn that_a_server_was_removed_is_believed_of_a_member_alone() {
     };
     for index in [LogIndex::ZERO, committed] {
         cluster.greet(own, &awaits(index)).unwrap();
-        assert_eq!(cluster.greet(own, &stranger).unwrap_err().code, Refusal::Sender);
+        assert_eq!(cluster.greet(own, &non_member).unwrap_err().code, Refusal::Sender);
     }
-    // 3. One that is ahead awaits it too.
+    // 3. A member with a newer membership expects it too.
     cluster.greet(own, &awaits(later)).unwrap();
-    cluster.greet(own, &stranger).unwrap();
+    cluster.greet(own, &non_member).unwrap();
 }
 
 #[test]
-fn a_strangers_hello_takes_no_voter_out_that_a_majority_knows() {
-    let (mut cluster, leader) = founded(3, 13);
+fn non_member_hello_cannot_disable_a_voter_known_to_the_majority() {
+    let (mut cluster, leader) = bootstrapped(3, 13);
     let other = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
-    // 1. Two are left, and nobody leads yet: both are needed.
+    // 1. Two nodes remain with no leader, so both are needed.
     cluster.kill(leader);
-    cluster.run_until(SECOND, "nobody leads", |c| c.node(other).unwrap().status().leader.is_none());
-    // 2. A cluster of the same name has a server of the same id, and dials an address of ours.
+    cluster.run_until(SECOND, "there is no leader", |c| {
+        c.node(other).unwrap().status().leader.is_none()
+    });
+    // 2. Another cluster with the same name and a node of the same ID dials one of our addresses.
     let greeting = Hello {
         receiver_incarnation: Incarnation(77),
         membership_index: LogIndex(1000),

@@ -1,8 +1,8 @@
-//! Members come and go: whole nodes in memory with a virtual clock, asked as operators ask them.
+//! Membership changes through operator commands, on in-memory nodes with a virtual clock.
 //!
-//! The scenarios of single servers are in `raft_paper`, those of real processes in
-//! `cluster/membership.rs`. `sim::Cluster` checks election-safety, state-machine-safety and
-//! durable-before-ack all the time. Storms are in `membership_storm`.
+//! `sim::Cluster` continuously checks election-safety, state-machine-safety and durable-before-ack.
+//! See `raft_paper` for single-node rules, `cluster/membership.rs` for real processes and
+//! `membership_storm` for random faults.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use raftkv::sim::{Cluster, Connection};
 use raftkv::types::ServerId;
 
 use super::support::{
-    SECOND, error, founded, founded_with, ok, server, voters, wait_for_voters, words,
+    SECOND, bootstrapped, bootstrapped_with, error, member_args, ok, server, voters,
+    wait_for_voters,
 };
 
 fn text(reply: Value) -> String {
@@ -23,7 +24,7 @@ fn text(reply: Value) -> String {
     }
 }
 
-/// Increments through every node that is given, over and over, one command at a time each.
+/// Sends INCR continuously through the given nodes, one command at a time each.
 struct Load {
     clients: Vec<(ServerId, Connection, bool)>,
     done: i64,
@@ -43,7 +44,7 @@ impl Load {
         self.clients.retain(|(at, ..)| *at != server(id));
     }
 
-    /// Takes what was answered, none of it an error, and sends the next.
+    /// Collects replies, which must not be errors, and sends the next commands.
     fn step(&mut self, cluster: &mut Cluster) {
         for (id, client, is_waiting) in &mut self.clients {
             for reply in cluster.replies(*client) {
@@ -67,7 +68,7 @@ impl Load {
         }
     }
 
-    /// Asks for a change while the load goes on.
+    /// Requests a change while the load continues.
     fn ask(&mut self, cluster: &mut Cluster, through: u64, line: &str) -> Value {
         let client = cluster.connect(server(through));
         cluster.send(client, &[line]);
@@ -81,7 +82,7 @@ impl Load {
         }
     }
 
-    /// Everything that was sent is answered.
+    /// Waits for all outstanding replies.
     fn finish(&mut self, cluster: &mut Cluster) {
         for (id, client, is_waiting) in &mut self.clients {
             let deadline = cluster.now().after(20 * SECOND);
@@ -99,24 +100,24 @@ impl Load {
 }
 
 #[test]
-fn three_four_five_three_under_load_without_an_error() {
+fn growing_to_five_and_shrinking_to_three_under_load_causes_no_errors() {
     for seed in 0..10 {
-        let (mut cluster, _) = founded(3, seed);
+        let (mut cluster, _) = bootstrapped(3, seed);
         let mut load = Load::new();
         for id in 1..=3 {
             load.through(&mut cluster, id);
         }
-        // 1. Two more, each asked for through another node, and each serves as soon as it votes.
+        // 1. Add two nodes, each through a different member. Each serves as soon as it is a voter.
         for id in [4, 5] {
             cluster.start(server(id));
-            let reply = load.ask(&mut cluster, id - 3, &format!("RAFT ADD {}", words(id)));
+            let reply = load.ask(&mut cluster, id - 3, &format!("RAFT ADD {}", member_args(id)));
             assert_eq!(reply, ok(), "seed {seed}");
             let expected: Vec<u64> = (1..=id).collect();
             let what = format!("{id} votes");
             load.until(&mut cluster, &what, |c| voters(c).as_ref() == Some(&expected));
             load.through(&mut cluster, id);
         }
-        // 2. Two of the founders leave, and whoever leads among them hands over.
+        // 2. Remove two initial members. If one is the leader, it transfers leadership.
         for id in [1, 2] {
             load.leave(id);
             let reply = load.ask(&mut cluster, 5, &format!("RAFT REMOVE {id}"));
@@ -127,10 +128,10 @@ fn three_four_five_three_under_load_without_an_error() {
         let lost = cluster.call(server(3), "GET n");
         let Value::Bulk(value) = lost else { panic!("{lost:?}") };
         let value: i64 = std::str::from_utf8(&value).unwrap().parse().unwrap();
-        // The two that left may have had one on its way each.
+        // Each removed node may have had one command in flight.
         assert!((load.done..=load.done + 2).contains(&value), "{value} of {}", load.done);
-        // 3. Those who left know it, stay quiet, and disturb nobody.
-        let leader = cluster.leader().expect("one leads");
+        // 3. The removed nodes know it and do not disrupt the cluster.
+        let leader = cluster.leader().expect("there is a leader");
         let term = cluster.node(leader).unwrap().status().current_term;
         cluster.run_for(5 * SECOND);
         for id in [1, 2] {
@@ -142,9 +143,9 @@ fn three_four_five_three_under_load_without_an_error() {
 }
 
 #[test]
-fn removing_the_leader_through_itself_is_answered_and_costs_no_error() {
+fn leader_removes_itself_without_client_errors() {
     for seed in 0..20 {
-        let (mut cluster, leader) = founded(3, seed);
+        let (mut cluster, leader) = bootstrapped(3, seed);
         let mut load = Load::new();
         for id in cluster.alive().into_iter().filter(|id| *id != leader) {
             load.through(&mut cluster, id.0);
@@ -152,7 +153,9 @@ fn removing_the_leader_through_itself_is_answered_and_costs_no_error() {
         let reply = load.ask(&mut cluster, leader.0, &format!("RAFT REMOVE {leader}"));
         assert_eq!(reply, ok(), "seed {seed}");
         let left_at = cluster.now();
-        load.until(&mut cluster, "another leads", |c| c.leader().is_some_and(|l| l != leader));
+        load.until(&mut cluster, "a new leader is elected", |c| {
+            c.leader().is_some_and(|l| l != leader)
+        });
         assert!(cluster.now().since(left_at) < SECOND, "it handed over");
         load.finish(&mut cluster);
         assert_eq!(voters(&cluster).unwrap().len(), 2);
@@ -160,11 +163,11 @@ fn removing_the_leader_through_itself_is_answered_and_costs_no_error() {
 }
 
 #[test]
-fn asking_twice_changes_nothing_more() {
-    let (mut cluster, leader) = founded(3, 1);
+fn membership_commands_are_idempotent() {
+    let (mut cluster, leader) = bootstrapped(3, 1);
     cluster.start(server(4));
     for _ in 0..2 {
-        assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(4))), ok());
+        assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", member_args(4))), ok());
         wait_for_voters(&mut cluster, &[1, 2, 3, 4]);
     }
     let last = cluster.node(leader).unwrap().raft().membership_index();
@@ -174,7 +177,7 @@ fn asking_twice_changes_nothing_more() {
     }
     assert_eq!(cluster.call(server(3), &format!("RAFT TRANSFER {leader}")), ok());
     assert_eq!(cluster.node(leader).unwrap().raft().membership_index(), last);
-    // What contradicts is told.
+    // Conflicting requests get an error.
     let reply = cluster.call(server(1), "RAFT ADD 4 10.0.0.9:7201 10.0.0.9:7101");
     assert!(error(&reply).contains("RAFT MOVE"), "{reply:?}");
     let reply = cluster.call(server(1), "RAFT ADD 5 10.0.0.5:7201 10.0.0.4:7101");
@@ -184,19 +187,21 @@ fn asking_twice_changes_nothing_more() {
 }
 
 #[test]
-fn transfer_goes_where_it_is_asked_to_through_any_node() {
-    let (mut cluster, leader) = founded(3, 4);
+fn transfer_reaches_its_target_through_any_node() {
+    let (mut cluster, leader) = bootstrapped(3, 4);
     let others: Vec<ServerId> = cluster.alive().into_iter().filter(|id| *id != leader).collect();
-    // 1. Through the one that takes over, the one that gives up, and a bystander.
+    // 1. Through the target, the leader and a third node.
     for (through, to) in [(others[0], others[0]), (others[0], others[1]), (leader, others[0])] {
         assert_eq!(cluster.call(through, &format!("RAFT TRANSFER {to}")), ok());
         cluster.run_until(SECOND, "it leads", |c| c.leader() == Some(to));
     }
-    // 2. To whoever is best.
+    // 2. Without a target, the leader picks one.
     let before = cluster.leader();
     assert_eq!(cluster.call(leader, "RAFT TRANSFER"), ok());
-    cluster.run_until(SECOND, "another leads", |c| c.leader().is_some() && c.leader() != before);
-    // 3. To one that is down, or nobody.
+    cluster.run_until(SECOND, "a new leader is elected", |c| {
+        c.leader().is_some() && c.leader() != before
+    });
+    // 3. To a node that is down, and to a non-member.
     let leads = cluster.leader().unwrap();
     let down = cluster.alive().into_iter().find(|id| *id != leads).unwrap();
     cluster.kill(down);
@@ -208,40 +213,40 @@ fn transfer_goes_where_it_is_asked_to_through_any_node() {
 }
 
 #[test]
-fn dry_run_tells_and_changes_nothing() {
-    let (mut cluster, leader) = founded(3, 2);
+fn dry_run_describes_the_change_without_applying_it() {
+    let (mut cluster, leader) = bootstrapped(3, 2);
     let follower = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
     let index = cluster.node(leader).unwrap().raft().membership_index();
-    let said = text(cluster.call(follower, &format!("RAFT REMOVE {follower} DRYRUN")));
-    assert!(said.contains("voters now: 1, 2, 3; 2 of 3 are needed; reachable: 1, 2, 3"), "{said}");
-    assert!(said.contains("2 of 2 are needed"), "{said}");
-    assert!(said.contains("0 failures would be tolerated, instead of 1"), "{said}");
-    let said = text(cluster.call(follower, &format!("RAFT REMOVE {leader} DRYRUN")));
-    assert!(said.contains("would transfer leadership"), "{said}");
-    let said = text(cluster.call(follower, &format!("RAFT ADD {} DRYRUN", words(4))));
-    assert!(said.contains("voters after: 1, 2, 3, 4; 3 of 4 are needed"), "{said}");
-    assert!(said.contains("4 becomes a voter only after catching up"), "{said}");
-    let said =
-        text(cluster.call(follower, &format!("RAFT REPLACE {follower} {} DRYRUN", words(4))));
-    assert!(said.contains("voters after: ") && said.contains("2 of 3 are needed"), "{said}");
-    let said = text(cluster.call(follower, &format!("RAFT TRANSFER {follower} DRYRUN")));
-    assert!(said.contains(&format!("leader after: server {follower}")), "{said}");
-    let said = text(cluster.call(follower, "RAFT ADD 2 DRYRUN"));
-    assert!(said.contains("nothing would change"), "{said}");
-    // With one of three down, another's leaving would stop the cluster.
+    let plan = text(cluster.call(follower, &format!("RAFT REMOVE {follower} DRYRUN")));
+    assert!(plan.contains("voters now: 1, 2, 3; 2 of 3 are needed; reachable: 1, 2, 3"), "{plan}");
+    assert!(plan.contains("2 of 2 are needed"), "{plan}");
+    assert!(plan.contains("0 failures would be tolerated, instead of 1"), "{plan}");
+    let plan = text(cluster.call(follower, &format!("RAFT REMOVE {leader} DRYRUN")));
+    assert!(plan.contains("would transfer leadership"), "{plan}");
+    let plan = text(cluster.call(follower, &format!("RAFT ADD {} DRYRUN", member_args(4))));
+    assert!(plan.contains("voters after: 1, 2, 3, 4; 3 of 4 are needed"), "{plan}");
+    assert!(plan.contains("4 becomes a voter only after catching up"), "{plan}");
+    let plan =
+        text(cluster.call(follower, &format!("RAFT REPLACE {follower} {} DRYRUN", member_args(4))));
+    assert!(plan.contains("voters after: ") && plan.contains("2 of 3 are needed"), "{plan}");
+    let plan = text(cluster.call(follower, &format!("RAFT TRANSFER {follower} DRYRUN")));
+    assert!(plan.contains(&format!("leader after: server {follower}")), "{plan}");
+    let plan = text(cluster.call(follower, "RAFT ADD 2 DRYRUN"));
+    assert!(plan.contains("nothing would change"), "{plan}");
+    // With one of three nodes down, removing another would lose quorum.
     cluster.kill(follower);
     let other = cluster.alive().into_iter().find(|id| ![leader, follower].contains(id)).unwrap();
     cluster.run_for(SECOND);
-    let said = text(cluster.call(leader, &format!("RAFT REMOVE {other} DRYRUN")));
-    assert!(said.contains("change would lose quorum"), "{said}");
+    let plan = text(cluster.call(leader, &format!("RAFT REMOVE {other} DRYRUN")));
+    assert!(plan.contains("change would lose quorum"), "{plan}");
     let reply = cluster.call(leader, &format!("RAFT REMOVE {other}"));
     assert!(error(&reply).contains("FORCE"), "{reply:?}");
     assert_eq!(cluster.node(leader).unwrap().raft().membership_index(), index);
 }
 
 #[test]
-fn without_a_leader_requests_are_surely_not_done() {
-    let (mut cluster, leader) = founded(3, 6);
+fn membership_change_without_a_leader_returns_clusterdown() {
+    let (mut cluster, leader) = bootstrapped(3, 6);
     for id in cluster.alive().into_iter().filter(|id| *id != leader) {
         cluster.kill(id);
     }
@@ -251,13 +256,13 @@ fn without_a_leader_requests_are_surely_not_done() {
 }
 
 #[test]
-fn a_wiped_node_is_readmitted_by_one_command() {
+fn wiped_node_is_readmitted_by_raft_add() {
     for seed in 0..10 {
-        let (mut cluster, leader) = founded(3, seed);
+        let (mut cluster, leader) = bootstrapped(3, seed);
         assert_eq!(cluster.call(leader, "SET x 1"), ok());
         let wiped = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
         cluster.kill(wiped);
-        // 1. Nothing is assumed of one that is merely down.
+        // 1. A node that is merely down is not assumed to have lost its disk.
         cluster.run_for(SECOND);
         let reply = cluster.call(leader, &format!("RAFT ADD {wiped}"));
         assert!(error(&reply).contains("is unreachable"), "{reply:?}");
@@ -266,12 +271,12 @@ fn a_wiped_node_is_readmitted_by_one_command() {
         cluster.run_for(SECOND);
         let role = |c: &Cluster| c.node(wiped).map(|node| node.status().role);
         assert_eq!(role(&cluster), Some(Role::Recovering));
-        // 2. One word, through another follower.
+        // 2. One command, sent through another follower.
         let other = cluster.alive().into_iter().find(|id| ![leader, wiped].contains(id)).unwrap();
         assert_eq!(cluster.call(other, &format!("RAFT ADD {wiped}")), ok());
         wait_for_voters(&mut cluster, &[1, 2, 3]);
         assert_eq!(role(&cluster), Some(Role::Follower), "seed {seed}");
-        // 3. It is as good as any: the cluster lives on with it and one more.
+        // 3. It counts towards the majority again.
         cluster.converge(5 * SECOND);
         cluster.kill(other);
         cluster.run_for(SECOND);
@@ -280,10 +285,11 @@ fn a_wiped_node_is_readmitted_by_one_command() {
 }
 
 #[test]
-fn a_wiped_node_is_readmitted_by_itself_where_the_configuration_says_so() {
+fn wiped_node_is_readmitted_automatically_if_configured() {
     for seed in 0..10 {
-        let (mut cluster, leader) = founded_with(seed, Settings { readmit: 1, ..Cluster::calm() });
-        // Whoever led loses its disk.
+        let (mut cluster, leader) =
+            bootstrapped_with(seed, Settings { readmit: 1, ..Cluster::calm() });
+        // The leader loses its disk.
         cluster.kill(leader);
         cluster.wipe(leader);
         cluster.start(leader);
@@ -292,51 +298,53 @@ fn a_wiped_node_is_readmitted_by_itself_where_the_configuration_says_so() {
             let member = c.node(leads)?.raft().membership().member(leader)?.clone();
             Some((member.voter, member.incarnation.0))
         };
-        let anew = cluster.node(leader).unwrap().status().incarnation.0;
-        cluster.run_until(20 * SECOND, "it votes anew", |c| known(c) == Some((true, anew)));
+        let new_incarnation = cluster.node(leader).unwrap().status().incarnation.0;
+        cluster.run_until(20 * SECOND, "the new incarnation is a voter", |c| {
+            known(c) == Some((true, new_incarnation))
+        });
         cluster.converge(5 * SECOND);
     }
 }
 
 #[test]
-fn a_node_is_replaced_in_one_change() {
+fn raft_replace_swaps_a_node_in_one_change() {
     for seed in 0..10 {
-        let (mut cluster, leader) = founded(3, seed);
+        let (mut cluster, leader) = bootstrapped(3, seed);
         let old = server(1 + seed % 3);
         cluster.start(server(4));
         if seed % 2 == 0 && old != leader {
             cluster.kill(old);
         }
         let through = cluster.leader().unwrap_or(leader);
-        let line = format!("RAFT REPLACE {old} {}", words(4));
+        let line = format!("RAFT REPLACE {old} {}", member_args(4));
         assert_eq!(cluster.call(through, &line), ok(), "seed {seed}");
         let expected: Vec<u64> = (1..=4).filter(|id| *id != old.0).collect();
         wait_for_voters(&mut cluster, &expected);
-        cluster.run_until(5 * SECOND, "one leads", |c| c.leader().is_some());
+        cluster.run_until(5 * SECOND, "there is a leader", |c| c.leader().is_some());
         assert_eq!(cluster.call(server(4), &line), ok(), "asked again");
         assert_eq!(voters(&cluster), Some(expected));
     }
 }
 
 #[test]
-fn a_joint_change_goes_on_after_the_leader_is_killed_midway() {
+fn joint_change_is_atomic_when_the_leader_is_killed_midway() {
     for seed in 0..40 {
-        let (mut cluster, leader) = founded(3, seed);
+        let (mut cluster, leader) = bootstrapped(3, seed);
         cluster.start(server(4));
         cluster.run_for(Duration::from_millis(300));
         let client = cluster.connect(leader);
         let removed = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
-        cluster.send(client, &[&format!("RAFT REPLACE {removed} {}", words(4))]);
+        cluster.send(client, &[&format!("RAFT REPLACE {removed} {}", member_args(4))]);
         // 1. The leader dies at some moment of the change.
         let moment = Duration::from_micros(cluster.draw(4000));
         cluster.run_for(moment);
         cluster.kill(leader);
-        // 2. Whoever leads next has the whole change in its log, or nothing of it.
-        cluster.run_until(10 * SECOND, "one leads", |c| c.leader().is_some());
+        // 2. The next leader completes the whole change or none of it.
+        cluster.run_until(10 * SECOND, "there is a leader", |c| c.leader().is_some());
         cluster.run_for(3 * SECOND);
         cluster.start(leader);
         cluster.run_for(3 * SECOND);
-        let found = voters(&cluster).expect("no change is under way");
+        let found = voters(&cluster).expect("no change is in progress");
         let before = vec![1, 2, 3];
         let after: Vec<u64> = (1..=4).filter(|id| *id != removed.0).collect();
         assert!(found == before || found == after, "seed {seed}: {found:?}");
@@ -345,30 +353,30 @@ fn a_joint_change_goes_on_after_the_leader_is_killed_midway() {
 }
 
 #[test]
-fn a_removed_server_that_comes_back_is_added_anew() {
-    let (mut cluster, leader) = founded(3, 3);
+fn removed_node_can_be_added_again() {
+    let (mut cluster, leader) = bootstrapped(3, 3);
     let gone = cluster.alive().into_iter().find(|id| *id != leader).unwrap();
     assert_eq!(cluster.call(gone, "INCR n"), Value::Integer(1));
     assert_eq!(cluster.call(leader, &format!("RAFT REMOVE {gone}")), ok());
     cluster.run_for(3 * SECOND);
-    // 1. Its clients are told that nothing is done.
+    // 1. Its clients get CLUSTERDOWN.
     let reply = cluster.call(gone, "INCR n");
     assert!(error(&reply).starts_with("CLUSTERDOWN "), "{reply:?}");
-    // 2. Added again under the same id, on the same directory: its batches begin anew.
-    assert_eq!(cluster.call(leader, &format!("RAFT ADD {}", words(gone.0))), ok());
+    // 2. It is added again with the same ID and directory, and its batch numbering restarts.
+    assert_eq!(cluster.call(leader, &format!("RAFT ADD {}", member_args(gone.0))), ok());
     wait_for_voters(&mut cluster, &[1, 2, 3]);
     cluster.converge(5 * SECOND);
     assert_eq!(cluster.call(gone, "INCR n"), Value::Integer(2));
 }
 
 #[test]
-fn a_member_that_was_away_while_everyone_else_changed_finds_back() {
-    // It knows only members that are gone, and none that are there: it is called back.
-    let (mut cluster, _) = founded(3, 8);
+fn member_rejoins_after_all_members_it_knew_were_replaced() {
+    // The node knows only removed members, so a current member has to dial it.
+    let (mut cluster, _) = bootstrapped(3, 8);
     cluster.kill(server(3));
     for id in [4, 5] {
         cluster.start(server(id));
-        assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(id))), ok());
+        assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", member_args(id))), ok());
         wait_for_voters(&mut cluster, &(1..=id).collect::<Vec<u64>>());
     }
     for id in [1, 2] {
@@ -384,9 +392,9 @@ fn a_member_that_was_away_while_everyone_else_changed_finds_back() {
 }
 
 #[test]
-fn a_member_that_was_away_takes_a_readmitted_one_for_its_leader() {
-    let (mut cluster, _) = founded(5, 9);
-    // 1. While server 5 is away, server 4 loses its disk, is readmitted, and leads.
+fn returning_member_follows_a_readmitted_leader() {
+    let (mut cluster, _) = bootstrapped(5, 9);
+    // 1. While node 5 is away, node 4 loses its disk, is readmitted, and leads.
     cluster.kill(server(5));
     cluster.kill(server(4));
     cluster.wipe(server(4));
@@ -396,7 +404,7 @@ fn a_member_that_was_away_takes_a_readmitted_one_for_its_leader() {
     wait_for_voters(&mut cluster, &[1, 2, 3, 4, 5]);
     cluster.run_for(SECOND);
     assert_eq!(cluster.call(server(1), "RAFT TRANSFER 4"), ok());
-    // 2. Server 5 comes back, and knows server 4 on its old directory.
+    // 2. Node 5 restarts, still expecting node 4's old incarnation.
     cluster.start(server(5));
     cluster.converge(5 * SECOND);
     assert_eq!(cluster.leader(), Some(server(4)));

@@ -1,8 +1,8 @@
-//! Who is linked with whom while members come and go: nodes in memory that dial as real ones do.
+//! Peer connections during membership changes, on in-memory nodes that dial as real ones do.
 //!
-//! A member that was away, was removed, or sits on an uncommitted membership knows others than
-//! there are; whoever it has to hear must reach it all the same. What is asked of the membership
-//! itself is in `membership.rs`.
+//! A node that was down, was removed or holds an uncommitted membership has an outdated view of the
+//! cluster. The peers that it needs must still reach it. `membership.rs` covers the changes
+//! themselves.
 
 use std::time::Duration;
 
@@ -12,12 +12,14 @@ use raftkv::sim::Cluster;
 use raftkv::sim::script::{Kind, Settings};
 use raftkv::types::{LogIndex, Term};
 
-use super::support::{SECOND, founded, founded_with, ok, server, wait_for_voters, words};
+use super::support::{
+    SECOND, bootstrapped, bootstrapped_with, member_args, ok, server, wait_for_voters,
+};
 
-/// Adds a server that joins, and waits until exactly `expected` vote.
+/// Adds a joining node and waits until the voters are exactly `expected`.
 fn add(cluster: &mut Cluster, through: u64, id: u64, expected: &[u64]) {
     cluster.start(server(id));
-    let line = format!("RAFT ADD {}", words(id));
+    let line = format!("RAFT ADD {}", member_args(id));
     assert_eq!(cluster.call(server(through), &line), ok());
     wait_for_voters(cluster, expected);
 }
@@ -32,7 +34,7 @@ fn transfer(cluster: &mut Cluster, through: u64, to: u64) {
     cluster.run_until(2 * SECOND, "it leads", |c| c.leader() == Some(server(to)));
 }
 
-/// Server `id` loses its disk, comes back, and is readmitted.
+/// Node `id` loses its disk, comes back, and is readmitted.
 fn lose_disk(cluster: &mut Cluster, through: u64, id: u64, expected: &[u64]) {
     cluster.kill(server(id));
     cluster.wipe(server(id));
@@ -44,30 +46,30 @@ fn lose_disk(cluster: &mut Cluster, through: u64, id: u64, expected: &[u64]) {
 }
 
 #[test]
-fn a_member_that_was_away_is_reached_by_a_readmitted_leader_of_a_larger_id() {
-    let (mut cluster, _) = founded(5, 9);
-    // 1. While server 4 is away, server 5 loses its disk, is readmitted, and leads.
+fn returning_member_is_reached_by_a_readmitted_leader_with_a_higher_id() {
+    let (mut cluster, _) = bootstrapped(5, 9);
+    // 1. While node 4 is away, node 5 loses its disk, is readmitted, and leads.
     cluster.kill(server(4));
     lose_disk(&mut cluster, 1, 5, &[1, 2, 3, 4, 5]);
     transfer(&mut cluster, 1, 5);
-    // 2. Server 4 would dial server 5, which it knows on another directory.
+    // 2. Node 4 would normally dial node 5, but expects its old incarnation.
     cluster.start(server(4));
     cluster.converge(5 * SECOND);
     assert_eq!(cluster.leader(), Some(server(5)));
     assert_eq!(cluster.call(server(4), "INCR n"), Value::Integer(1));
 }
 
-/// Found by seed 62195.
 #[test]
-fn a_member_that_was_added_again_while_away_follows_a_readmitted_leader() {
-    let (mut cluster, _) = founded(5, 9);
-    // 1. While server 4 is away it is removed; server 5 loses its disk, is readmitted, and leads.
+fn member_removed_and_added_while_down_follows_a_readmitted_leader() {
+    let (mut cluster, _) = bootstrapped(5, 9);
+    // 1. While node 4 is away it is removed; node 5 loses its disk, is readmitted, and leads.
     cluster.kill(server(4));
     remove(&mut cluster, 1, 4, &[1, 2, 3, 5]);
     lose_disk(&mut cluster, 1, 5, &[1, 2, 3, 5]);
     transfer(&mut cluster, 1, 5);
-    // 2. It is added again. The leader can't name its directory, and it knows the leader on another.
-    assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", words(4))), ok());
+    // 2. It is added again. The leader does not know its incarnation, and it expects the leader's
+    //    old one.
+    assert_eq!(cluster.call(server(1), &format!("RAFT ADD {}", member_args(4))), ok());
     cluster.start(server(4));
     wait_for_voters(&mut cluster, &[1, 2, 3, 4, 5]);
     assert_eq!(cluster.leader(), Some(server(5)));
@@ -75,26 +77,26 @@ fn a_member_that_was_added_again_while_away_follows_a_readmitted_leader() {
 }
 
 #[test]
-fn a_member_that_was_away_is_reached_by_a_leader_of_a_larger_id_that_moved() {
-    let (mut cluster, _) = founded(3, 2);
+fn returning_member_is_reached_by_a_moved_leader_with_a_higher_id() {
+    let (mut cluster, _) = bootstrapped(3, 2);
     cluster.kill(server(2));
     let line = "RAFT MOVE 3 10.0.1.3:7201 10.0.1.3:7101";
     assert_eq!(cluster.call(server(1), line), ok());
     cluster.kill(server(3));
     cluster.relocate(server(3), &["10.0.1.3:7201".to_owned()]);
     cluster.start(server(3));
-    cluster.run_until(5 * SECOND, "one leads", |c| c.leader().is_some());
+    cluster.run_until(5 * SECOND, "there is a leader", |c| c.leader().is_some());
     transfer(&mut cluster, 1, 3);
-    // Server 2 would dial server 3 where it was.
+    // Node 2 would dial node 3 at its old address.
     cluster.start(server(2));
     cluster.converge(5 * SECOND);
     assert_eq!(cluster.leader(), Some(server(3)));
 }
 
 #[test]
-fn a_leader_that_is_said_to_have_moved_is_linked_until_it_does() {
-    // The command comes before the server's own restart: meanwhile it is where it was.
-    let (mut cluster, _) = founded(3, 4);
+fn leader_stays_connected_between_raft_move_and_its_restart() {
+    // RAFT MOVE precedes the node's restart, so it is still at its old address.
+    let (mut cluster, _) = bootstrapped(3, 4);
     transfer(&mut cluster, 1, 3);
     let line = "RAFT MOVE 3 10.0.1.3:7201 10.0.1.3:7101";
     assert_eq!(cluster.call(server(1), line), ok());
@@ -114,16 +116,16 @@ fn a_leader_that_is_said_to_have_moved_is_linked_until_it_does() {
 }
 
 #[test]
-fn a_member_that_lags_and_a_new_one_elect_a_leader() {
-    let (mut cluster, _) = founded(3, 1);
-    // 1. While server 3 is away, server 4 comes and server 1 goes.
+fn lagging_member_and_new_member_elect_a_leader() {
+    let (mut cluster, _) = bootstrapped(3, 1);
+    // 1. While node 3 is away, node 4 comes and node 1 goes.
     cluster.kill(server(3));
     add(&mut cluster, 2, 4, &[1, 2, 3, 4]);
     remove(&mut cluster, 2, 1, &[2, 3, 4]);
     assert_eq!(cluster.call(server(2), "SET a 1"), ok());
     cluster.run_for(SECOND);
-    // 2. Of the three that vote now, the one that both know dies. Server 3 has never heard of
-    //    server 4, which starts again and leads nobody yet.
+    // 2. Node 2, the only voter that both know, dies. Node 3 has never met node 4, which restarts
+    //    as a follower.
     for id in [1, 2, 4] {
         cluster.kill(server(id));
     }
@@ -136,20 +138,20 @@ fn a_member_that_lags_and_a_new_one_elect_a_leader() {
 }
 
 #[test]
-fn a_member_that_lags_votes_for_a_readmitted_one() {
-    let (mut cluster, _) = founded(3, 3);
+fn lagging_member_votes_for_a_readmitted_member() {
+    let (mut cluster, _) = bootstrapped(3, 3);
     add(&mut cluster, 1, 4, &[1, 2, 3, 4]);
     add(&mut cluster, 1, 5, &[1, 2, 3, 4, 5]);
-    // 1. While server 3 is away, server 5 loses its disk and is readmitted; a write follows that
-    //    servers 1, 2 and 5 have and server 4 has not.
+    // 1. While node 3 is away, node 5 loses its disk and is readmitted; a write follows that
+    //    nodes 1, 2 and 5 have and node 4 has not.
     cluster.kill(server(3));
     lose_disk(&mut cluster, 1, 5, &[1, 2, 3, 4, 5]);
     cluster.kill(server(4));
     cluster.run_for(SECOND);
     assert_eq!(cluster.call(server(1), "SET a 1"), ok());
     cluster.run_for(SECOND);
-    // 2. Servers 3 and 4 are back and servers 1 and 2 gone: only server 5 can lead, and only by
-    //    the vote of server 3, which knows its old directory.
+    // 2. Nodes 3 and 4 replace nodes 1 and 2 among the running nodes. Only node 5 can win, and it
+    //    needs the vote of node 3, which expects its old incarnation.
     for id in [1, 2] {
         cluster.kill(server(id));
     }
@@ -161,10 +163,10 @@ fn a_member_that_lags_votes_for_a_readmitted_one() {
 }
 
 #[test]
-fn a_guest_stays_one_until_its_membership_is_reached() {
-    let (mut cluster, _) = founded(5, 5);
-    // 1. While server 4 is away, others come and go, with much written in between; the last one
-    //    that changes is server 5: it lost its disk, and leads.
+fn guest_peer_stays_connected_until_the_log_reaches_its_membership() {
+    let (mut cluster, _) = bootstrapped(5, 5);
+    // 1. While node 4 is down, the membership changes several times between large writes. Finally
+    //    node 5 loses its disk, is readmitted and becomes leader.
     cluster.kill(server(4));
     let big = "x".repeat(300 * 1024);
     let write = |cluster: &mut Cluster| {
@@ -180,17 +182,18 @@ fn a_guest_stays_one_until_its_membership_is_reached() {
     write(&mut cluster);
     lose_disk(&mut cluster, 1, 5, &[1, 2, 3, 4, 5]);
     transfer(&mut cluster, 1, 5);
-    // 2. Server 4 gets all of it in pieces from a leader that it knows on another directory.
+    // 2. Node 4 receives the log in several messages from a leader whose old incarnation it
+    //    expects.
     cluster.start(server(4));
     cluster.converge(5 * SECOND);
     assert_eq!(cluster.leader(), Some(server(5)));
 }
 
 #[test]
-fn an_isolated_leader_with_an_uncommitted_membership_is_reached_by_a_new_one() {
-    let (mut cluster, _) = founded(3, 6);
+fn isolated_leader_with_uncommitted_membership_is_reached_by_the_new_leader() {
+    let (mut cluster, _) = bootstrapped(3, 6);
     transfer(&mut cluster, 2, 1);
-    // 1. Server 1 is cut off and told to remove server 2, far behind the others' end of the log.
+    // 1. Node 1 is partitioned and asked to remove node 2, at an index far past the others' logs.
     for id in [2, 3] {
         cluster.cut(server(1), server(id));
     }
@@ -206,25 +209,27 @@ fn an_isolated_leader_with_an_uncommitted_membership_is_reached_by_a_new_one() {
     let alone = cluster.node(server(1)).unwrap().raft();
     let wrong = alone.membership_index();
     assert!(alone.membership().is_joint() && wrong > LogIndex(60), "{wrong}");
-    // 2. The others go on without it: server 4 comes, and leads.
-    cluster.run_until(5 * SECOND, "another leads", |c| c.leader().is_some_and(|l| l != server(1)));
+    // 2. The others continue without it. Node 4 joins and becomes leader.
+    cluster.run_until(5 * SECOND, "a new leader is elected", |c| {
+        c.leader().is_some_and(|l| l != server(1))
+    });
     add(&mut cluster, 2, 4, &[1, 2, 3, 4]);
     transfer(&mut cluster, 2, 4);
     assert!(cluster.node(server(4)).unwrap().raft().membership_index() < wrong);
-    // 3. Server 1 knows no server 4, whose membership is older than its own.
+    // 3. Node 1 does not know node 4, whose membership index is lower than its own.
     cluster.heal();
     cluster.converge(5 * SECOND);
     assert_eq!(cluster.leader(), Some(server(4)));
 }
 
 #[test]
-fn a_removed_server_is_added_again_by_a_leader_that_it_never_met() {
-    let (mut cluster, _) = founded(3, 7);
+fn removed_node_is_added_again_by_a_leader_it_never_met() {
+    let (mut cluster, _) = bootstrapped(3, 7);
     remove(&mut cluster, 1, 3, &[1, 2]);
     let removed = |c: &Cluster| c.node(server(3)).map(|node| node.status().role);
     cluster.run_until(2 * SECOND, "it knows", |c| removed(c) == Some(Role::Removed));
     cluster.kill(server(3));
-    // 1. Everyone it knows goes.
+    // 1. Replace every member that it knows.
     add(&mut cluster, 1, 4, &[1, 2, 4]);
     add(&mut cluster, 1, 5, &[1, 2, 4, 5]);
     remove(&mut cluster, 5, 1, &[2, 4, 5]);
@@ -235,17 +240,17 @@ fn a_removed_server_is_added_again_by_a_leader_that_it_never_met() {
     // 2. Added again, on its old directory.
     cluster.start(server(3));
     cluster.run_for(SECOND);
-    assert_eq!(cluster.call(server(5), &format!("RAFT ADD {}", words(3))), ok());
+    assert_eq!(cluster.call(server(5), &format!("RAFT ADD {}", member_args(3))), ok());
     wait_for_voters(&mut cluster, &[3, 4, 5]);
     cluster.converge(5 * SECOND);
 }
 
 fn automatic(count: u64, seed: u64) -> Cluster {
-    founded_with(seed, Settings { nodes: count, readmit: 1, ..Cluster::calm() }).0
+    bootstrapped_with(seed, Settings { nodes: count, readmit: 1, ..Cluster::calm() }).0
 }
 
 #[test]
-fn a_wiped_node_makes_itself_known_from_where_nobody_was_told_that_it_is() {
+fn wiped_node_at_an_unknown_address_dials_its_peers_and_is_readmitted() {
     for id in 1..=3 {
         let mut cluster = automatic(3, 20 + id);
         let known = |c: &Cluster| {
@@ -253,15 +258,15 @@ fn a_wiped_node_makes_itself_known_from_where_nobody_was_told_that_it_is() {
             let member = membership.member(server(id))?;
             member.voter.then_some(member.incarnation)
         };
-        let before = known(&cluster).expect("who founded votes");
-        // 1. A server gets a new machine, with another address and an empty disk, and the others'
+        let before = known(&cluster).expect("an initial member is a voter");
+        // 1. A node gets a new machine, with another address and an empty disk, and the others'
         //    addresses in its configuration.
         cluster.kill(server(id));
         cluster.wipe(server(id));
         cluster.relocate(server(id), &[format!("10.0.1.{id}:7201")]);
         cluster.start(server(id));
         // 2. The others can't dial it. Whatever its id, it dials them, and is readmitted.
-        cluster.run_until(20 * SECOND, "it votes anew", |c| {
+        cluster.run_until(20 * SECOND, "the new incarnation is a voter", |c| {
             known(c).is_some_and(|incarnation| incarnation != before)
         });
         cluster.converge(5 * SECOND);
@@ -269,7 +274,7 @@ fn a_wiped_node_makes_itself_known_from_where_nobody_was_told_that_it_is() {
 }
 
 #[test]
-fn a_note_about_a_lost_disk_lapses() {
+fn lost_disk_report_expires() {
     let mut cluster = automatic(5, 8);
     transfer(&mut cluster, 2, 1);
     let known = |c: &Cluster| {
@@ -277,7 +282,7 @@ fn a_note_about_a_lost_disk_lapses() {
         membership.member(server(3)).unwrap().incarnation
     };
     let before = known(&cluster);
-    // 1. Server 3 is started without its disk, for a moment, and only server 2 hears of it.
+    // 1. Node 3 briefly starts without its disk, and only node 2 notices.
     cluster.kill(server(3));
     let disk = cluster.exchange_disk(server(3));
     for id in [1, 4, 5] {
@@ -286,7 +291,7 @@ fn a_note_about_a_lost_disk_lapses() {
     cluster.start(server(3));
     cluster.run_for(SECOND);
     assert_eq!(cluster.node(server(3)).unwrap().status().role, Role::Recovering);
-    // 2. It is down; its disk is found. Long after, server 2 leads.
+    // 2. It stops and gets its disk back. Much later, node 2 becomes leader.
     cluster.kill(server(3));
     cluster.put_back(server(3), disk);
     cluster.heal();
@@ -299,13 +304,13 @@ fn a_note_about_a_lost_disk_lapses() {
     assert_eq!(known(&cluster), before);
 }
 #[test]
-fn founder_of_a_list_of_one_that_is_known_on_another_directory_founds_nothing() {
-    // 1. Server 1 listed itself alone, founded, and let server 2 in.
-    let (mut cluster, _) = founded(1, 1);
+fn wiped_sole_initial_member_known_to_peers_does_not_bootstrap() {
+    // 1. Node 1 bootstraps alone and adds two nodes.
+    let (mut cluster, _) = bootstrapped(1, 1);
     add(&mut cluster, 1, 2, &[1, 2]);
     add(&mut cluster, 1, 3, &[1, 2, 3]);
     cluster.converge(2 * SECOND);
-    // 2. It loses its disk. Whoever calls it back knows it on another directory.
+    // 2. It loses its disk. The peers that dial it expect its old incarnation.
     for round in 0..20 {
         cluster.kill(server(1));
         cluster.wipe(server(1));
@@ -321,16 +326,16 @@ fn founder_of_a_list_of_one_that_is_known_on_another_directory_founds_nothing() 
         assert_eq!(node.status().role, Role::Recovering, "round {round}");
         assert_eq!(node.status().last_log_index, LogIndex::ZERO);
     }
-    // 3. One command, and it is in again.
+    // 3. One command readmits it.
     let through = cluster.leader().unwrap();
     assert_eq!(cluster.call(through, "RAFT ADD 1"), ok());
     wait_for_voters(&mut cluster, &[1, 2, 3]);
 }
 
 #[test]
-fn a_directory_whose_place_was_taken_is_told_and_admitted_again() {
-    let (mut cluster, _) = founded(3, 11);
-    // 1. Server 3 is given a new disk and readmitted, then everyone else is replaced.
+fn superseded_directory_enters_recovery_and_is_readmitted() {
+    let (mut cluster, _) = bootstrapped(3, 11);
+    // 1. Node 3 is given a new disk and readmitted, then everyone else is replaced.
     cluster.kill(server(3));
     let old = cluster.exchange_disk(server(3));
     cluster.start(server(3));
@@ -344,14 +349,14 @@ fn a_directory_whose_place_was_taken_is_told_and_admitted_again() {
     for id in [1, 2] {
         cluster.kill(server(id));
     }
-    // 2. Its old disk is back: by its own log it is a member, of a membership that is no more.
+    // 2. It restarts on its old disk, whose log lists it in an obsolete membership.
     cluster.kill(server(3));
     cluster.exchange_disk(server(3));
     cluster.put_back(server(3), old);
     cluster.start(server(3));
     cluster.run_for(2 * SECOND);
     assert_eq!(cluster.node(server(3)).unwrap().status().role, Role::Recovering);
-    // 3. One command lets it in.
+    // 3. One command readmits it.
     let through = cluster.leader().unwrap();
     assert_eq!(cluster.call(through, "RAFT ADD 3"), ok());
     wait_for_voters(&mut cluster, &[3, 4, 5]);

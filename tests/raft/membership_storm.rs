@@ -1,8 +1,8 @@
-//! Members come and go while nodes die, lose their disks, move and are cut off, all at once.
+//! Random membership changes while nodes crash, lose their disks, move and are partitioned.
 //!
-//! Whole nodes in memory, one seed each, of clusters that begin with one to three servers.
-//! `sim::Cluster` checks election-safety, state-machine-safety and durable-before-ack all the time;
-//! the end checks that everything healed comes to agree. `SIM_SEEDS=from..to` draws anew.
+//! Each seed runs an in-memory cluster that starts with one to three nodes. `sim::Cluster`
+//! continuously checks election-safety, state-machine-safety and durable-before-ack, and the healed
+//! cluster must converge. `SIM_SEEDS=from..to` selects other seeds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use raftkv::sim::script::Settings;
 use raftkv::sim::{Cluster, Connection, RemovedDisk};
 use raftkv::types::ServerId;
 
-use super::support::{SECOND, bad_weather, ok, server, voters};
+use super::support::{SECOND, ok, server, unreliable_settings, voters};
 
-/// How many servers there are, members or not.
+/// The number of nodes, including non-members.
 const SERVERS: u64 = 6;
 
 fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
@@ -25,8 +25,8 @@ fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     from.parse().unwrap()..to.parse().unwrap()
 }
 
-/// Every node at a glance, for the story of a seed.
-fn glance(cluster: &Cluster) -> String {
+/// Summarises every node's state for a failure report.
+fn describe_nodes(cluster: &Cluster) -> String {
     let line = |id: ServerId| {
         let node = cluster.node(id)?;
         let links: Vec<ServerId> =
@@ -36,33 +36,33 @@ fn glance(cluster: &Cluster) -> String {
             .map(|m| (m.id.0, m.incarnation.0, m.voter, m.outgoing_voter, m.promote, &m.peer))
             .collect();
         let at = node.raft().membership_index();
-        let where_it_is = cluster.addresses(id);
-        Some(format!("{:?} {links:?} {where_it_is:?} {at} {members:?}\n", node.status()))
+        let addresses = cluster.addresses(id);
+        Some(format!("{:?} {links:?} {addresses:?} {at} {members:?}\n", node.status()))
     };
     cluster.ids().into_iter().filter_map(line).collect()
 }
 
-/// A storm under way.
+/// State of one randomised run.
 struct Storm {
     cluster: Cluster,
     down: Vec<ServerId>,
-    /// Disks that were put aside when a new one was put in.
-    aside: BTreeMap<ServerId, RemovedDisk>,
-    /// Who was asked to move, and where to.
+    /// Disks that were swapped out for new ones.
+    old_disks: BTreeMap<ServerId, RemovedDisk>,
+    /// Pending RAFT MOVE commands: node, new address, gateway and connection.
     moving: Vec<(ServerId, String, ServerId, Connection)>,
     moves: u64,
-    founders: u64,
-    /// How much is written.
+    initial_members: u64,
+    /// Scales the number and size of writes.
     writes: u64,
-    story: Vec<String>,
+    trace: Vec<String>,
 }
 
 impl Storm {
     fn begin(seed: u64) -> Storm {
-        let founders = 1 + seed % 3;
+        let initial_members = 1 + seed % 3;
         let settings = Settings {
-            nodes: founders,
-            spares: SERVERS - founders,
+            nodes: initial_members,
+            spares: SERVERS - initial_members,
             snapshot_kib: if seed % 4 == 1 { limits::SNAPSHOT_LOG_BYTES_MIN / 1024 } else { 0 },
             readmit: u64::from(seed % 5 == 2),
             ..Cluster::calm()
@@ -70,25 +70,25 @@ impl Storm {
         let writes = if seed % 4 == 1 { 4 } else { 1 };
         let mut cluster = Cluster::with(seed, settings);
         cluster.run_until(3 * SECOND, "the first leader", |c| c.leader().is_some());
-        for id in founders + 1..=SERVERS {
+        for id in initial_members + 1..=SERVERS {
             cluster.start(server(id));
         }
         if seed.is_multiple_of(2) {
-            cluster.set_conditions(&bad_weather(founders));
+            cluster.set_conditions(&unreliable_settings(initial_members));
         }
         Storm {
             cluster,
             down: Vec::new(),
-            aside: BTreeMap::new(),
+            old_disks: BTreeMap::new(),
             moving: Vec::new(),
             moves: 0,
-            founders,
+            initial_members,
             writes,
-            story: Vec::new(),
+            trace: Vec::new(),
         }
     }
 
-    /// Whether a member is on the directory that it was admitted with, by whoever leads.
+    /// Whether a member runs on the directory that the leader's membership records for it.
     fn is_on_its_disk(&self, id: ServerId) -> bool {
         let leader = self.cluster.leader().and_then(|leader| self.cluster.node(leader));
         let member = leader.and_then(|node| node.raft().membership().member(id).cloned());
@@ -99,35 +99,35 @@ impl Storm {
         }
     }
 
-    /// Whether the voters that run, and have their disks, are a majority: no more is promised.
+    /// Whether a majority of voters is running with their disks. Nothing is guaranteed otherwise.
     fn survives_the_loss(&self) -> bool {
         let Some(voters) = voters(&self.cluster) else { return false };
         let alive = voters.iter().filter(|id| self.is_on_its_disk(server(**id))).count();
         alive > voters.len() / 2
     }
 
-    /// Whether no member has lost its disk, as far as whoever leads knows.
-    fn nobody_lost_its_disk(&self) -> bool {
+    /// Whether every voter has its disk, as far as the leader knows.
+    fn all_voters_have_disks(&self) -> bool {
         let Some(voters) = voters(&self.cluster) else { return false };
         let has_disk =
             |id: &u64| self.cluster.node(server(*id)).is_none() || self.is_on_its_disk(server(*id));
-        self.aside.is_empty() && voters.iter().all(has_disk)
+        self.old_disks.is_empty() && voters.iter().all(has_disk)
     }
 
-    fn say(&mut self, line: &str) -> Option<(ServerId, Connection)> {
+    fn send_command(&mut self, line: &str) -> Option<(ServerId, Connection)> {
         let alive = self.cluster.alive();
         if alive.is_empty() {
             return None;
         }
         let through = alive[self.cluster.draw(alive.len() as u64) as usize];
         let client = self.cluster.connect(through);
-        self.story.push(format!("{} n{through}: {line}", self.cluster.now().0 / 1_000_000));
+        self.trace.push(format!("{} n{through}: {line}", self.cluster.now().0 / 1_000_000));
         self.cluster.send(client, &[line]);
         Some((through, client))
     }
 
     fn note(&mut self, what: &str, id: ServerId) {
-        self.story.push(format!("{} {what} n{id}", self.cluster.now().0 / 1_000_000));
+        self.trace.push(format!("{} {what} n{id}", self.cluster.now().0 / 1_000_000));
     }
 
     fn kill(&mut self, id: ServerId) {
@@ -139,7 +139,7 @@ impl Storm {
         }
     }
 
-    /// A server is started that was down: on its disk, on a new one, or on one put aside before.
+    /// Starts a stopped node on its own disk, a new one or one swapped out earlier.
     fn start_one(&mut self) {
         if self.down.is_empty() {
             return;
@@ -147,30 +147,30 @@ impl Storm {
         let place = self.cluster.draw(self.down.len() as u64) as usize;
         let id = self.down.swap_remove(place);
         let draw = self.cluster.draw(4);
-        // Who listed itself alone can't know that it has founded before, unless somebody tells it.
-        let can_be_told = self.founders > 1 || id != server(1);
-        if draw == 0 && can_be_told && self.survives_the_loss() {
+        // A sole initial member cannot know that it has bootstrapped before unless a peer tells it.
+        let may_wipe = self.initial_members > 1 || id != server(1);
+        if draw == 0 && may_wipe && self.survives_the_loss() {
             self.note("wipe", id);
             let disk = self.cluster.exchange_disk(id);
-            self.aside.insert(id, disk);
+            self.old_disks.insert(id, disk);
         } else if draw == 1
-            && let Some(old) = self.aside.remove(&id)
+            && let Some(old) = self.old_disks.remove(&id)
         {
-            // The old disk is found again: as good as a loss if the new one was admitted since.
+            // Restoring the old disk counts as a loss if the new one has been admitted since.
             if self.survives_the_loss() {
                 self.note("old disk", id);
                 let newer = self.cluster.exchange_disk(id);
                 self.cluster.put_back(id, old);
-                self.aside.insert(id, newer);
+                self.old_disks.insert(id, newer);
             } else {
-                self.aside.insert(id, old);
+                self.old_disks.insert(id, old);
             }
         }
         self.note("start", id);
         self.cluster.start(id);
     }
 
-    /// The operator moves a server: first the command, then the server.
+    /// The operator moves a node: first the command, then the node.
     fn ask_to_move(&mut self, id: ServerId) {
         if self.moving.iter().any(|(moving, ..)| *moving == id) {
             return;
@@ -178,13 +178,16 @@ impl Storm {
         self.moves += 1;
         let address = format!("10.1.{}.{id}:7201", self.moves);
         let client = format!("10.1.{}.{id}:7101", self.moves);
-        if let Some((through, at)) = self.say(&format!("RAFT MOVE {id} {address} {client}")) {
+        if let Some((through, at)) =
+            self.send_command(&format!("RAFT MOVE {id} {address} {client}"))
+        {
             self.moving.push((id, address, through, at));
         }
     }
 
-    /// Whoever is known to have moved does; where that is in doubt it listens at both addresses.
-    fn move_on(&mut self) {
+    /// Relocates nodes whose move succeeded. If the outcome is in doubt, they listen on both
+    /// addresses.
+    fn complete_moves(&mut self) {
         for (id, address, through, client) in std::mem::take(&mut self.moving) {
             let is_there = self.cluster.node(through).is_some();
             let reply = is_there.then(|| self.cluster.replies(client).pop()).flatten();
@@ -202,28 +205,28 @@ impl Storm {
         }
     }
 
-    /// A server's id and addresses, as an operator knows them.
-    fn words(&self, id: ServerId) -> String {
+    /// A node's ID and addresses, as command arguments.
+    fn member_args(&self, id: ServerId) -> String {
         let peer = self.cluster.addresses(id).pop().expect("it has one");
         format!("{id} {peer} {}", peer.replace(":7201", ":7101"))
     }
 
-    fn strike(&mut self) {
+    fn random_action(&mut self) {
         let id = server(1 + self.cluster.draw(SERVERS));
         let other = server(1 + self.cluster.draw(SERVERS));
-        let words = self.words(id);
+        let member_args = self.member_args(id);
         let line = match self.cluster.draw(24) {
-            0..=4 => format!("RAFT ADD {words}"),
-            5 => format!("RAFT ADD {words} LEARNER"),
+            0..=4 => format!("RAFT ADD {member_args}"),
+            5 => format!("RAFT ADD {member_args} LEARNER"),
             6 => format!("RAFT PROMOTE {id}"),
             7..=9 => format!("RAFT REMOVE {id}"),
-            10 if self.nobody_lost_its_disk() => format!("RAFT REMOVE {id} FORCE"),
-            11 => format!("RAFT REPLACE {other} {words}"),
+            10 if self.all_voters_have_disks() => format!("RAFT REMOVE {id} FORCE"),
+            11 => format!("RAFT REPLACE {other} {member_args}"),
             12 => format!("RAFT TRANSFER {id}"),
             13..=14 => format!("RAFT ADD {id}"),
             15 => return self.kill(id),
             16 => {
-                // Whoever leads dies in the middle of whatever it is at.
+                // Kill the leader at a random moment.
                 let pause = Duration::from_micros(self.cluster.draw(4000));
                 self.cluster.run_for(pause);
                 if let Some(leader) = self.cluster.leader() {
@@ -250,11 +253,11 @@ impl Storm {
             22 => return self.ask_to_move(id),
             _ => "INCR n".to_owned(),
         };
-        self.say(&line);
+        self.send_command(&line);
         self.write();
     }
 
-    /// Something that snapshots are taken of.
+    /// Writes data so that snapshots are taken.
     fn write(&mut self) {
         let alive = self.cluster.alive();
         let through = alive[self.cluster.draw(alive.len() as u64) as usize];
@@ -266,8 +269,8 @@ impl Storm {
         }
     }
 
-    /// The operator has added servers where they were before they moved, and makes up for it.
-    fn go_where_they_are_looked_for(&mut self) {
+    /// Some nodes were added with addresses they have since left, so make them listen there too.
+    fn listen_on_recorded_addresses(&mut self) {
         let nodes = self.cluster.alive().into_iter().filter_map(|id| self.cluster.node(id));
         let memberships = nodes.map(|node| node.raft().membership().clone());
         for member in memberships.flat_map(|one| one.members().to_vec()).collect::<Vec<_>>() {
@@ -279,53 +282,53 @@ impl Storm {
         }
     }
 
-    /// Healed, a change under way ends, and everyone who is a member agrees.
+    /// Heals all faults, then waits until any change completes and all members agree.
     fn settle(&mut self) {
         self.cluster.calm_down();
         self.cluster.heal();
         for id in std::mem::take(&mut self.down) {
             self.cluster.start(id);
         }
-        self.go_where_they_are_looked_for();
-        for patience in [60, 20, 20] {
-            let deadline = self.cluster.now().after(patience * SECOND);
+        self.listen_on_recorded_addresses();
+        for timeout_s in [60, 20, 20] {
+            let deadline = self.cluster.now().after(timeout_s * SECOND);
             while !self.has_settled() {
-                self.move_on();
+                self.complete_moves();
                 assert!(self.cluster.now() < deadline, "it does not settle");
                 self.cluster.step();
             }
             let leader = self.cluster.leader().expect("it has settled");
             let reply = self.cluster.call(leader, "INCR n");
-            // What was asked for in the storm may remove it in this very moment, but not for long.
-            let role = self.cluster.node(leader).expect("it runs").status().role;
-            let is_excused = patience == 60 && role == Role::Removed;
+            // A pending request may remove the leader at this moment, but only in the first round.
+            let role = self.cluster.node(leader).expect("the node is running").status().role;
+            let is_excused = timeout_s == 60 && role == Role::Removed;
             let is_done = !matches!(reply, Value::Error(_));
             assert!(is_done || is_excused, "{reply:?} by n{leader}");
-            // Whoever lost its disk hears of it.
+            // Give nodes that lost their disks time to find out.
             self.cluster.run_for(2 * SECOND);
         }
-        // Whoever lost its disk is let in again by a word, and then they are all alike.
-        let lost: Vec<ServerId> = self.strangers();
+        // Readmit each node that lost its disk and wait for it to catch up.
+        let lost: Vec<ServerId> = self.members_on_other_disks();
         for id in lost {
             if self.is_on_its_disk(id) {
                 continue;
             }
-            let role = self.cluster.node(id).expect("everyone runs").status().role;
+            let role = self.cluster.node(id).expect("all nodes are running").status().role;
             assert_eq!(role, Role::Recovering, "n{id} is on another disk, and knows it");
-            let through = self.cluster.leader().expect("one leads");
+            let through = self.cluster.leader().expect("there is a leader");
             self.note("readmit", id);
             let reply = self.cluster.call(through, &format!("RAFT ADD {id}"));
             assert_eq!(reply, ok(), "n{id}");
             let deadline = self.cluster.now().after(30 * SECOND);
             while !self.is_on_its_disk(id) || !self.has_settled() {
-                assert!(self.cluster.now() < deadline, "n{id} is not let in again");
+                assert!(self.cluster.now() < deadline, "n{id} was not readmitted");
                 self.cluster.step();
             }
         }
     }
 
-    /// Members that run on another disk than the one that was admitted.
-    fn strangers(&self) -> Vec<ServerId> {
+    /// Members that run on a disk other than the admitted one.
+    fn members_on_other_disks(&self) -> Vec<ServerId> {
         let Some(leader) = self.cluster.leader().and_then(|id| self.cluster.node(id)) else {
             return Vec::new();
         };
@@ -333,7 +336,8 @@ impl Storm {
         members.map(|m| m.id).filter(|id| !self.is_on_its_disk(*id)).collect()
     }
 
-    /// Whether one leads, no change is under way, and every member on its disk has applied all.
+    /// Whether there is a leader, no change is in progress, and every member that has its disk has
+    /// applied the whole log.
     fn has_settled(&self) -> bool {
         let Some(leader) = self.cluster.leader().and_then(|id| self.cluster.node(id)) else {
             return false;
@@ -341,7 +345,7 @@ impl Storm {
         let last = leader.status().last_log_index;
         let membership = leader.raft().membership();
         let is_done = |id: ServerId| {
-            let node = self.cluster.node(id).expect("everyone runs");
+            let node = self.cluster.node(id).expect("all nodes are running");
             node.status().last_applied == last && node.status().role != Role::Recovering
         };
         let members = membership.members().iter().filter(|m| m.is_met());
@@ -354,28 +358,28 @@ impl Storm {
 
 fn storm(seed: u64) {
     let mut storm = Storm::begin(seed);
-    let told = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         for _ in 0..80 {
-            storm.strike();
-            storm.move_on();
+            storm.random_action();
+            storm.complete_moves();
             let pause = storm.cluster.draw(400);
             storm.cluster.run_for(Duration::from_millis(pause));
         }
         storm.settle();
     }));
-    if let Err(panic) = told {
-        println!("seed {seed}:\n{}\n{}", storm.story.join("\n"), glance(&storm.cluster));
+    if let Err(panic) = result {
+        println!("seed {seed}:\n{}\n{}", storm.trace.join("\n"), describe_nodes(&storm.cluster));
         std::panic::resume_unwind(panic);
     }
 }
 
 #[test]
-fn members_come_and_go_in_a_storm() {
-    let mut fallen = Vec::new();
+fn membership_changes_converge_under_random_faults() {
+    let mut failed = Vec::new();
     for seed in seeds(0..60) {
         if std::panic::catch_unwind(|| storm(seed)).is_err() {
-            fallen.push(seed);
+            failed.push(seed);
         }
     }
-    assert!(fallen.is_empty(), "seeds {fallen:?}");
+    assert!(failed.is_empty(), "seeds {failed:?}");
 }

@@ -1,7 +1,7 @@
-//! Whole clusters in memory, with a virtual clock and a network that loses, delays and doubles:
-//! elections, snapshots, changes of members.
+//! In-memory clusters with a virtual clock and a network that drops, delays and duplicates
+//! messages: elections, snapshots and membership changes.
 //!
-//! The rules of a single server are in `raft_paper`, real processes in `cluster`.
+//! See `raft_paper` for single-node rules and `cluster` for real processes.
 
 mod cluster;
 mod hellos;

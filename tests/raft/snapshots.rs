@@ -1,5 +1,5 @@
-//! Snapshots in a cluster of real nodes in memory: taken under load, installed on who lags, loaded
-//! after a kill; also in bad weather. The seeds are drawn anew by `SIM_SEEDS=from..to`.
+//! Snapshots on real nodes in memory: taken under load, installed on lagging followers and loaded
+//! after a crash.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use raftkv::types::{LogIndex, ServerId};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// So many KiB of log make a snapshot due: some fifty small batches.
+/// Log size in KiB that triggers a snapshot: about fifty small batches.
 const SNAPSHOT_KIB: u64 = 8;
 
 fn calm(nodes: u64) -> Settings {
@@ -21,15 +21,15 @@ fn ok() -> Value {
     Value::Simple("OK".to_owned())
 }
 
-fn founded(settings: Settings, seed: u64) -> (Cluster, ServerId) {
+fn bootstrapped(settings: Settings, seed: u64) -> (Cluster, ServerId) {
     let mut cluster = Cluster::with(seed, settings);
     cluster.run_until(Duration::from_secs(5), "the first leader", |c| c.leader().is_some());
-    let leader = cluster.leader().expect("just seen");
+    let leader = cluster.leader().expect("there is a leader");
     cluster.converge(MINUTE);
     (cluster, leader)
 }
 
-/// Writes `count` keys through one server, each in a batch of its own.
+/// Writes `count` keys through one node, each in a batch of its own.
 fn load(cluster: &mut Cluster, id: ServerId, from: u64, count: u64) {
     let client = cluster.connect(id);
     let value = "v".repeat(100);
@@ -54,7 +54,7 @@ fn snapshot_index(cluster: &Cluster, id: ServerId) -> LogIndex {
     snapshot.map_or(LogIndex::ZERO, |(id, _)| id.index)
 }
 
-/// Everything that every server's state machine holds is the same.
+/// Asserts that all running nodes have identical state machines.
 fn assert_same_state(cluster: &Cluster) {
     let ids = cluster.alive();
     let first = cluster.node(ids[0]).expect("alive").machine();
@@ -70,8 +70,7 @@ fn follower_of(cluster: &Cluster, leader: ServerId) -> ServerId {
     cluster.ids().into_iter().find(|id| *id != leader).expect("three servers")
 }
 
-/// Kills some servers and starts them anew: what they had in memory of their logs' beginnings is
-/// gone.
+/// Restarts the given nodes, which drops the log prefixes that they kept in memory.
 fn restart(cluster: &mut Cluster, ids: &[ServerId]) {
     for id in ids {
         cluster.kill(*id);
@@ -83,9 +82,9 @@ fn restart(cluster: &mut Cluster, ids: &[ServerId]) {
 }
 
 #[test]
-fn every_server_takes_snapshots_under_load_and_its_log_stays_short() {
-    let (mut cluster, leader) = founded(calm(3), 1);
-    // The same keys again and again: a state that grew would make snapshots more and more seldom.
+fn every_node_takes_snapshots_under_load_and_keeps_a_short_log() {
+    let (mut cluster, leader) = bootstrapped(calm(3), 1);
+    // Overwrite the same keys, because a growing state would make snapshots rarer.
     for _ in 0..20 {
         load(&mut cluster, leader, 0, 50);
     }
@@ -101,8 +100,8 @@ fn every_server_takes_snapshots_under_load_and_its_log_stays_short() {
 }
 
 #[test]
-fn a_restart_loads_the_snapshot_and_the_log_behind_it() {
-    let (mut cluster, leader) = founded(calm(3), 2);
+fn restart_loads_the_snapshot_and_the_log_after_it() {
+    let (mut cluster, leader) = bootstrapped(calm(3), 2);
     load(&mut cluster, leader, 0, 300);
     for id in cluster.ids() {
         cluster.kill(id);
@@ -122,9 +121,9 @@ fn a_restart_loads_the_snapshot_and_the_log_behind_it() {
 }
 
 #[test]
-fn a_follower_that_was_away_is_brought_up_to_date_by_a_snapshot() {
+fn lagging_follower_catches_up_from_a_snapshot() {
     for seed in 0..10 {
-        let (mut cluster, leader) = founded(calm(3), seed);
+        let (mut cluster, leader) = bootstrapped(calm(3), seed);
         load(&mut cluster, leader, 0, 50);
         let follower = follower_of(&cluster, leader);
         cluster.kill(follower);
@@ -133,17 +132,17 @@ fn a_follower_that_was_away_is_brought_up_to_date_by_a_snapshot() {
         let others = cluster.alive();
         restart(&mut cluster, &others);
 
-        // 2. It comes back, and is sent a snapshot while writes go on.
+        // 2. It restarts and receives a snapshot, and writes continue.
         let before = cluster.struck("snapshot-received");
         cluster.start(follower);
-        let leader = cluster.leader().expect("just seen");
+        let leader = cluster.leader().expect("there is a leader");
         cluster.converge(MINUTE);
         load(&mut cluster, leader, 350, 100);
         cluster.converge(MINUTE);
         assert!(cluster.struck("snapshot-received") > before, "seed {seed}: it was installed");
         assert_same_state(&cluster);
 
-        // 3. It serves like any other, and so it does after a restart.
+        // 3. It serves normally, also after another restart.
         assert_eq!(cluster.call(follower, "DBSIZE"), Value::Integer(450), "seed {seed}");
         cluster.kill(follower);
         cluster.start(follower);
@@ -153,8 +152,8 @@ fn a_follower_that_was_away_is_brought_up_to_date_by_a_snapshot() {
 }
 
 #[test]
-fn two_followers_are_brought_up_to_date_at_once() {
-    let (mut cluster, leader) = founded(calm(5), 3);
+fn two_followers_catch_up_from_snapshots_concurrently() {
+    let (mut cluster, leader) = bootstrapped(calm(5), 3);
     let away: Vec<ServerId> =
         cluster.ids().into_iter().filter(|id| *id != leader).take(2).collect();
     for id in &away {
@@ -173,10 +172,10 @@ fn two_followers_are_brought_up_to_date_at_once() {
     assert_same_state(&cluster);
 }
 
-/// Three servers, one of which is down and needs a snapshot: the others have begun again behind
-/// theirs. Returns who leads, and who is down.
+/// Three nodes, of which one is down and needs a snapshot because the others have restarted from
+/// theirs. Returns the cluster, the leader and the stopped node.
 fn left_behind(seed: u64) -> (Cluster, ServerId, ServerId) {
-    let (mut cluster, leader) = founded(calm(3), seed);
+    let (mut cluster, leader) = bootstrapped(calm(3), seed);
     let follower = follower_of(&cluster, leader);
     cluster.kill(follower);
     load(&mut cluster, leader, 0, 2000);
@@ -184,11 +183,11 @@ fn left_behind(seed: u64) -> (Cluster, ServerId, ServerId) {
     take_snapshots(&mut cluster, &others);
     restart(&mut cluster, &others);
     cluster.converge(MINUTE);
-    let leader = cluster.leader().expect("just seen");
+    let leader = cluster.leader().expect("there is a leader");
     (cluster, leader, follower)
 }
 
-/// Everything is in a snapshot on each of these servers.
+/// Takes a snapshot of the whole log on each of these nodes.
 fn take_snapshots(cluster: &mut Cluster, ids: &[ServerId]) {
     cluster.run_for(Duration::from_secs(2));
     for id in ids {
@@ -198,7 +197,7 @@ fn take_snapshots(cluster: &mut Cluster, ids: &[ServerId]) {
 }
 
 #[test]
-fn a_link_that_is_cut_and_slow_delays_a_snapshot_and_no_heartbeat() {
+fn snapshot_over_a_slow_flapping_link_completes_without_an_election() {
     let (mut cluster, leader, follower) = left_behind(7);
     let term = cluster.node(leader).expect("alive").status().current_term;
     // 1. Some hundred KiB through a link of 400 KiB a second, which is cut again and again.
@@ -208,7 +207,7 @@ fn a_link_that_is_cut_and_slow_delays_a_snapshot_and_no_heartbeat() {
         cluster.run_for(Duration::from_millis(250));
         cluster.strike(raftkv::sim::script::Kind::Reset, leader.0, follower.0, 0);
     }
-    // 2. It arrives, and nobody took the leader for dead meanwhile.
+    // 2. The snapshot arrives, and no election takes place.
     cluster.converge(MINUTE);
     assert_eq!(cluster.struck("snapshot-received"), 1);
     let status = cluster.node(leader).expect("alive").status();
@@ -217,13 +216,13 @@ fn a_link_that_is_cut_and_slow_delays_a_snapshot_and_no_heartbeat() {
 }
 
 #[test]
-fn a_link_slower_than_a_piece_in_a_heartbeat_carries_a_snapshot() {
+fn snapshot_completes_over_a_link_slower_than_one_chunk_per_heartbeat() {
     for kib_per_s in [50, 20] {
         let (mut cluster, leader, follower) = left_behind(7);
         let term = cluster.node(leader).expect("alive").status().current_term;
         cluster.strike(raftkv::sim::script::Kind::Slow, leader.0, follower.0, kib_per_s);
         cluster.start(follower);
-        // 1. It takes the time that the link takes, and a little more.
+        // 1. The transfer is limited only by the link's bandwidth.
         let (_, bytes) = cluster.node(leader).expect("alive").status().snapshot.expect("taken");
         assert!(bytes > 200_000, "{bytes}");
         let started = cluster.now();
@@ -231,7 +230,7 @@ fn a_link_slower_than_a_piece_in_a_heartbeat_carries_a_snapshot() {
         let took = cluster.now().since(started);
         assert!(took > Duration::from_secs(bytes / (kib_per_s * 1024)), "not so slow: {took:?}");
         assert_eq!(cluster.struck("snapshot-received"), 1);
-        // 2. Nobody took the leader for dead meanwhile, nor did who received it.
+        // 2. No node, including the receiver, started an election.
         let status = cluster.node(leader).expect("alive").status();
         assert_eq!((status.leader, status.current_term), (Some(leader), term));
         assert_same_state(&cluster);
@@ -239,8 +238,8 @@ fn a_link_slower_than_a_piece_in_a_heartbeat_carries_a_snapshot() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_refused_and_a_new_one_is_sent() {
-    let (mut cluster, leader) = founded(calm(3), 4);
+fn corrupt_snapshot_is_refused_and_a_new_one_is_sent() {
+    let (mut cluster, leader) = bootstrapped(calm(3), 4);
     let follower = follower_of(&cluster, leader);
     cluster.kill(follower);
     load(&mut cluster, leader, 0, 300);
@@ -263,14 +262,14 @@ fn a_damaged_snapshot_is_refused_and_a_new_one_is_sent() {
 }
 
 #[test]
-fn commands_are_refused_while_the_state_is_loaded() {
-    // A slow machine, and a state of some pieces.
-    let (mut cluster, leader) = founded(Settings { turn_us: 2000, ..calm(1) }, 5);
+fn commands_get_loading_error_while_the_snapshot_loads() {
+    // A slow machine, and a snapshot of several chunks.
+    let (mut cluster, leader) = bootstrapped(Settings { turn_us: 2000, ..calm(1) }, 5);
     let value = "v".repeat(60_000);
     for number in 0..60 {
         assert_eq!(cluster.call(leader, &format!("SET key{number} {value}")), ok());
     }
-    // The snapshot that the last ones made due is taken, and then one of everything.
+    // Wait for the automatic snapshot, then take one of the whole state.
     cluster.run_for(Duration::from_secs(2));
     assert_eq!(cluster.call(leader, "RAFT SNAPSHOT"), ok());
     cluster.run_for(Duration::from_secs(2));
@@ -292,21 +291,22 @@ fn commands_are_refused_while_the_state_is_loaded() {
 }
 
 #[test]
-fn raft_snapshot_takes_one_now() {
-    let (mut cluster, leader) = founded(calm(3), 6);
+fn raft_snapshot_command_takes_a_snapshot_immediately() {
+    let (mut cluster, leader) = bootstrapped(calm(3), 6);
     assert_eq!(cluster.call(leader, "SET a 1"), ok());
     assert_eq!(cluster.call(leader, "RAFT SNAPSHOT"), ok());
     cluster.run_for(Duration::from_millis(100));
     let index = snapshot_index(&cluster, leader);
     assert_eq!(index, cluster.node(leader).expect("alive").status().last_applied);
-    // Nothing new: nothing to take.
+    // With no new entries, no snapshot is taken.
     assert_eq!(cluster.call(leader, "RAFT SNAPSHOT"), ok());
     cluster.run_for(Duration::from_millis(100));
     assert_eq!(cluster.struck("snapshot-taken"), 1);
 }
 
-/// Overwrites the keys of [`load`] through `leader` for so long, a batch every few milliseconds, and
-/// asks for a snapshot about each second; ends early once `done`. Whether it was.
+/// Overwrites the keys of [`load`] through `leader` for `duration`, one batch every few
+/// milliseconds, and requests a snapshot about once a second. Stops early once `done` holds, and
+/// returns whether it does.
 fn write_steadily(
     cluster: &mut Cluster,
     leader: ServerId,
@@ -330,7 +330,7 @@ fn write_steadily(
 }
 
 #[test]
-fn a_follower_on_a_slow_link_catches_up_under_steady_writes() {
+fn follower_on_a_slow_link_catches_up_under_steady_writes() {
     let (mut cluster, leader, follower) = left_behind(8);
     // 1. The state takes some seconds through the link; a new snapshot is asked for each second.
     let taken = cluster.struck("snapshot-taken");
@@ -340,7 +340,7 @@ fn a_follower_on_a_slow_link_catches_up_under_steady_writes() {
     assert!(bytes > 200_000, "{bytes}");
     cluster.strike(raftkv::sim::script::Kind::Slow, leader.0, follower.0, 100);
     cluster.start(follower);
-    // 2. It is sent one snapshot, and the log behind it, while the writes go on.
+    // 2. It receives one snapshot and the log after it while writes continue.
     let before = cluster.struck("snapshot-received");
     let caught_up = |cluster: &Cluster| {
         let of = |id| cluster.node(id).map(|node| node.status());
@@ -350,7 +350,7 @@ fn a_follower_on_a_slow_link_catches_up_under_steady_writes() {
     let minute = Duration::from_secs(60);
     assert!(write_steadily(&mut cluster, leader, minute, caught_up), "convergence: it caught up");
     assert_eq!(cluster.struck("snapshot-received"), before + 1, "one was enough");
-    // 3. What stayed for it goes.
+    // 3. The log that was retained for it is compacted.
     write_steadily(&mut cluster, leader, Duration::from_secs(5), |_| false);
     let status = cluster.node(leader).expect("alive").status();
     let kept = status.last_log_index.0 - status.first_log_index.0;
@@ -360,12 +360,12 @@ fn a_follower_on_a_slow_link_catches_up_under_steady_writes() {
 }
 
 #[test]
-fn a_snapshot_that_finds_no_space_at_its_first_byte_is_tried_again() {
+fn snapshot_that_fails_to_start_on_a_full_disk_is_retried() {
     use raftkv::sim::script::Kind;
 
-    let (mut cluster, leader) = founded(calm(3), 9);
+    let (mut cluster, leader) = bootstrapped(calm(3), 9);
     load(&mut cluster, leader, 0, 10);
-    // 1. Not even a name fits: the node is told, although nothing was ever written.
+    // 1. The file cannot even be created. The node is notified although nothing was written.
     cluster.strike(Kind::Full, leader.0, 0, 0);
     assert_eq!(cluster.call(leader, "RAFT SNAPSHOT"), ok());
     cluster.run_for(Duration::from_secs(1));
@@ -378,27 +378,27 @@ fn a_snapshot_that_finds_no_space_at_its_first_byte_is_tried_again() {
 }
 
 #[test]
-fn flushall_gives_memory_back_in_turns_of_their_own() {
+fn flushall_frees_memory_lazily_over_later_turns() {
     // A slow machine, so that the reply comes before the last turn.
-    let (mut cluster, leader) = founded(Settings { turn_us: 2000, snapshot_kib: 0, ..calm(1) }, 10);
+    let (mut cluster, leader) =
+        bootstrapped(Settings { turn_us: 2000, snapshot_kib: 0, ..calm(1) }, 10);
     let per_command = 2000;
     let keys = 5 * per_command;
-    // So long that each is given back by itself: short ones go with many others.
+    // Values this long are freed individually; short ones are freed in bulk.
     let value = "v".repeat(2100);
     for first in (0..keys).step_by(per_command) {
         let pair = |number: usize| format!(" key{number:06} {value}");
         let pairs: String = (first..first + per_command).map(pair).collect();
         assert_eq!(cluster.call(leader, &format!("MSET{pairs}")), ok());
     }
-    // It is done in a turn; most of what it took is given back in the next ones, without anybody
-    // having to come.
+    // FLUSHALL takes one turn. Most memory is freed in later turns, without any client traffic.
     let client = cluster.connect(leader);
     cluster.send(client, &["FLUSHALL"]);
     cluster.run_until(Duration::from_secs(5), "the store is empty", |cluster| {
         cluster.node(leader).expect("alive").machine().store().is_empty()
     });
     assert!(cluster.node(leader).expect("alive").machine().has_graveyard());
-    cluster.run_until(Duration::from_secs(1), "all is given back", |cluster| {
+    cluster.run_until(Duration::from_secs(1), "all memory is freed", |cluster| {
         !cluster.node(leader).expect("alive").machine().has_graveyard()
     });
     assert_eq!(cluster.call(leader, "DBSIZE"), Value::Integer(0));

@@ -14,23 +14,23 @@ pub fn server(id: u64) -> ServerId {
     ServerId(id)
 }
 
-pub fn founded(count: u64, seed: u64) -> (Cluster, ServerId) {
-    founded_with(seed, Settings { nodes: count, spares: 2, ..Cluster::calm() })
+pub fn bootstrapped(count: u64, seed: u64) -> (Cluster, ServerId) {
+    bootstrapped_with(seed, Settings { nodes: count, spares: 2, ..Cluster::calm() })
 }
 
-pub fn founded_with(seed: u64, settings: Settings) -> (Cluster, ServerId) {
+pub fn bootstrapped_with(seed: u64, settings: Settings) -> (Cluster, ServerId) {
     let mut cluster = Cluster::with(seed, settings);
     cluster.run_until(2 * SECOND, "the first leader", |c| c.leader().is_some());
-    let leader = cluster.leader().expect("just seen");
+    let leader = cluster.leader().expect("there is a leader");
     cluster.converge(2 * SECOND);
     (cluster, leader)
 }
 
-pub fn words(id: u64) -> String {
+pub fn member_args(id: u64) -> String {
     format!("{id} 10.0.0.{id}:7201 10.0.0.{id}:7101")
 }
 
-/// Who votes, by the newest membership of whoever leads; nothing while it is joint.
+/// The voters in the leader's newest membership, or `None` if it is joint or there is no leader.
 pub fn voters(cluster: &Cluster) -> Option<Vec<u64>> {
     let node = cluster.node(cluster.leader()?)?;
     let membership = node.raft().membership();
@@ -64,8 +64,8 @@ pub fn ok() -> Value {
     Value::Simple("OK".to_owned())
 }
 
-/// Packets get lost, doubled and overtaken; the disk is slow.
-pub fn bad_weather(count: u64) -> Settings {
+/// Settings with lost, duplicated and reordered packets and a slow disk.
+pub fn unreliable_settings(count: u64) -> Settings {
     Settings {
         nodes: count,
         frame_loss_pm: 30,

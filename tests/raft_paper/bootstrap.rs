@@ -8,44 +8,44 @@ use raftkv::types::{Incarnation, LogIndex, ServerId};
 
 use crate::raft_paper::support::*;
 
-fn founders_question(term: u64, pre_vote: bool) -> Message {
+fn bootstrap_vote_request(term: u64, pre_vote: bool) -> Message {
     Message::RequestVote(RequestVote { pre_vote, bootstrap: true, ..vote_request(term, (0, 0)) })
 }
 
 #[test]
-fn bootstrap_needs_all_founders_not_a_majority() {
-    // 1. Of three founders two agree: no campaign.
-    let mut server = Start::founder(1).start();
+fn bootstrap_needs_all_initial_members_not_a_majority() {
+    // 1. Two of three initial members agree, which does not start a campaign.
+    let mut server = Start::initial_member(1).start();
     server.time_out();
     server.flush();
-    server.hear(2, pre_vote(1, true));
+    server.deliver(2, pre_vote(1, true));
     assert_eq!(server.raft.role(), RoleName::PreCandidate);
 
     // 2. All three agree. The same holds for the vote itself.
-    server.hear(3, pre_vote(1, true));
+    server.deliver(3, pre_vote(1, true));
     assert_eq!(server.raft.role(), RoleName::Candidate);
     server.settle();
-    server.hear(3, vote(1, true));
+    server.deliver(3, vote(1, true));
     assert_eq!(server.raft.role(), RoleName::Candidate);
-    server.hear(2, vote(1, true));
+    server.deliver(2, vote(1, true));
     assert_eq!(server.raft.role(), RoleName::Leader);
 }
 
 #[test]
 fn bootstrap_first_entry_is_the_membership_with_incarnations() {
-    let mut server = Start::founder(1).start();
-    // Server 3 came back on another directory before it voted.
+    let mut server = Start::initial_member(1).start();
+    // Node 3 came back on another directory before it voted.
     server.peer_down(3);
     server.raft.peer_up(ServerId(3), Incarnation(999));
     server.time_out();
     server.flush();
-    server.hear(2, pre_vote(1, true));
-    server.hear(3, pre_vote(1, true));
+    server.deliver(2, pre_vote(1, true));
+    server.deliver(3, pre_vote(1, true));
     server.settle();
-    server.hear(2, vote(1, true));
-    server.hear(3, vote(1, true));
+    server.deliver(2, vote(1, true));
+    server.deliver(3, vote(1, true));
 
-    let entry = server.raft.log().entry(LogIndex(1)).expect("just founded");
+    let entry = server.raft.log().entry(LogIndex(1)).expect("just bootstrapped");
     assert_eq!(entry.kind, EntryKind::Membership);
     let membership = Membership::decode(&entry.payload).expect("a membership");
     let members: Vec<_> = membership
@@ -58,59 +58,59 @@ fn bootstrap_first_entry_is_the_membership_with_incarnations() {
 }
 
 #[test]
-fn bootstrap_a_member_refuses_a_founder() {
-    // A wiped server asks one that has the log: it never founds a second, empty cluster.
+fn bootstrap_vote_request_is_refused_by_an_existing_member() {
+    // A wiped node asks one that has the log. It must never bootstrap a second, empty cluster.
     let mut server = Start::member(1, &[1]).start();
     for pre_vote in [true, false] {
-        let mail = server.answer(3, founders_question(9, pre_vote));
-        assert!(votes(&mail).iter().all(|(_, _, granted)| !granted));
+        let messages = server.answer(3, bootstrap_vote_request(9, pre_vote));
+        assert!(votes(&messages).iter().all(|(_, _, granted)| !granted));
     }
-    // Not even with nothing but the membership's loss: an empty log is behind any other.
+    // An ordinary vote request fails too, because an empty log is less up to date than any other.
     let mut server = Start::member(1, &[1]).start();
-    let mail = server.answer(3, ask_vote(9, (0, 0)));
-    assert_eq!(votes(&mail), [(3, 9, false)]);
+    let messages = server.answer(3, ask_vote(9, (0, 0)));
+    assert_eq!(votes(&messages), [(3, 9, false)]);
 }
 
 #[test]
-fn bootstrap_a_founder_agrees_with_a_founder() {
-    let mut server = Start::founder(1).start();
-    let mail = server.answer(3, founders_question(1, true));
-    assert_eq!(votes(&mail), [(3, 1, true)]);
-    let mail = server.answer(3, founders_question(1, false));
-    assert_eq!(votes(&mail), [(3, 1, true)]);
+fn bootstrap_vote_is_granted_by_another_initial_member() {
+    let mut server = Start::initial_member(1).start();
+    let messages = server.answer(3, bootstrap_vote_request(1, true));
+    assert_eq!(votes(&messages), [(3, 1, true)]);
+    let messages = server.answer(3, bootstrap_vote_request(1, false));
+    assert_eq!(votes(&messages), [(3, 1, true)]);
 }
 
 #[test]
-fn bootstrap_a_server_that_is_not_listed_founds_nothing() {
-    let mut server = Start::founder(9).start();
+fn bootstrap_is_never_started_by_an_unlisted_node() {
+    let mut server = Start::initial_member(9).start();
     for _ in 0..20 {
         server.time_out();
-        assert_eq!(questions(&server.settle()), []);
+        assert_eq!(vote_requests(&server.settle()), []);
     }
     assert_eq!(server.raft.role(), RoleName::Follower);
 }
 
 #[test]
-fn bootstrap_a_founder_without_the_first_entry_votes_for_who_has_it() {
-    // 1. Server 1 voted for server 2, which founded the cluster with server 3, and died.
-    let mut server = Start::founder(1).term(1).voted_for(2).start();
-    // 2. Server 3 has the membership: a majority of it is enough.
-    let mail = server.answer(3, ask_vote(2, (1, 1)));
-    assert_eq!(votes(&mail), [(3, 2, true)]);
+fn bootstrap_member_without_the_first_entry_votes_for_one_that_has_it() {
+    // 1. Node 1 voted for node 2, which bootstrapped the cluster with node 3 and then died.
+    let mut server = Start::initial_member(1).term(1).voted_for(2).start();
+    // 2. Node 3 has the membership: a majority of it is enough.
+    let messages = server.answer(3, ask_vote(2, (1, 1)));
+    assert_eq!(votes(&messages), [(3, 2, true)]);
     let mut successor = Start::member(3, &[1]).start();
     successor.time_out();
     successor.flush();
-    successor.hear(1, pre_vote(2, true));
+    successor.deliver(1, pre_vote(2, true));
     successor.settle();
-    successor.hear(1, vote(2, true));
+    successor.deliver(1, vote(2, true));
     assert_eq!(successor.raft.role(), RoleName::Leader);
 }
 
 #[test]
-fn lost_disk_takes_part_in_nothing() {
-    let mut server = Start::founder(1).start();
+fn lost_disk_node_neither_votes_nor_replicates_nor_campaigns() {
+    let mut server = Start::initial_member(1).start();
     server.raft.lost_disk(server.now);
-    assert_eq!(server.answer(2, founders_question(1, true)), []);
+    assert_eq!(server.answer(2, bootstrap_vote_request(1, true)), []);
     assert_eq!(server.answer(2, ask_vote(5, (9, 4))), []);
     assert_eq!(server.answer(2, append(5, (0, 0), &[5], 1)), []);
     for _ in 0..20 {
@@ -122,29 +122,29 @@ fn lost_disk_takes_part_in_nothing() {
 }
 
 #[test]
-fn lost_disk_keeps_the_votes_that_wait_for_it() {
-    // A vote, a pre-vote and a campaign that were decided before, and have not left yet.
+fn lost_disk_discards_unsent_votes_and_vote_requests() {
+    // A vote, a pre-vote and a campaign were decided earlier but not yet sent.
     let mut server = Start::member(1, &[1, 2]).start();
-    server.hear(2, ask_pre_vote(3, (2, 2)));
-    server.hear(2, ask_vote(3, (2, 2)));
+    server.deliver(2, ask_pre_vote(3, (2, 2)));
+    server.deliver(2, ask_vote(3, (2, 2)));
     server.raft.lost_disk(server.now);
     assert_eq!(server.settle(), []);
 
     let mut server = Start::member(1, &[1, 2]).start();
     server.time_out();
     server.flush();
-    server.hear(2, pre_vote(3, true));
+    server.deliver(2, pre_vote(3, true));
     assert_eq!(server.raft.role(), RoleName::Candidate);
     server.raft.lost_disk(server.now);
     assert_eq!(server.settle(), []);
 }
 
 #[test]
-fn lost_disk_a_vote_of_a_stranger_does_not_count() {
+fn pre_votes_from_non_members_do_not_count() {
     let mut server = Start::member(1, &[1]).start();
     server.time_out();
     server.flush();
-    server.hear(7, pre_vote(2, true));
-    server.hear(8, pre_vote(2, true));
+    server.deliver(7, pre_vote(2, true));
+    server.deliver(8, pre_vote(2, true));
     assert_eq!(server.raft.role(), RoleName::PreCandidate);
 }

@@ -1,8 +1,7 @@
-//! Membership changes: §4.1 (when), §4.2.1 (catching up), §4.2.3 (disruptive servers), and what
-//! raftkv adds: a member's data directory is recorded when it first says hello.
+//! Membership changes: §4.1 (when), §4.2.1 (catching up) and §4.2.3 (disruptive nodes). In
+//! addition, raftkv records a member's incarnation at its first hello.
 //!
-//! §4.2.2 and §4.3, where the voters change, are in `membership_joint.rs`, which uses the helpers
-//! of this file.
+//! §4.2.2 and §4.3, where the voters change, are in `membership_joint.rs`.
 
 use raftkv::proto::admin::Addresses;
 use raftkv::proto::entry::EntryKind;
@@ -64,7 +63,7 @@ pub fn members(server: &Server) -> Vec<(u64, u64, &'static str)> {
     all.map(|member| (member.id.0, member.incarnation.0, vote(member))).collect()
 }
 
-/// `id` says hello on its own data directory.
+/// Node `id` connects with its own incarnation.
 pub fn greet(server: &mut Server, id: u64) {
     server.peer_up(id);
 }
@@ -100,7 +99,7 @@ fn section_4_1_no_change_during_a_transfer() {
 }
 
 #[test]
-fn section_4_1_a_membership_is_in_force_once_it_is_in_the_log_and_gone_once_it_is_not() {
+fn section_4_1_membership_takes_effect_when_appended_and_reverts_when_truncated() {
     // 1. A follower appends a membership that is not committed.
     let mut server = Start::member(2, &[1]).start();
     let mut next = server.raft.membership().members().to_vec();
@@ -116,7 +115,7 @@ fn section_4_1_a_membership_is_in_force_once_it_is_in_the_log_and_gone_once_it_i
 }
 
 #[test]
-fn section_4_2_1_a_new_member_is_a_learner_that_nobody_counts() {
+fn section_4_2_1_new_member_is_a_learner_and_does_not_count_for_commits() {
     let mut leader = ready(3);
     change(&mut leader, &add(4)).unwrap();
     leader.settle();
@@ -126,24 +125,24 @@ fn section_4_2_1_a_new_member_is_a_learner_that_nobody_counts() {
 }
 
 #[test]
-fn first_hello_admits_a_data_directory_and_only_then_is_it_replicated_to() {
+fn first_hello_records_the_incarnation_before_replication_starts() {
     let mut leader = ready(3);
     change(&mut leader, &learner(4)).unwrap();
-    let mut mail = leader.settle();
-    // 1. It greets before its entry is committed: one change at a time.
+    let mut messages = leader.settle();
+    // 1. It connects before its entry is committed, and only one change may run at a time.
     greet(&mut leader, 4);
-    mail.extend(leader.settle());
-    assert_eq!(appends(&mail, 4).len(), 0);
+    messages.extend(leader.settle());
+    assert_eq!(appends(&messages, 4).len(), 0);
     assert_eq!(members(&leader)[3], (4, 0, "L"));
     // 2. Committed: its directory is recorded, with the index of that entry.
-    let mail = leader.answer(2, matched(2, 3));
+    let messages = leader.answer(2, matched(2, 3));
     let member = leader.raft.membership().member(ServerId(4)).unwrap().clone();
     assert_eq!((member.incarnation, member.admitted), (incarnation(4), LogIndex(4)));
-    assert_eq!(appends(&mail, 4).len(), 1, "it is followed from now on");
+    assert_eq!(appends(&messages, 4).len(), 1, "replication to it starts");
 }
 
 #[test]
-fn first_hello_on_another_members_directory_admits_nothing() {
+fn first_hello_with_another_members_incarnation_is_not_admitted() {
     let mut leader = ready(3);
     change(&mut leader, &learner(4)).unwrap();
     leader.settle();
@@ -164,11 +163,11 @@ fn admission_is_kept_through_later_changes() {
     assert_eq!(change(&mut leader, &moved), Ok(Some(5)));
     let member = leader.raft.membership().member(ServerId(4)).unwrap();
     assert_eq!((member.admitted, member.peer.as_str()), (LogIndex(4), "10.0.0.44:7201"));
-    let founder = leader.raft.membership().member(ServerId(2)).unwrap();
-    assert_eq!(founder.admitted, LogIndex(1));
+    let initial_member = leader.raft.membership().member(ServerId(2)).unwrap();
+    assert_eq!(initial_member.admitted, LogIndex(1));
 }
 
-/// Adds a member and hears its hello; both entries are committed by servers 2 and 3.
+/// Adds a member and receives its hello. Nodes 2 and 3 acknowledge both entries.
 pub fn admit(leader: &mut Server, wanted: &Change, id: u64) {
     change(leader, wanted).unwrap();
     for _ in 0..2 {
@@ -183,7 +182,7 @@ pub fn admit(leader: &mut Server, wanted: &Change, id: u64) {
 }
 
 #[test]
-fn section_4_2_1_a_learner_is_promoted_once_a_round_was_short() {
+fn section_4_2_1_learner_is_promoted_after_a_short_catch_up_round() {
     let mut leader = ready(3);
     admit(&mut leader, &add(4), 4);
     let last = leader.raft.log().last_index().0;
@@ -199,7 +198,7 @@ fn section_4_2_1_a_learner_is_promoted_once_a_round_was_short() {
     leader.settle();
     leader.answer(4, matched(2, last));
     assert_eq!(members(&leader)[3], (4, 44, "P"), "the round was too long");
-    // 2. The next one does not: it goes through a joint membership.
+    // 2. The next round is short, so promotion starts with a joint membership.
     leader.wait(HEARTBEAT);
     leader.answer(4, matched(2, last + 1));
     assert_eq!(members(&leader)[3], (4, 44, "V"));
@@ -207,8 +206,8 @@ fn section_4_2_1_a_learner_is_promoted_once_a_round_was_short() {
 }
 
 #[test]
-fn section_4_2_1_a_learner_that_never_started_or_lags_is_not_promoted() {
-    // 1. One that never said hello.
+fn section_4_2_1_learner_that_never_started_or_lags_is_not_promoted() {
+    // 1. A learner that never connected.
     let mut leader = ready(3);
     change(&mut leader, &add(4)).unwrap();
     leader.settle();
@@ -220,7 +219,7 @@ fn section_4_2_1_a_learner_that_never_started_or_lags_is_not_promoted() {
         leader.answer(3, matched(2, 3));
     }
     assert_eq!(members(&leader)[3], (4, 0, "P"));
-    // 2. One that is there, but gets nowhere.
+    // 2. A learner that is connected but makes no progress.
     let mut leader = ready(3);
     admit(&mut leader, &add(4), 4);
     for _ in 0..20 {
@@ -233,7 +232,7 @@ fn section_4_2_1_a_learner_that_never_started_or_lags_is_not_promoted() {
 }
 
 #[test]
-fn section_4_2_1_a_learner_without_the_wish_stays_one_until_it_is_promoted() {
+fn section_4_2_1_explicit_learner_is_promoted_only_on_request() {
     let mut leader = ready(3);
     admit(&mut leader, &learner(4), 4);
     leader.answer(4, matched(2, 4));
@@ -249,9 +248,8 @@ fn section_4_2_1_a_learner_without_the_wish_stays_one_until_it_is_promoted() {
 }
 
 #[test]
-fn section_4_2_1_a_learner_is_not_promoted_where_a_majority_would_be_missing() {
-    // Of two servers one is heard; with the learner in, two of three voters would be needed, and
-    // are there. Of three with two silent ones nothing goes on at all.
+fn section_4_2_1_learner_is_not_promoted_while_disconnected() {
+    // Two voters and a learner. After promotion, two of the three voters would be needed.
     let mut leader = ready(2);
     change(&mut leader, &add(3)).unwrap();
     leader.settle();
@@ -273,33 +271,33 @@ fn section_4_2_1_a_learner_is_not_promoted_where_a_majority_would_be_missing() {
 
 #[test]
 fn learner_never_campaigns() {
-    // A server whose log says that it is a learner.
+    // The node's log does not list it as a voter.
     let mut server = Start::member(4, &[1]).of(3).start();
     for _ in 0..20 {
         server.time_out();
-        assert_eq!(questions(&server.settle()), []);
+        assert_eq!(vote_requests(&server.settle()), []);
     }
     assert_eq!(server.raft.role(), RoleName::Follower);
-    let mail = server.answer(2, Message::TimeoutNow { term: raftkv::types::Term(1) });
-    assert_eq!(questions(&mail), [], "not even if it is asked to");
+    let messages = server.answer(2, Message::TimeoutNow { term: raftkv::types::Term(1) });
+    assert_eq!(vote_requests(&messages), [], "not even if it is asked to");
 }
 
 #[test]
-fn section_4_2_3_a_removed_server_that_keeps_calling_elections_disturbs_nobody() {
-    // Server 3 was removed, and asks on.
+fn section_4_2_3_removed_node_cannot_disrupt_the_cluster_with_elections() {
+    // Node 3 was removed but keeps requesting votes.
     let mut leader = ready(3);
     change(&mut leader, &remove(3)).unwrap();
     conclude(&mut leader, &[2]);
-    let mail = leader.answer(3, ask_pre_vote(9, (3, 2)));
-    assert_eq!(votes(&mail), [(3, 2, false)]);
+    let messages = leader.answer(3, ask_pre_vote(9, (3, 2)));
+    assert_eq!(votes(&messages), [(3, 2, false)]);
     let mut follower = Start::member(2, &[1]).start();
     follower.answer(1, append(1, (1, 1), &[], 1));
-    let mail = follower.answer(3, ask_pre_vote(9, (9, 9)));
-    assert_eq!(votes(&mail), [(3, 1, false)], "it hears its leader");
+    let messages = follower.answer(3, ask_pre_vote(9, (9, 9)));
+    assert_eq!(votes(&messages), [(3, 1, false)], "its leader is alive");
     assert_eq!((leader.term(), follower.term()), (2, 1));
 }
 
-/// Lets `peers` acknowledge everything until no change is under way.
+/// Has `peers` acknowledge everything until no change is in progress.
 pub fn conclude(leader: &mut Server, peers: &[u64]) {
     for _ in 0..4 {
         leader.settle();
@@ -312,15 +310,15 @@ pub fn conclude(leader: &mut Server, peers: &[u64]) {
 }
 
 #[test]
-fn section_4_2_3_a_removed_server_is_told_before_it_is_forgotten() {
+fn section_4_2_3_removed_node_is_notified_before_replication_to_it_stops() {
     let mut leader = ready(3);
     change(&mut leader, &remove(3)).unwrap();
-    // 1. The change is concluded without server 3, which is sent it all the same.
+    // 1. The change completes without node 3, but is still sent to it.
     conclude(&mut leader, &[2]);
     assert_eq!(leader.raft.farewells(), [ServerId(3)]);
-    // 2. It has everything, is told that it is committed, and is let go.
-    let mail = leader.answer(3, matched(2, 4));
-    assert!(appends(&mail, 3).iter().all(|request| request.leader_commit == LogIndex(4)));
+    // 2. It catches up and learns that the change is committed. Then replication to it stops.
+    let messages = leader.answer(3, matched(2, 4));
+    assert!(appends(&messages, 3).iter().all(|request| request.leader_commit == LogIndex(4)));
     for _ in 0..4 {
         leader.wait(HEARTBEAT);
         leader.answer(2, matched(2, 4));
@@ -331,7 +329,7 @@ fn section_4_2_3_a_removed_server_is_told_before_it_is_forgotten() {
 }
 
 #[test]
-fn change_refuses_what_makes_no_sense() {
+fn invalid_changes_are_refused_and_redundant_ones_are_no_ops() {
     let mut leader = ready(3);
     let refused = |leader: &mut Server, wanted: &Change| change(leader, wanted).unwrap_err();
     // An id or an address that another member has.
@@ -347,14 +345,14 @@ fn change_refuses_what_makes_no_sense() {
     assert_eq!(refused(&mut leader, &at(2, 4)), ChangeRefused::IdTaken(addresses(2)));
     let moved = Change::Move { id: ServerId(3), addresses: addresses(2) };
     assert_eq!(refused(&mut leader, &moved), taken);
-    // Nobody's id.
-    let nobody = ChangeRefused::NotMember(ServerId(9));
-    assert_eq!(refused(&mut leader, &Change::Promote { id: ServerId(9) }), nobody);
-    assert_eq!(refused(&mut leader, &Change::Readmit { id: ServerId(9) }), nobody);
+    // An unknown ID.
+    let not_member = ChangeRefused::NotMember(ServerId(9));
+    assert_eq!(refused(&mut leader, &Change::Promote { id: ServerId(9) }), not_member);
+    assert_eq!(refused(&mut leader, &Change::Readmit { id: ServerId(9) }), not_member);
     // The last voter.
     let mut alone = ready(1);
     assert_eq!(refused(&mut alone, &remove(1)), ChangeRefused::LastVoter);
-    // What is so already.
+    // Changes that are already in effect.
     assert_eq!(change(&mut leader, &add(2)), Ok(None));
     assert_eq!(change(&mut leader, &remove(9)), Ok(None));
     assert_eq!(change(&mut leader, &Change::Promote { id: ServerId(2) }), Ok(None));
@@ -365,15 +363,15 @@ fn change_refuses_what_makes_no_sense() {
 }
 
 #[test]
-fn change_refuses_more_members_than_there_may_be() {
+fn change_beyond_the_member_limit_is_refused() {
     let mut leader = ready(31);
     assert_eq!(change(&mut leader, &learner(32)), Err(ChangeRefused::TooMany));
 }
 
-/// A follower that never answered this leader may be long dead, whatever its connection says: a
-/// change that needs its vote would be the end.
+/// A follower that has never responded to this leader may be long dead despite an open connection.
+/// A change that depends on its vote could lose quorum permanently.
 #[test]
-fn change_takes_nobody_for_heard_who_never_answered() {
+fn follower_that_never_responded_counts_as_unreachable_for_a_change() {
     let mut leader = elect(Start::member(1, &[1]).of(3));
     leader.answer(2, matched(2, 2));
     assert_eq!(leader.commit(), 2);

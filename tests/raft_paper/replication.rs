@@ -14,7 +14,8 @@ use crate::raft_paper::support::*;
 /// The leader's log in figure 3.6, for term 8.
 const FIGURE_3_6: [u64; 10] = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6];
 
-/// Lets a leader and one follower talk until both are silent; returns how many rejections it took.
+/// Exchanges messages between a leader and a follower until both are idle. Returns the number of
+/// rejections.
 fn heal(leader: &mut Server, follower: &mut Server) -> usize {
     let (leader_id, follower_id) = (leader.raft.id().0, follower.raft.id().0);
     let mut rejections = 0;
@@ -27,14 +28,14 @@ fn heal(leader: &mut Server, follower: &mut Server) -> usize {
             return rejections;
         }
         for request in requests {
-            follower.hear(leader_id, request);
+            follower.deliver(leader_id, request);
         }
         for (_, answer) in follower.settle() {
             rejections += usize::from(is_conflict(&answer));
-            leader.hear(follower_id, answer);
+            leader.deliver(follower_id, answer);
         }
     }
-    panic!("they never fall silent");
+    panic!("the exchange never ends");
 }
 
 fn is_conflict(message: &Message) -> bool {
@@ -45,47 +46,47 @@ fn is_conflict(message: &Message) -> bool {
     )
 }
 
-/// More of one message comes each millisecond, for so long; returns what the server says meanwhile.
-fn hear_parts(server: &mut Server, from: u64, duration: Duration) -> Mail {
-    let mut mail = Mail::new();
+/// Delivers part of one message every millisecond for `duration`. Returns what the node sends.
+fn deliver_parts(server: &mut Server, from: u64, duration: Duration) -> Messages {
+    let mut messages = Messages::new();
     let begun = server.now;
     while server.now.since(begun) < duration {
         server.wait(Duration::from_millis(1));
         server.raft.receive_part(server.now, ServerId(from));
-        mail.extend(server.settle());
+        messages.extend(server.settle());
     }
-    mail
+    messages
 }
 
 #[test]
-fn a_message_that_takes_long_to_come_is_a_sign_of_life() {
-    // 1. The follower stays one, and answers as often as heartbeats would come.
+fn partially_received_message_counts_as_contact_for_a_limited_time() {
+    // 1. The follower does not campaign, and responds at the heartbeat interval.
     let mut follower = Start::member(2, &[1, 1]).start();
     follower.answer(1, append(1, (2, 1), &[], 0));
-    let mail = hear_parts(&mut follower, 1, 5 * MOST);
+    let messages = deliver_parts(&mut follower, 1, 5 * MAX_TIMEOUT);
     assert_eq!((follower.raft.role(), follower.term()), (RoleName::Follower, 1));
-    assert_eq!(questions(&mail), []);
-    let expected = (5 * MOST).as_millis() / HEARTBEAT.as_millis();
-    assert!((expected - 3..=expected).contains(&(acknowledged(&mail).len() as u128)));
-    // 2. So does the leader that gets a large answer; parts of who is no leader don't count.
+    assert_eq!(vote_requests(&messages), []);
+    let expected = (5 * MAX_TIMEOUT).as_millis() / HEARTBEAT.as_millis();
+    assert!((expected - 3..=expected).contains(&(acknowledged(&messages).len() as u128)));
+    // 2. A leader receiving a large response also stays. Parts from a non-leader do not count.
     let mut leader = elect(Start::member(1, &[1]));
-    hear_parts(&mut leader, 2, 5 * MOST);
+    deliver_parts(&mut leader, 2, 5 * MAX_TIMEOUT);
     assert!(leader.raft.is_leader());
     let mut follower = Start::member(2, &[1, 1]).start();
     follower.answer(1, append(1, (2, 1), &[], 0));
-    let mail = hear_parts(&mut follower, 3, 2 * MOST);
-    assert!(!questions(&mail).is_empty(), "the leader is silent");
-    // 3. A message without an end is none.
+    let messages = deliver_parts(&mut follower, 3, 2 * MAX_TIMEOUT);
+    assert!(!vote_requests(&messages).is_empty(), "the leader is silent");
+    // 3. A message that never ends eventually stops counting.
     let mut follower = Start::member(2, &[1, 1]).start();
     follower.answer(1, append(1, (2, 1), &[], 0));
-    let mail = hear_parts(&mut follower, 1, 20 * MOST);
-    assert!(!questions(&mail).is_empty(), "it looks for another leader");
-    hear_parts(&mut leader, 2, 20 * MOST);
+    let messages = deliver_parts(&mut follower, 1, 20 * MAX_TIMEOUT);
+    assert!(!vote_requests(&messages).is_empty(), "it looks for another leader");
+    deliver_parts(&mut leader, 2, 20 * MAX_TIMEOUT);
     assert!(!leader.raft.is_leader());
 }
 
 #[test]
-fn the_answer_to_a_part_is_not_that_to_a_probe() {
+fn response_to_a_partial_message_does_not_end_probing() {
     let mut leader = elect(Start::member(1, &[1, 1, 1, 3, 3, 3]).term(3));
     leader.answer(2, conflict(4, 6, (3, 2)));
     let probe = appends(&leader.settle(), 2);
@@ -93,14 +94,14 @@ fn the_answer_to_a_part_is_not_that_to_a_probe() {
     for _ in 0..5 {
         let proposed = leader.propose();
         assert!(proposed.is_some());
-        // Whatever it answers meanwhile, where the logs agree isn't known.
+        // These responses do not reveal where the logs match.
         let sent = appends(&leader.answer(2, matched(4, 0)), 2);
         assert!(sent.iter().all(|request| request.entries.is_empty()), "{sent:?}");
     }
 }
 
 #[test]
-fn a_new_connection_is_told_who_leads_before_what_takes_long() {
+fn new_connection_gets_an_empty_probe_before_a_large_entry() {
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched(2, 2));
     leader.peer_down(2);
@@ -115,7 +116,7 @@ fn a_new_connection_is_told_who_leads_before_what_takes_long() {
 }
 
 #[test]
-fn figure_3_6_every_log_is_healed() {
+fn figure_3_6_every_follower_log_is_repaired() {
     let logs: [(&str, &[u64], usize); 6] = [
         ("a", &[1, 1, 1, 4, 4, 5, 5, 6, 6], 1),
         ("b", &[1, 1, 1, 4], 1),
@@ -137,7 +138,7 @@ fn figure_3_6_every_log_is_healed() {
 }
 
 #[test]
-fn section_3_5_the_conflict_hint_skips_a_term_in_each_round_trip() {
+fn section_3_5_conflict_hint_skips_a_term_in_each_round_trip() {
     // Interleaved terms, far apart: one rejection for each run on either side, not one an entry.
     let own: Vec<u64> = [1; 50].into_iter().chain([3; 50]).chain([5; 50]).collect();
     let other: Vec<u64> = [1; 10].into_iter().chain([2; 90]).chain([4; 90]).collect();
@@ -149,11 +150,11 @@ fn section_3_5_the_conflict_hint_skips_a_term_in_each_round_trip() {
 }
 
 #[test]
-fn section_3_5_a_gap_is_rejected_with_a_hint() {
+fn section_3_5_gap_is_rejected_with_a_hint() {
     let mut server = Start::member(1, &[1, 1]).start();
-    let mail = server.answer(2, append(2, (5, 2), &[2], 9));
-    let [response] = responses(&mail)[..] else {
-        panic!("one answer: {mail:?}");
+    let messages = server.answer(2, append(2, (5, 2), &[2], 9));
+    let [response] = responses(&messages)[..] else {
+        panic!("one answer: {messages:?}");
     };
     let expected = AppendOutcome::Conflict {
         rejected_index: LogIndex(5),
@@ -165,7 +166,7 @@ fn section_3_5_a_gap_is_rejected_with_a_hint() {
 }
 
 #[test]
-fn section_3_5_a_delayed_duplicate_truncates_nothing() {
+fn section_3_5_delayed_duplicate_truncates_nothing() {
     // 1. Three entries of one leader, acknowledged.
     let mut server = Start::member(1, &[1]).start();
     server.answer(2, append(2, (1, 1), &[2], 0));
@@ -173,20 +174,20 @@ fn section_3_5_a_delayed_duplicate_truncates_nothing() {
     let writes = server.writes.len();
 
     // 2. The first message again.
-    let mail = server.answer(2, append(2, (1, 1), &[2], 0));
+    let messages = server.answer(2, append(2, (1, 1), &[2], 0));
     assert_eq!(server.terms(), [1, 2, 2, 2]);
     assert_eq!(server.writes.len(), writes, "nothing is written");
-    assert_eq!(acknowledged(&mail), [4], "an answer is a report of the state");
+    assert_eq!(acknowledged(&messages), [4], "an answer is a report of the state");
 }
 
 #[test]
 fn section_3_5_messages_out_of_order_end_in_the_same_log() {
     let mut server = Start::member(1, &[1]).start();
-    let mail = server.answer(2, append(2, (2, 2), &[2], 0));
-    assert_eq!(acknowledged(&mail), [0_u64; 0]);
+    let messages = server.answer(2, append(2, (2, 2), &[2], 0));
+    assert_eq!(acknowledged(&messages), [0_u64; 0]);
     server.answer(2, append(2, (1, 1), &[2], 0));
-    let mail = server.answer(2, append(2, (2, 2), &[2], 0));
-    assert_eq!(acknowledged(&mail), [3]);
+    let messages = server.answer(2, append(2, (2, 2), &[2], 0));
+    assert_eq!(acknowledged(&messages), [3]);
     assert_eq!(server.terms(), [1, 2, 2]);
 }
 
@@ -194,50 +195,50 @@ fn section_3_5_messages_out_of_order_end_in_the_same_log() {
 fn section_10_2_1_entries_are_acknowledged_once_they_are_durable() {
     let mut server = Start::member(1, &[1]).start();
     server.answer(2, append(1, (1, 1), &[], 0));
-    server.hear(2, append(1, (1, 1), &[1, 1], 0));
+    server.deliver(2, append(1, (1, 1), &[1, 1], 0));
     assert_eq!(acknowledged(&server.flush()), [0_u64; 0]);
     server.sync();
     assert_eq!(acknowledged(&server.flush()), [3]);
 }
 
 #[test]
-fn section_10_2_1_heartbeats_are_answered_while_a_sync_is_under_way() {
+fn section_10_2_1_heartbeats_are_answered_during_a_sync() {
     // 1. An entry is being written.
     let mut server = Start::member(1, &[1]).start();
     server.answer(2, append(1, (1, 1), &[], 0));
-    server.hear(2, append(1, (1, 1), &[1], 0));
+    server.deliver(2, append(1, (1, 1), &[1], 0));
     server.flush();
 
-    // 2. A heartbeat and a read round behind it are answered with what is durable.
-    server.hear(2, append(1, (2, 1), &[], 0));
+    // 2. A later heartbeat and read round are answered with the durable index.
+    server.deliver(2, append(1, (2, 1), &[], 0));
     assert_eq!(acknowledged(&server.flush()), [1]);
-    server.hear(2, round(1, (2, 1), 7));
-    let mail = server.flush();
-    assert_eq!(acknowledged(&mail), [1]);
-    assert_eq!(responses(&mail)[0].read_round.0, 7);
+    server.deliver(2, round(1, (2, 1), 7));
+    let messages = server.flush();
+    assert_eq!(acknowledged(&messages), [1]);
+    assert_eq!(responses(&messages)[0].read_round.0, 7);
 }
 
 #[test]
 fn section_3_5_nothing_is_acknowledged_in_a_term_that_is_not_durable() {
     let mut server = Start::member(1, &[1]).start();
-    server.hear(2, append(4, (1, 1), &[], 0));
+    server.deliver(2, append(4, (1, 1), &[], 0));
     assert_eq!(responses(&server.flush()), []);
     server.sync();
-    let mail = server.flush();
-    assert_eq!(acknowledged(&mail), [1]);
-    assert_eq!(responses(&mail)[0].term, Term(4));
+    let messages = server.flush();
+    assert_eq!(acknowledged(&messages), [1]);
+    assert_eq!(responses(&messages)[0].term, Term(4));
 }
 
 #[test]
-fn section_3_5_what_was_not_verified_with_this_leader_is_not_acknowledged() {
+fn section_3_5_entries_not_verified_with_this_leader_are_not_acknowledged() {
     // Entries 2 and 3 are durable here, but a leader that has only shown entry 1 may have others.
     let mut server = Start::member(1, &[1, 2, 2]).start();
-    let mail = server.answer(3, append(3, (1, 1), &[], 0));
-    assert_eq!(acknowledged(&mail), [1]);
+    let messages = server.answer(3, append(3, (1, 1), &[], 0));
+    assert_eq!(acknowledged(&messages), [1]);
 }
 
 #[test]
-fn section_3_5_entries_that_no_leader_sends_change_nothing() {
+fn section_3_5_malformed_append_entries_changes_nothing() {
     let server = || Start::member(1, &[1, 2]).start();
     let request = || append_request(3, (2, 2), &[3, 3], 0);
     let mut backwards = request();
@@ -281,7 +282,7 @@ fn section_3_5_forged_acknowledgements_commit_nothing() {
 }
 
 #[test]
-fn bounded_window_messages_to_one_follower() {
+fn replication_window_limits_messages_per_follower() {
     // 1. A follower whose log is known to match, and far more turns than the window holds.
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched(2, 2));
@@ -292,16 +293,16 @@ fn bounded_window_messages_to_one_follower() {
     }
     assert_eq!(sent, limits::PEER_WINDOW_MESSAGES);
 
-    // 2. One acknowledgement opens it for what waited, in one message.
-    leader.hear(2, matched(2, 3));
-    let mail = appends(&leader.settle(), 2);
-    let with_entries: Vec<_> = mail.iter().filter(|m| !m.entries.is_empty()).collect();
+    // 2. One acknowledgement opens the window, and the backlog is sent in one message.
+    leader.deliver(2, matched(2, 3));
+    let messages = appends(&leader.settle(), 2);
+    let with_entries: Vec<_> = messages.iter().filter(|m| !m.entries.is_empty()).collect();
     assert_eq!(with_entries.len(), 1);
     assert_eq!(with_entries[0].entries.len(), 50);
 }
 
 #[test]
-fn bounded_window_bytes_to_one_follower() {
+fn replication_window_limits_bytes_per_follower() {
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched(2, 2));
     let payload = bytes::Bytes::from(vec![7; limits::APPEND_BYTES / 2]);
@@ -324,8 +325,8 @@ fn bounded_window_bytes_to_one_follower() {
 }
 
 #[test]
-fn section_3_5_a_lost_message_is_sent_again() {
-    // 1. Two messages to a follower are lost; the heartbeat behind them shows it.
+fn section_3_5_lost_message_is_sent_again() {
+    // 1. Two messages to a follower are lost, which the next heartbeat reveals.
     let mut leader = elect(Start::member(1, &[1]));
     let mut follower = Start::member(2, &[1]).start();
     heal(&mut leader, &mut follower);
@@ -337,7 +338,7 @@ fn section_3_5_a_lost_message_is_sent_again() {
     leader.wait(HEARTBEAT);
     for request in appends(&leader.settle(), 2) {
         for (_, answer) in follower.answer(1, Message::AppendEntries(request)) {
-            leader.hear(2, answer);
+            leader.deliver(2, answer);
         }
     }
     heal(&mut leader, &mut follower);
@@ -346,75 +347,75 @@ fn section_3_5_a_lost_message_is_sent_again() {
 }
 
 #[test]
-fn log_full_a_follower_takes_nothing_loses_nothing_and_goes_on_later() {
-    // 1. A full follower keeps what it has, conflicting or not, and says how far it is.
+fn log_full_follower_keeps_its_log_and_resumes_when_space_is_freed() {
+    // 1. A full follower keeps its entries, even conflicting ones, and reports its match index.
     let mut server = Start::member(1, &[1, 1]).start();
     server.raft.set_room(server.now, Room::Exhausted, false);
-    let mail = server.answer(2, append(2, (1, 1), &[2, 2], 0));
-    assert_eq!((server.terms(), acknowledged(&mail)), (vec![1, 1], vec![1]));
+    let messages = server.answer(2, append(2, (1, 1), &[2, 2], 0));
+    assert_eq!((server.terms(), acknowledged(&messages)), (vec![1, 1], vec![1]));
 
     // 2. There is space again.
     server.raft.set_room(server.now, Room::Ample, false);
-    let mail = server.answer(2, append(2, (1, 1), &[2, 2], 0));
+    let messages = server.answer(2, append(2, (1, 1), &[2, 2], 0));
     assert_eq!(server.terms(), [1, 2, 2]);
-    assert_eq!(acknowledged(&mail), [3]);
+    assert_eq!(acknowledged(&messages), [3]);
 }
 
 #[test]
-fn log_full_an_entry_longer_than_what_is_left_does_not_come_before_terms_and_votes() {
-    // 1. There is room yet, but not for what comes.
+fn log_full_follower_refuses_an_entry_larger_than_its_free_space() {
+    // 1. There is some free space, but not enough for the second entry.
     let mut server = Start::member(1, &[1, 1]).start();
     let left = |entry_bytes| LogRoom { state: Room::Scarce, entry_bytes };
     server.raft.set_room(server.now, left(1000), false);
     let mut request = append_request(2, (2, 1), &[2, 2], 0);
     request.entries[1].payload = bytes::Bytes::from(vec![7; 1000]);
-    let mail = server.answer(2, Message::AppendEntries(request.clone()));
-    assert_eq!((server.terms(), acknowledged(&mail)), (vec![1, 1, 2], vec![3]));
-    // 2. What is committed behind it can't be had here; what is sent then, it doesn't ask for.
-    let mail = server.answer(2, append(2, (4, 2), &[2], 5));
-    assert_eq!(acknowledged(&mail), [3]);
+    let messages = server.answer(2, Message::AppendEntries(request.clone()));
+    assert_eq!((server.terms(), acknowledged(&messages)), (vec![1, 1, 2], vec![3]));
+    // 2. It cannot store the entries committed after that, and does not request them.
+    let messages = server.answer(2, append(2, (4, 2), &[2], 5));
+    assert_eq!(acknowledged(&messages), [3]);
     assert!(server.raft.is_left_behind());
-    // 3. Another leader's entries may fit, and take as much of what the disk had in this turn.
-    let mail = server.answer(3, append(3, (3, 2), &[3], 0));
-    assert_eq!((server.terms(), acknowledged(&mail)), (vec![1, 1, 2, 3], vec![4]));
+    // 3. Another leader's entries may fit, and count against the free space reported for this turn.
+    let messages = server.answer(3, append(3, (3, 2), &[3], 0));
+    assert_eq!((server.terms(), acknowledged(&messages)), (vec![1, 1, 2, 3], vec![4]));
     server.raft.set_room(server.now, left(1200), false);
     request = append_request(3, (4, 3), &[3], 0);
     request.entries[0].payload = bytes::Bytes::from(vec![7; 1000]);
     server.answer(3, Message::AppendEntries(request.clone()));
-    assert_eq!(server.terms().len(), 4, "the disk was looked at before the last entries");
+    assert_eq!(server.terms().len(), 4, "free space was measured before the last entries");
     // 4. There is space again.
     server.raft.set_room(server.now, left(1200), false);
-    let mail = server.answer(3, Message::AppendEntries(request));
-    assert_eq!(acknowledged(&mail), [5]);
+    let messages = server.answer(3, Message::AppendEntries(request));
+    assert_eq!(acknowledged(&messages), [5]);
 }
 
 #[test]
-fn log_full_a_leader_proposes_nothing_and_says_so() {
+fn log_full_leader_proposes_nothing_and_announces_growth_refusal() {
     let mut leader = elect(Start::member(1, &[1]));
-    leader.hear(2, matched_with(2, 2, Room::Exhausted));
+    leader.deliver(2, matched_with(2, 2, Room::Exhausted));
     leader.raft.set_room(leader.now, Room::Exhausted, false);
     assert_eq!(leader.propose(), None);
     assert!(!leader.raft.accepts_proposals());
     leader.wait(HEARTBEAT);
-    let mail = leader.settle();
-    assert_eq!(appends(&mail, 2)[0].refuses_growth, Some(GrowthRefusal::Disk));
+    let messages = leader.settle();
+    assert_eq!(appends(&messages, 2)[0].refuses_growth, Some(GrowthRefusal::Disk));
 }
 
 #[test]
-fn log_full_a_new_leaders_first_entry_still_fits() {
+fn log_full_new_leaders_first_entry_still_fits() {
     // Without it nothing of the new term could commit, and a full cluster could serve no read.
     let mut server = Start::member(1, &[1, 1]).start();
     server.raft.set_room(server.now, Room::Exhausted, false);
     let mut request = append_request(2, (2, 1), &[2, 2], 0);
     request.entries[0].kind = EntryKind::Empty;
     request.entries[0].payload = bytes::Bytes::new();
-    let mail = server.answer(2, Message::AppendEntries(request));
-    assert_eq!((server.terms(), acknowledged(&mail)), (vec![1, 1, 2], vec![3]));
+    let messages = server.answer(2, Message::AppendEntries(request));
+    assert_eq!((server.terms(), acknowledged(&messages)), (vec![1, 1, 2], vec![3]));
 }
 
 #[test]
-fn log_full_a_follower_that_lags_is_not_fed_in_vain() {
-    // 1. A full follower, and a leader that goes on with the others.
+fn log_full_follower_is_not_repeatedly_sent_entries() {
+    // 1. The follower is full, and the leader keeps appending.
     let mut leader = elect(Start::member(1, &[1]));
     let mut follower = Start::member(2, &[1]).start();
     heal(&mut leader, &mut follower);
@@ -432,7 +433,7 @@ fn log_full_a_follower_that_lags_is_not_fed_in_vain() {
             let entries = request.entries.iter();
             bytes += entries.map(|entry| entry.payload.len()).sum::<usize>();
             for (_, answer) in follower.answer(1, Message::AppendEntries(request)) {
-                leader.hear(2, answer);
+                leader.deliver(2, answer);
             }
         }
     }
@@ -444,7 +445,7 @@ fn log_full_a_follower_that_lags_is_not_fed_in_vain() {
         leader.wait(HEARTBEAT);
         for request in appends(&leader.settle(), 2) {
             for (_, answer) in follower.answer(1, Message::AppendEntries(request)) {
-                leader.hear(2, answer);
+                leader.deliver(2, answer);
             }
         }
     }
@@ -452,20 +453,20 @@ fn log_full_a_follower_that_lags_is_not_fed_in_vain() {
 }
 
 #[test]
-fn log_full_a_follower_knows_that_it_is_left_behind_by_the_leaders_commit_index() {
+fn log_full_follower_detects_that_it_lags_from_the_leaders_commit_index() {
     // 1. It has all that is committed, and can serve reads.
     let mut follower = Start::member(1, &[1, 1]).start();
     follower.raft.set_room(follower.now, Room::Exhausted, false);
     follower.answer(2, append(2, (2, 1), &[], 2));
     assert!(!follower.raft.is_left_behind());
 
-    // 2. A leader that would have to send a snapshot first says only how far it is.
+    // 2. A leader that would have to send a snapshot first reports only its commit index.
     follower.wait(HEARTBEAT);
     follower.answer(2, append(2, (0, 0), &[], 9));
     assert!(follower.raft.is_left_behind());
     assert_eq!(follower.raft.staleness(follower.now), HEARTBEAT);
 
-    // 3. There is space again: it is one that lags, no more.
+    // 3. With free space again, it is an ordinary lagging follower.
     follower.raft.set_room(follower.now, Room::Ample, false);
     assert!(!follower.raft.is_left_behind());
 }

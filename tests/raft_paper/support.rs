@@ -1,4 +1,4 @@
-//! One server under test: its clock, its disk and its mail, and short names for messages.
+//! Test harness for one node: its clock, disk and outgoing messages, plus message constructors.
 
 use std::time::Duration;
 
@@ -16,38 +16,38 @@ use raftkv::types::{
     WalSeq, WallClock,
 };
 
-/// The default election timeout, and a heartbeat.
-pub const LEAST: Duration = Duration::from_millis(150);
-pub const MOST: Duration = Duration::from_millis(300);
+/// The default election timeout range and heartbeat interval.
+pub const MIN_TIMEOUT: Duration = Duration::from_millis(150);
+pub const MAX_TIMEOUT: Duration = Duration::from_millis(300);
 pub const HEARTBEAT: Duration = Duration::from_millis(50);
 
-/// What stays of the log in front of a snapshot's end.
+/// How much log is kept before a snapshot's last entry.
 pub const LOG_TAIL_BYTES: usize = 16 * 1024 * 1024;
 
-/// A server's mail: to whom, and what.
-pub type Mail = Vec<(u64, Message)>;
+/// Sent messages with their recipients.
+pub type Messages = Vec<(u64, Message)>;
 
-/// One server, and what stands around it.
+/// One node and its simulated environment.
 pub struct Server {
     pub raft: Raft,
     pub now: Instant,
-    /// Every write it has handed out.
+    /// Every write that it has submitted.
     pub writes: Vec<(WalSeq, LogWrite)>,
-    /// Pieces of the snapshot that it receives.
-    pub pieces: Vec<Piece>,
-    /// How often it has given up one that it received.
+    /// Chunks of the snapshot that it is receiving.
+    pub chunks: Vec<Piece>,
+    /// The number of incoming snapshots that it abandoned.
     pub abandoned: u32,
-    /// Pieces of its own snapshot that it wants to read: for whom, which, where and how long.
+    /// Pending reads of its own snapshot: recipient, snapshot, offset and length.
     pub reads: Vec<(u64, SnapshotId, u64, usize)>,
     /// Its wall clock.
     pub wall: WallClock,
 }
 
-/// How a server starts.
+/// Builder for a node's initial state.
 pub struct Start {
     id: u64,
     members: u64,
-    founded: bool,
+    is_bootstrapped: bool,
     terms: Vec<u64>,
     hard_state: HardState,
     snapshot: Option<Snapshot>,
@@ -56,15 +56,15 @@ pub struct Start {
 }
 
 impl Start {
-    /// A member of a founded cluster of three whose log holds entries of `terms`; the first one is
-    /// the membership.
+    /// A member of a bootstrapped three-node cluster whose log holds entries of `terms`. The first
+    /// entry is the membership.
     pub fn member(id: u64, terms: &[u64]) -> Start {
         let hard_state =
             HardState { current_term: Term(terms.last().copied().unwrap_or(0)), voted_for: None };
         Start {
             id,
             members: 3,
-            founded: true,
+            is_bootstrapped: true,
             terms: terms.to_vec(),
             hard_state,
             snapshot: None,
@@ -73,25 +73,25 @@ impl Start {
         }
     }
 
-    /// The same, but its log begins behind a snapshot that ends with entry `last` = (index, term).
-    pub fn behind(id: u64, last: (u64, u64), terms: &[u64]) -> Start {
+    /// Like `member`, but the log starts after a snapshot that ends at `last` = (index, term).
+    pub fn after_snapshot(id: u64, last: (u64, u64), terms: &[u64]) -> Start {
         let start = Start::member(id, terms);
         let term = start.hard_state.current_term.0.max(last.1);
         Start { snapshot: Some(snapshot(last, 3)), ..start }.term(term)
     }
 
-    /// A server with nothing, listed with two others.
-    pub fn founder(id: u64) -> Start {
-        Start { founded: false, ..Start::member(id, &[]) }
+    /// An empty node, configured with two others as initial members.
+    pub fn initial_member(id: u64) -> Start {
+        Start { is_bootstrapped: false, ..Start::member(id, &[]) }
     }
 
-    /// Its snapshot's file is so long.
+    /// Sets the size of the snapshot file.
     pub fn with_bytes(mut self, bytes: u64) -> Start {
         self.snapshot.as_mut().expect("it has one").bytes = bytes;
         self
     }
 
-    /// So much stays of the log in front of a snapshot's end.
+    /// Sets how much log is kept before a snapshot's last entry.
     pub fn with_tail(mut self, bytes: usize) -> Start {
         self.log_tail_bytes = bytes;
         self
@@ -117,13 +117,13 @@ impl Start {
         self
     }
 
-    /// Starts it, a second after its clock began, with connections to all others.
+    /// Starts the node at one second on its clock, connected to all peers.
     pub fn start(self) -> Server {
         let now = Instant::ZERO.after(Duration::from_secs(1));
-        let founders = (1..=self.members).map(founder).collect();
+        let founders = (1..=self.members).map(initial_member).collect();
         let first = self.snapshot.as_ref().map_or(1, |snapshot| snapshot.id.index.0 + 1);
         let entries = self.terms.iter().zip(first..).map(|(term, index)| {
-            if index == 1 && self.founded {
+            if index == 1 && self.is_bootstrapped {
                 membership_entry(*term, self.members)
             } else {
                 entry(index, *term)
@@ -133,7 +133,7 @@ impl Start {
             id: ServerId(self.id),
             incarnation: incarnation(self.id),
             config: RaftConfig {
-                election_timeout: (LEAST, MOST),
+                election_timeout: (MIN_TIMEOUT, MAX_TIMEOUT),
                 heartbeat: HEARTBEAT,
                 lease: self.lease,
             },
@@ -148,7 +148,7 @@ impl Start {
             raft: Raft::new(setup, now),
             now,
             writes: Vec::new(),
-            pieces: Vec::new(),
+            chunks: Vec::new(),
             abandoned: 0,
             reads: Vec::new(),
             wall: WallClock(1_000_000),
@@ -161,27 +161,27 @@ impl Start {
 }
 
 impl Server {
-    /// Ends the turn: what it sends now.
-    pub fn flush(&mut self) -> Mail {
+    /// Ends the turn and returns the messages sent.
+    pub fn flush(&mut self) -> Messages {
         let mut actions = Vec::new();
         self.raft.flush(self.now, &mut actions);
-        let mut mail = Mail::new();
+        let mut messages = Messages::new();
         for action in actions {
             match action {
                 Action::Persist { seq, write } => self.writes.push((seq, write)),
-                Action::Send { to, message } => mail.push((to.0, message)),
+                Action::Send { to, message } => messages.push((to.0, message)),
                 Action::ReadSnapshot { to, snapshot, offset, length } => {
                     self.reads.push((to.0, snapshot, offset, length));
                 }
-                Action::WriteSnapshot(piece) => self.pieces.push(piece),
+                Action::WriteSnapshot(chunk) => self.chunks.push(chunk),
                 Action::AbandonSnapshot => self.abandoned += 1,
             }
         }
-        mail
+        messages
     }
 
-    /// The pieces of its snapshot that it wants are read from `file`, and sent.
-    pub fn read_pieces(&mut self, file: &Bytes) -> Mail {
+    /// Completes the pending snapshot reads from `file` and returns the messages sent.
+    pub fn read_chunks(&mut self, file: &Bytes) -> Messages {
         for (to, snapshot, offset, length) in std::mem::take(&mut self.reads) {
             let bytes = file.slice(offset as usize..offset as usize + length);
             self.raft.snapshot_read(self.now, ServerId(to), snapshot, offset, Some(bytes));
@@ -189,49 +189,49 @@ impl Server {
         self.flush()
     }
 
-    /// The pieces that it receives are written.
-    pub fn write_pieces(&mut self) -> Mail {
-        if let Some(last) = self.pieces.last() {
+    /// Reports the received chunks as written and returns the messages sent.
+    pub fn write_chunks(&mut self) -> Messages {
+        if let Some(last) = self.chunks.last() {
             let through = last.offset + last.bytes.len() as u64;
             self.raft.piece_written(last.snapshot, through);
         }
         self.flush()
     }
 
-    /// Ends the turn, lets the disk finish, and ends the next: everything it sends.
-    pub fn settle(&mut self) -> Mail {
-        let mut mail = self.flush();
+    /// Ends the turn, completes its writes and ends the next. Returns all messages sent.
+    pub fn settle(&mut self) -> Messages {
+        let mut messages = self.flush();
         self.sync();
-        mail.extend(self.flush());
-        mail
+        messages.extend(self.flush());
+        messages
     }
 
-    /// The disk has finished everything that was handed out.
+    /// Reports all submitted writes as durable.
     pub fn sync(&mut self) {
         if let Some((seq, _)) = self.writes.last() {
             self.raft.persisted(self.now, *seq);
         }
     }
 
-    /// A message arrives.
-    pub fn hear(&mut self, from: u64, message: Message) {
+    /// Delivers a message.
+    pub fn deliver(&mut self, from: u64, message: Message) {
         self.raft.receive(self.now, ServerId(from), message);
     }
 
-    /// A message arrives, and everything that follows from it is durable and sent.
-    pub fn answer(&mut self, from: u64, message: Message) -> Mail {
-        self.hear(from, message);
+    /// Delivers a message, completes the resulting writes and returns the messages sent.
+    pub fn answer(&mut self, from: u64, message: Message) -> Messages {
+        self.deliver(from, message);
         self.settle()
     }
 
-    /// Time passes, and the server notices.
+    /// Advances the clock and ticks the node.
     pub fn wait(&mut self, duration: Duration) {
         self.now = self.now.after(duration);
         self.wall = WallClock(self.wall.0 + duration.as_millis() as u64);
         self.raft.tick(self.now, self.wall);
     }
 
-    /// Time passes until the server's own deadline.
+    /// Advances the clock to the node's next deadline.
     pub fn time_out(&mut self) {
         let left = self.raft.deadline().since(self.now);
         self.wait(left);
@@ -267,14 +267,14 @@ impl Server {
     }
 }
 
-/// Makes a member the leader of its next term: the others grant its pre-vote and its vote. What it
-/// then sends is thrown away; its first entry is durable on itself.
+/// Elects a member for its next term, with all others granting the pre-vote and vote. The messages
+/// that it sends are discarded, and its first entry is locally durable.
 pub fn elect(start: Start) -> Server {
     let members = start.members;
     elect_started(start.start(), members)
 }
 
-/// The same with a server that runs already.
+/// Like `elect`, for a node that is already running.
 pub fn elect_started(mut server: Server, members: u64) -> Server {
     server.time_out();
     server.flush();
@@ -282,11 +282,11 @@ pub fn elect_started(mut server: Server, members: u64) -> Server {
     let others = (1..=members).filter(|id| *id != server.raft.id().0);
     let others: Vec<u64> = others.collect();
     for peer in &others {
-        server.hear(*peer, pre_vote(term, true));
+        server.deliver(*peer, pre_vote(term, true));
     }
     server.settle();
     for peer in &others {
-        server.hear(*peer, vote(term, true));
+        server.deliver(*peer, vote(term, true));
     }
     assert_eq!(server.raft.role(), RoleName::Leader);
     server.settle();
@@ -297,7 +297,7 @@ pub fn incarnation(id: u64) -> Incarnation {
     Incarnation(id * 11)
 }
 
-fn founder(id: u64) -> Founder {
+fn initial_member(id: u64) -> Founder {
     Founder {
         id: ServerId(id),
         peer: format!("10.0.0.{id}:7201"),
@@ -315,8 +315,8 @@ pub fn membership_entry(term: u64, members: u64) -> Entry {
         outgoing_voter: false,
         promote: false,
         replaces: None,
-        peer: founder(id).peer,
-        client: founder(id).client,
+        peer: initial_member(id).peer,
+        client: initial_member(id).client,
         http: String::new(),
     };
     Entry {
@@ -342,7 +342,7 @@ pub fn snapshot_id((index, term): (u64, u64)) -> SnapshotId {
     SnapshotId { index: LogIndex(index), term: Term(term) }
 }
 
-/// A piece of a snapshot of a thousand bytes that ends with entry `last`.
+/// A chunk of a 1000-byte snapshot that ends at entry `last`.
 pub fn install(term: u64, last: (u64, u64), offset: u64, length: u64) -> Message {
     Message::InstallSnapshot(InstallSnapshot {
         term: Term(term),
@@ -354,7 +354,7 @@ pub fn install(term: u64, last: (u64, u64), offset: u64, length: u64) -> Message
     })
 }
 
-/// An answer to the piece at `asked`: the file is written up to `offset`.
+/// A response to the chunk at `asked`, reporting the file written up to `offset`.
 pub fn installed(term: u64, last: (u64, u64), asked: u64, offset: u64) -> Message {
     let outcome = InstallOutcome::Next { offset };
     let snapshot = snapshot_id(last);
@@ -362,22 +362,22 @@ pub fn installed(term: u64, last: (u64, u64), asked: u64, offset: u64) -> Messag
     Message::InstallSnapshotResponse(response)
 }
 
-/// The pieces of snapshots in `mail` to one server.
-pub fn installs(mail: &Mail, to: u64) -> Vec<InstallSnapshot> {
+/// The snapshot chunks sent to one node.
+pub fn installs(messages: &Messages, to: u64) -> Vec<InstallSnapshot> {
     let install = |(receiver, message): &(u64, Message)| match message {
         Message::InstallSnapshot(request) if *receiver == to => Some(request.clone()),
         _ => None,
     };
-    mail.iter().filter_map(install).collect()
+    messages.iter().filter_map(install).collect()
 }
 
-/// What the answers to pieces of snapshots in `mail` say.
-pub fn install_outcomes(mail: &Mail) -> Vec<InstallOutcome> {
+/// The outcomes of the InstallSnapshot responses.
+pub fn install_outcomes(messages: &Messages) -> Vec<InstallOutcome> {
     let outcome = |(_, message): &(u64, Message)| match message {
         Message::InstallSnapshotResponse(response) => Some(response.outcome),
         _ => None,
     };
-    mail.iter().filter_map(outcome).collect()
+    messages.iter().filter_map(outcome).collect()
 }
 
 pub fn entry(index: u64, term: u64) -> Entry {
@@ -390,7 +390,7 @@ pub fn entry(index: u64, term: u64) -> Entry {
     }
 }
 
-/// AppendEntries of `term` behind entry `prev` = (index, term), with entries of `terms`.
+/// AppendEntries of `term` after entry `prev` = (index, term), with entries of `terms`.
 pub fn append(term: u64, prev: (u64, u64), terms: &[u64], commit: u64) -> Message {
     Message::AppendEntries(append_request(term, prev, terms, commit))
 }
@@ -415,7 +415,7 @@ pub fn round(term: u64, prev: (u64, u64), round: u64) -> Message {
     Message::AppendEntries(AppendEntries { read_round: ReadRound(round), ..request })
 }
 
-/// A follower's log may agree with the leader's up to `hint` = (index, term), and doesn't at `rejected`.
+/// A rejection at index `rejected`, hinting that the logs may match up to `hint` = (index, term).
 pub fn conflict(term: u64, rejected: u64, hint: (u64, u64)) -> Message {
     Message::AppendEntriesResponse(AppendEntriesResponse {
         term: Term(term),
@@ -433,10 +433,10 @@ pub fn matched(term: u64, match_index: u64) -> Message {
     echo(term, match_index, 0)
 }
 
-/// The same of a follower whose disk is full.
+/// Like `matched`, from a follower with the given free space.
 pub fn matched_with(term: u64, match_index: u64, room: Room) -> Message {
     let Message::AppendEntriesResponse(response) = matched(term, match_index) else {
-        unreachable!("that is what an acknowledgement is")
+        unreachable!("matched builds a response")
     };
     Message::AppendEntriesResponse(AppendEntriesResponse { room, ..response })
 }
@@ -460,7 +460,7 @@ pub fn ask_pre_vote(term: u64, last: (u64, u64)) -> Message {
     Message::RequestVote(RequestVote { pre_vote: true, ..vote_request(term, last) })
 }
 
-/// A question for a vote from a candidate whose last entry is `last` = (index, term).
+/// A vote request from a candidate whose last entry is `last` = (index, term).
 pub fn vote_request(term: u64, last: (u64, u64)) -> RequestVote {
     RequestVote {
         term: Term(term),
@@ -484,47 +484,47 @@ fn vote_message(term: u64, pre_vote: bool, granted: bool) -> Message {
     Message::Vote(Vote { term: Term(term), pre_vote, granted, cluster_time: None, wall: None })
 }
 
-/// The votes in `mail`: to whom, of which term, granted or not.
-pub fn votes(mail: &Mail) -> Vec<(u64, u64, bool)> {
+/// The votes in `messages`, as (recipient, term, granted).
+pub fn votes(messages: &Messages) -> Vec<(u64, u64, bool)> {
     let vote = |(to, message): &(u64, Message)| match message {
         Message::Vote(vote) => Some((*to, vote.term.0, vote.granted)),
         _ => None,
     };
-    mail.iter().filter_map(vote).collect()
+    messages.iter().filter_map(vote).collect()
 }
 
-/// The questions for votes in `mail`: to whom, of which term, pre-vote or not.
-pub fn questions(mail: &Mail) -> Vec<(u64, u64, bool)> {
-    let question = |(to, message): &(u64, Message)| match message {
+/// The vote requests in `messages`, as (recipient, term, pre-vote).
+pub fn vote_requests(messages: &Messages) -> Vec<(u64, u64, bool)> {
+    let summarize = |(to, message): &(u64, Message)| match message {
         Message::RequestVote(request) => Some((*to, request.term.0, request.pre_vote)),
         _ => None,
     };
-    mail.iter().filter_map(question).collect()
+    messages.iter().filter_map(summarize).collect()
 }
 
-/// The AppendEntries in `mail` to one server.
-pub fn appends(mail: &Mail, to: u64) -> Vec<AppendEntries> {
+/// The AppendEntries in `messages` to one node.
+pub fn appends(messages: &Messages, to: u64) -> Vec<AppendEntries> {
     let append = |(receiver, message): &(u64, Message)| match message {
         Message::AppendEntries(request) if *receiver == to => Some(request.clone()),
         _ => None,
     };
-    mail.iter().filter_map(append).collect()
+    messages.iter().filter_map(append).collect()
 }
 
-/// The answers to AppendEntries in `mail`.
-pub fn responses(mail: &Mail) -> Vec<AppendEntriesResponse> {
+/// The AppendEntries responses in `messages`.
+pub fn responses(messages: &Messages) -> Vec<AppendEntriesResponse> {
     let response = |(_, message): &(u64, Message)| match message {
         Message::AppendEntriesResponse(response) => Some(*response),
         _ => None,
     };
-    mail.iter().filter_map(response).collect()
+    messages.iter().filter_map(response).collect()
 }
 
-/// What the acknowledgements in `mail` say is the same and durable.
-pub fn acknowledged(mail: &Mail) -> Vec<u64> {
+/// The match indexes acknowledged in `messages`.
+pub fn acknowledged(messages: &Messages) -> Vec<u64> {
     let index = |response: AppendEntriesResponse| match response.outcome {
         AppendOutcome::Match { match_index } => Some(match_index.0),
         AppendOutcome::Conflict { .. } => None,
     };
-    responses(mail).into_iter().filter_map(index).collect()
+    responses(messages).into_iter().filter_map(index).collect()
 }

@@ -6,77 +6,77 @@ use raftkv::types::{Room, Term};
 
 use crate::raft_paper::support::*;
 
-fn told(mail: &Mail) -> Vec<u64> {
-    let told = |(to, message): &(u64, Message)| {
+fn timeout_now_targets(messages: &Messages) -> Vec<u64> {
+    let target = |(to, message): &(u64, Message)| {
         matches!(message, Message::TimeoutNow { .. }).then_some(*to)
     };
-    mail.iter().filter_map(told).collect()
+    messages.iter().filter_map(target).collect()
 }
 
 #[test]
-fn section_3_10_the_successor_is_told_once_it_has_everything() {
-    // 1. Server 3 is furthest along, but not quite.
+fn section_3_10_timeout_now_is_sent_once_the_successor_has_caught_up() {
+    // 1. Node 3 is furthest along but not fully caught up.
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched(2, 1));
     leader.answer(3, matched(2, 2));
     assert_eq!(leader.propose(), Some(3));
     assert!(leader.raft.hand_over(leader.now));
     assert_eq!(leader.propose(), None, "nothing new is taken meanwhile");
-    assert_eq!(told(&leader.settle()), [0_u64; 0]);
+    assert_eq!(timeout_now_targets(&leader.settle()), [0_u64; 0]);
 
-    // 2. Now it is; it is told once.
-    assert_eq!(told(&leader.answer(3, matched(2, 3))), [3]);
-    assert_eq!(told(&leader.answer(3, matched(2, 3))), [0_u64; 0]);
+    // 2. Once it has caught up, it gets TimeoutNow exactly once.
+    assert_eq!(timeout_now_targets(&leader.answer(3, matched(2, 3))), [3]);
+    assert_eq!(timeout_now_targets(&leader.answer(3, matched(2, 3))), [0_u64; 0]);
 }
 
 #[test]
-fn section_3_10_a_successor_that_does_not_take_over_leaves_the_leader_leading() {
+fn section_3_10_leader_resumes_if_the_successor_does_not_take_over() {
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched(2, 2));
     assert!(leader.raft.hand_over(leader.now));
-    assert_eq!(told(&leader.settle()), [2]);
+    assert_eq!(timeout_now_targets(&leader.settle()), [2]);
     for _ in 0..7 {
         leader.wait(HEARTBEAT);
         leader.settle();
-        leader.hear(2, matched(2, 2));
+        leader.deliver(2, matched(2, 2));
     }
     assert_eq!(leader.propose(), Some(3));
 }
 
 #[test]
-fn section_3_10_only_a_connected_voter_succeeds() {
+fn section_3_10_only_a_connected_voter_is_chosen_as_successor() {
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(3, matched(2, 2));
     leader.peer_down(3);
     leader.answer(2, matched(2, 1));
     assert!(leader.raft.hand_over(leader.now));
-    assert_eq!(told(&leader.answer(2, matched(2, 2))), [2]);
+    assert_eq!(timeout_now_targets(&leader.answer(2, matched(2, 2))), [2]);
 
     let mut alone = elect(Start::member(1, &[1]));
     alone.peer_down(2);
     alone.peer_down(3);
     assert!(!alone.raft.hand_over(alone.now));
-    assert!(alone.propose().is_some(), "there is nobody to hand over to");
+    assert!(alone.propose().is_some(), "there is no successor");
 }
 
 #[test]
-fn section_3_10_the_successor_campaigns_at_once_without_a_pre_vote() {
+fn section_3_10_successor_campaigns_at_once_without_a_pre_vote() {
     let mut server = Start::member(1, &[1]).start();
     server.answer(2, append(1, (1, 1), &[], 0));
-    let mail = server.answer(2, Message::TimeoutNow { term: Term(1) });
-    assert_eq!(questions(&mail), [(2, 2, false), (3, 2, false)]);
-    let transfers = mail.iter().filter(
+    let messages = server.answer(2, Message::TimeoutNow { term: Term(1) });
+    assert_eq!(vote_requests(&messages), [(2, 2, false), (3, 2, false)]);
+    let transfers = messages.iter().filter(
         |(_, message)| matches!(message, Message::RequestVote(request) if request.transfer),
     );
-    assert_eq!(transfers.count(), 2, "nobody protects the leader");
+    assert_eq!(transfers.count(), 2, "the requests carry the transfer flag");
 }
 
 #[test]
-fn section_3_10_a_late_order_does_nothing() {
+fn section_3_10_timeout_now_is_ignored_in_another_term_or_by_a_leader() {
     let mut server = Start::member(1, &[1]).term(3).start();
     for term in [2, 4] {
-        let mail = server.answer(2, Message::TimeoutNow { term: Term(term) });
-        assert_eq!(questions(&mail), []);
+        let messages = server.answer(2, Message::TimeoutNow { term: Term(term) });
+        assert_eq!(vote_requests(&messages), []);
     }
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, Message::TimeoutNow { term: Term(2) });
@@ -84,27 +84,27 @@ fn section_3_10_a_late_order_does_nothing() {
 }
 
 #[test]
-fn section_3_10_a_leader_whose_disk_stalls_hands_over_to_one_whose_disk_does_not() {
-    // 1. The leader's disk is at entry 3 for six heartbeats; server 2 has it.
+fn section_3_10_leader_with_a_stalled_disk_transfers_to_a_healthy_follower() {
+    // 1. The leader's disk is at entry 3 for six heartbeats; node 2 has it.
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched(2, 2));
     leader.answer(3, matched(2, 2));
     assert_eq!(leader.propose(), Some(3));
     leader.flush();
-    leader.hear(2, matched(2, 3));
-    let mut mail = Mail::new();
+    leader.deliver(2, matched(2, 3));
+    let mut messages = Messages::new();
     for _ in 0..7 {
         leader.wait(HEARTBEAT);
-        leader.hear(3, matched(2, 2));
-        leader.hear(2, matched(2, 3));
-        mail.extend(leader.flush());
+        leader.deliver(3, matched(2, 2));
+        leader.deliver(2, matched(2, 3));
+        messages.extend(leader.flush());
     }
-    // 2. It is told to take over, once.
-    assert_eq!(told(&mail), [2]);
+    // 2. Node 2 gets TimeoutNow exactly once.
+    assert_eq!(timeout_now_targets(&messages), [2]);
 }
 
 #[test]
-fn section_3_10_a_leader_stays_where_every_disk_stalls() {
+fn section_3_10_leader_does_not_transfer_if_every_disk_is_stalled() {
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched(2, 2));
     leader.answer(3, matched(2, 2));
@@ -112,17 +112,17 @@ fn section_3_10_a_leader_stays_where_every_disk_stalls() {
     for _ in 0..20 {
         leader.wait(HEARTBEAT);
         for peer in [2, 3] {
-            leader.hear(peer, matched(2, 2));
+            leader.deliver(peer, matched(2, 2));
         }
-        assert_eq!(told(&leader.flush()), [0_u64; 0]);
+        assert_eq!(timeout_now_targets(&leader.flush()), [0_u64; 0]);
     }
-    assert!(leader.propose().is_some(), "no transfer is under way");
+    assert!(leader.propose().is_some(), "no transfer is in progress");
 }
 
 const REFUSED: Option<GrowthRefusal> = Some(GrowthRefusal::Disk);
 
 #[test]
-fn full_disk_a_leader_hands_over_to_one_that_has_room_and_refuses_nothing_meanwhile() {
+fn full_disk_leader_transfers_to_a_follower_with_space_instead_of_refusing_writes() {
     // 1. One of the others is full too.
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched_with(2, 2, Room::Scarce));
@@ -132,19 +132,19 @@ fn full_disk_a_leader_hands_over_to_one_that_has_room_and_refuses_nothing_meanwh
     leader.answer(3, matched_with(2, 2, Room::Scarce));
     leader.raft.set_room(leader.now, Room::Scarce, false);
     assert_eq!(leader.raft.growth_refusal(), REFUSED, "so are server 1 and 3");
-    assert!(leader.propose().is_some(), "deletions go on");
+    assert!(leader.propose().is_some(), "deletions are still accepted");
 
-    // 2. Both others have room again: one of them is to lead.
+    // 2. Both followers have space again, so one of them should lead.
     leader.answer(3, matched(2, 3));
     leader.raft.set_room(leader.now, Room::Scarce, false);
     assert_eq!(leader.raft.growth_refusal(), None);
-    assert_eq!(leader.propose(), None, "what comes waits for the next leader");
-    assert_eq!(told(&leader.settle()), [3]);
+    assert_eq!(leader.propose(), None, "new writes wait for the next leader");
+    assert_eq!(timeout_now_targets(&leader.settle()), [3]);
 
-    // 3. It doesn't take over: deletions go on, and it is not asked again at once.
+    // 3. It does not take over. Deletions continue, and the transfer is not retried at once.
     for _ in 0..7 {
         leader.wait(HEARTBEAT);
-        leader.hear(2, matched(2, 2));
+        leader.deliver(2, matched(2, 2));
         leader.raft.set_room(leader.now, Room::Scarce, false);
         leader.settle();
     }
@@ -153,7 +153,7 @@ fn full_disk_a_leader_hands_over_to_one_that_has_room_and_refuses_nothing_meanwh
 }
 
 #[test]
-fn full_disk_growth_is_refused_where_a_majority_has_no_room() {
+fn full_disk_growth_is_refused_unless_a_responsive_majority_has_space() {
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched_with(2, 2, Room::Scarce));
     leader.answer(3, matched(2, 2));
@@ -163,24 +163,24 @@ fn full_disk_growth_is_refused_where_a_majority_has_no_room() {
     // 2. Its process hangs, and the kernel keeps its connection.
     for _ in 0..7 {
         leader.wait(HEARTBEAT);
-        leader.hear(2, matched_with(2, 2, Room::Scarce));
+        leader.deliver(2, matched_with(2, 2, Room::Scarce));
         leader.raft.set_room(leader.now, Room::Ample, false);
     }
     assert_eq!(leader.raft.growth_refusal(), REFUSED, "server 3 takes nothing");
 
-    // 3. One of the two takes more again.
+    // 3. One of the two followers has space again.
     leader.answer(2, matched(2, 2));
     leader.raft.set_room(leader.now, Room::Ample, false);
     assert_eq!(leader.raft.growth_refusal(), None);
 }
 
 #[test]
-fn full_disk_an_exhausted_leader_hands_over_so_that_deletions_go_on() {
+fn full_disk_exhausted_leader_transfers_so_that_deletions_continue() {
     let mut leader = elect(Start::member(1, &[1]));
     leader.answer(2, matched_with(2, 2, Room::Exhausted));
     leader.answer(3, matched_with(2, 2, Room::Scarce));
     leader.raft.set_room(leader.now, Room::Scarce, false);
-    assert_eq!(told(&leader.settle()), [0_u64; 0], "nobody has more room");
+    assert_eq!(timeout_now_targets(&leader.settle()), [0_u64; 0], "no follower has more space");
     leader.raft.set_room(leader.now, Room::Exhausted, false);
-    assert_eq!(told(&leader.settle()), [3]);
+    assert_eq!(timeout_now_targets(&leader.settle()), [3]);
 }
