@@ -1,4 +1,4 @@
-//! One plot for each anomaly, bad and as it would be good.
+//! A failing and a passing history for each anomaly.
 
 use raftkv::proto::reply_decoder::Value;
 use raftkv::sim::linearizability::{
@@ -6,19 +6,19 @@ use raftkv::sim::linearizability::{
 };
 
 use crate::linearizability::brute_force::is_linearizable;
-use crate::linearizability::plot::{history, plot};
+use crate::linearizability::scenario::{history, scenario};
 
 fn good(text: &str) {
-    let operations = plot(text);
+    let operations = scenario(text);
     assert!(is_linearizable(&operations), "every order was tried");
     if let Err(failure) = check(&history(&operations), STEPS) {
         panic!("{failure}");
     }
 }
 
-/// Panics unless the plot is contradictory and the report names `culprits`, and no others.
+/// Panics unless the history is not linearizable and the report names exactly `culprits`.
 fn bad(text: &str, culprits: &[u32]) -> Contradiction {
-    let operations = plot(text);
+    let operations = scenario(text);
     assert!(!is_linearizable(&operations), "every order was tried");
     match check(&history(&operations), STEPS) {
         Err(Failure::Contradiction(contradiction)) => {
@@ -52,14 +52,14 @@ fn check_finds_stale_read() {
 }
 
 #[test]
-fn check_finds_a_doubtful_write_behind_a_later_one_of_its_connection() {
+fn check_finds_in_doubt_write_applied_after_a_later_write_of_its_connection() {
     bad(
         "1 10 ? SET a 1
          1 30 40 SET a 2 -> OK
          2 50 60 GET a -> =1",
         &[0, 1, 2],
     );
-    // Not even where the later one came to nothing, or was on another key.
+    // This holds even if the later write had no effect or used another key.
     bad(
         "1 10 ? SET a 1
          1 30 40 SETNX b 2 -> :1
@@ -67,7 +67,7 @@ fn check_finds_a_doubtful_write_behind_a_later_one_of_its_connection() {
          2 50 60 GET a -> =1",
         &[0, 2, 3],
     );
-    // Before it, or from another connection, it may be.
+    // It may take effect before the later write, or after one from another connection.
     good(
         "1 10 ? SET a 1
          1 30 45 SET a 2 -> OK
@@ -79,7 +79,7 @@ fn check_finds_a_doubtful_write_behind_a_later_one_of_its_connection() {
          3 30 40 SET a 2 -> OK
          2 50 60 GET a -> =1",
     );
-    // A read says nothing of what was written before it.
+    // A later read does not constrain an in-doubt write.
     good(
         "1 10 ? SET a 1
          1 30 40 GET a -> nil
@@ -88,17 +88,17 @@ fn check_finds_a_doubtful_write_behind_a_later_one_of_its_connection() {
 }
 
 #[test]
-fn may_be_written_tells_what_a_discarded_exec_may_blame() {
-    let history = history(&plot(
+fn may_be_written_reports_writes_that_could_have_aborted_an_exec() {
+    let history = history(&scenario(
         "1 10 20 SET a 1 -> OK
          2 30 ? SET b 1
          3 30 60 SET c 1 -> OK
          3 70 80 SET d 1 -> refused
          3 90 95 GET e -> nil",
     ));
-    assert!(history.may_be_written(b"a", 15, 100), "under way");
+    assert!(history.may_be_written(b"a", 15, 100), "in flight");
     assert!(!history.may_be_written(b"a", 25, 100), "over");
-    assert!(history.may_be_written(b"b", 50, 100), "nobody knows when");
+    assert!(history.may_be_written(b"b", 50, 100), "outcome unknown");
     assert!(!history.may_be_written(b"b", 5, 20), "not yet sent");
     assert!(history.may_be_written(b"c", 40, 50));
     assert!(!history.may_be_written(b"d", 5, 100) && !history.may_be_written(b"e", 5, 100));
@@ -153,7 +153,7 @@ fn check_finds_double_apply() {
 }
 
 #[test]
-fn check_finds_read_of_a_write_that_was_surely_not_done() {
+fn check_finds_read_of_a_rejected_write() {
     let contradiction = bad(
         "1 10 20 SET a 1 -> refused
          2 30 40 GET a -> =1",
@@ -201,7 +201,7 @@ fn check_finds_split_brain() {
 }
 
 #[test]
-fn check_finds_reads_that_go_back() {
+fn check_finds_non_monotonic_reads() {
     bad(
         "1 10 20 SET a 1 -> OK
          1 30 90 SET a 2 -> OK
@@ -242,7 +242,7 @@ fn check_finds_torn_multi_key_write() {
 }
 
 #[test]
-fn check_finds_two_increments_answered_alike() {
+fn check_finds_two_increments_with_the_same_result() {
     bad(
         "1 10 20 INCR a -> :1
          2 15 25 INCR a -> :1",
@@ -272,7 +272,7 @@ fn check_finds_two_swaps_that_both_succeed() {
 }
 
 #[test]
-fn check_passes_unknown_that_took_effect_late() {
+fn check_passes_in_doubt_write_that_took_effect_late() {
     good(
         "1 10 ? SET a 1
          2 20 30 SET a 2 -> OK
@@ -291,7 +291,7 @@ fn check_passes_unknown_that_took_effect_late() {
 }
 
 #[test]
-fn check_passes_unknown_that_never_took_effect() {
+fn check_passes_in_doubt_write_that_never_took_effect() {
     good(
         "1 10 ? SET a 1
          1 12 ? DEL a
@@ -303,8 +303,8 @@ fn check_passes_unknown_that_never_took_effect() {
 }
 
 #[test]
-fn check_keeps_unknown_that_only_a_condition_saw() {
-    // Nobody reads 1, yet it was there: the SETNX failed, and the CAS found another value.
+fn check_passes_in_doubt_write_seen_only_by_a_condition() {
+    // No read returns 1, but it was there: the SETNX failed, and the CAS found another value.
     good(
         "1 10 ? SET a 1
          2 20 30 SETNX a 2 -> :0",
@@ -332,8 +332,8 @@ fn check_passes_duplicates_that_change_nothing() {
 }
 
 #[test]
-fn check_holds_a_connection_to_its_order() {
-    // A pipeline: the read was sent behind the write.
+fn check_enforces_order_within_a_connection() {
+    // A pipeline: the read was sent after the write.
     bad(
         "1 10 50 SET a 1 -> OK
          1 20 50 GET a -> nil",
@@ -346,7 +346,7 @@ fn check_holds_a_connection_to_its_order() {
 }
 
 #[test]
-fn check_holds_errors_against_the_state() {
+fn check_validates_error_replies_against_the_state() {
     good(
         "1 10 20 SET a x -> OK
          1 30 40 INCR a -> error
@@ -357,7 +357,7 @@ fn check_holds_errors_against_the_state() {
 }
 
 #[test]
-fn check_tells_the_contradiction_without_the_bystanders() {
+fn check_reports_only_the_operations_in_the_contradiction() {
     let contradiction = bad(
         "1 1 2 SET a 0 -> OK
          1 3 4 GET a -> =0
@@ -385,7 +385,7 @@ fn check_tells_the_contradiction_without_the_bystanders() {
 }
 
 #[test]
-fn check_reports_the_contradiction_that_shows_first() {
+fn check_reports_the_earliest_contradiction() {
     let contradiction = bad(
         "1 50 60 GET a -> =1
          2 30 40 GET b -> =1
@@ -396,8 +396,8 @@ fn check_reports_the_contradiction_that_shows_first() {
 }
 
 #[test]
-fn check_fails_without_budget() {
-    let history = history(&plot(
+fn check_fails_when_out_of_budget() {
+    let history = history(&scenario(
         "1 10 20 SET a 1 -> OK
          2 30 40 GET a -> =1",
     ));
@@ -414,7 +414,7 @@ fn check_fails_without_budget() {
 }
 
 #[test]
-fn reply_sorts_what_a_client_is_told() {
+fn reply_classifies_rejected_in_doubt_and_answered_operations() {
     let mut history = History::new();
     let set = |value: &[u8]| Command::Set { key: b"a".to_vec(), value: value.to_vec() };
     let refused = history.invoke(ClientId(1), 0, set(b"1"));
@@ -460,8 +460,8 @@ fn check_finds_transaction_that_overlooks_a_write() {
 }
 
 #[test]
-fn check_follows_what_an_unanswered_transaction_led_to() {
-    // Nobody reads a. That the first SET took effect shows only in what the transaction made of it.
+fn check_follows_the_effects_of_an_in_doubt_transaction() {
+    // Key a is never read, so the first SET is visible only through the transaction's effect.
     good(
         "1 10 ? SET a 1
          2 20 ? TXN IF VALUE a 1 THEN 3 SET b 7
@@ -475,12 +475,12 @@ fn check_follows_what_an_unanswered_transaction_led_to() {
 }
 
 #[test]
-fn reply_of_an_exec_that_was_discarded_is_no_answer() {
+fn nil_reply_to_exec_means_no_effect() {
     let mut history = History::new();
-    let words: [&[u8]; 8] = [b"TXN", b"IF", b"MISSING", b"a", b"THEN", b"3", b"SET", b"a"];
-    assert_eq!(Command::from_words(&words), None, "one word is missing");
-    let words = [&words[..], &[b"1"]].concat();
-    let command = Command::from_words(&words).unwrap();
+    let args: [&[u8]; 8] = [b"TXN", b"IF", b"MISSING", b"a", b"THEN", b"3", b"SET", b"a"];
+    assert_eq!(Command::from_words(&args), None, "one argument is missing");
+    let args = [&args[..], &[b"1"]].concat();
+    let command = Command::from_words(&args).unwrap();
     let id = history.invoke(ClientId(1), 1, command);
     history.reply(id, 2, &Value::Nil);
     let get = Command::from_words(&[b"GET", b"a"]).unwrap();

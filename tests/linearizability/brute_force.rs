@@ -1,11 +1,11 @@
-//! A checker that tries every order, and the store that it runs them on: slow, short, and sharing
-//! no line with the checker under test.
+//! A brute-force reference checker that tries every order, and its model store. It is slow, short
+//! and shares no code with the checker under test.
 
 use std::collections::BTreeMap;
 
 use raftkv::sim::linearizability::{Answer, Command, Transaction};
 
-use crate::linearizability::plot::{Fate, Operation};
+use crate::linearizability::scenario::{Operation, Outcome};
 
 /// Keys and their values.
 pub type Store = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -81,28 +81,29 @@ pub fn is_linearizable(operations: &[Operation]) -> bool {
     is_linearizable_as(operations, are_joined(operations))
 }
 
-/// Whether an operation that says anything joins the keys (there are two at most).
+/// Whether any informative operation uses both keys (there are at most two).
 pub fn are_joined(operations: &[Operation]) -> bool {
     operations.iter().any(|one| {
-        let is_silent = match one.fate {
-            Fate::NotDone(_) => true,
-            Fate::Unknown => one.command.is_read(),
-            Fate::Answered(..) => false,
+        let is_silent = match one.outcome {
+            Outcome::NotDone(_) => true,
+            Outcome::Unknown => one.command.is_read(),
+            Outcome::Answered(..) => false,
         };
         !is_silent && one.command.keys().windows(2).any(|pair| pair[0] != pair[1])
     })
 }
 
-/// The same, told whether the keys are joined.
+/// Like `is_linearizable`, with `joined` given.
 pub fn is_linearizable_as(operations: &[Operation], joined: bool) -> bool {
-    let possible = |one: &&Operation| !matches!(one.fate, Fate::NotDone(_));
+    let possible = |one: &&Operation| !matches!(one.outcome, Outcome::NotDone(_));
     let operations: Vec<&Operation> = operations.iter().filter(possible).collect();
-    go_on(&operations, joined, &mut vec![false; operations.len()], &Store::new())
+    search(&operations, joined, &mut vec![false; operations.len()], &Store::new())
 }
 
-fn go_on(operations: &[&Operation], joined: bool, done: &mut Vec<bool>, store: &Store) -> bool {
-    let open =
-        |number: &usize, done: &[bool]| !done[*number] && operations[*number].fate != Fate::Unknown;
+fn search(operations: &[&Operation], joined: bool, done: &mut Vec<bool>, store: &Store) -> bool {
+    let open = |number: &usize, done: &[bool]| {
+        !done[*number] && operations[*number].outcome != Outcome::Unknown
+    };
     let waiting: Vec<usize> = (0..done.len()).filter(|number| open(number, done)).collect();
     if waiting.is_empty() {
         return true;
@@ -116,11 +117,11 @@ fn go_on(operations: &[&Operation], joined: bool, done: &mut Vec<bool>, store: &
         }
         let mut next = store.clone();
         let answer = run(&mut next, &operations[number].command);
-        if matches!(&operations[number].fate, Fate::Answered(_, told) if *told != answer) {
+        if matches!(&operations[number].outcome, Outcome::Answered(_, seen) if *seen != answer) {
             continue;
         }
         done[number] = true;
-        let found = go_on(operations, joined, done, &next);
+        let found = search(operations, joined, done, &next);
         done[number] = false;
         if found {
             return true;
@@ -129,28 +130,29 @@ fn go_on(operations: &[&Operation], joined: bool, done: &mut Vec<bool>, store: &
     false
 }
 
-/// Whether the answered operation `one` comes before `other` in every order: it ended before the
-/// other began, or one client sent the two in this order and was answered both.
+/// Whether the answered operation `one` precedes `other` in every order: either it ended before
+/// `other` began, or one client sent them in this order and both were answered.
 fn must_precede(operations: &[&Operation], joined: bool, one: usize, other: usize) -> bool {
     let (earlier, later) = (operations[one], operations[other]);
-    let Fate::Answered(end, _) = earlier.fate else {
+    let Outcome::Answered(end, _) = earlier.outcome else {
         return false;
     };
     let sent_before = (earlier.from, one) < (later.from, other);
-    // Keys that no operation joins are checked apart, and the order of a client with them.
+    // Keys that no operation joins are checked separately, and so is a client's order on them.
     let share = |key| later.command.keys().contains(key);
     let are_joined = joined || earlier.command.keys().iter().any(share);
-    let one_client =
-        earlier.client == later.client && matches!(later.fate, Fate::Answered(..)) && are_joined;
+    let one_client = earlier.client == later.client
+        && matches!(later.outcome, Outcome::Answered(..))
+        && are_joined;
     end < later.from || (sent_before && one_client)
 }
 
-/// What an operation of unknown outcome comes before, if it takes effect: of the answered operations
-/// that change something, the next one of its client, and the first that was sent after the client
-/// was answered a later write.
+/// The operations that an in-doubt operation must precede if it takes effect. Among the answered
+/// operations that change state, these are its client's next one, and the first one sent after a
+/// later write of that client was answered.
 fn ends(operations: &[&Operation], joined: bool, number: usize) -> Vec<usize> {
     let one = operations[number];
-    if one.fate != Fate::Unknown {
+    if one.outcome != Outcome::Unknown {
         return Vec::new();
     }
     let mut order: Vec<usize> = (0..operations.len()).collect();
@@ -160,11 +162,12 @@ fn ends(operations: &[&Operation], joined: bool, number: usize) -> Vec<usize> {
         let share = |key| one.command.keys().contains(key);
         let other = operations[other];
         let is_joined = joined || other.command.keys().iter().any(share);
-        is_joined && matches!(&other.fate, Fate::Answered(_, told) if changes(&other.command, told))
+        is_joined
+            && matches!(&other.outcome, Outcome::Answered(_, seen) if changes(&other.command, seen))
     };
     let own = |other: usize| operations[other].client == one.client && sent_after(other);
     let answered_writes = order.iter().filter_map(|other| match operations[*other] {
-        Operation { fate: Fate::Answered(to, _), command, .. }
+        Operation { outcome: Outcome::Answered(to, _), command, .. }
             if own(*other) && !command.is_read() =>
         {
             Some(*to)
@@ -179,16 +182,16 @@ fn ends(operations: &[&Operation], joined: bool, number: usize) -> Vec<usize> {
     next.into_iter().chain(later).collect()
 }
 
-/// Whether a command that was answered so may have changed anything.
-fn changes(command: &Command, told: &Answer) -> bool {
-    match (command, told) {
+/// Whether a command with this reply may have changed state.
+fn changes(command: &Command, seen: &Answer) -> bool {
+    match (command, seen) {
         (command, _) if command.is_read() => false,
         (_, Answer::Error(_)) => false,
-        (Command::SetNx { .. } | Command::Del { .. }, told) => *told != Answer::Integer(0),
-        (Command::Cas { .. } | Command::Cad { .. }, told) => *told == Answer::Integer(1),
+        (Command::SetNx { .. } | Command::Del { .. }, seen) => *seen != Answer::Integer(0),
+        (Command::Cas { .. } | Command::Cad { .. }, seen) => *seen == Answer::Integer(1),
         (Command::Transaction(one), Answer::Replies { held, replies }) => {
             let branch = if *held { &one.then } else { &one.otherwise };
-            branch.iter().zip(replies).any(|(one, told)| changes(one, told))
+            branch.iter().zip(replies).any(|(one, seen)| changes(one, seen))
         }
         _ => true,
     }

@@ -1,5 +1,5 @@
-//! Histories of thousands of operations of fifty clients, of the size that the simulator makes,
-//! within a budget of steps for each operation.
+//! Simulator-sized histories, with thousands of operations from fifty clients, checked within a
+//! step budget per operation.
 
 use std::time::Instant;
 
@@ -8,12 +8,12 @@ use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::linearizability::brute_force::{Store, run};
-use crate::linearizability::plot::{Fate, Operation, history, plot};
+use crate::linearizability::scenario::{Operation, Outcome, history, scenario};
 
 const CLIENTS: usize = 50;
 const OPERATIONS: usize = 5_000;
 
-/// What a workload consists of: given a number that no other command has, and a random one.
+/// Generates a command from a unique number and a random one.
 type Workload = fn(usize, u32) -> String;
 
 fn registers(number: usize, random: u32) -> String {
@@ -48,8 +48,9 @@ fn several_keys(number: usize, random: u32) -> String {
     }
 }
 
-/// Fifty clients, each one command at a time, served in one order. One in fifty is never answered:
-/// half of those have no effect, half have it up to a hundred times later than usual.
+/// Fifty clients each send one command at a time, and all are served in one order. One command in
+/// fifty is never answered: half of those have no effect, and half take effect up to a hundred
+/// times later than usual.
 fn execute(seed: u64, workload: Workload) -> Vec<Operation> {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut operations = Vec::new();
@@ -59,9 +60,9 @@ fn execute(seed: u64, workload: Workload) -> Vec<Operation> {
         let client = (0..CLIENTS).min_by_key(|client| free_at[*client]).unwrap();
         let from = free_at[client] + random.random_range(1..200);
         let (before, after) = (random.random_range(0..1_000), random.random_range(0..1_000));
-        let words = workload(number, random.random());
-        let words: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
-        let command = Command::from_words(&words).unwrap();
+        let args = workload(number, random.random());
+        let args: Vec<&[u8]> = args.split(' ').map(str::as_bytes).collect();
+        let command = Command::from_words(&args).unwrap();
         let is_lost = random.random_range(0..50) == 0;
         free_at[client] = from + before + after;
         if !is_lost {
@@ -70,18 +71,18 @@ fn execute(seed: u64, workload: Workload) -> Vec<Operation> {
             served.push((from + before * random.random_range(1..100), number));
         }
         let client = if is_lost { CLIENTS + number } else { client } as u32;
-        operations.push(Operation { client, from, command, fate: Fate::Unknown });
+        operations.push(Operation { client, from, command, outcome: Outcome::Unknown });
         if !is_lost {
-            // The answer's time; the answer itself comes when it is served.
-            operations[number].fate = Fate::NotDone(from + before + after);
+            // Record the reply time. The reply itself is filled in when the command is served.
+            operations[number].outcome = Outcome::NotDone(from + before + after);
         }
     }
     served.sort_unstable();
     let mut store = Store::new();
     for (_, number) in served {
         let answer = run(&mut store, &operations[number].command);
-        if let Fate::NotDone(at) = operations[number].fate {
-            operations[number].fate = Fate::Answered(at, answer);
+        if let Outcome::NotDone(at) = operations[number].outcome {
+            operations[number].outcome = Outcome::Answered(at, answer);
         }
     }
     operations
@@ -124,7 +125,7 @@ fn check_finds_one_defect_among_thousands() {
         (several_keys, "9999 4000000 4000001 MGET 0:0 0:1 -> [1,2]"),
     ] {
         let mut operations = execute(7, workload);
-        operations.extend(plot(defect));
+        operations.extend(scenario(defect));
         let start = Instant::now();
         match check(&history(&operations), STEPS) {
             Err(Failure::Contradiction(contradiction)) => {

@@ -1,12 +1,12 @@
-//! The linearizability checker, held against histories known to be good and bad, and against a
-//! second checker that tries every order.
+//! Tests the linearizability checker against known good and bad histories and against a brute-force
+//! checker.
 //!
-//! Covers the invariant *linearizable*. Each anomaly is a plot: one operation a line, its interval,
-//! its answer. Starts no server.
+//! Covers the invariant *linearizable*. Histories are written with one operation per line, giving
+//! its interval and reply. No server is started.
 
 mod anomalies;
 mod brute_force;
 mod large;
 mod pipelines;
-mod plot;
 mod random;
+mod scenario;

@@ -1,18 +1,19 @@
-//! Histories of a few clients with deep pipelines on two keys that MSET and MGET join, begun in a
-//! storm of broken connections: many operations at once, and many of which nobody knows the end.
+//! Histories of a few clients with deep pipelines on two keys joined by MSET and MGET. They start
+//! with a burst of broken connections, so many operations are concurrent or in doubt.
 //!
-//! The simulator's hardest histories are like these; a search that only tries orders drowns.
+//! The simulator's hardest histories look like this, and a search that only tries orders cannot
+//! finish them.
 
 use raftkv::sim::linearizability::{Answer, Command, STEPS, check};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::linearizability::brute_force::{Store, run};
-use crate::linearizability::plot::{Fate, Operation, history, plot};
+use crate::linearizability::scenario::{Operation, Outcome, history, scenario};
 
 const CLIENTS: u32 = 6;
 const PIPELINE: u64 = 12;
-/// Commands of all clients, and how many of them are sent in the storm.
+/// The total number of commands, and how many are sent while connections break.
 const COMMANDS: usize = 400;
 const STORM: usize = 60;
 
@@ -47,9 +48,9 @@ fn execute(seed: u64) -> Vec<Operation> {
         let mut at = from;
         for number in first..first + random.random_range(1..=PIPELINE) as usize {
             at += random.random_range(1..60);
-            let words = command(&mut random, number + 1);
-            let words: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
-            let command = Command::from_words(&words).expect("it is modelled");
+            let args = command(&mut random, number + 1);
+            let args: Vec<&[u8]> = args.split(' ').map(str::as_bytes).collect();
+            let command = Command::from_words(&args).expect("it is modelled");
             match breaks {
                 false => served.push((at, number)),
                 // Half of what is in doubt takes effect, some of it late.
@@ -59,7 +60,7 @@ fn execute(seed: u64) -> Vec<Operation> {
                 true => {}
             }
             let client = names[client];
-            operations.push(Operation { client, from, command, fate: Fate::Unknown });
+            operations.push(Operation { client, from, command, outcome: Outcome::Unknown });
         }
         let to = at + random.random_range(1..100);
         free_at[client] = to;
@@ -68,9 +69,9 @@ fn execute(seed: u64) -> Vec<Operation> {
                 names[client] = connections;
                 connections += 1;
             }
-            // The answers' time; the answers come when they are served.
+            // Record the reply time. The replies are filled in when the commands are served.
             false => operations[first..].iter_mut().for_each(|operation| {
-                operation.fate = Fate::Answered(to, Answer::Nil);
+                operation.outcome = Outcome::Answered(to, Answer::Nil);
             }),
         }
     }
@@ -78,15 +79,15 @@ fn execute(seed: u64) -> Vec<Operation> {
     let mut store = Store::new();
     for (_, number) in served {
         let answer = run(&mut store, &operations[number].command);
-        if let Fate::Answered(_, told) = &mut operations[number].fate {
-            *told = answer;
+        if let Outcome::Answered(_, observed) = &mut operations[number].outcome {
+            *observed = answer;
         }
     }
     operations
 }
 
 #[test]
-fn check_decides_pipelines_after_a_storm() {
+fn check_decides_deep_pipelines_with_many_in_doubt_operations() {
     let mut most = 0;
     for seed in 0..20 {
         let verdict = check(&history(&execute(seed)), STEPS);
@@ -97,20 +98,20 @@ fn check_decides_pipelines_after_a_storm() {
     assert!(most < STEPS / 20, "{most} steps are too near to the budget");
 }
 
-/// A history of the simulator, by its seed, in which the first order takes a wrong turn early.
+/// A simulator history in which the first order tried goes wrong early.
 #[test]
-fn check_decides_what_the_simulator_found_hard() {
-    let operations = plot(include_str!("seed-14789.plot"));
+fn check_decides_a_hard_simulator_history_within_budget() {
+    let operations = scenario(include_str!("seed-14789.plot"));
     let verdict = check(&history(&operations), STEPS);
     let verdict = verdict.unwrap_or_else(|failure| panic!("seed 14789: {failure}"));
     assert!(verdict.steps < STEPS / 5, "seed 14789: {} steps", verdict.steps);
 }
 
-/// A value that an answer tells, and that unknown additions make another told one from as well: what
-/// it is made from itself must be told too.
+/// An observed value from which in-doubt increments produce another observed value. The value that
+/// it was itself derived from must count as observed too.
 #[test]
-fn check_follows_what_a_told_value_is_made_from_twice() {
-    let operations = plot(
+fn check_follows_chains_of_increments_between_observed_values() {
+    let operations = scenario(
         "0  0  ? INCRBY a 2
          1 10 20 SET a 1 -> OK
          1 30 40 INCRBY a 2 -> :5

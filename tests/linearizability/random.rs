@@ -1,5 +1,5 @@
-//! Random small histories against the checker that tries every order, and stretched sequential
-//! executions, which must pass.
+//! Compares the checker with the brute-force one on small random histories. Sequential executions
+//! with stretched intervals must pass.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -10,7 +10,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use crate::linearizability::brute_force::{
     Store, are_joined, is_linearizable, is_linearizable_as, run,
 };
-use crate::linearizability::plot::{Fate, Operation, history};
+use crate::linearizability::scenario::{Operation, Outcome, history};
 
 type Random = Xoshiro256PlusPlus;
 
@@ -73,30 +73,32 @@ fn stretched(random: &mut Random, count: u64, stretch: u64) -> Vec<Operation> {
         let from = at.saturating_sub(random.random_range(0..=stretch)).max(latest[client]);
         let to = at + random.random_range(0..=stretch);
         latest[client] = from;
-        let fate = match random.random_range(0..10) {
-            0 => Fate::NotDone(to),
-            1 => Fate::Unknown,
+        let outcome = match random.random_range(0..10) {
+            0 => Outcome::NotDone(to),
+            1 => Outcome::Unknown,
             2 => {
                 run(&mut store, &command);
-                Fate::Unknown
+                Outcome::Unknown
             }
-            _ => Fate::Answered(to, run(&mut store, &command)),
+            _ => Outcome::Answered(to, run(&mut store, &command)),
         };
-        operations.push(Operation { client: client as u32, from, command, fate });
+        operations.push(Operation { client: client as u32, from, command, outcome });
     }
     operations
 }
 
 /// Another answer of the same kind.
 fn mutate(random: &mut Random, answer: &mut Answer) {
-    let word = |random: &mut Random| match random.random_range(0..4u8) {
+    let random_value = |random: &mut Random| match random.random_range(0..4u8) {
         0 => None,
         digit => Some(vec![b'0' + digit]),
     };
     *answer = match answer {
         Answer::Ok => Answer::Nil,
         Answer::Integer(number) => Answer::Integer(*number + [-1, 1][random.random_range(0..2)]),
-        Answer::Values(values) => Answer::Values(values.iter().map(|_| word(random)).collect()),
+        Answer::Values(values) => {
+            Answer::Values(values.iter().map(|_| random_value(random)).collect())
+        }
         Answer::Error(_) => Answer::Integer(1),
         Answer::Replies { held, replies } => match replies.first_mut() {
             Some(first) if random.random_bool(0.7) => {
@@ -105,24 +107,24 @@ fn mutate(random: &mut Random, answer: &mut Answer) {
             }
             _ => Answer::Replies { held: !*held, replies: replies.clone() },
         },
-        Answer::Nil | Answer::Value(_) => word(random).map_or(Answer::Nil, Answer::Value),
+        Answer::Nil | Answer::Value(_) => random_value(random).map_or(Answer::Nil, Answer::Value),
     };
 }
 
-/// Panics unless both checkers agree; tells what they found.
+/// Panics unless both checkers agree, and returns their verdict.
 fn agree(operations: &[Operation]) -> bool {
     let expected = is_linearizable(operations);
     match check(&history(operations), STEPS) {
         Ok(_) => assert!(expected, "passed, but no order explains {operations:#?}"),
         Err(Failure::Contradiction(contradiction)) => {
             assert!(!expected, "an order explains {operations:#?}, yet\n{contradiction}");
-            // What the report names contradicts itself, whatever the others did and when.
+            // The reported operations are contradictory whatever the others did, and whenever.
             let mut order: Vec<&Operation> = operations.iter().collect();
             order.sort_by_key(|one| one.from);
             let named =
                 |number: usize| contradiction.operations.iter().any(|id| id.0 as usize == number);
             let last = order[contradiction.last.0 as usize];
-            let Fate::Answered(end, _) = last.fate else {
+            let Outcome::Answered(end, _) = last.outcome else {
                 panic!("the last one was answered");
             };
             let weakened: Vec<Operation> = order
@@ -132,12 +134,12 @@ fn agree(operations: &[Operation]) -> bool {
                 .filter(|(_, one)| one.from <= end)
                 .map(|(number, one)| match named(number) {
                     true => one.clone(),
-                    false if matches!(one.fate, Fate::NotDone(_)) => one.clone(),
-                    // Of a client of its own, that nothing is known of.
+                    false if matches!(one.outcome, Outcome::NotDone(_)) => one.clone(),
+                    // Weaken it to an in-doubt operation from a separate client.
                     false => Operation {
                         client: 1000 + number as u32,
                         from: 0,
-                        fate: Fate::Unknown,
+                        outcome: Outcome::Unknown,
                         ..one.clone()
                     },
                 })
@@ -153,7 +155,7 @@ fn agree(operations: &[Operation]) -> bool {
 }
 
 #[test]
-fn check_agrees_with_every_order_on_mutated_histories() {
+fn check_agrees_with_brute_force_on_mutated_histories() {
     let mut random = Random::seed_from_u64(1);
     let mut verdicts = [0; 2];
     for _ in 0..20_000 {
@@ -161,7 +163,7 @@ fn check_agrees_with_every_order_on_mutated_histories() {
         let mut operations = stretched(&mut random, count, stretch);
         assert!(agree(&operations), "a stretched sequential execution passes");
         let victim = random.random_range(0..operations.len());
-        if let Fate::Answered(_, answer) = &mut operations[victim].fate {
+        if let Outcome::Answered(_, answer) = &mut operations[victim].outcome {
             mutate(&mut random, answer);
         }
         verdicts[usize::from(agree(&operations))] += 1;
@@ -170,16 +172,16 @@ fn check_agrees_with_every_order_on_mutated_histories() {
 }
 
 #[test]
-fn check_agrees_with_every_order_on_random_histories() {
+fn check_agrees_with_brute_force_on_random_histories() {
     let mut random = Random::seed_from_u64(2);
     let mut verdicts = [0; 2];
     for _ in 0..20_000 {
         let count = random.random_range(2..=7);
         let mut operations = stretched(&mut random, count, 300);
-        // The answers stay, the times are drawn anew: what was in order overlaps or is reversed.
+        // Keep the answers but redraw the times, so that ordered operations overlap or swap.
         for operation in &mut operations {
             operation.from = random.random_range(0..100);
-            if let Fate::Answered(to, _) | Fate::NotDone(to) = &mut operation.fate {
+            if let Outcome::Answered(to, _) | Outcome::NotDone(to) = &mut operation.outcome {
                 *to = operation.from + random.random_range(0..100);
             }
         }
@@ -190,20 +192,20 @@ fn check_agrees_with_every_order_on_random_histories() {
 
 #[test]
 #[ignore = "slow"]
-fn check_agrees_with_every_order_where_most_outcomes_are_unknown() {
+fn check_agrees_with_brute_force_when_most_outcomes_are_unknown() {
     let mut random = Random::seed_from_u64(3);
     let mut verdicts = [0; 2];
     for _ in 0..20_000 {
         let count = random.random_range(4..=8);
         let mut operations = stretched(&mut random, count, 300);
         for operation in &mut operations {
-            let is_answered = matches!(operation.fate, Fate::Answered(..));
+            let is_answered = matches!(operation.outcome, Outcome::Answered(..));
             if is_answered && !operation.command.is_read() && random.random_bool(0.6) {
-                operation.fate = Fate::Unknown;
+                operation.outcome = Outcome::Unknown;
             }
         }
         let victim = random.random_range(0..operations.len());
-        if let Fate::Answered(_, answer) = &mut operations[victim].fate {
+        if let Outcome::Answered(_, answer) = &mut operations[victim].outcome {
             mutate(&mut random, answer);
         }
         verdicts[usize::from(agree(&operations))] += 1;

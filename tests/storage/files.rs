@@ -24,7 +24,7 @@ fn directory(sync: SyncMode) -> tempfile::TempDir {
 
 fn refused(dir: &Path, file: &str) -> StorageError {
     let error = Storage::open(&options(dir, SyncMode::Thread, 64 * 1024)).err();
-    let error = error.unwrap_or_else(|| panic!("{file} was taken as it is"));
+    let error = error.unwrap_or_else(|| panic!("{file} was accepted"));
     let named = match &error {
         StorageError::Corrupt { file, .. } | StorageError::Foreign { file, .. } => file.clone(),
         StorageError::Disk(error) => error.file.clone(),
@@ -35,20 +35,20 @@ fn refused(dir: &Path, file: &str) -> StorageError {
 }
 
 #[test]
-fn open_refuses_what_is_no_regular_file() {
+fn open_refuses_non_regular_files() {
     for file in ["meta", FIRST, SECOND] {
         let dir = directory(SyncMode::Thread);
         let path = dir.path().join(file);
-        let aside = dir.path().join("aside");
-        fs::rename(&path, &aside).unwrap();
-        symlink(&aside, &path).unwrap();
+        let moved = dir.path().join("aside");
+        fs::rename(&path, &moved).unwrap();
+        symlink(&moved, &path).unwrap();
         assert!(refused(dir.path(), file).to_string().contains("regular"));
         fs::remove_file(&path).unwrap();
         let pipe = std::process::Command::new("mkfifo").arg(&path).status();
         assert!(pipe.unwrap().success());
         assert!(refused(dir.path(), file).to_string().contains("regular"));
         fs::remove_file(&path).unwrap();
-        fs::rename(&aside, &path).unwrap();
+        fs::rename(&moved, &path).unwrap();
         assert_eq!(open(&options(dir.path(), SyncMode::Thread, 65536)).1.entries.len(), 20);
     }
 }
@@ -79,7 +79,7 @@ fn open_refuses_a_segment_of_another_directory() {
 #[test]
 fn open_refuses_files_of_a_newer_format() {
     let sum = |bytes: &[u8]| crc32fast::hash(bytes);
-    // 1. The meta file says so in its first line, and is whole otherwise.
+    // 1. A meta file whose first line names a newer format, otherwise valid.
     let dir = directory(SyncMode::Thread);
     let path = dir.path().join("meta");
     let text = fs::read_to_string(&path).unwrap();
@@ -90,7 +90,7 @@ fn open_refuses_files_of_a_newer_format() {
     assert!(matches!(error, StorageError::Foreign { offset: 0, .. }), "{error}");
     assert!(error.to_string().contains("unsupported format \"raftkv meta 2\""), "{error}");
     assert_eq!(fs::read_to_string(&path).unwrap(), newer, "nothing was touched");
-    // 2. A segment says so in its header.
+    // 2. A segment whose header names a newer format.
     let dir = directory(SyncMode::Thread);
     let path = dir.path().join(SECOND);
     let mut segment = fs::read(&path).unwrap();
@@ -105,7 +105,7 @@ fn open_refuses_files_of_a_newer_format() {
 }
 
 #[test]
-fn open_refuses_a_directory_that_it_can_only_read() {
+fn open_refuses_a_read_only_directory() {
     let Some(mount) = SmallFilesystem::mount(4) else { return };
     let data = mount.path().join("data");
     let options = options(&data, SyncMode::Thread, 64 * 1024);
@@ -135,19 +135,19 @@ fn open_removes_temporary_files_and_leaves_others_alone() {
 }
 
 #[test]
-fn open_goes_on_with_the_other_engine() {
+fn directory_can_be_reopened_with_the_other_io_engine() {
     let dir = tempfile::tempdir().unwrap();
-    for life in 1..=6 {
-        let sync = BOTH[life as usize % 2];
+    for boot in 1..=6 {
+        let sync = BOTH[boot as usize % 2];
         let (mut storage, recovered) = open(&options(dir.path(), sync, 65536));
-        assert_eq!(recovered.entries.len() as u64, life - 1);
+        assert_eq!(recovered.entries.len() as u64, boot - 1);
         assert_eq!(storage.engine().0, if sync == SyncMode::Uring { "uring" } else { "thread" });
-        persist(&mut storage, 1, &entries(vec![entry(life, 1, b"x")])).unwrap();
+        persist(&mut storage, 1, &entries(vec![entry(boot, 1, b"x")])).unwrap();
     }
 }
 
 #[test]
-fn record_peer_is_there_after_a_reopening() {
+fn recorded_peer_survives_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path(), SyncMode::Auto, 65536);
     let (mut storage, recovered) = open(&options);
@@ -167,10 +167,10 @@ fn record_peer_is_there_after_a_reopening() {
 }
 
 #[test]
-fn a_full_filesystem_is_survived() {
+fn full_filesystem_loses_nothing_and_recovers_when_space_is_freed() {
     let Some(mount) = SmallFilesystem::mount(1) else { return };
     for sync in BOTH {
-        // 1. Entries are written until there is no more room.
+        // 1. Write entries until space runs low.
         let data = mount.path().join(format!("{sync:?}"));
         let options = options(&data, sync, 64 * 1024);
         let (mut storage, _) = open(&options);
@@ -185,7 +185,7 @@ fn a_full_filesystem_is_survived() {
         drop(storage);
         let (mut storage, recovered) = open(&options);
         assert_eq!(recovered.entries.len() as u64, seq);
-        // 3. With space back, room is ample by itself.
+        // 3. After space is freed, the storage reports ample space again.
         mount.resize(2);
         storage.retry_room();
         persist(&mut storage, 1, &entries(vec![entry(seq + 1, 1, &[9; 90_000])])).unwrap();
@@ -205,11 +205,11 @@ fn a_full_filesystem_is_survived() {
     }
 }
 
-/// Every submitted write is heard of again, on a busy machine too. One start was seen to wait for
-/// ever for its trial write; `RAFTKV_STARTS` makes as many in each of four threads as one likes.
+/// Every submitted write must complete, even on a busy machine; otherwise startup hangs on its
+/// probe write. `RAFTKV_STARTS` sets the number of starts on each of four threads.
 #[test]
-fn synced_writes_of_many_rings_all_end() {
-    let (done, heard) = std::sync::mpsc::channel();
+fn synced_writes_complete_with_many_concurrent_io_urings() {
+    let (done, completions) = std::sync::mpsc::channel();
     let starts: u32 = std::env::var("RAFTKV_STARTS").map_or(60, |n| n.parse().unwrap());
     for _ in 0..4 {
         let done = done.clone();
@@ -225,7 +225,7 @@ fn synced_writes_of_many_rings_all_end() {
     drop(done);
     let mut ended = 0;
     while ended < 4 * starts {
-        let next = heard.recv_timeout(std::time::Duration::from_secs(30));
+        let next = completions.recv_timeout(std::time::Duration::from_secs(30));
         next.unwrap_or_else(|error| panic!("after {ended} starts: {error}"));
         ended += 1;
     }

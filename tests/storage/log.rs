@@ -1,4 +1,4 @@
-//! The log on a real filesystem, with both engines: what was durable is there after a reopening.
+//! The log on a real filesystem, with both engines. Durable writes survive reopening.
 
 use crate::storage::support::*;
 use raftkv::config::SyncMode;
@@ -10,36 +10,36 @@ use raftkv::types::{Boot, LogIndex, ServerId, WalSeq};
 #[test]
 fn reopen_returns_what_was_durable() {
     for sync in BOTH {
-        // 1. Ten lives of one directory, alternately stopped cleanly and dropped.
+        // 1. Open one directory ten times, alternating between a clean close and a drop.
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path(), sync, 64 * 1024);
         let mut expected = Vec::new();
         let mut incarnation = None;
-        for life in 1..=10u64 {
+        for boot in 1..=10u64 {
             let (mut storage, recovered) = open(&options);
             assert_eq!(recovered.entries, expected);
-            assert_eq!(recovered.identity.boot, Boot(life));
+            assert_eq!(recovered.identity.boot, Boot(boot));
             assert_eq!(
                 *incarnation.get_or_insert(recovered.identity.incarnation),
                 recovered.identity.incarnation
             );
-            if life > 1 {
-                assert_eq!(recovered.hard_state, state(life - 1, 1));
+            if boot > 1 {
+                assert_eq!(recovered.hard_state, state(boot - 1, 1));
             }
             // 2. Each writes some entries and a term.
             for seq in 1..=8 {
                 let index = expected.len() as u64 + 1;
-                let payload = vec![life as u8; 3000];
-                expected.push(entry(index, life, &payload));
+                let payload = vec![boot as u8; 3000];
+                expected.push(entry(index, boot, &payload));
                 let write = LogWrite {
                     reset: None,
                     truncate_from: None,
                     entries: expected[expected.len() - 1..].to_vec(),
-                    hard_state: Some(state(life, 1)),
+                    hard_state: Some(state(boot, 1)),
                 };
                 persist(&mut storage, seq, &write).unwrap();
             }
-            if life % 2 == 0 {
+            if boot % 2 == 0 {
                 storage.close().unwrap();
             }
         }
@@ -50,7 +50,7 @@ fn reopen_returns_what_was_durable() {
 }
 
 #[test]
-fn gathered_writes_ride_in_one_disk_write() {
+fn pending_appends_are_batched_into_one_disk_write() {
     for sync in BOTH {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path(), sync, 1024 * 1024);
@@ -97,7 +97,7 @@ fn truncation_replaces_entries() {
 }
 
 #[test]
-fn append_takes_an_entry_larger_than_a_segment() {
+fn append_accepts_an_entry_larger_than_a_segment() {
     for sync in BOTH {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path(), sync, 64 * 1024);
@@ -117,7 +117,7 @@ fn append_takes_an_entry_larger_than_a_segment() {
 }
 
 #[test]
-fn open_refuses_a_locked_directory_soon() {
+fn open_refuses_a_locked_directory_promptly() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path(), SyncMode::Auto, 64 * 1024);
     let (storage, _) = open(&options);
@@ -134,7 +134,7 @@ fn open_refuses_a_locked_directory_soon() {
 }
 
 #[test]
-fn open_refuses_another_clusters_and_another_servers_directory() {
+fn open_refuses_the_directory_of_another_cluster_or_node() {
     let dir = tempfile::tempdir().unwrap();
     let own = options(dir.path(), SyncMode::Thread, 64 * 1024);
     open(&own).0.close().unwrap();

@@ -1,6 +1,6 @@
-//! The storage on a real disk: what is there after a reopening, a damage, a failed sync.
+//! Storage on a real disk: what survives reopening, corruption and a failed sync.
 
-mod damage;
+mod corruption;
 mod files;
 mod log;
 mod snapshots;

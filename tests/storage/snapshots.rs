@@ -1,5 +1,5 @@
-//! Snapshot files on a real filesystem, with both engines: written and read while the log goes on,
-//! there after a reopening, and a disk that is too small for them.
+//! Snapshot files on a real filesystem, with both engines: concurrent log writes, reopening and a
+//! full disk.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -11,7 +11,7 @@ use raftkv::limits;
 use raftkv::storage::{PieceRead, SnapshotEvent, Storage, StorageError};
 use raftkv::types::{LogIndex, SnapshotId, SnapshotReader};
 
-/// Reads a piece, waiting for it as the loop does.
+/// Reads a chunk, waiting for it as the event loop does.
 fn read(storage: &mut Storage, id: SnapshotId, offset: u64, length: usize) -> Option<Bytes> {
     let piece = PieceRead { id, offset, length, reader: SnapshotReader::Load };
     storage.read_snapshot(piece).unwrap();
@@ -28,7 +28,7 @@ fn read(storage: &mut Storage, id: SnapshotId, offset: u64, length: usize) -> Op
     }
 }
 
-/// Waits until a file in `directory` was held open without a name, and is no more.
+/// Waits until an unlinked snapshot in `directory` has been closed.
 fn wait_until_swept(storage: &mut Storage, directory: &Path) {
     let is_nameless = |link: &Path| {
         link.starts_with(directory) && link.to_string_lossy().ends_with(".snap (deleted)")
@@ -53,7 +53,7 @@ fn wait_until_swept(storage: &mut Storage, directory: &Path) {
 }
 
 #[test]
-fn snapshots_and_the_log_behind_them_are_there_after_a_reopening() {
+fn snapshots_and_the_log_after_them_survive_reopening() {
     for sync in BOTH {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path(), sync, 64 * 1024);
@@ -63,8 +63,8 @@ fn snapshots_and_the_log_behind_them_are_there_after_a_reopening() {
             seq += 1;
             persist(&mut storage, seq, &entries(vec![entry(seq, 1, &[1; 3000])])).unwrap();
         }
-        // 1. Three snapshots, longer than what is synced or removed at once; the newest two stay,
-        //    and nothing holds the space of the first one once its removal has ended.
+        // 1. Take three snapshots, each larger than one sync or removal step. The newest two are
+        //    kept, and the first one's space is released once its removal finishes.
         let length = 2 * limits::SWEEP_STEP_BYTES as usize;
         for index in [100, 150, 200] {
             let (_, bytes) = snapshot(id(index), length);
@@ -73,7 +73,7 @@ fn snapshots_and_the_log_behind_them_are_there_after_a_reopening() {
         }
         wait_until_swept(&mut storage, dir.path());
         storage.close().unwrap();
-        // 2. They can be read, and the log begins behind the older one.
+        // 2. They can be read, and the log starts after the older one.
         let (header, bytes) = snapshot(id(200), length);
         for _ in 0..2 {
             let (mut storage, recovered) = open(&options);
@@ -99,7 +99,7 @@ fn snapshots_and_the_log_behind_them_are_there_after_a_reopening() {
 }
 
 #[test]
-fn open_refuses_or_replaces_what_is_no_regular_file() {
+fn open_skips_or_refuses_a_snapshot_that_is_not_a_regular_file() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path(), BOTH[1], 64 * 1024);
     let (mut storage, _) = open(&options);
@@ -113,7 +113,7 @@ fn open_refuses_or_replaces_what_is_no_regular_file() {
     }
     drop(storage);
     let path = |index: u64| dir.path().join(name(index));
-    // 1. In place of the newest: the one before it and the log have all of it.
+    // 1. If it is the newest snapshot, the previous one and the log cover everything.
     let newest = dir.path().join("aside");
     fs::rename(path(20), &newest).unwrap();
     symlink(&newest, path(20)).unwrap();
@@ -122,7 +122,7 @@ fn open_refuses_or_replaces_what_is_no_regular_file() {
     assert_eq!(recovered.entries.last().map(|entry| entry.index), Some(LogIndex(seq)));
     assert!(path(20).with_extension("snap.damaged").is_symlink());
     drop(storage);
-    // 2. In place of the only one it is refused by name.
+    // 2. If it is the only snapshot, the error names it.
     fs::remove_file(path(10)).unwrap();
     let made = std::process::Command::new("mkfifo").arg(path(10)).status();
     assert!(made.unwrap().success());
@@ -136,25 +136,25 @@ fn open_refuses_or_replaces_what_is_no_regular_file() {
 }
 
 #[test]
-fn a_full_filesystem_gives_up_the_snapshot_and_keeps_the_log() {
+fn full_filesystem_abandons_the_snapshot_and_keeps_the_log() {
     let Some(mount) = SmallFilesystem::mount(3) else { return };
     for sync in BOTH {
         let data = mount.path().join(format!("{sync:?}"));
         let options = options(&data, sync, 64 * 1024);
         let (mut storage, _) = open(&options);
-        // 1. One is too large: it is given up in the middle of a slice, and leaves nothing.
+        // 1. A snapshot that is too large is abandoned mid-slice and leaves no file.
         let mut seq = 1;
         persist(&mut storage, seq, &entries(vec![entry(seq, 1, b"x")])).unwrap();
         assert!(!make(&mut storage, &mut seq, id(1), &snapshot(id(1), 6_000_000).1));
-        // 2. Log and snapshots go on, once the last write to the one that was given up has ended,
-        //    and with it the file.
+        // 2. Log writes and snapshots resume once the abandoned file's last write ends and frees
+        //    it.
         let small = snapshot(id(2), 700_000).1;
         let mut tries = 0..100;
-        let goes_on = tries.any(|_| {
+        let resumed = tries.any(|_| {
             std::thread::sleep(std::time::Duration::from_millis(10));
             make(&mut storage, &mut seq, id(2), &small)
         });
-        assert!(goes_on, "there is space, and no snapshot");
+        assert!(resumed, "there is space, and no snapshot");
         drop(storage);
         let (_, recovered) = open(&options);
         assert_eq!(recovered.snapshot.map(|(header, _)| header.id), Some(id(2)));

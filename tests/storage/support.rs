@@ -1,4 +1,4 @@
-//! What the storage's tests share: a directory, a log write, and waiting for the disk.
+//! Shared helpers for storage tests: directories, log writes and waiting for the disk.
 
 use std::path::Path;
 use std::process::Command;
@@ -45,15 +45,15 @@ pub fn entries(entries: Vec<Entry>) -> LogWrite {
     LogWrite { entries, ..LogWrite::default() }
 }
 
-/// Blocks until something has ended since the last call, whichever engine it is: that of io_uring
-/// leaves its descriptor readable, for a loop that waits for edges.
+/// Blocks until an operation has completed since the last call, with either engine. It drains the
+/// descriptor, because the io_uring engine leaves it readable for an edge-triggered loop.
 pub fn wait_readable(storage: &Storage) {
     let fd = storage.completion_fd();
     let mut polled = [rustix::event::PollFd::new(&fd, rustix::event::PollFlags::IN)];
     let timeout = rustix::event::Timespec { tv_sec: 10, tv_nsec: 0 };
     let ready = rustix::event::poll(&mut polled, Some(&timeout)).unwrap();
-    assert_eq!(ready, 1, "nothing ended within ten seconds");
-    rustix::io::read(fd, &mut [0; 8]).expect("it is readable, and nobody else reads it");
+    assert_eq!(ready, 1, "no completion within ten seconds");
+    rustix::io::read(fd, &mut [0; 8]).expect("the descriptor is readable and has no other reader");
 }
 
 /// Writes one log write and waits until it is durable.
@@ -83,12 +83,12 @@ pub fn id(index: u64) -> SnapshotId {
     SnapshotId { index: LogIndex(index), term: Term(1) }
 }
 
-/// Its file, below the data directory.
+/// The snapshot's path within the data directory.
 pub fn name(index: u64) -> String {
     format!("snap/{index:016}-1.snap")
 }
 
-/// A snapshot file of about so many bytes.
+/// A snapshot file of about `length` bytes.
 pub fn snapshot(id: SnapshotId, length: usize) -> (SnapshotHeader, Bytes) {
     let header = SnapshotHeader {
         cluster: ClusterId::from_name("test"),
@@ -116,8 +116,8 @@ pub fn snapshot(id: SnapshotId, length: usize) -> (SnapshotHeader, Bytes) {
     (header, Bytes::from(bytes))
 }
 
-/// Writes a snapshot in slices, each handed over once the one before it was written, and log
-/// entries in between; true once it is durable, false if the disk was full.
+/// Writes a snapshot one slice at a time, with log entries in between. Returns true once it is
+/// durable, or false if the disk is full.
 pub fn make(storage: &mut Storage, seq: &mut u64, id: SnapshotId, bytes: &Bytes) -> bool {
     const SLICE: usize = 300_000;
     let mut handed = 0;
@@ -144,19 +144,19 @@ pub fn make(storage: &mut Storage, seq: &mut u64, id: SnapshotId, bytes: &Bytes)
                     return true;
                 }
                 SnapshotEvent::Full { .. } => return false,
-                SnapshotEvent::Read { .. } => panic!("nobody reads"),
+                SnapshotEvent::Read { .. } => panic!("no read was requested"),
             }
         }
     }
 }
 
-/// A filesystem in memory of so many megabytes, which goes with this value.
+/// A size-limited tmpfs, unmounted on drop.
 pub struct SmallFilesystem {
     directory: tempfile::TempDir,
 }
 
 impl SmallFilesystem {
-    /// Mounts one; nothing where that is not allowed.
+    /// Mounts the filesystem, or returns `None` if that is not permitted.
     pub fn mount(megabytes: u32) -> Option<SmallFilesystem> {
         let directory = tempfile::tempdir().unwrap();
         let size = format!("size={megabytes}m");
@@ -173,7 +173,7 @@ impl SmallFilesystem {
         self.directory.path()
     }
 
-    /// Makes it one that can only be read, or one that can be written again.
+    /// Remounts it read-only or read-write.
     pub fn forbid_writes(&self, forbids: bool) {
         let how = if forbids { "remount,ro" } else { "remount,rw" };
         let remounted = Command::new("mount").args(["-o", how]).arg(self.path()).status();

@@ -1,5 +1,5 @@
-//! A sync that fails is final: with errors injected into its system calls, a process that uses the
-//! storage stops at the first one, names it, and whatever it had acknowledged is there.
+//! A failed sync is fatal. With injected errors, a process using the storage stops at the first
+//! one, reports it and loses no acknowledged write.
 
 use std::process::Command;
 
@@ -45,25 +45,25 @@ fn sync_error_is_final_and_named() {
             .env(DIRECTORY, dir.path())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
+        let stdout = String::from_utf8_lossy(&output.stdout);
         let traced = String::from_utf8_lossy(&output.stderr);
         if !traced.contains("INJECTED") {
             println!("skipped: this process may not be traced: {traced}");
             return;
         }
-        // 1. It stopped, and said which operation failed on which file, and why.
-        let error = said.lines().find_map(|line| line.strip_prefix("error: "));
-        let error = error.unwrap_or_else(|| panic!("{said}"));
+        // 1. It stopped and reported the operation, file and cause.
+        let error = stdout.lines().find_map(|line| line.strip_prefix("error: "));
+        let error = error.unwrap_or_else(|| panic!("{stdout}"));
         assert!(error.contains("sync failed on ") && error.contains("os error 5"), "{error}");
         errors += 1;
         // 2. It never tried again: the injected call was the last sync.
         let last = traced.lines().rfind(|line| line.contains("sync("));
         assert!(last.is_some_and(|line| line.contains("INJECTED")), "{traced}");
         // 3. At least one sync was counted for each acknowledgement.
-        let new = said.lines().filter(|line| line.starts_with("acknowledged ")).count();
+        let new = stdout.lines().filter(|line| line.starts_with("acknowledged ")).count();
         let syncs = traced.lines().filter(|line| line.contains("fdatasync(")).count();
         assert!(syncs >= new, "{syncs} syncs, {new} acknowledgements");
-        let last = said.lines().rfind(|line| line.starts_with("acknowledged "));
+        let last = stdout.lines().rfind(|line| line.starts_with("acknowledged "));
         if let Some(last) = last {
             acknowledged = last["acknowledged ".len()..].parse().unwrap();
         }

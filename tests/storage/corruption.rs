@@ -1,5 +1,5 @@
-//! Damaged files of a real directory, with snapshots and several segments: what `verify` says of them
-//! is what a start does, and looking changes nothing. Every byte is in the storage's own tests.
+//! Corrupt files in a real directory with snapshots and several segments. `verify` predicts what
+//! startup does and changes nothing. The storage unit tests cover every byte.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -60,18 +60,20 @@ fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 #[test]
-fn verify_says_what_a_start_does() {
-    let (mut whole, mut set_aside, mut refused) = (0, 0, 0);
+fn verify_predicts_what_startup_does_with_a_corrupt_file() {
+    let (mut whole, mut quarantined, mut refused) = (0, 0, 0);
     for (sync, is_sealed) in [(SyncMode::Uring, true), (SyncMode::Thread, false)] {
         let (dir, options, last) = directory(sync, is_sealed);
         let sound = inspection::inspect(dir.path()).unwrap();
         assert!(sound.first_bad().is_none(), "{:?}", sound.first_bad());
-        let Start::Recovers { last: told, is_sealed: sealed, .. } = sound.start else { panic!() };
-        assert_eq!((told, sealed), (LogIndex(last), is_sealed));
-        // What is in the spare meta file means nothing.
+        let Start::Recovers { last: predicted, is_sealed: sealed, .. } = sound.start else {
+            panic!()
+        };
+        assert_eq!((predicted, sealed), (LogIndex(last), is_sealed));
+        // The spare meta file's contents are irrelevant.
         let all = files(dir.path()).into_iter();
         for (path, content) in all.filter(|(path, _)| !path.ends_with("meta.spare")) {
-            // Where something is written: at the beginning, in the middle and at the end of that.
+            // Corrupt the start, middle and end of the written part.
             let end = content.iter().rposition(|byte| *byte != 0).unwrap_or(0);
             for at in [0, end / 4, end / 2, end * 3 / 4, end] {
                 let copied = tempfile::tempdir().unwrap();
@@ -83,16 +85,16 @@ fn verify_says_what_a_start_does() {
                 let what = format!("{} at {at}", path.display());
                 let before = files(&data);
                 let report = inspection::inspect(&data).unwrap();
-                assert_eq!(files(&data), before, "{what}: looking has changed something");
+                assert_eq!(files(&data), before, "{what}: inspection changed a file");
                 let options = Options { dir: data.clone(), ..options.clone() };
                 match Storage::open(&options) {
                     Ok((_, recovered)) if recovered.recovering.is_none() => {
-                        let Start::Recovers { last: told, .. } = report.start else {
+                        let Start::Recovers { last: predicted, .. } = report.start else {
                             panic!("{what}: {:?}", report.start)
                         };
                         let found = recovered.entries.last().map(|entry| entry.index);
-                        assert_eq!(found, Some(told), "{what}");
-                        assert!(told.0 + 1 >= last, "{what}: {told} of {last}");
+                        assert_eq!(found, Some(predicted), "{what}");
+                        assert!(predicted.0 + 1 >= last, "{what}: {predicted} of {last}");
                         let file = report.files.iter().find(|file| file.path == data.join(&path));
                         assert_ne!(file.unwrap().verdict, Verdict::Sound, "{what}");
                         whole += 1;
@@ -104,9 +106,10 @@ fn verify_says_what_a_start_does() {
                         assert_eq!(file, data.join(&path));
                         assert!(data.join("damaged-1").join(&path).exists(), "{what}");
                         let kept = inspection::inspect(&data.join("damaged-1")).unwrap();
-                        let (file, again, _) = kept.first_bad().expect("it is as bad as it was");
+                        let (file, again, _) =
+                            kept.first_bad().expect("the quarantined file is unchanged");
                         assert_eq!((file, again), (&*data.join("damaged-1").join(&path), offset));
-                        set_aside += 1;
+                        quarantined += 1;
                     }
                     Err(StorageError::Corrupt { file, offset, .. }) => {
                         let (bad, first, _) = report.first_bad().expect("a bad byte");
@@ -119,12 +122,12 @@ fn verify_says_what_a_start_does() {
             }
         }
     }
-    println!("{whole} recovered, {set_aside} set aside, {refused} refused");
-    assert!(whole > 5 && set_aside > 10 && refused > 5);
+    println!("{whole} recovered, {quarantined} set aside, {refused} refused");
+    assert!(whole > 5 && quarantined > 10 && refused > 5);
 }
 
 #[test]
-fn a_directory_in_use_is_not_looked_at() {
+fn inspect_refuses_a_directory_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let (storage, _) = open(&options(dir.path(), SyncMode::Thread, 64 * 1024));
     match inspection::inspect(dir.path()).err() {
@@ -134,7 +137,7 @@ fn a_directory_in_use_is_not_looked_at() {
     storage.close().unwrap();
     let report = inspection::inspect(dir.path()).unwrap();
     assert!(report.first_bad().is_none());
-    // What is no data directory is told too, and nothing is made of it.
+    // A directory that is not a data directory is an error and stays untouched.
     let empty = tempfile::tempdir().unwrap();
     assert!(inspection::inspect(empty.path()).is_err());
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);

@@ -1,12 +1,10 @@
-//! Histories for tests: operations with their intervals, from text or generated.
-//!
-//! Called by the other modules here. Judges nothing.
+//! Test histories: operations with their intervals, parsed from text or generated.
 
 use raftkv::sim::linearizability::{Answer, ClientId, Command, History};
 
 /// How an operation ended.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Fate {
+pub enum Outcome {
     Answered(u64, Answer),
     NotDone(u64),
     Unknown,
@@ -18,15 +16,15 @@ pub struct Operation {
     pub client: u32,
     pub from: u64,
     pub command: Command,
-    pub fate: Fate,
+    pub outcome: Outcome,
 }
 
-/// Plays the operations, whose order is that of their numbers, into a history.
+/// Builds a history from operations, which are numbered by position.
 pub fn history(operations: &[Operation]) -> History {
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
     for (number, operation) in operations.iter().enumerate() {
         events.push((operation.from, false, number));
-        if let Fate::Answered(to, _) | Fate::NotDone(to) = operation.fate {
+        if let Outcome::Answered(to, _) | Outcome::NotDone(to) = operation.outcome {
             assert!(to >= operation.from);
             events.push((to, true, number));
         }
@@ -42,35 +40,35 @@ pub fn history(operations: &[Operation]) -> History {
             continue;
         }
         let id = ids[number].expect("it was invoked");
-        match &operation.fate {
-            Fate::Answered(_, answer) => history.answer(id, at, answer.clone()),
+        match &operation.outcome {
+            Outcome::Answered(_, answer) => history.answer(id, at, answer.clone()),
             _ => history.not_done(id, at),
         }
     }
     history
 }
 
-/// Reads a plot. A line is `client from to command -> answer`, `to` being `?` for an unknown
-/// outcome; an answer is `OK`, `nil`, `:1`, `=value`, `[value,nil]`, `error` or `refused`, and of a
-/// transaction `then` or `else` with such answers, joined by `;`.
-pub fn plot(text: &str) -> Vec<Operation> {
+/// Parses a scenario. A line is `client from to command -> answer`, where `to` is `?` for an
+/// unknown outcome. An answer is `OK`, `nil`, `:1`, `=value`, `[value,nil]`, `error` or `refused`.
+/// A transaction's is `then` or `else` followed by such answers joined by `;`.
+pub fn scenario(text: &str) -> Vec<Operation> {
     text.lines().map(str::trim).filter(|line| !line.is_empty()).map(operation).collect()
 }
 
 fn operation(line: &str) -> Operation {
     let (head, answer) = line.split_once(" -> ").unwrap_or((line, ""));
-    let words: Vec<&str> = head.split_whitespace().collect();
-    let command: Vec<&[u8]> = words[3..].iter().map(|word| word.as_bytes()).collect();
-    let fate = match words[2] {
-        "?" => Fate::Unknown,
-        to if answer == "refused" => Fate::NotDone(to.parse().unwrap()),
-        to => Fate::Answered(to.parse().unwrap(), parse_answer(answer)),
+    let args: Vec<&str> = head.split_whitespace().collect();
+    let command: Vec<&[u8]> = args[3..].iter().map(|arg| arg.as_bytes()).collect();
+    let outcome = match args[2] {
+        "?" => Outcome::Unknown,
+        to if answer == "refused" => Outcome::NotDone(to.parse().unwrap()),
+        to => Outcome::Answered(to.parse().unwrap(), parse_answer(answer)),
     };
     Operation {
-        client: words[0].parse().unwrap(),
-        from: words[1].parse().unwrap(),
+        client: args[0].parse().unwrap(),
+        from: args[1].parse().unwrap(),
         command: Command::from_words(&command).expect(line),
-        fate,
+        outcome,
     }
 }
 
@@ -85,7 +83,7 @@ fn parse_answer(text: &str) -> Answer {
         _ if text == "nil" => Answer::Nil,
         _ if text == "error" => Answer::Error("ERR no".into()),
         Some((":", number)) => Answer::Integer(number.parse().unwrap()),
-        Some(("=", word)) => Answer::Value(word.as_bytes().to_vec()),
+        Some(("=", arg)) => Answer::Value(arg.as_bytes().to_vec()),
         Some(("[", list)) => {
             Answer::Values(list.trim_end_matches(']').split(',').map(value).collect())
         }
