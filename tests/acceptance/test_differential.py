@@ -1,16 +1,20 @@
 """Sends seeded random commands from differential.txt to raftkv and Redis, and compares the replies.
 
+differential_scenarios.txt adds fixed scenarios for connection state and server commands.
 REDIS_SERVER names a Redis 7.4 binary, and REDIS8_SERVER one of 8.4 or later.
 DIFFERENTIAL_SEEDS=FIRST:END selects other seeds.
 """
 
+import itertools
 import os
 import random
+import shlex
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from harness import HOST, LONG_REQUESTS, Connection, wait_for
+from harness import HOST, LONG_REQUESTS, Connection, encode, wait_for
 
 SEEDS = range(*map(int, os.environ.get("DIFFERENTIAL_SEEDS", "0:2").split(":")))
 TYPES = ["hash", "list", "set", "zset", "stream"]
@@ -31,15 +35,16 @@ return values
 """
 
 
-def load_grammar():
-    sections = Path(__file__).with_name("differential.txt").read_text().split("\n== ")[1:]
+def load_sections(file, split_line):
+    sections = Path(__file__).with_name(file).read_text().split("\n== ")[1:]
     return {
-        name: [line.split() for line in lines if line and not line.startswith("#")]
+        name: [split_line(line) for line in lines if line and not line.startswith("#")]
         for name, *lines in map(str.splitlines, sections)
     }
 
 
-GRAMMAR = load_grammar()
+GRAMMAR = load_sections("differential.txt", str.split)
+SCENARIOS = load_sections("differential_scenarios.txt", lambda line: line.split(" ; "))
 
 
 class Generator(random.Random):
@@ -125,15 +130,45 @@ class TypedConnection(Connection):
 
     def read(self):
         line = self.input.readline()
-        assert line, "the server closed the connection"
+        if not line:
+            raise ConnectionError("the server closed the connection")
         kind = chr(line[0])
         if kind == "-":
             return line.decode(errors="replace")
-        if kind not in "$=*%~" or line[1:] == b"-1\r\n":
+        if kind not in "$=*%~>" or line[1:] == b"-1\r\n":
             return line
         if kind in "$=":
             return self.input.read(int(line[1:]) + 2)[:-2]
         return [kind, *[self.read() for _ in range(int(line[1:]) * (2 if kind == "%" else 1))]]
+
+    def drain(self):
+        """Return the messages that precede the reply to a PING, so that no timeout is needed."""
+        messages = []
+        try:
+            self.sendall(encode(["PING", "drained"]))
+            while (message := self.read()) not in (b"drained", ["*", b"pong", b"drained"]):
+                messages.append(message)
+        except ConnectionError:
+            messages.append("closed")
+        return messages
+
+    def run_step(self, step):
+        """Return the replies to one step of a scenario."""
+        if step == "...":
+            return [self.drain()]
+        if step.startswith("raw "):
+            self.sendall(step[4:].encode().decode("unicode_escape").encode())
+            return [self.read()]
+        commands = itertools.product(*(word.split("|") for word in shlex.split(step)))
+        replies = [self.pipeline(command)[0] for command in commands]
+        return [mask_hello(reply) for reply in replies] if step.startswith("HELLO") else replies
+
+
+def mask_hello(reply):
+    if not isinstance(reply, list):
+        return reply
+    labelled = zip([None, *reply], reply, strict=False)
+    return [value for label, value in labelled if label not in (b"id", b"version")]
 
 
 def mask_info(reply):
@@ -216,6 +251,26 @@ class Servers:
         if difference := next(self.differences(commands, protocol, script_share), None):
             pytest.fail(f"RESP{protocol}: {difference}")
 
+    def scenario_differences(self, steps, protocol):
+        with ExitStack() as stack:
+            first, second = (
+                [stack.enter_context(TypedConnection()) for _ in range(2)] for _ in range(2)
+            )
+            for connection, port in zip(
+                first + second, [self.node.port, self.redis_port] * 2, strict=True
+            ):
+                connection.connect((HOST, port))
+                connection.pipeline(["HELLO", protocol], ["FLUSHALL"])
+            for number, line in enumerate(steps, 1):
+                step, _, difference = line.partition(" => ")
+                accepted, _, reason = difference.partition(" # ")
+                assert reason or not accepted, f"no reason given: {line}"
+                pair = second if step.startswith("@2 ") else first
+                replies = [connection.run_step(step.removeprefix("@2 ")) for connection in pair]
+                for ours, theirs in zip(*replies, strict=True):
+                    if (ours != theirs) != bool(accepted) or accepted not in repr(ours):
+                        yield f"step {number}: {line}\n  raftkv: {ours}\n  Redis:  {theirs}"
+
     @staticmethod
     def send(port, requests, kind=TypedConnection):
         with kind() as connection:
@@ -255,8 +310,9 @@ def servers(request, new_node, new_cluster):
         pytest.skip(f"{variable} does not name a redis-server binary")
     owner = new_cluster(0)
     port = owner.reserve_port()
+    options = ["--bind", HOST, "--port", str(port), "--save", "", "--enable-debug-command", "local"]
     process = subprocess.Popen(
-        [os.environ[variable], "--bind", HOST, "--port", str(port), "--save", ""],
+        [os.environ[variable], *options],
         cwd=owner.root,
         env=os.environ | {"LC_ALL": "C"},
         stdout=subprocess.DEVNULL,
@@ -264,7 +320,18 @@ def servers(request, new_node, new_cluster):
     owner.callback(process.wait)
     owner.callback(process.kill)
     wait_for("Redis", lambda: Servers.send(port, [["PING"]]))
-    return Servers(new_node(LONG_REQUESTS | {"scripts.time_limit_ms": 10_000}), port)
+    settings = {"scripts.time_limit_ms": 10_000, "client.debug_commands": True}
+    return Servers(new_node(LONG_REQUESTS | settings), port)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_scenarios(servers, protocol):
+    differences = [
+        f"{title}, {difference}"
+        for title, lines in SCENARIOS.items()
+        for difference in servers.scenario_differences(itertools.chain(*lines), protocol)
+    ]
+    assert not differences, "\n".join(differences)
 
 
 def test_small_collections(servers):
