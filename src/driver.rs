@@ -11,7 +11,7 @@ pub mod turn;
 
 use crate::node::{Effect, Input, Node, Verdict};
 use crate::proto::hello::HelloRefused;
-use crate::storage::{PieceRead, SnapshotEvent, Storage, StorageError};
+use crate::storage::{ChunkRead, SnapshotEvent, Storage, StorageError};
 
 /// Executes a storage effect other than a log write. The result arrives as a storage event.
 ///
@@ -28,7 +28,7 @@ pub fn execute_effect(effect: Effect, storage: &mut Storage) -> Result<(), Stora
         Effect::Diverged(divergence) => storage.note_divergence(divergence),
         Effect::Outdated { in_force, known } => Err(StorageError::Outdated { in_force, known }),
         Effect::ReadSnapshot { id, offset, length, reader } => {
-            storage.read_snapshot(PieceRead { id, offset, length, reader })
+            storage.read_snapshot(ChunkRead { id, offset, length, reader })
         }
         Effect::Persist { .. }
         | Effect::Send { .. }
@@ -66,7 +66,7 @@ pub fn input(event: SnapshotEvent) -> Input {
         }
         SnapshotEvent::Durable { kind, id } => Input::SnapshotDurable { kind, id },
         SnapshotEvent::Full { kind, id } => Input::SnapshotFull { kind, id },
-        SnapshotEvent::Read { piece: PieceRead { id, offset, reader, .. }, bytes } => {
+        SnapshotEvent::Read { piece: ChunkRead { id, offset, reader, .. }, bytes } => {
             Input::SnapshotRead { id, offset, bytes, reader }
         }
     }

@@ -8,25 +8,37 @@
 
 #[cfg(feature = "lua")]
 mod fiber;
+#[doc(hidden)]
 pub mod limits;
 mod sys;
+#[doc(hidden)]
 pub mod testing;
+#[doc(hidden)]
 pub mod types;
 
+#[doc(hidden)]
 pub mod config;
+#[doc(hidden)]
 pub mod proto;
 
+#[doc(hidden)]
 pub mod kv;
+#[doc(hidden)]
 pub mod raft;
 #[doc(hidden)]
 pub mod tls;
 
+#[doc(hidden)]
 pub mod node;
+#[doc(hidden)]
 pub mod storage;
 
+#[doc(hidden)]
 pub mod driver;
 
 pub mod client;
+#[doc(hidden)]
 #[path = "loop/mod.rs"]
 pub mod event_loop;
+#[doc(hidden)]
 pub mod sim;

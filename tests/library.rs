@@ -2,8 +2,8 @@
 //!
 //! They share one executable so that generic code is compiled and linked once.
 
-mod floors;
 mod fuzz;
+mod layering;
 mod linearizability;
 mod node;
 mod public_api;

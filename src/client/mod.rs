@@ -26,3 +26,10 @@ pub use connection::{Connection, Wire, is_endpoint};
 pub use error::{ClientError, Doubt, ErrorReply, LinkError};
 pub use failover::{Client, Options};
 pub use typed::{Change, Watch};
+
+#[doc(inline)]
+pub use crate::proto::{
+    frame::{FrameError, FrameKind, SessionMark},
+    hello::{HelloError, HelloRefused, Refusal},
+    reply_decoder::{ReplyError, Value},
+};

@@ -14,13 +14,15 @@ use raftkv::kv::command_set::THIS;
 use raftkv::kv::loader::Loader;
 use raftkv::kv::machine::StateMachine;
 use raftkv::limits;
-use raftkv::node::refound::{RefoundError, Refounding, begin_snapshot_of, refounded, replay};
+use raftkv::node::restore::{
+    RestoreError, SnapshotRewriter, begin_snapshot_of, replay, restored_header,
+};
 use raftkv::proto::entry::{EntryKind, Recovered};
 use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use raftkv::raft::membership::{Member, Membership};
-use raftkv::storage::founding::Founding;
 use raftkv::storage::inspection::{self, Start};
+use raftkv::storage::restore::DirectoryBuilder;
 use raftkv::storage::{Storage, aside, shelf};
 use raftkv::types::Revision;
 
@@ -86,7 +88,8 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Prob
     }
     let (header, mut machine) = load(config, &recovered)?;
     let lineage = new_lineage()?;
-    let begun = Founding::begin_over(storage, &options, lineage).map_err(|error| text(&error))?;
+    let begun =
+        DirectoryBuilder::begin_over(storage, &options, lineage).map_err(|error| text(&error))?;
     let (mut founding, quarantine_dir) = begun;
     let revision = write(config, &mut founding, &header, &mut machine)?;
     founding.finish().map_err(|error| text(&error))?;
@@ -225,7 +228,7 @@ fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, State
     match SnapshotDecoder::new().decode(&mut &bytes[..]) {
         // Refuse an unknown command set before moving any file, so a newer build can still recover.
         Ok(Some(SnapshotItem::Header(header))) if header.command_set > THIS.known => {
-            Err(RefoundError::CommandSet(header.command_set).to_string())
+            Err(RestoreError::CommandSet(header.command_set).to_string())
         }
         Ok(Some(SnapshotItem::Header(header))) => Ok((header, machine)),
         other => unreachable!("a snapshot begins with its header: {other:?}"),
@@ -235,14 +238,14 @@ fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, State
 /// Writes the new cluster's first snapshot. Returns its initial revision.
 fn write(
     config: &Config,
-    founding: &mut Founding,
+    founding: &mut DirectoryBuilder,
     header: &SnapshotHeader,
     machine: &mut StateMachine,
 ) -> Result<Revision, String> {
     let new = new_cluster(config, founding);
-    let header_of_new = refounded(header, &new).map_err(|error| error.to_string())?;
+    let header_of_new = restored_header(header, &new).map_err(|error| error.to_string())?;
     let (id, revision) = (header_of_new.id, header_of_new.revision);
-    let mut refounding = Refounding::new(new);
+    let mut refounding = SnapshotRewriter::new(new);
     let (mut bytes, mut output) = (Vec::new(), Vec::new());
     begin_snapshot_of(machine, header.cluster, &mut bytes);
     let mut progress = Progress::new("writing", machine.store().used_bytes() as u64);

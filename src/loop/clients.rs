@@ -436,7 +436,8 @@ impl Clients {
             };
             let id = client.id;
             client.set_authenticated(!self.policy.requires_auth || is_authenticated(id), now);
-            if client.is_overdue(now) || client.idles(now, self.idle_timeout) && !listens(id) {
+            if client.is_overdue(now) || client.is_idle_for(now, self.idle_timeout) && !listens(id)
+            {
                 client.time_out(now, &mut self.shared);
                 self.settle(id);
             }

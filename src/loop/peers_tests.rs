@@ -235,7 +235,7 @@ fn refused_handshake_delivers_its_reason() {
     assert_eq!(large.peers.violations(), 1);
 
     // The peer is dialled again after a long pause, or soon after a membership change.
-    assert!(refusal.code.is_stranger());
+    assert!(refusal.code.is_non_member());
     assert_eq!(small.peers.close(here, Fault::NonMember, small.now), None);
     assert!(small.peers.deadline() >= small.now.after(limits::DIAL_RETRY_NON_MEMBER));
     small.peers.dial_soon(small.now);

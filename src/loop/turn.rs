@@ -262,7 +262,7 @@ impl Server {
                         }
                         self.node.hello_refused(self.now, peer, &refused);
                     }
-                    let fault = match is_known && refused.code.is_stranger() {
+                    let fault = match is_known && refused.code.is_non_member() {
                         true => Fault::NonMember,
                         false => Fault::NotAccepted(refused.text),
                     };
@@ -538,7 +538,7 @@ impl Steps for Server {
         self.clients.policy.requires_auth = self.node.requires_auth();
         // A node that is backed up by a script must still see health checks and SCRIPT KILL.
         let is_rationed = !self.reads_clients();
-        if !is_rationed || self.node.is_behind_script() {
+        if !is_rationed || self.node.is_blocked_by_script() {
             self.clients.read_queries(
                 self.now,
                 &mut self.scratch,

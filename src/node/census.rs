@@ -11,7 +11,7 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
-use crate::proto::admin::{pack_words, unpack_words};
+use crate::proto::admin::{decode_args, encode_args};
 use crate::proto::args::Args;
 use crate::proto::kept_reply::{decode_reply, encode_reply, stable_size};
 use crate::proto::reply::Reply;
@@ -106,7 +106,7 @@ pub fn begin(
     }
     backend.census.next_id += 1;
     let id = backend.census.next_id;
-    let message = [&id.to_le_bytes()[..], &pack_words(args)].concat();
+    let message = [&id.to_le_bytes()[..], &encode_args(args)].concat();
     awaited.iter().for_each(|peer| send(backend, *peer, 0, &message, effects));
     let until = now.after(2 * backend.config.raft.election_timeout.1);
     backend.census.queries.insert(id, Query { origin, is_count, reply, awaited, until });
@@ -139,7 +139,7 @@ pub fn receive(
             query.awaited.retain(|peer| *peer != from);
             query.merge(reply);
         }
-    } else if let Some((_, reply)) = unpack_words(body).and_then(|args| local(backend, args)) {
+    } else if let Some((_, reply)) = decode_args(body).and_then(|args| local(backend, args)) {
         let mut answer = id.to_vec();
         encode_reply(
             &if stable_size(&reply) > MESSAGE_BYTES {

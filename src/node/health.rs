@@ -130,7 +130,8 @@ impl Backend {
     pub fn has_quorum(&self, now: Instant) -> bool {
         let raft = self.replica.raft();
         let is_connected = |id| id == raft.id() || raft.has_link(id);
-        raft.is_in_touch(now) && (!raft.is_leader() || raft.membership().is_quorum(is_connected))
+        raft.has_quorum_contact(now)
+            && (!raft.is_leader() || raft.membership().is_quorum(is_connected))
     }
 
     pub fn is_reachable(&self, member: ServerId) -> bool {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::requests::Requests;
 use crate::proto::message::Packet;
 use crate::types::{
-    ClientId, Incarnation, LogRoom, ServerId, SnapshotId, SnapshotKind, SnapshotReader, WalSeq,
+    ClientId, Incarnation, LogSpace, ServerId, SnapshotId, SnapshotKind, SnapshotReader, WalSeq,
     WallClock,
 };
 
@@ -120,7 +120,7 @@ pub enum Input {
     /// The disk space available to the log has changed.
     LogRoom {
         /// The new state.
-        room: LogRoom,
+        room: LogSpace,
     },
     /// Process statistics for `INFO`, about once a second.
     Observed {

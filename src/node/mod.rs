@@ -63,7 +63,7 @@ use crate::config::{Config, Settings};
 use crate::proto::entry::Recovered;
 use crate::proto::message::{Message, Packet};
 use crate::proto::stored_log::RecoveredPrefix;
-use crate::raft::{Action, Founder, Raft, Setup};
+use crate::raft::{Action, InitialMember, Raft, Setup};
 pub use crate::types::SnapshotReader;
 use crate::types::{Incarnation, Instant, LogIndex, ServerId, SnapshotId, Term};
 
@@ -99,7 +99,7 @@ impl Node {
         seed: u64,
         now: Instant,
     ) -> Node {
-        let initial_member = |node: &crate::config::NodeConfig| Founder {
+        let initial_member = |node: &crate::config::NodeConfig| InitialMember {
             id: node.id,
             peer: node.peer.clone(),
             client: node.client.clone(),
@@ -265,7 +265,7 @@ impl Node {
             Input::SnapshotRead { id, offset, bytes, reader } => {
                 self.snapshot_read(now, id, offset, bytes, reader, effects);
             }
-            Input::LogRoom { room } => self.backend.replica.set_room(room),
+            Input::LogRoom { room } => self.backend.replica.set_disk_space(room),
             Input::Observed { facts } => {
                 self.backend.telemetry.observe(facts);
                 self.backend.members.check_own_addresses(

@@ -5,7 +5,7 @@
 
 use super::Effect;
 use super::backend::Backend;
-use crate::proto::admin::{AdminId, pack_words, unpack_words};
+use crate::proto::admin::{AdminId, decode_args, encode_args};
 use crate::proto::args::{Args, push_arg};
 use crate::proto::message::Message;
 use crate::types::{Boot, ServerId, Term};
@@ -13,7 +13,7 @@ use crate::types::{Boot, ServerId, Term};
 pub fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<Effect>) {
     let mut encoded = Vec::new();
     parts.iter().for_each(|part| push_arg(&mut encoded, part));
-    let words = pack_words(Args::new(parts.len() as u32, &encoded));
+    let words = encode_args(Args::new(parts.len() as u32, &encoded));
     let id = AdminId { boot: Boot::ZERO, number: 0 };
     backend.members.send(
         &backend.replica,
@@ -35,7 +35,7 @@ pub fn share_progress(backend: &Backend, effects: &mut Vec<Effect>) {
 }
 
 pub fn parse(words: &[u8]) -> Vec<&[u8]> {
-    unpack_words(words).iter().flat_map(Args::iter).collect()
+    decode_args(words).iter().flat_map(Args::iter).collect()
 }
 
 pub fn receive_progress(backend: &mut Backend, from: ServerId, lags: &[u8]) {

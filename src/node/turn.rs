@@ -5,14 +5,14 @@ use std::time::Duration;
 use super::Node;
 use super::effect::Effect;
 use crate::raft::Action;
-use crate::types::{Instant, Room, SnapshotReader};
+use crate::types::{DiskSpace, Instant, SnapshotReader};
 
 impl Node {
     /// When the next [`Input::Tick`] and [`Input::EndOfTurn`] are wanted.
     pub fn deadline(&self, now: Instant) -> Instant {
         let backend = &self.backend;
         if backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica)
-            || backend.replica.machine().has_graveyard()
+            || backend.replica.machine().has_pending_frees()
             || backend.replica.can_advance_scripts(self.is_store_free())
             || backend
                 .replica
@@ -74,12 +74,12 @@ impl Node {
         self.frontend.observe_work(&mut self.backend, now, effects);
         self.frontend.seal_turn(&self.backend);
         let room = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
-            Room::Exhausted.into()
+            DiskSpace::Exhausted.into()
         } else {
             self.backend.replica.room()
         };
         let is_over_quota = self.backend.enforce_memory_limit(now);
-        self.backend.replica.raft_mut().set_room(now, room, is_over_quota);
+        self.backend.replica.raft_mut().set_disk_space(now, room, is_over_quota);
         // Before a handover, which refuses proposals.
         self.backend.members.raise_command_set(&mut self.backend.replica, now);
         if self.stopping.has_begun()

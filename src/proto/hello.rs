@@ -245,7 +245,7 @@ impl Refusal {
     /// Whether the sender is not a member, or not the admitted incarnation, so that it will be
     /// refused until the membership changes. This excludes `ReceiverIncarnation`: a receiver that
     /// lost its disk may bootstrap a new cluster unless it is contacted in time
-    /// ([`limits::FOUNDING_ALONE`]).
+    /// ([`limits::SOLO_BOOTSTRAP_DELAY`]).
     pub fn is_non_member(self) -> bool {
         matches!(self, Refusal::Sender | Refusal::LostDisk)
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::proto::admin::{AdminId, Answer};
 use crate::proto::entry::Entry;
 use crate::types::{
-    BatchSeq, Boot, ClusterId, ClusterTime, Incarnation, LogIndex, ReadRound, Room, ServerId,
+    BatchSeq, Boot, ClusterId, ClusterTime, DiskSpace, Incarnation, LogIndex, ReadRound, ServerId,
     SnapshotId, Term, WallClock,
 };
 
@@ -185,7 +185,7 @@ pub struct AppendEntriesResponse {
     /// The read round of the newest request that was seen.
     pub read_round: ReadRound,
     /// The free space left for the follower's log.
-    pub room: Room,
+    pub room: DiskSpace,
     /// Whether the logs match.
     pub outcome: AppendOutcome,
 }

@@ -15,8 +15,8 @@ use crate::proto::message::{
     InstallSnapshot, InstallSnapshotResponse, Message, Packet, ReadId, RequestVote, Vote,
 };
 use crate::types::{
-    Boot, ClusterId, ClusterTime, Incarnation, LogIndex, ReadRound, Room, ServerId, SnapshotId,
-    Term, WallClock,
+    Boot, ClusterId, ClusterTime, DiskSpace, Incarnation, LogIndex, ReadRound, ServerId,
+    SnapshotId, Term, WallClock,
 };
 
 /// Why a packet was refused.
@@ -301,9 +301,9 @@ fn decode_append_response(reader: &mut Reader) -> Result<AppendEntriesResponse, 
     let read_round = ReadRound(reader.u64()?);
     let kind = reader.u8()?;
     let room = match kind >> DISK_SPACE_SHIFT {
-        0 => Room::Ample,
-        1 => Room::Scarce,
-        2 => Room::Exhausted,
+        0 => DiskSpace::Ample,
+        1 => DiskSpace::Scarce,
+        2 => DiskSpace::Exhausted,
         _ => return Err(PeerError::BadField("room")),
     };
     let outcome = match kind & 1 {
@@ -468,13 +468,13 @@ mod tests {
             Message::AppendEntriesResponse(AppendEntriesResponse {
                 term: Term(7),
                 read_round: ReadRound(3),
-                room: Room::Ample,
+                room: DiskSpace::Ample,
                 outcome: AppendOutcome::Match { match_index: LogIndex(12) },
             }),
             Message::AppendEntriesResponse(AppendEntriesResponse {
                 term: Term(7),
                 read_round: ReadRound(3),
-                room: Room::Exhausted,
+                room: DiskSpace::Exhausted,
                 outcome: AppendOutcome::Conflict {
                     rejected_index: LogIndex(12),
                     hint_index: LogIndex(4),

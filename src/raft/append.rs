@@ -131,7 +131,7 @@ impl Raft {
         self.leader_seen = self.leader_seen.max(Some(cluster_time));
         // Without an estimate, only the log can reveal that consistent timestamps are stale.
         if self.clock.estimate(now).is_some() || cluster_time >= self.log.last_time() {
-            self.clock.hear(now, term, cluster_time);
+            self.clock.observe_leader(now, term, cluster_time);
         }
         self.reset_election_timer(now);
     }

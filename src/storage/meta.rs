@@ -77,7 +77,7 @@ pub struct Quarantine {
 impl Quarantine {
     /// Creates a record, escaping `why` and truncating it to the limit.
     pub fn new(number: u32, why: &str) -> Quarantine {
-        let why: String = why.escape_debug().take(limits::ASIDE_REASON_CHARS).collect();
+        let why: String = why.escape_debug().take(limits::QUARANTINE_REASON_CHARS).collect();
         Quarantine { number, why }
     }
 

@@ -50,8 +50,8 @@ use crate::proto::entry::{LogWrite, Recovered};
 use crate::proto::stored_log::RecoveredPrefix;
 use crate::testing::{Mutation, is_on};
 use crate::types::{
-    Boot, ClusterId, Divergence, Identity, Lineage, LogIndex, LogRoom, Nonce, ServerId, SnapshotId,
-    SnapshotKind, WalSeq,
+    Boot, ClusterId, Divergence, Identity, Lineage, LogIndex, LogSpace, Nonce, ServerId,
+    SnapshotId, SnapshotKind, WalSeq,
 };
 
 /// The directory to open, and its expected owner.
@@ -408,7 +408,7 @@ impl Storage {
     }
 
     /// The free space left for the log.
-    pub fn room(&self) -> LogRoom {
+    pub fn room(&self) -> LogSpace {
         self.writer.room()
     }
 

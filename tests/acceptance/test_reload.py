@@ -40,9 +40,10 @@ def test_reload_applies_settings_and_names_those_that_need_a_restart(node):
 
 
 def test_reload_reverts_config_set(node):
+    default = max_memory(node)
     node.call("CONFIG", "SET", "maxmemory", MIB)
     reload(node)
-    assert max_memory(node) == 0
+    assert max_memory(node) == default != MIB
 
 
 def test_reload_changes_allowed_hosts(node):
@@ -112,6 +113,7 @@ def test_sighup_reloads_and_reopens_the_log_file(new_node, tmp_path):
 
 @pytest.mark.parametrize("line", ["[", "unknown = 1", "tracing.sample_ratio = 2", None])
 def test_invalid_or_missing_file_changes_nothing(node, line):
+    default = max_memory(node)
     path = edit(node, {"limits.max_memory": MIB})
     if line:
         path.write_text(path.read_text() + line)
@@ -121,7 +123,7 @@ def test_invalid_or_missing_file_changes_nothing(node, line):
     wait_logged(node.log, "configuration not reloaded")
     with pytest.raises(ReplyError, match=path.name):
         reload(node)
-    assert max_memory(node) == 0
+    assert max_memory(node) == default != MIB
 
 
 def test_json_log_records_membership_and_the_reason_for_exit(new_node):

@@ -3,14 +3,14 @@
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Stdio};
 
-use crate::common::cluster::PATIENCE;
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::{Client, Cluster, eventually};
 
 /// Runs `command load HOST:PORT ...` against two followers while the leader is killed. The program
 /// prints `ready`, runs until its stdin closes, and prints `ok` if it saw no error.
 pub fn load_through_a_fail_over(mut command: Command) {
     let mut cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     let survivors = cluster.others(leader);
     command.arg("load").args(survivors.iter().map(|at| &cluster.nodes[*at].client));
@@ -31,7 +31,9 @@ pub fn load_through_a_fail_over(mut command: Command) {
             line.and_then(|text| text.trim().parse::<u64>().ok()).unwrap()
         };
         let goal = index(&mut client) + 200;
-        eventually("the load continues", PATIENCE, || (index(&mut client) >= goal).then_some(()));
+        eventually("the load continues", WAIT_TIMEOUT, || {
+            (index(&mut client) >= goal).then_some(())
+        });
     }
     drop(child.stdin.take());
     let mut rest = String::new();

@@ -27,7 +27,7 @@ fn program() -> (TempDir, Command) {
 fn hiredis_works_on_every_node() {
     let (_directory, mut command) = program();
     let cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let addresses = cluster.nodes.iter().map(|node| &node.client);
     let output = command.args(addresses).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -23,7 +23,7 @@ fn node(script: &str) -> Command {
 fn works_on_every_node(script: &str) {
     let mut command = node(script);
     let cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let addresses = cluster.nodes.iter().map(|node| &node.client);
     let output = command.args(addresses).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -23,7 +23,7 @@ fn text(output: &Output) -> String {
 #[ignore = "needs redis-cli"]
 fn redis_cli_prints_replies_on_every_node() {
     let cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     for position in 0..3 {
         for resp3 in [false, true] {
             let run = |words: &[&str]| {
@@ -95,7 +95,7 @@ fn redis_cli_stat_parses_info() {
 #[ignore = "needs redis-cli"]
 fn redis_benchmark_runs_set_and_get_without_an_error() {
     let cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     for position in [leader, cluster.others(leader)[0]] {
         for (pipeline, requests) in [("1", "2000"), ("16", "10000")] {

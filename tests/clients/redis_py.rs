@@ -13,7 +13,7 @@ use crate::common::{Cluster, Options};
 #[ignore = "needs redis-py"]
 fn redis_py_works_on_every_node() {
     let cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     run(&cluster, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/redis_py.py"));
 }
 
@@ -31,7 +31,7 @@ const ASYNCIO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/redis_
 #[ignore = "needs redis-py"]
 fn redis_py_asyncio_works_on_every_node_and_through_sentinel() {
     let cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     run(&cluster, ASYNCIO);
 }
 

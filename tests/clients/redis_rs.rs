@@ -6,7 +6,7 @@ use redis::{Commands as _, ErrorKind, RedisResult, ServerErrorKind, SetExpiry, S
 #[test]
 fn redis_rs_works_on_every_node() {
     let cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     for node in &cluster.nodes {
         for protocol in ["resp2", "resp3"] {
             let url = format!("redis://{}/?protocol={protocol}", node.client);

@@ -112,7 +112,7 @@ fn watch_delivers_each_change_once_when_its_node_dies() {
 #[ignore = "slow"]
 fn watch_leaves_a_node_that_has_no_majority() {
     let cluster = Cluster::start();
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     let leader = cluster.wait_for_leader();
     let watched = cluster.others(leader)[0];
     let mut command = cli(&cluster, watched);
@@ -130,7 +130,7 @@ fn watch_leaves_a_node_that_has_no_majority() {
     assert!(line.starts_with(&format!("rkv-cli: {endpoint}: ")), "{line}");
     assert!(line.ends_with("; resuming from 1"), "{line}");
     others.iter().for_each(|other| cluster.resume(*other));
-    cluster.wait_until_even();
+    cluster.wait_until_caught_up();
     cluster.client(leader).must(&["SET", "k", "2"]);
     assert!(lines.next().unwrap().ends_with(r#"set "k" "2""#));
     assert_eq!(watching.0.wait().unwrap().code(), Some(0));

@@ -3,7 +3,7 @@
 use crate::common::{Cluster, Options};
 use raftkv::config::SyncMode;
 use raftkv::kv::{command, in_session, loader::Loader};
-use raftkv::node::refound::replay;
+use raftkv::node::restore::replay;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::batch::BatchCommand;
 use raftkv::proto::reply::Protocol;

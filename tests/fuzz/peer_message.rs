@@ -13,7 +13,7 @@ use raftkv::proto::message::{
 use raftkv::proto::peer_message;
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::types::{
-    BatchSeq, Boot, ClusterId, ClusterTime, Incarnation, LogIndex, ReadRound, Room, ServerId,
+    BatchSeq, Boot, ClusterId, ClusterTime, DiskSpace, Incarnation, LogIndex, ReadRound, ServerId,
     SnapshotId, Term,
 };
 
@@ -106,7 +106,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
     let response = |outcome| AppendEntriesResponse {
         term: Term(7),
         read_round: ReadRound(3),
-        room: Room::Ample,
+        room: DiskSpace::Ample,
         outcome,
     };
     let conflict = AppendOutcome::Conflict {

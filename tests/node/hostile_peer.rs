@@ -21,7 +21,8 @@ use raftkv::proto::message::{
 use raftkv::proto::reply_decoder::Value;
 use raftkv::sim::Cluster;
 use raftkv::types::{
-    BatchSeq, Boot, ClusterId, ClusterTime, LogIndex, ReadRound, Room, ServerId, SnapshotId, Term,
+    BatchSeq, Boot, ClusterId, ClusterTime, DiskSpace, LogIndex, ReadRound, ServerId, SnapshotId,
+    Term,
 };
 
 /// Boundary values for arithmetic.
@@ -98,7 +99,7 @@ fn messages_with_extreme_numbers_have_no_effect() {
             outcomes.extend((a > 1).then_some(AppendOutcome::Match { match_index: LogIndex(a) }));
             for outcome in outcomes {
                 let read_round = ReadRound(0);
-                let room = if a == 2 { Room::Exhausted } else { Room::Ample };
+                let room = if a == 2 { DiskSpace::Exhausted } else { DiskSpace::Ample };
                 let response = AppendEntriesResponse { term, read_round, room, outcome };
                 forge(&mut cluster, follower, leader, Message::AppendEntriesResponse(response));
             }
@@ -312,11 +313,11 @@ fn expired_keys_wait_without_spinning_while_nothing_can_be_appended() {
     let (mut cluster, leader) = bootstrapped(5);
     assert_eq!(cluster.call(leader, "SET k 1 PX 500"), ok());
     for id in cluster.ids() {
-        cluster.give(id, Input::LogRoom { room: Room::Exhausted.into() });
+        cluster.give(id, Input::LogRoom { room: DiskSpace::Exhausted.into() });
     }
     cluster.run_for(2 * SECOND);
     for id in cluster.ids() {
-        cluster.give(id, Input::LogRoom { room: Room::Ample.into() });
+        cluster.give(id, Input::LogRoom { room: DiskSpace::Ample.into() });
     }
     cluster.run_for(SECOND);
     assert_eq!(cluster.node(leader).expect("alive").machine().store().len(), 0);

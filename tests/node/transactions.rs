@@ -65,7 +65,7 @@ fn large_unrelated_write_does_not_abort_watch_on_a_missing_key() {
     let (mut cluster, leader) = bootstrapped(5);
     let (client, other) = (cluster.connect(leader), cluster.connect(leader));
     assert_eq!(exchange(&mut cluster, client, &["WATCH a"]), [ok()]);
-    let large = format!("SET b {}", "x".repeat(2 * limits::HISTORY_UNHEARD_BYTES));
+    let large = format!("SET b {}", "x".repeat(2 * limits::HISTORY_IDLE_BYTES));
     assert_eq!(exchange(&mut cluster, other, &[&large]), [ok()]);
     let replies = exchange(&mut cluster, client, &["MULTI", "SET a 1", "EXEC"]);
     assert_eq!(replies[2], Value::Array(vec![ok()]));

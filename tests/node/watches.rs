@@ -56,7 +56,7 @@ fn watch(cluster: &mut Cluster, id: ServerId, line: &str) -> (Connection, Value)
 fn history(cluster: &Cluster, id: ServerId, from: u64) -> Vec<WatchEvent> {
     let history = cluster.node(id).expect("the node is running").machine().store().history();
     let mut position =
-        history.behind_revision(Revision(from)).expect("the revision is still in the history");
+        history.after_revision(Revision(from)).expect("the revision is still in the history");
     let mut all = Vec::new();
     while let Some(change) = history.next(&mut position) {
         let event = match (change.kind, change.deadline) {

@@ -84,7 +84,7 @@ fn number_of_remembered_non_members_is_bounded() {
                 Err(refused) => assert!(refused.text.contains("too many"), "{}", refused.text),
             }
         }
-        let expected = if leave { limits::KNOWN_STRANGERS } else { limits::GUESTS };
+        let expected = if leave { limits::KNOWN_NON_MEMBERS } else { limits::GUESTS };
         assert_eq!(recorded, expected, "the number of persisted peers is bounded");
     }
     // 2. Non-members can reach a cluster member by claiming a newer membership.

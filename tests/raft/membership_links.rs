@@ -199,7 +199,7 @@ fn isolated_leader_with_uncommitted_membership_is_reached_by_the_new_leader() {
     }
     let client = cluster.connect(server(1));
     // Large enough that each is an entry of its own.
-    let large = "x".repeat(raftkv::limits::GATHER_BYTES);
+    let large = "x".repeat(raftkv::limits::PENDING_BATCH_BYTES);
     for value in 0..200 {
         cluster.send(client, &[&format!("SET key{value} {large}")]);
         cluster.run_for(Duration::from_micros(100));

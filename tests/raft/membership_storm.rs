@@ -332,7 +332,7 @@ impl Storm {
         let Some(leader) = self.cluster.leader().and_then(|id| self.cluster.node(id)) else {
             return Vec::new();
         };
-        let members = leader.raft().membership().members().iter().filter(|m| m.is_met());
+        let members = leader.raft().membership().members().iter().filter(|m| m.has_incarnation());
         members.map(|m| m.id).filter(|id| !self.is_on_its_disk(*id)).collect()
     }
 
@@ -348,7 +348,7 @@ impl Storm {
             let node = self.cluster.node(id).expect("all nodes are running");
             node.status().last_applied == last && node.status().role != Role::Recovering
         };
-        let members = membership.members().iter().filter(|m| m.is_met());
+        let members = membership.members().iter().filter(|m| m.has_incarnation());
         let mut on_disk = members.filter(|m| self.is_on_its_disk(m.id));
         !membership.is_joint()
             && leader.raft().committed_membership_index() == leader.raft().membership_index()

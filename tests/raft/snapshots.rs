@@ -397,9 +397,9 @@ fn flushall_frees_memory_lazily_over_later_turns() {
     cluster.run_until(Duration::from_secs(5), "the store is empty", |cluster| {
         cluster.node(leader).expect("alive").machine().store().is_empty()
     });
-    assert!(cluster.node(leader).expect("alive").machine().has_graveyard());
+    assert!(cluster.node(leader).expect("alive").machine().has_pending_frees());
     cluster.run_until(Duration::from_secs(1), "all memory is freed", |cluster| {
-        !cluster.node(leader).expect("alive").machine().has_graveyard()
+        !cluster.node(leader).expect("alive").machine().has_pending_frees()
     });
     assert_eq!(cluster.call(leader, "DBSIZE"), Value::Integer(0));
 }

@@ -178,7 +178,7 @@ pub fn admit(leader: &mut Server, wanted: &Change, id: u64) {
         greet(leader, id);
     }
     leader.settle();
-    assert!(leader.raft.membership().member(ServerId(id)).unwrap().is_met());
+    assert!(leader.raft.membership().member(ServerId(id)).unwrap().has_incarnation());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use raftkv::limits;
 use raftkv::proto::entry::EntryKind;
 use raftkv::proto::message::{AppendOutcome, GrowthRefusal, Message};
 use raftkv::raft::RoleName;
-use raftkv::types::{LogIndex, LogRoom, Room, ServerId, Term};
+use raftkv::types::{DiskSpace, LogIndex, LogSpace, ServerId, Term};
 
 use crate::raft_paper::support::*;
 
@@ -350,12 +350,12 @@ fn section_3_5_lost_message_is_sent_again() {
 fn log_full_follower_keeps_its_log_and_resumes_when_space_is_freed() {
     // 1. A full follower keeps its entries, even conflicting ones, and reports its match index.
     let mut server = Start::member(1, &[1, 1]).start();
-    server.raft.set_room(server.now, Room::Exhausted, false);
+    server.raft.set_disk_space(server.now, DiskSpace::Exhausted, false);
     let messages = server.answer(2, append(2, (1, 1), &[2, 2], 0));
     assert_eq!((server.terms(), acknowledged(&messages)), (vec![1, 1], vec![1]));
 
     // 2. There is space again.
-    server.raft.set_room(server.now, Room::Ample, false);
+    server.raft.set_disk_space(server.now, DiskSpace::Ample, false);
     let messages = server.answer(2, append(2, (1, 1), &[2, 2], 0));
     assert_eq!(server.terms(), [1, 2, 2]);
     assert_eq!(acknowledged(&messages), [3]);
@@ -365,8 +365,8 @@ fn log_full_follower_keeps_its_log_and_resumes_when_space_is_freed() {
 fn log_full_follower_refuses_an_entry_larger_than_its_free_space() {
     // 1. There is some free space, but not enough for the second entry.
     let mut server = Start::member(1, &[1, 1]).start();
-    let left = |entry_bytes| LogRoom { state: Room::Scarce, entry_bytes };
-    server.raft.set_room(server.now, left(1000), false);
+    let left = |entry_bytes| LogSpace { state: DiskSpace::Scarce, entry_bytes };
+    server.raft.set_disk_space(server.now, left(1000), false);
     let mut request = append_request(2, (2, 1), &[2, 2], 0);
     request.entries[1].payload = bytes::Bytes::from(vec![7; 1000]);
     let messages = server.answer(2, Message::AppendEntries(request.clone()));
@@ -378,13 +378,13 @@ fn log_full_follower_refuses_an_entry_larger_than_its_free_space() {
     // 3. Another leader's entries may fit, and count against the free space reported for this turn.
     let messages = server.answer(3, append(3, (3, 2), &[3], 0));
     assert_eq!((server.terms(), acknowledged(&messages)), (vec![1, 1, 2, 3], vec![4]));
-    server.raft.set_room(server.now, left(1200), false);
+    server.raft.set_disk_space(server.now, left(1200), false);
     request = append_request(3, (4, 3), &[3], 0);
     request.entries[0].payload = bytes::Bytes::from(vec![7; 1000]);
     server.answer(3, Message::AppendEntries(request.clone()));
     assert_eq!(server.terms().len(), 4, "free space was measured before the last entries");
     // 4. There is space again.
-    server.raft.set_room(server.now, left(1200), false);
+    server.raft.set_disk_space(server.now, left(1200), false);
     let messages = server.answer(3, Message::AppendEntries(request));
     assert_eq!(acknowledged(&messages), [5]);
 }
@@ -392,8 +392,8 @@ fn log_full_follower_refuses_an_entry_larger_than_its_free_space() {
 #[test]
 fn log_full_leader_proposes_nothing_and_announces_growth_refusal() {
     let mut leader = elect(Start::member(1, &[1]));
-    leader.deliver(2, matched_with(2, 2, Room::Exhausted));
-    leader.raft.set_room(leader.now, Room::Exhausted, false);
+    leader.deliver(2, matched_with(2, 2, DiskSpace::Exhausted));
+    leader.raft.set_disk_space(leader.now, DiskSpace::Exhausted, false);
     assert_eq!(leader.propose(), None);
     assert!(!leader.raft.accepts_proposals());
     leader.wait(HEARTBEAT);
@@ -405,7 +405,7 @@ fn log_full_leader_proposes_nothing_and_announces_growth_refusal() {
 fn log_full_new_leaders_first_entry_still_fits() {
     // Without it nothing of the new term could commit, and a full cluster could serve no read.
     let mut server = Start::member(1, &[1, 1]).start();
-    server.raft.set_room(server.now, Room::Exhausted, false);
+    server.raft.set_disk_space(server.now, DiskSpace::Exhausted, false);
     let mut request = append_request(2, (2, 1), &[2, 2], 0);
     request.entries[0].kind = EntryKind::Empty;
     request.entries[0].payload = bytes::Bytes::new();
@@ -419,7 +419,7 @@ fn log_full_follower_is_not_repeatedly_sent_entries() {
     let mut leader = elect(Start::member(1, &[1]));
     let mut follower = Start::member(2, &[1]).start();
     heal(&mut leader, &mut follower);
-    follower.raft.set_room(follower.now, Room::Exhausted, false);
+    follower.raft.set_disk_space(follower.now, DiskSpace::Exhausted, false);
     let payload = bytes::Bytes::from(vec![7; limits::APPEND_BYTES]);
     for _ in 0..20 {
         leader.raft.propose(leader.now, EntryKind::Batch, payload.clone());
@@ -440,7 +440,7 @@ fn log_full_follower_is_not_repeatedly_sent_entries() {
     assert!(bytes <= 2 * limits::PEER_WINDOW_BYTES, "{bytes}");
 
     // 3. There is space again: it catches up.
-    follower.raft.set_room(follower.now, Room::Ample, false);
+    follower.raft.set_disk_space(follower.now, DiskSpace::Ample, false);
     for _ in 0..10 {
         leader.wait(HEARTBEAT);
         for request in appends(&leader.settle(), 2) {
@@ -456,7 +456,7 @@ fn log_full_follower_is_not_repeatedly_sent_entries() {
 fn log_full_follower_detects_that_it_lags_from_the_leaders_commit_index() {
     // 1. It has all that is committed, and can serve reads.
     let mut follower = Start::member(1, &[1, 1]).start();
-    follower.raft.set_room(follower.now, Room::Exhausted, false);
+    follower.raft.set_disk_space(follower.now, DiskSpace::Exhausted, false);
     follower.answer(2, append(2, (2, 1), &[], 2));
     assert!(!follower.raft.is_left_behind());
 
@@ -467,6 +467,6 @@ fn log_full_follower_detects_that_it_lags_from_the_leaders_commit_index() {
     assert_eq!(follower.raft.staleness(follower.now), HEARTBEAT);
 
     // 3. With free space again, it is an ordinary lagging follower.
-    follower.raft.set_room(follower.now, Room::Ample, false);
+    follower.raft.set_disk_space(follower.now, DiskSpace::Ample, false);
     assert!(!follower.raft.is_left_behind());
 }

@@ -592,7 +592,7 @@ fn section_5_1_snapshot_is_unpinned_beyond_the_log_bound_or_without_progress() {
     let mut leader = leader_mid_transfer(state_bytes);
     grow(&mut leader, 5);
     let (begun, beginning) = (leader.now, file(2 * limits::SNAPSHOT_WINDOW_BYTES));
-    while leader.now.since(begun) < limits::INSTALL_PATIENCE {
+    while leader.now.since(begun) < limits::INSTALL_STALL_TIMEOUT {
         assert!(leader.raft.pinned_snapshot(leader.now).is_some());
         leader.wait(HEARTBEAT);
         let last = leader.raft.log().last_index().0;

@@ -10,9 +10,9 @@ use raftkv::proto::message::{
     InstallSnapshotResponse, Message, RequestVote, Vote,
 };
 use raftkv::raft::membership::{Member, Membership};
-use raftkv::raft::{Action, Founder, Piece, Raft, RoleName, Setup, Snapshot};
+use raftkv::raft::{Action, InitialMember, Raft, RoleName, Setup, Snapshot, SnapshotChunk};
 use raftkv::types::{
-    ClusterTime, Incarnation, Instant, LogIndex, ReadRound, Room, ServerId, SnapshotId, Term,
+    ClusterTime, DiskSpace, Incarnation, Instant, LogIndex, ReadRound, ServerId, SnapshotId, Term,
     WalSeq, WallClock,
 };
 
@@ -34,7 +34,7 @@ pub struct Server {
     /// Every write that it has submitted.
     pub writes: Vec<(WalSeq, LogWrite)>,
     /// Chunks of the snapshot that it is receiving.
-    pub chunks: Vec<Piece>,
+    pub chunks: Vec<SnapshotChunk>,
     /// The number of incoming snapshots that it abandoned.
     pub abandoned: u32,
     /// Pending reads of its own snapshot: recipient, snapshot, offset and length.
@@ -193,7 +193,7 @@ impl Server {
     pub fn write_chunks(&mut self) -> Messages {
         if let Some(last) = self.chunks.last() {
             let through = last.offset + last.bytes.len() as u64;
-            self.raft.piece_written(last.snapshot, through);
+            self.raft.chunk_written(last.snapshot, through);
         }
         self.flush()
     }
@@ -297,8 +297,8 @@ pub fn incarnation(id: u64) -> Incarnation {
     Incarnation(id * 11)
 }
 
-fn initial_member(id: u64) -> Founder {
-    Founder {
+fn initial_member(id: u64) -> InitialMember {
+    InitialMember {
         id: ServerId(id),
         peer: format!("10.0.0.{id}:7201"),
         client: format!("10.0.0.{id}:7101"),
@@ -420,7 +420,7 @@ pub fn conflict(term: u64, rejected: u64, hint: (u64, u64)) -> Message {
     Message::AppendEntriesResponse(AppendEntriesResponse {
         term: Term(term),
         read_round: ReadRound::ZERO,
-        room: Room::Ample,
+        room: DiskSpace::Ample,
         outcome: AppendOutcome::Conflict {
             rejected_index: LogIndex(rejected),
             hint_index: LogIndex(hint.0),
@@ -434,7 +434,7 @@ pub fn matched(term: u64, match_index: u64) -> Message {
 }
 
 /// Like `matched`, from a follower with the given free space.
-pub fn matched_with(term: u64, match_index: u64, room: Room) -> Message {
+pub fn matched_with(term: u64, match_index: u64, room: DiskSpace) -> Message {
     let Message::AppendEntriesResponse(response) = matched(term, match_index) else {
         unreachable!("matched builds a response")
     };
@@ -447,7 +447,7 @@ pub fn echo(term: u64, match_index: u64, round: u64) -> Message {
     Message::AppendEntriesResponse(AppendEntriesResponse {
         term: Term(term),
         read_round: ReadRound(round),
-        room: Room::Ample,
+        room: DiskSpace::Ample,
         outcome: AppendOutcome::Match { match_index },
     })
 }

@@ -2,7 +2,7 @@
 
 use raftkv::proto::message::{GrowthRefusal, Message};
 use raftkv::raft::RoleName;
-use raftkv::types::{Room, Term};
+use raftkv::types::{DiskSpace, Term};
 
 use crate::raft_paper::support::*;
 
@@ -125,18 +125,18 @@ const REFUSED: Option<GrowthRefusal> = Some(GrowthRefusal::Disk);
 fn full_disk_leader_transfers_to_a_follower_with_space_instead_of_refusing_writes() {
     // 1. One of the others is full too.
     let mut leader = elect(Start::member(1, &[1]));
-    leader.answer(2, matched_with(2, 2, Room::Scarce));
-    leader.raft.set_room(leader.now, Room::Scarce, false);
+    leader.answer(2, matched_with(2, 2, DiskSpace::Scarce));
+    leader.raft.set_disk_space(leader.now, DiskSpace::Scarce, false);
     assert_eq!(leader.raft.growth_refusal(), REFUSED, "server 1 and 2 are a majority");
     leader.answer(2, matched(2, 2));
-    leader.answer(3, matched_with(2, 2, Room::Scarce));
-    leader.raft.set_room(leader.now, Room::Scarce, false);
+    leader.answer(3, matched_with(2, 2, DiskSpace::Scarce));
+    leader.raft.set_disk_space(leader.now, DiskSpace::Scarce, false);
     assert_eq!(leader.raft.growth_refusal(), REFUSED, "so are server 1 and 3");
     assert!(leader.propose().is_some(), "deletions are still accepted");
 
     // 2. Both followers have space again, so one of them should lead.
     leader.answer(3, matched(2, 3));
-    leader.raft.set_room(leader.now, Room::Scarce, false);
+    leader.raft.set_disk_space(leader.now, DiskSpace::Scarce, false);
     assert_eq!(leader.raft.growth_refusal(), None);
     assert_eq!(leader.propose(), None, "new writes wait for the next leader");
     assert_eq!(timeout_now_targets(&leader.settle()), [3]);
@@ -145,7 +145,7 @@ fn full_disk_leader_transfers_to_a_follower_with_space_instead_of_refusing_write
     for _ in 0..7 {
         leader.wait(HEARTBEAT);
         leader.deliver(2, matched(2, 2));
-        leader.raft.set_room(leader.now, Room::Scarce, false);
+        leader.raft.set_disk_space(leader.now, DiskSpace::Scarce, false);
         leader.settle();
     }
     assert_eq!(leader.raft.growth_refusal(), REFUSED);
@@ -155,32 +155,32 @@ fn full_disk_leader_transfers_to_a_follower_with_space_instead_of_refusing_write
 #[test]
 fn full_disk_growth_is_refused_unless_a_responsive_majority_has_space() {
     let mut leader = elect(Start::member(1, &[1]));
-    leader.answer(2, matched_with(2, 2, Room::Scarce));
+    leader.answer(2, matched_with(2, 2, DiskSpace::Scarce));
     leader.answer(3, matched(2, 2));
-    leader.raft.set_room(leader.now, Room::Ample, false);
+    leader.raft.set_disk_space(leader.now, DiskSpace::Ample, false);
     assert_eq!(leader.raft.growth_refusal(), None, "server 3 has room");
 
     // 2. Its process hangs, and the kernel keeps its connection.
     for _ in 0..7 {
         leader.wait(HEARTBEAT);
-        leader.deliver(2, matched_with(2, 2, Room::Scarce));
-        leader.raft.set_room(leader.now, Room::Ample, false);
+        leader.deliver(2, matched_with(2, 2, DiskSpace::Scarce));
+        leader.raft.set_disk_space(leader.now, DiskSpace::Ample, false);
     }
     assert_eq!(leader.raft.growth_refusal(), REFUSED, "server 3 takes nothing");
 
     // 3. One of the two followers has space again.
     leader.answer(2, matched(2, 2));
-    leader.raft.set_room(leader.now, Room::Ample, false);
+    leader.raft.set_disk_space(leader.now, DiskSpace::Ample, false);
     assert_eq!(leader.raft.growth_refusal(), None);
 }
 
 #[test]
 fn full_disk_exhausted_leader_transfers_so_that_deletions_continue() {
     let mut leader = elect(Start::member(1, &[1]));
-    leader.answer(2, matched_with(2, 2, Room::Exhausted));
-    leader.answer(3, matched_with(2, 2, Room::Scarce));
-    leader.raft.set_room(leader.now, Room::Scarce, false);
+    leader.answer(2, matched_with(2, 2, DiskSpace::Exhausted));
+    leader.answer(3, matched_with(2, 2, DiskSpace::Scarce));
+    leader.raft.set_disk_space(leader.now, DiskSpace::Scarce, false);
     assert_eq!(timeout_now_targets(&leader.settle()), [0_u64; 0], "no follower has more space");
-    leader.raft.set_room(leader.now, Room::Exhausted, false);
+    leader.raft.set_disk_space(leader.now, DiskSpace::Exhausted, false);
     assert_eq!(timeout_now_targets(&leader.settle()), [3]);
 }

@@ -4,7 +4,7 @@ use crate::storage::support::*;
 use raftkv::config::SyncMode;
 use raftkv::proto::entry::LogWrite;
 use raftkv::storage::{Storage, StorageError};
-use raftkv::types::Room;
+use raftkv::types::DiskSpace;
 use raftkv::types::{Boot, LogIndex, ServerId, WalSeq};
 
 #[test]
@@ -92,7 +92,7 @@ fn truncation_replaces_entries() {
         expected.extend(write.entries);
         assert_eq!(recovered.entries, expected);
         assert_eq!(recovered.hard_state, state(2, 3));
-        assert_eq!(storage.room(), Room::Ample);
+        assert_eq!(storage.room(), DiskSpace::Ample);
     }
 }
 

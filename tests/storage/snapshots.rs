@@ -8,12 +8,12 @@ use std::path::Path;
 use crate::storage::support::*;
 use bytes::Bytes;
 use raftkv::limits;
-use raftkv::storage::{PieceRead, SnapshotEvent, Storage, StorageError};
+use raftkv::storage::{ChunkRead, SnapshotEvent, Storage, StorageError};
 use raftkv::types::{LogIndex, SnapshotId, SnapshotReader};
 
 /// Reads a chunk, waiting for it as the event loop does.
 fn read(storage: &mut Storage, id: SnapshotId, offset: u64, length: usize) -> Option<Bytes> {
-    let piece = PieceRead { id, offset, length, reader: SnapshotReader::Load };
+    let piece = ChunkRead { id, offset, length, reader: SnapshotReader::Load };
     storage.read_snapshot(piece).unwrap();
     loop {
         if let Some(event) = storage.next_snapshot_event() {

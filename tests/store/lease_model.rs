@@ -36,7 +36,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (lease(), ms()).prop_map(|(lease, ms)| Step::Grant(lease, ms)),
         3 => lease().prop_map(Step::KeepAlive),
         1 => lease().prop_map(Step::Revoke),
-        9 => (key(), prop::option::owner(ms()), prop::option::weighted(0.7, lease()))
+        9 => (key(), prop::option::of(ms()), prop::option::weighted(0.7, lease()))
             .prop_map(|(key, ms, lease)| Step::Set(key, ms, lease)),
         1 => key().prop_map(Step::Append),
         2 => (key(), ms()).prop_map(|(key, ms)| Step::Expire(key, ms)),

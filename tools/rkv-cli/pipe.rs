@@ -260,7 +260,7 @@ impl Load<'_> {
     /// too, the problem is the cluster and not one command, so the load stops.
     fn note_refusals(&mut self, results: &[Result<Value, ClientError>]) {
         let is_retryable =
-            |it: &_| matches!(it, Err(ClientError::Reply(reply)) if reply.is_passing());
+            |it: &_| matches!(it, Err(ClientError::Reply(reply)) if reply.is_retryable());
         let is_unsent = |it: &_| matches!(it, Err(ClientError::NotSent));
         let is_refused = results.iter().any(is_retryable) && !results.iter().any(Result::is_ok)
             || results.iter().all(is_unsent);

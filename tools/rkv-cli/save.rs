@@ -132,7 +132,7 @@ fn fetch(node: &mut Node, source: Source, wanted: &Save) -> Result<Option<Snapsh
     let mut done = 0;
     while done < source.bytes {
         while in_flight.len() < CHUNKS_IN_FLIGHT && requested < source.bytes {
-            let length = (source.bytes - requested).min(limits::EXPORT_PIECE_BYTES as u64);
+            let length = (source.bytes - requested).min(limits::EXPORT_CHUNK_BYTES as u64);
             node.request_chunk(source.id, requested, length)?;
             in_flight.push_back(length);
             requested += length;

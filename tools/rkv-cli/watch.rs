@@ -203,7 +203,7 @@ impl Watching {
 }
 
 fn is_retryable(text: &str) -> bool {
-    ErrorReply { text: text.to_owned() }.is_passing()
+    ErrorReply { text: text.to_owned() }.is_retryable()
 }
 
 /// The identity of a node's cluster, from the handshake: unlike INFO, that needs no permission.

@@ -246,7 +246,7 @@ impl Server {
                 }
                 Effect::Push { .. } => unreachable!("the workload does not subscribe"),
                 Effect::Close { .. } => unreachable!("no client of the workload is closed"),
-                effect => driver::carry_out(effect, &mut self.storage)?,
+                effect => driver::execute_effect(effect, &mut self.storage)?,
             }
         }
         Ok(())

@@ -17,8 +17,8 @@ use raftkv::proto::message::{
 };
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::types::{
-    BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, LogIndex, ReadRound, Room,
-    ServerId, Term,
+    BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, DiskSpace, Incarnation, LogIndex,
+    ReadRound, ServerId, Term,
 };
 
 use super::reader::Reader;
@@ -71,7 +71,8 @@ pub fn message(reader: &mut Reader<'_>, choice: Kind, server: &Server, from: Ser
         Kind::Response => Message::AppendEntriesResponse(AppendEntriesResponse {
             term: reader.term(term),
             read_round: ReadRound(reader.number()),
-            room: [Room::Ample, Room::Scarce, Room::Exhausted][(from.0 ^ term.0) as usize % 3],
+            room: [DiskSpace::Ample, DiskSpace::Scarce, DiskSpace::Exhausted]
+                [(from.0 ^ term.0) as usize % 3],
             outcome: outcome(reader, last, commit, term),
         }),
         Kind::TimeoutNow => Message::TimeoutNow { term: reader.term(term) },
@@ -122,7 +123,7 @@ pub fn answer(packet: &Packet) -> Option<Message> {
             Message::AppendEntriesResponse(AppendEntriesResponse {
                 term: request.term,
                 read_round: request.read_round,
-                room: Room::Ample,
+                room: DiskSpace::Ample,
                 outcome: AppendOutcome::Match { match_index: last },
             })
         }
@@ -261,7 +262,7 @@ fn membership_at(node: &Node, index: LogIndex) -> Membership {
         }
         at = at.prev();
     }
-    Membership::nobody()
+    Membership::empty()
 }
 
 /// Adds, removes, promotes or demotes a member. A new member is admitted at `index`.

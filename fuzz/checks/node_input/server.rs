@@ -253,7 +253,7 @@ impl Server {
         self.connect(now, 0);
         self.numbered.clear();
         let mut turns = 0;
-        let value = vec![b'v'; limits::GATHER_BYTES];
+        let value = vec![b'v'; limits::PENDING_BATCH_BYTES];
         let head = format!("*3\r\n$3\r\nSET\r\n$1\r\nn\r\n${}\r\n", value.len());
         let large = [head.as_bytes(), &value, b"\r\n"].concat();
         // If growth is refused or the node cannot keep up with its leader, every write is rejected

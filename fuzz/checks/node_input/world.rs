@@ -17,8 +17,8 @@ use raftkv::proto::hello::{Hello, HelloRefused, Refusal};
 use raftkv::proto::message::{Message, Packet, ReadId, RequestVote};
 use raftkv::proto::peer_message;
 use raftkv::types::{
-    Boot, ClusterId, CommandSet, Incarnation, Instant, Lineage, LogIndex, Nonce, Room, ServerId,
-    Term, WallClock,
+    Boot, ClusterId, CommandSet, DiskSpace, Incarnation, Instant, Lineage, LogIndex, Nonce,
+    ServerId, Term, WallClock,
 };
 
 use super::Summary;
@@ -183,8 +183,9 @@ impl World {
             Step::LinkDown => self.link_down(at, reader.below(self.members as usize)),
             Step::Restart => self.restart(at, reader.below(4)),
             Step::Room => {
-                let room = [Room::Ample, Room::Scarce, Room::Exhausted][reader.below(3)];
-                self.servers[at].has_disk_space = room != Room::Exhausted;
+                let room =
+                    [DiskSpace::Ample, DiskSpace::Scarce, DiskSpace::Exhausted][reader.below(3)];
+                self.servers[at].has_disk_space = room != DiskSpace::Exhausted;
                 self.servers[at].handle(now, Input::LogRoom { room: room.into() });
             }
             Step::Stop => {
@@ -218,7 +219,7 @@ impl World {
                 self.restart(at, usize::MAX);
             }
             self.servers[at].has_disk_space = true;
-            self.servers[at].handle(now, Input::LogRoom { room: Room::Ample.into() });
+            self.servers[at].handle(now, Input::LogRoom { room: DiskSpace::Ample.into() });
             self.servers[at].end_turn(now);
         }
         self.collect();

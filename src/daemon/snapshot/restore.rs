@@ -10,8 +10,8 @@ use rand::TryRng as _;
 use rand::rngs::SysRng;
 
 use raftkv::config::Config;
-use raftkv::node::refound::{NewCluster, Refounding, refounded};
-use raftkv::storage::founding::Founding;
+use raftkv::node::restore::{NewCluster, SnapshotRewriter, restored_header};
+use raftkv::storage::restore::DirectoryBuilder;
 use raftkv::types::{Lineage, WallClock};
 
 use super::{for_each_chunk, verify};
@@ -40,7 +40,7 @@ fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String,
     let contents = verify(&arguments.file)?;
     let nodes = if arguments.cluster { &config.cluster.nodes[..] } else { &[] };
     if let Some(first) = nodes.first().filter(|first| first.id != config.id) {
-        Founding::check_empty(&config.data_dir).map_err(|error| error.to_string())?;
+        DirectoryBuilder::check_empty(&config.data_dir).map_err(|error| error.to_string())?;
         return Ok(format!(
             "the backup is valid, and {} is empty\n\
              restore on server {} too, then start all nodes: this one copies the data from there\n",
@@ -50,11 +50,12 @@ fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String,
     }
     let lineage = new_lineage()?;
     let options = storage_options(config);
-    let mut founding = Founding::begin(&options, lineage).map_err(|error| error.to_string())?;
+    let mut founding =
+        DirectoryBuilder::begin(&options, lineage).map_err(|error| error.to_string())?;
     let new = new_cluster(config, &founding);
-    let header = refounded(&contents.header, &new).map_err(|error| error.to_string())?;
+    let header = restored_header(&contents.header, &new).map_err(|error| error.to_string())?;
     let (id, revision) = (header.id, header.revision);
-    let mut refounding = Refounding::new(new).with_members(nodes);
+    let mut refounding = SnapshotRewriter::new(new).with_members(nodes);
     for_each_chunk(&arguments.file, "restoring", |bytes| {
         let mut output = Vec::new();
         refounding.feed(bytes, &mut output).map_err(|error| error.to_string())?;
@@ -105,7 +106,7 @@ pub fn new_lineage() -> Result<Lineage, String> {
 }
 
 /// Describes a new cluster whose only member is this node.
-pub fn new_cluster(config: &Config, founding: &Founding) -> NewCluster {
+pub fn new_cluster(config: &Config, founding: &DirectoryBuilder) -> NewCluster {
     let own = config.own();
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     NewCluster {

@@ -67,7 +67,7 @@ impl LazyFreeQueue {
 
     /// Queues a large value. A small one is freed immediately.
     pub fn push_value(&mut self, value: Vec<u8>) {
-        if value.len() >= limits::BURIED_VALUE_BYTES {
+        if value.len() >= limits::LAZY_FREE_VALUE_BYTES {
             self.value_bytes += value.len();
             self.values.push(value);
         }
@@ -89,7 +89,7 @@ impl LazyFreeQueue {
     /// pauses; otherwise a client that fills and flushes the store fast enough could exhaust
     /// memory.
     pub fn is_full(&self) -> bool {
-        self.jobs.len() > MAX_JOBS || self.value_bytes > limits::BURIED_BYTES
+        self.jobs.len() > MAX_JOBS || self.value_bytes > limits::LAZY_FREE_QUEUE_BYTES
     }
 
     /// Frees at most [`limits::DISCARD_KEYS`] keys, and at most [`limits::DISCARD_BYTES`] plus one
@@ -146,12 +146,12 @@ mod tests {
     #[test]
     fn large_values_are_freed_in_slices_and_small_ones_at_once() {
         let mut queue = LazyFreeQueue::default();
-        queue.push_value(vec![0; limits::BURIED_VALUE_BYTES - 1]);
+        queue.push_value(vec![0; limits::LAZY_FREE_VALUE_BYTES - 1]);
         assert!(queue.is_empty());
-        let count = limits::BURIED_BYTES / limits::VALUE_BYTES;
+        let count = limits::LAZY_FREE_QUEUE_BYTES / limits::VALUE_BYTES;
         (0..count).for_each(|_| queue.push_value(vec![0; limits::VALUE_BYTES]));
         assert!(!queue.is_full());
-        queue.push_value(vec![0; limits::BURIED_VALUE_BYTES]);
+        queue.push_value(vec![0; limits::LAZY_FREE_VALUE_BYTES]);
         assert!(queue.is_full());
         // The last value of a slice may exceed the byte limit.
         let each = limits::DISCARD_BYTES / limits::VALUE_BYTES;
@@ -170,7 +170,7 @@ mod tests {
         ];
         let mut store = Store::new();
         for remove in removals {
-            store.set(b"a", &vec![0; limits::BURIED_VALUE_BYTES], Some(ClusterTime(9)));
+            store.set(b"a", &vec![0; limits::LAZY_FREE_VALUE_BYTES], Some(ClusterTime(9)));
             assert!(store.lazy_free().is_empty());
             remove(&mut store);
             assert!(!store.lazy_free().is_empty());

@@ -386,14 +386,14 @@ mod tests {
             history.push(ChangeKind::Set, Revision(revision), b"key", &value, None);
         }
         assert_eq!(history.floor(), Revision(0));
-        history.bound(limits::HISTORY_UNHEARD_BYTES);
+        history.bound(limits::HISTORY_IDLE_BYTES);
         let chunk = limits::HISTORY_CHUNK_BYTES as u64 / 1000;
         for revision in pushed + 1..=pushed + chunk {
             history.push(ChangeKind::Set, Revision(revision), b"key", &value, None);
         }
-        assert!(history.bytes() <= limits::HISTORY_UNHEARD_BYTES);
+        assert!(history.bytes() <= limits::HISTORY_IDLE_BYTES);
         let floor = history.floor().0;
-        assert!(floor + limits::HISTORY_UNHEARD_BYTES as u64 / 2000 < pushed + chunk);
+        assert!(floor + limits::HISTORY_IDLE_BYTES as u64 / 2000 < pushed + chunk);
         let position = history.after_revision(Revision(floor)).unwrap();
         assert_eq!(
             revisions_after(&history, position),

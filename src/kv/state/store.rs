@@ -277,8 +277,8 @@ impl Store {
 
     /// Sets the history's size limit, which is lower if no client subscribes to changes.
     pub(in crate::kv) fn bound_history(&mut self, has_subscribers: bool) {
-        let share = self.used_bytes() / limits::HISTORY_UNHEARD_SHARE;
-        let idle_limit = share.clamp(limits::HISTORY_UNHEARD_BYTES, limits::HISTORY_BYTES);
+        let share = self.used_bytes() / limits::HISTORY_IDLE_SHARE;
+        let idle_limit = share.clamp(limits::HISTORY_IDLE_BYTES, limits::HISTORY_BYTES);
         self.history.bound(if has_subscribers { limits::HISTORY_BYTES } else { idle_limit });
     }
 
@@ -506,7 +506,8 @@ impl Store {
         }
         self.revision = self.revision.next();
         // Usually the new value reuses the old one's memory, or is at least as large as it.
-        let is_freed = value_before >= limits::BURIED_VALUE_BYTES && value.len() < value_before / 2;
+        let is_freed =
+            value_before >= limits::LAZY_FREE_VALUE_BYTES && value.len() < value_before / 2;
         if is_captured || is_freed {
             let record = self.records.take_value(handle);
             self.retire(key, record);
@@ -728,7 +729,7 @@ impl Store {
         self.content_bytes -= key.len() + length;
         self.leases.detach(key);
         // Avoid copying a record that is not needed: one command may remove thousands.
-        if !is_captured && length < limits::BURIED_VALUE_BYTES {
+        if !is_captured && length < limits::LAZY_FREE_VALUE_BYTES {
             self.records.free(handle);
         } else {
             let record = self.records.take(handle);

@@ -109,7 +109,7 @@ impl Frontend {
         self.drop_writes_of_closed(backend, effects);
         let runs_script = self.runs_script(backend);
         let (busy, raft) = (&mut self.busy, backend.replica.raft());
-        let is_live = raft.is_in_touch(now)
+        let is_live = raft.has_quorum_contact(now)
             && raft.leader().is_some_and(|id| raft.is_leader() || raft.has_link(id));
         let is_long = has_lasted(&mut busy.working_since, is_working, now) && is_live;
         let is_long_script = has_lasted(&mut busy.script_since, runs_script, now);

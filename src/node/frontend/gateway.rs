@@ -235,7 +235,7 @@ impl Gateway {
     /// Returns `None` if no batch is open or it may not grow.
     pub fn keep_open_until(&mut self, last: LogIndex) -> Option<LogIndex> {
         let unsent = self.open.as_mut()?;
-        let may_grow = unsent.bytes() < limits::GATHER_BYTES && !unsent.is_script;
+        let may_grow = unsent.bytes() < limits::PENDING_BATCH_BYTES && !unsent.is_script;
         may_grow.then(|| *unsent.open_until.get_or_insert(last))
     }
 

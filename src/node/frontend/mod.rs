@@ -33,7 +33,7 @@ use super::queues::{Queue, TURN_AT_MOST, queue};
 use super::replies::not_executed;
 use crate::config::Settings;
 use crate::kv::engine::work::Until;
-use crate::kv::rng::Luck;
+use crate::kv::rng::Rng;
 use crate::limits;
 use crate::node::clients::Origin;
 use crate::proto::message::ReadId;
@@ -54,7 +54,7 @@ pub struct Frontend {
     immediate_until: Until,
     /// The same for those that are answered while the store is hidden.
     busy_until: Until,
-    rng: Luck,
+    rng: Rng,
     /// The ceiling for `CONFIG SET maxclients`: descriptors were reserved for this many.
     most_clients: usize,
     /// Whether a client has sent SHUTDOWN.
@@ -88,7 +88,7 @@ impl Frontend {
             parked_bytes: ParkedBytes::default(),
             immediate_until: Until::default(),
             busy_until: Until::default(),
-            rng: Luck::new(seed),
+            rng: Rng::new(seed),
             most_clients: config.limits.max_clients,
             is_asked_to_stop: false,
         }

@@ -14,7 +14,7 @@ use crate::kv::commands::server::pubsub;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::{Group, Spec};
 use crate::kv::engine::work::Until;
-use crate::kv::rng::Luck;
+use crate::kv::rng::Rng;
 use crate::kv::state::dedup::Verdict;
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
@@ -43,7 +43,7 @@ struct Answering<'a> {
     own: &'a mut OwnBatch,
     responder: Responder<'a>,
     latencies: &'a mut Latencies,
-    rng: &'a Luck,
+    rng: &'a Rng,
     now: Instant,
     took: Took,
     until: Until,

@@ -16,7 +16,7 @@ use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replica::Replica;
 use crate::node::replies::{not_done, within};
-use crate::proto::admin::{Admin, AdminId, AdminRequest, Answer, pack_words, unpack_words};
+use crate::proto::admin::{Admin, AdminId, AdminRequest, Answer, decode_args, encode_args};
 use crate::proto::args::Args;
 use crate::proto::hello::Refusal;
 use crate::proto::message::Message;
@@ -198,7 +198,7 @@ impl Members {
             AdminRequest::Transfer { to } if !admin.dry_run => Some(to),
             _ => None,
         };
-        let words = pack_words(args);
+        let words = encode_args(args);
         let own = OwnRequest { id, origin, words, transfer, since: now, asked: None, sent: None };
         requested.own.push(own);
     }
@@ -342,7 +342,7 @@ impl Members {
                 effects,
             );
         }
-        let admin = unpack_words(words).map(parse);
+        let admin = decode_args(words).map(parse);
         match admin {
             Some(Ok(admin)) => {
                 requested.held.push(Held { from, id, admin, since: now, stage: Stage::Waiting });
@@ -400,7 +400,7 @@ impl Members {
             Ok(stage) => request.stage = stage,
             Err(refused) => {
                 let retry_timeout = config.client.request_timeout / 2;
-                if !refused.is_passing() || now >= request.since.after(retry_timeout) {
+                if !refused.is_retryable() || now >= request.since.after(retry_timeout) {
                     request.stage = Stage::Finished(Answer::Refused(refusal(&refused)));
                 }
             }
@@ -458,7 +458,7 @@ impl Members {
                 };
                 let own = addresses_of(member);
                 let is_same = addresses.as_ref().is_none_or(|given| *given == own);
-                if !is_same || !member.is_met() || replica.raft().is_heard(now, id) {
+                if !is_same || !member.has_incarnation() || replica.raft().is_reachable(now, id) {
                     return Ok(add(addresses.clone().unwrap_or(own)));
                 }
                 match self.requested.stray(now, id) {
@@ -506,8 +506,11 @@ impl Members {
         let is_lost = |id: &ServerId| self.requested.stray(now, *id) == Some(Refusal::LostDisk);
         let lost: Vec<ServerId> = self.requested.strays.keys().copied().filter(is_lost).collect();
         for id in lost {
-            let is_met =
-                replica.raft().membership().member(id).is_some_and(|member| member.is_met());
+            let is_met = replica
+                .raft()
+                .membership()
+                .member(id)
+                .is_some_and(|member| member.has_incarnation());
             if is_met
                 && replica.raft_mut().propose_change(now, &Change::Readmit { id }, false).is_ok()
             {

@@ -68,14 +68,15 @@ impl Members {
         let peer = |member: &Member| Peer {
             id: member.id,
             address: member.peer.clone(),
-            dial: own < member.id || !member.is_met() || dials_everyone,
+            dial: own < member.id || !member.has_incarnation() || dials_everyone,
         };
-        let concerned = replica.raft().concerned().into_iter().filter(|member| member.id != own);
+        let concerned =
+            replica.raft().relevant_members().into_iter().filter(|member| member.id != own);
         let mut peers: Vec<Peer> = concerned.map(peer).collect();
         // A removed member is notified over its existing connection.
         let leaving = replica.raft().farewells().into_iter();
         let leaving =
-            leaving.filter(|id| !replica.raft().concerned().iter().any(|one| one.id == *id));
+            leaving.filter(|id| !replica.raft().relevant_members().iter().any(|one| one.id == *id));
         let leaving: Vec<ServerId> = leaving.collect();
         peers.extend(leaving.into_iter().map(|id| Peer {
             id,
@@ -103,7 +104,7 @@ impl Members {
             membership: replica.raft().membership_index(),
             committed: replica.raft().committed_membership_index(),
             dials_everyone: self.dials_everyone(replica),
-            concerned: replica.raft().concerned().len() + replica.raft().farewells().len(),
+            concerned: replica.raft().relevant_members().len() + replica.raft().farewells().len(),
         }
     }
 
@@ -170,7 +171,7 @@ impl Members {
     /// Reactivates this node, because a peer lists it on its current data directory.
     pub(super) fn admitted_again(&mut self, replica: &mut Replica, notices: &mut Notices) {
         if replica.raft().is_recovering() && !self.admission.is_old_copy {
-            replica.raft_mut().take_part_again();
+            replica.raft_mut().finish_recovery();
             self.admission.recovering_reason = None;
             notices.push("this node was admitted again on its new data directory".to_owned());
         }
@@ -249,7 +250,7 @@ impl Members {
     fn is_linked_with_majority(&self, replica: &Replica) -> bool {
         let (own, membership) = (self.identity.server, replica.raft().membership());
         let is_linked = |id: ServerId| {
-            let member = membership.member(id).filter(|member| member.is_met());
+            let member = membership.member(id).filter(|member| member.has_incarnation());
             member.is_some_and(|member| replica.raft().link(id) == Some(member.incarnation))
         };
         membership.is_quorum(|id| id == own || is_linked(id))

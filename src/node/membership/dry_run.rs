@@ -39,7 +39,7 @@ impl Members {
         let before: Vec<ServerId> = current.voters().collect();
         let after = voters_in_the_end(target);
         let heard = |ids: &[ServerId]| -> Vec<ServerId> {
-            ids.iter().copied().filter(|id| replica.raft().is_heard(now, *id)).collect()
+            ids.iter().copied().filter(|id| replica.raft().is_reachable(now, *id)).collect()
         };
         let mut text = String::new();
         line(&mut text, "voters now", &described(&before, &heard(&before)));
@@ -102,7 +102,7 @@ impl Members {
         let own = self.identity.server;
         let voters = replica.raft().membership().voters();
         let able: Vec<ServerId> =
-            voters.filter(|id| *id != own && replica.raft().is_heard(now, *id)).collect();
+            voters.filter(|id| *id != own && replica.raft().is_reachable(now, *id)).collect();
         let matches = replica.raft().match_indexes();
         let last_index = replica.raft().log().last_index();
         let behind = |id: &ServerId| last_index.0 - matches.get(id).map_or(0, |index| index.0);

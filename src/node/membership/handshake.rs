@@ -66,7 +66,7 @@ impl Members {
         self.check_address(config, replica, notices, now, hello)?;
         let (peer, incarnation) = (hello.sender, hello.sender_incarnation);
         let membership = replica.raft().membership();
-        let member = membership.member(peer).filter(|member| member.is_met());
+        let member = membership.member(peer).filter(|member| member.has_incarnation());
         if let Some(known) = member.map(|member| member.incarnation)
             && known != incarnation
             && !self.is_from_newer_membership(replica, hello)
@@ -112,7 +112,7 @@ impl Members {
         self.check_peer_limits(config, replica, peer)?;
         self.update_guest(replica, hello);
         if hello.membership_index > LogIndex::ZERO {
-            replica.raft_mut().founds_not_alone(now);
+            replica.raft_mut().cancel_solo_bootstrap(now);
         }
         self.note_own_listing(replica, notices, hello);
         let adopt = self.adopt(replica, notices, cluster, hello);
@@ -126,8 +126,11 @@ impl Members {
     /// that it does not, because any node of another cluster could claim that.
     fn note_own_listing(&mut self, replica: &mut Replica, notices: &mut Notices, hello: &Hello) {
         let (admission, index) = (&mut self.admission, hello.membership_index);
-        let sender =
-            replica.raft().membership().member(hello.sender).filter(|member| member.is_met());
+        let sender = replica
+            .raft()
+            .membership()
+            .member(hello.sender)
+            .filter(|member| member.has_incarnation());
         if hello.receiver_incarnation == self.identity.incarnation {
             admission.listed_as_of = admission.listed_as_of.max(index);
             self.admitted_again(replica, notices);
@@ -227,7 +230,7 @@ impl Members {
         }
         if asked.is_none() && !replica.raft().is_recovering() {
             self.admission.liveness_probes.insert(peer, now);
-            replica.raft_mut().ask_for_life(peer);
+            replica.raft_mut().probe_liveness(peer);
         }
         reached(Mark::DirectoryInUse);
         let text = format!(
@@ -289,7 +292,7 @@ impl Members {
         let non_members =
             self.admission.guests.keys().filter(|id| **id != peer && !concerned.contains(id));
         let bound = match is_non_member {
-            true => limits::KNOWN_STRANGERS,
+            true => limits::KNOWN_NON_MEMBERS,
             false => limits::KNOWN_PEERS,
         };
         let is_new = !self.known_peers.contains_key(&peer);
@@ -306,7 +309,8 @@ impl Members {
 
     /// See [`Node::knows`](crate::node::Node::knows).
     pub fn knows(&self, config: &Settings, replica: &Replica, peer: ServerId) -> bool {
-        let member = replica.raft().membership().member(peer).filter(|member| member.is_met());
+        let member =
+            replica.raft().membership().member(peer).filter(|member| member.has_incarnation());
         let is_on_another = match (member, replica.raft().link(peer)) {
             (Some(member), Some(link)) => member.incarnation != link,
             _ => false,

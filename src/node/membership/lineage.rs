@@ -91,7 +91,7 @@ impl Members {
                     .contains(&Some(hello.sender_incarnation));
                 // A node without an identity relies on the incarnation checks that follow.
                 let is_invited =
-                    own == Lineage::ZERO || member.is_some_and(|member| !member.is_met());
+                    own == Lineage::ZERO || member.is_some_and(|member| !member.has_incarnation());
                 is_undecided
                     && (knows_sender
                         || is_invited

@@ -18,7 +18,7 @@ use crate::config::Settings;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::dispatch::ReadContext;
 use crate::kv::machine::StateMachine;
-use crate::kv::rng::Luck;
+use crate::kv::rng::Rng;
 use crate::kv::script::{Limits, Timer};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
@@ -32,7 +32,7 @@ use crate::raft::Raft;
 use crate::raft::membership::{Member, Membership};
 use crate::testing::{Mark, reached};
 use crate::types::{
-    ClusterTime, CommandSet, Instant, LogIndex, LogRoom, Revision, Room, ServerId, Term,
+    ClusterTime, CommandSet, DiskSpace, Instant, LogIndex, LogSpace, Revision, ServerId, Term,
 };
 /// What must never regress.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -62,7 +62,7 @@ pub struct Replica {
     /// A version in force that this build does not support.
     beyond: Option<CommandSet>,
     /// How far the log can still grow on disk.
-    room: LogRoom,
+    room: LogSpace,
     malformed_batches: u64,
     monotone: Monotone,
     /// `build.newest()`, which every command is compared with.
@@ -90,7 +90,7 @@ impl Replica {
             logged_memory_limit: None,
             newest_needed: THIS.newest(),
             beyond: None,
-            room: Room::Ample.into(),
+            room: DiskSpace::Ample.into(),
             malformed_batches: 0,
             monotone: Monotone::default(),
         }
@@ -120,11 +120,11 @@ impl Replica {
         self.machine.store()
     }
 
-    pub fn room(&self) -> LogRoom {
+    pub fn room(&self) -> LogSpace {
         self.room
     }
 
-    pub fn set_room(&mut self, room: LogRoom) {
+    pub fn set_disk_space(&mut self, room: LogSpace) {
         self.room = room;
     }
 
@@ -155,7 +155,7 @@ impl Replica {
     }
 
     /// The context in which this node evaluates reads at `now`.
-    pub fn read_context<'a>(&'a self, now: Instant, luck: &'a Luck) -> ReadContext<'a> {
+    pub fn read_context<'a>(&'a self, now: Instant, luck: &'a Rng) -> ReadContext<'a> {
         ReadContext { store: self.store(), now: self.estimate(now), luck, is_logged: false }
     }
 
@@ -337,7 +337,7 @@ fn without_growth(payload: &[u8], refused: Option<GrowthRefusal>) -> Option<Byte
 
 /// The gateways of a membership's members.
 pub fn gateways(membership: &Membership) -> impl Iterator<Item = GatewayId> + Clone {
-    let met = membership.members().iter().filter(|member| member.is_met());
+    let met = membership.members().iter().filter(|member| member.has_incarnation());
     met.map(|member| GatewayId {
         server: member.id,
         incarnation: member.incarnation,

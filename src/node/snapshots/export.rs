@@ -31,7 +31,7 @@ impl Exports {
     /// Whether an export is in progress. The next snapshot is then postponed, because it would
     /// eventually remove the exported one.
     pub fn is_active(&self, now: Instant) -> bool {
-        self.last_asked.is_some_and(|last| now.since(last) < limits::EXPORT_PATIENCE)
+        self.last_asked.is_some_and(|last| now.since(last) < limits::EXPORT_IDLE_TIMEOUT)
     }
 }
 
@@ -49,7 +49,7 @@ impl Snapshots {
             Ok(chunk) => chunk,
             Err(error) => return clients.answer(origin, error.reply(), effects),
         };
-        if self.exports.asked.len() >= limits::EXPORT_PIECES {
+        if self.exports.asked.len() >= limits::EXPORT_CHUNKS {
             let text = "ERR too many concurrent snapshot chunk requests";
             return clients.answer(origin, Reply::Error(text.into()), effects);
         }

@@ -9,7 +9,7 @@ use crate::node::effect::Effect;
 use crate::node::membership::Members;
 use crate::node::replica::Replica;
 use crate::proto::snapshot::SnapshotHeader;
-use crate::raft::Piece;
+use crate::raft::SnapshotChunk;
 use crate::testing::{Mark, reached};
 use crate::types::{SnapshotId, SnapshotKind, SnapshotReader};
 
@@ -40,10 +40,10 @@ impl Snapshots {
         &mut self,
         replica: &mut Replica,
         members: &Members,
-        chunk: Piece,
+        chunk: SnapshotChunk,
         effects: &mut Vec<Effect>,
     ) {
-        let Piece { snapshot: id, total, offset, bytes } = chunk;
+        let SnapshotChunk { snapshot: id, total, offset, bytes } = chunk;
         if offset == 0 {
             self.verifying = Some(Verifying::new(
                 members.identity().cluster,
@@ -82,7 +82,7 @@ impl Snapshots {
 
     /// Requests the next chunk to load, once the old state has been freed.
     pub(super) fn load_next(&mut self, replica: &Replica, effects: &mut Vec<Effect>) {
-        if replica.machine().has_graveyard() {
+        if replica.machine().has_pending_frees() {
             return;
         }
         let Some(loading) = self.loading.as_mut().filter(|held| !held.is_reading) else {
@@ -125,7 +125,7 @@ impl Snapshots {
         };
         assert_eq!(header.id, id, "a snapshot's header matches its file name");
         replica.note_in_force(header.command_set);
-        assert!(!replica.machine().has_graveyard(), "the old state is freed before loading");
+        assert!(!replica.machine().has_pending_frees(), "the old state is freed before loading");
         *replica.machine_mut() = machine;
         self.used_at_attempt = header.used_bytes;
         header
@@ -148,7 +148,7 @@ impl Snapshots {
         let unfinished = self.loading.replace(Loading::new(header, total));
         self.note_log_bytes(replica.raft().log().total_bytes() as u64);
         if let Some(machine) = unfinished.and_then(|loading| loading.loader.give_up()) {
-            replica.machine_mut().bury(machine);
+            replica.machine_mut().free_lazily(machine);
         }
         replica.machine_mut().discard();
     }

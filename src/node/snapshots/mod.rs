@@ -172,7 +172,7 @@ impl Snapshots {
         let most = limits::SNAPSHOT_WRITE_AHEAD_BYTES as usize + limits::SNAPSHOT_WRITE_BYTES;
         [
             queue("SNAPSHOT_WRITE_AHEAD_BYTES", unwritten as usize, most),
-            queue("EXPORT_PIECES", self.exports.held(), limits::EXPORT_PIECES),
+            queue("EXPORT_PIECES", self.exports.held(), limits::EXPORT_CHUNKS),
         ]
     }
 
@@ -215,7 +215,7 @@ impl Snapshots {
                     || self.is_disk_tight
                         && taking.pace.is_behind_schedule(progress, self.logged_bytes)
             });
-        !self.is_loading() && !outruns_snapshot && !replica.machine().is_crowded()
+        !self.is_loading() && !outruns_snapshot && !replica.machine().is_lazy_free_full()
     }
 
     /// Advances the snapshot being taken or loaded by one slice.
@@ -340,7 +340,7 @@ impl Snapshots {
                     taking.written = taking.written.max(through);
                 }
             }
-            SnapshotKind::Received => replica.raft_mut().piece_written(id, through),
+            SnapshotKind::Received => replica.raft_mut().chunk_written(id, through),
         }
     }
 

@@ -243,7 +243,7 @@ pub fn begin_snapshot_of(machine: &mut StateMachine, cluster: ClusterId, out: &m
     let context = SnapshotContext {
         cluster,
         membership_index: LogIndex::ZERO,
-        membership: Membership::nobody().encode(),
+        membership: Membership::empty().encode(),
     };
     machine.begin_snapshot(context, out);
 }
@@ -266,7 +266,7 @@ mod tests {
             cluster: ClusterId(1),
             id: SnapshotId { index: LogIndex(40), term: Term(3) },
             membership_index: LogIndex(1),
-            membership: Membership::nobody().encode(),
+            membership: Membership::empty().encode(),
             clock: ClusterTime(5000),
             revision: Revision(17),
             digest: 99,

@@ -9,7 +9,7 @@ use crate::node::replica::Replica;
 use crate::node::replies::loading;
 use crate::proto::entry::EntryKind;
 use crate::proto::reply::Reply;
-use crate::types::{Instant, LogIndex, Room, SnapshotId};
+use crate::types::{DiskSpace, Instant, LogIndex, SnapshotId};
 
 impl Snapshots {
     /// Requests a snapshot at the end of this turn, unless the last one is up to date. If one is
@@ -77,7 +77,7 @@ impl Snapshots {
     fn needs_disk_space(&mut self, replica: &Replica, now: Instant) -> bool {
         let is_durable = replica.raft().durable_index() >= replica.last_applied();
         let needs_disk_space =
-            replica.room().state != Room::Ample && has_new_entries(replica) && is_durable;
+            replica.room().state != DiskSpace::Ample && has_new_entries(replica) && is_durable;
         if needs_disk_space {
             self.retry_at = now.after(limits::SNAPSHOT_RETRY);
         }

@@ -93,7 +93,7 @@ impl Subscriptions {
 
     /// Whether so many changes are undelivered that the history could drop some within this turn.
     pub fn is_falling_behind(&self, history: &History) -> bool {
-        history.bytes_behind(self.position) > limits::HISTORY_BYTES / 16
+        history.bytes_after(self.position) > limits::HISTORY_BYTES / 16
     }
 
     pub fn subscribers(&self) -> &Subscribers {

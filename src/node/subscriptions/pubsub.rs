@@ -295,7 +295,7 @@ impl Subscribers {
 
     /// Sends a message to the clients that subscribed before `after`, the position that follows the
     /// message. `parts` are only joined if there is a subscriber. Returns the cost that counts
-    /// towards [`limits::SUBSCRIBERS_TOLD_BYTES`].
+    /// towards [`limits::PUBLISH_TURN_BYTES`].
     fn send_message(
         &self,
         after: Position,
@@ -373,7 +373,7 @@ impl Subscribers {
         let mut cost = 0;
         while let Some((change, detail)) = history.next_detailed(&mut position) {
             cost += self.deliver_change(position, (&change, detail), flags, clients, effects);
-            if cost >= limits::SUBSCRIBERS_TOLD_BYTES {
+            if cost >= limits::PUBLISH_TURN_BYTES {
                 self.left_at = (position < history.end()).then_some(position);
                 return;
             }
@@ -597,7 +597,7 @@ mod tests {
         let mut effects = Vec::new();
         subscribers.feed(store.history(), start, flags, &mut clients, &mut effects);
         let message = message(Protocol::Resp2, b"message", None, CHANNEL, &[b"set"]).len();
-        let most = limits::SUBSCRIBERS_TOLD_BYTES / (limits::WATCH_BYTES + message) + LISTENERS;
+        let most = limits::PUBLISH_TURN_BYTES / (limits::WATCH_BYTES + message) + LISTENERS;
         assert!(effects.len() <= most, "{} pushes in one turn", effects.len());
         assert!(subscribers.has_more());
 

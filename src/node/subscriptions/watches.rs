@@ -306,7 +306,7 @@ impl Watches {
         }
         let outgoing: Vec<(Prefix, Messages)> =
             messages.into_iter().map(|(prefix, messages)| (prefix.into(), messages)).collect();
-        let mut budget = limits::SUBSCRIBERS_TOLD_BYTES;
+        let mut budget = limits::PUBLISH_TURN_BYTES;
         for (prefix, messages) in outgoing {
             self.deliver_group(&prefix, &messages, delivered, &mut budget, clients, effects);
         }
@@ -376,7 +376,7 @@ impl Watches {
                 continue;
             };
             let known = position.filter(|position| history.has(*position));
-            let Some(mut next) = known.or_else(|| history.behind_revision(*after)) else {
+            let Some(mut next) = known.or_else(|| history.after_revision(*after)) else {
                 let mut outgoing = Messages { bytes: Vec::new(), starts: vec![0] };
                 push_compacted(&mut outgoing.bytes, &prefix[1..], history.floor());
                 clients.push(client, outgoing.in_protocol(protocol), effects);

@@ -309,7 +309,7 @@ pub fn nodes(metrics: &Metrics<'_>) -> Reply {
             member.client,
             if peer.is_reachable { "up" } else { "down" },
             if member.promote { "yes" } else { "no" },
-            if member.is_met() { "yes" } else { "no" },
+            if member.has_incarnation() { "yes" } else { "no" },
         )
     };
     let lines: Vec<String> = metrics.members.iter().map(line).collect();

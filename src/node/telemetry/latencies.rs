@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn histogram_reports_cumulative_counts() {
         let mut latencies = Latencies::default();
-        let code = |name: &str| lookup(name.as_bytes()).expect("it is a command").code;
+        let code = |name: &str| TABLE.lookup(name.as_bytes()).expect("it is a command").code;
         for us in [3, 30, 31, 5000] {
             latencies.count(code("set"), Took::of(Duration::from_micros(us)));
         }

@@ -43,7 +43,7 @@ impl Checkers {
         }
         let next = Membership::decode(&entry.payload);
         let next = next.expect("one-change: a logged membership decodes");
-        for member in next.members().iter().filter(|member| member.is_met()) {
+        for member in next.members().iter().filter(|member| member.has_incarnation()) {
             self.admitted.insert((member.id, member.incarnation));
         }
         let before = self.in_force(&self.servers[&id].log, entry.index.prev()).cloned();
@@ -85,7 +85,7 @@ impl Checkers {
             next.members().iter().filter(|member| member.voter && !old.contains(&member.id))
         {
             let directory = (member.id, member.incarnation);
-            assert!(member.is_met(), "one-change: {index} promotes unseen n{}", member.id);
+            assert!(member.has_incarnation(), "one-change: {index} promotes unseen n{}", member.id);
             // §4.2.1: a new voter has caught up, at least to the entry that admitted it.
             let reached = self.reached.get(&directory).copied().unwrap_or_default();
             assert!(

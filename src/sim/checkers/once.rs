@@ -78,7 +78,7 @@ impl ReferenceStore {
                     incarnation: member.incarnation,
                     admitted: member.admitted,
                 };
-                let met = membership.members().iter().filter(|member| member.is_met());
+                let met = membership.members().iter().filter(|member| member.has_incarnation());
                 self.members = met.map(gateway).collect();
             }
             EntryKind::Batch => {

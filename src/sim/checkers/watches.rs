@@ -17,7 +17,7 @@ fn next(
     prefix: &[u8],
     after: Revision,
 ) -> Option<Option<(Revision, Vec<Value>)>> {
-    let mut position = history.behind_revision(after)?;
+    let mut position = history.after_revision(after)?;
     let next =
         std::iter::from_fn(|| history.next_detailed(&mut position)).find(|(change, detail)| {
             match change.kind {

@@ -42,7 +42,9 @@ impl Cluster {
         let now = server.clock.local(self.world.now);
         let Process { node, storage, .. } = server.process.as_mut().expect("a running server");
         let verdict = node.judge_hello(now, hello)?;
-        driver::remember(&verdict, node, storage).expect("the disk works").map_or(Ok(()), Err)?;
+        driver::persist_handshake(&verdict, node, storage)
+            .expect("the disk works")
+            .map_or(Ok(()), Err)?;
         let Verdict { peer, incarnation, .. } = verdict;
         node.handle(now, Input::PeerUp { peer, incarnation }, &mut Vec::new());
         Ok(verdict)

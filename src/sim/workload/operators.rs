@@ -346,7 +346,8 @@ impl World {
         };
         let is_stranded = |member: &&Member| {
             let own = self.node(member.id).map(|node| node.raft().membership());
-            !member.is_met() && own.is_some_and(|own| !own.members().iter().any(is_still_there))
+            !member.has_incarnation()
+                && own.is_some_and(|own| !own.members().iter().any(is_still_there))
         };
         let stranded: Vec<ServerId> = members.filter(is_stranded).map(|member| member.id).collect();
         for id in stranded {
@@ -372,7 +373,7 @@ impl World {
             let directory = self.checkers.directory(*id);
             match newest {
                 Some(newest) => {
-                    let member = newest.member(*id).filter(|member| member.is_met());
+                    let member = newest.member(*id).filter(|member| member.has_incarnation());
                     let is_member = member.is_some_and(|m| Some(m.incarnation) == directory);
                     is_member && !is_damaged
                 }
@@ -428,13 +429,13 @@ impl World {
                 return false;
             };
             let runs = server.process.is_some() && server.address(member.id) == member.peer;
-            let is_to_vote = runs && (!member.is_met() || member.is_awaiting_promotion());
+            let is_to_vote = runs && (!member.has_incarnation() || member.is_awaiting_promotion());
             if !self.checkers.damaged.contains_key(&member.id) {
                 return is_to_vote;
             }
             // An operator's request may have readmitted it before the repair phase.
             let directory = self.checkers.directory(member.id);
-            let is_named = !member.is_met() || directory == Some(member.incarnation);
+            let is_named = !member.has_incarnation() || directory == Some(member.incarnation);
             let is_admitted = is_to_vote && is_named && self.is_on_new_disk(member.id);
             let is_to_come = is_to_be_readmitted && (runs || !self.is_relocating);
             (is_to_come || is_admitted) && server.corruption.is_none() && !server.is_copy

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::driver::conversation::{Conversation as Codec, Flow, Inbox};
-use crate::driver::peers::{Hearing, News, Nonsense};
+use crate::driver::peers::{PeerDecoder, PeerEvent, PeerProtocolError};
 use crate::limits;
 use crate::node::Requests;
 use crate::proto::frame::{FrameKind, PREFACE, encode_frame};
@@ -54,7 +54,7 @@ pub(crate) struct PeerLink {
     pub is_ended: bool,
     /// It is in the process's list of readable connections.
     pub in_ready: bool,
-    decoder: Hearing,
+    decoder: PeerDecoder,
 }
 
 impl PeerLink {
@@ -71,7 +71,7 @@ impl PeerLink {
             unread: VecDeque::new(),
             is_ended: false,
             in_ready: false,
-            decoder: Hearing::new(),
+            decoder: PeerDecoder::new(),
         }
     }
 
@@ -124,7 +124,7 @@ impl PeerLink {
 
     /// Reads once and appends the decoded events to `events`. Returns the number of bytes read and
     /// any protocol error.
-    pub fn read(&mut self, events: &mut Vec<News>) -> (usize, Result<(), Nonsense>) {
+    pub fn read(&mut self, events: &mut Vec<PeerEvent>) -> (usize, Result<(), PeerProtocolError>) {
         let count = self.unread.len().min(limits::READ_SCRATCH_BYTES);
         let verdict = self.decoder.receive(&self.unread.make_contiguous()[..count], events);
         self.unread.drain(..count);
@@ -134,10 +134,10 @@ impl PeerLink {
     /// Decodes the message in one complete frame.
     pub fn decode_alone(frame: &[u8]) -> Packet {
         let mut events = Vec::new();
-        let verdict = Hearing::greeted().receive(&[&PREFACE[..], frame].concat(), &mut events);
+        let verdict = PeerDecoder::greeted().receive(&[&PREFACE[..], frame].concat(), &mut events);
         verdict.expect("a server has encoded it");
         match events.pop() {
-            Some(News::Packet(packet)) => packet,
+            Some(PeerEvent::Packet(packet)) => packet,
             _ => unreachable!("only messages are copied"),
         }
     }

@@ -61,7 +61,7 @@ impl World {
             }
         }
         if stage == Some(Stage::Heard) {
-            self.decide(id);
+            self.process_inputs(id);
             if self.pauses_at(id, Stage::Decided) {
                 return;
             }
@@ -96,11 +96,11 @@ impl World {
         true
     }
 
-    fn decide(&mut self, id: ServerId) {
+    fn process_inputs(&mut self, id: ServerId) {
         let now = self.now;
         let server = self.servers.get_mut(&id).expect("the node exists");
         let process = server.process.as_mut().expect("the node is running during its turn");
-        process.decide(server.clock.local(now), server.clock.wall(now));
+        process.process_inputs(server.clock.local(now), server.clock.wall(now));
         server.met.extend(process.met.drain(..));
         if let Some(role) = self.checkers.after_turn(now, id, &process.node) {
             let term = process.node.status().current_term;

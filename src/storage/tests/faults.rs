@@ -19,8 +19,8 @@ use crate::storage::io::memory::{Image, MemoryDisk, options};
 use crate::storage::wal::segment::FIRST_RECORD;
 use crate::storage::{Storage, StorageError};
 use crate::types::{
-    Boot, ClusterTime, Identity, Incarnation, LogIndex, Nonce, Room, ServerId, SnapshotKind, Term,
-    WalSeq,
+    Boot, ClusterTime, DiskSpace, Identity, Incarnation, LogIndex, Nonce, ServerId, SnapshotKind,
+    Term, WalSeq,
 };
 
 fn entry(index: u64, term: u64, length: usize) -> Entry {
@@ -318,14 +318,14 @@ fn full_disk_is_reported_keeps_a_reserve_and_recovers() {
     let (mut storage, _) = open(&disk).unwrap();
     // 1. Append until space is scarce.
     let mut seq = 0;
-    while storage.room() == Room::Ample {
+    while storage.room() == DiskSpace::Ample {
         seq += 1;
         persist(&mut storage, seq, &write(vec![entry(seq, 1, 3000)], 1));
         assert!(seq < 100);
     }
-    assert_eq!(storage.room(), Room::Scarce);
+    assert_eq!(storage.room(), DiskSpace::Scarce);
     // 2. Small entries such as deletions, and terms and votes, still fit.
-    while storage.room() == Room::Scarce {
+    while storage.room() == DiskSpace::Scarce {
         seq += 1;
         persist(&mut storage, seq, &write(vec![entry(seq, 1, 50)], 1));
     }
@@ -334,15 +334,15 @@ fn full_disk_is_reported_keeps_a_reserve_and_recovers() {
         seq += 1;
         persist(&mut storage, seq, &write(vec![], term));
     }
-    assert_eq!(storage.room(), Room::Exhausted);
+    assert_eq!(storage.room(), DiskSpace::Exhausted);
     storage.retry_room();
-    assert_eq!(storage.room(), Room::Exhausted);
+    assert_eq!(storage.room(), DiskSpace::Exhausted);
     // 3. A full directory reopens, and promptly reports that it is full.
     drop(storage);
     let (mut storage, recovered) = open(&disk).unwrap();
     assert_eq!(recovered.entries.len() as u64, entries);
     assert_eq!(recovered.hard_state.current_term, Term(29));
-    assert_eq!(storage.room(), Room::Exhausted);
+    assert_eq!(storage.room(), DiskSpace::Exhausted);
     // 4. A write that doesn't fit waits, and nothing fails.
     storage.append(WalSeq(1), &write(vec![entry(entries + 1, 29, 60_000)], 29));
     storage.submit().unwrap();
@@ -355,7 +355,7 @@ fn full_disk_is_reported_keeps_a_reserve_and_recovers() {
         durable = durable.or(storage.complete().unwrap());
     }
     assert_eq!(durable, Some(WalSeq(1)));
-    assert_eq!(storage.room(), Room::Ample);
+    assert_eq!(storage.room(), DiskSpace::Ample);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! Syncing previously written space needs no metadata update. The work runs in small non-blocking
 //! steps; a WAL write waits only for a fill that overlaps it. A full disk is reported through
-//! [`Room`](crate::types::Room), not as an error.
+//! [`DiskSpace`](crate::types::DiskSpace), not as an error.
 
 use std::path::PathBuf;
 

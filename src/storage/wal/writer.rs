@@ -17,7 +17,7 @@ use crate::storage::io::buffer::{BLOCK_BYTES, BlockBuffer};
 use crate::storage::io::disk::{Disk, Operation, Token};
 use crate::storage::recovery::RecoveredLog;
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::{Boot, LogIndex, LogRoom, Room, Term, WalSeq};
+use crate::types::{Boot, DiskSpace, LogIndex, LogSpace, Term, WalSeq};
 
 /// Bytes reserved at the end of every segment for the `Continues` record and a seal.
 const END_BYTES: u64 = 2 * HEADER_BYTES as u64;
@@ -344,9 +344,9 @@ impl Writer {
     }
 
     /// The free space left for the log.
-    pub fn room(&self) -> LogRoom {
+    pub fn room(&self) -> LogSpace {
         if !self.preallocator.is_starved() {
-            return Room::Ample.into();
+            return DiskSpace::Ample.into();
         }
         let promised = self.current.promised.saturating_sub(self.position);
         let segment = self.preallocator.segment_bytes();
@@ -362,13 +362,13 @@ impl Writer {
         let is_stuck = self.needs_submit && self.in_flight.is_none();
         let state = if is_stuck || left < reserve {
             reached(Mark::RoomExhausted);
-            Room::Exhausted
+            DiskSpace::Exhausted
         } else if left < limits::LOG_SCARCE_BYTES.min(segment / 2) {
-            Room::Scarce
+            DiskSpace::Scarce
         } else {
-            Room::Ample
+            DiskSpace::Ample
         };
-        LogRoom { state, entry_bytes }
+        LogSpace { state, entry_bytes }
     }
 
     /// Retries allocation on a full disk.

@@ -6,7 +6,7 @@ use raftkv::limits;
 use raftkv::node::Input;
 use raftkv::proto::batch::{Batch, Standing};
 use raftkv::proto::message::{Message, ReadId, RequestVote};
-use raftkv::types::Room;
+use raftkv::types::DiskSpace;
 use raftkv::types::{Boot, Term};
 
 use super::support::*;
@@ -50,7 +50,7 @@ fn truncated_or_misattributed_forwarded_batch_is_dropped() {
 #[test]
 fn leader_appends_growing_batch_emptied_while_growth_is_refused() {
     let mut leader = World::leading();
-    leader.fill_all(Room::Scarce);
+    leader.fill_all(DiskSpace::Scarce);
     leader.receive(3, Message::Forward { batch: foreign_batch("SET a 1") });
     leader.receive(3, Message::Forward { batch: foreign_batch("DEL a") });
     let standings: Vec<Standing> = leader
@@ -67,7 +67,7 @@ fn leader_with_full_log_appends_nothing_and_serves_reads() {
     leader.request(1, "SET a 1");
     leader.confirm();
     assert_eq!(leader.replies(1), ["+OK"]);
-    leader.fill_all(Room::Exhausted);
+    leader.fill_all(DiskSpace::Exhausted);
     leader.request(1, "SET a 2");
     assert!(leader.replies(1)[0].starts_with("-MISCONF "));
     leader.request(1, "GET a");
@@ -176,7 +176,7 @@ fn expired_key_on_a_full_log_does_not_busy_loop() {
     let mut leader = World::leading();
     leader.request(1, "SET a 1 PX 100");
     leader.confirm();
-    leader.input(Input::LogRoom { room: Room::Exhausted.into() });
+    leader.input(Input::LogRoom { room: DiskSpace::Exhausted.into() });
     leader.turn();
 
     // 2. The key is due but nothing can be appended. The driver must not be woken needlessly.
@@ -188,7 +188,7 @@ fn expired_key_on_a_full_log_does_not_busy_loop() {
     }
 
     // 3. With free space again, the key expires.
-    leader.input(Input::LogRoom { room: Room::Ample.into() });
+    leader.input(Input::LogRoom { room: DiskSpace::Ample.into() });
     leader.turn();
     leader.wait(Duration::from_millis(50));
     leader.confirm();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftkv::kv::in_session::SESSION_OVER;
-use raftkv::types::Room;
+use raftkv::types::DiskSpace;
 
 use super::support::*;
 
@@ -62,7 +62,7 @@ fn execution_error_is_cached_and_rejection_uses_no_sequence_number() {
     // 1. Neither a malformed command nor one refused for a full disk reaches the session.
     let syntax = ask(&mut world, 1, &format!("SESSION DO {id} 2 2 SET a"));
     assert!(syntax[0].starts_with("-ERR wrong number"), "{syntax:?}");
-    world.fill_all(Room::Scarce);
+    world.fill_all(DiskSpace::Scarce);
     let full = ask(&mut world, 1, &format!("SESSION DO {id} 2 2 SET a 1"));
     assert!(full[0].starts_with("-MISCONF "), "{full:?}");
     assert_eq!(ask(&mut world, 1, &format!("SESSION DO {id} 2 2 DEL word")), [":1"]);

@@ -19,8 +19,8 @@ use raftkv::proto::snapshot::{SnapshotHeader, SnapshotRecord};
 use raftkv::proto::snapshot_encoder::SnapshotEncoder;
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::types::{
-    BatchSeq, Boot, ClientId, ClusterId, ClusterTime, CommandSet, Identity, Incarnation, Instant,
-    Lineage, LogIndex, Nonce, ReadRound, Revision, Room, ServerId, SnapshotId, Term, WalSeq,
+    BatchSeq, Boot, ClientId, ClusterId, ClusterTime, CommandSet, DiskSpace, Identity, Incarnation,
+    Instant, Lineage, LogIndex, Nonce, ReadRound, Revision, ServerId, SnapshotId, Term, WalSeq,
     WallClock,
 };
 
@@ -37,7 +37,7 @@ pub struct World {
     pub log: Vec<Entry>,
     pub refuses_growth: Option<GrowthRefusal>,
     /// The free log space that the other nodes report.
-    pub others_room: Room,
+    pub others_room: DiskSpace,
     /// The newest round that this node has begun as a leader.
     pub round_begun: ReadRound,
     written: WalSeq,
@@ -130,7 +130,7 @@ impl World {
             disk_works: true,
             log: vec![bootstrap_entry()],
             refuses_growth: None,
-            others_room: Room::Ample,
+            others_room: DiskSpace::Ample,
             round_begun: ReadRound::ZERO,
             written: WalSeq::ZERO,
             sent: Vec::new(),
@@ -210,7 +210,7 @@ impl World {
     }
 
     /// Sets the free log space of every node.
-    pub fn fill_all(&mut self, room: Room) {
+    pub fn fill_all(&mut self, room: DiskSpace) {
         self.others_room = room;
         self.confirm_as(2);
         self.confirm_as(3);

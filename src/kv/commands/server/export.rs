@@ -26,7 +26,7 @@ pub struct ExportedPiece {
     pub snapshot: SnapshotId,
     /// Where the piece begins.
     pub offset: u64,
-    /// How many bytes it has: 1 to [`limits::EXPORT_PIECE_BYTES`].
+    /// How many bytes it has: 1 to [`limits::EXPORT_CHUNK_BYTES`].
     pub length: usize,
 }
 
@@ -41,7 +41,7 @@ pub fn parse(args: Args<'_>) -> Result<ExportedPiece, CommandError> {
     };
     let snapshot = SnapshotId { index: LogIndex(number(2)?), term: Term(number(3)?) };
     let (offset, length) = (number(4)?, number(5)? as usize);
-    if length == 0 || length > limits::EXPORT_PIECE_BYTES {
+    if length == 0 || length > limits::EXPORT_CHUNK_BYTES {
         return Err(CommandError::NotAnInteger);
     }
     Ok(ExportedPiece { snapshot, offset, length })
@@ -64,7 +64,7 @@ mod tests {
         let snapshot = SnapshotId { index: LogIndex(7), term: Term(2) };
         let piece = ExportedPiece { snapshot, offset: 0, length: 10 };
         assert_eq!(read("RAFT EXPORT 7 2 0 10"), Ok(piece));
-        let most = limits::EXPORT_PIECE_BYTES;
+        let most = limits::EXPORT_CHUNK_BYTES;
         assert!(read(&format!("RAFT EXPORT 7 2 0 {most}")).is_ok());
         for line in [
             format!("RAFT EXPORT 7 2 0 {}", most + 1),

@@ -21,7 +21,7 @@ pub use run::{Event, Run, Ticket};
 use super::Halt;
 use super::cache::SHA1;
 use super::host::Script;
-use crate::kv::rng::Luck;
+use crate::kv::rng::Rng;
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 
@@ -146,14 +146,14 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         (
             "random",
             lua.create_function(|_, ()| {
-                let bits = Shared::current().random.borrow().as_ref().map_or(0, Luck::draw);
+                let bits = Shared::current().random.borrow().as_ref().map_or(0, Rng::draw);
                 Ok((bits >> 11) as f64 / (1_u64 << 53) as f64)
             })?,
         ),
         (
             "seed",
             lua.create_function(|_, seed: f64| {
-                Shared::current().random.replace(Some(Luck::new(seed.to_bits())));
+                Shared::current().random.replace(Some(Rng::new(seed.to_bits())));
                 Ok(())
             })?,
         ),

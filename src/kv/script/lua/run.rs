@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use super::{Interpreter, fail};
 use crate::fiber::{self, Fiber};
-use crate::kv::rng::Luck;
+use crate::kv::rng::Rng;
 use crate::kv::script::Halt;
 use crate::kv::script::host::{Request, Script};
 use crate::proto::reply::Reply;
@@ -46,7 +46,7 @@ pub(super) struct Shared {
     pub room: Cell<usize>,
     /// Whether `redis.setresp(3)` is in force.
     pub is_resp3: Cell<bool>,
-    pub random: RefCell<Option<Luck>>,
+    pub random: RefCell<Option<Rng>>,
 }
 
 thread_local! {
@@ -93,7 +93,7 @@ impl Run {
         let shared = Rc::new(Shared {
             memory_bytes: script.memory_bytes.into(),
             room: script.room.into(),
-            random: Some(Luck::new(script.seed)).into(),
+            random: Some(Rng::new(script.seed)).into(),
             ..Shared::default()
         });
         let job = interpreter.job(script);

@@ -182,7 +182,7 @@ fn dry_run(store: &Store, args: Args<'_>) -> Reply {
     let Some(user) = args.get(2).and_then(|name| store.users().get(name)) else {
         return missing("User", 2);
     };
-    let call = session::parse_do(args.behind(3)).map_or(args.behind(3), |(_, inner)| inner);
+    let call = session::parse_do(args.skip(3)).map_or(args.skip(3), |(_, inner)| inner);
     let Ok(command) = TABLE.named(call) else {
         return missing("Command", args.len() - call.len());
     };

@@ -22,7 +22,7 @@ use crate::proto::message::Packet;
 use crate::proto::reply::Reply;
 use crate::storage::{Storage, StorageError};
 use crate::types::{
-    Boot, ClientId, Incarnation, Instant, LogIndex, LogRoom, Room, ServerId, WallClock,
+    Boot, ClientId, DiskSpace, Incarnation, Instant, LogIndex, LogSpace, ServerId, WallClock,
 };
 use crate::{driver, limits};
 
@@ -141,7 +141,7 @@ pub(crate) struct Process {
     /// The incarnations and boots seen in peers' hellos, for the world to record.
     pub met: Vec<(ServerId, (Incarnation, Boot))>,
     disk_ready: bool,
-    room: LogRoom,
+    room: LogSpace,
     observe_at: Instant,
     stop: Option<Instant>,
     /// A peer has seen a later boot of this directory.
@@ -198,7 +198,7 @@ impl Process {
             has_submitted: false,
             met: Vec::new(),
             disk_ready: true,
-            room: Room::Ample.into(),
+            room: DiskSpace::Ample.into(),
             observe_at: now,
             stop: None,
             is_old_copy: false,
@@ -253,7 +253,7 @@ impl Process {
     ) -> Result<(), StorageError> {
         self.shown = now;
         if pending.is_empty() {
-            return turn::hear(self);
+            return turn::poll_inputs(self);
         }
         let reported = self.inbox.iter().filter_map(|input| match input {
             PendingInput::Bytes(stream, _) | PendingInput::Accepted(stream, _) => Some(*stream),
@@ -263,13 +263,13 @@ impl Process {
         let readable = pending
             .extract_if(.., |one| matches!(one, PendingInput::Bytes(id, _) if read.contains(id)));
         self.inbox.extend(readable);
-        turn::hear(self)
+        turn::poll_inputs(self)
     }
 
     /// Steps 4 and 5; the effects are left in [`Process::effects`].
-    pub fn decide(&mut self, now: Instant, wall: WallClock) {
+    pub fn process_inputs(&mut self, now: Instant, wall: WallClock) {
         (self.shown, self.wall) = (now, wall);
-        turn::decide(self);
+        turn::process_inputs(self);
     }
 
     /// Whether this turn read or changed the store, even in the middle of an entry.
@@ -398,7 +398,7 @@ impl Process {
             has_appended |= matches!(effect, Effect::Persist { .. });
             self.execute_effect(effect, &mut frame_lost)?;
         }
-        turn::send_out(self, !has_appended && self.node.raft().is_leader())
+        turn::flush_outputs(self, !has_appended && self.node.raft().is_leader())
     }
 
     /// Consumes one step. Returns false if the process dies before it.
@@ -458,7 +458,7 @@ impl Process {
                 }
             }
             effect => {
-                driver::carry_out(effect, &mut self.storage)?;
+                driver::execute_effect(effect, &mut self.storage)?;
             }
         }
         Ok(())

@@ -4,7 +4,7 @@
 //! hellos.
 
 use super::{DialTarget, Output, Process};
-use crate::driver::peers::{News, dial_pause, first_dial, gives_way};
+use crate::driver::peers::{PeerEvent, dial_pause, first_dial, gives_way};
 use crate::driver::turn;
 use crate::node::Input;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
@@ -141,7 +141,7 @@ impl Process {
                 let mut events = Vec::new();
                 let (count, verdict) = link.read(&mut events);
                 if !events.is_empty() {
-                    turn::has_read(self);
+                    turn::after_peer_read(self);
                 }
                 self.handle_peer_events(stream, events)?;
                 if let Err(error) = verdict {
@@ -164,12 +164,12 @@ impl Process {
     fn handle_peer_events(
         &mut self,
         stream: StreamId,
-        events: Vec<News>,
+        events: Vec<PeerEvent>,
     ) -> Result<(), StorageError> {
         for item in events {
             match item {
-                News::Hello(hello) => self.greet(self.now, stream, &hello)?,
-                News::Refused(refused) => {
+                PeerEvent::Hello(hello) => self.greet(self.now, stream, &hello)?,
+                PeerEvent::Refused(refused) => {
                     if self.peers.contains_key(&stream) {
                         if refused.code == Refusal::OldCopy {
                             self.storage.note_old_copy()?;
@@ -177,18 +177,18 @@ impl Process {
                         }
                         let peer = self.peers.get(&stream).and_then(|link| link.peer);
                         self.node.hello_refused(self.now, peer, &refused);
-                        let is_non_member = refused.code.is_stranger();
+                        let is_non_member = refused.code.is_non_member();
                         self.end_link(self.now, stream, is_non_member);
                     }
                 }
-                News::Packet(packet) => {
+                PeerEvent::Packet(packet) => {
                     let link = self.peers.get(&stream).filter(|l| l.stage == Stage::Established);
                     if let Some(link) = link {
                         assert_eq!(link.peer, Some(packet.envelope.from), "sender is not the peer");
                         self.handle(Input::Receive { packet });
                     }
                 }
-                News::Part => {
+                PeerEvent::Part => {
                     let link = self.peers.get(&stream).filter(|l| l.stage == Stage::Established);
                     if let Some(peer) = link.and_then(|link| link.peer) {
                         self.handle(Input::ReceivePart { peer });
@@ -212,7 +212,7 @@ impl Process {
             }
         };
         let remembered = match verdict {
-            Ok(verdict) => driver::remember(&verdict, &mut self.node, &mut self.storage)?
+            Ok(verdict) => driver::persist_handshake(&verdict, &mut self.node, &mut self.storage)?
                 .map_or(Ok(verdict), Err),
             Err(refused) => Err(refused),
         };

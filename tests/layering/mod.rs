@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use scan::{Found, paths, words};
 
-/// The floors, lowest first. A module may name itself and what is below; on the floors marked so,
-/// its neighbours too.
-const FLOORS: [(&[&str], bool); 7] = [
+/// The layers, lowest first. A module may import from itself and from lower layers, and within its
+/// own layer if that is marked `true`.
+const LAYERS: [(&[&str], bool); 7] = [
     (&["types", "limits", "testing", "fiber"], true),
     (&["proto", "config"], true),
     (&["raft", "kv", "sys", "tls"], false),
@@ -20,10 +20,14 @@ const FLOORS: [(&[&str], bool); 7] = [
     (&["main", "daemon", "tools"], true),
 ];
 
-/// What decides, and so must run the same in a simulator.
+/// The modules of `kv`, lowest first. Each may import only from itself and from earlier ones.
+const KV_ORDER: &str = "unsupported error glob engine rng state dispatch acl script commands table \
+                        introspection manual versions machine loader trial compat";
+
+/// The modules that make decisions, and so must behave the same in the simulator.
 const PURE: [&str; 4] = ["raft", "kv", "node", "proto"];
 
-/// The modules of std that a pure module must not name, each with what is a mere value in it.
+/// The modules of std that a pure module must not name, each with its exempt value types.
 const OUTSIDE: [(&str, &[&str]); 5] = [
     ("net", &["SocketAddr", "SocketAddrV4", "SocketAddrV6", "IpAddr", "Ipv4Addr", "Ipv6Addr"]),
     ("fs", &[]),
@@ -54,7 +58,7 @@ impl Source {
         Source { path: path.to_owned(), text: text.to_owned() }
     }
 
-    /// Where it stands in the crate: `["raft", "log"]`. The tools are crates of their own.
+    /// Its module path: `["raft", "log"]`. The tools are crates of their own.
     fn module(&self) -> Vec<String> {
         let path = self.path.trim_end_matches(".rs");
         let Some(inside) = path.strip_prefix("src/") else {
@@ -70,54 +74,74 @@ impl Source {
         if module == ["lib"] { Vec::new() } else { module }
     }
 
-    fn complaint(&self, line: usize, what: &str) -> String {
+    fn violation(&self, line: usize, what: &str) -> String {
         format!("{}:{line}: {what}", self.path)
     }
 }
 
-/// The floor of a top-level module, and whether neighbours on it may know each other.
-fn floor(module: &str) -> Option<(usize, bool)> {
+/// The layer of a top-level module, and whether imports within that layer are allowed.
+fn layer(module: &str) -> Option<(usize, bool)> {
     let holds = |(names, _): &(&[&str], bool)| names.contains(&module);
-    FLOORS.iter().position(holds).map(|position| (position, FLOORS[position].1))
+    LAYERS.iter().position(holds).map(|position| (position, LAYERS[position].1))
 }
 
 /// Imports that go upwards or sideways.
-fn check_floors(source: &Source) -> Vec<String> {
+fn check_layers(source: &Source) -> Vec<String> {
     let module = source.module();
     // lib.rs names everything, and imports nothing.
     let Some(own) = module.first() else {
         return Vec::new();
     };
-    let Some((own_floor, knows_neighbours)) = floor(own) else {
-        return vec![source.complaint(1, &format!("{own} has no floor: give it one in FLOORS"))];
+    let Some((own_layer, knows_neighbours)) = layer(own) else {
+        return vec![source.violation(1, &format!("{own} has no layer: give it one in LAYERS"))];
     };
-    if own_floor + 1 == FLOORS.len() {
+    if own_layer + 1 == LAYERS.len() {
         // Binaries: `crate` is the program itself there, and the whole library is below it.
         return Vec::new();
     }
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for Found { line, path } in paths(&source.text, &module) {
         if path[0] != "crate" {
             continue;
         }
         let Some(named) = path.get(1) else {
-            complaints.push(source.complaint(line, "names the whole crate"));
+            violations.push(source.violation(line, "names the whole crate"));
             continue;
         };
         if named == own {
             continue;
         }
-        let problem = match floor(named) {
-            None => format!("{own} names {named}, which has no floor"),
-            Some((other, _)) if other > own_floor => format!("{own} names {named}, above it"),
-            Some((other, _)) if other == own_floor && !knows_neighbours => {
+        let problem = match layer(named) {
+            None => format!("{own} names {named}, which has no layer"),
+            Some((other, _)) if other > own_layer => format!("{own} names {named}, above it"),
+            Some((other, _)) if other == own_layer && !knows_neighbours => {
                 format!("{own} names {named}, and neither may know the other")
             }
             Some(_) => continue,
         };
-        complaints.push(source.complaint(line, &problem));
+        violations.push(source.violation(line, &problem));
     }
-    complaints
+    violations
+}
+
+/// Imports that could form a cycle within `kv`. Unit tests may use the whole table.
+fn check_kv_order(source: &Source) -> Vec<String> {
+    let module = source.module();
+    let rank = |name: &str| KV_ORDER.split(' ').position(|known| known == name);
+    let [kv, own, ..] = &module[..] else { return Vec::new() };
+    if kv != "kv" || source.path.ends_with("_tests.rs") {
+        return Vec::new();
+    }
+    let Some(own_rank) = rank(own) else {
+        return vec![source.violation(1, &format!("add {own} to KV_ORDER"))];
+    };
+    let code = source.text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let upward = paths(code, &module).into_iter().filter(|Found { path, .. }| {
+        path.starts_with(&["crate".into(), "kv".into()])
+            && path.get(2).and_then(|named| rank(named)).is_none_or(|rank| rank > own_rank)
+    });
+    let describe = |Found { line, path }| source.violation(line, &format!("{own} names {path:?}"));
+    upward.map(describe).collect()
 }
 
 /// What would make a pure module depend on more than its inputs.
@@ -126,7 +150,7 @@ fn check_purity(source: &Source) -> Vec<String> {
     if !module.first().is_some_and(|name| PURE.contains(&name.as_str())) {
         return Vec::new();
     }
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for Found { line, path } in paths(&source.text, &module) {
         let names: Vec<&str> = path.iter().map(String::as_str).collect();
         let is_impure = match names.as_slice() {
@@ -141,10 +165,10 @@ fn check_purity(source: &Source) -> Vec<String> {
         };
         if is_impure || names.iter().any(|name| UNORDERED.contains(name)) {
             let what = format!("{} is pure, and names {}", module[0], names.join("::"));
-            complaints.push(source.complaint(line, &what));
+            violations.push(source.violation(line, &what));
         }
     }
-    complaints
+    violations
 }
 
 fn check_unsafe(source: &Source) -> Vec<String> {
@@ -153,7 +177,7 @@ fn check_unsafe(source: &Source) -> Vec<String> {
         return Vec::new();
     }
     let found = words(&source.text).into_iter().filter(|(_, word)| word == "unsafe");
-    found.map(|(line, _)| source.complaint(line, "unsafe outside the system interfaces")).collect()
+    found.map(|(line, _)| source.violation(line, "unsafe outside the system interfaces")).collect()
 }
 
 /// Every Rust file of `src/` and `tools/`.
@@ -175,33 +199,48 @@ fn sources() -> Vec<Source> {
     sources
 }
 
-fn complaints(check: fn(&Source) -> Vec<String>) -> Vec<String> {
+fn violations(check: fn(&Source) -> Vec<String>) -> Vec<String> {
     sources().iter().flat_map(check).collect()
 }
 
 #[track_caller]
-fn assert_none(complaints: &[String]) {
-    assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
+fn assert_none(violations: &[String]) {
+    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
 #[test]
 fn imports_go_downwards() {
-    assert_none(&complaints(check_floors));
+    assert_none(&violations(check_layers));
+}
+
+#[test]
+fn kv_has_no_import_cycle() {
+    assert_none(&violations(check_kv_order));
+    for (path, text, count) in [
+        ("src/kv/state/store.rs", "use crate::kv::script::Limits;", 1),
+        ("src/kv/commands/data/set.rs", "fn f() { crate::kv::table::TABLE.all(); }", 1),
+        ("src/kv/dispatch/mod.rs", "use super::acl;", 1),
+        ("src/kv/acl/mod.rs", "use crate::kv::store::Store;", 1),
+        ("src/kv/new.rs", "", 1),
+        ("src/kv/machine.rs", "use super::{state, table::TABLE};", 0),
+    ] {
+        assert_eq!(check_kv_order(&Source::new(path, text)).len(), count, "{path}: {text}");
+    }
 }
 
 #[test]
 fn pure_modules_touch_nothing_outside() {
-    assert_none(&complaints(check_purity));
+    assert_none(&violations(check_purity));
 }
 
 #[test]
 fn unsafe_stays_in_system_interfaces() {
-    assert_none(&complaints(check_unsafe));
+    assert_none(&violations(check_unsafe));
 }
 
 #[test]
-fn check_floors_refuses_what_goes_up_or_sideways() {
-    let refused = |path: &str, text: &str| check_floors(&Source::new(path, text));
+fn check_layers_refuses_upward_and_sideways_imports() {
+    let refused = |path: &str, text: &str| check_layers(&Source::new(path, text));
     assert_eq!(
         refused("src/raft/log.rs", "//! Log.\nuse crate::types::Term;\nuse crate::kv::store;\n"),
         ["src/raft/log.rs:3: raft names kv, and neither may know the other"]
@@ -233,7 +272,7 @@ fn check_floors_refuses_what_goes_up_or_sideways() {
 }
 
 #[test]
-fn check_floors_takes_what_goes_down() {
+fn check_layers_accepts_downward_imports() {
     let downwards = [
         ("src/node/node.rs", "use crate::{raft::Raft, kv::machine, proto, types::Term};"),
         ("src/node/node.rs", "use super::{Effect, gateway::Gateway};"),
@@ -247,12 +286,12 @@ fn check_floors_takes_what_goes_down() {
         ("tools/rkv-cli/main.rs", "use crate::render; use raftkv::client::Client;"),
     ];
     for (path, text) in downwards {
-        assert_none(&check_floors(&Source::new(path, text)));
+        assert_none(&check_layers(&Source::new(path, text)));
     }
 }
 
 #[test]
-fn check_purity_refuses_the_world_outside() {
+fn check_purity_refuses_system_access() {
     let refused = |text: &str| check_purity(&Source::new("src/kv/store.rs", text));
     assert_eq!(
         refused("use std::{\n    fmt,\n    time::Instant,\n};"),

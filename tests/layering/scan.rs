@@ -1,7 +1,7 @@
-//! Rust's text as far as the rules need it: words and paths with their lines, without comments and
-//! literals, grouped imports written out, `self` and `super` resolved.
+//! Extracts words and paths from Rust source, without comments and literals. Grouped imports are
+//! expanded, and `self` and `super` are resolved.
 //!
-//! Called by `mod.rs`. No parser: macros are read as if they were code, which is stricter.
+//! It is no parser: macros are read as if they were code, which is stricter.
 
 /// A path as it was written, in full.
 #[derive(Debug)]
