@@ -1,7 +1,6 @@
-//! Why a command is refused: every error a command of ours can answer, in Redis 7's words.
+//! Command errors and their messages.
 //!
-//! Called by the command table and the commands. The text goes to clients, which match on it, so
-//! it is Redis's to the letter wherever Redis has the command.
+//! Clients match on the text, so it is identical to Redis 7's wherever Redis has the same error.
 
 use std::borrow::Cow;
 
@@ -13,46 +12,46 @@ use crate::types::CommandSet;
 
 pub(crate) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
-/// Why a command is refused. Nothing was changed.
+/// The reason a command was rejected. A rejected command changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CommandError {
-    /// Not every node of the cluster knows it yet.
+    /// The command needs a command set that is not active yet.
     NotYet {
-        /// The command.
+        /// The command's name.
         name: &'static str,
-        /// The version of the command set that brought it.
+        /// The command set that introduced the command.
         needed: CommandSet,
-        /// The version in force.
+        /// The active command set.
         in_force: CommandSet,
     },
-    /// No such command; the name and arguments as they are shown.
+    /// The command does not exist.
     UnknownCommand {
-        /// The name that was sent, cut and escaped.
+        /// The name that was sent, truncated and escaped.
         name: String,
-        /// The first arguments, each in quotes and with a blank behind it.
+        /// The first arguments, each quoted and followed by a space.
         arguments: String,
     },
-    /// A command with subcommands has none of this name.
+    /// The subcommand does not exist.
     UnknownSubcommand {
-        /// The subcommand's name that was sent, cut and escaped.
+        /// The subcommand name that was sent, truncated and escaped.
         name: String,
-        /// The command, as its table row has it.
+        /// The parent command's name, from its spec.
         command: &'static str,
     },
     /// Too few or too many arguments for this command.
     WrongArity(&'static str),
-    /// As many arguments as the command table allows, and yet a count that means nothing. Redis
-    /// says the same then, but only when the command is carried out.
+    /// The argument count satisfies the arity but is still invalid. Redis gives the same message as
+    /// for a wrong arity, but at execution time.
     WrongCount(&'static str),
-    /// So many arguments, which is over the limit.
+    /// The argument count, given here, exceeds the limit.
     TooManyArguments(usize),
-    /// An option that is unknown, twice there or in conflict with another.
+    /// An option is unknown, repeated or in conflict with another.
     Syntax,
-    /// An argument or a value that should be a 64-bit integer.
+    /// An argument or a stored value is not a 64-bit integer.
     NotAnInteger,
-    /// A time to live that is not positive, or past the end of time, for this command.
+    /// The expiry time given to the named command is not positive or overflows.
     InvalidExpire(&'static str),
-    /// The sum does not fit 64 bits.
+    /// The sum does not fit in 64 bits.
     IncrementOverflow,
     /// The decrement cannot be negated.
     DecrementOverflow,
@@ -62,81 +61,82 @@ pub enum CommandError {
     KeyTooLong,
     /// A channel's name is longer than [`limits::KEY_BYTES`].
     ChannelTooLong,
-    /// EXPIRE was given a word that is no option of its.
+    /// EXPIRE was given an unknown option.
     UnsupportedOption(String),
     /// EXPIRE was given NX with another condition.
     NxWithCondition,
     /// EXPIRE was given GT and LT.
     GtWithLt,
-    /// An argument that should be a 32-bit integer and is a larger one.
+    /// An integer argument does not fit in 32 bits.
     NotAnInteger32,
-    /// SELECT of a database other than 0.
+    /// A database index is negative or not below [`limits::DATABASES`].
     DatabaseRange,
-    /// HELLO with something that is no version.
+    /// HELLO's protocol version is not an integer.
     ProtocolNotAnInteger,
-    /// HELLO of a version other than 2 and 3.
+    /// HELLO's protocol version is neither 2 nor 3.
     ProtocolUnsupported,
-    /// HELLO with a word that is no option of its.
+    /// A HELLO option is unknown or lacks its operands.
     HelloOption(String),
-    /// HELLO with AUTH of a user that does not exist.
+    /// The credentials are invalid or the user is disabled.
     WrongPassword,
-    /// A client name or library name that cannot be printed.
+    /// A client name or library attribute contains a space or an unprintable character.
     ClientName(&'static str),
-    /// CLIENT SETINFO of something that cannot be set.
+    /// CLIENT SETINFO was given an unknown attribute.
     ClientAttribute(String),
-    /// CLIENT READMODE of a mode that does not exist.
+    /// CLIENT READMODE was given an unknown mode.
     ReadMode,
-    /// COMMAND GETKEYS of a command that does not exist.
+    /// COMMAND GETKEYS was given an unknown command.
     InvalidCommand,
-    /// COMMAND GETKEYS of a command with too few or too many arguments.
+    /// COMMAND GETKEYS was given a command with the wrong number of arguments.
     InvalidArgumentCount,
-    /// COMMAND GETKEYS of a command without keys.
+    /// COMMAND GETKEYS was given a command without keys.
     NoKeys,
-    /// A server's id that is none.
+    /// A node ID is invalid.
     ServerId(String),
-    /// A server's address that is none: what is wrong with it.
+    /// A node address is invalid. Holds a description of the problem.
     Address(String),
-    /// A value or an increment that should be a number with or without a fraction.
+    /// A value or an increment is not a valid float.
     NotAFloat,
-    /// INCRBYFLOAT of or by what is infinite, or with a sum that has too many digits.
+    /// An INCRBYFLOAT operand is infinite, or the sum has too many digits.
     NotFinite,
-    /// An offset below 0.
+    /// An offset is negative.
     OffsetRange,
-    /// An offset of a bit that is below 0 or past the largest value.
+    /// A bit offset is invalid, negative or beyond the maximum value size.
     BitOffset,
-    /// A bit that is neither 0 nor 1.
+    /// A bit value is neither 0 nor 1.
     BitValue,
     /// LCS with both LEN and IDX.
     LcsLenAndIdx,
-    /// LCS of values whose table would have more than [`limits::LCS_CELLS`].
+    /// The LCS table would exceed [`limits::LCS_CELLS`].
     LcsTooLarge,
-    /// A key that has to exist does not.
+    /// A required key does not exist.
     NoSuchKey,
-    /// A lease that does not exist, or not any more.
+    /// The lease does not exist or has ended.
     NoLease,
-    /// LEASE GRANT of a number that a lease has.
+    /// LEASE GRANT requested an ID that is in use.
     LeaseExists,
-    /// More than [`limits::LEASES`].
+    /// The number of leases would exceed [`limits::LEASES`].
     TooManyLeases,
-    /// More keys than [`limits::LEASE_KEYS`] on one lease, or [`limits::LEASES_BYTES`] on all.
+    /// Attached keys would exceed [`limits::LEASE_KEYS`] per lease or [`limits::LEASES_BYTES`] in
+    /// total.
     TooManyLeasedKeys,
-    /// COPY of a key to itself.
+    /// The source and destination of COPY or MOVE are the same.
     SameKey,
     /// MULTI in a transaction.
     NestedMulti,
-    /// EXEC outside of one.
+    /// EXEC outside a transaction.
     ExecWithoutMulti,
-    /// DISCARD outside of one.
+    /// DISCARD outside a transaction.
     DiscardWithoutMulti,
-    /// WATCH in one.
+    /// WATCH in a transaction.
     WatchInMulti,
-    /// A command that is answered by others in a transaction.
+    /// The command is not allowed in a transaction.
     NotInMulti,
-    /// A command on a RESP2 connection that is told messages.
+    /// The command is not allowed on a subscribed RESP2 connection.
     WhileSubscribed(&'static str),
-    /// A command on keys from a client that monitors.
+    /// A client in MONITOR mode sent a command that accesses keys.
     WhileMonitoring,
-    /// CONFIG SET maxclients to more than so many.
+    /// CONFIG SET maxclients exceeds the maximum, given here.
     TooManyClients(usize),
     /// MONITOR in a transaction.
     MonitorInMulti,
@@ -144,113 +144,114 @@ pub enum CommandError {
     TooManyPrefixes,
     /// CLIENT TRACKING with PREFIX and without BCAST.
     PrefixWithoutBroadcast,
-    /// CLIENT TRACKING with two prefixes of which one begins with the other: the one that is
-    /// refused, what the other is to it, and the other.
+    /// Two CLIENT TRACKING prefixes overlap. Holds the rejected prefix, the message's wording for
+    /// the other prefix's origin, and the other prefix.
     PrefixOverlap(String, &'static str, String),
     /// CLIENT TRACKING with OPTIN and OPTOUT.
     OptInAndOut,
     /// CLIENT TRACKING with BCAST and OPTIN or OPTOUT.
     OptWithBroadcast,
-    /// CLIENT TRACKING that redirects to nobody.
+    /// CLIENT TRACKING redirects to a client that does not exist.
     NoRedirectTarget,
-    /// CLIENT TRACKING that would begin or end broadcasting.
+    /// CLIENT TRACKING would switch BCAST while tracking is on.
     SwitchesBroadcast,
-    /// CLIENT TRACKING that would begin or end OPTIN or OPTOUT.
+    /// CLIENT TRACKING would switch OPTIN or OPTOUT while tracking is on.
     SwitchesOpt,
-    /// CLIENT CACHING of a client that doesn't choose what is tracked.
+    /// CLIENT CACHING without OPTIN or OPTOUT tracking.
     CachingWithoutOpt,
-    /// CLIENT CACHING YES where all is tracked anyway.
+    /// CLIENT CACHING YES outside OPTIN mode.
     CachingYes,
-    /// CLIENT CACHING NO where nothing is tracked anyway.
+    /// CLIENT CACHING NO outside OPTOUT mode.
     CachingNo,
-    /// EXEC of a transaction in which a command was refused.
+    /// EXEC after a command was rejected while being queued.
     Aborted,
     /// A transaction that is longer than [`limits::COMMAND_BYTES`].
     TransactionTooLong,
-    /// A client watches as many keys as it may.
+    /// The client would watch more than [`limits::LOCAL_COMMAND_ARGS`] keys.
     WatchTooWide,
-    /// A transaction of more than [`limits::ARGS`] arguments in all.
+    /// A transaction has more than [`limits::ARGS`] arguments in total.
     TransactionTooWide,
-    /// KEYS in a transaction, over more than [`limits::TRANSACTION_KEYS`].
+    /// KEYS in a transaction would examine more than [`limits::TRANSACTION_KEYS`] keys.
     TransactionKeys,
-    /// More than [`limits::TRANSACTIONS_BYTES`] are queued and watched.
+    /// This node's queued commands and watched keys exceed [`limits::TRANSACTIONS_BYTES`].
     TransactionsFull,
-    /// OBJECT IDLETIME.
+    /// OBJECT IDLETIME is unsupported.
     IdleTime,
-    /// OBJECT FREQ.
+    /// OBJECT FREQ is unsupported.
     Frequency,
-    /// SCAN from what is no cursor.
+    /// The SCAN cursor is invalid.
     InvalidCursor,
     /// MGET whose reply would exceed [`limits::RANGE_REPLY_BYTES`].
     ValuesReply,
-    /// What comes in a transaction behind [`limits::TRANSACTION_WORK`].
+    /// The command was skipped because its transaction exceeded [`limits::TRANSACTION_WORK`].
     TransactionTakesLong,
     /// KRANGE whose reply would exceed [`limits::RANGE_REPLY_BYTES`].
     RangeReply,
-    /// KRANGE of more than [`limits::RANGE_REPLY_KEYS`].
+    /// KRANGE would return more than [`limits::RANGE_REPLY_KEYS`] keys.
     RangeKeys,
-    /// KDEL of more than [`limits::RANGE_DELETE_KEYS`].
+    /// KDEL would delete more than [`limits::RANGE_DELETE_KEYS`] keys.
     RangeDelete,
-    /// KRANGE or KDEL over more than [`limits::RANGE_DEAD_KEYS`].
+    /// KRANGE or KDEL found more than [`limits::RANGE_DEAD_KEYS`] expired keys.
     RangeDead,
     /// A pattern is longer than [`limits::PATTERN_BYTES`].
     PatternTooLong,
-    /// KEYS at one moment would take more than [`limits::MATCH_STEPS_AT_ONCE`].
+    /// An unsliced KEYS would take more than [`limits::MATCH_STEPS_AT_ONCE`] matching steps.
     Matching,
-    /// SCAN passes [`limits::SCAN_PAGE_KEYS`] none of which can begin the next page.
+    /// SCAN examined [`limits::SCAN_PAGE_KEYS`] keys and found none that can start the next page.
     ScanPage,
-    /// COMMAND INFO or DOCS of more names than there are commands.
+    /// COMMAND INFO or DOCS was given more names than there are commands.
     TooManyNames,
-    /// A request about the membership that is longer than [`limits::ADMIN_BYTES`].
+    /// A membership or CONFIG GET request is longer than [`limits::ADMIN_BYTES`].
     RequestTooLong,
-    /// A time-out that is no number.
+    /// A timeout is not an integer.
     TimeoutNotAnInteger,
-    /// A time-out below 0.
+    /// A timeout is negative.
     TimeoutNegative,
-    /// AUTH with a password, where there is none.
+    /// AUTH was given only a password, but the default user has none.
     NoPassword,
     /// SWAPDB with an invalid `first` or `second` index.
     SwapIndex(&'static str),
-    /// SHUTDOWN ABORT: nothing is to be aborted.
+    /// SHUTDOWN ABORT with no shutdown in progress.
     NoShutdown,
-    /// FUNCTION or SCRIPT FLUSH with another word.
+    /// FUNCTION FLUSH or SCRIPT FLUSH was given an unknown mode.
     FlushMode(&'static str),
-    /// FUNCTION KILL, SCRIPT KILL.
+    /// FUNCTION KILL or SCRIPT KILL with no script running.
     NotBusy,
-    /// CONFIG REWRITE.
+    /// CONFIG REWRITE is unsupported.
     NoRewrite,
-    /// CONFIG SET of what can't be set: the parameter.
+    /// CONFIG SET was given an unknown parameter, named here.
     UnknownParameter(String),
-    /// CONFIG SET of a value that can't be: the parameter, and why.
+    /// CONFIG SET was given an invalid value. Holds the parameter and the reason.
     Parameter(String, &'static str),
-    /// SLOWLOG GET of a number below -1.
+    /// The count of SLOWLOG GET is not an integer or is below -1.
     SlowlogCount,
-    /// DEBUG where it isn't on.
+    /// DEBUG is disabled.
     DebugOff,
-    /// CLIENT LIST or KILL of a type of clients that there is not.
+    /// CLIENT LIST or KILL was given an unknown client type.
     ClientType(String),
-    /// CLIENT LIST ID of what is no number.
+    /// An ID given to CLIENT LIST is not an integer.
     ClientId,
-    /// CLIENT KILL ID of what is no number above 0.
+    /// The ID given to CLIENT KILL is not a positive integer.
     ClientIdPositive,
-    /// CLIENT KILL USER of somebody else than `default`.
+    /// CLIENT KILL USER was given an unknown user.
     NoSuchUser(String),
-    /// CLIENT KILL of an address that nobody has.
+    /// No client has the address given to CLIENT KILL.
     NoSuchClient,
-    /// CLIENT PAUSE in another mode.
+    /// CLIENT PAUSE was given an unknown mode.
     PauseMode,
-    /// CLIENT UNBLOCK for another reason.
+    /// CLIENT UNBLOCK was given an unknown reason.
     UnblockReason,
-    /// A subcommand with too many arguments, where Redis says it so: its name, its container's.
+    /// Redis's combined error for an unknown subcommand or a wrong argument count. Holds the names
+    /// of the subcommand and its container.
     SubcommandSyntax(String, &'static str),
-    /// The leader has the key: its slot, the leader's address.
+    /// A Redis Cluster redirection. Holds the key's slot and the leader's address.
     Moved(u16, String),
-    /// The leader is elsewhere: its address.
+    /// A Valkey redirection. Holds the leader's address.
     Redirect(String),
 }
 
 impl CommandError {
-    /// The error line, its code first, without the leading `-`.
+    /// Returns the error line, starting with its code and without the leading `-`.
     pub fn message(&self) -> Cow<'static, str> {
         match self {
             CommandError::UnknownCommand { name, arguments } => {
@@ -492,7 +493,7 @@ impl CommandError {
         }
     }
 
-    /// The lines for commands of operators.
+    /// Returns the messages for administrative commands and redirections.
     fn operators_message(&self) -> Cow<'static, str> {
         match self {
             CommandError::TimeoutNotAnInteger => {
@@ -546,11 +547,11 @@ impl CommandError {
             .into(),
             CommandError::Moved(slot, address) => format!("MOVED {slot} {address}").into(),
             CommandError::Redirect(address) => format!("REDIRECT {address}").into(),
-            other => unreachable!("message has a line for {other:?}"),
+            other => unreachable!("message() handles {other:?}"),
         }
     }
 
-    /// Whether Redis finds it when a command is queued, and not only when it is carried out.
+    /// Whether Redis reports this error when the command is queued, rather than when it executes.
     pub fn is_found_early(&self) -> bool {
         matches!(
             self,
@@ -566,7 +567,7 @@ impl CommandError {
         )
     }
 
-    /// The error for a subcommand with too many arguments, of a container.
+    /// Builds the error for a subcommand of `container` that is unknown or has the wrong arguments.
     pub(super) fn subcommand_syntax(args: Args<'_>, container: &'static str) -> CommandError {
         let word = args.get(1).unwrap_or_default();
         CommandError::SubcommandSyntax(escape_echo(word, limits::ECHO_BYTES), container)
@@ -577,8 +578,9 @@ impl CommandError {
         Reply::Error(self.message())
     }
 
-    /// The reply to a command applied under `set`. Command set 1 counts the length of a cached error
-    /// towards the session limits, so a reworded apply-time error must keep its first text here.
+    /// The reply to a command applied under `set`. Command set 1 counts the length of a cached
+    /// error towards the session limits, so a reworded apply-time error keeps its original text
+    /// here.
     pub(super) fn reply_under(&self, set: CommandSet) -> Reply {
         match (set, self) {
             (CommandSet::FIRST, CommandError::TooManyLeases) => {
@@ -591,13 +593,13 @@ impl CommandError {
         }
     }
 
-    /// The error for a name that the table does not have: Redis shows what was sent, within
-    /// bounds.
+    /// Builds the error for an unknown command. Like Redis, it echoes a bounded part of the
+    /// request.
     pub(super) fn unknown_command(args: Args<'_>) -> CommandError {
         let mut words = args.iter();
         let name = escape_echo(words.next().unwrap_or_default(), limits::ECHO_BYTES);
         let mut arguments = String::new();
-        // Redis stops before an argument, and cuts within one, by the length so far.
+        // As in Redis, the arguments share one length limit, and the last one shown is truncated.
         for word in words {
             if arguments.len() >= limits::ECHO_BYTES {
                 break;

@@ -45,7 +45,7 @@ pub fn info(args: Args<'_>) -> Reply {
     Reply::Array(found.map(|spec| spec.map_or(Reply::Nil, fields)).collect())
 }
 
-/// `COMMAND DOCS [name ...]`: a map from each name to what people read; unknown names are left out.
+/// `COMMAND DOCS [name ...]`: a map from each name to its documentation. Omits unknown names.
 pub fn docs(args: Args<'_>) -> Reply {
     let documented = |spec: &'static Spec| (Reply::Word(spec.name), documentation(spec));
     if args.len() <= 2 {
@@ -54,8 +54,8 @@ pub fn docs(args: Args<'_>) -> Reply {
     Reply::Map(args.iter().skip(2).filter_map(|name| TABLE.find(name)).map(documented).collect())
 }
 
-/// `COMMAND LIST [FILTERBY ACLCAT category | FILTERBY PATTERN pattern]`: names. The check has
-/// refused every other form. Adds to `steps` what it took to find them.
+/// `COMMAND LIST [FILTERBY ACLCAT category | FILTERBY PATTERN pattern]`: the matching names. The
+/// arguments must already be validated. Adds the cost of the search to `steps`.
 pub fn list(args: Args<'_>, steps: &mut usize) -> Reply {
     let by = args.get(3).unwrap_or_default();
     let wanted = args.get(4).unwrap_or_default();
@@ -76,8 +76,8 @@ pub fn list(args: Args<'_>, steps: &mut usize) -> Reply {
     )
 }
 
-/// `HELP` of the command that the arguments begin with: a line for each subcommand and one for what
-/// it is there for, laid out as Redis does.
+/// `HELP` for the command named by the first argument: a usage line and a summary line for each
+/// subcommand, in Redis's layout.
 pub fn help(args: Args<'_>) -> Reply {
     let name = args.get(0).unwrap_or_default();
     let Some(spec) = TABLE.lookup(name) else {
@@ -97,7 +97,7 @@ pub fn help(args: Args<'_>) -> Reply {
     Reply::Array(lines.into_iter().map(encode).collect())
 }
 
-/// `COMMAND GETKEYS command [arg ...]`: the keys in it.
+/// `COMMAND GETKEYS command [arg ...]`: the keys that the command names.
 pub fn get_keys(args: Args<'_>) -> Result<Reply, CommandError> {
     let command = args.skip(2);
     let spec = TABLE.named(command).map_err(|_| CommandError::InvalidCommand)?;
@@ -136,7 +136,7 @@ fn fields(spec: &'static Spec) -> Reply {
     ])
 }
 
-/// Redis writes an array here, and an empty set where there are no subcommands.
+/// Redis replies with an array here, but with an empty set if there are no subcommands.
 fn subcommand_fields(spec: &'static Spec) -> Reply {
     if spec.subcommands.is_empty() {
         return Reply::Set(Vec::new());
@@ -144,7 +144,7 @@ fn subcommand_fields(spec: &'static Spec) -> Reply {
     Reply::Array(spec.subcommands.iter().map(fields).collect())
 }
 
-/// Redis's key specifications of a command: one for all its keys, or one for each of two.
+/// A command's Redis key specifications: one for all keys, or one each for source and destination.
 fn key_specifications(spec: &Spec) -> Vec<Reply> {
     let Keys { first, last, step, access, second } = spec.keys;
     if first == 0 {
@@ -156,7 +156,8 @@ fn key_specifications(spec: &Spec) -> Vec<Reply> {
             key_specification(second, first + 1, 0, step),
         ];
     }
-    // Counted from the first key, where the field `last` counts from the name.
+    // Redis's `lastkey` is relative to the first key, whereas `last` is relative to the command
+    // name.
     let first_too = i32::try_from(first).expect("a spec's position is small");
     let last = if last < 0 { last } else { last - first_too };
     vec![key_specification(access, first, last, step)]
@@ -198,8 +199,8 @@ fn documentation(spec: &'static Spec) -> Reply {
     Reply::Map(pairs)
 }
 
-/// One argument of `COMMAND DOCS`. What stands in brackets is shown as one optional word, which is
-/// what redis-cli makes its hints from.
+/// Describes one argument for `COMMAND DOCS`, from which redis-cli builds its hints. A bracketed
+/// group becomes one optional argument.
 fn argument(word: &'static str) -> Reply {
     let inner = word.strip_prefix('[').and_then(|word| word.strip_suffix(']'));
     let kind = if word == "key" { "key" } else { "string" };
@@ -216,7 +217,7 @@ fn argument(word: &'static str) -> Reply {
     Reply::Map(pairs)
 }
 
-/// The words of a usage line; brackets hold together.
+/// Splits a usage line at spaces, keeping bracketed groups together.
 fn split_usage(usage: &'static str) -> impl Iterator<Item = &'static str> {
     let mut depth = 0_usize;
     usage
@@ -289,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn docs_has_what_redis_cli_makes_hints_from() {
+    fn docs_includes_fields_for_redis_cli_hints() {
         let bytes = encoded(&["COMMAND", "DOCS", "PING", "nothing", "config|get"]);
         let expected = "*4\r\n$4\r\nping\r\n*10\r\n$7\r\nsummary\r\n$15\r\nPing the server\r\n\
              $5\r\nsince\r\n$5\r\n1.0.0\r\n$5\r\ngroup\r\n$10\r\nconnection\r\n\
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn check_names_takes_each_command_once() {
+    fn info_and_docs_accept_at_most_as_many_names_as_commands() {
         let row_names = |spec: &'static Spec| {
             std::iter::once(spec.name).chain(spec.subcommands.iter().map(|spec| spec.name))
         };

@@ -9,12 +9,12 @@ use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
 use crate::types::CommandSet;
 
-/// A version of the table: what it knows beyond the first one.
+/// The command set versions that a build supports.
 #[derive(Clone, Copy, Debug)]
 pub struct Build {
-    /// The newest version that it knows.
+    /// The newest supported version.
     pub known: CommandSet,
-    /// The commands that came after the first version, each with the one that brought it.
+    /// The commands added after the first version, each with the version that introduced it.
     pub newer: &'static [(&'static str, CommandSet)],
 }
 
@@ -37,12 +37,12 @@ const NEWER: ([(&str, CommandSet); SPECS.len()], usize) = {
 };
 
 impl Build {
-    /// The newest version that any command is of.
+    /// The newest version that any command requires.
     pub fn newest(&self) -> CommandSet {
         self.newer.iter().map(|(_, set)| *set).max().unwrap_or_default()
     }
 
-    /// The version that a command needs, with the commands that a `TXN` carries.
+    /// The version that a command requires, including the commands nested in a `TXN`.
     pub(crate) fn needed_by(&self, spec: &Spec, args: Args<'_>) -> CommandSet {
         let listed = self.newer.iter().find(|(name, _)| *name == spec.name);
         let mut needed = listed.map_or(CommandSet::FIRST, |(_, set)| *set);
@@ -62,12 +62,12 @@ impl Build {
     }
 }
 
-/// What an entry that raises the version carries.
+/// Encodes the payload of a log entry that raises the version.
 pub fn encode(set: CommandSet) -> [u8; 4] {
     set.0.to_le_bytes()
 }
 
-/// The version in such an entry; `None` where it is none.
+/// Decodes the payload of a log entry that raises the version. Returns `None` if it is malformed.
 pub fn decode(payload: &[u8]) -> Option<CommandSet> {
     Some(CommandSet(u32::from_le_bytes(payload.try_into().ok()?)))
 }
@@ -80,18 +80,18 @@ mod tests {
     const LATER: Build = Build { known: CommandSet(3), newer: &[("append", CommandSet(2))] };
 
     #[test]
-    fn this_build_names_commands_that_exist_and_versions_that_it_knows() {
+    fn this_build_lists_existing_commands_and_supported_versions() {
         for (name, set) in THIS.newer {
             assert!(
                 (0..=u16::MAX).filter_map(|code| TABLE.by_code(code)).any(|row| row.name == *name),
-                "there is no {name}"
+                "unknown command {name}"
             );
             assert!(CommandSet::FIRST < *set && *set <= THIS.known, "{name}");
         }
     }
 
     #[test]
-    fn needed_looks_into_what_a_command_carries() {
+    fn needed_version_includes_nested_commands() {
         let needed = |line: &str| {
             let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let mut bytes = Vec::new();
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_takes_what_encode_gives_and_nothing_else() {
+    fn decode_round_trips_and_rejects_wrong_lengths() {
         assert_eq!(decode(&encode(CommandSet(7))), Some(CommandSet(7)));
         assert_eq!(decode(&[1, 0, 0]), None);
         assert_eq!(decode(&[1, 0, 0, 0, 0]), None);

@@ -1,4 +1,4 @@
-//! The command table: every row is found, agrees with itself, and keeps its code in the log.
+//! Checks that every command spec can be looked up, is consistent and keeps its log code.
 
 use raftkv::kv::command::{Flags, Handler, NEVER_LOGGED, all, by_code, lookup, resolve};
 use raftkv::kv::error::CommandError;
@@ -17,7 +17,7 @@ fn lookup_finds_every_command_in_any_case() {
 }
 
 #[test]
-fn by_code_finds_what_is_logged_and_nothing_else() {
+fn by_code_finds_only_logged_commands() {
     for row in all().filter(|row| row.code != NEVER_LOGGED) {
         assert!(std::ptr::eq(by_code(row.code).expect(row.name), row));
     }
@@ -26,9 +26,9 @@ fn by_code_finds_what_is_logged_and_nothing_else() {
     }
 }
 
-/// A code in a log must mean the same to every version: this list only ever grows.
+/// A log code must mean the same in every version, so this list may only grow.
 #[test]
-fn codes_stay_as_they_are() {
+fn log_codes_are_stable() {
     let codes: Vec<_> = (0..1000)
         .filter_map(|code| by_code(code).map(|row| format!("{code} {}", row.name)))
         .collect();
@@ -50,7 +50,7 @@ fn codes_stay_as_they_are() {
 }
 
 #[test]
-fn rows_agree_with_their_handlers() {
+fn specs_agree_with_their_handlers() {
     let rows = all().flat_map(|row| std::iter::once(row).chain(row.subcommands));
     for row in rows {
         let (writes, reads) = match row.handler {
@@ -70,7 +70,7 @@ fn rows_agree_with_their_handlers() {
 }
 
 #[test]
-fn resolve_refuses_a_key_over_its_limit_wherever_it_stands() {
+fn resolve_rejects_oversized_key_in_any_position() {
     let long = vec![b'k'; limits::KEY_BYTES + 1];
     let longest = &long[1..];
     let resolved = |words: &[&[u8]]| {

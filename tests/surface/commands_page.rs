@@ -1,6 +1,6 @@
-//! docs/COMMANDS.md: made from the command table and the manual, and as fresh as they are.
+//! Checks that docs/COMMANDS.md is up to date with the command table and the manual.
 //!
-//! `RAFTKV_WRITE=1 cargo test --test library commands_page` writes it anew.
+//! `RAFTKV_WRITE=1 cargo test --test library commands_page` regenerates it.
 
 use std::fmt::Write as _;
 
@@ -88,7 +88,7 @@ fn page() -> String {
 }
 
 #[test]
-fn page_is_as_fresh_as_the_table() {
+fn page_is_up_to_date() {
     let made = page();
     if std::env::var_os("RAFTKV_WRITE").is_some() {
         std::fs::write(PAGE, &made).expect("the page can be written");
@@ -109,7 +109,7 @@ fn manual_and_table_name_the_same_commands() {
     let mut sorted = entries.clone();
     sorted.sort_unstable();
     sorted.dedup();
-    assert_eq!(sorted.len(), entries.len(), "a command is there twice");
+    assert_eq!(sorted.len(), entries.len(), "duplicate manual entry");
     for entry in manual::ENTRIES {
         assert!(!entry.replies.is_empty() || !entry.errors.is_empty(), "{}", entry.name);
     }

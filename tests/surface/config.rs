@@ -1,7 +1,7 @@
-//! node.toml: what the defaults are, and that every mistake is one line that names its key.
+//! Checks node.toml's defaults, and that every config error is one line that names its key.
 //!
-//! A table of mistakes with their exact messages; then the program itself: exit code 2, one line on
-//! stderr, and a data directory that was not touched.
+//! A table lists invalid configs with their exact messages. Further tests run `raftkvd` and expect
+//! exit code 2, one line on stderr and an untouched data directory.
 
 use std::process::Command;
 use std::time::Duration;
@@ -87,7 +87,7 @@ fn parse_reads_every_key() {
         file = \"/tmp/n.log\"
         "
     );
-    // `[cluster]` after `[[cluster.node]]` is TOML's own rule for super-tables: allowed.
+    // TOML allows the super-table `[cluster]` to be defined after `[[cluster.node]]`.
     let config = parse(&text).unwrap();
     assert_eq!(config.client_listen(), ("0.0.0.0:7101", "listen.client"));
     assert_eq!(config.peer_listen(), ("[::]:7201", "listen.peer"));
@@ -108,7 +108,7 @@ fn parse_reads_every_key() {
 }
 
 #[test]
-fn parse_command_line_beats_the_file() {
+fn command_line_overrides_the_file() {
     let overrides = Overrides {
         id: Some(ServerId(3)),
         data_dir: Some("/elsewhere".into()),
@@ -128,12 +128,12 @@ fn parse_command_line_beats_the_file() {
     assert_eq!(mistake.line, None);
 }
 
-/// Each mistake and its exact message.
+/// Invalid configs and their exact error messages.
 const MISTAKES: &[(&str, &str)] = &[
-    // What is no TOML.
+    // Invalid TOML.
     ("id = \n", "line 1: id: string values must be quoted, expected literal string"),
     ("[raft\n", "line 1: raft: unclosed table, expected `]`"),
-    // Unknown, twice, of a wrong type.
+    // Unknown keys, duplicate keys and wrong types.
     (
         "hartbeat = 1\n",
         "line 1: hartbeat: is an unknown key, expected one of `id`, `data_dir`, `cluster`, \
@@ -320,7 +320,7 @@ const MISTAKES: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn parse_names_each_mistake() {
+fn parse_reports_each_config_error() {
     let mut wrong = Vec::new();
     for (text, expected) in MISTAKES {
         let got = parse(text).map(|_| "accepted".to_owned()).unwrap_or_else(|mistake| mistake);
@@ -350,7 +350,7 @@ fn raftkvd(arguments: &[&str], directory: &std::path::Path) -> std::process::Out
 }
 
 #[test]
-fn raftkvd_refuses_a_mistake_with_one_line_code_2_and_no_data_directory() {
+fn raftkvd_rejects_bad_config_with_one_line_code_2_and_no_data_directory() {
     let directory = tempfile::tempdir().unwrap();
     let mistakes: &[(&str, &str)] = &[
         ("[raft]\nhartbeat_ms = 1\n", "raftkvd: node.toml: line 2: raft.hartbeat_ms: is an"),
@@ -377,11 +377,11 @@ fn raftkvd_refuses_a_mistake_with_one_line_code_2_and_no_data_directory() {
         "raftkvd: nowhere.toml: No such file or directory (os error 2)\n"
     );
     let names: Vec<_> = std::fs::read_dir(directory.path()).unwrap().collect();
-    assert_eq!(names.len(), 1, "only node.toml is there: {names:?}");
+    assert_eq!(names.len(), 1, "expected only node.toml: {names:?}");
 }
 
 #[test]
-fn raftkvd_check_prints_what_would_be_run() {
+fn raftkvd_check_prints_the_effective_config() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("node.toml"), THREE).unwrap();
     let output = raftkvd(&["check", "-c", "node.toml", "--id", "2"], directory.path());

@@ -1,4 +1,4 @@
-//! What is written down for users, held against the code: the command table and its page, the
+//! Checks the user-facing surface against the code: the command table, its reference page and the
 //! configuration.
 
 mod command_table;

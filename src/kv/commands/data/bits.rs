@@ -54,7 +54,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .differs("Arguments are validated first, even if the key does not exist."),
 ];
 
-/// The offset of a bit within the largest value.
+/// Parses a bit offset, which must lie within the maximum value size.
 fn bit_offset(args: Args<'_>) -> Result<usize, CommandError> {
     args.get(2)
         .and_then(parse_integer)
@@ -96,7 +96,7 @@ fn getbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::Integer(i64::from(is_set)))
 }
 
-/// What BITCOUNT counts in.
+/// The range argument of BITCOUNT.
 struct Span {
     start: i64,
     end: i64,
@@ -137,7 +137,7 @@ fn bitcount(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if !span.in_bits {
         return Ok(Reply::count(ones(&item.value[range])));
     }
-    // Whole bytes, less what stands before the first bit and behind the last.
+    // Count whole bytes, then subtract the bits before the first and after the last.
     let (first, last) = (*range.start(), *range.end());
     let bytes = &item.value[first / 8..=last / 8];
     let before = bytes[0] & !(0xff_u8 >> (first % 8));
@@ -147,7 +147,7 @@ fn bitcount(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 }
 
 fn ones(bytes: &[u8]) -> usize {
-    // Eight at once: a value may have 8 MiB.
+    // Count eight bytes at a time, because a value can be 8 MiB.
     let (words, rest) = bytes.as_chunks();
     let in_words: u64 =
         words.iter().map(|word| u64::from(u64::from_ne_bytes(*word).count_ones())).sum();
@@ -165,7 +165,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bitcount_counts_what_getbit_shows(
+        fn bitcount_agrees_with_getbit(
             value in prop::collection::vec(any::<u8>(), 0..5),
             start in -45_i64..45,
             end in -45_i64..45,

@@ -51,7 +51,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .own(),
 ];
 
-/// What CAS and CAD answer: the new value stands, another one was there, no such key.
+/// The replies of CAS and CAD: success, value mismatch and missing key.
 const DONE: Reply = Reply::Integer(1);
 const OTHER_VALUE: Reply = Reply::Integer(0);
 const NO_KEY: Reply = Reply::Integer(-1);
@@ -112,7 +112,7 @@ fn cad(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
 }
 
-/// As CAD, but a key that does not exist is answered like one with another value.
+/// Like CAD, but replies 0 for a missing key, as for a value mismatch.
 fn delifeq(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(if cad(call, args)? == DONE { DONE } else { Reply::Integer(0) })
 }

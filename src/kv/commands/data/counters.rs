@@ -101,8 +101,8 @@ fn addend(args: Args<'_>) -> Result<Decimal, CommandError> {
     args.get(2).and_then(Decimal::parse).ok_or(CommandError::NotAFloat)
 }
 
-/// Added in decimal: what Redis's 80-bit numbers round to the same 17 places, but for sums of more
-/// than 19 digits, where it is Redis that is inexact.
+/// Adds in decimal. The result matches Redis's 80-bit floats rounded to 17 places, except for sums
+/// of more than 19 digits, where Redis is inexact.
 fn incrbyfloat(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
     let key = args.get(1).unwrap_or_default();

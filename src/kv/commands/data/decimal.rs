@@ -7,17 +7,17 @@ use bigdecimal::{BigDecimal, RoundingMode, Zero};
 
 use crate::limits;
 
-/// Places behind the point that Redis writes.
+/// The number of decimal places that Redis prints.
 const PLACES: i64 = 17;
 
-/// Exponents of a `long double` end here.
+/// The largest decimal exponent of a `long double`.
 const LARGEST_EXPONENT: i64 = 4932;
 
-/// A number as a client wrote it.
+/// A number parsed from an argument or a stored value.
 #[derive(Debug)]
 pub(in crate::kv) enum Decimal {
     Finite(BigDecimal),
-    /// `inf` and its like, which C's `strtold` takes.
+    /// `inf` or `infinity`, which C's `strtold` accepts.
     Infinite,
 }
 
@@ -26,7 +26,7 @@ impl Decimal {
         Decimal::Finite(BigDecimal::zero())
     }
 
-    /// Reads `[sign] digits [. digits] [e [sign] digits]`, or an infinity; nothing around it.
+    /// Parses `[sign] digits [. digits] [e [sign] digits]` or an infinity. Whitespace is rejected.
     pub(in crate::kv) fn parse(text: &[u8]) -> Option<Decimal> {
         let text = std::str::from_utf8(text).ok().filter(|t| t.len() < limits::FLOAT_BYTES)?;
         let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
@@ -49,8 +49,8 @@ impl Decimal {
         text.parse().ok().map(Decimal::Finite)
     }
 
-    /// The sum as Redis writes it: no exponent, no zeros at the end. `None` if it is infinite or
-    /// has more digits than can be read again.
+    /// Returns the sum in Redis's format, without an exponent or trailing zeros. Returns `None` if
+    /// the sum is infinite or too long to parse again.
     pub(in crate::kv) fn plus(self, other: Decimal) -> Option<String> {
         let (Decimal::Finite(one), Decimal::Finite(other)) = (self, other) else {
             return None;
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_redis_s() {
+    fn sums_match_redis() {
         for (one, other, expected) in [
             ("0", "1", "1"),
             ("1", "0.25", "1.25"),
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_refuses_what_is_no_number() {
+    fn parse_rejects_invalid_numbers() {
         for text in [
             "", " 1", "1 ", "nan", "1e", "e1", ".", "+", "--1", "1_000", "0x10", "1e99999",
             "1.2.3", "1e+-1", "1\u{0}2",

@@ -136,24 +136,24 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("2.2.0"),
 ];
 
-/// What a time is written in.
+/// The unit of a time argument.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::kv) enum Unit {
     Seconds,
     Milliseconds,
 }
 
-/// How long a value lives, as EX, PX, EXAT and PXAT give it.
+/// An expiry given by EX, PX, EXAT or PXAT.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::kv) enum Lifetime {
-    /// Milliseconds from the time of the entry.
+    /// Milliseconds after the log entry's timestamp.
     For(i64),
-    /// Milliseconds of the cluster clock.
+    /// Unix time in milliseconds.
     Until(i64),
 }
 
 impl Lifetime {
-    /// Reads EX or PX.
+    /// Parses the operand of EX or PX.
     pub(in crate::kv) fn relative(
         text: &[u8],
         unit: Unit,
@@ -162,7 +162,7 @@ impl Lifetime {
         positive_ms(text, unit, command).map(Lifetime::For)
     }
 
-    /// Reads EXAT or PXAT.
+    /// Parses the operand of EXAT or PXAT.
     pub(in crate::kv) fn absolute(
         text: &[u8],
         unit: Unit,
@@ -171,7 +171,7 @@ impl Lifetime {
         positive_ms(text, unit, command).map(Lifetime::Until)
     }
 
-    /// The deadline of a value that is set at `clock`.
+    /// Returns the deadline in cluster time, for a value written at the store's current time.
     pub(in crate::kv) fn deadline(
         self,
         store: &Store,
@@ -201,12 +201,12 @@ fn in_ms(value: i64, unit: Unit, command: &'static str) -> Result<i64, CommandEr
     }
 }
 
-/// The clock as a number that can be counted with. Real clocks are far below 2^63.
+/// Converts a time for signed arithmetic. Real clock values are far below 2^63.
 fn signed(time: ClusterTime) -> i64 {
     i64::try_from(time.0).unwrap_or(i64::MAX)
 }
 
-/// The conditions of EXPIRE; Redis allows XX beside GT or LT.
+/// The conditions of EXPIRE. Redis allows XX together with GT or LT.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 struct Conditions {
     nx: bool,
@@ -216,8 +216,8 @@ struct Conditions {
 }
 
 impl Conditions {
-    /// Whether a key with `current` may get `new`. No deadline is later than all, but for GT alone
-    /// does that decide anything.
+    /// Whether the deadline may change from `current` to `new`. A key without a deadline counts as
+    /// expiring infinitely late, so GT fails and LT succeeds.
     fn hold(self, current: Option<ClusterTime>, new: i64) -> bool {
         let Some(current) = current.map(signed) else {
             return !self.xx && !self.gt;
@@ -271,7 +271,7 @@ fn expire_at(call: &mut Call<'_>, args: Args<'_>, unit: Unit, command: &'static 
     expire(call, args, when, conditions)
 }
 
-/// Lets a key die at `when`, in milliseconds of the cluster clock.
+/// Sets a key's deadline to `when`, in milliseconds of cluster time.
 fn expire(call: &mut Call<'_>, args: Args<'_>, when: i64, conditions: Conditions) -> Outcome {
     let store = call.store_mut();
     let key = args.get(1).unwrap_or_default();
@@ -281,7 +281,7 @@ fn expire(call: &mut Call<'_>, args: Args<'_>, when: i64, conditions: Conditions
     if !conditions.hold(item.deadline, when) {
         return Ok(Reply::Integer(0));
     }
-    // A time before the epoch is as past as any other: the store deletes the key.
+    // A negative time is in the past too, so clamp it to 0. The store then deletes the key.
     let deadline = ClusterTime(u64::try_from(when).unwrap_or(0));
     let done = store.set_deadline(key, Some(deadline));
     Ok(Reply::Integer(i64::from(done)))

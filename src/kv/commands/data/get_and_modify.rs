@@ -59,14 +59,14 @@ fn getdel(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(before)
 }
 
-/// What becomes of the time to live.
+/// How GETEX changes the time to live.
 enum NewExpiry {
     Keep,
     Persist,
     Set(Lifetime),
 }
 
-/// One of the options; as in Redis it may be said again, and the last word counts.
+/// Accepts at most one kind of option. As in Redis, it may be repeated and the last one wins.
 fn parse_getex(args: Args<'_>) -> Result<NewExpiry, CommandError> {
     let mut words = args.iter().skip(2);
     let mut chosen: Option<(Vec<u8>, &[u8])> = None;

@@ -89,8 +89,8 @@ fn del(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
 }
 
-/// The arguments, all of them keys that are about to be looked up: where they are many, they are
-/// brought near some at a time.
+/// Iterates over a command's arguments, all of which are keys about to be looked up. If there are
+/// many, prefetches them in groups.
 pub(in crate::kv) fn looked_up<'a>(
     store: &'a Store,
     args: Args<'a>,
@@ -149,9 +149,9 @@ mod tests {
     }
 
     #[test]
-    fn commands_of_many_keys_come_to_each_of_them_and_bring_it_near() {
+    fn multi_key_commands_visit_and_prefetch_every_key() {
         let mut store = Store::new();
-        // Every third one is there, and each is named twice.
+        // Every third key exists, and each key is named twice.
         let keys: Vec<String> =
             (0..2 * 3 * limits::WARMED_KEYS + 6).map(|n| format!("key:{}", n / 2)).collect();
         let there = limits::WARMED_KEYS + 1;
@@ -165,7 +165,7 @@ mod tests {
             reply
         };
         assert_eq!(warmed(&mut store, "EXISTS"), Reply::count(2 * there));
-        let Reply::Array(values) = warmed(&mut store, "MGET") else { panic!("it is an array") };
+        let Reply::Array(values) = warmed(&mut store, "MGET") else { panic!("expected an array") };
         let expected = (0..keys.len()).map(|n| match (n / 2).is_multiple_of(3) {
             true => Reply::bulk(b"v"),
             false => Reply::Nil,

@@ -24,10 +24,11 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("lcs", -3, Read(35, SET_
     )
     .differs("The size of the working table is limited, which restricts long values.")];
 
-/// What a cell of the table counts, in bytes of [`Work`](crate::kv::engine::work::Work): its nanoseconds.
+/// The cost of a table cell in bytes of [`Work`](crate::kv::engine::work::Work), about one per
+/// nanosecond.
 const CELL_BYTES: usize = 4;
 
-/// What LCS is to answer.
+/// The options that select the reply of LCS.
 #[derive(Default)]
 struct Options {
     len: bool,
@@ -80,25 +81,25 @@ fn lcs(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     ]))
 }
 
-/// The length of the longest common subsequence of each pair of beginnings.
+/// The length of the longest common subsequence of each pair of prefixes.
 struct Table<'a> {
     one: &'a [u8],
     other: &'a [u8],
-    /// Row by row: `one.len() + 1` rows of `other.len() + 1`.
+    /// Row-major: `one.len() + 1` rows of `other.len() + 1` cells.
     lengths: Vec<u32>,
 }
 
-/// A run of bytes that both values have, where the walk back from their ends finds it.
+/// A contiguous run of bytes common to both values, found by backtracking through the table.
 struct Match {
-    /// Where it begins in the first value.
+    /// The start offset in the first value.
     one: usize,
-    /// Where it begins in the second.
+    /// The start offset in the second value.
     other: usize,
     length: usize,
 }
 
 impl<'a> Table<'a> {
-    /// `None` if it would have more than [`limits::LCS_CELLS`].
+    /// Returns `None` if the table would exceed [`limits::LCS_CELLS`].
     fn build(one: &'a [u8], other: &'a [u8]) -> Option<Table<'a>> {
         let width = other.len() + 1;
         let cells = (one.len() + 1).checked_mul(width).filter(|n| *n <= limits::LCS_CELLS)?;
@@ -123,8 +124,8 @@ impl<'a> Table<'a> {
         self.at(self.one.len(), self.other.len()) as usize
     }
 
-    /// The pairs of positions of equal bytes on the way back, last first; as Redis's walk decides
-    /// between ways of one length.
+    /// Backtracks through the table, yielding the positions of matching bytes from last to first.
+    /// Breaks ties between equally long paths as Redis does.
     fn walk(&self) -> impl Iterator<Item = (usize, usize)> {
         let (mut row, mut column) = (self.one.len(), self.other.len());
         std::iter::from_fn(move || {
@@ -183,8 +184,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lcs_finds_what_the_redis_manual_shows() {
-        let table = Table::build(b"ohmytext", b"mynewtext").expect("small");
+    fn lcs_matches_redis_manual_example() {
+        let table = Table::build(b"ohmytext", b"mynewtext").expect("the table fits the limit");
         assert_eq!(table.common(), b"mytext");
         let found: Vec<_> =
             table.matches().iter().map(|found| (found.one, found.other, found.length)).collect();
@@ -194,7 +195,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lcs_is_in_both_and_as_long_as_the_definition_says(
+        fn lcs_is_a_common_subsequence_of_maximal_length(
             one in "[abc]{0,9}",
             other in "[abc]{0,9}",
         ) {
@@ -212,7 +213,7 @@ mod tests {
                 common.iter().all(|byte| text.any(|other| other == byte))
             };
             let (one, other) = (one.as_bytes(), other.as_bytes());
-            let table = Table::build(one, other).expect("small");
+            let table = Table::build(one, other).expect("the table fits the limit");
             let common = table.common();
             prop_assert_eq!(common.len(), longest(one, other));
             prop_assert_eq!(table.length(), common.len());

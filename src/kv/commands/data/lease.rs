@@ -96,7 +96,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .own(),
 ];
 
-/// Reads a lease's number: 1 and up.
+/// Parses a lease ID, which must be positive.
 pub(in crate::kv) fn lease_id(word: Option<&[u8]>) -> Result<LeaseId, CommandError> {
     let number = word.and_then(parse_integer).and_then(|id| u64::try_from(id).ok());
     number.filter(|id| *id > 0).map(LeaseId).ok_or(CommandError::NotAnInteger)
@@ -159,7 +159,7 @@ fn revoke(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::count(call.store_mut().revoke_lease(parse_id(args)?)?))
 }
 
-/// The lease, and whether its keys are asked for.
+/// Returns the lease ID and whether KEYS was given.
 fn parse_ttl(args: Args<'_>) -> Result<(LeaseId, bool), CommandError> {
     let id = parse_id(args)?;
     match (args.len(), args.get(3)) {
@@ -176,7 +176,7 @@ fn ttl(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let left_ms = lease.deadline.0.saturating_sub(call.now().0).min(lease.ttl_ms);
     let mut replies = vec![milliseconds(left_ms), milliseconds(lease.ttl_ms)];
     if with_keys {
-        // One may be dead by its own deadline.
+        // An attached key may have expired by its own deadline.
         let living = lease
             .keys
             .iter()
@@ -200,5 +200,5 @@ fn number(id: LeaseId) -> Reply {
 }
 
 fn milliseconds(ms: u64) -> Reply {
-    Reply::Integer(i64::try_from(ms).expect("numbers and times of leases are read as an i64"))
+    Reply::Integer(i64::try_from(ms).expect("lease IDs and durations fit in an i64"))
 }

@@ -84,10 +84,10 @@ fn type_of(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }))
 }
 
-/// The longest string that Redis keeps in one block with its header.
+/// The longest string that Redis stores in one allocation with its header.
 const EMBSTR_BYTES: usize = 44;
 
-/// What Redis would call the way in which it keeps such a value.
+/// Replies with the name of the encoding that Redis would use for the value.
 fn encoding(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if let Some(name) = collections::encoding(call.store(), args.get(2).unwrap_or_default()) {
         return Ok(Reply::Word(name));
@@ -107,7 +107,7 @@ fn refcount(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(if is_there { Reply::Integer(1) } else { Reply::Nil })
 }
 
-/// What isn't kept is refused only of a key that is there, as in Redis.
+/// Replies nil for a missing key, as Redis does. Otherwise fails: the statistic is not tracked.
 fn nil_or(call: &mut Call<'_>, args: Args<'_>, refusal: CommandError) -> Outcome {
     let is_there = call.store().contains(args.get(2).unwrap_or_default());
     if is_there { Err(refusal.into()) } else { Ok(Reply::Nil) }

@@ -44,14 +44,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .own(),
 ];
 
-/// What each part of a reply counts beside its bytes.
+/// The overhead charged for each reply element, in addition to its payload.
 const ITEM_BYTES: usize = 16;
 
-/// `start` up to `end`.
+/// The half-open key range `start..end`.
 #[derive(Clone, Copy)]
 struct Range<'a> {
     start: &'a [u8],
-    /// Not included; empty: all that follow.
+    /// Exclusive. Empty means no upper bound.
     end: &'a [u8],
 }
 
@@ -73,7 +73,7 @@ fn implied_flush(args: Args<'_>) -> Option<&'static str> {
     }
 }
 
-/// The living ones of these keys; an error where there are too many dead ones between them.
+/// Skips expired keys, and yields an error after more than [`limits::RANGE_DEAD_KEYS`] of them.
 fn living<'a>(
     keys: impl Iterator<Item = (&'a [u8], Option<Item<'a>>)>,
 ) -> impl Iterator<Item = Result<(&'a [u8], Item<'a>), CommandError>> {
@@ -170,7 +170,7 @@ fn kdel(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (range, limit) = parse_kdel(args)?;
     let stored = store.walk_from(range.start);
     let within = stored.take_while(|(key, _)| !range.ends_before(key));
-    // One more than may be deleted tells that there are too many.
+    // Take one key more than the maximum, to detect a range that is too large.
     let found = living(within).take(limit.unwrap_or(limits::RANGE_DELETE_KEYS + 1));
     let (mut names, mut ends) = (Vec::new(), Vec::new());
     for next in found {

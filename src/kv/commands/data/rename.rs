@@ -58,7 +58,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .complexity(help::PER_ELEMENT),
 ];
 
-/// Gives `to` what `from` has; `false` if there is nothing.
+/// Copies the value and deadline of `from` to `to`. Returns `false` if `from` does not exist.
 fn duplicate(store: &mut Store, from: &[u8], to: &[u8]) -> bool {
     let Some(item) = store.get(from) else {
         return false;
@@ -68,7 +68,7 @@ fn duplicate(store: &mut Store, from: &[u8], to: &[u8]) -> bool {
     true
 }
 
-/// Gives `to` what `from` has, its lease too, and takes it from there.
+/// Moves the value, deadline and lease of `from` to `to`.
 fn carry_over(store: &mut Store, from: &[u8], to: &[u8]) -> Outcome<()> {
     let lease = store.may_take_over(from, to)?;
     if store.root(from).is_some() {

@@ -66,11 +66,11 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .differs("After a mass expiry it may return an expired key, as a Redis replica can."),
 ];
 
-/// Matching takes so many times as long as copying, a byte.
+/// One matching step costs as much as copying this many bytes.
 const COPIED_PER_STEP: usize = 8;
 
-/// Whether a key matches; adds to `steps` what that takes, and what it will take to copy the key. The
-/// store counts it too.
+/// Whether `key` matches `pattern`. Adds the cost of matching, and of copying a matching key, to
+/// `steps` and to the store's work counter.
 fn is_wanted(store: &Store, pattern: &[u8], key: &[u8], steps: &mut usize) -> bool {
     let before = *steps;
     let matches = glob::matches_counted(pattern, key, steps);
@@ -86,7 +86,7 @@ fn keys(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let mut found = Vec::new();
     let mut steps = 0;
     for (place, (key, item)) in keys.take_while(|(key, _)| key.starts_with(&prefix)).enumerate() {
-        // Outside a transaction it takes turns from far fewer keys on.
+        // Only a transaction reaches this limit. Outside one, KEYS runs in much smaller slices.
         if place == limits::TRANSACTION_KEYS {
             return Err(CommandError::TransactionKeys.into());
         }
@@ -100,12 +100,12 @@ fn keys(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::Array(found))
 }
 
-/// What one slice of a KEYS came to.
+/// The result of one slice of KEYS.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedSlice {
-    /// Keys that match.
+    /// The number of matching keys.
     pub count: usize,
-    /// Where the next slice begins; nothing where no key is left.
+    /// The first key of the next slice, or `None` if the listing is complete.
     pub next: Option<Box<[u8]>>,
 }
 
@@ -116,13 +116,13 @@ fn permissions(_: &Store, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Acce
     visit(Target::Prefix(&glob::literal_prefix(pattern.unwrap_or_default().1)), Access::Read);
 }
 
-/// Where the first slice of a KEYS begins.
+/// Returns the key at which the first slice of KEYS starts.
 pub fn first_listed(pattern: &[u8]) -> Box<[u8]> {
     glob::literal_prefix(pattern).into()
 }
 
-/// Looks at the next [`limits::KEYS_SLICE`] keys from `from` on, dead ones included, and appends
-/// those that match, as bulk strings. At fewer where to match them takes more than
+/// Examines up to [`limits::KEYS_SLICE`] keys starting at `from`, including expired ones, and
+/// appends the live matches to `out` as bulk strings. Stops early once matching has taken more than
 /// [`limits::MATCH_STEPS`].
 pub fn list_slice(store: &Store, pattern: &[u8], from: &[u8], out: &mut Vec<u8>) -> ListedSlice {
     let prefix = glob::literal_prefix(pattern);
@@ -144,16 +144,16 @@ pub fn list_slice(store: &Store, pattern: &[u8], from: &[u8], out: &mut Vec<u8>)
     slice
 }
 
-/// A SCAN as it was sent.
+/// A parsed SCAN command.
 struct Scan<'a> {
     cursor: u64,
     pattern: &'a [u8],
     count: usize,
-    /// Whether the keys of the type that was asked for are ours: strings.
+    /// The TYPE filter.
     kind: Option<&'a [u8]>,
 }
 
-/// Keys that SCAN looks at in one call unless told otherwise, as in Redis.
+/// The default number of keys that one SCAN call examines, as in Redis.
 const COUNT: usize = 10;
 
 fn parse_scan(args: Args<'_>) -> Result<Scan<'_>, CommandError> {
@@ -192,8 +192,8 @@ fn scan(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         if !key.starts_with(&prefix) {
             break;
         }
-        // In front of a dead key only where there is no end of them: it is removed soon, and then
-        // the scan would begin anew.
+        // End the page at an expired key only if a work limit is reached. That key will soon be
+        // removed, which would restart the scan.
         let is_long = seen >= limits::SCAN_KEYS || steps > limits::MATCH_STEPS;
         let is_full = is_long || item.is_some() && living >= scan.count;
         if is_full && let Some(cursor) = call.store().scan_cursor(key) {

@@ -13,17 +13,17 @@ use crate::proto::frame::SessionMark;
 use crate::proto::integer::parse_integer;
 use crate::types::{RequestSeq, Revision, SessionId};
 
-/// What a client is answered whose session is over. A command that was sent for the first time was
-/// surely not done then.
+/// The error for an ended or unknown session. This attempt was not executed, so the outcome is in
+/// doubt only if the command is a retry.
 pub const SESSION_OVER: &str =
     "INDOUBT the session is over or unknown; the command may or may not have been executed before";
 
-/// What a command is answered that took effect before, where its reply is not kept any more.
+/// The error for a command that was already executed but whose reply is no longer cached.
 pub const REPLY_FORGOTTEN: &str =
     "INDOUBT the command was executed before; what it answered is not kept any more";
 
-/// The first word of what a command is answered whose number is not the session's next one; the
-/// second word is the next one. The command was surely not done.
+/// The error code for a command that skips a sequence number. The expected number follows the code.
+/// The command was not executed.
 pub const SESSION_GAP: &str = "SESSIONGAP";
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("session", -2, Container)
@@ -130,7 +130,7 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
 }
 
-/// What a client calls the session that it opens, so that it may say so again.
+/// Parses the client's token, which makes SESSION OPEN safe to retry.
 fn token_of(args: Args<'_>) -> Result<Option<&[u8]>, CommandError> {
     let token = args.get(2);
     match args.len() <= 3 && token.is_none_or(|it| it.len() <= limits::SESSION_TOKEN_BYTES) {
@@ -164,8 +164,8 @@ fn close(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::Integer(i64::from(call.store_mut().sessions.close(id))))
 }
 
-/// The command that a `SESSION DO` carries, and which one of its session it is; `None` if it is
-/// another command, or its numbers are none.
+/// Returns the session mark and the wrapped command of `SESSION DO`. Returns `None` for any other
+/// command, or if a number is invalid.
 pub fn parse_do(args: Args<'_>) -> Option<(SessionMark, Args<'_>)> {
     let mut words = args.iter();
     let is = |word: Option<&[u8]>, name: &[u8]| word.is_some_and(|w| w.eq_ignore_ascii_case(name));

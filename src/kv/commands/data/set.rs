@@ -11,28 +11,28 @@ use crate::kv::state::store::{Item, Store};
 use crate::proto::integer::parse_integer;
 use crate::types::{LeaseId, Revision};
 
-/// A SET as it was sent.
+/// A parsed SET command.
 pub(in crate::kv) struct Set<'a> {
     key: &'a [u8],
     value: &'a [u8],
     condition: Condition<'a>,
     expiry: Expiry,
-    /// Whether to answer the value before.
+    /// Whether to reply with the old value.
     get: bool,
     /// The lease that the key is attached to.
     lease: Option<LeaseId>,
-    /// Whether to answer the revision that the value got: a fencing token.
+    /// Whether to reply with the new revision, which serves as a fencing token.
     rev: bool,
 }
 
-/// When the value is set at all.
+/// The condition under which the value is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Condition<'a> {
     Always,
     Missing,
     Present,
     Equals(&'a [u8]),
-    /// Revision 0 is that of a key that does not exist.
+    /// Revision 0 means that the key must not exist.
     AtRevision(Revision),
     Matches(Comparison<'a>),
 }
@@ -52,7 +52,7 @@ impl Condition<'_> {
     }
 }
 
-/// What becomes of the key's time to live.
+/// How SET changes the key's time to live.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Expiry {
     Clear,
@@ -60,8 +60,8 @@ enum Expiry {
     Set(Lifetime),
 }
 
-/// Options as words, before their numbers are read: Redis reports a syntax error anywhere before a
-/// bad number.
+/// Options whose numeric operands are not parsed yet. Redis reports a syntax error in any position
+/// in preference to an invalid number.
 #[derive(Default)]
 struct Options<'a> {
     nx: bool,
@@ -84,7 +84,7 @@ enum LifetimeOption {
     PxAt,
 }
 
-/// Reads a SET and finds every error that needs no store.
+/// Parses SET and reports every error that does not depend on the store.
 #[inline]
 pub(in crate::kv) fn parse(args: Args<'_>) -> Result<Set<'_>, CommandError> {
     let mut words = args.iter().skip(1);
@@ -161,7 +161,7 @@ fn parse_options<'a>(
     Ok(options)
 }
 
-/// A short word in lower case; a longer one is no option and stays as it is.
+/// Lowercases `word` into `buffer`. A longer argument cannot be an option and is returned as is.
 fn lower_case<'a>(word: &'a [u8], buffer: &'a mut [u8; 8]) -> &'a [u8] {
     match buffer.get_mut(..word.len()) {
         Some(short) => {
@@ -174,7 +174,7 @@ fn lower_case<'a>(word: &'a [u8], buffer: &'a mut [u8; 8]) -> &'a [u8] {
 }
 
 impl<'a> Options<'a> {
-    /// As in Redis, the same option twice counts the second time, and two of them are an error.
+    /// As in Redis, a repeated option overrides the earlier one, and different options conflict.
     fn set_lifetime(&mut self, option: LifetimeOption, text: &'a [u8]) -> Result<(), CommandError> {
         if self.lifetime.is_some_and(|(before, _)| before != option) {
             return Err(CommandError::Syntax);
@@ -204,11 +204,11 @@ fn condition<'a>(options: &Options<'a>) -> Result<Condition<'a>, CommandError> {
     revision.map(|value| Condition::AtRevision(Revision(value))).ok_or(CommandError::NotAnInteger)
 }
 
-/// Carries out a SET.
+/// Executes SET.
 pub(in crate::kv) fn apply(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
     let set = parse(args)?;
-    // A plain SET overwrites whatever is there: it needn't be looked up.
+    // A plain SET overwrites unconditionally, so it skips the lookup.
     let looks_back = set.get || set.expiry == Expiry::Keep || set.condition != Condition::Always;
     let before = if looks_back { store.get(set.key) } else { None };
     let deadline = match set.expiry {
@@ -229,7 +229,7 @@ pub(in crate::kv) fn apply(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         store.may_attach(set.key, lease)?;
     }
     if set.expiry == Expiry::Keep {
-        // Subscribers are told of a value, and of no new deadline.
+        // The deadline is unchanged, so subscribers get a `set` event but no `expire` event.
         store.begin_command(NEVER_LOGGED);
     }
     let revision = store.set(set.key, set.value, deadline);

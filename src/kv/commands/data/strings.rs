@@ -147,7 +147,7 @@ fn get(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let Some(item) = call.store().get(args.get(1).unwrap_or_default()) else {
         return Ok(Reply::Nil);
     };
-    // A session can keep a logged reply for long.
+    // A session may cache a logged reply for a long time, so keep it out of the shared arena.
     Ok(match call.is_logged() {
         true => Reply::bulk(item.value),
         false => Reply::Bulk(call.store().reply_arena.copy(item.value)),
@@ -155,7 +155,7 @@ fn get(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 }
 
 fn mget(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    // Where each value ends: all are in one piece of memory.
+    // All values share one buffer. `ends` holds the end offset of each.
     let (mut values, mut ends) = (Vec::new(), Vec::with_capacity(args.len() - 1));
     for key in keys::looked_up(call.store(), args) {
         let value = call
@@ -165,7 +165,7 @@ fn mget(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             .map(|item| item.value);
         values.extend_from_slice(value.unwrap_or_default());
         ends.push(value.map(|_| values.len()));
-        // A key may be named many thousand times.
+        // Bound the reply as it grows, because the same key may be named thousands of times.
         if values.len() + ends.len() * Reply::Nil.size_hint() > limits::RANGE_REPLY_BYTES {
             return Err(CommandError::ValuesReply.into());
         }
@@ -211,7 +211,8 @@ fn setex(call: &mut Call<'_>, args: Args<'_>, unit: Unit, command: &'static str)
     Ok(Reply::OK)
 }
 
-/// A command with more keys brings them near itself: of those of its batch only the first ones were.
+/// A command with more keys than this prefetches them itself, because the prefetch for its batch
+/// covers only the first ones.
 pub(in crate::kv) const MANY_KEYS: usize = 16;
 
 fn mset(call: &mut Call<'_>, args: Args<'_>) -> Outcome {

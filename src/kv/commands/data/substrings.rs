@@ -47,8 +47,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ),
 ];
 
-/// The positions `start..=end` of something `length` long, as Redis counts: negative from the
-/// end, cut to what is there. `None` where nothing is left.
+/// Resolves `start..=end` against `length` as Redis does: negative positions count from the end,
+/// and the range is clamped. Returns `None` if the range is empty.
 pub(in crate::kv) fn clamp(
     start: i64,
     end: i64,
@@ -84,8 +84,8 @@ fn getrange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     })
 }
 
-/// An offset and the bytes to put there. What would end past the largest value is refused here,
-/// whatever the key holds.
+/// Parses the offset and data of SETRANGE. Rejects a write that would end past the maximum value
+/// size, regardless of the key's current value.
 fn parse_patch(args: Args<'_>) -> Result<(usize, &[u8]), CommandError> {
     let mut words = args.iter().skip(2);
     let offset = words.next().and_then(parse_integer).ok_or(CommandError::NotAnInteger)?;
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clamp_counts_as_redis_does() {
+    fn clamp_matches_redis() {
         for (start, end, length, expected) in [
             (0, 3, 11, Some(0..=3)),
             (0, -1, 11, Some(0..=10)),

@@ -66,7 +66,7 @@ fn swap(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::OK)
 }
 
-/// A string or a collection's root, with what moves with it.
+/// A string or a collection's root, with the metadata that moves with it.
 struct Stored {
     value: Vec<u8>,
     is_root: bool,

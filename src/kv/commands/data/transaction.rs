@@ -1,7 +1,7 @@
 //! Redis transactions: MULTI and related declarations, and how EXEC runs.
 //!
-//! The watched keys, their revisions and the queued commands are one [`logged::Composite`]. It runs at
-//! one log position, or as a single read if it contains no writes.
+//! The watched keys, their revisions and the queued commands form one [`logged::Composite`]. It
+//! runs at one log position, or as a single read if it contains no writes.
 
 use std::borrow::Cow;
 
@@ -162,7 +162,7 @@ pub(super) fn run_statements<'a>(
     }
 }
 
-/// What an item of a reply counts at least. It takes several times that in memory.
+/// The minimum size charged for a reply element. Its actual memory use is several times larger.
 const ITEM_BYTES: usize = 32;
 
 fn is_pop(call: &Call<'_>, spec: &Spec, args: Args<'_>) -> bool {
@@ -180,4 +180,4 @@ fn items(reply: &Reply) -> usize {
 const REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
     "ERR reply dropped: the transaction's replies exceed 64 MiB; all its writes were executed",
 ));
-const _: () = assert!(limits::TRANSACTION_REPLY_BYTES == 64 << 20, "REPLY_DROPPED names it");
+const _: () = assert!(limits::TRANSACTION_REPLY_BYTES == 64 << 20, "REPLY_DROPPED says 64 MiB");

@@ -84,12 +84,12 @@ mod tests {
     }
 
     #[test]
-    fn txn_does_what_its_compares_say_and_nothing_else() {
+    fn txn_runs_only_the_selected_branch() {
         let mut store = Store::new();
         let lock = "TXN IF MISSING lock THEN 3 SET lock me THEN 2 INCR fence ELSE 2 GET lock";
         assert_eq!(txn(&mut store, lock), done(1, vec![Reply::OK, Reply::Integer(1)]));
         assert_eq!(txn(&mut store, lock), done(0, vec![Reply::bulk(b"me")]));
-        // All of them have to hold.
+        // All comparisons must hold.
         let both = "TXN IF EXISTS lock IF VALUE lock you THEN 2 DEL lock";
         assert_eq!(txn(&mut store, both), done(0, vec![]));
         let revision = store.revision_of(b"lock").0;
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn txn_ends_where_it_takes_too_long() {
+    fn txn_stops_at_the_work_limit() {
         let mut store = Store::new();
         store.set(b"big", &vec![b'x'; limits::VALUE_BYTES], None);
         let looks = limits::TRANSACTION_WORK as usize / limits::VALUE_BYTES;
@@ -110,8 +110,8 @@ mod tests {
             "TXN IF MISSING lock THEN 2 INCR a{} THEN 2 INCR a",
             " THEN 2 BITCOUNT big".repeat(looks + 1)
         );
-        let Reply::Array(answer) = txn(&mut store, &line) else { panic!("an array") };
-        let Reply::Array(replies) = &answer[1] else { panic!("an array") };
+        let Reply::Array(answer) = txn(&mut store, &line) else { panic!("expected an array") };
+        let Reply::Array(replies) = &answer[1] else { panic!("expected an array") };
         assert_eq!(replies[0], Reply::Integer(1));
         let late = CommandError::TransactionTakesLong.reply();
         assert_ne!(replies[looks], late);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn txn_is_refused_as_a_whole_where_a_part_is_wrong() {
+    fn txn_with_an_invalid_clause_is_rejected() {
         for line in [
             "TXN IF MISSING THEN 2 GET a",
             "TXN IF MISSING a THEN 9 GET a",

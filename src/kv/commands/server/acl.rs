@@ -141,9 +141,9 @@ pub fn prepare(
     }
 }
 
-/// Names are checked before the log, because applying must not depend on a build's command table.
+/// Names are checked before logging, because applying must not depend on a build's command table.
 fn check_rule(table: &Table, rule: &str) -> Result<(), &'static str> {
-    // Whether it has subcommands; `None` if there is no such command.
+    // Whether the command has subcommands, or `None` if it is unknown.
     let is_container = |name: &str| match table.find(name.as_bytes()) {
         Some(command) => Some(!command.subcommands.is_empty()),
         None => unsupported::names().any(|known| known == name).then_some(name == "module"),

@@ -173,7 +173,7 @@ pub(in crate::kv) const CAPA: Spec =
          connection's key commands; after READONLY, only for writes.",
         );
 
-/// Whether a CLIENT CAPA names `redirect`. What is unknown is passed over, as in Valkey.
+/// Whether CLIENT CAPA includes `redirect`. Unknown capabilities are ignored, as in Valkey.
 pub fn redirects(args: Args<'_>) -> bool {
     args.iter().skip(2).any(|word| is(word, "redirect"))
 }
@@ -183,14 +183,15 @@ fn check_switch(args: Args<'_>) -> Result<(), CommandError> {
     if is(word, "on") || is(word, "off") { Ok(()) } else { Err(CommandError::Syntax) }
 }
 
-/// Redis's kinds of clients.
+/// Redis's client types.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientKind {
-    /// All but those that have subscribed to something.
+    /// A client without subscriptions.
     Normal,
-    /// What isn't there: nodes are not each other's clients.
+    /// A master or replica. Matches no client, because nodes do not connect to each other as
+    /// clients.
     Peer,
-    /// Those that have subscribed to something.
+    /// A client with at least one subscription.
     PubSub,
 }
 
@@ -206,27 +207,27 @@ fn kind(word: &[u8]) -> Result<ClientKind, CommandError> {
     }
 }
 
-/// Whom CLIENT LIST shows.
+/// The filter of CLIENT LIST.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum List {
-    /// Everybody.
+    /// All clients.
     All,
-    /// Those of a kind.
+    /// Clients of one type.
     Kind(ClientKind),
-    /// Those with these numbers.
+    /// Clients with these IDs.
     Ids(BTreeSet<u64>),
 }
 
-/// Reads a CLIENT LIST.
+/// Parses CLIENT LIST.
 ///
 /// # Errors
-/// A filter that is unknown, or whose value is.
+/// Fails on an unknown filter or an invalid filter value.
 pub fn list(args: Args<'_>) -> Result<List, CommandError> {
     match (args.len(), args.get(2), args.get(3)) {
         (2, ..) => Ok(List::All),
         (4, Some(word), Some(name)) if is(word, "type") => kind(name).map(List::Kind),
         (_, Some(word), Some(_)) if is(word, "id") => {
-            // Nobody has a number below 1; asking for one is no error, as in Redis.
+            // As in Redis, an ID below 1 matches no client but is not an error.
             let id = |word| parse_integer(word).ok_or(CommandError::ClientId);
             let ids: Result<Vec<i64>, _> = args.iter().skip(3).map(id).collect();
             Ok(List::Ids(ids?.into_iter().filter_map(|id| u64::try_from(id).ok()).collect()))
@@ -235,27 +236,27 @@ pub fn list(args: Args<'_>) -> Result<List, CommandError> {
     }
 }
 
-/// Whom CLIENT KILL ends: who fits all that is given.
+/// The filters of CLIENT KILL. A client must match all that are given.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Kill<'a> {
-    /// The form with an address alone, whose answer is `OK` or an error.
+    /// Whether this is the address-only form, which replies `OK` or an error.
     pub is_old_form: bool,
-    /// The number.
+    /// The client ID.
     pub id: Option<u64>,
-    /// The kind.
+    /// The client type.
     pub kind: Option<ClientKind>,
-    /// The address, as CLIENT LIST shows it.
+    /// The client's address, as CLIENT LIST shows it.
     pub address: Option<&'a [u8]>,
-    /// The address that it is connected to.
+    /// The local address that the client is connected to.
     pub local_address: Option<&'a [u8]>,
-    /// Whether who asks is meant too.
+    /// Whether the calling client may be killed too.
     pub includes_self: bool,
 }
 
-/// Reads a CLIENT KILL.
+/// Parses CLIENT KILL.
 ///
 /// # Errors
-/// A filter that is unknown, or whose value is.
+/// Fails on an unknown filter or an invalid filter value.
 pub fn kill(args: Args<'_>) -> Result<Kill<'_>, CommandError> {
     if args.len() == 3 {
         let address = args.get(2);
@@ -287,19 +288,19 @@ pub fn kill(args: Args<'_>) -> Result<Kill<'_>, CommandError> {
     Ok(kill)
 }
 
-/// Whom CLIENT PAUSE holds.
+/// The mode of CLIENT PAUSE.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Paused {
-    /// Whoever sends a write.
+    /// Pauses clients that send a write.
     Writes,
-    /// Everybody.
+    /// Pauses all clients.
     All,
 }
 
-/// Reads a CLIENT PAUSE: for how many milliseconds, and whom.
+/// Parses CLIENT PAUSE into a duration in milliseconds and a mode.
 ///
 /// # Errors
-/// A time that is none, or a mode.
+/// Fails on an invalid timeout or mode.
 pub fn pause(args: Args<'_>) -> Result<(u64, Paused), CommandError> {
     let whom = match (args.len(), args.get(3)) {
         (3, _) => Paused::All,
@@ -314,19 +315,19 @@ pub fn pause(args: Args<'_>) -> Result<(u64, Paused), CommandError> {
 /// Which replies a connection gets.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum ReplyMode {
-    /// All.
+    /// Send all replies.
     #[default]
     On,
-    /// None.
+    /// Send no replies.
     Off,
-    /// All but that to the next command.
+    /// Skip the reply to the next command.
     Skip,
 }
 
-/// Reads a CLIENT REPLY.
+/// Parses CLIENT REPLY.
 ///
 /// # Errors
-/// Any other word.
+/// Fails unless the mode is ON, OFF or SKIP.
 pub fn reply_mode(args: Args<'_>) -> Result<ReplyMode, CommandError> {
     let word = args.get(2).unwrap_or_default();
     if is(word, "on") {
@@ -340,10 +341,10 @@ pub fn reply_mode(args: Args<'_>) -> Result<ReplyMode, CommandError> {
     }
 }
 
-/// Reads a CLIENT UNBLOCK: whom, and whether with an error.
+/// Parses CLIENT UNBLOCK into the client ID and whether to unblock with an error.
 ///
 /// # Errors
-/// An id that is none, or another word.
+/// Fails on an invalid ID or reason.
 pub fn unblock(args: Args<'_>) -> Result<(i64, bool), CommandError> {
     let is_error = match (args.len(), args.get(3)) {
         (3, _) => false,

@@ -7,7 +7,7 @@ pub use crate::kv::dispatch::ClusterCommand;
 use crate::kv::dispatch::ConnectionCommand as C;
 use crate::kv::dispatch::prelude::*;
 
-/// How many hash slots Redis Cluster has.
+/// The number of hash slots in Redis Cluster.
 pub const SLOTS: u16 = 16_384;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
@@ -135,8 +135,8 @@ const SENTINEL: &[Spec] = &[
         .differs(help::ANY_NODE_IS_SENTINEL),
 ];
 
-/// A key's hash slot in Redis Cluster: CRC16 (XMODEM) of the key, or of what stands between the
-/// first `{` and the next `}` behind it, if that is something.
+/// Returns a key's Redis Cluster hash slot: the CRC16 (XMODEM) of the key, or of its hash tag. The
+/// tag is the text between the first `{` and the next `}`, if it is not empty.
 pub fn key_slot(key: &[u8]) -> u16 {
     let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
         let inner = &key[open + 1..];
@@ -161,9 +161,9 @@ pub fn key_slot(key: &[u8]) -> u16 {
 mod tests {
     use super::*;
 
-    /// Values of a Redis 7.0 in cluster mode.
+    /// The expected slots come from Redis 7.0 in cluster mode.
     #[test]
-    fn key_slot_is_redis_cluster_s() {
+    fn key_slot_matches_redis_cluster() {
         let slots: [(&[u8], u16); 7] = [
             (b"123456789", 12_739),
             (b"foo", 12_182),

@@ -352,17 +352,16 @@ pub(in crate::kv) fn check_select(args: Args<'_>) -> Result<(), CommandError> {
     }
 }
 
-/// What a HELLO asks for.
+/// A parsed HELLO command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hello<'a> {
-    /// The protocol to speak from the reply on; `None`: as before.
+    /// The protocol to use, starting with this command's reply. `None` keeps the current one.
     pub protocol: Option<Protocol>,
-    /// The connection's new name, empty for none.
+    /// The connection's new name. An empty name clears it.
     pub name: Option<&'a [u8]>,
 }
 
-/// Reads a HELLO. As in a Redis without passwords, AUTH is taken for the user `default` with any
-/// password, and refused for every other.
+/// Parses HELLO. The AUTH option is accepted, but its credentials are not checked here.
 pub fn hello(args: Args<'_>) -> Result<Hello<'_>, CommandError> {
     hello_with_credentials(args).map(|(hello, _)| hello)
 }
@@ -401,22 +400,22 @@ pub(crate) fn hello_with_credentials(
     Ok((hello, credentials))
 }
 
-/// Refuses a name that would break the lines of CLIENT LIST.
+/// Rejects a name that would break the line format of CLIENT LIST.
 fn check_name(name: &[u8], what: &'static str) -> Result<(), CommandError> {
     let printable = name.iter().all(|byte| (b'!'..=b'~').contains(byte));
     if printable { Ok(()) } else { Err(CommandError::ClientName(what)) }
 }
 
-/// What CLIENT SETINFO sets.
+/// An attribute set by CLIENT SETINFO.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientAttribute<'a> {
     /// The client library's name.
     LibraryName(&'a [u8]),
-    /// Its version.
+    /// The client library's version.
     LibraryVersion(&'a [u8]),
 }
 
-/// Reads a CLIENT SETINFO.
+/// Parses CLIENT SETINFO.
 pub fn client_attribute(args: Args<'_>) -> Result<ClientAttribute<'_>, CommandError> {
     let attribute = args.get(2).unwrap_or_default();
     let value = args.get(3).unwrap_or_default();
@@ -432,19 +431,19 @@ pub fn client_attribute(args: Args<'_>) -> Result<ClientAttribute<'_>, CommandEr
     }
 }
 
-/// How a connection reads.
+/// The consistency level of a connection's reads.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum ReadMode {
     /// A read sees every write that was acknowledged before it was sent.
     #[default]
     Linearizable,
-    /// The same while the leader's lease holds and clocks keep their stated rate.
+    /// Linearizable, provided that the leader's lease holds and clock drift stays within its bound.
     Lease,
-    /// This node's state as it is.
+    /// Reads this node's local state, which may be out of date.
     Stale,
 }
 
-/// Reads a CLIENT READMODE.
+/// Parses CLIENT READMODE.
 pub fn read_mode(args: Args<'_>) -> Result<ReadMode, CommandError> {
     let mode = args.get(2).unwrap_or_default();
     if mode.eq_ignore_ascii_case(b"linearizable") {

@@ -19,21 +19,21 @@ pub(in crate::kv) const EXPORT: Spec = Spec::new("raft|export", 6, Local(C::Raft
     )
     .own();
 
-/// A piece of a snapshot's file.
+/// A chunk of a snapshot file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExportedPiece {
-    /// Which snapshot.
+    /// The snapshot to read.
     pub snapshot: SnapshotId,
-    /// Where the piece begins.
+    /// The chunk's byte offset in the file.
     pub offset: u64,
-    /// How many bytes it has: 1 to [`limits::EXPORT_CHUNK_BYTES`].
+    /// The chunk's length, from 1 to [`limits::EXPORT_CHUNK_BYTES`].
     pub length: usize,
 }
 
-/// Reads the words behind `RAFT EXPORT`.
+/// Parses `RAFT EXPORT`.
 ///
 /// # Errors
-/// A word is no number of its range.
+/// Fails if an argument is not an integer or is out of range.
 pub fn parse(args: Args<'_>) -> Result<ExportedPiece, CommandError> {
     let number = |place: usize| {
         let number = parse_integer(args.get(place).ok_or(CommandError::Syntax)?);
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_bounds_the_piece() {
+    fn parse_checks_chunk_bounds() {
         let snapshot = SnapshotId { index: LogIndex(7), term: Term(2) };
         let piece = ExportedPiece { snapshot, offset: 0, length: 10 };
         assert_eq!(read("RAFT EXPORT 7 2 0 10"), Ok(piece));

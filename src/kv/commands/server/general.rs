@@ -1,6 +1,6 @@
 //! Declarations and parsers for TIME, WAIT, CONFIG SET, DEBUG, SHUTDOWN, SLOWLOG and similar.
 //!
-//! They follow Redis 7 as far as it applies to a replicated string store, and never enter the log.
+//! They follow Redis 7 as far as it applies to a replicated store, and never enter the log.
 
 pub use crate::kv::dispatch::ServerCommand;
 use crate::kv::dispatch::prelude::*;
@@ -296,10 +296,10 @@ pub(in crate::kv) const MEMORY_STATS: Spec =
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .differs("Includes only a few of Redis's fields.");
 
-/// What a WAIT asks for: how many other nodes, and for how many milliseconds at most, 0 for ever.
+/// Parses WAIT into the number of other nodes and a timeout in milliseconds (0 means no timeout).
 ///
 /// # Errors
-/// A number that is none, or below 0.
+/// Fails if an argument is not an integer or the timeout is negative.
 pub fn wait(args: Args<'_>) -> Result<(usize, u64), CommandError> {
     let number = |at| args.get(at).and_then(parse_integer);
     let replicas = number(1).ok_or(CommandError::NotAnInteger)?;
@@ -307,10 +307,10 @@ pub fn wait(args: Args<'_>) -> Result<(usize, u64), CommandError> {
     Ok((replicas, timeout_ms(number(2))?))
 }
 
-/// A time-out in milliseconds, as Redis's blocking commands and CLIENT PAUSE take it.
+/// Validates a timeout in milliseconds, as taken by Redis's blocking commands and CLIENT PAUSE.
 ///
 /// # Errors
-/// A number that is none, or below 0.
+/// Fails if the timeout is not an integer or is negative.
 pub(in crate::kv) fn timeout_ms(number: Option<i64>) -> Result<u64, CommandError> {
     let number = number.ok_or(CommandError::TimeoutNotAnInteger)?;
     u64::try_from(number).map_err(|_| CommandError::TimeoutNegative)
@@ -362,10 +362,10 @@ fn check_function_flush(args: Args<'_>) -> Result<(), CommandError> {
     if takes_async(args) { Ok(()) } else { Err(CommandError::FlushMode("FUNCTION")) }
 }
 
-/// How many entries a SLOWLOG GET asks for: ten, unless it says; -1 for all.
+/// Parses the count of SLOWLOG GET. The default is ten, and -1 means all entries.
 ///
 /// # Errors
-/// A number that is none, or below -1.
+/// Fails if the count is not an integer or is below -1.
 pub fn slowlog_count(args: Args<'_>) -> Result<usize, CommandError> {
     match (args.len(), args.get(2).and_then(parse_integer)) {
         (2, _) => Ok(limits::SLOWLOG_SHOWN),
@@ -376,25 +376,25 @@ pub fn slowlog_count(args: Args<'_>) -> Result<usize, CommandError> {
     }
 }
 
-/// What a DEBUG asks for.
+/// A parsed DEBUG subcommand.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Debug<'a> {
-    /// `SLEEP seconds`: this node's clients are held for so many milliseconds.
+    /// `SLEEP seconds`: pauses this node's clients. The field is in milliseconds.
     Sleep(u64),
-    /// `SET-ACTIVE-EXPIRE 0|1`: there is nothing to be set, keys expire by the log.
+    /// `SET-ACTIVE-EXPIRE 0|1`: has no effect, because the log drives expiry.
     SetActiveExpire,
-    /// `PROTOCOL type`: a reply of that type.
+    /// `PROTOCOL type`: replies with a value of that type.
     Protocol(&'a [u8]),
-    /// `ERROR text`
+    /// `ERROR text`: replies with that error.
     Error(&'a [u8]),
-    /// `LOG text`: a line for this node's log.
+    /// `LOG text`: writes a line to this node's log.
     Log(&'a [u8]),
 }
 
-/// Reads a DEBUG.
+/// Parses DEBUG.
 ///
 /// # Errors
-/// A subcommand that isn't offered, or its arguments.
+/// Fails on an unsupported subcommand or invalid arguments.
 pub fn debug(args: Args<'_>) -> Result<Debug<'_>, CommandError> {
     let name = args.get(1).unwrap_or_default();
     let unknown = || CommandError::subcommand_syntax(args, "DEBUG");

@@ -70,21 +70,22 @@ const LATENCY_SUBCOMMANDS: &[Spec] = &[
         ),
 ];
 
-/// How many buckets there are; the last one has what took longer than all others, 36 minutes.
+/// The number of buckets. The last ends at about 36 minutes and also counts anything longer.
 pub const BUCKETS: usize = 32;
 
-/// The last nanosecond of a bucket. Redis counts in steps of a 128th, and a bucket ends with a step.
+/// A bucket's inclusive upper bound in nanoseconds. Redis's histogram has a resolution of 1/128,
+/// and each bucket ends on one of its steps.
 fn bucket_end_ns(bucket: usize) -> u64 {
     ((1024 + 8) << bucket) - 1
 }
 
-/// The bucket of what took so long: each ends at twice the end of the one before.
+/// Returns the bucket for a duration. Each bucket's upper bound is twice the previous one.
 pub fn bucket(took: Duration) -> usize {
     let widths = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX) / (bucket_end_ns(0) + 1);
     ((u64::BITS - widths.leading_zeros()) as usize).min(BUCKETS - 1)
 }
 
-/// Where a bucket ends, in microseconds, as Redis shows it: 1, 2, 4, 8, 16, 33, 66, ...
+/// A bucket's upper bound in microseconds, as Redis shows it: 1, 2, 4, 8, 16, 33, 66, ...
 pub fn bucket_end_us(bucket: usize) -> u64 {
     bucket_end_ns(bucket) / 1000
 }
@@ -94,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bucket_ends_at_what_it_shows() {
+    fn bucket_boundaries_match_reported_bounds() {
         let ends: Vec<u64> = (0..9).map(bucket_end_us).collect();
         assert_eq!(ends, [1, 2, 4, 8, 16, 33, 66, 132, 264]);
         for (nanos, expected) in [(0, 0), (1031, 0), (1032, 1), (2063, 1), (2064, 2)] {

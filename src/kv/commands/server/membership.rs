@@ -91,7 +91,7 @@ pub(in crate::kv) const TRANSFER: Spec = Spec::new("raft|transfer", -2, Local(C:
     .errors("The reason no node can take over.")
     .own();
 
-/// The words behind the fixed ones, each an option or, in their order, an address.
+/// The addresses and options that follow a command's fixed arguments.
 #[derive(Default)]
 struct Rest {
     addresses: Vec<String>,
@@ -100,7 +100,7 @@ struct Rest {
     dry_run: bool,
 }
 
-/// Reads a request; its first word is `RAFT`.
+/// Parses a membership command. The first argument is `RAFT`.
 pub fn parse(args: Args<'_>) -> Result<Admin, CommandError> {
     if args.encoded().len() + 4 > limits::ADMIN_BYTES {
         return Err(CommandError::RequestTooLong);
@@ -159,7 +159,7 @@ impl Rest {
         Admin { request, dry_run: self.dry_run }
     }
 
-    /// Two or three addresses, none of them twice; nothing where there are none.
+    /// Takes two or three distinct addresses. Returns `None` if no address was given.
     fn take_addresses(&mut self) -> Result<Option<Addresses>, CommandError> {
         let mut words = std::mem::take(&mut self.addresses).into_iter();
         let Some(peer) = words.next() else {
@@ -177,7 +177,7 @@ impl Rest {
     }
 }
 
-/// Reads the rest of a request: up to `most` addresses, then options.
+/// Parses the remaining arguments: up to `most` addresses, and options.
 fn rest(words: ArgsIter<'_>, most: usize, allowed: &[Word]) -> Result<Rest, CommandError> {
     let mut rest = Rest::default();
     for word in words {
@@ -218,7 +218,7 @@ fn address(word: &[u8]) -> Result<String, CommandError> {
     };
     match address_problem(text) {
         None => Ok(text.to_owned()),
-        // The problem may echo the whole of it.
+        // The message may quote the whole input, so limit its length.
         Some(problem) if problem.len() <= 2 * limits::ECHO_BYTES => {
             Err(CommandError::Address(problem))
         }
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_refuses_the_rest() {
+    fn parse_rejects_invalid_requests() {
         for line in [
             "RAFT ADD 0",
             "RAFT ADD -1",

@@ -27,13 +27,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("monitor", 1, Local(C::M
              A monitor with 8 MiB of unread output is disconnected.",
     )];
 
-/// Whether monitors are shown this command: not those of administrators, which may hold what only
-/// they should know.
+/// Whether monitors see this command. Admin commands are hidden because they may contain secrets.
 pub fn is_shown(command: &Spec) -> bool {
     !command.flags.contains(Flags::ADMIN)
 }
 
-/// What monitors are shown, in RESP: `+1700000000.123000 [0 127.0.0.1:5000] "SET" "a" "1"`.
+/// Formats a monitor line in RESP: `+1700000000.123000 [0 127.0.0.1:5000] "SET" "a" "1"`.
 pub fn line(
     database: u8,
     at: ClusterTime,
@@ -43,8 +42,7 @@ pub fn line(
 ) -> Vec<u8> {
     let mut out = Vec::with_capacity(64 + args.encoded().len());
     let (seconds, us) = (at.0 / 1000, at.0 % 1000 * 1000);
-    write!(out, "+{seconds}.{us:06} [{database} {address}]")
-        .expect("memory takes all that is written");
+    write!(out, "+{seconds}.{us:06} [{database} {address}]").expect("writing to a Vec cannot fail");
     let mut secrets = Secrets::of(command);
     for word in args.iter() {
         out.push(b' ');
@@ -57,13 +55,13 @@ pub fn line(
     out
 }
 
-/// Which words of a command are a name and a password: all of AUTH's, and two behind HELLO's AUTH,
-/// also where the command is wrong in another way.
+/// Finds the arguments to redact: all arguments of AUTH, and the two after HELLO's AUTH option,
+/// even if the command is otherwise invalid.
 struct Secrets {
     command: Option<C>,
-    /// How many of the next words are secret.
+    /// The number of upcoming arguments to redact.
     hidden: usize,
-    /// The next word is a name that SETNAME gives, whatever it is.
+    /// Whether the next argument is the command name or SETNAME's operand, and so not an option.
     is_name: bool,
 }
 
@@ -72,8 +70,8 @@ impl Secrets {
         Secrets { command: command.local(), hidden: 0, is_name: true }
     }
 
-    /// Whether the next word is one. It is called for each, in order; the first one, the command's
-    /// name, is none.
+    /// Whether `word` is secret. Must be called for every argument in order, starting with the
+    /// command name, which is never secret.
     fn is_next(&mut self, word: &[u8]) -> bool {
         let is_first = std::mem::take(&mut self.is_name);
         if self.hidden > 0 {
@@ -90,7 +88,7 @@ impl Secrets {
     }
 }
 
-/// A word as Redis quotes it: what is not printable ASCII as an escape of C's.
+/// Quotes an argument as Redis does, with C escapes for bytes that are not printable ASCII.
 fn push_quoted(out: &mut Vec<u8>, word: &[u8]) {
     out.push(b'"');
     for &byte in word {
@@ -102,7 +100,7 @@ fn push_quoted(out: &mut Vec<u8>, word: &[u8]) {
             0x07 => out.extend_from_slice(b"\\a"),
             0x08 => out.extend_from_slice(b"\\b"),
             b' '..=b'~' => out.push(byte),
-            _ => write!(out, "\\x{byte:02x}").expect("memory takes all that is written"),
+            _ => write!(out, "\\x{byte:02x}").expect("writing to a Vec cannot fail"),
         }
     }
     out.push(b'"');
@@ -120,10 +118,10 @@ mod tests {
             push_arg(&mut encoded, word);
         }
         let args = Args::new(words.len() as u32, &encoded);
-        let command = TABLE.lookup(words[0]).expect("it is a command");
+        let command = TABLE.lookup(words[0]).expect("the command exists");
         let address = SocketAddr::from(([127, 0, 0, 1], 5000));
         let line = line(0, ClusterTime(1_700_000_000_042), address, command, args);
-        String::from_utf8(line).expect("it is ASCII")
+        String::from_utf8(line).expect("the line is ASCII")
     }
 
     #[test]
@@ -137,14 +135,14 @@ mod tests {
 
     #[test]
     fn line_shows_no_password() {
-        let words = |line: &str| line.split_once("] ").expect("whose it is").1.to_owned();
+        let words = |line: &str| line.split_once("] ").expect("client prefix").1.to_owned();
         let auth = words(&shown(&[b"AUTH", b"ann", b"secret"]));
         assert_eq!(auth, "\"AUTH\" \"(redacted)\" \"(redacted)\"\r\n");
         let hello = words(&shown(&[b"HELLO", b"3", b"auth", b"ann", b"secret", b"SETNAME", b"x"]));
         let expected =
             "\"HELLO\" \"3\" \"auth\" \"(redacted)\" \"(redacted)\" \"SETNAME\" \"x\"\r\n";
         assert_eq!(hello, expected);
-        // AUTH as a name is none: SETNAME takes it.
+        // The first AUTH is SETNAME's operand, not an option.
         let named = words(&shown(&[b"HELLO", b"3", b"SETNAME", b"AUTH", b"AUTH", b"a", b"b"]));
         let expected =
             "\"HELLO\" \"3\" \"SETNAME\" \"AUTH\" \"AUTH\" \"(redacted)\" \"(redacted)\"\r\n";

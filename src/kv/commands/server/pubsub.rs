@@ -172,8 +172,8 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         .differs(help::PER_NODE),
 ];
 
-/// Nothing but the message's place in the order of changes. The node that the publisher is connected
-/// to answers how many of its own clients get it; nobody knows of the others'.
+/// Only gives the message its position in the change history. The publisher's node later fills in
+/// the number of its own receivers; receivers on other nodes are not counted.
 fn publish(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
     if store.command_set() >= CommandSet::FOURTH
@@ -214,7 +214,7 @@ pub fn count_receivers(
     });
 }
 
-/// What Redis calls that which happened to a key, and the letter of its class; two names at most.
+/// Returns the Redis keyspace events for a change, at most two, each with its notification class.
 pub fn events(
     table: &Table,
     change: &Change<'_>,

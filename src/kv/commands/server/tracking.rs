@@ -43,34 +43,34 @@ pub(in crate::kv) const CACHING: Spec = Spec::new("client|caching", 3, Local(C::
 /// Which reads are tracked.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Mode {
-    /// All.
+    /// All reads.
     #[default]
     All,
-    /// Those behind `CLIENT CACHING YES`.
+    /// Only reads that follow `CLIENT CACHING YES`.
     OptIn,
-    /// All but those behind `CLIENT CACHING NO`.
+    /// All reads except those that follow `CLIENT CACHING NO`.
     OptOut,
-    /// None: every change of a key with one of the prefixes is told.
+    /// No reads. The client is notified of every change to a key with one of its prefixes.
     Broadcast,
 }
 
-/// What a CLIENT TRACKING ON asks for.
+/// The options of CLIENT TRACKING ON.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Tracking {
-    /// Which reads.
+    /// Which reads are tracked.
     pub mode: Mode,
-    /// The `CLIENT ID` of the connection that is told instead.
+    /// The `CLIENT ID` of the connection that receives the invalidations instead.
     pub redirect: Option<u64>,
-    /// Where broadcast: of which keys.
+    /// The key prefixes, in broadcast mode.
     pub prefixes: Vec<Box<[u8]>>,
-    /// Whether the client's own changes are not told.
+    /// Whether to suppress invalidations for the client's own writes.
     pub noloop: bool,
 }
 
-/// Reads a CLIENT TRACKING. `None`: off.
+/// Parses CLIENT TRACKING. Returns `None` for OFF.
 ///
 /// # Errors
-/// Words that are not its own, or don't go together.
+/// Fails on unknown or incompatible options.
 pub fn parse(args: Args<'_>) -> Result<Option<Tracking>, CommandError> {
     let mut words = args.iter().skip(2);
     let switch = words.next().ok_or(CommandError::Syntax)?;
@@ -120,10 +120,10 @@ pub fn parse(args: Args<'_>) -> Result<Option<Tracking>, CommandError> {
     Ok(Some(tracking))
 }
 
-/// Adds what a client has asked for before to what it asks for now, in the order of the prefixes.
+/// Merges the client's existing prefixes into `tracking` and sorts the result.
 ///
 /// # Errors
-/// Two of them overlap, or they are too many.
+/// Fails if two prefixes overlap or there are too many.
 pub fn add_prefixes(tracking: &mut Tracking, before: &[Box<[u8]>]) -> Result<(), CommandError> {
     let overlaps = |one: &[u8], other: &[u8]| one.starts_with(other) || other.starts_with(one);
     let refused = |one: &[u8], which, other: &[u8]| {
@@ -140,7 +140,7 @@ pub fn add_prefixes(tracking: &mut Tracking, before: &[Box<[u8]>]) -> Result<(),
         }
     }
     if tracking.prefixes.is_empty() {
-        // All keys begin with nothing.
+        // The empty prefix matches every key.
         tracking.prefixes.push(Box::default());
     }
     tracking.prefixes.extend_from_slice(before);
@@ -152,10 +152,10 @@ pub fn add_prefixes(tracking: &mut Tracking, before: &[Box<[u8]>]) -> Result<(),
     }
 }
 
-/// Reads a CLIENT CACHING: whether the next command's keys are to be tracked.
+/// Parses CLIENT CACHING into whether to track the next command's keys.
 ///
 /// # Errors
-/// Another word.
+/// Fails unless the argument is YES or NO.
 pub fn caching(args: Args<'_>) -> Result<bool, CommandError> {
     match args.get(2).unwrap_or_default().to_ascii_lowercase().as_slice() {
         b"yes" => Ok(true),

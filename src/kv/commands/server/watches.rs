@@ -51,19 +51,19 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .own(),
 ];
 
-/// What a KWATCH asks for.
+/// A parsed KWATCH command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Watch<'a> {
-    /// What the keys begin with.
+    /// The prefix of the watched keys.
     pub prefix: &'a [u8],
-    /// The changes behind this revision; `None`: those behind now.
+    /// Send the changes after this revision. `None` means the current revision.
     pub from: Option<Revision>,
 }
 
-/// Reads a KWATCH.
+/// Parses KWATCH.
 ///
 /// # Errors
-/// Words that are not its own, a revision that is none, a prefix longer than a key.
+/// Fails on an unknown option, an invalid revision or a prefix longer than the key size limit.
 pub fn parse(args: Args<'_>) -> Result<Watch<'_>, CommandError> {
     let mut words = args.iter().skip(1);
     let prefix = words.next().ok_or(CommandError::WrongArity("kwatch"))?;
@@ -85,8 +85,8 @@ pub fn parse(args: Args<'_>) -> Result<Watch<'_>, CommandError> {
     }
 }
 
-/// A message to a watcher, as RESP3 has it. The same in RESP2 begins with another byte: see
-/// [`as_arrays`].
+/// Appends the header of an event as a RESP3 push. The RESP2 form differs only in its first byte;
+/// see [`as_arrays`].
 fn begin(out: &mut Vec<u8>, count: usize, prefix: &[u8], event: &[u8], revision: Revision) {
     push_count(out, b'>', count);
     push_bulk(out, b"kwatch");
@@ -95,7 +95,7 @@ fn begin(out: &mut Vec<u8>, count: usize, prefix: &[u8], event: &[u8], revision:
     push_number(out, revision.signed());
 }
 
-/// Appends what a watcher of this prefix is told of a change.
+/// Appends the event that reports `change` to a watcher of `prefix`.
 pub fn push_change(out: &mut Vec<u8>, prefix: &[u8], change: &Change<'_>) {
     let deadline = change.deadline.map(|time| i64::try_from(time.0).unwrap_or(i64::MAX));
     let (event, has_value): (&[u8], bool) = match (change.kind, deadline) {
@@ -109,7 +109,7 @@ pub fn push_change(out: &mut Vec<u8>, prefix: &[u8], change: &Change<'_>) {
             begin(out, 4, prefix, b"clear", change.revision);
             return;
         }
-        (ChangeKind::Message, _) => unreachable!("watchers are told changes of keys"),
+        (ChangeKind::Message, _) => unreachable!("watchers receive only key changes"),
     };
     let count = 5 + usize::from(has_value) + usize::from(deadline.is_some());
     begin(out, count, prefix, event, change.revision);
@@ -122,26 +122,26 @@ pub fn push_change(out: &mut Vec<u8>, prefix: &[u8], change: &Change<'_>) {
     }
 }
 
-/// A collection has changed. Its contents are not sent.
+/// Appends the event for a changed collection. Its contents are not sent.
 pub(crate) fn push_update(out: &mut Vec<u8>, prefix: &[u8], change: &Change<'_>) {
     begin(out, 5, prefix, b"update", change.revision);
     push_bulk(out, change.key);
 }
 
-/// Appends a mark: everything up to this revision was told.
+/// Appends a progress event: all changes up to `revision` have been sent.
 pub fn push_progress(out: &mut Vec<u8>, prefix: &[u8], revision: Revision) {
     begin(out, 4, prefix, b"progress", revision);
 }
 
-/// Appends the end of a watch that has missed changes: those up to this revision can't be told.
+/// Appends the final event of a watch that missed changes: those up to `floor` were discarded.
 pub fn push_compacted(out: &mut Vec<u8>, prefix: &[u8], floor: Revision) {
     begin(out, 4, prefix, b"compacted", floor);
 }
 
-/// Makes arrays, which RESP2 knows, of the messages that begin at these places.
+/// Converts the RESP3 pushes at the offsets `starts` to RESP2 arrays.
 pub fn as_arrays(messages: &mut [u8], starts: &[usize]) {
     for start in starts {
-        assert_eq!(messages[*start], b'>', "a message begins here");
+        assert_eq!(messages[*start], b'>', "expected the start of a push message");
         messages[*start] = b'*';
     }
 }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_takes_a_prefix_and_perhaps_a_revision() {
+    fn parse_accepts_prefix_and_optional_revision() {
         assert_eq!(parsed("KWATCH user:"), Ok((b"user:".to_vec(), None)));
         assert_eq!(parsed("KWATCH a from 7"), Ok((b"a".to_vec(), Some(7))));
         assert_eq!(parsed("KWATCH a FROM"), Err(CommandError::Syntax));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn push_change_tells_each_kind() {
+    fn push_change_encodes_each_kind() {
         let change = |kind, value, deadline: Option<u64>| Change {
             revision: Revision(5),
             kind,
