@@ -202,3 +202,29 @@ fn the_recording_covers_every_data_command() {
     }
     assert!(missing.is_empty(), "add these to recorded_commands.txt: {missing:?}");
 }
+
+#[test]
+fn errors_that_do_not_depend_on_the_store_are_not_logged() {
+    let invalid = "HSET h f v odd ; HINCRBY h f x ; LPOP l x ; LMOVE a b UP LEFT ; BLPOP l x ; \
+        LTRIM l x 1 ; LMPOP 0 l LEFT ; SPOP s -1 ; ZADD z x m ; ZADD z NX XX 1 m ; BZPOPMIN z -1 ; \
+        ZREMRANGEBYSCORE z x 1 ; ZUNIONSTORE d 0 z ; SORT l x ; XADD x 0-0 f v ; XTRIM x MAXLEN x ; \
+        XGROUP CREATE x g 0 x ; XREADGROUP GROUP g c COUNT x STREAMS x > ; MOVE a 16 ; DELEX a b ; \
+        MSETEX 1 a 1 EX 0 ; LEASE ATTACH x a ; EVAL x 1 ; EVALSHA x x ; SCRIPT FLUSH x";
+    for command in invalid.split(" ; ") {
+        let mut recorder = Recorder::start(THIS.known, 1 << 40);
+        recorder.send(CALLER, "SESSION OPEN");
+        let mut run = |line: String| {
+            recorder.transcript.clear();
+            recorder.send(CALLER, &line);
+            let mut lines = recorder.transcript.lines();
+            let reply = lines.clone().filter_map(|line| line.strip_prefix("reply ")).next_back();
+            (reply.unwrap().to_owned(), lines.any(|line| line.starts_with("log ")))
+        };
+        let (error, is_logged) = run(command.into());
+        assert!(error.starts_with("-ERR") && !is_logged, "{command}: {error}");
+        // A transaction still runs its other commands, and a session still uses the number.
+        let (replies, _) = run(format!("MULTI ; {command} ; INCR n ; EXEC"));
+        assert_eq!(replies, format!("*2\\r\\n{error}:1\\r\\n"));
+        assert_eq!(run(format!("SESSION DO 1 1 1 {command}")), (error, true));
+    }
+}

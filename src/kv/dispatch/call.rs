@@ -215,6 +215,7 @@ impl<'s> Call<'s> {
 
     /// Opens the collection at `key`, or fails if the key holds another type.
     pub fn open<'a>(&self, key: &'a [u8], kind: Kind) -> Outcome<Open<'a>> {
+        self.require_store()?;
         let tree = match (&self.job.edited, self.store().look_up_root(key)) {
             (Some((Some(edited), tree)), _) if edited == key && tree.kind == kind => tree.clone(),
             (_, None) => Collection::new(kind),
@@ -225,6 +226,15 @@ impl<'s> Call<'s> {
             _ => return Err(WRONG_TYPE.into()),
         };
         Ok(Open { key, tree, is_new: false })
+    }
+
+    /// The number of entries in the collection at `key`, without copying its root.
+    pub fn count_entries(&self, key: &[u8], kind: Kind) -> Outcome<usize> {
+        match self.store().look_up_root(key) {
+            None => Ok(0),
+            Some(Some(root)) if Kind::of_root(root) == kind => Ok(Collection::count_of(root)),
+            Some(_) => Err(WRONG_TYPE.into()),
+        }
     }
 
     /// An empty collection that will replace the value of `key`.
@@ -270,6 +280,7 @@ impl<'s> Call<'s> {
         range: Range<usize>,
         mut step: impl FnMut(&mut Self, &mut Open<'_>, usize) -> Outcome<()>,
     ) -> Outcome<usize> {
+        self.require_store()?;
         self.begin_loop(range);
         let work = self.store().work();
         let repeated = work.since(self.started) + self.parsing_work;

@@ -6,7 +6,9 @@
 
 use std::sync::Arc;
 
-use super::{Call, Group, Handler, Outcome, Resume, SYNTAX, Spec, Stop, Table, WRONG_TYPE, logged};
+use super::{
+    Call, Group, Handler, Outcome, Resume, SYNTAX, Spec, Stop, Table, Trait, WRONG_TYPE, logged,
+};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
 use crate::kv::state::store::Store;
@@ -44,6 +46,8 @@ pub struct Executor<'a> {
     pub user: Option<Arc<User>>,
     /// Raises the limit on the size of a reply, for a script's reads.
     pub extra_reply_bytes: usize,
+    /// See [`Executor::precheck`].
+    is_precheck: bool,
 }
 
 impl<'a> Executor<'a> {
@@ -53,7 +57,14 @@ impl<'a> Executor<'a> {
         // Under command set 1 a transaction's result depends on the work counter, which local
         // commands would advance between slices.
         let until = if store.command_set() == CommandSet::FIRST { Until::UNLIMITED } else { until };
-        Executor { table, mode: Mode::Log(store), until, user: None, extra_reply_bytes: 0 }
+        Executor {
+            table,
+            mode: Mode::Log(store),
+            until,
+            user: None,
+            extra_reply_bytes: 0,
+            is_precheck: false,
+        }
     }
 
     /// For reads that one node evaluates.
@@ -63,7 +74,14 @@ impl<'a> Executor<'a> {
         context: &'a ReadContext<'a>,
         until: Until,
     ) -> Executor<'a> {
-        Executor { table, mode: Mode::Read(context), until, user: None, extra_reply_bytes: 0 }
+        Executor {
+            table,
+            mode: Mode::Read(context),
+            until,
+            user: None,
+            extra_reply_bytes: 0,
+            is_precheck: false,
+        }
     }
 
     #[inline]
@@ -139,6 +157,27 @@ impl<'a> Executor<'a> {
     pub fn seed(&self) -> u64 {
         let logged = || self.store().revision().0 ^ self.store().clock().0 << 20;
         self.local_rng().map_or_else(logged, Rng::draw)
+    }
+
+    /// The error that a write would get whatever the store holds, so that it need not be logged. The
+    /// handler runs up to its first [`Executor::require_store`].
+    pub fn precheck(self, spec: &'static Spec, args: Args<'_>) -> Option<Reply> {
+        let Handler::Write(_, _, run) = spec.handler else { return None };
+        if spec.kind.is_none() && !spec.has(Trait::ParsesFirst) {
+            return None;
+        }
+        match run(&mut Call::new(Executor { is_precheck: true, ..self }, spec), args) {
+            Err(Stop::Invalid(error)) => Some(error.reply()),
+            Err(Stop::Error(text)) => Some(Reply::Error(text)),
+            Ok(_) | Err(Stop::Pause) => None,
+        }
+    }
+
+    /// Marks where a handler's result starts to depend on the store. Opening a key and starting a
+    /// loop imply it.
+    #[inline]
+    pub fn require_store(&self) -> Outcome<()> {
+        if self.is_precheck { Err(Stop::Pause) } else { Ok(()) }
     }
 
     /// Runs one slice of a command. Returns its reply if it has ended; otherwise the next slice must

@@ -41,6 +41,9 @@ pub enum Trait {
     Pops,
     /// It runs or loads a script, so the leader logs an outcome for it.
     RunsScript,
+    /// Its handler calls [`super::Executor::require_store`] before it uses the store, as those of
+    /// the collection types do, so invalid arguments can be refused before the log.
+    ParsesFirst,
     /// A local command that scripts may call.
     InScripts,
     /// `KEYS`: over many keys, the node runs it incrementally beside other commands.

@@ -24,6 +24,7 @@ pub const COMMANDS: &[Spec] = &[
         .with(&[Flags::NOSCRIPT])
         .targets(counted_keys::<2, true>)
         .marked(Trait::RunsScript)
+        .marked(Trait::ParsesFirst)
         .doc(
             "script numkeys [key ...] [arg ...]",
             "Run a Lua script atomically",
@@ -36,6 +37,7 @@ pub const COMMANDS: &[Spec] = &[
         .with(&[Flags::NOSCRIPT])
         .targets(counted_keys::<2, true>)
         .marked(Trait::RunsScript)
+        .marked(Trait::ParsesFirst)
         .doc("sha1 numkeys [key ...] [arg ...]", "Run a cached script", "The script's result.")
         .complexity("Depends on the script.")
         .errors("`NOSCRIPT ...`"),
@@ -79,6 +81,7 @@ pub const EXISTS: Spec = Spec::new("script|exists", -3, Read(115, SET_3, exists)
 pub const FLUSH: Spec = Spec::new("script|flush", -2, Write(116, SET_3, flush))
     .group(Group::Scripting)
     .with(&[Flags::NOSCRIPT])
+    .marked(Trait::ParsesFirst)
     .doc("[ASYNC | SYNC]", "Empty the script cache", "`OK`")
     .complexity("Depends on the script.");
 /// A command together with the outcomes of its scripts.
@@ -104,6 +107,7 @@ fn flush(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let is_valid =
         args.len() <= 2 && args[1..].iter().all(|mode| is(mode, "sync") || is(mode, "async"));
     ensure(is_valid, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")?;
+    call.require_store()?;
     cache::clear(call.store_mut());
     Ok(Reply::OK)
 }
@@ -171,6 +175,7 @@ impl<'a> Invocation<'a> {
 
 fn run(call: &mut Call<'_>, args: Args<'_>, named: Named) -> Outcome {
     let invocation = Invocation::parse(call, args, named)?;
+    call.require_store()?;
     let paused = call.job.is_resumed.then(|| call.job.state::<Option<State>>().take()).flatten();
     let executor = &mut call.executor;
     let (revision, mut started) = (executor.store().revision(), None);

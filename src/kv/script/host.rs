@@ -10,6 +10,7 @@ use crate::kv::acl::{self, Denial};
 use crate::kv::dispatch::{
     ConnectionCommand, Executor, Flags, Resume, ServerCommand, Spec, Trait, logged,
 };
+use crate::kv::error::CommandError;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::Usage;
 use crate::limits;
@@ -198,6 +199,11 @@ impl Host {
             ));
         }
         executor.table.resolve(args).map_err(|invalid| invalid.reply())?;
+        let needed = command.newer_version(args).unwrap_or(command.version);
+        let in_force = executor.store().command_set();
+        if needed > in_force {
+            return Err(CommandError::NotYet { name: command.name, needed, in_force }.reply());
+        }
         self.permit(executor, command, args).map_err(|denial| denial.reply())?;
         if self.flags.is_read_only && command.is_write() {
             return Err(error("ERR Write commands are not allowed from read-only scripts."));

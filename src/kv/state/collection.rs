@@ -246,6 +246,15 @@ impl Collection {
         }
     }
 
+    /// The number of entries under an encoded root.
+    pub fn count_of(root: &[u8]) -> usize {
+        let header = match root[RootHeader::TAG] & RootHeader::HAS_PAGES {
+            0 => RootHeader::UNPAGED_BYTES,
+            _ => RootHeader::PAGED_BYTES,
+        };
+        varint::take(&mut &root[header..]).expect("a root has a count")
+    }
+
     /// Encodes the root, to be stored as the value of the collection's key.
     pub fn encode(&self) -> Vec<u8> {
         let mut root = Vec::with_capacity(ROOT_PREFIX_CAPACITY + self.root.len());

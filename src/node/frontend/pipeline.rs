@@ -18,9 +18,10 @@ use crate::kv::commands::server::clients::ClientCommand;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::server::monitor;
-use crate::kv::dispatch::Trait;
 use crate::kv::dispatch::logged::Logged;
 use crate::kv::dispatch::{ConnectionCommand, Extension, Flags, Handler, Spec};
+use crate::kv::dispatch::{Executor, Trait};
+use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -420,6 +421,15 @@ impl Frontend {
         {
             reached(Mark::GrowthRefused);
             return backend.clients.answer(origin, refusal(refused), effects);
+        }
+        // A session's command uses its sequence number even if it fails.
+        if command.version >= CommandSet::THIRD && !is_in_session {
+            let context = backend.replica.read_context(now, &self.rng);
+            let executor = Executor::for_read(&TABLE, &context, Until::UNLIMITED);
+            if let Some(error) = executor.precheck(command, args) {
+                backend.clients.answer(origin, error, effects);
+                return show_monitors(backend, now, id, command, args, effects);
+            }
         }
         match command.handler {
             _ if command.flags.contains(Flags::BLOCKING) => {

@@ -35,7 +35,11 @@ fn elements(store: &Store, tree: &Collection) -> std::ops::Range<usize> {
 
 fn length(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     let args = &call.operands(args)?[..];
-    Ok(Reply::count(elements(call.store(), &*call.open(args[0], kind)?).len()))
+    Ok(Reply::count(match kind {
+        Kind::Stream => elements(call.store(), &*call.open(args[0], kind)?).len(),
+        Kind::SortedSet => call.count_entries(args[0], kind)? / 2,
+        _ => call.count_entries(args[0], kind)?,
+    }))
 }
 
 /// The type of an existing key.

@@ -18,6 +18,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .with(&[Flags::FAST])
         .keys(Keys::TAKES)
         .accepts_any_type(|_| true)
+        .marked(Trait::ParsesFirst)
         .doc(
             "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]",
             "Delete a key if its value meets a condition",
@@ -36,6 +37,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
                 .take(count)
                 .for_each(|key| visit(Target::Key(key), Access::Write));
         })
+        .marked(Trait::ParsesFirst)
         .doc(
             "numkeys key value [key value ...] [NX|XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]",
             "Set keys with one expiry",
@@ -83,8 +85,9 @@ fn digest(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 
 fn delex(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
+    ensure(matches!(args.len(), 1 | 3), call.wrong_arity())?;
+    call.require_store()?;
     let holds = match *args {
-        [_] => true,
         [key, option, operand] => {
             ensure(
                 call.store().root(key).is_none(),
@@ -92,7 +95,7 @@ fn delex(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             )?;
             Comparison::parse(option, operand)?.holds(call.store().get(key))
         }
-        _ => return Err(call.wrong_arity()),
+        _ => true,
     };
     Ok(Reply::Integer((holds && call.store_mut().delete(args[0])).into()))
 }

@@ -82,6 +82,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .with(&[Flags::DENYOOM])
         .keys(Keys { first: 3, last: 3, ..Keys::one(&["RW", "update"]) })
         .permissions(attach_permissions)
+        .marked(Trait::ParsesFirst)
         .doc(
             "lease key",
             "Attach a key of any type to a lease",
@@ -145,7 +146,9 @@ fn grant(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 
 fn attach(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
-    let (store, lease, key) = (call.store_mut(), lease_id(Some(args[1]))?, args[2]);
+    let (lease, key) = (lease_id(Some(args[1]))?, args[2]);
+    call.require_store()?;
+    let store = call.store_mut();
     store.may_attach(key, lease)?;
     store.attach(key, lease);
     Ok(Reply::Integer(store.contains(key).into()))

@@ -54,6 +54,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::TAKES)
         .notifies("move_to", NotifyFlags::GENERIC)
         .notifies_on_delete("move_from")
+        .marked(Trait::ParsesFirst)
         .doc("key db", "Move a key to another database", "1 if moved, otherwise 0.")
         .complexity(help::PER_ELEMENT),
 ];
@@ -198,8 +199,9 @@ fn attach_in(store: &mut Store, scope: Scope, key: &[u8], lease: Option<LeaseId>
 
 fn move_key(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
+    let scope = in_database(call.store(), args[1])?;
+    call.require_store()?;
     let (store, key) = (call.store_mut(), args[0]);
-    let scope = in_database(store, args[1])?;
     ensure(scope != store.scope(), CommandError::SameKey)?;
     if !store.contains(key) || store.within(scope, || store.contains(key)) {
         return Ok(Reply::Integer(0));
