@@ -56,6 +56,8 @@ pub(crate) const UNAVAILABLE_GRACE: Duration = Duration::from_millis(2500);
 pub(crate) const UNAVAILABLE_DISCONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// After `client.drain_ms`, how long a node waits for a safe moment to close each connection.
 pub(crate) const DRAIN_CLOSING: Duration = Duration::from_secs(1);
+/// How long a draining node waits for more of a pipeline that is sent in chunks.
+pub(crate) const DRAIN_SILENCE: Duration = Duration::from_millis(40);
 
 /// Work that keeps other commands waiting for this long stops their timeouts.
 pub(crate) const LONG_WORK: Duration = Duration::from_millis(100);

@@ -488,18 +488,17 @@ impl Client {
         }
     }
 
-    /// Closes a connection with nothing outstanding. Its last reply and the FIN travel in one
-    /// segment, so a pool sees the end before it reuses the connection.
-    pub(super) fn close_if_answered(&mut self, now: Instant) {
-        if self.phase == Phase::Open
+    /// Whether it is open with no command outstanding, not even an unread one.
+    pub(super) fn is_answered(&self) -> bool {
+        self.phase == Phase::Open
             && self.is_idle()
             && self.conversation.held_bytes() == 0
             && !self.readable
             && self.stream.socket.peek(&mut [0]).is_err()
-        {
-            sockets::cork(&self.stream.socket);
-            self.close(now);
-        }
+    }
+
+    pub(super) fn set_cork(&self, is_corked: bool) {
+        sockets::set_cork(&self.stream.socket, is_corked);
     }
 
     /// Ends the connection at once.

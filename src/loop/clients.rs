@@ -3,6 +3,7 @@
 //! This module provides fairness and backpressure. Each queue holds only the connections that need
 //! work, and a normal turn does not scan the others, so 10,000 idle connections cost only memory.
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -57,6 +58,8 @@ pub(super) struct Clients {
     pushed: VecDeque<ClientId>,
     /// Dead connections, to be reported to the node.
     gone: Vec<ClientId>,
+    /// While draining: the clients whose last reply is held back, and when each is closed.
+    corked: BTreeMap<ClientId, Instant>,
     /// The pushed bytes that each socket has accepted, to be reported to the node.
     drained: Vec<(ClientId, usize)>,
     /// Clients that have fallen behind on their output or caught up, to be reported to the node.
@@ -103,6 +106,7 @@ impl Clients {
             dirty: VecDeque::new(),
             pushed: VecDeque::new(),
             gone: Vec::new(),
+            corked: BTreeMap::new(),
             drained: Vec::new(),
             behind: Vec::new(),
             has_drained_much: false,
@@ -339,13 +343,33 @@ impl Clients {
         ids.into_iter().for_each(|id| self.close(id, now));
     }
 
-    /// Closes the selected connections that this turn has given their last outstanding reply.
+    /// Holds back the last outstanding reply of the selected connections, and closes those that
+    /// then stay silent. The reply and the FIN travel in one segment, so a pool sees the end before
+    /// it reuses the connection.
     pub(super) fn close_answered(&mut self, now: Instant, is_selected: impl Fn(ClientId) -> bool) {
-        for id in self.dirty.iter().filter(|id| is_selected(**id)) {
-            if let Some(client) = lookup(&mut self.slots, *id) {
-                client.close_if_answered(now);
+        for id in &self.dirty {
+            let Some(client) = lookup(&mut self.slots, *id) else { continue };
+            if self.corked.remove(id).is_some() {
+                client.set_cork(false);
+            }
+            if is_selected(*id) && client.is_answered() {
+                client.set_cork(true);
+                self.corked.insert(*id, now.after(limits::DRAIN_SILENCE));
             }
         }
+        for (id, at) in std::mem::take(&mut self.corked) {
+            match lookup(&mut self.slots, id) {
+                Some(_) if at > now => _ = self.corked.insert(id, at),
+                Some(client) if client.is_answered() => self.close(id, now),
+                Some(client) => client.set_cork(false),
+                None => {}
+            }
+        }
+    }
+
+    /// When [`Clients::close_answered`] next closes a connection.
+    pub(super) fn next_close(&self) -> Instant {
+        self.corked.values().copied().min().unwrap_or(Instant::NEVER)
     }
 
     /// Whether a lingering connection has sent input since the last call.

@@ -2,7 +2,9 @@
 //!
 //! For `client.drain_ms` the node only fails its health checks, so that load balancers stop
 //! choosing it. Then it closes each connection together with a reply. That is the one moment at
-//! which a client that waits for its replies cannot have a command in flight.
+//! which a client that waits for its replies cannot have a command in flight. A client that
+//! sends a long pipeline in chunks is not waiting yet, so the reply is held back until the client
+//! has been silent for a moment.
 
 use super::Server;
 use crate::limits;
@@ -27,7 +29,12 @@ impl Server {
         true
     }
 
+    #[inline]
     pub(super) fn drain_deadline(&self) -> Instant {
+        self.drain.map_or(Instant::NEVER, |_| self.phase_deadline().min(self.clients.next_close()))
+    }
+
+    fn phase_deadline(&self) -> Instant {
         match self.drain {
             Some(Drain::Closing { .. }) if self.clients.is_empty() => Instant::ZERO,
             Some(Drain::Serving { until } | Drain::Closing { until }) => until,
@@ -38,7 +45,7 @@ impl Server {
     #[inline]
     pub(super) fn advance_drain(&mut self) {
         match self.drain {
-            Some(_) if self.now < self.drain_deadline() => {}
+            Some(_) if self.now < self.phase_deadline() => {}
             Some(Drain::Serving { .. }) => {
                 self.drain = Some(Drain::Closing { until: self.now.after(limits::DRAIN_CLOSING) });
                 self.clients.policy.is_closing = true;

@@ -30,9 +30,10 @@ pub(crate) fn shorten_keepalive(stream: &TcpStream) {
     let _ = sockopt::set_tcp_keepintvl(stream, CLOSED_KEEPALIVE);
 }
 
-/// Holds back the last partial segment until the socket is shut down.
-pub(crate) fn cork(stream: &TcpStream) {
-    let _ = sockopt::set_tcp_cork(stream, true);
+/// Holds back the last partial segment until the socket is uncorked or shut down, or for
+/// 200 ms.
+pub(crate) fn set_cork(stream: &TcpStream, is_corked: bool) {
+    let _ = sockopt::set_tcp_cork(stream, is_corked);
 }
 
 /// Disables Nagle's algorithm, and closes the connection within seconds if the peer's host is

@@ -6,6 +6,7 @@ import select
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Callable
@@ -443,6 +444,22 @@ def test_long_reads_get_a_reply_at_shutdown(node, keys):
     for connection in connections:
         reply = connection.read()
         assert reply == [] or reply.code == DOWN
+
+
+@pytest.mark.parametrize("chunks", [1, 2, 10])
+def test_draining_cuts_no_pipeline_that_is_sent_in_chunks(new_cluster, chunks):
+    leader, follower, _ = new_cluster(3, {"client.drain_ms": 100}).start().leader_first()
+    answered = 0
+    with follower.connect() as connection:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        follower.process.terminate()
+        # Like a pool, the client checks for the end of the connection before each use.
+        while not select.select([connection], [], [], 0)[0]:
+            for _ in range(chunks):
+                connection.sendall(b"INCR n\r\n" * 20)
+                time.sleep(0.004)
+            answered = [connection.read() for _ in range(20 * chunks)][-1]
+    assert int(leader.call("GET", "n")) == answered
 
 
 def view(node):

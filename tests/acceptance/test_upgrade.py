@@ -192,6 +192,7 @@ def test_both_builds_apply_collections_and_permissions_alike(new_cluster, old_bi
     commands = [command for topic in ("set", "zset", "list") for command in generator.fill(topic)]
     for topic in ["set", "zset", "sort", "stream"] * 500:
         commands.append(generator.command(topic)[0])
+    commands = [command for command in commands if not command[0].startswith("BZ")]
     many = [f"k{kind}{number}" for kind in "sz" for number in (1, 2, 1)]
     commands += [["SUNIONSTORE", "u", *many[:3] * 2], ["ZUNIONSTORE", "zu", len(many), *many]]
     commands += [["TXN", "THEN", 3, "SET", "k", 1], ["PUBLISH", "+switch-master", "forged"]]

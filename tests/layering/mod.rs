@@ -137,8 +137,9 @@ fn check_kv_order(source: &Source) -> Vec<String> {
     };
     let code = source.text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let upward = paths(code, &module).into_iter().filter(|Found { path, .. }| {
+        // `pub(in crate::kv)` has no third segment.
         path.starts_with(&["crate".into(), "kv".into()])
-            && path.get(2).and_then(|named| rank(named)).is_none_or(|rank| rank > own_rank)
+            && path.get(2).is_some_and(|named| rank(named).is_none_or(|rank| rank > own_rank))
     });
     let describe = |Found { line, path }| source.violation(line, &format!("{own} names {path:?}"));
     upward.map(describe).collect()

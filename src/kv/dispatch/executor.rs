@@ -85,7 +85,7 @@ impl<'a> Executor<'a> {
     }
 
     #[inline]
-    pub fn as_user(self, user: Option<Arc<User>>) -> Executor<'a> {
+    pub fn with_user(self, user: Option<Arc<User>>) -> Executor<'a> {
         Executor { user, ..self }
     }
 

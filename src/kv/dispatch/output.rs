@@ -23,6 +23,8 @@ impl Output {
     }
 
     pub fn bulk(&mut self, bytes: &[u8]) {
+        // With space for a score, which would otherwise double the buffer of one large member.
+        self.bytes.reserve(bytes.len() + 64);
         self.count += 1;
         push_bulk(&mut self.bytes, bytes);
     }

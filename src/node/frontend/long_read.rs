@@ -78,7 +78,7 @@ impl Frontend {
         let context = backend.replica.read_context(now, &self.rng);
         let until = context.store.work().until(backend.config.limits.turn_work);
         let args = Args::new(read.count, &read.encoded_args);
-        let executor = Executor::for_read(&TABLE, &context, until).as_user(read.user.clone());
+        let executor = Executor::for_read(&TABLE, &context, until).with_user(read.user.clone());
         match context
             .store
             .within(read.origin.scope, || executor.run(read.spec, args, &mut read.resume))

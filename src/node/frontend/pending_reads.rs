@@ -184,7 +184,7 @@ impl Responder<'_> {
                 let (until, mut resume) = (context.store.work().until(self.slice_work), None);
                 let before = context.store.lookups();
                 store.scripts.begin_command();
-                let executor = Executor::for_read(&TABLE, context, until).as_user(user.cloned());
+                let executor = Executor::for_read(&TABLE, context, until).with_user(user.cloned());
                 let reply = store.within(origin.scope, || executor.run(command, args, &mut resume));
                 self.clients.stats.count_lookups(before, context.store.lookups());
                 if reply.is_none() {

@@ -81,8 +81,13 @@ fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
     }
 }
 
+/// Each `GET` pattern stores another value per element, of any size.
 fn expansion(args: Args<'_>) -> Expansion {
-    if args.iter().any(|arg| is(arg, "store")) { Expansion::Unbounded } else { Expansion::None }
+    match parse(args.iter().skip(2)) {
+        Ok(Options { destination: Some(_), gets, .. }) if gets.is_empty() => Expansion::Copy,
+        Ok(Options { destination: Some(_), .. }) => Expansion::Unbounded,
+        _ => Expansion::None,
+    }
 }
 
 /// `#`, `prefix*suffix` or `prefix*suffix->field`.

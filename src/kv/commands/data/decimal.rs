@@ -43,7 +43,7 @@ impl Decimal {
         if !has_digits || !whole.chars().all(is_digit) || !fraction.chars().all(is_digit) {
             return None;
         }
-        if exponent.abs() > LARGEST_EXPONENT {
+        if exponent.saturating_abs() > LARGEST_EXPONENT {
             return None;
         }
         text.parse().ok().map(Decimal::Finite)
@@ -95,8 +95,22 @@ mod tests {
     #[test]
     fn parse_rejects_invalid_numbers() {
         for text in [
-            "", " 1", "1 ", "nan", "1e", "e1", ".", "+", "--1", "1_000", "0x10", "1e99999",
-            "1.2.3", "1e+-1", "1\u{0}2",
+            "",
+            " 1",
+            "1 ",
+            "nan",
+            "1e",
+            "e1",
+            ".",
+            "+",
+            "--1",
+            "1_000",
+            "0x10",
+            "1e99999",
+            "1e-9223372036854775808",
+            "1.2.3",
+            "1e+-1",
+            "1\u{0}2",
         ] {
             assert!(Decimal::parse(text.as_bytes()).is_none(), "{text}");
         }

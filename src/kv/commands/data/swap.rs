@@ -54,7 +54,10 @@ struct NextKey(Vec<u8>);
 
 fn swap(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let scopes = parse(args)?.map(|database| Scope { database, ..call.store().scope() });
-    while scopes[0] != scopes[1] {
+    if scopes[0] == scopes[1] {
+        return Ok(Reply::OK);
+    }
+    loop {
         let (store, NextKey(next)) = (call.executor.store_mut(), call.job.state());
         let first = |scope| store.within(scope, || Some(store.walk_from(next).next()?.0));
         let Some(key) = scopes.into_iter().filter_map(first).min().map(Vec::from) else { break };
