@@ -111,7 +111,7 @@ impl Node {
 
     /// The client has closed its side, so nothing may be popped for it any more.
     pub(crate) fn client_half_closed(&mut self, id: ClientId) {
-        self.frontend.stop_waiting(&mut self.backend, id);
+        self.frontend.stop_waiting(&mut self.backend.clients, id);
     }
 
     /// Fails the health check from now on, so that load balancers send new clients elsewhere.
@@ -129,9 +129,9 @@ impl Node {
     /// set-up.
     pub(crate) fn can_reconnect(&self, id: ClientId, is_urgent: bool) -> bool {
         self.backend.clients.get(id).is_some_and(|client| {
-            let last = TABLE.find(client.last_command.as_bytes());
-            let is_set_up =
-                client.last_command == "exec" || last.is_some_and(|command| command.is_data());
+            let last = TABLE.find(client.profile.last_command.as_bytes());
+            let is_set_up = client.profile.last_command == "exec"
+                || last.is_some_and(|command| command.is_data());
             let is_in_transaction =
                 client.block.queued().is_some() || !client.block.watched.is_empty();
             !is_in_transaction && (is_set_up || is_urgent) && !client.is_http

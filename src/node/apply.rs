@@ -104,12 +104,12 @@ impl Node {
         }
         replica.adopt_snapshot(header);
         self.backend.auth.await_snapshot(header);
-        self.frontend.abort_long_read(&mut self.backend, effects);
+        self.frontend.abort_long_read(&mut self.backend.clients, effects);
         if let Some(applying) = self.backend.replica.take_interrupted() {
             self.resume_entry(now, applying, Until::UNLIMITED, effects);
         }
         self.backend.snapshots.begin_loading(&mut self.backend.replica, header, total, effects);
-        self.frontend.overtaken_by(&mut self.backend, header, effects);
+        self.frontend.overtaken_by(&mut self.backend.clients, header, effects);
     }
 
     /// Invalidates the watches on missing keys that have been created. It also runs before a parked

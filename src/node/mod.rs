@@ -226,7 +226,7 @@ impl Node {
                 self.backend.subscriptions.drained(client);
             }
             Input::Behind { client, is_behind } => {
-                self.frontend.client_behind(&mut self.backend, now, client, is_behind);
+                self.frontend.client_behind(&mut self.backend.clients, now, client, is_behind);
             }
             Input::ClientGone { client } => self.frontend.client_gone(&mut self.backend, client),
             Input::Persisted { through } => {
@@ -317,9 +317,12 @@ impl Node {
                 [b"lags", lags] => notes::receive_progress(backend, from, lags),
                 [b"busy", &[holds]] => self.frontend.leader_is_busy(backend, now, from, holds == 1),
                 [b"kill", number] => self.frontend.kill_requested(backend, from, number, effects),
-                [b"killed", number, &[has_killed]] => {
-                    self.frontend.kill_answered(backend, number, has_killed == 1, effects)
-                }
+                [b"killed", number, &[has_killed]] => self.frontend.kill_answered(
+                    &mut backend.clients,
+                    number,
+                    has_killed == 1,
+                    effects,
+                ),
                 [b"waiters", changes] => self.frontend.waiters_announced(from, changes),
                 [b"census", &[flags], chunk] => {
                     census::receive(backend, from, flags, chunk, effects)

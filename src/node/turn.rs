@@ -120,7 +120,7 @@ impl Node {
         // confirmed.
         self.frontend.release_reads(&mut self.backend, now, effects);
         if self.stopping.ends_long_reads(now) {
-            self.frontend.refuse_long_reads(&mut self.backend, effects);
+            self.frontend.refuse_long_reads(&mut self.backend.clients, effects);
         }
         self.publish_changes(now, effects);
         self.backend.clients.prevent_resends(effects);

@@ -60,12 +60,6 @@ pub struct Client {
     pub info: ClientInfo,
     /// The protocol that its next reply is written in.
     pub protocol: Protocol,
-    /// `CLIENT SETNAME`
-    pub name: String,
-    /// `CLIENT SETINFO LIB-NAME`
-    pub library_name: String,
-    /// `CLIENT SETINFO LIB-VER`
-    pub library_version: String,
     /// `CLIENT READMODE`
     pub read_mode: ReadMode,
     /// `CLIENT REPLY OFF`: its commands are not answered.
@@ -78,28 +72,10 @@ pub struct Client {
     pub is_held: bool,
     /// The log index of its last applied write.
     pub last_write: LogIndex,
-    /// The name of its last command.
-    pub last_command: &'static str,
-    /// When it connected.
-    pub since: Instant,
-    /// When it last sent a command.
-    pub active: Instant,
     /// Reads that wait for their read index.
     pub reading: usize,
     /// Commands in unapplied batches: writes, and the reads that follow them.
     pub writing: usize,
-    /// Commands that wait for earlier reads to finish. A WATCH waits for all earlier commands.
-    pub parked: Requests,
-    /// Whether the first parked command waits for all earlier commands, as WATCH does.
-    pub parks_watch: bool,
-    /// Whether the client itself causes its parked commands to wait (see `is_held`).
-    pub parks_held: bool,
-    /// This burst has a write outside a session, which may be among the parked commands.
-    pub parks_write: bool,
-    /// Writes of this burst that ran or may still run.
-    burst_writes: usize,
-    /// Whether it is in `Clients::unparked`, which must list it only once.
-    pub is_unparked: bool,
     /// Its MULTI queue and watched keys.
     pub block: Block,
     /// The session mark of the current command, until that command joins a batch.
@@ -107,6 +83,63 @@ pub struct Client {
     /// No more commands are accepted, and the connection closes after its last reply.
     pub closing: bool,
     generation: u32,
+    /// Its unread output is over the backpressure threshold, so its reads wait.
+    pub is_behind: bool,
+    pub is_http: bool,
+    pub database: u8,
+    pub login: Login,
+    /// The slot of its blocking command, whose replies go to `Clients::attempts`.
+    pub blocking_slot: Option<u64>,
+    pub is_half_closed: bool,
+    pub scripts: ScriptWindow,
+    pub profile: Profile,
+    pub parked: Parked,
+    pub burst: Burst,
+    outbox: Outbox,
+}
+
+/// What `CLIENT LIST` shows of a connection besides its state.
+#[derive(Debug, Default)]
+pub struct Profile {
+    /// `CLIENT SETNAME`
+    pub name: String,
+    /// `CLIENT SETINFO LIB-NAME`
+    pub library_name: String,
+    /// `CLIENT SETINFO LIB-VER`
+    pub library_version: String,
+    /// When it connected.
+    pub since: Instant,
+    /// When it last sent a command.
+    pub active: Instant,
+    /// The name of its last command.
+    pub last_command: &'static str,
+}
+
+/// A connection's commands that cannot be routed yet.
+#[derive(Debug, Default)]
+pub struct Parked {
+    /// Commands that wait for earlier reads to finish. A WATCH waits for all earlier commands.
+    pub requests: Requests,
+    /// Whether the first parked command waits for all earlier commands, as WATCH does.
+    pub awaits_earlier: bool,
+    /// Whether the client itself causes its parked commands to wait (see [`Client::is_held`]).
+    pub is_held: bool,
+    /// Whether it is in `Clients::unparked`, which must list it only once.
+    pub is_released: bool,
+}
+
+/// The commands since a connection last had none outstanding; see [`retries`].
+#[derive(Debug, Default)]
+pub struct Burst {
+    /// This burst has a write outside a session, which may be among the parked commands.
+    pub may_park_write: bool,
+    /// Writes of this burst that ran or may still run.
+    writes: usize,
+}
+
+/// A connection's replies and pushes, in order.
+#[derive(Debug, Default)]
+struct Outbox {
     slots: VecDeque<Slot>,
     /// The number of the first slot.
     first_slot: u64,
@@ -119,15 +152,6 @@ pub struct Client {
     is_cut_off: bool,
     /// Bytes of pushes that its socket has not accepted yet.
     pushed_bytes: usize,
-    /// Its unread output is over the backpressure threshold, so its reads wait.
-    pub is_behind: bool,
-    pub is_http: bool,
-    pub database: u8,
-    pub login: Login,
-    /// The slot of its blocking command, whose replies go to `Clients::attempts`.
-    pub blocking_slot: Option<u64>,
-    pub is_half_closed: bool,
-    pub scripts: ScriptWindow,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -148,7 +172,7 @@ enum Slot {
         is_silent: bool,
         /// It lists keys, possibly over several turns. Later writes of its connection wait for it.
         is_listing: bool,
-        /// Counted in `burst_writes`.
+        /// Counted in [`Burst::writes`].
         is_write: bool,
         command: Option<&'static Spec>,
     },
@@ -205,37 +229,18 @@ impl Clients {
         let client = Client {
             info,
             protocol: Protocol::Resp2,
-            name: String::new(),
-            library_name: String::new(),
-            library_version: String::new(),
             read_mode: ReadMode::Linearizable,
             is_silent: false,
             skips_next: false,
             takes_redirects: false,
             is_held: false,
             last_write: LogIndex::ZERO,
-            last_command: "NULL",
-            since: now,
-            active: now,
             reading: 0,
             writing: 0,
-            parked: Requests::default(),
-            parks_watch: false,
-            parks_held: false,
-            parks_write: false,
-            burst_writes: 0,
-            is_unparked: false,
             block: Block::default(),
             mark: None,
             closing: false,
             generation: id.generation,
-            slots: VecDeque::new(),
-            first_slot: 0,
-            held_bytes: 0,
-            left_bytes: 0,
-            left_in: 0,
-            is_cut_off: false,
-            pushed_bytes: 0,
             is_behind: false,
             is_http: false,
             is_half_closed: false,
@@ -243,6 +248,15 @@ impl Clients {
             blocking_slot: None,
             database: 0,
             login: Login::Anonymous,
+            profile: Profile {
+                last_command: "NULL",
+                since: now,
+                active: now,
+                ..Profile::default()
+            },
+            parked: Parked::default(),
+            burst: Burst::default(),
+            outbox: Outbox::default(),
         };
         let before = self.connections[place].replace(client);
         assert!(before.is_none(), "the driver sends ClientGone before it reuses a slot");
@@ -253,7 +267,8 @@ impl Clients {
         let Some(client) = self.find(id) else {
             return;
         };
-        let (pushed_bytes, number) = (std::mem::take(&mut client.pushed_bytes), client.info.id);
+        let (pushed_bytes, number) =
+            (std::mem::take(&mut client.outbox.pushed_bytes), client.info.id);
         self.note_behind(id, false);
         self.pushed_bytes -= pushed_bytes;
         self.numbers.remove(&number);
@@ -310,7 +325,7 @@ impl Clients {
             self.stats.of(command).calls += 1;
         }
         let client = self.find(id)?;
-        let slot = client.first_slot + client.slots.len() as u64;
+        let slot = client.outbox.first_slot + client.outbox.slots.len() as u64;
         let is_silent = client.is_silent | std::mem::take(&mut client.skips_next);
         let protocol = client.protocol;
         let command = Slot::Command {
@@ -321,15 +336,15 @@ impl Clients {
             is_write: false,
             command,
         };
-        client.slots.push_back(command);
+        client.outbox.slots.push_back(command);
         Some(Origin { client: id, slot, scope: client.scope() })
     }
 
     /// Marks a command that lists keys. It counts as a pending read until it is answered.
     pub fn note_listing(&mut self, origin: Origin) {
         let Some(client) = self.find(origin.client) else { return };
-        let place = origin.slot.checked_sub(client.first_slot);
-        let slot = place.and_then(|place| client.slots.get_mut(place as usize));
+        let place = origin.slot.checked_sub(client.outbox.first_slot);
+        let slot = place.and_then(|place| client.outbox.slots.get_mut(place as usize));
         if let Some(Slot::Command { reply: None, is_listing, .. }) = slot {
             *is_listing = true;
             client.reading += 1;
@@ -365,7 +380,7 @@ impl Clients {
 
     /// Whether the client still waits for this reply. If not, the read need not be evaluated.
     pub fn awaits(&mut self, origin: Origin) -> bool {
-        self.find(origin.client).is_some_and(|client| !client.is_cut_off)
+        self.find(origin.client).is_some_and(|client| !client.outbox.is_cut_off)
     }
 
     /// Answers a command, unless its client is gone, and releases the replies that are now in
@@ -378,34 +393,37 @@ impl Clients {
         if let Reply::Error(error) = &mut reply {
             self.finish_error(origin, error);
         }
-        let Some(client) = self.find(origin.client).filter(|client| !client.is_cut_off) else {
+        let Some(client) = self.find(origin.client).filter(|client| !client.outbox.is_cut_off)
+        else {
             return;
         };
         if client.blocking_slot == Some(origin.slot) {
             return self.attempts.push((origin.client, reply));
         }
-        if client.left_in != turn {
-            (client.left_in, client.left_bytes) = (turn, 0);
+        if client.outbox.left_in != turn {
+            (client.outbox.left_in, client.outbox.left_bytes) = (turn, 0);
         }
-        if client.held_bytes + client.left_bytes > limits::CLIENT_OUTPUT_BYTES {
+        if client.outbox.held_bytes + client.outbox.left_bytes > limits::CLIENT_OUTPUT_BYTES {
             self.cut_off(origin.client, effects);
             return;
         }
-        let place = origin.slot.checked_sub(client.first_slot).expect("a slot is answered once");
-        let slot = client.slots.get_mut(place as usize).expect("an origin names an opened slot");
+        let place =
+            origin.slot.checked_sub(client.outbox.first_slot).expect("a slot is answered once");
+        let slot =
+            client.outbox.slots.get_mut(place as usize).expect("an origin names an opened slot");
         let Slot::Command { reply: answer, is_silent, is_listing, is_write, .. } = slot else {
             unreachable!("an origin names a command's slot");
         };
         assert!(answer.is_none(), "exactly-once: a command has one reply");
         if *is_write && retries::retried_message(&reply).is_some() {
-            client.burst_writes -= 1;
+            client.burst.writes -= 1;
         }
         let reply = if *is_silent { SILENCE } else { reply };
-        client.held_bytes += reply.held_bytes();
+        client.outbox.held_bytes += reply.held_bytes();
         *answer = Some(reply);
         let has_listed = *is_listing;
         client.release(origin.client, effects);
-        if client.closing && client.slots.is_empty() {
+        if client.closing && client.outbox.slots.is_empty() {
             effects.push(Effect::Close { client: origin.client });
         }
         if has_listed {
@@ -420,7 +438,7 @@ impl Clients {
             return;
         }
         let slot = self.get(origin.client).and_then(|client| {
-            client.slots.get(origin.slot.checked_sub(client.first_slot)? as usize)
+            client.outbox.slots.get(origin.slot.checked_sub(client.outbox.first_slot)? as usize)
         });
         let command = if let Some(Slot::Command { command, .. }) = slot { *command } else { None };
         self.stats.count_error(command, error);
@@ -434,7 +452,8 @@ impl Clients {
     pub fn pushes_in(&mut self, id: ClientId) -> Option<Protocol> {
         let has_capacity = self.has_push_capacity();
         let client = self.find(id).filter(|client| !client.closing)?;
-        (has_capacity && client.pushed_bytes < limits::PUSH_WINDOW_BYTES).then_some(client.protocol)
+        (has_capacity && client.outbox.pushed_bytes < limits::PUSH_WINDOW_BYTES)
+            .then_some(client.protocol)
     }
 
     /// Whether the unsent pushes of all clients are below their limit.
@@ -444,7 +463,7 @@ impl Clients {
 
     /// Whether the client has unsent pushes, so that a call to [`Clients::drained`] will follow.
     pub fn has_unsent_pushes(&mut self, id: ClientId) -> bool {
-        self.find(id).is_some_and(|client| client.pushed_bytes > 0)
+        self.find(id).is_some_and(|client| client.outbox.pushed_bytes > 0)
     }
 
     /// The protocol that a client speaks, unless it is about to be closed.
@@ -456,7 +475,7 @@ impl Clients {
     pub fn push_or_cut(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
         let is_full = self.pushed_bytes >= limits::PUSHED_BYTES;
         let Some(client) = self.find(id) else { return };
-        if is_full || client.pushed_bytes > limits::PUSH_LIMIT_BYTES {
+        if is_full || client.outbox.pushed_bytes > limits::PUSH_LIMIT_BYTES {
             self.cut_off(id, effects);
         } else {
             self.push(id, bytes, effects);
@@ -469,12 +488,12 @@ impl Clients {
         let Some(client) = self.find(id).filter(|client| !client.closing) else {
             return;
         };
-        client.pushed_bytes += length;
-        if client.slots.is_empty() {
+        client.outbox.pushed_bytes += length;
+        if client.outbox.slots.is_empty() {
             effects.push(Effect::Push { client: id, bytes });
         } else {
-            client.held_bytes += length;
-            client.slots.push_back(Slot::Push(bytes));
+            client.outbox.held_bytes += length;
+            client.outbox.slots.push_back(Slot::Push(bytes));
         }
         self.pushed_bytes += length;
     }
@@ -487,23 +506,23 @@ impl Clients {
     /// Records that a client's socket has accepted `bytes` of pushes.
     pub fn drained(&mut self, id: ClientId, bytes: usize) {
         let Some(client) = self.find(id) else { return };
-        let held = client.slots.iter().map(|slot| match slot {
+        let held = client.outbox.slots.iter().map(|slot| match slot {
             Slot::Push(bytes) => bytes.len(),
             Slot::Command { .. } => 0,
         });
-        let taken = bytes.min(client.pushed_bytes - held.sum::<usize>());
-        client.pushed_bytes -= taken;
+        let taken = bytes.min(client.outbox.pushed_bytes - held.sum::<usize>());
+        client.outbox.pushed_bytes -= taken;
         self.pushed_bytes -= taken;
     }
 
     /// Closes the client immediately, without answering its pending commands.
     pub fn cut_off(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
-        let Some(client) = self.find(id).filter(|client| !client.is_cut_off) else {
+        let Some(client) = self.find(id).filter(|client| !client.outbox.is_cut_off) else {
             return;
         };
-        client.is_cut_off = true;
+        client.outbox.is_cut_off = true;
         client.closing = true;
-        client.slots.clear();
+        client.outbox.slots.clear();
         effects.push(Effect::Close { client: id });
     }
 
@@ -514,7 +533,7 @@ impl Clients {
             return;
         }
         client.closing = true;
-        if client.slots.is_empty() {
+        if client.outbox.slots.is_empty() {
             effects.push(Effect::Close { client: id });
         }
     }
@@ -544,7 +563,7 @@ impl Clients {
             if client.writing == 0 {
                 client.scripts.clear();
             }
-            if client.parks_watch {
+            if client.parked.awaits_earlier {
                 self.unpark(id);
             }
         }
@@ -560,7 +579,7 @@ impl Clients {
 
     /// Calls [`Clients::unpark`] for every client with parked commands.
     pub fn unpark_all(&mut self) {
-        let parked = |(_, client): &(ClientId, &Client)| !client.parked.is_empty();
+        let parked = |(_, client): &(ClientId, &Client)| !client.parked.requests.is_empty();
         let ids: Vec<ClientId> = self.iter_with_ids().filter(parked).map(|(id, _)| id).collect();
         for id in ids {
             self.unpark(id);
@@ -570,10 +589,11 @@ impl Clients {
     /// Schedules the client's parked commands if they have nothing left to wait for.
     pub fn unpark(&mut self, id: ClientId) {
         let Some(client) = self.find(id) else { return };
-        let is_free =
-            !client.is_held && client.reading == 0 && (client.writing == 0 || !client.parks_watch);
-        if is_free && !client.parked.is_empty() && !client.is_unparked {
-            client.is_unparked = true;
+        let is_free = !client.is_held
+            && client.reading == 0
+            && (client.writing == 0 || !client.parked.awaits_earlier);
+        if is_free && !client.parked.requests.is_empty() && !client.parked.is_released {
+            client.parked.is_released = true;
             self.unparked.push(id);
         }
     }
@@ -666,17 +686,17 @@ impl Client {
 
     /// Whether it is being disconnected and gets no more replies.
     pub fn is_cut_off(&self) -> bool {
-        self.is_cut_off
+        self.outbox.is_cut_off
     }
 
     /// The number of its oldest unanswered command.
     pub fn oldest(&self) -> u64 {
-        self.first_slot
+        self.outbox.first_slot
     }
 
     /// The number of the slot that was opened last.
     pub fn newest_slot(&self) -> Option<u64> {
-        let end = self.first_slot + self.slots.len() as u64;
+        let end = self.outbox.first_slot + self.outbox.slots.len() as u64;
         end.checked_sub(1)
     }
 
@@ -684,14 +704,14 @@ impl Client {
     pub fn enable_replies(&mut self) {
         self.is_silent = false;
         self.skips_next = false;
-        if let Some(Slot::Command { is_silent, .. }) = self.slots.back_mut() {
+        if let Some(Slot::Command { is_silent, .. }) = self.outbox.slots.back_mut() {
             *is_silent = false;
         }
     }
 
     /// Sends the reply to the current command despite CLIENT REPLY OFF or SKIP.
     pub fn force_reply(&mut self) {
-        if let Some(Slot::Command { is_silent, .. }) = self.slots.back_mut() {
+        if let Some(Slot::Command { is_silent, .. }) = self.outbox.slots.back_mut() {
             *is_silent = false;
         }
     }
@@ -699,16 +719,18 @@ impl Client {
     /// Applies a protocol change to the current command, so that `HELLO` is answered in the version
     /// that it requests.
     pub fn retag_last_slot(&mut self) {
-        if let Some(Slot::Command { protocol, .. }) = self.slots.back_mut() {
+        if let Some(Slot::Command { protocol, .. }) = self.outbox.slots.back_mut() {
             *protocol = self.protocol;
         }
     }
 
     /// Releases the completed slots at the front.
     fn release(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
-        while let Some(Slot::Command { reply: Some(_), .. } | Slot::Push(_)) = self.slots.front() {
-            self.first_slot += 1;
-            let bytes = match self.slots.pop_front() {
+        while let Some(Slot::Command { reply: Some(_), .. } | Slot::Push(_)) =
+            self.outbox.slots.front()
+        {
+            self.outbox.first_slot += 1;
+            let bytes = match self.outbox.slots.pop_front() {
                 Some(Slot::Command { protocol, reply: Some(reply), .. }) => {
                     let bytes = reply.held_bytes();
                     effects.push(Effect::Reply { client: id, protocol, reply });
@@ -721,9 +743,9 @@ impl Client {
                 }
                 _ => unreachable!("just seen"),
             };
-            self.held_bytes -= bytes;
+            self.outbox.held_bytes -= bytes;
             // One huge reply must not cost the client its connection.
-            self.left_bytes += bytes.min(limits::CLIENT_OUTPUT_PAUSE_BYTES);
+            self.outbox.left_bytes += bytes.min(limits::CLIENT_OUTPUT_PAUSE_BYTES);
         }
     }
 }

@@ -33,12 +33,12 @@ impl Clients {
     /// Records that the command of `origin` is a write that a resend would repeat.
     pub fn note_write(&mut self, origin: Origin) {
         let Some(client) = self.find(origin.client) else { return };
-        let place = origin.slot.checked_sub(client.first_slot);
+        let place = origin.slot.checked_sub(client.outbox.first_slot);
         if let Some(Slot::Command { is_write, .. }) =
-            place.and_then(|place| client.slots.get_mut(place as usize))
+            place.and_then(|place| client.outbox.slots.get_mut(place as usize))
         {
             *is_write = true;
-            client.burst_writes += 1;
+            client.burst.writes += 1;
         }
     }
 
@@ -46,11 +46,11 @@ impl Clients {
     pub fn note_arrival(&mut self, id: ClientId) {
         let turn = self.turn;
         if let Some(client) = self.find(id)
-            && client.slots.is_empty()
-            && client.parked.is_empty()
-            && client.left_in != turn
+            && client.outbox.slots.is_empty()
+            && client.parked.requests.is_empty()
+            && client.outbox.left_in != turn
         {
-            (client.burst_writes, client.parks_write) = (0, false);
+            (client.burst.writes, client.burst.may_park_write) = (0, false);
         }
     }
 
@@ -60,7 +60,8 @@ impl Clients {
             if let Effect::Reply { client, reply, .. } = effect
                 && let Some(message) = retried_message(reply)
                 && let Some(client) = self.get(*client)
-                && (client.burst_writes > 0 || client.parks_write && !client.parked.is_empty())
+                && (client.burst.writes > 0
+                    || client.burst.may_park_write && !client.parked.requests.is_empty())
             {
                 let text = format!("INDOUBT {message}; other writes in this pipeline may have run");
                 *reply = Reply::Error(text.into());

@@ -15,6 +15,7 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::auth::LoggedDenial;
 use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::clients::{Client, Login};
 use crate::node::effect::Effect;
 use crate::proto::args::Args;
@@ -64,8 +65,8 @@ fn verify(backend: &Backend, [name, password]: [&[u8]; 2]) -> Option<Login> {
         .then(|| if is_anonymous { Login::Anonymous } else { Login::User(user.name.clone()) })
 }
 
-fn set_login(backend: &mut Backend, id: ClientId, login: Login) {
-    if let Some(client) = backend.clients.find(id) {
+fn set_login(clients: &mut Clients, id: ClientId, login: Login) {
+    if let Some(client) = clients.find(id) {
         client.login = login;
     }
 }
@@ -82,7 +83,7 @@ pub(super) fn log_in(
         return refused.map_or(Ok(()), |client| Err(unauthenticated(backend, client)));
     };
     if let Some(login) = verify(backend, credentials) {
-        set_login(backend, id, login);
+        set_login(&mut backend.clients, id, login);
         return Ok(());
     }
     if !backend.auth.knows_users() {
@@ -106,7 +107,7 @@ pub(super) fn auth(backend: &mut Backend, now: Instant, id: ClientId, args: Args
 
 /// Every HTTP request is authenticated again, by `user:password` or the default user's password.
 pub(super) fn log_in_http(backend: &mut Backend, now: Instant, id: ClientId, token: Option<&[u8]>) {
-    let Some(token) = token else { return set_login(backend, id, Login::Anonymous) };
+    let Some(token) = token else { return set_login(&mut backend.clients, id, Login::Anonymous) };
     let whole = [DEFAULT.as_bytes(), token];
     let credentials = match token.iter().position(|byte| *byte == b':') {
         Some(0) => [whole[0], &token[1..]],
@@ -116,7 +117,7 @@ pub(super) fn log_in_http(backend: &mut Backend, now: Instant, id: ClientId, tok
         _ => whole,
     };
     if log_in(backend, now, id, Some(credentials)).is_err() {
-        set_login(backend, id, Login::Rejected);
+        set_login(&mut backend.clients, id, Login::Rejected);
     }
 }
 

@@ -11,6 +11,7 @@ use crate::kv::commands::server::clients::Paused;
 use crate::kv::commands::server::general;
 use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::proto::args::Args;
@@ -124,7 +125,7 @@ impl Frontend {
             ms => now.after(Duration::from_millis(ms)),
         };
         self.hold_client(
-            backend,
+            &mut backend.clients,
             Held { origin, until, what: WaitKind::Replicas { wanted, index } },
         );
     }
@@ -133,14 +134,14 @@ impl Frontend {
     /// the whole node.
     pub(super) fn begin_sleep(
         &mut self,
-        backend: &mut Backend,
+        clients: &mut Clients,
         now: Instant,
         origin: Origin,
         ms: u64,
     ) {
         self.holding.pause(now, ms, Paused::All);
         self.hold_client(
-            backend,
+            clients,
             Held { origin, until: now.after(Duration::from_millis(ms)), what: WaitKind::Time },
         );
     }
@@ -158,11 +159,11 @@ impl Frontend {
         }
         let through = backend.replica.machine().snapshot_point().0.index;
         let what = WaitKind::Snapshot { through };
-        self.hold_client(backend, Held { origin, until: Instant::NEVER, what });
+        self.hold_client(&mut backend.clients, Held { origin, until: Instant::NEVER, what });
     }
 
-    fn hold_client(&mut self, backend: &mut Backend, held: Held) {
-        if let Some(client) = backend.clients.find(held.origin.client) {
+    fn hold_client(&mut self, clients: &mut Clients, held: Held) {
+        if let Some(client) = clients.find(held.origin.client) {
             client.is_held = true;
             self.holding.held.push(held);
         }
@@ -201,7 +202,7 @@ impl Frontend {
                 }
             };
             match reply {
-                Some(reply) => release_client(backend, held.origin, reply, effects),
+                Some(reply) => release_client(&mut backend.clients, held.origin, reply, effects),
                 None if backend.clients.find(held.origin.client).is_some() => {
                     self.holding.held.push(held);
                 }
@@ -240,7 +241,7 @@ impl Frontend {
             WaitKind::Replicas { index, .. } => Reply::count(replicas_with(backend, index)),
             WaitKind::Time | WaitKind::Snapshot { .. } => unreachable!("only a WAIT is selected"),
         };
-        release_client(backend, held.origin, reply, effects);
+        release_client(&mut backend.clients, held.origin, reply, effects);
         true
     }
 }
@@ -261,9 +262,9 @@ fn saved(backend: &Backend, through: LogIndex) -> Option<Reply> {
     Some(if has { Reply::OK } else { Reply::Error(given_up.into()) })
 }
 
-fn release_client(backend: &mut Backend, origin: Origin, reply: Reply, effects: &mut Vec<Effect>) {
-    backend.clients.answer(origin, reply, effects);
-    backend.clients.released(origin.client);
+fn release_client(clients: &mut Clients, origin: Origin, reply: Reply, effects: &mut Vec<Effect>) {
+    clients.answer(origin, reply, effects);
+    clients.released(origin.client);
 }
 
 /// The index that a WAIT waits for. If the connection has not written, the client may have written

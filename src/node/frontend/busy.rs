@@ -12,6 +12,7 @@ use super::Frontend;
 use crate::config::Settings;
 use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::node::notes;
 use crate::types::{ClientId, Instant, ServerId};
@@ -106,7 +107,7 @@ impl Frontend {
         is_working: bool,
         effects: &mut Vec<Effect>,
     ) {
-        self.drop_writes_of_closed(backend, effects);
+        self.drop_writes_of_closed(&mut backend.clients, effects);
         let runs_script = self.runs_script(backend);
         let (busy, raft) = (&mut self.busy, backend.replica.raft());
         let is_live = raft.has_quorum_contact(now)
@@ -133,15 +134,15 @@ impl Frontend {
         }
     }
 
-    fn drop_writes_of_closed(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+    fn drop_writes_of_closed(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         let closed = std::mem::take(&mut self.busy.closed);
         if closed.is_empty() {
             return;
         }
-        self.gateway.withdraw(|id| closed.contains(&id), &mut backend.clients, effects);
+        self.gateway.withdraw(|id| closed.contains(&id), clients, effects);
         for id in closed {
-            self.drop_parked(backend, id);
-            backend.clients.close(id, effects);
+            self.drop_parked(clients, id);
+            clients.close(id, effects);
         }
     }
 }

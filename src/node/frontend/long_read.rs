@@ -13,7 +13,7 @@ use crate::kv::dispatch::{Executor, Resume};
 use crate::kv::script::Halt;
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
-use crate::node::clients::Origin;
+use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{loading, not_done};
 use crate::proto::args::Args;
@@ -89,17 +89,17 @@ impl Frontend {
     }
 
     /// Refuses every read that takes several turns, because the node is stopping.
-    pub fn refuse_long_reads(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+    pub fn refuse_long_reads(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         let read = self.long_read.take().map(|read| read.origin);
         for origin in self.listings.abandon().chain(read) {
-            backend.clients.answer(origin, not_done(Duration::ZERO), effects);
+            clients.answer(origin, not_done(Duration::ZERO), effects);
         }
     }
 
     /// Refuses the long read, because a snapshot is about to replace the state.
-    pub fn abort_long_read(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+    pub fn abort_long_read(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         if let Some(read) = self.long_read.take() {
-            backend.clients.answer(read.origin, loading(0), effects);
+            clients.answer(read.origin, loading(0), effects);
         }
     }
 }

@@ -35,6 +35,7 @@ use crate::config::Settings;
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
 use crate::limits;
+use crate::node::clients::Clients;
 use crate::node::clients::Origin;
 use crate::proto::message::ReadId;
 use crate::types::{Boot, ClientId, Instant, LogIndex, ServerId};
@@ -191,13 +192,13 @@ impl Frontend {
     /// A client's unread replies crossed the backpressure threshold, in either direction.
     pub fn client_behind(
         &mut self,
-        backend: &mut Backend,
+        clients: &mut Clients,
         now: Instant,
         client: ClientId,
         is_behind: bool,
     ) {
-        backend.clients.note_behind(client, is_behind);
-        self.reassign_parked(backend, now, client, is_behind);
+        clients.note_behind(client, is_behind);
+        self.reassign_parked(clients, now, client, is_behind);
         if !is_behind {
             self.reads.resume(now, client);
         }
@@ -205,7 +206,7 @@ impl Frontend {
 
     /// Disconnects blocked, subscribed and tracking clients, because this node sees no changes.
     pub fn disconnect_listeners(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
-        self.disconnect_waiters(backend, |_| true, effects);
+        self.disconnect_waiters(&mut backend.clients, |_| true, effects);
         backend.subscriptions.invalidate_caches(&mut backend.clients, effects);
         let subscriptions = &backend.subscriptions;
         let listens = |id: &ClientId| subscriptions.has(*id) || subscriptions.trackers().has(*id);
@@ -219,7 +220,7 @@ impl Frontend {
         self.reads.forget(client);
         self.waiters.remove(client);
         self.busy.client_closed(client);
-        self.drop_parked(backend, client);
+        self.drop_parked(&mut backend.clients, client);
         backend.subscriptions.leave(client);
         backend.clients.leave(client);
     }

@@ -18,6 +18,7 @@ use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::clients::transaction::{Queued, Transaction, watched_bytes};
 use crate::node::clients::{Client, Origin};
 use crate::node::effect::Effect;
@@ -240,7 +241,7 @@ fn queue_in_transaction(
             Some(CommandError::TransactionTooWide.reply())
         }
         _ if too_early.is_some() => too_early.map(|error| error.reply()),
-        _ => reserve(backend, args.encoded().len()).err().map(|error| error.reply()),
+        _ => reserve(&mut backend.clients, args.encoded().len()).err().map(|error| error.reply()),
     };
     let transaction = backend.clients.find(id)?.block.transaction.as_mut()?;
     match problem {
@@ -256,8 +257,8 @@ fn queue_in_transaction(
 }
 
 /// Reserves memory for one more queued command with `args_bytes` of arguments.
-fn reserve(backend: &mut Backend, args_bytes: usize) -> Result<(), CommandError> {
-    match backend.clients.reserve_block(args_bytes + size_of::<Queued>()) {
+fn reserve(clients: &mut Clients, args_bytes: usize) -> Result<(), CommandError> {
+    match clients.reserve_block(args_bytes + size_of::<Queued>()) {
         true => Ok(()),
         false => Err(CommandError::TransactionsFull),
     }
@@ -265,26 +266,25 @@ fn reserve(backend: &mut Backend, args_bytes: usize) -> Result<(), CommandError>
 
 /// Handles an invalid command, which is queued or aborts the transaction if one is open.
 pub(super) fn queue_invalid(
-    backend: &mut Backend,
+    clients: &mut Clients,
     id: ClientId,
     error: CommandError,
     args: Args<'_>,
 ) -> Reply {
     // As in Redis, an invalid EXEC aborts the transaction, even if none is open.
     if error == CommandError::WrongArity("exec") {
-        backend.clients.take_block(id);
+        clients.take_block(id);
         return abort_because(&error.reply());
     }
-    let is_open = backend.clients.find(id).is_some_and(|c| c.block.transaction.is_some());
+    let is_open = clients.find(id).is_some_and(|c| c.block.transaction.is_some());
     if !is_open {
         return error.reply();
     }
     let refused = match error.is_found_early() {
         true => Some(error.clone()),
-        false => reserve(backend, args.encoded().len()).err(),
+        false => reserve(clients, args.encoded().len()).err(),
     };
-    let Some(transaction) =
-        backend.clients.find(id).and_then(|client| client.block.transaction.as_mut())
+    let Some(transaction) = clients.find(id).and_then(|client| client.block.transaction.as_mut())
     else {
         return error.reply();
     };

@@ -8,6 +8,7 @@ use std::ops::Range;
 use super::Frontend;
 use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::node::requests::Requests;
 use crate::testing::{Mark, reached};
@@ -62,22 +63,22 @@ impl Frontend {
         };
         reached(Mark::CommandParked);
         let is_held = is_held || client.is_behind;
-        if client.parked.is_empty() {
-            client.parks_watch = depends_on_earlier;
-            client.parks_held = is_held;
+        if client.parked.requests.is_empty() {
+            client.parked.awaits_earlier = depends_on_earlier;
+            client.parked.is_held = is_held;
         }
-        let before = client.parked.bytes();
-        if client.is_unparked && client.parks_held {
+        let before = client.parked.requests.bytes();
+        if client.parked.is_released && client.parked.is_held {
             // The requested wait is over. The commands now wait only for other clients' turns.
-            client.parks_held = false;
+            client.parked.is_held = false;
             *self.parked_bytes.of(true) -= before;
             *self.parked_bytes.of(false) += before;
         }
         for position in places {
-            client.parked.push_from(batch, position);
+            client.parked.requests.push_from(batch, position);
         }
-        let held = client.parked.bytes();
-        let parks_held = client.parks_held;
+        let held = client.parked.requests.bytes();
+        let parks_held = client.parked.is_held;
         let of_all = self.parked_bytes.of(parks_held);
         *of_all += held - before;
         if parks_held && (held > limits::HELD_CLIENT_BYTES || *of_all > limits::HELD_BYTES) {
@@ -88,7 +89,7 @@ impl Frontend {
                 "closed the client at {address}: it sent {held} bytes while blocked in {command} \
                  (limit {most})"
             ));
-            self.drop_parked(backend, id);
+            self.drop_parked(&mut backend.clients, id);
             backend.clients.cut_off(id, effects);
         }
     }
@@ -97,19 +98,19 @@ impl Frontend {
     /// wait for a slow client must not stop the node from reading other sockets.
     pub(super) fn reassign_parked(
         &mut self,
-        backend: &mut Backend,
+        clients: &mut Clients,
         now: Instant,
         id: ClientId,
         is_behind: bool,
     ) {
         let is_paused = self.holding.is_paused(now, true);
-        let Some(client) = backend.clients.find(id) else { return };
+        let Some(client) = clients.find(id) else { return };
         let parks_held = is_behind || client.is_held || is_paused;
-        if client.parked.is_empty() || client.parks_held == parks_held {
+        if client.parked.requests.is_empty() || client.parked.is_held == parks_held {
             return;
         }
-        client.parks_held = parks_held;
-        let bytes = client.parked.bytes();
+        client.parked.is_held = parks_held;
+        let bytes = client.parked.requests.bytes();
         *self.parked_bytes.of(!parks_held) -= bytes;
         *self.parked_bytes.of(parks_held) += bytes;
     }
@@ -125,7 +126,7 @@ impl Frontend {
             && !self.is_budget_spent(backend)
             && let Some(id) = unparked.next()
         {
-            let mut parked = self.drop_parked(backend, id);
+            let mut parked = self.drop_parked(&mut backend.clients, id);
             let rest = parked.split_off_excess(limits::TURN_BYTES - cost);
             cost += parked.cost();
             self.route_requests(backend, now, &parked, effects);
@@ -134,8 +135,9 @@ impl Frontend {
                 // If a command was parked again, its release also releases the rest. If the client
                 // is blocked, the rest counts against that client.
                 let client = backend.clients.find(id);
-                let (is_held_up, is_held) = client
-                    .map_or((false, false), |client| (!client.parked.is_empty(), client.is_held));
+                let (is_held_up, is_held) = client.map_or((false, false), |client| {
+                    (!client.parked.requests.is_empty(), client.is_held)
+                });
                 self.park(backend, id, (&rest, 0..rest.len()), false, is_held, effects);
                 if !is_held_up {
                     backend.clients.unpark(id);
@@ -146,14 +148,14 @@ impl Frontend {
     }
 
     /// Removes and returns a connection's parked commands.
-    pub(super) fn drop_parked(&mut self, backend: &mut Backend, id: ClientId) -> Requests {
-        let Some(client) = backend.clients.find(id) else {
+    pub(super) fn drop_parked(&mut self, clients: &mut Clients, id: ClientId) -> Requests {
+        let Some(client) = clients.find(id) else {
             return Requests::default();
         };
-        let parked = std::mem::take(&mut client.parked);
-        client.parks_watch = false;
-        client.is_unparked = false;
-        *self.parked_bytes.of(client.parks_held) -= parked.bytes();
+        let parked = std::mem::take(&mut client.parked.requests);
+        client.parked.awaits_earlier = false;
+        client.parked.is_released = false;
+        *self.parked_bytes.of(client.parked.is_held) -= parked.bytes();
         parked
     }
 }

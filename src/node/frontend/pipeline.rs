@@ -27,6 +27,7 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::census;
+use crate::node::clients::Clients;
 use crate::node::clients::{Login, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{left_behind, loading, refusal};
@@ -215,7 +216,7 @@ impl Frontend {
         if client.closing {
             return;
         }
-        client.active = now;
+        client.profile.active = now;
         let resolved: Vec<Resolved<'_>> =
             run.clone().map(|position| resolve(batch, position)).collect();
         let mut begin = 0;
@@ -246,7 +247,7 @@ impl Frontend {
             return;
         };
         let has_write = has_write(client, taken.filter_map(Resolved::command));
-        client.parks_write |=
+        client.burst.may_park_write |=
             has_write && !resolved.iter().any(|request| matches!(request, Resolved::InSession(..)));
         let follows_read = client.reading > 0 && has_write;
         let depends_on_earlier =
@@ -254,7 +255,7 @@ impl Frontend {
         let has_earlier_pending = depends_on_earlier && (client.reading > 0 || client.writing > 0);
         let must_park = follows_read && !is_on(Mutation::WriteOvertakesRead) || has_earlier_pending;
         let is_held = client.is_held || self.holding.is_paused(now, has_write);
-        if !client.parked.is_empty() || must_park || is_held {
+        if !client.parked.requests.is_empty() || must_park || is_held {
             return self.park(backend, id, (batch, places), depends_on_earlier, is_held, effects);
         }
         let follows_write = client.writing > 0 && !is_on(Mutation::ReadOvertakesWrite);
@@ -310,13 +311,13 @@ impl Frontend {
                     && let Err(denied) =
                         self.admit(backend, now, id, (command, *args), ReadMode::Linearizable)
                 {
-                    return answer_now(backend, id, denied, effects);
+                    return answer_now(&mut backend.clients, id, denied, effects);
                 }
                 backend.clients.stats.count_invalid(*args, error.is_found_early());
                 let is_queued =
                     backend.clients.find(id).is_some_and(|c| c.block.queued().is_some());
-                let reply = queue_invalid(backend, id, error.clone(), *args);
-                answer_now(backend, id, reply, effects);
+                let reply = queue_invalid(&mut backend.clients, id, error.clone(), *args);
+                answer_now(&mut backend.clients, id, reply, effects);
                 if !is_queued {
                     show_invalid(backend, now, id, error, *args, effects);
                 }
@@ -326,11 +327,21 @@ impl Frontend {
                 if let Some(client) = backend.clients.find(id) {
                     client.block.abort();
                 }
-                answer_now(backend, id, Reply::Error((*error).to_owned().into()), effects);
+                answer_now(
+                    &mut backend.clients,
+                    id,
+                    Reply::Error((*error).to_owned().into()),
+                    effects,
+                );
             }
             Resolved::Malformed(error) => {
                 if !error.is_empty() {
-                    answer_now(backend, id, Reply::Error((*error).to_owned().into()), effects);
+                    answer_now(
+                        &mut backend.clients,
+                        id,
+                        Reply::Error((*error).to_owned().into()),
+                        effects,
+                    );
                 }
                 backend.clients.close(id, effects);
             }
@@ -354,7 +365,7 @@ impl Frontend {
         if client.closing {
             return;
         }
-        client.last_command = command.name;
+        client.profile.last_command = command.name;
         let (read_mode, is_http) = (client.read_mode, client.is_http);
         let is_in_session = client.mark.is_some();
         let is_rejected = client.login == Login::Rejected;
@@ -374,15 +385,16 @@ impl Frontend {
         }
         if backend.subscriptions.is_restricted(&mut backend.clients, id, own) {
             let error = CommandError::WhileSubscribed(command.name);
-            let reply = queue_invalid(backend, id, error, args);
+            let reply = queue_invalid(&mut backend.clients, id, error, args);
             return backend.clients.answer(origin, reply, effects);
         }
         if own.is_none() && backend.subscriptions.monitors().has(id) {
-            let reply = queue_invalid(backend, id, CommandError::WhileMonitoring, args);
+            let reply =
+                queue_invalid(&mut backend.clients, id, CommandError::WhileMonitoring, args);
             return backend.clients.answer(origin, reply, effects);
         }
         if let Some(elsewhere) = redirection(backend, id, command, args) {
-            let reply = queue_invalid(backend, id, elsewhere, args);
+            let reply = queue_invalid(&mut backend.clients, id, elsewhere, args);
             return backend.clients.answer(origin, reply, effects);
         }
         // An HTTP read never enters the log.
@@ -391,7 +403,7 @@ impl Frontend {
         {
             let reply = match swap::local_equivalent(command, args) {
                 Some(local) => queue_command(backend, id, local, args).unwrap_or(Reply::OK),
-                None => queue_invalid(backend, id, early, args),
+                None => queue_invalid(&mut backend.clients, id, early, args),
             };
             return backend.clients.answer(origin, reply, effects);
         }
@@ -491,7 +503,7 @@ impl Frontend {
     ) {
         backend.telemetry.tracer.begin(now, origin, command);
         if command.is_write() {
-            count_in_batch(backend, origin.client);
+            count_in_batch(&mut backend.clients, origin.client);
             match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
                 None => {
                     backend.clients.note_write(origin);
@@ -504,7 +516,7 @@ impl Frontend {
                 }
             }
         } else if in_batch {
-            count_in_batch(backend, origin.client);
+            count_in_batch(&mut backend.clients, origin.client);
             self.gateway.push_read(now, origin, command, args);
         } else {
             self.route_read(backend, now, origin, (command, args), effects);
@@ -564,16 +576,16 @@ impl Frontend {
     }
 }
 
-fn count_in_batch(backend: &mut Backend, id: ClientId) {
-    if let Some(client) = backend.clients.find(id) {
+fn count_in_batch(clients: &mut Clients, id: ClientId) {
+    if let Some(client) = clients.find(id) {
         client.writing += 1;
     }
 }
 
-fn answer_now(backend: &mut Backend, id: ClientId, reply: Reply, effects: &mut Vec<Effect>) {
-    let is_closing = backend.clients.find(id).is_none_or(|client| client.closing);
-    if !is_closing && let Some(origin) = backend.clients.open_slot(id) {
-        backend.clients.answer(origin, reply, effects);
+fn answer_now(clients: &mut Clients, id: ClientId, reply: Reply, effects: &mut Vec<Effect>) {
+    let is_closing = clients.find(id).is_none_or(|client| client.closing);
+    if !is_closing && let Some(origin) = clients.open_slot(id) {
+        clients.answer(origin, reply, effects);
     }
 }
 

@@ -6,6 +6,7 @@ use super::Frontend;
 use crate::kv::error::CommandError;
 use crate::kv::script::Halt;
 use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::notes;
@@ -89,14 +90,14 @@ impl Frontend {
 
     pub fn kill_answered(
         &mut self,
-        backend: &mut Backend,
+        clients: &mut Clients,
         number: &[u8],
         has_killed: bool,
         effects: &mut Vec<Effect>,
     ) {
         let number = number.try_into().map_or(0, u64::from_le_bytes);
         if let Some((origin, _)) = self.kills.asked.remove(&number) {
-            backend.clients.answer(origin, reply(has_killed), effects);
+            clients.answer(origin, reply(has_killed), effects);
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::kv::state::collection::Kind;
 use crate::kv::state::history::{ChangeKind, History, Position};
 use crate::kv::state::store::Store;
 use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::notes;
@@ -251,8 +252,8 @@ impl Frontend {
         self.holding.len() + waiters.filter(|waiter| waiter.is_blocked()).count()
     }
 
-    pub fn stop_waiting(&mut self, backend: &mut Backend, id: ClientId) {
-        if let Some(client) = backend.clients.find(id) {
+    pub fn stop_waiting(&mut self, clients: &mut Clients, id: ClientId) {
+        if let Some(client) = clients.find(id) {
             client.is_half_closed = true;
         }
         self.waiters.cancel(id, Reply::NilArray);
@@ -372,16 +373,16 @@ impl Frontend {
     /// earlier reply is outstanding.
     pub(super) fn disconnect_waiters(
         &mut self,
-        backend: &mut Backend,
+        clients: &mut Clients,
         is_selected: impl Fn(Instant) -> bool,
         effects: &mut Vec<Effect>,
     ) {
         let idle = self.waiters.idle.iter().filter(|(until, _)| is_selected(*until));
         for id in idle.map(|(_, id)| *id).collect::<Vec<_>>() {
             let slot = self.waiters.by_client[&id].origin.number();
-            if backend.clients.get(id).is_none_or(|client| client.oldest() == slot) {
+            if clients.get(id).is_none_or(|client| client.oldest() == slot) {
                 self.waiters.remove(id);
-                backend.clients.cut_off(id, effects);
+                clients.cut_off(id, effects);
             }
         }
     }
@@ -396,7 +397,7 @@ impl Frontend {
         for id in timed.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.waiters.cancel(id, Reply::NilArray);
         }
-        self.disconnect_waiters(backend, |until| until == Instant::NEVER, effects);
+        self.disconnect_waiters(&mut backend.clients, |until| until == Instant::NEVER, effects);
     }
 
     #[inline]

@@ -18,6 +18,7 @@ use crate::kv::rng::Rng;
 use crate::kv::state::dedup::Verdict;
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::health::Impairment;
@@ -222,7 +223,7 @@ impl Frontend {
             Verdict::Apply if is_own => {
                 let pending = self.gateway.applied(now, batch.id.seq);
                 backend.telemetry.tracer.enter("apply", now, &pending.origins);
-                begin_own(backend, batch, &pending, effects);
+                begin_own(&mut backend.clients, batch, &pending, effects);
                 self.own_batch = Some(OwnBatch { pending, next_read: 0 });
                 true
             }
@@ -252,13 +253,13 @@ impl Frontend {
     /// Answers the pending batches that an installed snapshot already includes.
     pub fn overtaken_by(
         &mut self,
-        backend: &mut Backend,
+        clients: &mut Clients,
         header: &SnapshotHeader,
         effects: &mut Vec<Effect>,
     ) {
         let own = self.gateway.id();
         if let Some((_, epoch, seq)) = header.gateways.iter().find(|(id, ..)| Some(*id) == own) {
-            self.gateway.overtaken(*epoch, *seq, &mut backend.clients, effects);
+            self.gateway.overtaken(*epoch, *seq, clients, effects);
         }
     }
 }
@@ -266,7 +267,7 @@ impl Frontend {
 /// Starts applying one of this node's batches. If the leader emptied it, its writes are refused
 /// now. Otherwise commands and interleaved reads are answered as the batch runs.
 fn begin_own(
-    backend: &mut Backend,
+    clients: &mut Clients,
     batch: Batch<'_>,
     pending: &Pending,
     effects: &mut Vec<Effect>,
@@ -282,7 +283,7 @@ fn begin_own(
     };
     if let Some(refused) = refused {
         for origin in &pending.origins {
-            backend.clients.answer(*origin, refusal(refused), effects);
+            clients.answer(*origin, refusal(refused), effects);
         }
     }
 }

@@ -101,7 +101,8 @@ impl Slowlog {
         clients: &mut Clients,
     ) {
         let client = clients.find(origin.client);
-        let client = client.map(|client| (client.info.address.to_string(), client.name.clone()));
+        let client =
+            client.map(|client| (client.info.address.to_string(), client.profile.name.clone()));
         let (address, name) = client.unwrap_or_default();
         let id = self.next_id;
         self.next_id += 1;

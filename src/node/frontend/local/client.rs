@@ -11,6 +11,7 @@ use crate::kv::error::CommandError;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::Client;
+use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::node::frontend::Frontend;
 use crate::node::replies::SILENCE;
@@ -30,35 +31,36 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) -> Reply {
         use ClientCommand as C;
-        let answered = match command {
-            C::List => clients::list(args).map(|list| client_list(backend, now, &list)),
-            C::Kill => {
-                clients::kill(args).and_then(|kill| kill_clients(backend, id, &kill, args, effects))
-            }
-            C::Pause => clients::pause(args).map(|(ms, paused)| {
-                self.holding.pause(now, ms, paused);
-                Reply::OK
-            }),
-            C::Unpause => {
-                self.unpause(backend);
-                Ok(Reply::OK)
-            }
-            C::Reply => clients::reply_mode(args).map(|mode| set_reply_mode(backend, id, mode)),
-            C::Unblock => clients::unblock(args).map(|(number, is_error)| {
-                Reply::Integer(self.unblock(backend, number, is_error, effects).into())
-            }),
-            C::Nothing => Ok(Reply::OK),
-            C::GetRedir => Ok(Reply::Integer(backend.subscriptions.trackers().redirection(id))),
-            C::TrackingInfo => {
-                Ok(backend.subscriptions.trackers().tracking_info(&backend.clients, id))
-            }
-            C::Capa => {
-                if let Some(client) = backend.clients.find(id) {
-                    client.takes_redirects |= clients::redirects(args);
+        let answered =
+            match command {
+                C::List => clients::list(args).map(|list| client_list(backend, now, &list)),
+                C::Kill => clients::kill(args)
+                    .and_then(|kill| kill_clients(backend, id, &kill, args, effects)),
+                C::Pause => clients::pause(args).map(|(ms, paused)| {
+                    self.holding.pause(now, ms, paused);
+                    Reply::OK
+                }),
+                C::Unpause => {
+                    self.unpause(backend);
+                    Ok(Reply::OK)
                 }
-                Ok(Reply::OK)
-            }
-        };
+                C::Reply => clients::reply_mode(args)
+                    .map(|mode| set_reply_mode(&mut backend.clients, id, mode)),
+                C::Unblock => clients::unblock(args).map(|(number, is_error)| {
+                    Reply::Integer(self.unblock(backend, number, is_error, effects).into())
+                }),
+                C::Nothing => Ok(Reply::OK),
+                C::GetRedir => Ok(Reply::Integer(backend.subscriptions.trackers().redirection(id))),
+                C::TrackingInfo => {
+                    Ok(backend.subscriptions.trackers().tracking_info(&backend.clients, id))
+                }
+                C::Capa => {
+                    if let Some(client) = backend.clients.find(id) {
+                        client.takes_redirects |= clients::redirects(args);
+                    }
+                    Ok(Reply::OK)
+                }
+            };
         answered.unwrap_or_else(|error| error.reply())
     }
 }
@@ -139,14 +141,14 @@ pub(in crate::node::frontend) fn client_line(
         client.info.id,
         client.info.address,
         client.info.local_address,
-        client.name,
-        now.since(client.since).as_secs(),
-        now.since(client.active).as_secs(),
-        client.last_command,
+        client.profile.name,
+        now.since(client.profile.since).as_secs(),
+        now.since(client.profile.active).as_secs(),
+        client.profile.last_command,
         listeners.trackers().redirection(id),
         version_number(client.protocol),
-        client.library_name,
-        client.library_version,
+        client.profile.library_name,
+        client.profile.library_version,
     )
 }
 
@@ -201,8 +203,8 @@ fn kill_clients(
     }
 }
 
-fn set_reply_mode(backend: &mut Backend, id: ClientId, mode: ReplyMode) -> Reply {
-    let Some(client) = backend.clients.find(id) else {
+fn set_reply_mode(clients: &mut Clients, id: ClientId, mode: ReplyMode) -> Reply {
+    let Some(client) = clients.find(id) else {
         return SILENCE;
     };
     match mode {

@@ -172,13 +172,13 @@ fn client_command(
             Err(error) => return error.reply(),
         },
         C::ClientId => return Reply::Integer(client.info.id as i64),
-        C::ClientGetName if client.name.is_empty() => return Reply::Nil,
-        C::ClientGetName => return Reply::bulk(client.name.as_bytes()),
-        C::ClientSetName => client.name = text(args.get(2).unwrap_or_default()),
+        C::ClientGetName if client.profile.name.is_empty() => return Reply::Nil,
+        C::ClientGetName => return Reply::bulk(client.profile.name.as_bytes()),
+        C::ClientSetName => client.profile.name = text(args.get(2).unwrap_or_default()),
         C::ClientSetInfo => match client_attribute(args) {
-            Ok(ClientAttribute::LibraryName(name)) => client.library_name = text(name),
+            Ok(ClientAttribute::LibraryName(name)) => client.profile.library_name = text(name),
             Ok(ClientAttribute::LibraryVersion(version)) => {
-                client.library_version = text(version);
+                client.profile.library_version = text(version);
             }
             Err(error) => return error.reply(),
         },
@@ -194,7 +194,7 @@ fn hello_reply(client: &mut Client, leads: bool, mode: &'static str, args: Args<
         Err(error) => return error.reply(),
     };
     if let Some(name) = wanted.name {
-        client.name = text(name);
+        client.profile.name = text(name);
     }
     client.protocol = wanted.protocol.unwrap_or(client.protocol);
     client.retag_last_slot();

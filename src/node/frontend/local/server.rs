@@ -38,7 +38,7 @@ impl Frontend {
             (ServerCommand::Save, _) => return self.begin_save(backend, origin, effects),
             (ServerCommand::Debug, _) if !is_on => CommandError::DebugOff.reply(),
             (ServerCommand::Debug, Ok(Debug::Sleep(ms))) => {
-                return self.begin_sleep(backend, now, origin, ms);
+                return self.begin_sleep(&mut backend.clients, now, origin, ms);
             }
             _ => self.server_command(backend, now, origin.client, command, args),
         };
@@ -153,7 +153,7 @@ fn reset(backend: &mut Backend, id: ClientId) -> Reply {
     backend.subscriptions.leave(id);
     if let Some(client) = backend.clients.find(id) {
         client.protocol = Protocol::Resp2;
-        client.name.clear();
+        client.profile.name.clear();
         (client.database, client.login) = (0, Login::Anonymous);
         client.read_mode = ReadMode::Linearizable;
         client.takes_redirects = false;
