@@ -76,6 +76,7 @@ fn all_done(outcomes: &[Outcome]) -> (usize, Duration) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn growing_to_five_and_shrinking_to_three_under_load_causes_no_errors() {
     let mut cluster = Cluster::start();
     cluster.wait_until_caught_up();

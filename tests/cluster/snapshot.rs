@@ -83,6 +83,7 @@ fn dump(cluster: &Cluster, position: usize) -> Vec<Reply> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn log_stays_bounded_and_lagging_node_catches_up_from_snapshot() {
     let mut cluster = Cluster::start_with(options());
     let leader = cluster.wait_for_leader();

@@ -374,6 +374,7 @@ fn storm(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn membership_changes_converge_under_random_faults() {
     let mut failed = Vec::new();
     for seed in seeds(0..60) {

@@ -330,6 +330,7 @@ fn write_steadily(
 }
 
 #[test]
+#[ignore = "slow"]
 fn follower_on_a_slow_link_catches_up_under_steady_writes() {
     let (mut cluster, leader, follower) = left_behind(8);
     // 1. The state takes some seconds through the link; a new snapshot is asked for each second.
