@@ -505,7 +505,7 @@ pub(super) fn check_size(args: &[impl AsRef<[u8]>]) -> Result<(), ClientError> {
 }
 
 /// How long the server may wait for data before it replies.
-fn blocking_time(args: &[impl AsRef<[u8]>]) -> Option<Duration> {
+pub(super) fn blocking_time(args: &[impl AsRef<[u8]>]) -> Option<Duration> {
     let command = TABLE
         .lookup(args.first()?.as_ref())
         .filter(|command| command.flags.contains(Flags::BLOCKING) && command.takes(args.len()))?;

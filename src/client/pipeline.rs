@@ -189,7 +189,8 @@ impl Client {
             return (answers, Some(error));
         }
         for args in queued {
-            match connection.receive(after(reply_timeout.saturating_add(extra_timeout(args)))) {
+            let extra = super::failover::blocking_time(args).unwrap_or_else(|| extra_timeout(args));
+            match connection.receive(after(reply_timeout.saturating_add(extra))) {
                 Ok(value) => answers.push(result_of(value)),
                 Err(error) => return (answers, Some(error)),
             }

@@ -205,6 +205,17 @@ fn command_reads_a_reply_larger_than_a_frame() {
 }
 
 #[test]
+fn blocking_command_may_outlast_the_reply_timeout_alone_and_in_a_pipeline() {
+    let server = Server::start(|_| {
+        std::thread::sleep(Duration::from_millis(500));
+        Action::Reply(b"+job\r\n".to_vec())
+    });
+    let (mut client, pop) = (client_of(&[&server.endpoint]), vec!["BLPOP", "jobs", "10"]);
+    assert_eq!(client.command(&pop).unwrap(), simple("job"));
+    assert_eq!(client.pipeline(&[pop]).remove(0).unwrap(), simple("job"));
+}
+
+#[test]
 fn pipeline_larger_than_its_window_keeps_order() {
     let echo = |line: &str| Action::Reply(format!("+{}\r\n", &line[5..9]).into_bytes());
     let server = Server::start(echo);
