@@ -401,7 +401,7 @@ impl Gateway {
         &mut self,
         now: Instant,
         timeout: Duration,
-        reply: &Reply,
+        reply: impl Fn() -> Reply,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
@@ -414,6 +414,7 @@ impl Gateway {
             reached(Mark::UnnumberedTimedOut);
             let unsent = self.waiting.pop_front().expect("just seen");
             self.waiting_bytes -= unsent.bytes();
+            let reply = reply();
             for origin in unsent.origins.iter().copied().chain(unsent.reads.origins()) {
                 clients.write_done(origin.client);
                 clients.answer(origin, reply.clone(), effects);
@@ -431,7 +432,7 @@ impl Gateway {
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        self.refuse_unsent(now, timeout, &not_done(timeout), clients, effects);
+        self.refuse_unsent(now, timeout, || not_done(timeout), clients, effects);
         for pending in &mut self.pending {
             if pending.is_given_up || now < pending.since.after(timeout) {
                 continue;

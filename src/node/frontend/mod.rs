@@ -163,8 +163,8 @@ impl Frontend {
             let cause = backend.health.holds_writes().filter(|_| !is_exiting);
             // When the cause is a lost majority, the default error is just as precise.
             if let Some(cause) = cause.filter(|cause| cause.is_local()) {
-                let reply = not_executed(cause);
-                self.gateway.refuse_unsent(now, timeout, &reply, &mut backend.clients, effects);
+                let reply = || not_executed(cause);
+                self.gateway.refuse_unsent(now, timeout, reply, &mut backend.clients, effects);
             }
             self.gateway.time_out(now, timeout, &mut backend.clients, effects);
             self.reads.time_out(now, timeout, &mut backend.clients, effects);
