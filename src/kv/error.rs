@@ -266,8 +266,9 @@ impl CommandError {
             )
             .into(),
             CommandError::UnknownSubcommand { name, command } => {
+                let hint = unsupported::hint(&format!("{command}|{name}"));
                 let command = command.to_ascii_uppercase();
-                format!("ERR unknown subcommand '{name}'. Try {command} HELP.").into()
+                format!("ERR unknown subcommand '{name}'{hint}. Try {command} HELP.").into()
             }
             CommandError::WrongArity(name) | CommandError::WrongCount(name) => {
                 format!("ERR wrong number of arguments for '{name}' command").into()

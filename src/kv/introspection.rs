@@ -2,7 +2,7 @@
 //!
 //! The format is Redis 7's: ten fields per command, and maps for documentation.
 
-use super::dispatch::{Flags, Keys, Spec, Target};
+use super::dispatch::{Channels, Flags, Keys, Spec, Target, Trait};
 use super::table::TABLE;
 use crate::kv::error::CommandError;
 use crate::kv::glob;
@@ -11,13 +11,14 @@ use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 
 /// The flags that Redis shows, in its order.
-const SHOWN_FLAGS: [(Flags, &str); 12] = [
+const SHOWN_FLAGS: [(Flags, &str); 13] = [
     (Flags::WRITE, "write"),
     (Flags::READONLY, "readonly"),
     (Flags::DENYOOM, "denyoom"),
     (Flags::ADMIN, "admin"),
     (Flags::PUBSUB, "pubsub"),
     (Flags::NOSCRIPT, "noscript"),
+    (Flags::BLOCKING, "blocking"),
     (Flags::LOADING, "loading"),
     (Flags::STALE, "stale"),
     (Flags::SKIP_SLOWLOG, "skip_slowlog"),
@@ -118,20 +119,28 @@ pub fn get_keys(args: Args<'_>) -> Result<Reply, CommandError> {
 
 /// The ten fields of `COMMAND INFO`.
 fn fields(spec: &'static Spec) -> Reply {
-    let shown = SHOWN_FLAGS.iter().filter(|(flag, _)| spec.flags.contains(*flag));
+    let flags = spec.flags.and(if spec.has(Trait::Waits) { Flags::BLOCKING } else { Flags::NONE });
+    let shown = SHOWN_FLAGS.iter().filter(|(flag, _)| flags.contains(*flag));
+    // Cluster clients route by shard channels as they do by keys.
+    let keys = match spec.channels {
+        Some(Channels::PublishShard) => Keys::one(&["not_key"]),
+        _ if spec.changes_shard_subscriptions() => Keys::all(1, &["not_key"]),
+        _ => spec.keys,
+    };
+    let movable = spec.has(Trait::MovableKeys).then_some("movablekeys");
     let statuses = |words: &mut dyn Iterator<Item = &'static str>| {
         Reply::Set(words.map(Reply::Simple).collect())
     };
     Reply::Array(vec![
         Reply::Word(spec.name),
         Reply::Integer(i64::from(spec.arity)),
-        statuses(&mut shown.map(|(_, name)| *name)),
-        integer(spec.keys.first),
-        Reply::Integer(i64::from(spec.keys.last)),
-        integer(spec.keys.step),
+        statuses(&mut shown.map(|(_, name)| *name).chain(movable)),
+        integer(keys.first),
+        Reply::Integer(i64::from(keys.last)),
+        integer(keys.step),
         statuses(&mut spec.categories()),
         Reply::Set(spec.tips.iter().map(|tip| Reply::Word(tip)).collect()),
-        Reply::Set(key_specifications(spec)),
+        Reply::Set(key_specifications(keys)),
         subcommand_fields(spec),
     ])
 }
@@ -145,8 +154,8 @@ fn subcommand_fields(spec: &'static Spec) -> Reply {
 }
 
 /// A command's Redis key specifications: one for all keys, or one each for source and destination.
-fn key_specifications(spec: &Spec) -> Vec<Reply> {
-    let Keys { first, last, step, access, second } = spec.keys;
+fn key_specifications(keys: Keys) -> Vec<Reply> {
+    let Keys { first, last, step, access, second } = keys;
     if first == 0 {
         return Vec::new();
     }

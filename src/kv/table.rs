@@ -2,8 +2,9 @@
 
 use super::commands::collections;
 use super::commands::data::{
-    bits, compare, conditional, counters, describe, expiry, get_and_modify, keys, lcs, lease,
-    object, range, rename, scan, scoped, session, strings, substrings, swap, transaction, txn,
+    bitfield, bits, compare, conditional, counters, describe, expiry, get_and_modify, hyperloglog,
+    keys, lcs, lease, object, range, rename, scan, scoped, session, strings, substrings, swap,
+    transaction, txn,
 };
 use super::commands::server::{
     acl, cluster, connection, general, latency, monitor, pubsub, watches,
@@ -17,6 +18,8 @@ static NAMED: &[&[Spec]] = &[
     get_and_modify::COMMANDS,
     substrings::COMMANDS,
     bits::COMMANDS,
+    bitfield::COMMANDS,
+    hyperloglog::COMMANDS,
     lcs::COMMANDS,
     counters::COMMANDS,
     compare::COMMANDS,

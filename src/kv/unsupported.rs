@@ -2,10 +2,10 @@
 
 /// The commands and subcommands of Redis 7.4 that are not in the table.
 const NAMES: &str = "\
-    asking bgrewriteaof bitfield bitfield_ro bitop bitpos dump failover fcall fcall_ro geoadd \
+    asking bgrewriteaof dump failover fcall fcall_ro geoadd \
     geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro \
     geosearch geosearchstore hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat \
-    hpexpiretime hpttl httl lolwut migrate module pfadd pfcount pfdebug pfmerge pfselftest psync \
+    hpexpiretime hpttl httl lolwut migrate module pfdebug pfselftest psync \
     replconf replicaof restore restore-asking slaveof sync waitaof acl|load \
     command|getkeysandflags latency|graph script|debug memory|malloc-stats memory|purge \
     sentinel|failover function|delete function|dump function|load function|restore module|help \
@@ -34,9 +34,6 @@ pub(super) fn hint(name: &str) -> &'static str {
         | "georadiusbymember_ro"
         | "geosearch"
         | "geosearchstore" => "; raftkv does not support geospatial commands",
-        "pfadd" | "pfcount" | "pfdebug" | "pfmerge" | "pfselftest" => {
-            "; raftkv does not support HyperLogLog"
-        }
         "hexpire" | "hexpireat" | "hexpiretime" | "hpexpire" | "hpexpireat" | "hpexpiretime"
         | "hpersist" | "httl" | "hpttl" | "hgetex" | "hsetex" => {
             "; raftkv does not support TTLs on hash fields"
@@ -46,6 +43,7 @@ pub(super) fn hint(name: &str) -> &'static str {
         "dump" | "restore" | "migrate" => {
             "; raftkv has no RDB format: use rkv-cli import or export"
         }
+        name if names().any(|known| known == name) => "; raftkv does not support it",
         _ => "",
     }
 }

@@ -183,6 +183,8 @@ MEMORY = [
     *consuming("string", "GETDEL t", "GETSET t v", "UNLINK t", "MOVE t 1"),
     *each("string", "COPY k {}"),
     *each("nothing", f"SETRANGE {{}} {4 * MIB} v", f"SETBIT {{}} {32 * MIB} 1"),
+    *each("nothing", f"BITFIELD {{}} SET u8 {32 * MIB} 1"),
+    *each("string", "BITOP NOT {} k", "BITOP XOR {} k k k", "BITPOS k 0", "BITFIELD_RO k GET u8 0"),
     *each("texts", "LCS a b", "LCS a b IDX", times=25),
     *each("long-keys", "SCAN 0 COUNT 100"),
     Case("long-keys", "KEYS *", forms=ALONE),
@@ -243,6 +245,7 @@ CONSTANT_SIZE = """
     bitcount cad cas dbsize decr decrby del delex delifeq digest exists expire expireat expiretime
     flushall flushdb getbit incr incrby incrbyfloat kdel memory|usage mset msetex msetnx
     object|encoding object|freq object|idletime object|refcount persist pexpire pexpireat
+    pfadd pfcount pfmerge
     pexpiretime psetex pttl publish randomkey setex setnx spublish strlen touch ttl type watch
     hdel hexists hincrby hincrbyfloat hlen hmset hset hsetnx hstrlen
     linsert llen lpush lpushx lrem lset ltrim rpush rpushx
@@ -472,6 +475,14 @@ SCALING = {
     # Commands that take constant time, however large the elements are.
     "LLEN-large-element": (800, lambda n: expand(f"RPUSH k v^{KIB * n}"), many("LLEN k")),
     "HLEN-large-field": (800, lambda n: expand(f"HSET k f v^{KIB * n}"), many("HLEN k")),
+    "BITFIELD": (10_000, nothing, lambda n: [["BITFIELD", "k", *["INCRBY", "u8", 0, 1] * n]]),
+    "BITOP": (
+        800,
+        lambda n: expand(f"SET k v^{KIB * n}"),
+        lambda n: [["BITOP", "AND", "t", "k", *["none"] * (20 * n)]],
+    ),
+    "PFADD": (20_000, nothing, lambda n: [["PFADD", "k", *range(n)]]),
+    "PFCOUNT": (2000, lambda _: [["PFADD", "k", *range(99)]], lambda n: [["PFCOUNT", *"k" * n]]),
     "APPEND": (800, nothing, many(f"APPEND k v^{KIB}")),
     "SETBIT": (800, lambda n: expand(f"SET k v^{KIB * n}"), many("SETBIT k {} 1")),
 }

@@ -365,6 +365,43 @@ def test_large_collections(servers, topic):
     servers.compare_contents()
 
 
+@pytest.mark.parametrize("topic", ["bits", "hyperloglog"])
+def test_string_encodings(servers, topic):
+    for seed in SEEDS:
+        rng = Generator(f"{seed}:", 40)
+        servers.compare([rng.command(topic) for _ in range(1500)], 2 + seed % 2)
+
+
+def test_hyperloglog_values_move_in_both_directions(servers):
+    ports = (servers.node.port, servers.redis_port)
+    sizes = [0, 1, 100, 1500, 2000, 100_000]
+    fill = [["PFADD", size, *(f"element {n}" for n in range(size))] for size in sizes]
+    servers.compare([(command, False) for command in fill], 2)
+    values = [servers.send(port, [["GET", size] for size in sizes], Connection) for port in ports]
+    assert values[0] == values[1]
+    commands = []
+    for size, value in zip(sizes, values[0], strict=True):
+        commands += [["SET", "copy", value], ["PFCOUNT", "copy"], ["PFADD", "copy", "x", "y"]]
+        commands += [["PFMERGE", "all", "copy"], ["PFCOUNT", "all"], ["PFCOUNT", "copy", size]]
+        commands += [["SET", "bad", value + b"x"], ["PFCOUNT", "bad"]]
+    servers.compare([(command, False) for command in commands], 2)
+
+
+def test_commands_have_the_metadata_that_clients_route_by(servers):
+    def routing(port):
+        (commands,) = servers.send(port, [["COMMAND"]], Connection)
+        commands += [subcommand for command in commands for subcommand in command[9]]
+        flags = {"movablekeys", "pubsub", "blocking", "readonly"}
+        return {info[0]: (info[1], flags & set(info[2]), *info[3:6]) for info in commands}
+
+    ours, theirs = routing(servers.node.port), routing(servers.redis_port)
+    # GETKEYS has the arity of Redis 7.0, and the script cache is part of the store.
+    shared = ours.keys() & theirs.keys() - {b"command|getkeys", b"script|exists"}
+    assert len(shared) > 250
+    different = {name: (ours[name], theirs[name]) for name in shared if ours[name] != theirs[name]}
+    assert not different, "\n".join(map(str, sorted(different.items())))
+
+
 def test_lua_libraries(servers):
     for seed in SEEDS:
         rng = Generator(f"{seed}:")

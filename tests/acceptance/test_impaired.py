@@ -462,6 +462,17 @@ def test_draining_cuts_no_pipeline_that_is_sent_in_chunks(new_cluster, chunks):
     assert int(leader.call("GET", "n")) == answered
 
 
+def test_cluster_slots_omits_an_unreachable_member(new_cluster):
+    leader, follower, dead = new_cluster(3, {"client.redirect": "moved"}).start().leader_first()
+
+    def ports():
+        return [node[1] for node in leader.call("CLUSTER", "SLOTS")[0][2:]]
+
+    assert sorted(ports()) == sorted(node.port for node in (leader, follower, dead))
+    dead.kill()
+    assert poll(ports, [leader.port, follower.port], DETECTION_S) == [leader.port, follower.port]
+
+
 def view(node):
     """What the node's cluster JSON and metrics show of its peers and of itself."""
     members = get(node, "/cluster/info").json()["members"]

@@ -100,10 +100,10 @@ def test_lists_what_it_cannot_copy(migrate, node, redis):
     assert set(dump(node)) == {(0, b"small")}
 
 
-def test_reports_a_hyperloglog(migrate, redis):
-    """Redis stores it as a string, but no command here can read it."""
-    redis.call("PFADD", "visitors", "a")
-    assert '"visitors"' in migrate("import", code=1)
+def test_imports_a_hyperloglog(migrate, redis, node):
+    redis.call("PFADD", "visitors", *range(5000))
+    migrate("import")
+    assert node.call("PFCOUNT", "visitors") == redis.call("PFCOUNT", "visitors")
 
 
 def test_wrong_password(migrate):

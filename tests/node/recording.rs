@@ -209,7 +209,8 @@ fn errors_that_do_not_depend_on_the_store_are_not_logged() {
         LTRIM l x 1 ; LMPOP 0 l LEFT ; SPOP s -1 ; ZADD z x m ; ZADD z NX XX 1 m ; BZPOPMIN z -1 ; \
         ZREMRANGEBYSCORE z x 1 ; ZUNIONSTORE d 0 z ; SORT l x ; XADD x 0-0 f v ; XTRIM x MAXLEN x ; \
         XGROUP CREATE x g 0 x ; XREADGROUP GROUP g c COUNT x STREAMS x > ; MOVE a 16 ; DELEX a b ; \
-        MSETEX 1 a 1 EX 0 ; LEASE ATTACH x a ; EVAL x 1 ; EVALSHA x x ; SCRIPT FLUSH x";
+        MSETEX 1 a 1 EX 0 ; LEASE ATTACH x a ; EVAL x 1 ; EVALSHA x x ; SCRIPT FLUSH x ; \
+        BITOP NOT d a b ; BITFIELD f SET u64 0 1";
     for command in invalid.split(" ; ") {
         let mut recorder = Recorder::start(THIS.known, 1 << 40);
         recorder.send(CALLER, "SESSION OPEN");

@@ -46,7 +46,9 @@ fn log_codes_are_stable() {
                     93 session|grows, 95 lease|grant, 96 lease|keepalive, 97 lease|revoke, \
                     98 lease|ttl, 99 lease|list";
     let third_set: Vec<_> = include_str!("codes_of_set_3.txt").lines().collect();
-    assert_eq!(codes.join(", "), format!("{expected}, {}", third_set.join(", ")));
+    let fourth_set = "233 bitpos, 234 bitop, 235 bitfield, 236 bitfield_ro, 237 pfadd, \
+                      238 pfcount, 239 pfmerge";
+    assert_eq!(codes.join(", "), format!("{expected}, {}, {fourth_set}", third_set.join(", ")));
 }
 
 #[test]

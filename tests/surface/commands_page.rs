@@ -21,7 +21,7 @@ Any node accepts any command. These errors are common to many commands:
 | error | cause |
 |---|---|
 | `ERR unknown command ...` | No such command. For an unsupported Redis feature such as \
-HyperLogLog, the message names the feature. |
+modules, the message names the feature. |
 | `ERR wrong number of arguments for '...' command` | Too few or too many arguments. |
 | `ERR command has more than 1048576 arguments` | The limit also applies to a whole transaction. \
 Commands that do not access data take at most 65,536. |

@@ -301,6 +301,15 @@ impl<'s> Call<'s> {
         Ok(self.job.total)
     }
 
+    /// [`Call::steps`] for a loop that keeps no collection open.
+    pub fn each(
+        &mut self,
+        range: Range<usize>,
+        mut step: impl FnMut(&mut Self, usize) -> Outcome<()>,
+    ) -> Outcome<usize> {
+        self.steps(&mut self.create(b"", Kind::Hash), range, |call, _, at| step(call, at))
+    }
+
     /// Applies `change` to each item, and counts those for which it returns true.
     pub fn change_each<T>(
         &mut self,

@@ -18,7 +18,10 @@ impl Spec {
         let is_connection =
             is_in(Group::Connection) || is_in(self.group) && has(Flags::CATEGORY_CONNECTION);
         [
-            ("@keyspace", is_generic || has(Flags::CATEGORY_KEYSPACE)),
+            (
+                "@keyspace",
+                is_generic && !self.has(Trait::HyperLogLog) || has(Flags::CATEGORY_KEYSPACE),
+            ),
             ("@read", has(Flags::READONLY) && self.group != Group::Scripting || is_watch),
             ("@write", has(Flags::WRITE) && !is_stateless || has(Flags::CATEGORY_WRITE)),
             ("@set", is_of(Kind::Set) || self.has(Trait::Sorts)),
@@ -27,6 +30,7 @@ impl Spec {
             ("@hash", is_of(Kind::Hash)),
             ("@string", self.group == Group::String),
             ("@bitmap", self.group == Group::Bitmap),
+            ("@hyperloglog", self.has(Trait::HyperLogLog)),
             ("@stream", is_of(Kind::Stream)),
             ("@pubsub", is_in(Group::PubSub) && !is_watch),
             ("@admin", is_admin || has(Flags::CATEGORY_ADMIN)),

@@ -229,6 +229,14 @@ impl Call<'_> {
     }
 }
 
+/// The string at `key`, for a handler that makes its own type check after it has parsed.
+pub fn string_at<'a>(store: &'a Store, key: &[u8]) -> Outcome<Option<&'a [u8]>> {
+    match store.root(key) {
+        Some(_) => Err(WRONG_TYPE.into()),
+        None => Ok(store.get(key).map(|item| item.value)),
+    }
+}
+
 /// Prefetches the first [`limits::WARMED_KEYS`] keys of commands that will run in database 0.
 #[inline]
 pub fn prefetch_keys<'a>(store: &Store, calls: impl Iterator<Item = (&'a Spec, Args<'a>)>) {

@@ -46,11 +46,9 @@ pub enum Logged<'a> {
 impl<'a> Logged<'a> {
     #[inline]
     pub fn decode(command: BatchCommand<'a>) -> Logged<'a> {
-        match command.code {
-            RESOLVED | SCOPED | SCOPED_GROWS | IN_SESSION | IN_SESSION_GROWS => {
-                Logged::decode_wrapper(command).unwrap_or(Logged::Plain)
-            }
-            _ => Logged::Plain,
+        match is_wrapper(command.code) {
+            true => Logged::decode_wrapper(command).unwrap_or(Logged::Plain),
+            false => Logged::Plain,
         }
     }
 
@@ -107,6 +105,17 @@ impl<'a> Logged<'a> {
     }
 }
 
+#[inline]
+fn is_wrapper(code: u16) -> bool {
+    matches!(code, RESOLVED | SCOPED | SCOPED_GROWS | IN_SESSION | IN_SESSION_GROWS)
+}
+
+/// Whether a code is that of a wrapper or a transaction.
+#[inline]
+pub(super) fn carries_others(code: u16) -> bool {
+    is_wrapper(code) || is_exec(code) || code == TXN
+}
+
 /// The command inside its outcomes and its scope.
 #[inline]
 fn unscoped(mut command: BatchCommand<'_>) -> BatchCommand<'_> {
@@ -121,6 +130,9 @@ fn unscoped(mut command: BatchCommand<'_>) -> BatchCommand<'_> {
 /// The command that the client sent, without any wrapper.
 #[inline]
 pub fn sent(command: BatchCommand<'_>) -> BatchCommand<'_> {
+    if !is_wrapper(command.code) {
+        return command;
+    }
     let command = unscoped(command);
     if let Logged::InSession { inner, .. } = Logged::decode(command) { inner } else { command }
 }

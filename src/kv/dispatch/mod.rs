@@ -18,7 +18,7 @@ mod spec;
 mod table;
 
 pub use call::{Call, Job, Open, Outcome, Resume, SYNTAX, Stop, WRONG_TYPE};
-pub use executor::{Executor, ReadContext, prefetch_keys};
+pub use executor::{Executor, ReadContext, prefetch_keys, string_at};
 pub(crate) use local::Extension;
 pub use local::{ClientCommand, ClusterCommand, ConnectionCommand, ServerCommand};
 pub use output::{Output, format_double};
@@ -36,7 +36,7 @@ pub mod prelude {
     pub use super::args::{ArgSlice, at_least, counted_keys, ensure, integer, is, operand};
     pub use super::{
         Access, Call, Expansion, Flags, Group, Keys, Open, Outcome, SYNTAX, Spec, Stop, Target,
-        Trait, Visitor, help,
+        Trait, Visitor, help, string_at,
     };
     pub use crate::kv::error::CommandError;
     pub use crate::proto::args::Args;
@@ -47,4 +47,6 @@ pub mod prelude {
     pub const SET_1: CommandSet = CommandSet::FIRST;
     /// The command set that added collections, scripts, databases and users.
     pub const SET_3: CommandSet = CommandSet::THIRD;
+    /// The command set of release 0.3.0.
+    pub const SET_4: CommandSet = CommandSet::FOURTH;
 }

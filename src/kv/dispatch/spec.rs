@@ -37,6 +37,8 @@ pub enum Handler {
 /// A property that Redis has no flag for.
 #[derive(Clone, Copy, Debug)]
 pub enum Trait {
+    /// `keys` does not find all its keys, so a cluster client must ask `COMMAND GETKEYS`.
+    MovableKeys,
     /// Its reply has removed elements, so a transaction never drops the reply for its size.
     Pops,
     /// It runs or loads a script, so the leader logs an outcome for it.
@@ -58,6 +60,8 @@ pub enum Trait {
     WatchesKeys,
     /// It accepts sets and sorted sets too, and is in their categories.
     Sorts,
+    /// It is in `@hyperloglog`, for which the released [`Group`] has no variant.
+    HyperLogLog,
     /// It waits, but not for data: it is in `@blocking`.
     Waits,
     /// It needs no permission.

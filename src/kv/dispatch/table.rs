@@ -255,27 +255,20 @@ impl Table {
     }
 
     /// Visits all that a client has sent in a logged command, at any depth.
-    #[inline]
     pub fn visit_sent(
-        &self,
-        command: BatchCommand<'_>,
-        visit: &mut impl FnMut(&'static Spec, Args<'_>),
-    ) {
-        let sent = logged::sent(command);
-        self.by_code(sent.code).into_iter().for_each(|spec| visit(spec, sent.args));
-        if logged::is_exec(sent.code) || sent.code == logged::TXN {
-            self.visit_descendants(sent, visit);
-        }
-    }
-
-    fn visit_descendants(
         &self,
         command: BatchCommand<'_>,
         visit: &mut dyn FnMut(&'static Spec, Args<'_>),
     ) {
-        self.visit_carried(command, &mut |spec, args| {
-            self.visit_sent(spec.logged(args), &mut &mut *visit);
-        });
+        let sent = logged::sent(command);
+        self.by_code(sent.code).into_iter().for_each(|spec| visit(spec, sent.args));
+        self.visit_carried(sent, &mut |spec, args| self.visit_sent(spec.logged(args), visit));
+    }
+
+    /// Whether [`Table::visit_sent`] could find a command that passes the test. This is much cheaper.
+    #[inline]
+    pub fn may_contain(&self, code: u16, test: impl FnOnce(&Spec) -> bool) -> bool {
+        logged::carries_others(code) || self.by_code(code).is_some_and(test)
     }
 
     /// Visits each command that has run, alone or in a transaction, with its part of the reply.

@@ -25,6 +25,7 @@ pub const COMMANDS: &[Spec] = &[
         .targets(counted_keys::<2, true>)
         .marked(Trait::RunsScript)
         .marked(Trait::ParsesFirst)
+        .marked(Trait::MovableKeys)
         .doc(
             "script numkeys [key ...] [arg ...]",
             "Run a Lua script atomically",
@@ -38,6 +39,7 @@ pub const COMMANDS: &[Spec] = &[
         .targets(counted_keys::<2, true>)
         .marked(Trait::RunsScript)
         .marked(Trait::ParsesFirst)
+        .marked(Trait::MovableKeys)
         .doc("sha1 numkeys [key ...] [arg ...]", "Run a cached script", "The script's result.")
         .complexity("Depends on the script.")
         .errors("`NOSCRIPT ...`"),
@@ -46,6 +48,7 @@ pub const COMMANDS: &[Spec] = &[
         .with(&[Flags::NOSCRIPT])
         .targets(counted_keys::<2, false>)
         .marked(Trait::RunsScript)
+        .marked(Trait::MovableKeys)
         .doc(
             "script numkeys [key ...] [arg ...]",
             "Run a read-only script on this node",
@@ -58,6 +61,7 @@ pub const COMMANDS: &[Spec] = &[
         .with(&[Flags::NOSCRIPT])
         .targets(counted_keys::<2, false>)
         .marked(Trait::RunsScript)
+        .marked(Trait::MovableKeys)
         .doc(
             "sha1 numkeys [key ...] [arg ...]",
             "Run a cached read-only script on this node",

@@ -27,7 +27,9 @@ impl Growth {
         let mut growth = Growth::Small;
         // Users cannot change in a trial. Gateways send such a change in a batch of its own.
         let changes_users = commands_of(payload).any(|command| {
-            growth = growth.and(Growth::of(command));
+            if TABLE.may_contain(command.code, |spec| spec.expansion.is_some()) {
+                growth = growth.and(Growth::of(command));
+            }
             command.code == ACL_CODE
         });
         if changes_users { Growth::Small } else { growth }
@@ -37,7 +39,6 @@ impl Growth {
         if self.min(other) > Growth::Small { Growth::Unbounded } else { self.max(other) }
     }
 
-    #[inline]
     fn of(command: BatchCommand<'_>) -> Growth {
         let (mut growth, mut padding) = (Growth::Small, 0u64);
         TABLE.visit_sent(command, &mut |spec, args| match spec

@@ -37,7 +37,9 @@ const FULL_DISK_BYTES: usize = limits::LOG_SCARCE_BYTES as usize / 3;
 #[inline]
 pub fn has_script(command: BatchCommand<'_>) -> bool {
     let mut found = false;
-    TABLE.visit_sent(command, &mut |spec, _| found |= spec.has(Trait::RunsScript));
+    if TABLE.may_contain(command.code, |spec| spec.has(Trait::RunsScript)) {
+        TABLE.visit_sent(command, &mut |spec, _| found |= spec.has(Trait::RunsScript));
+    }
     found
 }
 

@@ -103,9 +103,6 @@ impl Server {
                 };
                 let commands = match &flatten(kind?).concat()[..] {
                     b"none" => return Ok(None),
-                    b"string" if string.as_ref().is_ok_and(is_hyperloglog) => {
-                        return Err("HyperLogLog values are not supported".into());
-                    }
                     b"string" => batches(b"SET", key, [flatten(string?)]),
                     b"list" => batches(
                         b"RPUSH",
@@ -181,11 +178,6 @@ impl Server {
         }
         Ok(rows)
     }
-}
-
-/// Redis stores these as strings: a magic number, an encoding and three unused bytes.
-fn is_hyperloglog(value: &Value) -> bool {
-    matches!(value, Value::Bulk(bytes) if matches!(bytes[..], [b'H', b'Y', b'L', b'L', 0 | 1, 0, 0, 0, ..]))
 }
 
 /// Servers print the same score with different digits.

@@ -75,10 +75,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     )
     .of(Set)
     .targets(counted_keys::<1, false>)
+    .marked(Trait::MovableKeys)
     .doc("numkeys key [key ...] [LIMIT limit]", "Count the intersection of sets", "The count."),
     Spec::new("zunion", -3, Read(203, SET_3, |call, args| combine(call, args, Union, Returned)))
         .of(SortedSet)
         .targets(counted_keys::<1, false>)
+        .marked(Trait::MovableKeys)
         .doc(
             "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] \
              [WITHSCORES]",
@@ -95,6 +97,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .keys(Keys::INSERTS)
     .targets(stored_sorted_sets)
     .expansion(|_| Expansion::Copy)
+    .marked(Trait::MovableKeys)
     .doc(
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
              SUM|MIN|MAX]",
@@ -108,6 +111,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     )
     .of(SortedSet)
     .targets(counted_keys::<1, false>)
+    .marked(Trait::MovableKeys)
     .doc(
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] \
              [WITHSCORES]",
@@ -124,6 +128,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .keys(Keys::INSERTS)
     .targets(stored_sorted_sets)
     .expansion(|_| Expansion::Copy)
+    .marked(Trait::MovableKeys)
     .doc(
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
              SUM|MIN|MAX]",
@@ -137,6 +142,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     )
     .of(SortedSet)
     .targets(counted_keys::<1, false>)
+    .marked(Trait::MovableKeys)
     .doc(
         "numkeys key [key ...] [WITHSCORES]",
         "Get the difference of sorted sets",
@@ -152,6 +158,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .keys(Keys::INSERTS)
     .targets(stored_sorted_sets)
     .expansion(|_| Expansion::Copy)
+    .marked(Trait::MovableKeys)
     .doc(
         "destination numkeys key [key ...]",
         "Store the difference of sorted sets",
@@ -164,6 +171,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     )
     .of(SortedSet)
     .targets(counted_keys::<1, false>)
+    .marked(Trait::MovableKeys)
     .doc(
         "numkeys key [key ...] [LIMIT limit]",
         "Count the intersection of sorted sets",

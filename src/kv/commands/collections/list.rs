@@ -67,6 +67,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(List)
         .targets(counted_keys::<1, true>)
         .marked(Trait::Pops)
+        .marked(Trait::MovableKeys)
         .doc(
             "numkeys key [key ...] LEFT|RIGHT [COUNT count]",
             "Pop from the first non-empty list",
@@ -77,6 +78,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .targets(counted_keys::<2, true>)
         .blocks(|args| blocking::any_counted_key(args, ENDS))
         .marked(Trait::Pops)
+        .marked(Trait::MovableKeys)
         .doc(
             "timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
             "Blocking variant of LMPOP",

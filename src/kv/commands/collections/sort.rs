@@ -19,6 +19,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .targets(targets)
         .expansion(expansion)
         .marked(Trait::Sorts)
+        .marked(Trait::MovableKeys)
         .doc(
             "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] [STORE \
              destination]",
@@ -31,6 +32,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::READS)
         .targets(targets)
         .marked(Trait::Sorts)
+        .marked(Trait::MovableKeys)
         .doc(
             "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA]",
             "SORT without STORE",

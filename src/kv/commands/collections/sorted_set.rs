@@ -105,6 +105,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(SortedSet)
         .targets(counted_keys::<1, true>)
         .marked(Trait::Pops)
+        .marked(Trait::MovableKeys)
         .doc(
             "numkeys key [key ...] MIN|MAX [COUNT count]",
             "Pop from the first non-empty sorted set",
@@ -115,6 +116,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .targets(counted_keys::<2, true>)
         .blocks(|args| blocking::any_counted_key(args, ENDS))
         .marked(Trait::Pops)
+        .marked(Trait::MovableKeys)
         .doc(
             "timeout numkeys key [key ...] MIN|MAX [COUNT count]",
             "Blocking variant of ZMPOP",

@@ -1,4 +1,4 @@
-//! Bit operations: SETBIT, GETBIT, BITCOUNT.
+//! Bit operations: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP.
 //!
 //! As in Redis, bit 0 is the most significant bit of the first byte.
 
@@ -52,6 +52,38 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("2.6.0")
         .errors(help::NOT_AN_INTEGER)
         .differs("Arguments are validated first, even if the key does not exist."),
+    Spec::new("bitpos", -3, Read(233, SET_4, bitpos))
+        .group(Group::Bitmap)
+        .keys(Keys::READS)
+        .accepts_any_type(|_| true)
+        .doc(
+            "key bit [start [end [BYTE | BIT]]]",
+            "Find the first set or clear bit in a string",
+            "Its position, or -1. Without `end`, the value counts as followed by clear bits.",
+        )
+        .complexity("O(N)")
+        .since("2.8.7")
+        .errors("`ERR The bit argument must be 1 or 0.`"),
+    Spec::new("bitop", -4, Write(234, SET_4, bitop))
+        .group(Group::Bitmap)
+        .with(&[Flags::DENYOOM])
+        .keys(Keys { first: 2, ..Keys::all(1, &["OW", "update"]) })
+        .targets(|args, visit| {
+            for (at, key) in args.iter().skip(2).enumerate() {
+                visit(Target::Key(key), if at == 0 { Access::Write } else { Access::Read });
+            }
+        })
+        .accepts_any_type(|_| true)
+        .marked(Trait::ParsesFirst)
+        .expansion(|_| Expansion::Copy)
+        .doc(
+            "AND|OR|XOR|NOT destination key [key ...]",
+            "Store the bitwise combination of strings",
+            "The length of the result, which is that of the longest source.",
+        )
+        .complexity("O(N)")
+        .since("2.6.0")
+        .errors("`ERR BITOP NOT must be called with a single source key.`"),
 ];
 
 /// Parses a bit offset, which must lie within the maximum value size.
@@ -153,6 +185,80 @@ fn ones(bytes: &[u8]) -> usize {
         words.iter().map(|word| u64::from(u64::from_ne_bytes(*word).count_ones())).sum();
     let in_rest: u32 = rest.iter().map(|byte| byte.count_ones()).sum();
     in_words as usize + in_rest as usize
+}
+
+fn bitpos(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    // A byte in which no bit is the wanted one.
+    let skipped = match integer(args[1])? {
+        0 => u8::MAX,
+        1 => 0,
+        _ => return Err("ERR The bit argument must be 1 or 0.".into()),
+    };
+    ensure(args.len() <= 5, SYNTAX)?;
+    let start = args.get(2).map_or(Ok(0), |start| integer(start))?;
+    let unit_bits = match args.get(4) {
+        Some(unit) if is(unit, "bit") => 1,
+        Some(unit) if !is(unit, "byte") => return Err(SYNTAX),
+        _ => 8,
+    };
+    let end = args.get(3).map(|end| integer(end)).transpose()?;
+    let Some(value) = string_at(call.store(), args[0])? else {
+        return Ok(Reply::Integer(if skipped == 0 { -1 } else { 0 }));
+    };
+    let length = value.len() * 8 / unit_bits;
+    let [first, last] = [start, end.unwrap_or(-1)]
+        .map(|at| if at < 0 { at.saturating_add(length as i64).max(0) } else { at });
+    let Some(units) = clamp(first, last, length) else { return Ok(Reply::Integer(-1)) };
+    let bits = units.start() * unit_bits..(units.end() + 1) * unit_bits;
+    // Only the first byte can have a wanted bit before the range.
+    let candidates = value.iter().enumerate().take(bits.end.div_ceil(8)).skip(bits.start / 8);
+    let found = candidates.filter(|(_, byte)| **byte != skipped).find_map(|(at, byte)| {
+        (8 * at..8 * at + 8).find(|bit| bits.contains(bit) && (byte ^ skipped) & place(*bit).1 != 0)
+    });
+    let after_value = (skipped != 0 && end.is_none()).then_some(bits.end);
+    Ok(found.or(after_value).map_or(Reply::Integer(-1), Reply::count))
+}
+
+/// A shorter source counts as padded with zeros.
+fn bitop(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    fn combine(result: &mut [u8], source: &[u8], operator: impl Fn(u8, u8) -> u8) {
+        let (common, rest) = result.split_at_mut(source.len());
+        common.iter_mut().zip(source).for_each(|(own, other)| *own = operator(*own, *other));
+        rest.iter_mut().for_each(|own| *own = operator(*own, 0));
+    }
+    let args = &call.operands(args)?[..];
+    let (name, destination, sources) = (args[0].to_ascii_lowercase(), args[1], &args[2..]);
+    ensure(matches!(&name[..], b"and" | b"or" | b"xor" | b"not"), SYNTAX)?;
+    let is_unary = name == b"not";
+    ensure(
+        !is_unary || sources.len() == 1,
+        "ERR BITOP NOT must be called with a single source key.",
+    )?;
+    call.each(0..sources.len(), |call, at| {
+        let store = call.executor.store();
+        let source = string_at(store, sources[at])?.unwrap_or_default();
+        // After an AND, the result is zero beyond the previous source's length.
+        let live = std::mem::replace(&mut call.job.total, source.len()).max(source.len());
+        let result = call.job.state::<Vec<u8>>();
+        result.resize(result.len().max(source.len()), 0);
+        store.work().add(live);
+        let own = &mut result[..source.len()];
+        match &name[..] {
+            b"not" => combine(own, source, |_, other| !other),
+            b"and" if at > 0 => combine(&mut result[..live], source, |own, other| own & other),
+            b"xor" => combine(own, source, |own, other| own ^ other),
+            _ => combine(own, source, |own, other| own | other),
+        }
+        Ok(())
+    })?;
+    let result: Vec<u8> = std::mem::take(call.job.state());
+    if result.is_empty() {
+        call.store_mut().delete(destination);
+    } else {
+        call.store_mut().set(destination, &result, None);
+    }
+    Ok(Reply::count(result.len()))
 }
 
 #[cfg(test)]

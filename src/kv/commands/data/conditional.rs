@@ -2,7 +2,6 @@
 
 use super::expiry::{Lifetime, Unit};
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::Kind;
 use crate::kv::state::store::Item;
 use crate::limits;
 use crate::proto::integer::parse_integer;
@@ -38,6 +37,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
                 .for_each(|key| visit(Target::Key(key), Access::Write));
         })
         .marked(Trait::ParsesFirst)
+        .marked(Trait::MovableKeys)
         .doc(
             "numkeys key value [key value ...] [NX|XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]",
             "Set keys with one expiry",
@@ -121,21 +121,17 @@ fn msetex(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         }
     }
     // The first pass checks every key, and the second writes.
-    let written =
-        call.steps(&mut call.create(b"", Kind::Hash), 0..2 * count, |call, _, step| {
-            let [key, value] = pairs.as_chunks().0[step % count];
-            if step < count {
-                call.stop_if(must_exist.is_some_and(|wanted| call.store().contains(key) != wanted));
-                return ensure(key.len() <= limits::KEY_BYTES, CommandError::KeyTooLong);
-            }
-            let deadline = if keeps_ttl {
-                call.store().get(key).and_then(|item| item.deadline)
-            } else {
-                deadline
-            };
-            call.store_mut().set(key, value, deadline);
-            call.job.total = 1;
-            Ok(())
-        })?;
+    let written = call.each(0..2 * count, |call, step| {
+        let [key, value] = pairs.as_chunks().0[step % count];
+        if step < count {
+            call.stop_if(must_exist.is_some_and(|wanted| call.store().contains(key) != wanted));
+            return ensure(key.len() <= limits::KEY_BYTES, CommandError::KeyTooLong);
+        }
+        let deadline =
+            if keeps_ttl { call.store().get(key).and_then(|item| item.deadline) } else { deadline };
+        call.store_mut().set(key, value, deadline);
+        call.job.total = 1;
+        Ok(())
+    })?;
     Ok(Reply::count(written))
 }

@@ -1,5 +1,6 @@
 //! Commands that read or write the store. Each file declares its commands beside their handlers.
 
+pub(crate) mod bitfield;
 pub mod bits;
 mod chunked;
 pub mod compare;
@@ -9,6 +10,7 @@ pub(super) mod decimal;
 pub(crate) mod describe;
 pub mod expiry;
 pub mod get_and_modify;
+pub(crate) mod hyperloglog;
 pub mod keys;
 pub mod lcs;
 pub mod lease;

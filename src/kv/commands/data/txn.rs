@@ -12,6 +12,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("txn", -4, Write(logged:
     .group(Group::Transactions)
     .with(&[Flags::DENYOOM])
     .marked(Trait::UnrestrictedOverHttp)
+    .marked(Trait::MovableKeys)
     .doc(
         "[IF VALUE key value | IF REV key revision | IF EXISTS key | IF MISSING key [IF ...]] \
              [THEN numargs command [arg ...] [THEN ...]] [ELSE numargs command [arg ...] [ELSE \

@@ -77,7 +77,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             false => Ok(()),
         })
         .group(Group::PubSub)
-        .with(&[Flags::FAST])
+        .with(&[Flags::FAST, Flags::PUBSUB])
         .channels(Channels::Publish)
         .doc(
             "channel message",

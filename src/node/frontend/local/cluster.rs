@@ -137,7 +137,7 @@ fn cluster_nodes(backend: &Backend) -> Reply {
     Reply::Text(Bytes::from(lines))
 }
 
-/// The leader first, then the others, as one range of slots.
+/// The leader first, then the other reachable members, as one range of slots.
 fn cluster_slots(backend: &Backend) -> Reply {
     let Some(leader) = slots_master(backend) else {
         return Reply::Array(Vec::new());
@@ -148,8 +148,8 @@ fn cluster_slots(backend: &Backend) -> Reply {
         Reply::Array(vec![text(host), Reply::Integer(port.into()), name, Reply::Array(vec![])])
     };
     let mut range = vec![Reply::Integer(0), Reply::Integer((SLOTS - 1).into()), node(leader)];
-    range
-        .extend(all_members(backend).iter().filter(|member| !is_master(backend, member)).map(node));
+    let is_replica = |member: &&Member| !is_master(backend, member) && is_up(backend, member);
+    range.extend(all_members(backend).iter().filter(is_replica).map(node));
     Reply::Array(vec![Reply::Array(range)])
 }
 

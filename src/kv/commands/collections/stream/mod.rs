@@ -62,6 +62,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(Stream)
         .targets(reading::targets)
         .blocks(|args| reading::wait(args, false))
+        .marked(Trait::MovableKeys)
         .doc(
             "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
             "Read the entries after an ID",
@@ -72,6 +73,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .targets(reading::targets)
         .expansion(expansion)
         .blocks(|args| reading::wait(args, true))
+        .marked(Trait::MovableKeys)
         .doc(
             "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] \
              id [id ...]",

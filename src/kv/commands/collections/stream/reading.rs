@@ -196,7 +196,7 @@ pub fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         streams.clone().try_for_each(|at| request.open(call, at).map(drop))?;
     }
     // Each step saves its own stream, and repeats until that is done.
-    call.steps(&mut call.create(b"", Stream), streams.clone(), |call, _, at| {
+    call.each(streams.clone(), |call, at| {
         if !request.step(call, at)? {
             call.job.left.start = at;
         } else if call.job.out.count > 0 || request.reader.is_some() && request.ids[at] != b">" {
