@@ -258,6 +258,7 @@ impl Server {
                         if refused.code == Refusal::OldCopy {
                             self.storage.note_old_copy()?;
                             log::error!("{}", refused.text);
+                            // The data directory is older than the cluster remembers it.
                             self.is_old_copy = true;
                         }
                         self.node.hello_refused(self.now, peer, &refused);
@@ -536,7 +537,7 @@ impl Steps for Server {
     /// commands stay in the sockets and TCP applies backpressure.
     fn read_clients(&mut self) {
         self.clients.policy.requires_auth = self.node.requires_auth();
-        // A node that is backed up by a script must still see health checks and SCRIPT KILL.
+        // A node whose requests wait for a script must still see health checks and SCRIPT KILL.
         let is_rationed = !self.reads_clients();
         if !is_rationed || self.node.is_blocked_by_script() {
             self.clients.read_queries(

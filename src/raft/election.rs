@@ -341,7 +341,8 @@ impl Raft {
             let membership = self.initial_membership(&ballot.granted);
             self.append_own(now, EntryKind::Membership, membership.encode());
         } else if !is_on(Mutation::LeadsWithoutEntry) {
-            // Log when a leader was last serving, so that clients' leases outlive the outage.
+            // Put the time at which a leader last served into the log, so that the leases of
+            // `LEASE GRANT` outlive the outage.
             let seen = self.leader_seen.filter(|_| self.logs_leader_seen);
             let note = seen.map(|time| ClockNote::LeaderLastSeen(time).encode());
             self.append_own(now, EntryKind::Empty, note.unwrap_or_default());
@@ -416,7 +417,7 @@ impl Raft {
 
     /// Whether the candidate's log is up to date (§3.6.1). A bootstrap request is acceptable only
     /// to a node that is bootstrapping too. The sender's membership needs no check here: a node
-    /// with a membership only receives messages whose envelope names an admitted incarnation.
+    /// with a membership only receives messages from the data directories that it lists.
     fn would_follow(&self, request: &RequestVote) -> bool {
         let bootstrap_allowed = !request.bootstrap || self.is_bootstrapping();
         bootstrap_allowed && self.log.is_up_to_date(request.last_log_index, request.last_log_term)

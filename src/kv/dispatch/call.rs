@@ -101,8 +101,8 @@ pub struct Job {
     pub total: usize,
     /// The reply that is being written.
     pub out: Output,
-    /// Replies that are complete, or a second list.
-    pub parts: Vec<Reply>,
+    /// See [`Job::parts`]. Most commands have none, and `None` is free to drop.
+    parts: Option<Vec<Reply>>,
     /// The size of `parts`, if they are a transaction's replies.
     pub held_bytes: usize,
     /// See [`Call::pause_before`].
@@ -115,10 +115,19 @@ pub struct Job {
     reserved_bytes: u64,
     seed: Option<u64>,
     /// The collection that the loop was changing, and its key unless it is a new one.
-    edited: Option<(Option<Vec<u8>>, Collection)>,
+    edited: Option<Box<(Option<Vec<u8>>, Collection)>>,
 }
 
 impl Job {
+    /// Replies that are complete, or a second list beside `out`.
+    pub fn parts(&mut self) -> &mut Vec<Reply> {
+        self.parts.get_or_insert_default()
+    }
+
+    pub fn part_count(&self) -> usize {
+        self.parts.as_ref().map_or(0, Vec::len)
+    }
+
     /// The handler's own state, which starts as the default. A handler has one such type.
     pub fn state<T: Default + Any + Send>(&mut self) -> &mut T {
         let state = self.state.get_or_insert_with(|| Box::new(T::default()));
@@ -163,7 +172,7 @@ impl<'s> Call<'s> {
         Call { executor, spec, job, started, parsing_work: 0 }
     }
 
-    /// The arguments after the command's name, for indexing. The declared arity holds for them.
+    /// The arguments after the command's name, for indexing. Fails if their number is wrong.
     pub fn operands<'a>(&mut self, args: Args<'a>) -> Outcome<Vec<&'a [u8]>> {
         if !self.spec.takes(args.len()) {
             return Err(self.wrong_arity());
@@ -216,7 +225,7 @@ impl<'s> Call<'s> {
     /// Opens the collection at `key`, or fails if the key holds another type.
     pub fn open<'a>(&self, key: &'a [u8], kind: Kind) -> Outcome<Open<'a>> {
         self.require_store()?;
-        let tree = match (&self.job.edited, self.store().look_up_root(key)) {
+        let tree = match (self.job.edited.as_deref(), self.store().look_up_root(key)) {
             (Some((Some(edited), tree)), _) if edited == key && tree.kind == kind => tree.clone(),
             (_, None) => Collection::new(kind),
             (_, Some(Some(root))) if Kind::of_root(root) == kind => {
@@ -241,12 +250,17 @@ impl<'s> Call<'s> {
     pub fn create<'a>(&self, key: &'a [u8], kind: Kind) -> Open<'a> {
         Open {
             key,
-            tree: self.job.edited.as_ref().map_or(Collection::new(kind), |(_, tree)| tree.clone()),
+            tree: self
+                .job
+                .edited
+                .as_deref()
+                .map_or(Collection::new(kind), |(_, tree)| tree.clone()),
             is_new: true,
         }
     }
 
-    /// Stores a changed collection, or deletes an empty one, and reports `event` unless it is empty.
+    /// Stores a changed collection, or deletes an empty one, and emits the keyspace event
+    /// `event` unless that is empty.
     pub fn save(&mut self, open: &Open<'_>, event: &str) {
         let Open { key, tree, is_new } = open;
         if tree.is_changed {
@@ -294,7 +308,7 @@ impl<'s> Call<'s> {
                 && !self.job.left.is_empty()
             {
                 self.job.edited =
-                    Some(((!open.is_new).then(|| open.key.to_vec()), open.tree.clone()));
+                    Some(Box::new(((!open.is_new).then(|| open.key.to_vec()), open.tree.clone())));
                 return Err(Stop::Pause);
             }
         }

@@ -1,4 +1,7 @@
-//! Hashes.
+//! Hashes. A field is an entry of the collection, under the entry key that `members::key` gives it.
+//!
+//! A declaration starts with the name and the arity, which is a minimum if negative. Its handler has
+//! the command's code in the log and the version of the command set that introduced it.
 
 use super::{length, members};
 use crate::kv::commands::data::decimal::Decimal;
@@ -108,6 +111,7 @@ fn set_new(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
 }
 
+/// Replies with `size` of a field's value, or 0 if the field is missing.
 fn measure(call: &mut Call<'_>, args: Args<'_>, size: fn(&[u8]) -> usize) -> Outcome {
     let args = &call.operands(args)?[..];
     Ok(Reply::count(

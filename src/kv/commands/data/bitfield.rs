@@ -29,7 +29,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .complexity("O(1) per operation.")
         .since("3.2.0")
-        .errors(ERRORS),
+        .errors(ERRORS)
+        .differs("A field must end within the first 8 MiB."),
     Spec::new("bitfield_ro", -2, Read(236, SET_4, run))
         .group(Group::Bitmap)
         .with(&[Flags::FAST])
@@ -38,7 +39,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .doc("key [GET type offset ...]", "Get integer fields of a string", "A value per field.")
         .complexity("O(1) per operation.")
         .since("6.0.0")
-        .errors(ERRORS),
+        .errors(ERRORS)
+        .differs("A field must end within the first 8 MiB."),
 ];
 
 /// An integer's place in the value. Its most significant bit comes first.

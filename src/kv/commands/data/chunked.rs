@@ -32,14 +32,14 @@ pub fn in_chunks(call: &mut Call<'_>, args: Args<'_>, handler: Run) -> Outcome {
             Reply::Array(values) => {
                 job.total += values.iter().map(Reply::held_bytes).sum::<usize>();
                 ensure(job.total <= limits::RANGE_REPLY_BYTES, CommandError::ValuesReply)?;
-                job.parts.append(values);
+                job.parts().append(values);
             }
             _ => {}
         }
         if rest.is_empty() {
             return Ok(match reply {
                 Reply::Integer(_) => Reply::count(job.total),
-                Reply::Array(_) => Reply::Array(std::mem::take(&mut job.parts)),
+                Reply::Array(_) => Reply::Array(std::mem::take(job.parts())),
                 status => status,
             });
         }

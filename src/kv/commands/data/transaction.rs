@@ -128,7 +128,7 @@ pub(super) fn run_statements<'a>(
     loop {
         let current = rest;
         let Some(statement) = next(&mut rest) else {
-            return Ok(Reply::Array(std::mem::take(&mut call.job.parts)));
+            return Ok(Reply::Array(std::mem::take(call.job.parts())));
         };
         let is_full = !is_legacy && call.job.held_bytes > limits::TRANSACTION_REPLY_BYTES;
         let reply = match statement {
@@ -151,7 +151,7 @@ pub(super) fn run_statements<'a>(
         };
         let least = if counts_memory { ITEM_BYTES * items(&reply) } else { 0 };
         call.job.held_bytes += stable_size(&reply).max(least);
-        call.job.parts.push(reply);
+        call.job.parts().push(reply);
         if !is_legacy {
             // Some commands, such as PUBLISH, touch no key.
             call.store().work().add(limits::PASSED_WORK);

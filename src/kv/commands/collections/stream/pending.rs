@@ -108,7 +108,7 @@ impl<'a> Claim<'a> {
         let (store, out) = call.io();
         let Some(value) = stream.get(store, &key) else {
             if group.set_delivery(call.store_mut(), stream, id, None) {
-                call.job.parts.push(show(id));
+                call.job.parts().push(show(id));
             }
             return;
         };
@@ -189,19 +189,19 @@ pub fn auto_claim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let next = |call: &Call<'_>, stream: &Collection| {
         let rank = group
             .pending(call.store(), stream, None, [start, Id::MAX])
-            .nth(call.job.total - call.job.parts.len())?;
+            .nth(call.job.total - call.job.part_count())?;
         Some(id_of(stream.at(call.store(), rank).0))
     };
     call.steps(&mut stream, 0..10 * count, |call, stream, _| {
         let id = next(call, stream).inspect(|id| claim.take(call, stream, &group, *id));
         call.job.total += 1;
-        call.stop_if(id.is_none() || call.job.out.count + call.job.parts.len() == count);
+        call.stop_if(id.is_none() || call.job.out.count + call.job.part_count() == count);
         Ok(())
     })?;
     let cursor = show(next(call, &stream).unwrap_or(0));
     Ok(Reply::Array(vec![
         cursor,
         claim.finish(call, &mut stream, &group),
-        Reply::Array(std::mem::take(&mut call.job.parts)),
+        Reply::Array(std::mem::take(call.job.parts())),
     ]))
 }

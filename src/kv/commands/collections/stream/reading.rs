@@ -202,12 +202,13 @@ pub fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         } else if call.job.out.count > 0 || request.reader.is_some() && request.ids[at] != b">" {
             let entries = call.job.out.array();
             call.job.total += entries.held_bytes();
-            call.job.parts.extend([Reply::bulk(request.keys[at]), entries]);
+            call.job.parts().extend([Reply::bulk(request.keys[at]), entries]);
             call.stop_if(call.job.total > limits::RANGE_REPLY_BYTES);
         }
         Ok(())
     })?;
-    let pairs = call.job.parts.as_chunks::<2>().0.iter().cloned();
+    let parts = std::mem::take(call.job.parts());
+    let pairs = parts.as_chunks::<2>().0.iter().cloned();
     Ok(match (pairs.len(), call.job.out.is_resp3) {
         (0, _) if call.store().scope().may_block => {
             // The command to repeat, with `$` fixed at this point of the history.
