@@ -25,26 +25,12 @@ use raftkv::types::{
     Term,
 };
 
+use super::values::{bootstrapped, bulk, ok};
+
 /// Boundary values for arithmetic.
 const ABSURD: [u64; 4] = [0, 1, u64::MAX - 1, u64::MAX];
 
 const SECOND: Duration = Duration::from_secs(1);
-
-fn bulk(text: &str) -> Value {
-    Value::Bulk(text.as_bytes().to_vec())
-}
-
-fn ok() -> Value {
-    Value::Simple("OK".to_owned())
-}
-
-fn bootstrapped(seed: u64) -> (Cluster, ServerId) {
-    let mut cluster = Cluster::new(3, seed);
-    cluster.run_until(2 * SECOND, "the first leader", |c| c.leader().is_some());
-    let leader = cluster.leader().expect("there is a leader");
-    cluster.converge(2 * SECOND);
-    (cluster, leader)
-}
 
 fn follower(cluster: &Cluster, leader: ServerId) -> ServerId {
     cluster.ids().into_iter().find(|id| *id != leader).expect("three nodes")
@@ -99,7 +85,7 @@ fn messages_with_extreme_numbers_have_no_effect() {
             outcomes.extend((a > 1).then_some(AppendOutcome::Match { match_index: LogIndex(a) }));
             for outcome in outcomes {
                 let read_round = ReadRound(0);
-                let room = if a == 2 { DiskSpace::Exhausted } else { DiskSpace::Ample };
+                let room = if a == 1 { DiskSpace::Exhausted } else { DiskSpace::Ample };
                 let response = AppendEntriesResponse { term, read_round, room, outcome };
                 forge(&mut cluster, follower, leader, Message::AppendEntriesResponse(response));
             }

@@ -6,72 +6,40 @@ use std::time::Duration;
 
 use raftkv::config::{Config, Overrides, SyncMode};
 use raftkv::node::{Input, Node};
-use raftkv::proto::entry::{Entry, EntryKind, HardState, Recovered};
+use raftkv::proto::entry::Recovered;
 use raftkv::proto::hello::Refusal;
 use raftkv::proto::message::{Envelope, Message, Packet, RequestVote};
-use raftkv::raft::membership::{Member, Membership};
+use raftkv::raft::membership::Member;
 use raftkv::storage::{Options, Storage, StorageError};
-use raftkv::types::{
-    Boot, ClusterId, ClusterTime, Identity, Incarnation, Instant, Lineage, LogIndex, Nonce,
-    ServerId, Term,
-};
+use raftkv::types::{ClusterId, Identity, Incarnation, Instant, Lineage, LogIndex, ServerId, Term};
+
+use super::fixtures::{self, config_text, incarnation, membership_entry, recovered};
 
 const NOW: Instant = Instant(5_000_000_000);
 const OLD: Lineage = Lineage::ZERO;
 const NEW: Lineage = Lineage(0x5eed);
 
-fn incarnation(id: u64) -> Incarnation {
-    Incarnation(10 + id)
-}
-
 fn member(id: u64, is_met: bool) -> Member {
-    Member {
-        id: ServerId(id),
-        incarnation: if is_met { incarnation(id) } else { Incarnation::ZERO },
-        admitted: LogIndex(u64::from(is_met)),
-        voter: is_met,
-        outgoing_voter: false,
-        promote: !is_met,
-        replaces: None,
-        peer: format!("10.0.0.{id}:7201"),
-        client: format!("10.0.0.{id}:7101"),
-        http: String::new(),
+    let voter = fixtures::member(id);
+    if is_met {
+        return voter;
     }
+    let (incarnation, admitted) = (Incarnation::ZERO, LogIndex(0));
+    Member { incarnation, admitted, voter: false, promote: true, ..voter }
 }
 
 /// A node whose log has one membership entry, or is empty if `members` is.
 fn node(id: u64, lineage: Lineage, members: Vec<Member>) -> Node {
-    let text = format!(
-        "id = {id}\n[[cluster.node]]\nid = {id}\npeer = \"10.0.0.{id}:7201\"\n\
-         client = \"10.0.0.{id}:7101\"\n"
-    );
     let join = vec!["10.0.0.9:7201".to_owned()];
     let overrides = Overrides { join, ..Overrides::default() };
-    let config = Config::parse(&text, &overrides).unwrap();
-    let entry = Entry {
-        index: LogIndex(1),
-        term: Term(1),
-        time: ClusterTime(1),
-        kind: EntryKind::Membership,
-        payload: Membership::new(members.clone()).encode(),
-    };
-    let entries = if members.is_empty() { Vec::new() } else { vec![entry] };
-    let current_term = if members.is_empty() { Term::ZERO } else { Term(1) };
-    let recovered = Recovered {
-        identity: Identity {
-            cluster: ClusterId::from_name(&config.cluster.name).of_lineage(lineage),
-            server: ServerId(id),
-            incarnation: incarnation(id),
-            boot: Boot(1),
-            nonce: Nonce(id),
-        },
-        lineage,
-        hard_state: HardState { current_term, voted_for: None },
-        snapshot: None,
-        entries,
-        known_peers: Vec::new(),
-        recovering: None,
-    };
+    let config = Config::parse(&config_text(id), &overrides).unwrap();
+    let cluster = ClusterId::from_name(&config.cluster.name).of_lineage(lineage);
+    let mut recovered = Recovered { lineage, ..recovered(cluster, id, Vec::new()) };
+    if members.is_empty() {
+        recovered.hard_state.current_term = Term::ZERO;
+    } else {
+        recovered.entries.push(membership_entry(members, 1));
+    }
     Node::recover(&config, recovered, 1, NOW)
 }
 

@@ -9,18 +9,20 @@ use bytes::Bytes;
 use raftkv::config::{Config, Overrides};
 use raftkv::limits;
 use raftkv::node::{Effect, Input, Node};
-use raftkv::proto::entry::{Entry, EntryKind, HardState, Recovered};
+use raftkv::proto::entry::{Entry, EntryKind};
 use raftkv::proto::message::{
     AppendEntries, AppendOutcome, Envelope, GrowthRefusal, InstallOutcome, InstallSnapshot,
     Message, Packet,
 };
 use raftkv::proto::snapshot::{SnapshotHeader, SnapshotRecord};
 use raftkv::proto::snapshot_encoder::SnapshotEncoder;
-use raftkv::raft::membership::{Member, Membership};
+use raftkv::raft::membership::Membership;
 use raftkv::types::{
-    Boot, ClusterId, ClusterTime, CommandSet, Identity, Incarnation, Instant, LogIndex, Nonce,
-    ReadRound, Revision, ServerId, SnapshotId, Term, WallClock,
+    Boot, ClusterId, ClusterTime, CommandSet, Instant, LogIndex, ReadRound, Revision, ServerId,
+    SnapshotId, Term, WallClock,
 };
+
+use super::fixtures::{incarnation, member, recovered};
 
 const CLUSTER: ClusterId = ClusterId(7);
 const LAST: SnapshotId = SnapshotId { index: LogIndex(10), term: Term(1) };
@@ -39,23 +41,7 @@ struct Loading {
     stores_snapshots: bool,
 }
 
-fn incarnation(id: u64) -> Incarnation {
-    Incarnation(id * 11)
-}
-
 fn membership(members: u64) -> Membership {
-    let member = |id: u64| Member {
-        id: ServerId(id),
-        incarnation: incarnation(id),
-        admitted: LogIndex(1),
-        voter: true,
-        outgoing_voter: false,
-        promote: false,
-        replaces: None,
-        peer: format!("10.0.0.{id}:7201"),
-        client: format!("10.0.0.{id}:7101"),
-        http: String::new(),
-    };
     Membership::new((1..=members).map(member).collect())
 }
 
@@ -91,21 +77,9 @@ fn snapshot(
 
 fn start(members: u64, used_bytes: u64, max_memory: u64) -> Loading {
     let (header, file) = snapshot(LAST, members, used_bytes, &[b"a"]);
-    let recovered = Recovered {
-        identity: Identity {
-            cluster: CLUSTER,
-            server: ServerId(1),
-            incarnation: incarnation(1),
-            boot: Boot(2),
-            nonce: Nonce(3),
-        },
-        hard_state: HardState { current_term: Term(1), voted_for: None },
-        snapshot: Some((header, file.len() as u64)),
-        entries: Vec::new(),
-        known_peers: Vec::new(),
-        recovering: None,
-        lineage: raftkv::types::Lineage::ZERO,
-    };
+    let mut recovered = recovered(CLUSTER, 1, Vec::new());
+    recovered.identity.boot = Boot(2);
+    recovered.snapshot = Some((header, file.len() as u64));
     let mut config = Config::single(&Overrides::default()).expect("the defaults are sound");
     config.limits.max_memory = max_memory;
     let now = Instant(1_000_000_000);

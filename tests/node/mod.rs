@@ -4,6 +4,7 @@
 
 mod divergence;
 mod exactly_once;
+mod fixtures;
 mod hostile_peer;
 mod lineage;
 mod loading;

@@ -14,13 +14,10 @@ use raftkv::kv::command;
 use raftkv::kv::command_set::{Build, THIS};
 use raftkv::node::{ClientInfo, Effect, Input, Node, Requests};
 use raftkv::proto::args::Args;
-use raftkv::proto::entry::{Entry, EntryKind, HardState, Recovered};
 use raftkv::proto::resp::{Decoded, RequestDecoder};
-use raftkv::raft::membership::{Member, Membership};
-use raftkv::types::{
-    Boot, ClientId, ClusterId, ClusterTime, CommandSet, Identity, Incarnation, Instant, Lineage,
-    LogIndex, Nonce, ServerId, Term, WallClock,
-};
+use raftkv::types::{ClientId, ClusterId, CommandSet, Instant, WallClock};
+
+use super::fixtures::{config_text, member, membership_entry, recovered};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node");
 const START_MS: u64 = 1_700_000_000_000;
@@ -38,40 +35,11 @@ struct Recorder {
 
 impl Recorder {
     fn start(set: CommandSet, turn_work: u64) -> Recorder {
-        let text = "id = 1\n[client]\nnotify_keyspace_events = \"KEA\"\n\
-                    [[cluster.node]]\nid = 1\npeer = \"10.0.0.1:7201\"\nclient = \"10.0.0.1:7101\"\n";
-        let mut config = Config::parse(text, &Overrides::default()).unwrap();
+        let text = config_text(1) + "[client]\nnotify_keyspace_events = \"KEA\"\n";
+        let mut config = Config::parse(&text, &Overrides::default()).unwrap();
         config.limits.turn_work = turn_work;
-        let (id, incarnation) = (ServerId(1), Incarnation(11));
-        let member = Member {
-            id,
-            incarnation,
-            admitted: LogIndex(1),
-            voter: true,
-            outgoing_voter: false,
-            promote: false,
-            replaces: None,
-            peer: "10.0.0.1:7201".into(),
-            client: "10.0.0.1:7101".into(),
-            http: String::new(),
-        };
-        let first = Entry {
-            index: LogIndex(1),
-            term: Term(1),
-            time: ClusterTime(START_MS),
-            kind: EntryKind::Membership,
-            payload: Membership::new(vec![member]).encode(),
-        };
         let cluster = ClusterId::from_name(&config.cluster.name);
-        let recovered = Recovered {
-            identity: Identity { cluster, server: id, incarnation, boot: Boot(1), nonce: Nonce(1) },
-            lineage: Lineage::ZERO,
-            hard_state: HardState { current_term: Term(1), voted_for: None },
-            snapshot: None,
-            entries: vec![first],
-            known_peers: Vec::new(),
-            recovering: None,
-        };
+        let recovered = recovered(cluster, 1, vec![membership_entry([member(1)], START_MS)]);
         let node = Node::recover(&config, recovered, 1, Instant::ZERO);
         let node = node.of_build(Build { known: set, ..THIS });
         let mut recorder =

@@ -9,13 +9,14 @@ use bytes::Bytes;
 use raftkv::config::{Config, Overrides};
 use raftkv::kv::command_set::{self, Build, THIS};
 use raftkv::node::{Effect, Input, Node};
-use raftkv::proto::entry::{Entry, EntryKind, HardState, Recovered};
+use raftkv::proto::entry::{Entry, EntryKind};
 use raftkv::proto::hello::Refusal;
-use raftkv::raft::membership::{Member, Membership};
+use raftkv::raft::membership::Member;
 use raftkv::types::{
-    Boot, ClusterId, ClusterTime, CommandSet, Identity, Incarnation, Instant, Lineage, LogIndex,
-    Nonce, ServerId, Term, WallClock,
+    ClusterId, ClusterTime, CommandSet, Instant, LogIndex, ServerId, Term, WallClock,
 };
+
+use super::fixtures::{self, config_text, membership_entry, recovered};
 
 const NEWER: &[(&str, CommandSet)] = &[("append", CommandSet(2))];
 const OLD: Build = Build { known: CommandSet::FIRST, newer: NEWER };
@@ -23,54 +24,22 @@ const NEW: Build = Build { known: CommandSet(2), newer: NEWER };
 
 /// The first node votes; another one is a learner.
 fn member(id: u64) -> Member {
-    Member {
-        id: ServerId(id),
-        incarnation: Incarnation(10 + id),
-        admitted: LogIndex(1),
-        voter: id == 1,
-        outgoing_voter: false,
-        promote: false,
-        replaces: None,
-        peer: format!("10.0.0.{id}:7201"),
-        client: format!("10.0.0.{id}:7101"),
-        http: String::new(),
-    }
+    Member { voter: id == 1, ..fixtures::member(id) }
 }
 
 /// A node of `build` whose log holds a membership of `members` nodes and optionally a command set
 /// version.
 fn node(id: u64, build: Build, members: u64, in_force: Option<CommandSet>) -> Node {
-    let text = format!(
-        "id = {id}\n[[cluster.node]]\nid = {id}\npeer = \"10.0.0.{id}:7201\"\n\
-         client = \"10.0.0.{id}:7101\"\n"
-    );
-    let config = Config::parse(&text, &Overrides::default()).unwrap();
-    let entry = |index, kind, payload| Entry {
-        index: LogIndex(index),
+    let config = Config::parse(&config_text(id), &Overrides::default()).unwrap();
+    let mut entries = vec![membership_entry((1..=members).map(member), 1)];
+    entries.extend(in_force.map(|set| Entry {
+        index: LogIndex(2),
         term: Term(1),
         time: ClusterTime(1),
-        kind,
-        payload,
-    };
-    let initial_members = Membership::new((1..=members).map(member).collect());
-    let mut entries = vec![entry(1, EntryKind::Membership, initial_members.encode())];
-    let payload = in_force.map(|set| Bytes::copy_from_slice(&command_set::encode(set)));
-    entries.extend(payload.map(|payload| entry(2, EntryKind::CommandSet, payload)));
-    let recovered = Recovered {
-        identity: Identity {
-            cluster: ClusterId::from_name(&config.cluster.name),
-            server: ServerId(id),
-            incarnation: Incarnation(10 + id),
-            boot: Boot(1),
-            nonce: Nonce(id),
-        },
-        lineage: Lineage::ZERO,
-        hard_state: HardState { current_term: Term(1), voted_for: None },
-        snapshot: None,
-        entries,
-        known_peers: Vec::new(),
-        recovering: None,
-    };
+        kind: EntryKind::CommandSet,
+        payload: Bytes::copy_from_slice(&command_set::encode(set)),
+    }));
+    let recovered = recovered(ClusterId::from_name(&config.cluster.name), id, entries);
     Node::recover(&config, recovered, 1, Instant(1_000_000_000)).of_build(build)
 }
 

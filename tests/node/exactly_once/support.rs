@@ -10,19 +10,19 @@ use raftkv::config::{
 };
 use raftkv::node::{ClientInfo, Effect, Input, Node, Requests};
 use raftkv::proto::args::push_arg;
-use raftkv::proto::entry::{Entry, EntryKind, HardState, Recovered};
+use raftkv::proto::entry::{Entry, EntryKind, Recovered};
 use raftkv::proto::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, Envelope, GatewayId, GrowthRefusal,
     InstallSnapshot, Message, Packet, ReadId, Vote,
 };
 use raftkv::proto::snapshot::{SnapshotHeader, SnapshotRecord};
 use raftkv::proto::snapshot_encoder::SnapshotEncoder;
-use raftkv::raft::membership::{Member, Membership};
 use raftkv::types::{
     BatchSeq, Boot, ClientId, ClusterId, ClusterTime, CommandSet, DiskSpace, Identity, Incarnation,
-    Instant, Lineage, LogIndex, Nonce, ReadRound, Revision, ServerId, SnapshotId, Term, WalSeq,
-    WallClock,
+    Instant, LogIndex, Nonce, ReadRound, Revision, ServerId, SnapshotId, Term, WalSeq, WallClock,
 };
+
+use crate::node::fixtures::{incarnation, member, membership_entry, recovered};
 
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CLUSTER: &str = "test";
@@ -54,7 +54,7 @@ fn identity(server: u64, boot: u64) -> Identity {
     Identity {
         cluster: ClusterId::from_name(CLUSTER),
         server: ServerId(server),
-        incarnation: Incarnation(server * 11),
+        incarnation: incarnation(server),
         boot: Boot(boot),
         nonce: Nonce(7),
     }
@@ -86,25 +86,7 @@ pub fn config() -> Config {
 }
 
 fn bootstrap_entry() -> Entry {
-    let member = |id: u64| Member {
-        id: ServerId(id),
-        incarnation: Incarnation(id * 11),
-        admitted: LogIndex(1),
-        voter: true,
-        outgoing_voter: false,
-        promote: false,
-        replaces: None,
-        peer: format!("10.0.0.{id}:7201"),
-        client: format!("10.0.0.{id}:7101"),
-        http: String::new(),
-    };
-    Entry {
-        index: LogIndex(1),
-        term: Term(1),
-        time: ClusterTime(1_000),
-        kind: EntryKind::Membership,
-        payload: Membership::new((1..=3).map(member).collect()).encode(),
-    }
+    membership_entry((1..=3).map(member), 1_000)
 }
 
 impl World {
@@ -115,15 +97,9 @@ impl World {
 
     fn start_with(config: &Config, boot: u64) -> World {
         let now = Instant::ZERO.after(Duration::from_secs(1));
-        let recovered = Recovered {
-            identity: identity(1, boot),
-            lineage: Lineage::ZERO,
-            hard_state: HardState { current_term: Term(1), voted_for: None },
-            snapshot: None,
-            entries: vec![bootstrap_entry()],
-            known_peers: Vec::new(),
-            recovering: None,
-        };
+        let identity = identity(1, boot);
+        let entries = vec![bootstrap_entry()];
+        let recovered = Recovered { identity, ..recovered(identity.cluster, 1, entries) };
         let mut world = World {
             node: Node::recover(config, recovered, 1, now),
             now,
