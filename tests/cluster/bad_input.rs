@@ -2,7 +2,7 @@
 //! as Redis would close it or stays harmless, none of its input is executed, and the node keeps
 //! serving other clients.
 
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -359,10 +359,16 @@ fn commands_after_a_blocked_write_stay_in_the_socket_buffer() {
     println!("{sent} times {} bytes sent; {before} KiB before, {after} KiB after", pings.len());
     assert!(sent < 500, "the node read all input");
     assert!(after < before + 32 * 1024, "{after} KiB");
-    // Replies start, in order, once the write times out.
-    let mut answer = vec![0; b"-INDOUBT".len()];
-    stream.read_exact(&mut answer).unwrap();
-    assert_eq!(answer, b"-INDOUBT");
+    // Replies start, in order, once the write times out. A leader without a majority holds writes.
+    let mut replies = BufReader::new(&stream).lines().map(Result::unwrap);
+    let refusal = replies.next().unwrap();
+    assert!(refusal.starts_with("-CLUSTERDOWN "), "{refusal}");
+    assert!(refusal.ends_with("the command was not executed"), "{refusal}");
+    assert_eq!(replies.next().unwrap(), "+PONG");
+    // With one more node, a logged write would make this node the leader and then commit.
+    cluster.restart((leader + 1) % 3);
+    let elected = cluster.wait_for_leader();
+    assert_eq!(cluster.client(elected).must(&["GET", "a"]), Reply::Nil);
 }
 
 #[test]
