@@ -32,11 +32,14 @@ REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics"}
 KEYLESS = {"dbsize", "kunwatch", "lease|grant", "lease|list", "session|open", "session|close"}
 # Arguments that cannot be derived from COMMAND. Lease 1 holds the key `other`.
 ARGUMENTS = {
+    "bitfield": "1 SET u8 0 1",
     "session|do": "1 1 1 SET other 1",
     "txn": "THEN 3 SET other 1",
     "xread": "STREAMS other 0",
     "xreadgroup": "GROUP group consumer STREAMS other >",
 }
+# Optional arguments that name further keys.
+OPTIONAL_KEYS = {"sort": ["STORE", "other"], "sort_ro": ["GET", "other*"]}
 
 
 class Spec(NamedTuple):
@@ -171,6 +174,7 @@ def test_every_data_command_checks_its_keys(follower):
         if "movablekeys" in spec.flags:
             commands.append(
                 ["app:k" if 0 < at == spec.first_key else word for at, word in enumerate(words)]
+                + OPTIONAL_KEYS.get(spec.name, [])
             )
         elif {"@read", "@write"} & {*spec.categories} and spec.name not in KEYLESS:
             commands += [] if "@scripting" in spec.categories else [words]

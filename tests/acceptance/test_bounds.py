@@ -245,7 +245,7 @@ CONSTANT_SIZE = """
     bitcount cad cas dbsize decr decrby del delex delifeq digest exists expire expireat expiretime
     flushall flushdb getbit incr incrby incrbyfloat kdel memory|usage mset msetex msetnx
     object|encoding object|freq object|idletime object|refcount persist pexpire pexpireat
-    pfadd pfcount pfmerge
+    pfadd pfcount pfmerge ssubscribe sunsubscribe
     pexpiretime psetex pttl publish randomkey setex setnx spublish strlen touch ttl type watch
     hdel hexists hincrby hincrbyfloat hlen hmset hset hsetnx hstrlen
     linsert llen lpush lpushx lrem lset ltrim rpush rpushx
