@@ -97,7 +97,7 @@ fn transaction_of_refused_scripts_never_outgrows_a_frame() {
     };
     assert_eq!(call(&mut cluster, client, "CONFIG SET maxmemory 1"), ok());
     let script = format!("EVALSHA {} 0", String::from_utf8_lossy(&digest));
-    let lines = [&["MULTI"], &[script.as_str(); 120_000][..], &["EXEC"]].concat();
+    let lines = [&["MULTI"], &vec![script.as_str(); 120_000][..], &["EXEC"]].concat();
     cluster.send(client, &lines);
     let errors = match replies(&mut cluster, client, lines.len()).pop().unwrap() {
         Value::Array(errors) => errors,
