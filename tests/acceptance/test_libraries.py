@@ -1,24 +1,31 @@
 """Unmodified libraries, connected to a follower while the leader is killed.
 
-They are listed in requirements-libraries.txt. RAFTKV_JOBS is the number of jobs per queue.
+The Python libraries are listed in requirements-libraries.txt. Node packages are looked for in
+NODE_PATH, by default target/ci-node, where .ci/extended installs them. RAFTKV_JOBS is the number of
+jobs per queue.
 """
 
 import os
+import selectors
+import shutil
 import signal
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import redis
-from harness import HOST, wait_for
+from harness import HOST, TIMEOUT_S, wait_for
 from keyspace import replace_leader, select
 from redis.cache import CacheConfig
 
 pytestmark = pytest.mark.slow
 JOBS = int(os.environ.get("RAFTKV_JOBS", "5000"))
 KILLS = 5
+HERE = Path(__file__).parent
+NODE_ENV = {"NODE_PATH": str(HERE.parents[1] / "target/ci-node/node_modules"), **os.environ}
 
 
 @pytest.fixture
@@ -66,6 +73,31 @@ def through_failover(cluster, gateway):
 
 
 @pytest.fixture
+def run_node_script(cluster, cleanup):
+    """Runs a script against both followers, and kills the leader when the script is ready."""
+
+    def run(script, *packages):
+        probe = ["node", "-e", "process.argv.slice(1).forEach(require)", *packages]
+        if not shutil.which("node") or subprocess.call(probe, env=NODE_ENV) != 0:
+            pytest.skip(f"needs the Node packages {', '.join(packages)}")
+        _, *followers = cluster.leader_first()
+        command = ["node", HERE / script, *(str(node.port) for node in followers)]
+        process = cleanup.enter_context(
+            subprocess.Popen(command, env=NODE_ENV, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        )
+        cleanup.callback(process.kill)
+        with selectors.DefaultSelector() as output:
+            output.register(process.stdout, selectors.EVENT_READ)
+            assert output.select(TIMEOUT_S), f"{script} stalled before the failover"
+        assert process.stdout.readline() == b"ready\n", f"{script} failed before the failover"
+        replace_leader(cluster, followers[0])
+        process.communicate(b"\n", TIMEOUT_S)
+        assert process.returncode == 0, f"{script} failed after the failover"
+
+    return run
+
+
+@pytest.fixture
 def django_cache(url):
     settings = pytest.importorskip("django.conf").settings
     if not settings.configured:
@@ -93,6 +125,15 @@ def test_redis_py_lock(gateway, through_failover):
 
 def test_django_lock(django_cache, through_failover):
     check_lock(django_cache, through_failover)
+
+
+def test_redlock_excludes_extends_and_releases(run_node_script):
+    run_node_script("redlock_locks.js", "ioredis", "redlock")
+
+
+def test_socketio_broadcasts_and_rooms_span_nodes(run_node_script):
+    packages = ("ioredis", "socket.io", "socket.io-client", "@socket.io/redis-adapter")
+    run_node_script("socketio_rooms.js", *packages)
 
 
 def test_django_incr(django_cache, gateway, through_failover):
