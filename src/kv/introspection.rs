@@ -2,7 +2,7 @@
 //!
 //! The format is Redis 7's: ten fields per command, and maps for documentation.
 
-use super::dispatch::{Channels, Flags, Keys, Spec, Target, Trait};
+use super::dispatch::{Access, Channels, Flags, Keys, Spec, Target, Trait};
 use super::table::TABLE;
 use crate::kv::error::CommandError;
 use crate::kv::glob;
@@ -100,12 +100,40 @@ pub fn help(args: Args<'_>) -> Reply {
 
 /// `COMMAND GETKEYS command [arg ...]`: the keys that the command names.
 pub fn get_keys(args: Args<'_>) -> Result<Reply, CommandError> {
+    keys_of(args, |key, _| Reply::bulk(key))
+}
+
+/// `COMMAND GETKEYSANDFLAGS command [arg ...]`
+pub(crate) fn get_keys_and_flags(args: Args<'_>) -> Result<Reply, CommandError> {
+    keys_of(args, |key, flags| {
+        let flags = flags.iter().map(|flag| Reply::Simple(flag));
+        Reply::Array(vec![Reply::bulk(key), Reply::Set(flags.collect())])
+    })
+}
+
+/// The flags of the key at this position among a command's keys. The declared ones are used if they
+/// agree with the access that these arguments need.
+fn key_flags(keys: Keys, position: usize, access: Access) -> &'static [&'static str] {
+    let declared = if position == 1 && !keys.second.is_empty() { keys.second } else { keys.access };
+    match access {
+        _ if !declared.is_empty() && Access::from_key_flags(declared) == access => declared,
+        Access::Metadata => &["RO"],
+        Access::Read => &["RO", "access"],
+        Access::Write => &["OW", "update"],
+        Access::ReadWrite => &["RW", "access", "update"],
+    }
+}
+
+fn keys_of(
+    args: Args<'_>,
+    show: fn(&[u8], &[&'static str]) -> Reply,
+) -> Result<Reply, CommandError> {
     let command = args.skip(2);
     let spec = TABLE.named(command).map_err(|_| CommandError::InvalidCommand)?;
     let mut keys = Vec::new();
-    TABLE.visit_targets(spec, command, &mut |target, _| {
+    TABLE.visit_targets(spec, command, &mut |target, access| {
         if let Target::Key(key) = target {
-            keys.push(Reply::bulk(key));
+            keys.push(show(key, key_flags(spec.keys, keys.len(), access)));
         }
     });
     if spec.keys.first == 0 && keys.is_empty() {

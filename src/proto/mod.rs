@@ -6,6 +6,7 @@
 //! - Peer protocol: [`frame`], [`hello`] and [`peer_message`].
 //! - Client protocol: [`resp`], [`inline`] and [`integer`] for requests, [`reply_decoder`] for
 //!   replies, and [`kept_reply`] for the replies that sessions cache.
+//! - Redis's serialization format: [`rdb`].
 //!
 //! Every decoder is incremental and bounded: it never panics on untrusted bytes, and never
 //! allocates based on a declared length. Rejected input never reaches the core.
@@ -27,6 +28,8 @@ pub mod message;
 pub(crate) mod otlp;
 pub(crate) mod part;
 pub mod peer_message;
+#[doc(hidden)]
+pub mod rdb;
 pub mod record;
 pub mod reply;
 pub mod reply_decoder;

@@ -21,3 +21,21 @@ pub fn take(bytes: &mut &[u8]) -> Option<usize> {
         shift += 7;
     }
 }
+
+/// Joins byte strings, each prefixed with its length.
+pub fn pack(fields: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+    let mut packed = Vec::new();
+    for field in fields {
+        push(&mut packed, field.as_ref().len());
+        packed.extend_from_slice(field.as_ref());
+    }
+    packed
+}
+
+/// The inverse of [`pack`].
+pub fn unpack(mut packed: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let length = take(&mut packed)?;
+        packed.split_off(..length)
+    })
+}

@@ -112,6 +112,28 @@ impl Context<'_> {
         if logged::is_exec(spec.code) {
             return result;
         }
+        // One set of rules must allow the whole command. As in Redis, the denial that is reported
+        // comes from a set that allows at least the command itself, if there is one.
+        let mut verdict = self.check_rules(user, spec, args, &result);
+        for selector in &user.selectors {
+            let Err(denial) = &verdict else { break };
+            let other = self.check_rules(selector, spec, args, &result);
+            if other.is_ok() || denial.reason == "command" {
+                verdict = other;
+            }
+        }
+        verdict
+    }
+
+    /// Checks a command against one set of rules. `carried` is the verdict on the commands in it.
+    fn check_rules(
+        self,
+        user: &User,
+        spec: &Spec,
+        args: Args<'_>,
+        carried: &Result<(), Denial>,
+    ) -> Result<(), Denial> {
+        let mut result = carried.clone();
         if let Some(governing) = self.governing_command(spec) {
             self.require_command(user, governing, args)?;
         }
@@ -235,11 +257,16 @@ impl User {
     /// this build has: a session can evict others, so it is only for users who can write.
     pub fn check_session_use(&self, table: &Table, spec: &Spec) -> Result<(), Denial> {
         let is_allowed = !spec.has(Trait::ManagesSessions)
-            || table.with_subcommands().any(|spec| spec.is_write() && self.may_run(spec, None));
+            || table.with_subcommands().any(|spec| spec.is_write() && self.may_run_somewhere(spec));
         require(is_allowed, "command", spec.name.as_bytes())
     }
 
-    pub fn may_run(&self, spec: &Spec, first_arg: Option<&[u8]>) -> bool {
+    /// Whether its own rules or one of its selectors allow the command, on any keys.
+    pub fn may_run_somewhere(&self, spec: &Spec) -> bool {
+        self.rule_sets().any(|rules| rules.may_run(spec, None))
+    }
+
+    fn may_run(&self, spec: &Spec, first_arg: Option<&[u8]>) -> bool {
         self.may_run_named(spec.name, first_arg, |category| spec.is_in_category(category))
     }
 

@@ -17,7 +17,7 @@ use crate::kv::engine::work::Until;
 use crate::kv::error::{CommandError, OUT_OF_MEMORY};
 use crate::kv::rng::Rng;
 use crate::kv::state::collection::{Collection, Kind, Pair};
-use crate::kv::state::store::Store;
+use crate::kv::state::store::{RootHeader, Store};
 use crate::limits;
 use crate::proto::args::{Args, Suffix};
 use crate::proto::reply::Reply;
@@ -237,11 +237,18 @@ impl<'s> Call<'s> {
         Ok(Open { key, tree, is_new: false })
     }
 
-    /// The number of entries in the collection at `key`, without copying its root.
+    /// The number of entries in the collection at `key`, without copying its root. For a hash it is
+    /// the number of live fields.
     pub fn count_entries(&self, key: &[u8], kind: Kind) -> Outcome<usize> {
         match self.store().look_up_root(key) {
             None => Ok(0),
-            Some(Some(root)) if Kind::of_root(root) == kind => Ok(Collection::count_of(root)),
+            Some(Some(root)) if Kind::of_root(root) == kind => {
+                if RootHeader::expiring(root).next.is_none() {
+                    return Ok(Collection::count_of(root));
+                }
+                let hash = Collection::decode(root);
+                Ok(hash.stored_fields() - hash.expired_fields(self.store()))
+            }
             Some(_) => Err(WRONG_TYPE.into()),
         }
     }

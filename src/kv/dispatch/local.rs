@@ -114,6 +114,8 @@ pub(crate) enum Extension {
     Acl,
     AclChange,
     ScriptKill,
+    WaitAof,
+    GetKeysAndFlags,
     /// The counterpart of a pub/sub command for shard channels.
     Sharded(ConnectionCommand),
 }
@@ -205,9 +207,9 @@ pub enum ServerCommand {
     BackgroundSave,
     /// `SAVE`
     Save,
-    /// A command without an effect, such as `FUNCTION FLUSH`.
+    /// A command without an effect, such as `FUNCTION FLUSH` before command set 4.
     Nothing,
-    /// `FUNCTION LIST`: there are none.
+    /// `FUNCTION LIST` before command set 4: there are none.
     NoFunctions,
     /// `FUNCTION STATS`
     FunctionStats,

@@ -62,6 +62,8 @@ pub enum Trait {
     Sorts,
     /// It is in `@hyperloglog`, for which the released [`Group`] has no variant.
     HyperLogLog,
+    /// It is in `@geo` and not in `@sortedset`.
+    Geo,
     /// It waits, but not for data: it is in `@blocking`.
     Waits,
     /// It needs no permission.
@@ -112,6 +114,7 @@ type Targets = for<'a> fn(Args<'a>, &mut Visitor<'a, '_>);
 type Permissions = fn(&Store, Args<'_>, &mut dyn FnMut(Target<'_>, Access));
 type Implied = fn(Args<'_>) -> Option<&'static str>;
 type Predicate = fn(Args<'_>) -> bool;
+type Fallback = fn(Args<'_>) -> Option<&'static Spec>;
 
 /// How a command uses the channels that it names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -185,6 +188,7 @@ pub struct Spec {
     pub channels: Option<Channels>,
     pub(super) accepts_any_type: Option<Predicate>,
     newer_form: Option<(CommandSet, Predicate)>,
+    pub fallback: Option<Fallback>,
     pub expansion: Option<fn(Args<'_>) -> Expansion>,
     pub wait: Option<fn(ArgSlice<'_>) -> Option<Wait<'_>>>,
     pub events: Events,
@@ -236,6 +240,7 @@ impl Spec {
             channels: None,
             accepts_any_type: None,
             newer_form: None,
+            fallback: None,
             expansion: None,
             wait: None,
             events: Events::DEFAULT,
@@ -269,6 +274,9 @@ impl Spec {
         channels: Channels => Some;
         /// Exempts a string command from the type check, for the arguments that pass the test.
         accepts_any_type: Predicate => Some;
+        /// The local command that answers until its command set is in force, if an earlier release
+        /// accepts these arguments.
+        fallback: Fallback => Some;
         /// For a command that can add far more data than it carries.
         expansion: fn(Args<'_>) -> Expansion => Some;
         /// The release of Redis that introduced it.

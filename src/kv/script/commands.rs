@@ -1,20 +1,17 @@
-//! `EVAL` and `SCRIPT`. A script runs in a trial or as a read, and is replayed from the log.
+//! `EVAL` and `SCRIPT`.
 
 use bytes::Bytes;
 
 use super::cache::{self, Change};
-use super::host::{Host, Script};
-use super::lua::Run;
-use super::outcome::{self, Replay};
-use super::{Timer, shebang};
+use super::drive::{self, Invocation, Prepared};
+use super::host::{Program, Role};
+use super::shebang;
 use crate::kv::dispatch::Executor;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::scripts::{Halt, Usage};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::reply::escape_echo;
-use crate::types::Revision;
 
 pub const EVAL: u16 = 110;
 
@@ -125,16 +122,8 @@ enum Named {
     ToLoad,
 }
 
-/// A script command that continues in a later turn.
-#[derive(Debug)]
-enum State {
-    /// The script's digest, and the store's revision before it.
-    Running(Host, String, Revision),
-    Replaying(Replay),
-}
-
 /// The arguments of `EVAL`, `EVALSHA` or `SCRIPT LOAD`.
-struct Invocation<'a> {
+struct Eval<'a> {
     /// The source, or the digest for `EVALSHA`.
     name: &'a [u8],
     is_by_digest: bool,
@@ -143,29 +132,64 @@ struct Invocation<'a> {
     arguments: Option<(usize, Args<'a>)>,
 }
 
-impl<'a> Invocation<'a> {
-    fn parse(call: &Call<'_>, args: Args<'a>, named: Named) -> Outcome<Invocation<'a>> {
-        let (Some(first), Some(second), true) =
-            (args.get(1), args.get(2), call.spec.takes(args.len()))
-        else {
-            return Err(call.wrong_arity());
-        };
-        let (is_by_digest, is_read_only) = (named == Named::ByDigest, !call.spec.is_write());
-        if named == Named::ToLoad {
-            return Ok(Invocation { name: second, is_by_digest, is_read_only, arguments: None });
-        }
-        let keys =
-            usize::try_from(integer(second)?).or(Err("ERR Number of keys can't be negative"))?;
-        ensure(keys <= args.len() - 3, "ERR Number of keys can't be greater than number of args")?;
-        let arguments = Some((keys, args.skip(3)));
-        Ok(Invocation { name: first, is_by_digest, is_read_only, arguments })
-    }
+/// The number of keys, and the keys and arguments, of a command that has `numkeys` at position 2.
+pub(super) fn arguments(args: Args<'_>, keys: i64) -> Outcome<(usize, Args<'_>)> {
+    let keys = usize::try_from(keys).or(Err("ERR Number of keys can't be negative"))?;
+    ensure(keys <= args.len() - 3, "ERR Number of keys can't be greater than number of args")?;
+    Ok((keys, args.skip(3)))
+}
 
+fn run(call: &mut Call<'_>, args: Args<'_>, named: Named) -> Outcome {
+    let (Some(first), Some(second), true) = (args.get(1), args.get(2), call.spec.takes(args.len()))
+    else {
+        return Err(call.wrong_arity());
+    };
+    let (name, arguments) = match named {
+        Named::ToLoad => (second, None),
+        _ => (first, Some(arguments(args, integer(second)?)?)),
+    };
+    let (is_by_digest, is_read_only) = (named == Named::ByDigest, !call.spec.is_write());
+    drive::run(call, &Eval { name, is_by_digest, is_read_only, arguments })
+}
+
+impl Invocation for Eval<'_> {
     fn digest(&self) -> String {
         match self.is_by_digest {
             true => escape_echo(self.name, 41).to_ascii_lowercase(),
             false => cache::digest(self.name),
         }
+    }
+
+    fn prepare<'a>(&'a self, store: &'a Store, digest: &'a str) -> Result<Prepared<'a>, Reply> {
+        // The same work whether or not this process has compiled it before.
+        store.work().add(8 * self.name.len() + 8 * limits::LOOKUP_WORK);
+        let source = match self.is_by_digest {
+            true => cache::source(store, digest.as_bytes())
+                .ok_or(Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into()))?,
+            false => self.name,
+        };
+        let (mut flags, body) = shebang::split(source).map_err(drive::brief_error)?;
+        flags.is_read_only |= self.is_read_only;
+        let grows = store.scripts.refusal().is_some()
+            && match self.arguments {
+                Some(_) => flags.declares_growth(),
+                None => cache::source(store, digest.as_bytes()).is_none() && cache::is_full(store),
+            };
+        let program = Program { role: Role::Script, digest, body, arguments: self.arguments };
+        Ok(Prepared { program, flags, grows })
+    }
+
+    fn finish(
+        &self,
+        executor: &mut Executor<'_>,
+        digest: &str,
+        reply: Reply,
+        _: &mut Vec<u8>,
+    ) -> (Change, Reply) {
+        let Some(store) = executor.logged_store() else { return (Change::None, reply) };
+        let change = cache::change_for(store, digest.as_bytes(), self.arguments.is_none());
+        self.change_cache(store, change);
+        (change, reply)
     }
 
     fn change_cache(&self, store: &mut Store, change: Change) {
@@ -175,145 +199,6 @@ impl<'a> Invocation<'a> {
             Change::Refresh => cache::refresh(store, self.digest().as_bytes()),
         }
     }
-}
-
-fn run(call: &mut Call<'_>, args: Args<'_>, named: Named) -> Outcome {
-    let invocation = Invocation::parse(call, args, named)?;
-    call.require_store()?;
-    let paused = call.job.is_resumed.then(|| call.job.state::<Option<State>>().take()).flatten();
-    let executor = &mut call.executor;
-    let (revision, mut started) = (executor.store().revision(), None);
-    let is_replay = executor.logged_store().is_some_and(|store| store.scripts.recording.is_none());
-    let mut state = match paused {
-        Some(state) => state,
-        None if is_replay => {
-            match Replay::take(&mut executor.store_mut().scripts.outcomes, revision) {
-                Some(replay) => State::Replaying(replay),
-                None => return Ok(NO_OUTCOME),
-            }
-        }
-        None => {
-            let digest = invocation.digest();
-            match start(executor, &invocation, &digest) {
-                Ok((host, run)) => {
-                    started = Some(run);
-                    State::Running(host, digest, revision)
-                }
-                Err(error) => {
-                    return Ok(record(executor, revision, Change::None, error, Vec::new()));
-                }
-            }
-        }
-    };
-    let reply = match &mut state {
-        State::Replaying(replay) => match replay.advance(executor) {
-            None => Some(NO_OUTCOME),
-            Some(false) => None,
-            Some(true) => {
-                invocation.change_cache(executor.store_mut(), replay.change);
-                Some(std::mem::replace(&mut replay.reply, Reply::Nil))
-            }
-        },
-        State::Running(host, digest, revision) => host.advance(executor, started).map(|result| {
-            let mut change = Change::None;
-            if let (Some(store), Ok(_)) = (executor.logged_store(), &result) {
-                change =
-                    cache::change_for(store, digest.as_bytes(), invocation.arguments.is_none());
-                invocation.change_cache(store, change);
-            }
-            let reply = result.unwrap_or_else(brief_error);
-            record(executor, *revision, change, reply, std::mem::take(&mut host.writes))
-        }),
-    };
-    reply.ok_or_else(|| {
-        *call.job.state() = Some(state);
-        Stop::Pause
-    })
-}
-
-const NO_OUTCOME: Reply = Reply::Error(std::borrow::Cow::Borrowed(
-    "ERR the script was not run: the leader recorded no outcome for it",
-));
-
-fn brief_error(text: String) -> Reply {
-    Reply::Error(format!("{text:.400}").into())
-}
-
-/// Returns the reply if the script does not start.
-fn start(
-    executor: &mut Executor<'_>,
-    invocation: &Invocation<'_>,
-    digest: &str,
-) -> Result<(Host, Run), Reply> {
-    let recording = executor.logged_store().and_then(|store| store.scripts.recording.as_mut());
-    if let Some(error) = recording.and_then(|recording| recording.forced_error.take()) {
-        return Err(brief_error(error));
-    }
-    let (store, scripts) = (executor.store(), &executor.store().scripts);
-    scripts.usage.update(|usage| Usage { has_script: true, ..usage });
-    if scripts.is_stopped() {
-        return Err(Reply::Nil);
-    }
-    // The same work whether or not this process has compiled it before.
-    store.work().add(8 * invocation.name.len() + 8 * limits::LOOKUP_WORK);
-    let source = match invocation.is_by_digest {
-        true => cache::source(store, digest.as_bytes())
-            .ok_or(Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into()))?,
-        false => invocation.name,
-    };
-    let (mut flags, body) = shebang::split(source).map_err(brief_error)?;
-    flags.is_read_only |= invocation.is_read_only;
-    if let Some(refusal) = scripts.refusal() {
-        // A script that declares its flags is refused before it starts.
-        let grows = match invocation.arguments {
-            Some(_) => flags.has_shebang && !flags.is_read_only && !flags.may_grow,
-            None => cache::source(store, digest.as_bytes()).is_none() && cache::is_full(store),
-        };
-        if grows {
-            if refusal.is_disk_full {
-                scripts.stop(Halt::DiskFull);
-            }
-            return Err(refusal.reply.clone());
-        }
-    }
-    let room = scripts.recording.as_ref().map_or(scripts.limits.effects_bytes, |recording| {
-        recording.room.saturating_sub(recording.outcomes.len())
-    });
-    let run = Run::new(&Script {
-        digest,
-        body,
-        arguments: invocation.arguments,
-        is_resp3: store.scope().is_resp3,
-        seed: executor.seed(),
-        counts_steps: matches!(scripts.timer, Timer::Steps(_)),
-        memory_bytes: scripts.limits.memory_bytes,
-        room,
-    });
-    Ok((Host::new(store.scope(), flags, room), run))
-}
-
-/// Records the outcome in a trial, and returns the reply. The trial rolls back if a script stopped.
-fn record(
-    executor: &mut Executor<'_>,
-    revision: Revision,
-    change: Change,
-    reply: Reply,
-    writes: Vec<u8>,
-) -> Reply {
-    if let Some(error) = executor.store().scripts.stop_error() {
-        return Reply::Error(error.into());
-    }
-    if let Some(Store { scripts, .. }) = executor.logged_store()
-        && let Some(recording) = &mut scripts.recording
-    {
-        let is_first = recording.outcomes.is_empty();
-        outcome::push(&mut recording.outcomes, revision, change, &reply, writes);
-        // The host has checked a single script, whose framing does not count.
-        if !is_first && recording.outcomes.len() > recording.room {
-            scripts.stop(Halt::Effects);
-        }
-    }
-    reply
 }
 
 fn resolved(call: &mut Call<'_>, args: Args<'_>) -> Outcome {

@@ -22,11 +22,27 @@ use crate::proto::reply::Reply;
 /// still move a job from one queue to another.
 const FULL_DISK_GROWTH_BYTES: usize = 16 * 1024;
 
-pub struct Script<'a> {
+/// What a run does with its code.
+#[derive(Clone, Copy)]
+pub enum Role<'a> {
+    Script,
+    /// Calls this function of the library.
+    Function(&'a [u8]),
+    /// Finds the functions of the libraries whose code is in the arguments.
+    Libraries,
+}
+
+pub struct Program<'a> {
+    pub role: Role<'a>,
+    /// Identifies `body` among compiled code.
     pub digest: &'a str,
     pub body: &'a [u8],
     /// The number of keys, and the keys and arguments; `None` to only compile it.
     pub arguments: Option<(usize, Args<'a>)>,
+}
+
+pub struct Script<'a> {
+    pub program: Program<'a>,
     pub is_resp3: bool,
     pub seed: u64,
     /// Its steps measure its time, so they must not depend on earlier scripts.

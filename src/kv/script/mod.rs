@@ -1,4 +1,4 @@
-//! Lua scripts. The log carries their effects, so only a leader ever runs one that can write.
+//! Lua scripts and functions. The log carries their effects, so only a leader ever runs one that can write.
 //!
 //! The leader runs each batch that contains a script on the state to which it will be applied, and
 //! rolls back (see `trial`). It records an *outcome* per script: the writes and the reply. Applying
@@ -6,6 +6,8 @@
 
 mod cache;
 pub(in crate::kv) mod commands;
+mod drive;
+pub(in crate::kv) mod functions;
 mod host;
 #[cfg(feature = "lua")]
 mod lua;

@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use byteorder::{ByteOrder as _, LittleEndian};
 
+use super::fields::Expiring;
 use super::store::{Page, PageKey, RootHeader, Store};
 use crate::limits;
 use crate::proto::varint;
@@ -53,7 +54,7 @@ impl Kind {
     /// Reads the kind from an encoded root.
     pub fn of_root(root: &[u8]) -> Kind {
         [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream]
-            [usize::from(root[RootHeader::TAG] & !RootHeader::HAS_PAGES)]
+            [usize::from(root[RootHeader::TAG] & RootHeader::KIND)]
     }
 
     /// The letter of its keyspace events in `notify-keyspace-events`.
@@ -213,6 +214,8 @@ fn spliced(node: &[u8], old: Range<usize>, new: &[u8]) -> Vec<u8> {
 pub struct Collection {
     pub kind: Kind,
     pub is_changed: bool,
+    /// The deadlines of a hash's fields.
+    pub expiring: Expiring,
     /// The prefix of its pages' keys; 0 until it has pages.
     id: u64,
     height: u8,
@@ -223,36 +226,31 @@ pub struct Collection {
 impl Collection {
     /// Creates an empty collection.
     pub fn new(kind: Kind) -> Collection {
-        Collection { kind, is_changed: false, id: 0, height: 0, count: 0, root: Vec::new() }
+        let (expiring, root) = (Expiring::default(), Vec::new());
+        Collection { kind, is_changed: false, expiring, id: 0, height: 0, count: 0, root }
     }
 
     /// Opens a collection from its stored root. [`RootHeader`] describes the layout.
     pub fn decode(root: &[u8]) -> Collection {
-        let (id, height, mut rest) = match root[RootHeader::TAG] & RootHeader::HAS_PAGES {
-            0 => (0, 0, &root[RootHeader::UNPAGED_BYTES..]),
-            _ => (
-                LittleEndian::read_u64(&root[RootHeader::ID]),
-                root[RootHeader::HEIGHT],
-                &root[RootHeader::PAGED_BYTES..],
-            ),
+        let (id, height) = match root[RootHeader::TAG] & RootHeader::HAS_PAGES {
+            0 => (0, 0),
+            _ => (LittleEndian::read_u64(&root[RootHeader::ID]), root[RootHeader::HEIGHT]),
         };
+        let mut rest = &root[RootHeader::bytes(root)..];
         let count = varint::take(&mut rest).expect("a root has a count");
         Collection {
             id,
             height,
             count,
             root: rest.to_vec(),
+            expiring: RootHeader::expiring(root),
             ..Collection::new(Kind::of_root(root))
         }
     }
 
     /// The number of entries under an encoded root.
     pub fn count_of(root: &[u8]) -> usize {
-        let header = match root[RootHeader::TAG] & RootHeader::HAS_PAGES {
-            0 => RootHeader::UNPAGED_BYTES,
-            _ => RootHeader::PAGED_BYTES,
-        };
-        varint::take(&mut &root[header..]).expect("a root has a count")
+        varint::take(&mut &root[RootHeader::bytes(root)..]).expect("a root has a count")
     }
 
     /// Encodes the root, to be stored as the value of the collection's key.
@@ -264,9 +262,20 @@ impl Collection {
             root.extend(self.id.to_le_bytes());
             root.push(self.height);
         }
+        if let Some(next) = self.expiring.next {
+            root[RootHeader::TAG] |= RootHeader::HAS_DEADLINES;
+            root.extend([next.0, self.expiring.fields as u64].map(u64::to_le_bytes).as_flattened());
+        }
         varint::push(&mut root, self.count);
         root.extend_from_slice(&self.root);
         root
+    }
+
+    /// Frees the pages of a new collection that will not be stored.
+    pub fn discard(&self, store: &mut Store) {
+        if self.id != 0 {
+            store.discard_pages(self.id.to_le_bytes());
+        }
     }
 
     /// The number of entries.

@@ -7,6 +7,8 @@ pub mod capture;
 pub(crate) mod collection;
 pub mod dedup;
 pub(super) mod digest;
+pub(crate) mod fields;
+pub(crate) mod functions;
 pub mod history;
 pub mod leases;
 pub(crate) mod scope;

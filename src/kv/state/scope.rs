@@ -14,13 +14,18 @@ pub const PREFIX_BYTES: usize = MARK.len() + 1;
 pub const PAGES: u8 = limits::DATABASES;
 /// Deleted collections whose pages are not freed yet.
 pub const GARBAGE: u8 = PAGES + 1;
-/// This space and the later ones survive `FLUSHALL`.
+/// The spaces from this one to [`FUNCTIONS`] survive `FLUSHALL`.
 pub const USERS: u8 = PAGES + 2;
 pub const SESSION_OWNERS: u8 = PAGES + 3;
 pub const SCRIPTS: u8 = PAGES + 4;
 /// The scripts that `EVAL` has cached. From command set 4.
 pub const EVALUATED_SCRIPTS: u8 = PAGES + 5;
-pub const SPACES: usize = EVALUATED_SCRIPTS as usize + 1;
+/// Function libraries, and the functions that they register. From command set 4.
+pub const LIBRARIES: u8 = PAGES + 6;
+pub const FUNCTIONS: u8 = PAGES + 7;
+/// The hashes that have field deadlines. From command set 4.
+pub const FIELD_DEADLINES: u8 = PAGES + 8;
+pub const SPACES: usize = FIELD_DEADLINES as usize + 1;
 
 /// The state of a connection that affects how its command runs.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

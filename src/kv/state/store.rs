@@ -3,6 +3,7 @@
 //! Time comes from the log, never from a local clock. A key is invisible to every method once the
 //! store's clock reaches its deadline.
 
+mod field_expiry;
 mod pages;
 mod random;
 mod roots;
@@ -264,7 +265,8 @@ impl Store {
     /// [`expire_due`](Store::expire_due) next has work to do.
     pub fn next_deadline(&self) -> Option<ClusterTime> {
         let of_key = self.deadlines.first().map(|(deadline, _)| *deadline);
-        [of_key, self.leases.next_deadline(), self.has_garbage().then_some(self.clock)]
+        let of_garbage = self.has_garbage().then_some(self.clock);
+        [of_key, self.leases.next_deadline(), self.next_field_deadline(), of_garbage]
             .into_iter()
             .flatten()
             .min()
@@ -289,7 +291,7 @@ impl Store {
 
     /// Removes expired keys, soonest deadline first, then expired leases and their keys. Removes at
     /// most `limit` in total and returns the count. Each key gets its own revision, so that a
-    /// watcher can tell which removals it has seen.
+    /// watcher can tell which removals it has seen. It removes as many expired hash fields too.
     pub fn expire_due(&mut self, limit: usize) -> usize {
         self.sweep_pages(limit);
         let mut removed = 0;
@@ -314,6 +316,9 @@ impl Store {
             if let Some(key) = key {
                 self.expire_leased(&key);
             }
+        }
+        if self.has_field_deadlines() {
+            self.expire_fields(limit);
         }
         removed
     }
@@ -672,7 +677,9 @@ impl Store {
         let kept: Vec<_> = self
             .records
             .iter_from(&scope::qualify(scope::USERS, b""))
-            .take_while(|_| self.has_spaces())
+            .take_while(|record| {
+                (scope::USERS..=scope::FUNCTIONS).contains(&self.split(record.key).0)
+            })
             .map(|record| (record.key.to_vec(), record.value.to_vec()))
             .collect();
         if self.undo.is_some() {

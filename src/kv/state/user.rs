@@ -54,13 +54,16 @@ pub struct User {
     pub(in crate::kv) has_all_commands: bool,
     pub(in crate::kv) keys: Vec<KeyPattern>,
     pub(in crate::kv) channels: Vec<String>,
+    /// Further sets of permissions, each of which can allow a command by itself. From command set 4.
+    pub selectors: Vec<User>,
 }
 
 impl User {
     pub fn apply(&mut self, rule: &str) -> Result<(), &'static str> {
         let lower = rule.to_ascii_lowercase();
         match lower.as_str() {
-            "" | "sanitize-payload" | "skip-sanitize-payload" | "clearselectors" => {}
+            "" | "sanitize-payload" | "skip-sanitize-payload" => {}
+            "clearselectors" => self.selectors.clear(),
             "on" | "off" => self.is_enabled = lower == "on",
             "nopass" | "resetpass" => {
                 (self.has_no_password, self.uses_file, self.passwords) =
@@ -74,7 +77,7 @@ impl User {
             "allcommands" | "+@all" => (self.has_all_commands, self.commands) = (true, Vec::new()),
             "nocommands" | "-@all" => (self.has_all_commands, self.commands) = (false, Vec::new()),
             "reset" => *self = User::default(),
-            _ if rule.starts_with('(') => return Err("Selectors are not supported"),
+            _ if rule.starts_with('(') => self.selectors.push(User::selector(rule)?),
             _ if rule.contains(|c: char| c.is_ascii_whitespace() || c == '\0') => {
                 return Err("Syntax error");
             }
@@ -86,6 +89,29 @@ impl User {
             _ => self.apply_prefixed(rule)?,
         }
         Ok(())
+    }
+
+    /// Parses `(rule ...)`.
+    fn selector(text: &str) -> Result<User, &'static str> {
+        let mut selector = User::default();
+        for rule in User::selector_rules(text).ok_or("Syntax error")? {
+            let is_permission = rule.starts_with(['+', '-', '~', '%', '&'])
+                || "allkeys resetkeys allchannels resetchannels allcommands nocommands"
+                    .split(' ')
+                    .any(|keyword| keyword.eq_ignore_ascii_case(rule));
+            if is_permission { selector.apply(rule) } else { Err("Syntax error") }?;
+        }
+        Ok(selector)
+    }
+
+    /// The rules inside `(rule ...)`.
+    pub fn selector_rules(text: &str) -> Option<impl Iterator<Item = &str>> {
+        Some(text.strip_prefix('(')?.strip_suffix(')')?.split_ascii_whitespace())
+    }
+
+    /// The user's own permissions, and then its selectors.
+    pub fn rule_sets(&self) -> impl Iterator<Item = &User> {
+        [self].into_iter().chain(&self.selectors)
     }
 
     fn apply_prefixed(&mut self, rule: &str) -> Result<(), &'static str> {
@@ -184,31 +210,40 @@ impl User {
         .map(|rules| rules.join(" "))
     }
 
-    /// The rules that create this user, as `ACL LIST` shows them.
-    pub fn describe(&self) -> String {
+    fn describe_permissions(&self) -> String {
         let [commands, keys, channels] = self.permissions();
         let reset = if channels == "&*" { "" } else { "resetchannels" };
-        let passwords = self.passwords.iter().map(|hash| format!("#{}", hash.to_hex()));
-        let rules = self.flags().map(str::to_owned).chain(passwords).chain([
-            keys,
-            reset.to_owned(),
-            channels,
-            commands,
-        ]);
-        rules.filter(|rule| !rule.is_empty()).collect::<Vec<_>>().join(" ")
+        let rules = [&keys, reset, &channels, &commands];
+        rules.into_iter().filter(|rule| !rule.is_empty()).collect::<Vec<_>>().join(" ")
     }
 
+    /// The rules that create this user, with `separator` before each selector.
+    fn rules(&self, separator: char) -> String {
+        let passwords = self.passwords.iter().map(|hash| format!("#{}", hash.to_hex()));
+        let own =
+            self.flags().map(str::to_owned).chain(passwords).chain([self.describe_permissions()]);
+        self.selectors.iter().fold(own.collect::<Vec<_>>().join(" "), |rules, selector| {
+            rules + &format!("{separator}({})", selector.describe_permissions())
+        })
+    }
+
+    /// Its rules as `ACL LIST` shows them.
+    pub fn describe(&self) -> String {
+        self.rules(' ')
+    }
+
+    /// Each selector has a line of its own, because a pattern can end in a parenthesis.
     pub fn encode(&self) -> String {
-        format!("{} {}", u8::from(self.uses_file), self.describe())
+        format!("{} {}", u8::from(self.uses_file), self.rules('\n'))
     }
 
     /// A record that does not parse gives a disabled user.
     pub fn decode(record: &[u8]) -> User {
         let mut user = User::default();
-        let parsed = String::from_utf8_lossy(record)
-            .split(' ')
-            .skip(1)
-            .try_for_each(|rule| user.apply(rule));
+        let text = String::from_utf8_lossy(record);
+        let mut lines = text.split('\n');
+        let own = lines.next().unwrap_or_default().split(' ').skip(1);
+        let parsed = own.chain(lines).try_for_each(|rule| user.apply(rule));
         User {
             uses_file: record.starts_with(b"1"),
             is_enabled: user.is_enabled && parsed.is_ok(),

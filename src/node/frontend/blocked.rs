@@ -8,13 +8,11 @@ use std::time::Duration;
 use super::Frontend;
 use super::local::client::charge_client_scan;
 use crate::kv::commands::server::clients::Paused;
-use crate::kv::commands::server::general;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::Clients;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
-use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, LogIndex};
 
@@ -32,7 +30,7 @@ const UNBLOCKED: Reply =
 /// What a blocked client waits for, apart from its timeout.
 #[derive(Clone, Copy, Debug)]
 enum WaitKind {
-    Replicas { wanted: usize, index: LogIndex },
+    Replicas { wanted: usize, index: LogIndex, reply: fn(usize) -> Reply },
     Snapshot { through: LogIndex },
     Time,
 }
@@ -101,24 +99,22 @@ impl Frontend {
         backend.clients.unpark_all();
     }
 
-    /// `WAIT`. The pipeline guarantees that all earlier commands of the connection are answered.
+    /// `WAIT` and `WAITAOF`. The pipeline guarantees that all earlier commands of the connection are answered.
     pub(super) fn begin_wait(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         origin: Origin,
-        args: Args<'_>,
+        (wanted, timeout_ms): (usize, u64),
+        reply: fn(usize) -> Reply,
         effects: &mut Vec<Effect>,
     ) {
-        let Ok((wanted, timeout_ms)) = general::wait(args) else {
-            unreachable!("the arguments were validated")
-        };
         let index = last_write_of(backend, origin.client);
         let count = replicas_with(backend, index);
         let is_full = self.holding.held.len() >= limits::WAITING_CLIENTS;
         let is_endless = timeout_ms == 0 && !backend.replica.raft().is_leader();
         if count >= wanted || is_full || is_endless {
-            return backend.clients.answer(origin, Reply::count(count), effects);
+            return backend.clients.answer(origin, reply(count), effects);
         }
         let until = match timeout_ms {
             0 => Instant::NEVER,
@@ -126,7 +122,7 @@ impl Frontend {
         };
         self.hold_client(
             &mut backend.clients,
-            Held { origin, until, what: WaitKind::Replicas { wanted, index } },
+            Held { origin, until, what: WaitKind::Replicas { wanted, index, reply } },
         );
     }
 
@@ -194,11 +190,11 @@ impl Frontend {
                     let stops = "MISCONF this node is stopping; the snapshot was not completed";
                     is_stopping.then(|| Reply::Error(stops.into()))
                 }),
-                WaitKind::Replicas { wanted, index } => {
+                WaitKind::Replicas { wanted, index, reply } => {
                     let count = replicated.iter().filter(|known| **known >= index).count();
                     let is_endless =
                         held.until == Instant::NEVER && !backend.replica.raft().is_leader();
-                    (is_due || is_endless || count >= wanted).then(|| Reply::count(count))
+                    (is_due || is_endless || count >= wanted).then(|| reply(count))
                 }
             };
             match reply {
@@ -238,7 +234,7 @@ impl Frontend {
         let held = holding.held.swap_remove(place);
         let reply = match held.what {
             _ if is_error => UNBLOCKED,
-            WaitKind::Replicas { index, .. } => Reply::count(replicas_with(backend, index)),
+            WaitKind::Replicas { index, reply, .. } => reply(replicas_with(backend, index)),
             WaitKind::Time | WaitKind::Snapshot { .. } => unreachable!("only a WAIT is selected"),
         };
         release_client(&mut backend.clients, held.origin, reply, effects);
@@ -247,9 +243,13 @@ impl Frontend {
 }
 
 /// WAIT's reply inside a transaction: the current count.
-pub(super) fn replicas_now(backend: &mut Backend, client: ClientId) -> Reply {
+pub(super) fn replicas_now(backend: &mut Backend, client: ClientId) -> usize {
     let index = last_write_of(backend, client);
-    Reply::count(replicas_with(backend, index))
+    replicas_with(backend, index)
+}
+
+pub(super) fn wait_aof_reply(replicas: usize) -> Reply {
+    Reply::Array(vec![Reply::Integer(1), Reply::count(replicas)])
 }
 
 /// SAVE's reply, once its snapshot is durable or abandoned.

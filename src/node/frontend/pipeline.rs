@@ -13,7 +13,7 @@ use super::local::acl;
 use super::local::cluster::redirection;
 use super::multi::{has_write, queue_command, queue_invalid};
 use super::pending_reads::Responder;
-use crate::kv::commands::data::{session, swap};
+use crate::kv::commands::data::session;
 use crate::kv::commands::server::clients::ClientCommand;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::commands::server::general::ServerCommand;
@@ -81,7 +81,10 @@ impl Resolved<'_> {
                         | BGSAVE
                         | RaftSnapshot
                         | Server(
-                            ServerCommand::Nothing | ServerCommand::Auth | ServerCommand::ConfigSet
+                            ServerCommand::Nothing
+                                | ServerCommand::Auth
+                                | ServerCommand::ConfigSet
+                                | ServerCommand::FunctionStats
                         )
                 )
             )
@@ -130,14 +133,14 @@ impl Resolved<'_> {
     fn holds(&self) -> bool {
         let command = self.connection_command();
         let ends = matches!(self, Resolved::Invalid(CommandError::WrongArity("exec"), _));
-        let may_hold = matches!(
-            command,
-            Some(WAIT | SAVE | DEBUG | ConnectionCommand::Client(ClientCommand::Pause))
-        );
+        let may_hold =
+            matches!(command, Some(SAVE | DEBUG | ConnectionCommand::Client(ClientCommand::Pause)));
         may_hold
             || ends
             || self.command().is_some_and(|command| {
-                command.has(Trait::ListsKeys) || command.flags.contains(Flags::BLOCKING)
+                command.has(Trait::ListsKeys)
+                    || command.has(Trait::Waits)
+                    || command.flags.contains(Flags::BLOCKING)
             })
     }
 }
@@ -401,8 +404,11 @@ impl Frontend {
         if let Some(early) = backend.replica.not_yet(command, args)
             && (!is_http || command.is_write())
         {
-            let reply = match swap::local_equivalent(command, args) {
-                Some(local) => queue_command(backend, id, local, args).unwrap_or(Reply::OK),
+            let reply = match command.fallback.and_then(|fallback| fallback(args)) {
+                Some(spec) => queue_command(backend, id, spec, args).unwrap_or_else(|| {
+                    let local = spec.local().expect("a fallback is a local command");
+                    self.connection_command(backend, now, id, local, args, effects)
+                }),
                 None => queue_invalid(&mut backend.clients, id, early, args),
             };
             return backend.clients.answer(origin, reply, effects);

@@ -64,7 +64,8 @@ impl Replica {
     /// Appends extra entries for a backlog of expired keys, even while other entries are in flight.
     /// Applying an entry removes a bounded number of expired keys, but can set more TTLs than that.
     pub(super) fn remove_dead_keys(&mut self, now: Instant) {
-        let dead = self.machine.store().dead(limits::EXPIRE_KEYS * limits::EXPIRY_ENTRIES);
+        let (store, most) = (self.machine.store(), limits::EXPIRE_KEYS * limits::EXPIRY_ENTRIES);
+        let dead = store.dead(most).max(store.dead_fields(most));
         let last = self.raft.log().last_index().0;
         let in_flight = last.saturating_sub(self.last_applied().0);
         for _ in in_flight..(dead / limits::EXPIRE_KEYS) as u64 {

@@ -50,7 +50,7 @@ pub struct Snapshots {
     /// The log index that a snapshot made durable in this turn covers.
     covered: Option<LogIndex>,
     exports: Exports,
-    /// When this process last completed a snapshot.
+    /// When this process last completed a snapshot, or else when it started.
     last_save: ClusterTime,
     /// Whether the last attempt failed because the disk was full.
     lacks_space: bool,

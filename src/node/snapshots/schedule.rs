@@ -31,6 +31,10 @@ impl Snapshots {
         replica: &mut Replica,
         now: Instant,
     ) -> bool {
+        if self.last_save.0 == 0 && replica.raft().cluster_time(now).is_some() {
+            // As in Redis, LASTSAVE starts at the time when the process did.
+            self.last_save = replica.unix_time(now);
+        }
         let snapshots = &*self;
         let is_amid_entry = replica.is_mid_entry();
         let is_busy = is_amid_entry || snapshots.taking.is_some() || snapshots.loading.is_some();

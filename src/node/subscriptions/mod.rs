@@ -71,23 +71,29 @@ impl Subscriptions {
 
     /// Whether `user` could still start everything that this client listens to.
     pub fn are_permitted(&self, client: ClientId, user: &User) -> bool {
-        let may_run = |name: &str| user.may_run_by_name(&TABLE, name, None);
-        let may_read = |prefix| user.may_access(Target::Prefix(prefix), Access::Read);
-        (!self.monitors.has(client) || may_run("monitor") && may_read(b""))
-            && self.watches.prefixes(client).all(|prefix| may_run("kwatch") && may_read(prefix))
+        let may_read = |command, prefix| {
+            user.rule_sets().any(|rules| {
+                rules.may_run_by_name(&TABLE, command, None)
+                    && rules.may_access(Target::Prefix(prefix), Access::Read)
+            })
+        };
+        (!self.monitors.has(client) || may_read("monitor", b""))
+            && self.watches.prefixes(client).all(|prefix| may_read("kwatch", prefix))
             && self
                 .trackers
                 .broadcast_prefixes(client)
                 .into_iter()
-                .all(|prefix| may_run("client|tracking") && may_read(prefix))
+                .all(|prefix| may_read("client|tracking", prefix))
             && self
                 .subscribers
                 .all_of(client)
                 .chain(self.shard_subscribers.all_of(client).map(|(_, name)| ("ssubscribe", name)))
                 .all(|(command, name)| {
                     let usage = TABLE.lookup(command.as_bytes()).and_then(|spec| spec.channels);
-                    may_run(command)
-                        && usage.is_some_and(|it| user.may_use_channel(&TABLE, it, name))
+                    user.rule_sets().any(|rules| {
+                        rules.may_run_by_name(&TABLE, command, None)
+                            && usage.is_some_and(|it| rules.may_use_channel(&TABLE, it, name))
+                    })
                 })
     }
 

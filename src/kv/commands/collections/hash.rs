@@ -97,7 +97,7 @@ fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (pairs, []) = args[1..].as_chunks() else { return Err(call.wrong_arity()) };
     let mut hash = call.open(args[0], Hash)?;
     let added = call.change_each(&mut hash, pairs, |store, hash, [field, value]| {
-        hash.put(store, &members::key(field), value)
+        hash.put_field(store, &members::key(field), value)
     })?;
     call.save(&hash, "hset");
     Ok(Reply::count(added))
@@ -115,7 +115,7 @@ fn set_new(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 fn measure(call: &mut Call<'_>, args: Args<'_>, size: fn(&[u8]) -> usize) -> Outcome {
     let args = &call.operands(args)?[..];
     Ok(Reply::count(
-        call.open(args[0], Hash)?.get(call.store(), &members::key(args[1])).map_or(0, size),
+        call.open(args[0], Hash)?.get_live(call.store(), &members::key(args[1])).map_or(0, size),
     ))
 }
 
@@ -146,7 +146,10 @@ fn update<T: ToString>(
     change: impl FnOnce(&[u8]) -> Outcome<T>,
 ) -> Outcome<T> {
     let (mut hash, field) = (call.open(args[0], Hash)?, members::key(args[1]));
-    let new = change(hash.get(call.store(), &field).unwrap_or(b"0"))?;
+    let new = change(hash.get_live(call.store(), &field).unwrap_or(b"0"))?;
+    if hash.is_expired(call.store(), &field) {
+        hash.set_field_deadline(call.store_mut(), &field, None);
+    }
     hash.put(call.store_mut(), &field, new.to_string().as_bytes());
     call.save(&hash, call.spec.name);
     Ok(new)

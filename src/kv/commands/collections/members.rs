@@ -30,9 +30,9 @@ pub fn name(key: &[u8]) -> &[u8] {
     &key[size_of::<u32>()..]
 }
 
-/// The number of members. A sorted set has two entries for each.
+/// The number of members, including a hash's expired fields. A sorted set has two entries for each.
 pub fn count(tree: &Collection) -> usize {
-    if tree.kind == Kind::SortedSet { tree.count() / 2 } else { tree.count() }
+    if tree.kind == Kind::SortedSet { tree.count() / 2 } else { tree.stored_fields() }
 }
 
 /// What a lookup returns for an entry's value.
@@ -49,7 +49,7 @@ fn value(out: &Output, kind: Kind, found: Option<&[u8]>) -> Reply {
 pub fn get(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     let args = &call.operands(args)?[..];
     let reply =
-        value(&call.job.out, kind, call.open(args[0], kind)?.get(call.store(), &key(args[1])));
+        value(&call.job.out, kind, call.open(args[0], kind)?.get_live(call.store(), &key(args[1])));
     call.store().work().add(reply.held_bytes());
     Ok(reply)
 }
@@ -59,7 +59,7 @@ pub fn get_many(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     let args = &call.operands(args)?[..];
     call.steps(&mut call.open(args[0], kind)?, 1..args.len(), |call, tree, at| {
         let (store, out) = call.io();
-        out.push(&value(out, kind, tree.get(store, &key(args[at]))));
+        out.push(&value(out, kind, tree.get_live(store, &key(args[at]))));
         Ok(out.check_size()?)
     })?;
     Ok(call.job.out.array())
@@ -71,7 +71,7 @@ pub fn remove(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     let mut tree = call.open(args[0], kind)?;
     let removed = call.change_each(&mut tree, &args[1..], |store, tree, name| match kind {
         Kind::SortedSet => sorted_set::remove(store, tree, name),
-        _ => tree.remove(store, &key(name)),
+        _ => tree.remove_field(store, &key(name)),
     })?;
     call.save(&tree, call.spec.name);
     Ok(Reply::count(removed))
@@ -83,6 +83,17 @@ pub fn list(
     tree: &Collection,
     visit: impl Fn(&mut Output, Pair<'_>),
 ) -> Outcome<()> {
+    if count(tree) > SMALL && tree.has_expired_fields(call.store()) {
+        let each = call.each(0..count(tree), |call, rank| {
+            let (store, out) = call.io();
+            let (key, value) = tree.at(store, rank);
+            if !tree.is_expired(store, key) {
+                visit(out, (name(key), value));
+            }
+            Ok(out.check_size()?)
+        });
+        return each.map(drop);
+    }
     if count(tree) > SMALL {
         return call.emit(tree, 0..count(tree), false, |job, _, (key, value)| {
             visit(&mut job.out, (name(key), value))
@@ -91,6 +102,7 @@ pub fn list(
     let (store, out) = call.io();
     let mut entries: Vec<_> = tree
         .iter(store, 0..count(tree), false)
+        .filter(|(key, _)| !tree.is_expired(store, key))
         .map(|(key, value)| (parse_integer(name(key)), name(key), value))
         .collect();
     entries.sort_unstable();
@@ -131,7 +143,7 @@ pub fn scan(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
             next = hash;
             break;
         }
-        if glob::matches_counted(pattern, name(key), &mut steps) {
+        if glob::matches_counted(pattern, name(key), &mut steps) && !tree.is_expired(store, key) {
             out.bulk(name(key));
             if with_values {
                 out.push(&value(&Output::default(), kind, Some(found)));
@@ -140,6 +152,15 @@ pub fn scan(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     }
     store.work().add(steps);
     Ok(Reply::Array(vec![Reply::Bulk(next.to_string().into()), out.array()]))
+}
+
+/// The progress of [`random`].
+#[derive(Default)]
+struct Picking {
+    /// The ranks of the live fields, if the hash has expired ones.
+    live: Vec<usize>,
+    /// A Fisher-Yates shuffle that stores only the positions it has changed.
+    swaps: BTreeMap<usize, usize>,
 }
 
 /// `key [count [WITH...]]`. A negative count allows repetitions.
@@ -155,20 +176,27 @@ pub fn random(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     )?;
     ensure(wanted > -i64::MAX / 2, "ERR value is out of range")?;
     let mut tree = call.open(args[0], kind)?;
-    let size = count(&tree);
+    let expired = tree.expired_fields(call.store());
+    let (size, listed) = (count(&tree) - expired, if expired > 0 { count(&tree) } else { 0 });
     let picks = if wanted < 0 && size > 0 { -wanted as usize } else { size.min(wanted as usize) };
-    call.steps(&mut tree, 0..picks, |call, tree, step| {
-        let rank = if wanted < 0 {
+    call.steps(&mut tree, 0..listed + picks, |call, tree, step| {
+        let Some(step) = step.checked_sub(listed) else {
+            if !tree.is_expired(call.store(), tree.at(call.store(), step).0) {
+                call.job.state::<Picking>().live.push(step);
+            }
+            return Ok(());
+        };
+        let position = if wanted < 0 {
             call.random_below(size)
         } else if picks == size {
             step
         } else {
-            // A Fisher-Yates shuffle that stores only the positions it has changed.
             let other = step + call.random_below(size - step);
-            let swaps: &mut BTreeMap<usize, usize> = call.job.state();
+            let Picking { swaps, .. } = call.job.state();
             let displaced = swaps.get(&step).copied().unwrap_or(step);
             swaps.insert(other, displaced).unwrap_or(other)
         };
+        let rank = if expired > 0 { call.job.state::<Picking>().live[position] } else { position };
         let (store, out) = call.io();
         let (key, found) = tree.at(store, rank);
         if args.len() == 3 {

@@ -2,6 +2,9 @@
 
 pub(in crate::kv) mod algebra;
 pub(crate) mod blocking;
+pub(in crate::kv) mod dump;
+pub(in crate::kv) mod field_expiry;
+pub(in crate::kv) mod geo;
 pub(in crate::kv) mod hash;
 pub(in crate::kv) mod list;
 mod members;
@@ -29,7 +32,7 @@ fn elements(store: &Store, tree: &Collection) -> std::ops::Range<usize> {
     match tree.kind {
         Kind::SortedSet => tree.count() / 2..tree.count(),
         Kind::Stream => stream::layout::entries(store, tree, 0, u128::MAX),
-        _ => 0..tree.count(),
+        _ => 0..tree.stored_fields(),
     }
 }
 
@@ -52,6 +55,7 @@ pub(in crate::kv) fn encoding(store: &Store, key: &[u8]) -> Option<&'static str>
     let tree = peek(store, key)?;
     Some(match tree.kind {
         Kind::Stream => "stream",
+        Kind::Hash if tree.expiring.fields > 0 && tree.stored_fields() <= 128 => "listpackex",
         _ if elements(store, &tree).len() <= 128 => "listpack",
         Kind::List => "quicklist",
         Kind::SortedSet => "skiplist",
@@ -75,12 +79,12 @@ pub(crate) fn preview(
 ) -> Option<(&'static str, usize, Reply)> {
     let (tree, mut bytes) = (peek(store, key)?, 0);
     let ranks = elements(store, &tree);
-    let rows =
-        tree.iter(store, ranks.clone(), false).take(PREVIEW_ROWS).take_while(|(key, value)| {
-            let has_room = bytes < PREVIEW_BYTES;
-            bytes += key.len() + value.len();
-            has_room
-        });
+    let rows = tree.iter(store, ranks.clone(), false).take(PREVIEW_ROWS);
+    let rows = rows.filter(|(key, _)| !tree.is_expired(store, key)).take_while(|(key, value)| {
+        let has_room = bytes < PREVIEW_BYTES;
+        bytes += key.len() + value.len();
+        has_room
+    });
     let rows = rows.map(|(key, value)| {
         Reply::Array(match tree.kind {
             Kind::Hash => vec![Reply::bulk(members::name(key)), Reply::bulk(value)],
@@ -98,7 +102,7 @@ pub(crate) fn preview(
     });
     Some((
         tree.kind.name(),
-        ranks.len(),
+        ranks.len() - tree.expired_fields(store),
         if with_rows { Reply::Array(rows.collect()) } else { Reply::Nil },
     ))
 }

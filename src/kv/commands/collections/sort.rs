@@ -103,7 +103,7 @@ fn look_up<'a>(store: &'a Store, pattern: &[u8], element: &'a [u8]) -> Option<Co
     match (arrow, peek(store, &key)) {
         (None, None) => store.get(&key).map(|item| item.value.into()),
         (Some(at), Some(hash)) if hash.kind == Kind::Hash => {
-            let value = hash.get(store, &members::key(&rest[at + 2..]))?;
+            let value = hash.get_live(store, &members::key(&rest[at + 2..]))?;
             store.work().add(value.len());
             Some(value.to_vec().into())
         }

@@ -238,6 +238,7 @@ fn copy_any(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             target.insert_at(call.store_mut(), rank, (&key, &value));
             Ok(())
         })?;
+        target.expiring = source.expiring;
         root = Some(target.encode());
     }
     let store = call.store_mut();

@@ -18,6 +18,7 @@ pub(crate) const CODE: u16 = 119;
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE, SET_3, swap))
     .check(|args| parse(args).map(drop))
     .group(Group::Server)
+    .fallback(fallback)
     .with(&[Flags::FAST, Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])
     .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::ReadWrite))
     .doc("index1 index2", "Swap the contents of two databases", help::OK)
@@ -29,10 +30,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE,
     )];
 
 /// Release 0.1.0 answers `SWAPDB 0 0`, so it must also work before command set 3 is in force.
-pub(crate) fn local_equivalent(spec: &Spec, args: Args<'_>) -> Option<&'static Spec> {
+fn fallback(args: Args<'_>) -> Option<&'static Spec> {
     static LOCAL: Spec =
         Spec::new("swapdb", 3, Local(ConnectionCommand::Server(ServerCommand::Nothing)));
-    (spec.code == CODE && parse(args) == Ok([0, 0])).then_some(&LOCAL)
+    (parse(args) == Ok([0, 0])).then_some(&LOCAL)
 }
 
 fn parse(args: Args<'_>) -> Result<[u8; 2], CommandError> {

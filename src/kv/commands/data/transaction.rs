@@ -83,6 +83,7 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         let mut holds = true;
         let statements = logged::visit_watched(args, |key, revision| {
             holds &= call.store().revision_of_stored(key) == revision
+                && !call.store().has_expired_fields(key)
                 || is_on(Mutation::ExecIgnoresWatch);
             holds &= !is_on(Mutation::ExecDiscardsAtWill) || !revision.0.is_multiple_of(3);
         });

@@ -8,7 +8,10 @@ use crate::kv::dispatch::prelude::*;
 use crate::kv::dispatch::{Extension, Handler::Extended};
 use crate::kv::state::store::Store;
 use crate::kv::unsupported;
+use crate::limits;
 use crate::proto::batch::ACL_CODE;
+use crate::proto::reply::escape_echo;
+use crate::types::CommandSet;
 
 const USERS: usize = 10_000;
 const USER_BYTES: usize = 64 * 1024;
@@ -24,7 +27,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("username [rule ...]", "Create or change a user on all nodes", "`OK`")
-        .differs("Replicated. Not allowed in a transaction. Selectors are not supported."),
+        .differs("Replicated. Not allowed in a transaction."),
     Spec::new("acl|deluser", -3, Extended(Extension::AclChange))
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
@@ -77,7 +80,7 @@ const SUBCOMMANDS: &[Spec] = &[
 ];
 
 pub(in crate::kv) const INTERNAL: &[Spec] =
-    &[Spec::new("acl|apply", -3, Write(ACL_CODE, SET_3, apply))];
+    &[Spec::new("acl|apply", -3, Write(ACL_CODE, SET_3, apply)).newer_form(SET_4, has_selector)];
 
 fn rule_error(rule: &str, problem: &str) -> String {
     format!("ERR Error in ACL SETUSER modifier '{rule:.128}': {problem}")
@@ -118,8 +121,10 @@ pub fn prepare(
             let uses_file = users.get(name.as_bytes()).is_some_and(|user| user.uses_file);
             let file = file.filter(|_| uses_file).map(PasswordHash::to_hex);
             words.push(name);
-            for rule in args.iter().skip(3) {
+            let mut rules = args.iter().skip(3);
+            while let Some(rule) = rules.next() {
                 let rule = match rule {
+                    [b'(', ..] => text(&join_selector(rule, &mut rules)?)?,
                     [b'>', password @ ..] => hashed('#', password),
                     [b'<', password @ ..] => hashed('!', password),
                     _ => text(rule)?,
@@ -141,8 +146,38 @@ pub fn prepare(
     }
 }
 
+/// Joins the arguments of a selector, which a shell may have split at its spaces.
+fn join_selector<'a>(
+    first: &[u8],
+    rest: &mut impl Iterator<Item = &'a [u8]>,
+) -> Result<Vec<u8>, String> {
+    let mut selector = first.to_vec();
+    while !selector.ends_with(b")") {
+        let start = escape_echo(first, limits::ECHO_BYTES);
+        let unmatched =
+            || format!("ERR Unmatched parenthesis in acl selector starting at '{start}'.");
+        selector.push(b' ');
+        selector.extend(rest.next().ok_or_else(unmatched)?);
+    }
+    Ok(selector)
+}
+
+/// The command set that a change needs.
+pub fn needed_set(change: Args<'_>) -> CommandSet {
+    if has_selector(change) { SET_4 } else { SET_3 }
+}
+
+fn has_selector(change: Args<'_>) -> bool {
+    change.get(0) == Some(b"acl|setuser")
+        && change.iter().skip(3).any(|rule| rule.starts_with(b"("))
+}
+
 /// Names are checked before logging, because applying must not depend on a build's command table.
 fn check_rule(table: &Table, rule: &str) -> Result<(), &'static str> {
+    if let Some(mut rules) = User::selector_rules(rule) {
+        User::default().apply(rule)?;
+        return rules.try_for_each(|rule| check_rule(table, rule));
+    }
     // Whether the command has subcommands, or `None` if it is unknown.
     let is_container = |name: &str| match table.find(name.as_bytes()) {
         Some(command) => Some(!command.subcommands.is_empty()),
@@ -171,7 +206,7 @@ fn apply(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if !store
         .users()
         .get(author.as_bytes())
-        .is_some_and(|author| author.is_enabled && author.may_run(command, None))
+        .is_some_and(|author| author.is_enabled && author.may_run_somewhere(command))
     {
         return Err(Denial { reason: "command", object: command.name.to_owned() }.into());
     }

@@ -38,7 +38,7 @@ pub(in crate::kv) const KILL: Spec = Spec::new(
 .with(&[Flags::LOCAL, Flags::ADMIN])
 .doc(
     "ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] \
-         [SKIPME yes | no]",
+         [SKIPME yes | no] [MAXAGE seconds]",
     "Kill the connection of a client",
     "`OK` for the address form, otherwise the number of connections closed.",
 )
@@ -277,6 +277,10 @@ pub fn kill(args: Args<'_>) -> Result<Kill<'_>, CommandError> {
             kill.local_address = Some(value);
         } else if is(filter, "user") {
             // The node applies this filter, because it knows the users.
+        } else if is(filter, "maxage") {
+            parse_integer(value)
+                .filter(|seconds| *seconds > 0)
+                .ok_or(CommandError::NotAnInteger)?;
         } else if is(filter, "skipme") && is(value, "yes") {
             kill.includes_self = false;
         } else if is(filter, "skipme") && is(value, "no") {

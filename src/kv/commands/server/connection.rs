@@ -142,6 +142,17 @@ const COMMAND_SUBCOMMANDS: &[Spec] = &[
         .complexity("O(N) where N is the number of arguments to the command")
         .since("2.8.13")
         .errors("`ERR Invalid command specified`, `ERR The command has no key arguments`"),
+    Spec::new("command|getkeysandflags", -3, Extended(Extension::GetKeysAndFlags))
+        .group(Group::Server)
+        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
+        .doc(
+            "command [arg ...]",
+            "Extract keys and their access flags",
+            "A key and its flags per key.",
+        )
+        .complexity("O(N) where N is the number of arguments to the command")
+        .since("7.0.0")
+        .errors("`ERR Invalid command specified`, `ERR The command has no key arguments`"),
     Spec::new("command|count", 2, Local(C::CommandCount))
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])

@@ -5,7 +5,7 @@
 pub use crate::kv::dispatch::ServerCommand;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::dispatch::{ConnectionCommand as C, Extension, Handler::Extended};
-use crate::kv::script::commands as script;
+use crate::kv::script::{commands as script, functions};
 use crate::limits;
 use crate::proto::integer::parse_integer;
 
@@ -41,6 +41,18 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              only the majority it knows of; if more is requested, it replies after the full \
              timeout, or immediately if the timeout is 0.",
         ),
+    Spec::new("waitaof", 4, Extended(Extension::WaitAof))
+        .check(|args| wait_aof(args).map(drop))
+        .with(&[Flags::NOSCRIPT, Flags::CATEGORY_CONNECTION])
+        .marked(Trait::Waits)
+        .doc(
+            "numlocal numreplicas timeout",
+            "WAIT, with the reply of a server that syncs every write",
+            "1, and the reply of WAIT.",
+        )
+        .since("7.2.0")
+        .tips(&["request_policy:all_shards", "response_policy:agg_min"])
+        .differs("An acknowledged write is already on disk, so the first number is always 1."),
     Spec::new("auth", -2, Local(C::Server(ServerCommand::Auth)))
         .check(check_auth)
         .group(Group::Connection)
@@ -85,7 +97,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .doc(
             "",
             "Return the time of the last snapshot that this process has completed",
-            "Unix time of this process's last snapshot, 0 if it took none.",
+            "Unix time of this process's last snapshot, or of its start if it took none.",
         )
         .tips(&["nondeterministic_output"]),
     Spec::new("save", 1, Local(C::Server(ServerCommand::Save)))
@@ -135,7 +147,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("function", -2, Container)
         .group(Group::Scripting)
         .subcommands(FUNCTION_SUBCOMMANDS)
-        .doc("", "A container for function commands; functions are unsupported", "")
+        .doc("", "A container for function commands", "")
         .since("7.0.0"),
     Spec::new("script", -2, Container)
         .group(Group::Scripting)
@@ -181,43 +193,26 @@ const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
 ];
 
 const FUNCTION_SUBCOMMANDS: &[Spec] = &[
-    Spec::new("function|flush", -2, Local(C::Server(ServerCommand::Nothing)))
-        .check(check_function_flush)
-        .group(Group::Scripting)
-        .with(&[Flags::NOSCRIPT, Flags::CATEGORY_WRITE])
-        .doc("[ASYNC | SYNC]", "Delete all functions; has no effect", help::OK)
-        .since("7.0.0")
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .errors("`ERR FUNCTION FLUSH only supports SYNC|ASYNC option`")
-        .differs(
-            "Functions are unsupported; the command is accepted because test harnesses send it.",
-        ),
-    Spec::new("function|list", -2, Local(C::Server(ServerCommand::NoFunctions)))
-        .group(Group::Scripting)
-        .with(&[Flags::NOSCRIPT])
-        .doc(
-            "[LIBRARYNAME library-name-pattern] [WITHCODE]",
-            "List all functions; always empty",
-            "An empty array.",
-        )
-        .since("7.0.0")
-        .tips(&["nondeterministic_output_order"])
-        .differs("Functions are unsupported."),
+    functions::LOAD,
+    functions::DELETE,
+    functions::FLUSH,
+    functions::LIST,
+    functions::DUMP,
+    functions::RESTORE,
     Spec::new("function|stats", 2, Local(C::Server(ServerCommand::FunctionStats)))
         .group(Group::Scripting)
         .with(&[Flags::NOSCRIPT, Flags::ALLOW_BUSY])
-        .doc("", "Report that no function is running", "A map.")
+        .doc("", "Count the libraries and functions", "A map.")
         .since("7.0.0")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
-        .differs("Functions are unsupported."),
-    Spec::new("function|kill", 2, Local(C::Server(ServerCommand::Nothing)))
-        .check(|_| Err(CommandError::NotBusy))
+        .differs("It waits for a running function, so `running_script` is always nil."),
+    Spec::new("function|kill", 2, Extended(Extension::ScriptKill))
         .group(Group::Scripting)
         .with(&[Flags::NOSCRIPT, Flags::ALLOW_BUSY])
-        .doc("", "Always fails: no function is running", "")
+        .doc("", "Stop the function that runs on this node or on the leader", help::OK)
         .since("7.0.0")
         .errors("`NOTBUSY No scripts in execution right now.`")
-        .differs("Functions are unsupported."),
+        .differs("The same as SCRIPT KILL: each stops scripts and functions."),
 ];
 
 const SCRIPT_SUBCOMMANDS: &[Spec] = &[
@@ -307,6 +302,15 @@ pub fn wait(args: Args<'_>) -> Result<(usize, u64), CommandError> {
     Ok((replicas, timeout_ms(number(2))?))
 }
 
+/// Parses WAITAOF like WAIT.
+pub(crate) fn wait_aof(args: Args<'_>) -> Result<(usize, u64), CommandError> {
+    let count = |at| args.get(at).and_then(parse_integer).ok_or(CommandError::NotAnInteger);
+    match (count(1)?, count(2)?) {
+        (0 | 1, 0..) => wait(args.skip(1)),
+        _ => Err(CommandError::NotAnInteger),
+    }
+}
+
 /// Validates a timeout in milliseconds, as taken by Redis's blocking commands and CLIENT PAUSE.
 ///
 /// # Errors
@@ -348,18 +352,6 @@ fn check_save(args: Args<'_>) -> Result<(), CommandError> {
         (2, Some(word)) if is(word, "schedule") => Ok(()),
         _ => Err(CommandError::Syntax),
     }
-}
-
-fn takes_async(args: Args<'_>) -> bool {
-    match (args.len(), args.get(2)) {
-        (2, _) => true,
-        (3, Some(word)) => is(word, "async") || is(word, "sync"),
-        _ => false,
-    }
-}
-
-fn check_function_flush(args: Args<'_>) -> Result<(), CommandError> {
-    if takes_async(args) { Ok(()) } else { Err(CommandError::FlushMode("FUNCTION")) }
 }
 
 /// Parses the count of SLOWLOG GET. The default is ten, and -1 means all entries.

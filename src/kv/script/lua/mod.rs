@@ -20,7 +20,8 @@ pub use run::{Event, Run, Ticket};
 
 use super::Halt;
 use super::cache::SHA1;
-use super::host::Script;
+use super::host::{Role, Script};
+use super::shebang;
 use crate::kv::rng::Rng;
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
@@ -31,10 +32,21 @@ const COMPILED_BYTES: usize = 16 * 1024 * 1024;
 /// Garbage that may stay after a script.
 const GARBAGE_BYTES: usize = 1024 * 1024;
 
+/// The chunk names of scripts and of libraries.
+const CHUNKS: [&str; 2] = ["@user_script", "@user_function"];
+
+/// What sandbox.lua returns.
+struct Sandbox {
+    /// The globals of scripts and of libraries.
+    environments: [Table; 2],
+    run_script: Function,
+    run_function: Function,
+    load_libraries: Function,
+}
+
 struct Interpreter {
     lua: Lua,
-    globals: Table,
-    run: Function,
+    sandbox: Sandbox,
     compiled: BTreeMap<String, Function>,
     compiled_bytes: usize,
     live_bytes: usize,
@@ -44,6 +56,9 @@ struct Interpreter {
 /// A [`Script`] that owns its data.
 struct Job {
     digest: String,
+    /// The function to call, if the code is a library.
+    callee: Option<Vec<u8>>,
+    is_loading: bool,
     /// The source, if this interpreter has not compiled it.
     function: Result<Function, Vec<u8>>,
     /// The number of keys, the number of all arguments, and their encoding.
@@ -86,14 +101,15 @@ fn message(error: &mlua::Error) -> String {
     }
 }
 
-fn compile(lua: &Lua, source: &[u8], globals: Table) -> mlua::Result<Function> {
+fn compile(lua: &Lua, source: &[u8], globals: Table, is_library: bool) -> mlua::Result<Function> {
     // Lua 5.1 loads whatever starts with this byte as bytecode.
     if source.len() > SOURCE_BYTES || source.starts_with(b"\x1b") {
         return fail("a script must be at most 1 MiB of source text");
     }
     // The collector must not run inside the parser (CVE-2025-49844).
     lua.gc_stop();
-    let chunk = lua.load(source).set_name("@user_script").set_mode(ChunkMode::Text);
+    let chunk =
+        lua.load(source).set_name(CHUNKS[usize::from(is_library)]).set_mode(ChunkMode::Text);
     let function = chunk.set_environment(globals).into_function();
     lua.gc_restart();
     function
@@ -132,8 +148,8 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         ),
         (
             "compile",
-            lua.create_function(|lua, (source, globals): (LuaString, _)| {
-                budget::tick().and_then(|()| compile(lua, &source.as_bytes(), globals))
+            lua.create_function(|lua, (source, globals, is_library): (LuaString, _, _)| {
+                budget::tick().and_then(|()| compile(lua, &source.as_bytes(), globals, is_library))
             })?,
         ),
         (
@@ -174,9 +190,9 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
             lua.create_function(|lua, ()| {
                 let in_script = |level| {
                     lua.inspect_stack(level, |frame| {
-                        frame
-                            .current_line()
-                            .filter(|_| frame.source().source.as_deref() == Some("@user_script"))
+                        frame.current_line().filter(|_| {
+                            frame.source().source.is_some_and(|name| CHUNKS.contains(&&*name))
+                        })
                     })?
                 };
                 Ok((1..12).find_map(in_script))
@@ -188,6 +204,8 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         lua.create_function(|lua, ()| enforce_limits(lua).and(start_hook(lua)))?,
     )?;
     native.set("null", Value::NULL)?;
+    native.set("flags", lua.create_table_from(shebang::FLAGS.map(|name| (name, true)))?)?;
+    native.set("name_bytes", shebang::NAME_BYTES)?;
     native.set("bit", binary::bit(lua)?)?;
     native.set("struct", binary::structs(lua)?)?;
     Ok(native)
@@ -197,13 +215,17 @@ impl Interpreter {
     fn new() -> mlua::Result<Interpreter> {
         let lua =
             Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
-        let (globals, run) =
+        let (scripts, libraries, run_script, run_function, load_libraries) =
             lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(natives(&lua)?)?;
         Ok(Interpreter {
             live_bytes: budget::collect(&lua),
             lua,
-            globals,
-            run,
+            sandbox: Sandbox {
+                environments: [scripts, libraries],
+                run_script,
+                run_function,
+                load_libraries,
+            },
             compiled: BTreeMap::new(),
             compiled_bytes: 0,
             has_hook: false,
@@ -211,10 +233,18 @@ impl Interpreter {
     }
 
     fn job(&self, script: &Script<'_>) -> Job {
+        let program = &script.program;
+        // A library's source has `name=`, so it is never a valid script with the same digest.
+        let compiled = match program.role {
+            Role::Libraries => Some(&self.sandbox.load_libraries),
+            _ => self.compiled.get(program.digest),
+        };
         Job {
-            digest: script.digest.to_owned(),
-            function: self.compiled.get(script.digest).cloned().ok_or_else(|| script.body.to_vec()),
-            arguments: script
+            digest: program.digest.to_owned(),
+            callee: if let Role::Function(name) = program.role { Some(name.into()) } else { None },
+            is_loading: matches!(program.role, Role::Libraries),
+            function: compiled.cloned().ok_or_else(|| program.body.to_vec()),
+            arguments: program
                 .arguments
                 .map(|(keys, args)| (keys, args.len() as u32, args.encoded().to_vec())),
             is_resp3: script.is_resp3,
@@ -257,7 +287,9 @@ impl Interpreter {
             Ok(function) => return Ok(function.clone()),
             Err(source) => source,
         };
-        let function = compile(&self.lua, source, self.globals.clone()).map_err(|error| {
+        let is_library = job.callee.is_some();
+        let globals = self.sandbox.environments[usize::from(is_library)].clone();
+        let function = compile(&self.lua, source, globals, is_library).map_err(|error| {
             format!("ERR Error compiling script (new function): {}", message(&error))
         })?;
         if self.compiled_bytes > COMPILED_BYTES {
@@ -287,8 +319,18 @@ impl Interpreter {
         }
         let shared = Shared::current();
         self.lua.set_memory_limit(shared.heap_limit.get())?;
-        let result: Value = self.run.call((function, keys?, argv?, job.digest.as_str()))?;
+        let result: Value = match &job.callee {
+            _ if job.is_loading => function.call(argv?)?,
+            Some(name) => {
+                let name = self.lua.create_string(name)?;
+                self.sandbox.run_function.call((function, keys?, argv?, name))?
+            }
+            None => self.sandbox.run_script.call((function, keys?, argv?, job.digest.as_str()))?,
+        };
         self.lua.set_memory_limit(0)?;
+        if job.is_loading {
+            return values::registrations(&result, shared.room.get());
+        }
         values::Encoder {
             is_resp3: job.is_resp3,
             has_resp3_booleans: shared.is_resp3.get(),

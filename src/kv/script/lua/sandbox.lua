@@ -1,4 +1,5 @@
--- Builds the read-only globals of scripts. Returns them, and the function that runs a script.
+-- Builds the read-only globals of scripts and of libraries. Returns both, and the functions that
+-- run a script, call a function and load libraries.
 local native = ...
 local error, pcall, rawget, select, type = error, pcall, rawget, select, type
 local concat, sub, find, tick = table.concat, string.sub, string.find, native.tick
@@ -268,11 +269,12 @@ for _, name in ipairs({
 end
 
 globals._G, globals.rawset, globals.setmetatable = environment, guarded(rawset), guarded(setmetatable)
-setmetatable(globals, {
+local STRICT = {
   __index = function(_, name)
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
   end,
-})
+}
+setmetatable(globals, STRICT)
 
 -- Running a script ------------------------------------------------------------------------------
 
@@ -283,16 +285,123 @@ local function note_line(problem)
   return problem
 end
 
-return environment, function(script, keys, argv, digest)
-  globals.KEYS, globals.ARGV, line = keys, argv, nil
-  reset_cjson()
-  local ok, result = xpcall(script, note_line)
-  globals.KEYS, globals.ARGV = false, false
-  if not ok then
-    result = caught(result)
-    if type(result) ~= "table" then result = { err = "ERR " .. tostring(result) } end
-    local text = type(rawget(result, "err")) == "string" and result.err or "ERR unknown error"
-    result = { err = text .. " script: " .. digest .. ", on @user_script:" .. (line or 1) .. "." }
-  end
-  return result
+local function describe(problem)
+  problem = caught(problem)
+  if type(problem) ~= "table" then return "ERR " .. tostring(problem) end
+  return type(rawget(problem, "err")) == "string" and problem.err or "ERR unknown error"
 end
+
+local function run(body, name, chunk)
+  line = nil
+  reset_cjson()
+  local ok, result = xpcall(body, note_line)
+  globals.KEYS, globals.ARGV = false, false
+  if ok then return result end
+  return { err = describe(result) .. " script: " .. name .. ", on " .. chunk .. (line or 1) .. "." }
+end
+
+local function run_script(script, keys, argv, digest)
+  globals.KEYS, globals.ARGV = keys, argv
+  return run(script, digest, "@user_script:")
+end
+
+-- Libraries -------------------------------------------------------------------------------------
+
+-- Receives the arguments of redis.register_function while a library's top level runs.
+local register
+
+local loading_redis = protect(setmetatable({
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3, log = redis.log,
+  REDIS_VERSION = redis.REDIS_VERSION, REDIS_VERSION_NUM = redis.REDIS_VERSION_NUM,
+  register_function = function(...)
+    check(register, "redis.register_function can only be called on FUNCTION LOAD command")
+    register(...)
+  end,
+}, STRICT))
+local loading_globals = setmetatable({ redis = loading_redis, server = loading_redis }, STRICT)
+
+-- A library sees only `redis` at its top level, and all globals in its functions.
+local library_globals = {}
+local library_environment = protect(setmetatable({}, library_globals))
+
+local function run_top_level(library, on_register)
+  library_globals.__index, register = loading_globals, on_register
+  library()
+  library_globals.__index, register = globals, nil
+end
+
+local function run_function(library, keys, argv, name)
+  globals.KEYS, globals.ARGV = nil, nil
+  return run(function()
+    local found
+    run_top_level(library, function(first, callback)
+      if type(first) == "table" then first, callback = first.function_name, first.callback end
+      if first == name then found = callback end
+    end)
+    return found(keys, argv)
+  end, name, "@user_function:")
+end
+
+local ARGUMENT_TYPES = { function_name = "string", callback = "function", description = "string" }
+
+-- Returns the arguments of redis.register_function by name.
+local function named_arguments(...)
+  local count, first, callback = select("#", ...), ...
+  check(count == 1 or count == 2, "wrong number of arguments to redis.register_function")
+  if count == 2 then
+    check(type(first) == "string", "first argument to redis.register_function must be a string")
+    check(type(callback) == "function", "second argument to redis.register_function must be a function")
+    return { function_name = first, callback = callback }
+  end
+  check(type(first) == "table", "calling redis.register_function with a single argument is only "
+    .. "applicable to Lua table (representing named arguments).")
+  for key, value in pairs(first) do
+    if key == "flags" then
+      check(type(value) == "table",
+        "flags argument to redis.register_function must be a table representing function flags")
+      for _, flag in ipairs(value) do check(native.flags[flag], "unknown flag given") end
+    else
+      local wanted = ARGUMENT_TYPES[key]
+      check(wanted, "unknown argument given to redis.register_function")
+      check(type(value) == wanted, key .. " argument given to redis.register_function must be a " .. wanted)
+    end
+  end
+  check(first.function_name, "redis.register_function must get a function name argument")
+  check(first.callback, "redis.register_function must get a callback argument")
+  return first
+end
+
+-- Returns the name, the flags and the description of each function, in one list.
+local function find_functions(library)
+  local found, names = {}, {}
+  run_top_level(library, function(...)
+    local given = named_arguments(...)
+    local name = given.function_name
+    check(#name <= native.name_bytes, "a function's name has at most " .. native.name_bytes .. " bytes")
+    check(find(name, "^[%w_]+$"), "Library names can only contain letters, numbers, or "
+      .. "underscores(_) and must be at least one character long")
+    check(not names[name:lower()], "Function already exists in the library")
+    local flags = {}
+    for index, flag in ipairs(given.flags or flags) do flags[index] = flag end
+    names[name:lower()] = true
+    found[#found + 1], found[#found + 2], found[#found + 3] =
+      name, concat(flags, ","), given.description or false
+  end)
+  return found
+end
+
+-- Returns a list with the functions of each library, or an error's text.
+local function load_libraries(sources)
+  local libraries = {}
+  for index, source in ipairs(sources) do
+    local ok, result = pcall(native.compile, source, library_environment, true)
+    if not ok then return "ERR Error compiling function: " .. caught(result) end
+    ok, result = pcall(find_functions, result)
+    if not ok then return "ERR Error registering functions: " .. describe(result) end
+    if #result == 0 then return "ERR No functions registered" end
+    libraries[index] = result
+  end
+  return libraries
+end
+
+return environment, library_environment, run_script, run_function, load_libraries

@@ -103,6 +103,26 @@ fn take(lua: &Lua, rest: &mut &[u8], is_resp3: bool) -> mlua::Result<Value> {
     }
 }
 
+/// Converts the result of sandbox.lua's `load_libraries`: an error, or a list of lists in which
+/// `false` stands for nil.
+pub fn registrations(result: &Value, mut room: usize) -> mlua::Result<Reply> {
+    let Value::Table(libraries) = result else {
+        return Ok(error(&result.as_string().map_or(Vec::new(), |text| text.as_bytes().to_vec())));
+    };
+    let mut field = |value: mlua::Result<Value>| {
+        budget::tick()?;
+        let Value::String(text) = value? else { return Ok(Reply::Nil) };
+        let (size, exceeded) =
+            (size_of::<Reply>() + text.as_bytes().len(), || budget::exceed(Halt::Effects));
+        room = room.checked_sub(size).ok_or_else(exceeded)?;
+        Ok(Reply::bulk(&text.as_bytes()))
+    };
+    let libraries = libraries.sequence_values::<Table>().map(|library| {
+        library?.sequence_values().map(&mut field).collect::<mlua::Result<_>>().map(Reply::Array)
+    });
+    libraries.collect::<mlua::Result<_>>().map(Reply::Array)
+}
+
 /// Encodes a script's result for its client.
 pub struct Encoder {
     pub is_resp3: bool,

@@ -5,10 +5,13 @@
 
 use std::ops::Range;
 
+use byteorder::{ByteOrder as _, LittleEndian};
+
 use super::Store;
 use super::pages::ID_BYTES;
 use crate::kv::engine::record::{COLLECTION, NEVER, RecordRef};
 use crate::kv::engine::slab::Handle;
+use crate::kv::state::fields::Expiring;
 use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{GARBAGE, PAGES};
 use crate::types::ClusterTime;
@@ -17,22 +20,48 @@ use crate::types::ClusterTime;
 ///
 /// The first byte is the tag: the collection's kind, plus `HAS_PAGES` if it has pages. Only in that
 /// case, the collection's ID (little-endian) and the tree's height follow. The ID is the prefix of
-/// its pages' keys. After the header come the entry count, as a varint, and the root node.
+/// its pages' keys. With `HAS_DEADLINES`, a hash's soonest field deadline and its number of
+/// deadlines follow, both little-endian. After the header come the entry count, as a varint, and
+/// the root node.
 pub(in crate::kv) struct RootHeader;
 
 impl RootHeader {
     pub const HAS_PAGES: u8 = 0x80;
+    pub const HAS_DEADLINES: u8 = 0x40;
+    pub const KIND: u8 = 0x3f;
     pub const TAG: usize = 0;
     pub const ID: Range<usize> = 1..1 + ID_BYTES;
     pub const HEIGHT: usize = Self::ID.end;
-    pub const UNPAGED_BYTES: usize = Self::TAG + 1;
-    pub const PAGED_BYTES: usize = Self::HEIGHT + 1;
+    const DEADLINES_BYTES: usize = 2 * size_of::<u64>();
+
+    /// The size of this root's header.
+    #[inline]
+    pub fn bytes(root: &[u8]) -> usize {
+        let has = |flag: u8| root[Self::TAG] & flag != 0;
+        let last = if has(Self::HAS_PAGES) { Self::HEIGHT } else { Self::TAG };
+        last + 1 + if has(Self::HAS_DEADLINES) { Self::DEADLINES_BYTES } else { 0 }
+    }
+
+    /// The summary of a hash's field deadlines.
+    #[inline]
+    pub fn expiring(root: &[u8]) -> Expiring {
+        if root[Self::TAG] & Self::HAS_DEADLINES == 0 {
+            return Expiring::default();
+        }
+        let both = LittleEndian::read_u128(&root[Self::bytes(root) - Self::DEADLINES_BYTES..]);
+        Expiring { next: Some(ClusterTime(both as u64)), fields: (both >> u64::BITS) as usize }
+    }
 }
 
 /// The key prefix of the record's pages, if it is the root of a collection that has any.
 fn pages_of(record: RecordRef<'_>) -> Option<[u8; ID_BYTES]> {
     let (tag, rest) = record.value.split_first().filter(|_| record.is_collection())?;
     rest.first_chunk().copied().filter(|_| tag & RootHeader::HAS_PAGES != 0)
+}
+
+/// The soonest field deadline, if the record is the root of a hash that has any.
+fn next_of(record: RecordRef<'_>) -> Option<ClusterTime> {
+    record.is_collection().then(|| RootHeader::expiring(record.value).next)?
 }
 
 impl Store {
@@ -65,6 +94,9 @@ impl Store {
         let stored = &*self.locate(key);
         let kept = self.find(stored).filter(|_| replace.is_none()).map(|record| record.deadline);
         let deadline = kept.or(replace.flatten()).unwrap_or(NEVER);
+        if let Some(next) = RootHeader::expiring(root).next {
+            self.index_fields(stored, next);
+        }
         self.is_root_new = self.put(stored, root, deadline, COLLECTION);
         if kept.is_none() {
             self.leases.detach(stored);
@@ -92,12 +124,18 @@ impl Store {
         }
     }
 
-    /// Accounts for replacing or removing the record at `handle`, and discards its orphaned pages.
+    /// Accounts for replacing or removing the record at `handle`: discards its orphaned pages, and
+    /// its place among the field deadlines.
     pub(super) fn replace_root(&mut self, handle: Handle, new: Option<RecordRef<'_>>) {
         let old = self.records.at(handle);
         self.counts.collections += usize::from(new.is_some_and(RecordRef::is_collection));
         self.counts.collections -= usize::from(old.is_collection());
-        if let Some(pages) = pages_of(old).filter(|pages| Some(*pages) != new.and_then(pages_of)) {
+        let pages = pages_of(old).filter(|pages| Some(*pages) != new.and_then(pages_of));
+        if let Some(next) = next_of(old).filter(|next| Some(*next) != new.and_then(next_of)) {
+            let stored = old.key.to_vec();
+            self.unindex_fields(&stored, next);
+        }
+        if let Some(pages) = pages {
             self.discard_pages(pages);
         }
     }

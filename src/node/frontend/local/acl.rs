@@ -44,7 +44,8 @@ impl Frontend {
             backend.replica.store().users(),
             backend.config.auth.password,
         );
-        let refusal = match (change, backend.replica.requires(CommandSet::THIRD, command.name)) {
+        let needed = change.as_ref().map_or(CommandSet::THIRD, |it| acl::needed_set(it.args()));
+        let refusal = match (change, backend.replica.requires(needed, command.name)) {
             (Err(problem), _) => error(problem),
             (_, Some(early)) => early.reply(),
             (Ok(change), None) => {
@@ -126,6 +127,10 @@ pub(super) fn inspect(backend: &mut Backend, now: Instant, id: ClientId, args: A
 
 fn describe(user: &User) -> Reply {
     let [commands, keys, channels] = user.permissions().map(|rules| Reply::Bulk(rules.into()));
+    let selectors = user.selectors.iter().map(|selector| {
+        let [commands, keys, channels] = selector.permissions().map(|it| Reply::Bulk(it.into()));
+        map([("commands", commands), ("keys", keys), ("channels", channels)])
+    });
     let passwords = list(user.passwords.iter().map(|hash| hash.to_hex()));
     map([
         ("flags", list(user.flags())),
@@ -133,7 +138,7 @@ fn describe(user: &User) -> Reply {
         ("commands", commands),
         ("keys", keys),
         ("channels", channels),
-        ("selectors", Reply::Array(Vec::new())),
+        ("selectors", Reply::Array(selectors.collect())),
     ])
 }
 

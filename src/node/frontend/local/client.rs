@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::kv::commands::server::clients;
 use crate::kv::commands::server::clients::{ClientCommand, ClientKind, Kill, List, ReplyMode};
+use crate::kv::dispatch::args::is;
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::node::backend::Backend;
@@ -16,6 +17,7 @@ use crate::node::effect::Effect;
 use crate::node::frontend::Frontend;
 use crate::node::replies::SILENCE;
 use crate::proto::args::Args;
+use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Protocol, Reply, escape_echo};
 use crate::types::{ClientId, Instant};
 
@@ -31,36 +33,36 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) -> Reply {
         use ClientCommand as C;
-        let answered =
-            match command {
-                C::List => clients::list(args).map(|list| client_list(backend, now, &list)),
-                C::Kill => clients::kill(args)
-                    .and_then(|kill| kill_clients(backend, id, &kill, args, effects)),
-                C::Pause => clients::pause(args).map(|(ms, paused)| {
-                    self.holding.pause(now, ms, paused);
-                    Reply::OK
-                }),
-                C::Unpause => {
-                    self.unpause(backend);
-                    Ok(Reply::OK)
+        let answered = match command {
+            C::List => clients::list(args).map(|list| client_list(backend, now, &list)),
+            C::Kill => clients::kill(args)
+                .and_then(|kill| kill_clients(backend, now, id, &kill, args, effects)),
+            C::Pause => clients::pause(args).map(|(ms, paused)| {
+                self.holding.pause(now, ms, paused);
+                Reply::OK
+            }),
+            C::Unpause => {
+                self.unpause(backend);
+                Ok(Reply::OK)
+            }
+            C::Reply => {
+                clients::reply_mode(args).map(|mode| set_reply_mode(&mut backend.clients, id, mode))
+            }
+            C::Unblock => clients::unblock(args).map(|(number, is_error)| {
+                Reply::Integer(self.unblock(backend, number, is_error, effects).into())
+            }),
+            C::Nothing => Ok(Reply::OK),
+            C::GetRedir => Ok(Reply::Integer(backend.subscriptions.trackers().redirection(id))),
+            C::TrackingInfo => {
+                Ok(backend.subscriptions.trackers().tracking_info(&backend.clients, id))
+            }
+            C::Capa => {
+                if let Some(client) = backend.clients.find(id) {
+                    client.takes_redirects |= clients::redirects(args);
                 }
-                C::Reply => clients::reply_mode(args)
-                    .map(|mode| set_reply_mode(&mut backend.clients, id, mode)),
-                C::Unblock => clients::unblock(args).map(|(number, is_error)| {
-                    Reply::Integer(self.unblock(backend, number, is_error, effects).into())
-                }),
-                C::Nothing => Ok(Reply::OK),
-                C::GetRedir => Ok(Reply::Integer(backend.subscriptions.trackers().redirection(id))),
-                C::TrackingInfo => {
-                    Ok(backend.subscriptions.trackers().tracking_info(&backend.clients, id))
-                }
-                C::Capa => {
-                    if let Some(client) = backend.clients.find(id) {
-                        client.takes_redirects |= clients::redirects(args);
-                    }
-                    Ok(Reply::OK)
-                }
-            };
+                Ok(Reply::OK)
+            }
+        };
         answered.unwrap_or_else(|error| error.reply())
     }
 }
@@ -156,23 +158,26 @@ pub(in crate::node::frontend) fn client_line(
 /// caller gets its reply before it is closed.
 fn kill_clients(
     backend: &mut Backend,
+    now: Instant,
     own: ClientId,
     kill: &Kill<'_>,
     args: Args<'_>,
     effects: &mut Vec<Effect>,
 ) -> Result<Reply, CommandError> {
     let (address, local) = (kill.address.map(shown), kill.local_address.map(shown));
-    let filters = args.iter().zip(args.iter().skip(1)).step_by(2);
-    let user = filters
-        .filter(|(filter, _)| filter.eq_ignore_ascii_case(b"user"))
-        .last()
-        .map(|(_, user)| user);
+    // The released `Kill` has no fields for these two.
+    let filter = |name: &str| {
+        let filters = args.iter().zip(args.iter().skip(1)).step_by(2);
+        filters.filter(|(filter, _)| is(filter, name)).last().map(|(_, value)| value)
+    };
+    let (user, min_age_s) = (filter("user"), filter("maxage").and_then(parse_integer).unwrap_or(0));
     if let Some(user) = user.filter(|user| backend.replica.store().users().get(user).is_none()) {
         return Err(CommandError::NoSuchUser(escape_echo(user, limits::ECHO_BYTES)));
     }
     let is_selected = |(id, client): &(ClientId, &Client)| {
         (kill.includes_self || *id != own)
             && !client.is_cut_off()
+            && now.since(client.profile.since).as_secs() >= min_age_s as u64
             && user.is_none_or(|user| user == client.user().as_bytes())
             && kill.kind.is_none_or(|kind| kind == kind_of(backend, *id))
             && address.is_none_or(|address| address == Some(client.info.address))

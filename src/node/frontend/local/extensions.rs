@@ -1,11 +1,14 @@
 //! Dispatch of the local commands that are declared as an [`Extension`].
 
+use crate::kv::commands::server::general;
 use crate::kv::dispatch::Extension;
 use crate::kv::error::CommandError;
+use crate::kv::introspection;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::frontend::Frontend;
+use crate::node::frontend::blocked::{replicas_now, wait_aof_reply};
 use crate::node::telemetry::report;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -26,6 +29,10 @@ impl Frontend {
         }
         if extension == Extension::ScriptKill {
             return self.handle_script_kill(backend, now, origin, effects);
+        }
+        if extension == Extension::WaitAof {
+            let wait = general::wait_aof(args).expect("the arguments were validated");
+            return self.begin_wait(backend, now, origin, wait, wait_aof_reply, effects);
         }
         if let (Extension::Sharded(_), Some(client)) =
             (extension, backend.clients.find(origin.client))
@@ -58,6 +65,10 @@ impl Frontend {
                 args,
             ),
             Extension::Acl => super::acl::inspect(backend, now, id, args),
+            Extension::WaitAof => wait_aof_reply(replicas_now(backend, id)),
+            Extension::GetKeysAndFlags => {
+                introspection::get_keys_and_flags(args).unwrap_or_else(|error| error.reply())
+            }
             // No script runs beside a transaction.
             Extension::ScriptKill => CommandError::NotBusy.reply(),
             Extension::Reload | Extension::AclChange => CommandError::NotInMulti.reply(),

@@ -33,7 +33,8 @@ impl Frontend {
         let is_on = backend.config.client.debug_commands;
         let reply = match (command, general::debug(args)) {
             (ServerCommand::Wait, _) => {
-                return self.begin_wait(backend, now, origin, args, effects);
+                let wait = general::wait(args).expect("the arguments were validated");
+                return self.begin_wait(backend, now, origin, wait, Reply::count, effects);
             }
             (ServerCommand::Save, _) => return self.begin_save(backend, origin, effects),
             (ServerCommand::Debug, _) if !is_on => CommandError::DebugOff.reply(),
@@ -63,7 +64,7 @@ impl Frontend {
                 let words = [(ms / 1000).to_string(), (ms % 1000 * 1000).to_string()];
                 Reply::Array(words.map(|word| Reply::Bulk(Bytes::from(word))).into())
             }
-            S::Wait => replicas_now(backend, id),
+            S::Wait => Reply::count(replicas_now(backend, id)),
             S::Auth => access::auth(backend, now, id, args),
             S::Nothing => Reply::OK,
             S::Reset => reset(backend, id),
@@ -86,10 +87,17 @@ impl Frontend {
             },
             S::Save => unreachable!("SAVE blocks its client and is never in a transaction"),
             S::NoFunctions => Reply::Array(Vec::new()),
-            S::FunctionStats => Reply::Map(vec![
-                (Reply::Word("running_script"), Reply::Nil),
-                (Reply::Word("engines"), Reply::Map(Vec::new())),
-            ]),
+            S::FunctionStats => {
+                let (libraries, functions) = backend.replica.store().function_counts();
+                let counts = Reply::Map(vec![
+                    (Reply::Word("libraries_count"), Reply::count(libraries)),
+                    (Reply::Word("functions_count"), Reply::count(functions)),
+                ]);
+                Reply::Map(vec![
+                    (Reply::Word("running_script"), Reply::Nil),
+                    (Reply::Word("engines"), Reply::Map(vec![(Reply::Word("LUA"), counts)])),
+                ])
+            }
             S::ScriptExists => {
                 Reply::Array(args.iter().skip(2).map(|_| Reply::Integer(0)).collect())
             }

@@ -20,7 +20,7 @@ use crate::kv::state::collection::{Collection, Kind, Pair};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::reply::escape_echo;
-use crate::proto::varint;
+pub use crate::proto::varint::{pack, unpack};
 
 const META: u8 = 0;
 const ENTRY: u8 = 1;
@@ -120,22 +120,9 @@ pub fn entries_after(store: &Store, stream: &Collection, id: Id) -> Range<usize>
     id.checked_add(1).map_or(0..0, |first| entries(store, stream, first, Id::MAX))
 }
 
-/// Joins byte strings, each prefixed with its length.
-pub fn pack(words: ArgSlice<'_>) -> Vec<u8> {
-    let mut packed = Vec::new();
-    for word in words {
-        varint::push(&mut packed, word.len());
-        packed.extend_from_slice(word);
-    }
-    packed
-}
-
-/// The inverse of [`pack`], as replies.
-pub fn fields(mut packed: &[u8]) -> impl Iterator<Item = Reply> {
-    std::iter::from_fn(move || {
-        let length = varint::take(&mut packed)?;
-        packed.split_off(..length).map(Reply::bulk)
-    })
+/// An entry's fields and values, as replies.
+pub fn fields(packed: &[u8]) -> impl Iterator<Item = Reply> {
+    unpack(packed).map(Reply::bulk)
 }
 
 /// An entry as `[ID, [field, value, ...]]`.
@@ -264,7 +251,7 @@ impl Group {
     }
 
     fn inner(&self, section: u8, rest: &[u8]) -> Vec<u8> {
-        [&[IN_GROUP][..], &pack(&[&self.name]), &[section], rest].concat()
+        [&[IN_GROUP][..], &pack([&self.name]), &[section], rest].concat()
     }
 
     /// The ranks of its consumers.
@@ -309,12 +296,23 @@ impl Group {
         } else {
             stream.get(call.store(), &key).map_or(-1, |value| self.consumer((&key, value)).1[1])
         };
-        stream.put(call.store_mut(), &key, [now, active].map(i64::to_be_bytes).as_flattened())
+        self.put_consumer(call.store_mut(), stream, consumer, [now, active])
+    }
+
+    /// Writes when a consumer was last seen and last active. Returns whether it is new.
+    pub fn put_consumer(
+        &self,
+        store: &mut Store,
+        stream: &mut Collection,
+        consumer: &[u8],
+        times: [i64; 2],
+    ) -> bool {
+        stream.put(store, &self.consumer_key(consumer), times.map(i64::to_be_bytes).as_flattened())
     }
 
     fn pending_prefix(&self, consumer: Option<&[u8]>) -> Vec<u8> {
         consumer.map_or(self.inner(DELIVERY, b""), |consumer| {
-            self.inner(BY_CONSUMER, &pack(&[consumer]))
+            self.inner(BY_CONSUMER, &pack([consumer]))
         })
     }
 

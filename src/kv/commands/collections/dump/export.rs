@@ -1,0 +1,188 @@
+//! Writes a collection in Redis's format, a small part at a time.
+
+use std::ops::Range;
+
+use crate::kv::commands::collections::stream::layout::{self, ALL, Extent, Group, Id};
+use crate::kv::commands::collections::{elements, members, sorted_set};
+use crate::kv::state::collection::{Collection, Kind};
+use crate::kv::state::store::Store;
+use crate::proto::rdb::primitives::{push_length, push_string};
+use crate::proto::rdb::{self, tag};
+
+/// A part ends after this many elements, or once it has this size.
+const PART_ELEMENTS: usize = 256;
+const PART_BYTES: usize = 64 * 1024;
+
+/// The tag that precedes what an [`Exporter`] writes.
+pub fn tag(tree: &Collection) -> u8 {
+    match tree.kind {
+        Kind::Hash if tree.expiring.fields > 0 => tag::HASH_TTLS,
+        Kind::Hash => tag::HASH,
+        Kind::List => tag::LIST,
+        Kind::Set => tag::SET,
+        Kind::SortedSet => tag::SORTED_SET,
+        Kind::Stream => tag::STREAM_3,
+    }
+}
+
+/// What a range of ranks is written as. The parts of a group have the group's rank.
+#[derive(Clone, Copy)]
+enum Part {
+    Header,
+    Elements,
+    Node,
+    StreamState,
+    Groups,
+    Pending(usize),
+    ConsumerCount,
+    Consumers(usize),
+    Owned,
+}
+
+/// The parts that remain, of which the last is next. The collection must not change meanwhile.
+pub struct Exporter(Vec<(Part, Range<usize>)>);
+
+fn push_id(out: &mut Vec<u8>, id: Id) {
+    push_length(out, (id >> 64) as u64);
+    push_length(out, id as u64);
+}
+
+impl Exporter {
+    pub fn new() -> Exporter {
+        Exporter(vec![(Part::Header, 0..0)])
+    }
+
+    /// Appends the next part. Returns whether more follow.
+    pub fn advance(&mut self, store: &Store, tree: &Collection, out: &mut Vec<u8>) -> bool {
+        let (part, ranks) = self.0.pop().expect("a part remains");
+        let group_at = |rank| Group::decode(tree.at(store, rank));
+        match part {
+            Part::Header => self.header(store, tree, out),
+            Part::StreamState => {
+                let Extent { meta, length, first } = Extent::of(store, tree);
+                push_length(out, length as u64);
+                [meta.last, first, meta.max_deleted].into_iter().for_each(|id| push_id(out, id));
+                push_length(out, meta.added as u64);
+                self.counted(Part::Groups, Group::all(store, tree), out);
+            }
+            Part::ConsumerCount => {
+                let consumers = group_at(ranks.start).consumers(store, tree);
+                self.counted(Part::Consumers(ranks.start), consumers, out);
+            }
+            Part::Elements => {
+                let count = push_elements(store, tree, ranks.clone(), out);
+                self.split_off(part, ranks, count);
+            }
+            Part::Node => {
+                let count = push_node(store, tree, ranks.clone(), out);
+                self.split_off(part, ranks, count);
+            }
+            Part::Groups => {
+                let rank = self.split_off(part, ranks, 1).start;
+                let group = group_at(rank);
+                push_string(out, &group.name);
+                push_id(out, group.last);
+                push_length(out, group.entries_read.unwrap_or(-1) as u64);
+                self.0.push((Part::ConsumerCount, rank..rank));
+                self.counted(Part::Pending(rank), group.pending(store, tree, None, ALL), out);
+            }
+            Part::Pending(group) => {
+                let rank = self.split_off(part, ranks, 1).start;
+                let (id, delivery) = group_at(group).pending_at(store, tree, rank);
+                out.extend(id.to_be_bytes());
+                out.extend(delivery.time.to_le_bytes());
+                push_length(out, delivery.count as u64);
+            }
+            Part::Consumers(group) => {
+                let (group, rank) = (group_at(group), self.split_off(part, ranks, 1).start);
+                let (name, times) = group.consumer(tree.at(store, rank));
+                push_string(out, name);
+                out.extend(times.map(i64::to_le_bytes).as_flattened());
+                self.counted(Part::Owned, group.pending(store, tree, Some(name), ALL), out);
+            }
+            Part::Owned => {
+                let rank = self.split_off(part, ranks, 1).start;
+                out.extend(layout::id_of(tree.at(store, rank).0).to_be_bytes());
+            }
+        }
+        !self.0.is_empty()
+    }
+
+    fn header(&mut self, store: &Store, tree: &Collection, out: &mut Vec<u8>) {
+        let ranks = elements(store, tree);
+        if let Some(next) = tree.expiring.next {
+            out.extend(store.unix_time(next).to_le_bytes());
+        }
+        if tree.kind == Kind::Stream {
+            self.0.push((Part::StreamState, 0..0));
+            push_length(out, ranks.len().div_ceil(rdb::NODE_ENTRIES) as u64);
+            self.schedule(Part::Node, ranks);
+        } else {
+            push_length(out, (ranks.len() - tree.expired_fields(store)) as u64);
+            self.schedule(Part::Elements, ranks);
+        }
+    }
+
+    fn schedule(&mut self, part: Part, ranks: Range<usize>) {
+        if !ranks.is_empty() {
+            self.0.push((part, ranks));
+        }
+    }
+
+    /// Writes the number of `ranks`, and schedules them.
+    fn counted(&mut self, part: Part, ranks: Range<usize>, out: &mut Vec<u8>) {
+        push_length(out, ranks.len() as u64);
+        self.schedule(part, ranks);
+    }
+
+    /// Returns the first `count` ranks, and schedules the others.
+    fn split_off(&mut self, part: Part, ranks: Range<usize>, count: usize) -> Range<usize> {
+        let middle = ranks.end.min(ranks.start + count);
+        self.schedule(part, middle..ranks.end);
+        ranks.start..middle
+    }
+}
+
+/// Writes the first elements of `ranks`, and returns how many it has passed.
+fn push_elements(
+    store: &Store,
+    tree: &Collection,
+    ranks: Range<usize>,
+    out: &mut Vec<u8>,
+) -> usize {
+    let (end, mut count) = (out.len() + PART_BYTES, 0);
+    for (key, value) in tree.iter(store, ranks, false).take(PART_ELEMENTS) {
+        count += 1;
+        match tree.kind {
+            Kind::Hash if tree.is_expired(store, key) => {}
+            Kind::Hash => {
+                if let Some(next) = tree.expiring.next {
+                    let deadline = tree.field_deadline(store, key);
+                    push_length(out, deadline.map_or(0, |deadline| deadline.0 - next.0 + 1));
+                }
+                push_string(out, members::name(key));
+                push_string(out, value);
+            }
+            Kind::Set => push_string(out, members::name(key)),
+            Kind::SortedSet => {
+                let (member, score) = sorted_set::split(key);
+                push_string(out, member);
+                out.extend(score.to_le_bytes());
+            }
+            Kind::List | Kind::Stream => push_string(out, value),
+        }
+        if out.len() >= end {
+            break;
+        }
+    }
+    count
+}
+
+/// Writes the first entries of `ranks` as a node, and returns their number.
+fn push_node(store: &Store, tree: &Collection, ranks: Range<usize>, out: &mut Vec<u8>) -> usize {
+    let entries = tree.iter(store, ranks, false).take(rdb::NODE_ENTRIES);
+    let entries: Vec<_> =
+        entries.map(|(key, value)| (layout::id_of(key), layout::unpack(value).collect())).collect();
+    rdb::push_stream_node(out, &entries);
+    entries.len()
+}

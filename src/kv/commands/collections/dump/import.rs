@@ -1,0 +1,188 @@
+//! Builds a value from an untrusted payload, an element at a time.
+//!
+//! It accepts only what commands could have built, because they rely on that.
+
+use std::collections::BTreeMap;
+
+use crate::kv::commands::collections::stream::layout::{self, Delivery, Group, Id, Meta};
+use crate::kv::commands::collections::{members, sorted_set};
+use crate::kv::dispatch::prelude::*;
+use crate::kv::state::collection::{Collection, Kind};
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::proto::rdb::{Decoder, Element, Error, Type};
+use crate::types::ClusterTime;
+
+const BAD_FORMAT: &str = "ERR Bad data format";
+const TOO_LARGE: &str = "ERR the payload has a string of more than 8 MiB";
+
+pub enum Value {
+    String(Vec<u8>),
+    Collection(Collection),
+}
+
+pub struct Importer {
+    decoder: Decoder,
+    /// How much of the payload has been read.
+    offset: usize,
+    value: Value,
+    stream: StreamProgress,
+}
+
+#[derive(Default)]
+struct StreamProgress {
+    last_entry: Id,
+    group: Option<Group>,
+    consumer: Vec<u8>,
+    /// The group's pending entries that have no consumer yet, with their delivery times and counts.
+    unowned: BTreeMap<Id, (i64, i64)>,
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Stop {
+        match error {
+            Error::TooLarge => TOO_LARGE.into(),
+            Error::Unsupported(tag) => {
+                format!("{BAD_FORMAT}: raftkv does not support values of type {tag}").into()
+            }
+            _ => BAD_FORMAT.into(),
+        }
+    }
+}
+
+fn check_size(bytes: &[u8]) -> Outcome<()> {
+    ensure(bytes.len() <= limits::VALUE_BYTES, TOO_LARGE)
+}
+
+impl Importer {
+    /// `body` is a payload without its footer.
+    pub fn new(body: &[u8], version: u16) -> Outcome<Importer> {
+        let decoder =
+            Decoder::new(*body.first().ok_or(BAD_FORMAT)?, version, limits::COMMAND_BYTES)?;
+        let collection = |kind| Value::Collection(Collection::new(kind));
+        let value = match decoder.value_type() {
+            Type::String => Value::String(Vec::new()),
+            Type::List => collection(Kind::List),
+            Type::Set => collection(Kind::Set),
+            Type::SortedSet => collection(Kind::SortedSet),
+            Type::Hash => collection(Kind::Hash),
+            Type::Stream => collection(Kind::Stream),
+        };
+        Ok(Importer { decoder, offset: 1, value, stream: StreamProgress::default() })
+    }
+
+    /// Adds the next element, and returns whether there was one. A failure leaves nothing behind.
+    pub fn advance(&mut self, store: &mut Store, body: &[u8]) -> Outcome<bool> {
+        let result = self.try_advance(store, body);
+        if let (Err(_), Value::Collection(tree)) = (&result, &self.value) {
+            tree.discard(store);
+        }
+        result
+    }
+
+    /// The value, which the caller must store or discard.
+    pub fn finish(self) -> Value {
+        self.value
+    }
+
+    fn try_advance(&mut self, store: &mut Store, body: &[u8]) -> Outcome<bool> {
+        let mut rest = &body[self.offset..];
+        let element = self.decoder.next(&mut rest)?;
+        self.offset = body.len() - rest.len();
+        store.work().add(limits::PASSED_WORK);
+        match (element, &mut self.value) {
+            (None, value) => {
+                let is_empty = matches!(value, Value::Collection(tree) if tree.count() == 0);
+                ensure(rest.is_empty() && !is_empty && self.stream.unowned.is_empty(), BAD_FORMAT)?;
+                return Ok(false);
+            }
+            (Some(Element::Progress(bytes)), _) => store.work().add(bytes),
+            (Some(Element::Bytes(bytes)), Value::String(value)) => {
+                check_size(&bytes)?;
+                *value = bytes;
+            }
+            (Some(element), Value::Collection(tree)) if tree.kind == Kind::Stream => {
+                self.stream.add(store, tree, element)?
+            }
+            (Some(element), Value::Collection(tree)) => {
+                ensure(add(store, tree, element)?, BAD_FORMAT)?
+            }
+            _ => return Err(BAD_FORMAT.into()),
+        }
+        Ok(true)
+    }
+}
+
+/// Returns whether the element is new.
+fn add(store: &mut Store, tree: &mut Collection, element: Element) -> Outcome<bool> {
+    let (Element::Bytes(name) | Element::Scored(name, _) | Element::Field(name, ..)) = &element
+    else {
+        return Ok(false);
+    };
+    check_size(name)?;
+    store.work().add(name.len());
+    match &element {
+        Element::Scored(_, score) => {
+            if sorted_set::score_of(store, tree, name).is_some() {
+                return Ok(false);
+            }
+            sorted_set::put(store, tree, name, None, *score);
+            Ok(true)
+        }
+        Element::Field(_, value, unix_ms) => {
+            check_size(value)?;
+            store.work().add(value.len());
+            let key = members::key(name);
+            let is_new = tree.put(store, &key, value);
+            let deadline = unix_ms.map(|ms| ClusterTime(store.cluster_time(ms).max(0) as u64));
+            tree.set_field_deadline(store, &key, deadline);
+            Ok(is_new)
+        }
+        _ if tree.kind == Kind::Set => Ok(tree.put(store, &members::key(name), b"")),
+        _ => {
+            tree.insert_at(store, tree.count(), (b"", name));
+            Ok(true)
+        }
+    }
+}
+
+impl StreamProgress {
+    fn add(&mut self, store: &mut Store, stream: &mut Collection, element: Element) -> Outcome<()> {
+        let is_valid = match (element, &self.group) {
+            (Element::Entry(id, items), _) => {
+                items.iter().try_for_each(|item| check_size(item))?;
+                let packed = layout::pack(&items);
+                store.work().add(packed.len() + items.len() * limits::PASSED_WORK);
+                stream.put(store, &layout::entry_key(id), &packed);
+                std::mem::replace(&mut self.last_entry, id) < id
+            }
+            (Element::StreamState { last, max_deleted, added }, _) => {
+                Meta { last, max_deleted, added }.put(store, stream);
+                self.last_entry <= last
+            }
+            (Element::Group { name, last, entries_read }, _) => {
+                layout::check_name(&name)?;
+                let is_new = Group::find(store, stream, &name).is_none();
+                self.group.insert(Group { name, last, entries_read }).put(store, stream);
+                is_new && self.unowned.is_empty()
+            }
+            (Element::Pending(id, time, count), _) => {
+                self.unowned.insert(id, (time, count)).is_none()
+            }
+            (Element::Consumer(name, seen, active), Some(group)) => {
+                layout::check_name(&name)?;
+                group.put_consumer(store, stream, &name, [seen, active]);
+                self.consumer = name;
+                true
+            }
+            (Element::Owned(id), Some(group)) => {
+                let (time, count) = self.unowned.remove(&id).ok_or(BAD_FORMAT)?;
+                let delivery = Delivery { time, count, consumer: self.consumer.clone() };
+                group.set_delivery(store, stream, id, Some(delivery));
+                true
+            }
+            (element, _) => matches!(element, Element::Omitted(_)),
+        };
+        ensure(is_valid, BAD_FORMAT)
+    }
+}

@@ -1,0 +1,191 @@
+//! TTLs of hash fields. `state/fields.rs` stores them.
+
+use super::members;
+use crate::kv::commands::data::expiry::Unit::{self, Milliseconds, Seconds};
+use crate::kv::dispatch::Handler;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::state::collection::Kind::Hash;
+use crate::types::ClusterTime;
+use Since::{Epoch, Now};
+
+const SET_REPLIES: &str = "Per field: 1 if set, 2 if deleted because the time has passed, 0 if \
+                           the condition failed, -2 if the field is missing.";
+const GET_REPLIES: &str = "Per field: the time, -1 if it has no TTL, or -2 if it is missing.";
+const FIELDS: &str = "key FIELDS numfields field [field ...]";
+
+const fn declare(name: &'static str, arity: i32, handler: Handler, keys: Keys) -> Spec {
+    Spec::new(name, arity, handler).of(Hash).with(&[Flags::FAST]).keys(keys).since("7.4.0")
+}
+
+const fn setter(name: &'static str, handler: Handler) -> Spec {
+    declare(name, -6, handler, UPDATES).with(&[Flags::DENYOOM])
+}
+
+const UPDATES: Keys = Keys::one(&["RW", "update"]);
+
+pub(in crate::kv) const COMMANDS: &[Spec] = &[
+    setter("hexpire", Write(240, SET_4, |call, args| expire(call, args, Seconds, Now))).doc(
+        "key seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+        "Set the TTL of fields in seconds",
+        SET_REPLIES,
+    ),
+    setter("hpexpire", Write(241, SET_4, |call, args| expire(call, args, Milliseconds, Now))).doc(
+        "key milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+        "Set the TTL of fields in milliseconds",
+        SET_REPLIES,
+    ),
+    setter("hexpireat", Write(242, SET_4, |call, args| expire(call, args, Seconds, Epoch))).doc(
+        "key unix-time-seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+        "Set the expiry of fields as a Unix time",
+        SET_REPLIES,
+    ),
+    setter("hpexpireat", Write(243, SET_4, |call, args| expire(call, args, Milliseconds, Epoch)))
+        .doc(
+            "key unix-time-milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+            "Set the expiry of fields as a Unix time in milliseconds",
+            SET_REPLIES,
+        ),
+    declare("hpersist", -5, Write(244, SET_4, persist), UPDATES).doc(
+        FIELDS,
+        "Remove the TTL of fields",
+        "Per field: 1 if removed, -1 if it has no TTL, or -2 if it is missing.",
+    ),
+    declare("httl", -5, Read(245, SET_4, |call, args| get(call, args, Seconds, Now)), Keys::READS)
+        .doc(FIELDS, "Get the TTL of fields in seconds", GET_REPLIES)
+        .tips(&["nondeterministic_output"]),
+    declare(
+        "hpttl",
+        -5,
+        Read(246, SET_4, |call, args| get(call, args, Milliseconds, Now)),
+        Keys::READS,
+    )
+    .doc(FIELDS, "Get the TTL of fields in milliseconds", GET_REPLIES)
+    .tips(&["nondeterministic_output"]),
+    declare(
+        "hexpiretime",
+        -5,
+        Read(247, SET_4, |call, args| get(call, args, Seconds, Epoch)),
+        Keys::READS,
+    )
+    .doc(FIELDS, "Get the expiry of fields as a Unix time", GET_REPLIES),
+    declare(
+        "hpexpiretime",
+        -5,
+        Read(248, SET_4, |call, args| get(call, args, Milliseconds, Epoch)),
+        Keys::READS,
+    )
+    .doc(FIELDS, "Get the expiry of fields as a Unix time in milliseconds", GET_REPLIES),
+];
+
+/// The latest Unix time in milliseconds that Redis accepts for a field.
+const LATEST_MS: i64 = (1 << 46) - 1;
+const BAD_COUNT: &str = "ERR Number of fields must be a positive integer";
+
+const NO_FIELD: i64 = -2;
+const NO_TTL: i64 = -1;
+const NOT_CHANGED: i64 = 0;
+const CHANGED: i64 = 1;
+const DELETED: i64 = 2;
+
+/// What a time counts from.
+#[derive(Clone, Copy, PartialEq)]
+enum Since {
+    Now,
+    Epoch,
+}
+
+/// Parses `FIELDS numfields field...`.
+fn fields<'a>(args: ArgSlice<'a>, bad_count: &'static str) -> Outcome<ArgSlice<'a>> {
+    ensure(
+        is(args[0], "fields"),
+        "ERR Mandatory argument FIELDS is missing or not at the right position",
+    )?;
+    ensure(
+        at_least(args[1], 1, bad_count)? == args.len() - 2,
+        "ERR The `numfields` parameter must match the number of arguments",
+    )?;
+    Ok(&args[2..])
+}
+
+/// Outputs what `visit` returns for the key and the deadline of each field that exists.
+fn each_field(
+    call: &mut Call<'_>,
+    hash: &mut Open<'_>,
+    names: ArgSlice<'_>,
+    visit: impl Fn(&mut Call<'_>, &mut Open<'_>, &[u8], Option<ClusterTime>) -> i64,
+) -> Outcome {
+    call.steps(hash, 0..names.len(), |call, hash, at| {
+        let key = members::key(names[at]);
+        let result = match hash.get_live(call.store(), &key) {
+            Some(_) => visit(call, hash, &key, hash.field_deadline(call.store(), &key)),
+            None => NO_FIELD,
+        };
+        call.job.out.push(&Reply::Integer(result));
+        Ok(())
+    })?;
+    Ok(call.job.out.array())
+}
+
+fn expire(call: &mut Call<'_>, args: Args<'_>, unit: Unit, since: Since) -> Outcome {
+    let args = &call.operands(args)?[..];
+    // As in Redis, a wrong type is reported before invalid arguments.
+    let mut hash = call.open(args[0], Hash)?;
+    let time = integer(args[1])?;
+    ensure(time >= 0, "ERR invalid expire time, must be >= 0")?;
+    let start = if since == Now { call.unix_ms() as i64 } else { 0 };
+    let unix_ms = time.saturating_mul(if unit == Seconds { 1000 } else { 1 }).saturating_add(start);
+    ensure(unix_ms <= LATEST_MS, CommandError::InvalidExpire(call.spec.name))?;
+    let new = ClusterTime(call.store().cluster_time(unix_ms).max(0) as u64);
+
+    let condition = ["nx", "xx", "gt", "lt"].into_iter().find(|name| is(args[2], name));
+    let names = fields(
+        &args[2 + usize::from(condition.is_some())..],
+        "ERR Parameter `numFields` should be greater than 0",
+    )?;
+    let is_past = new <= call.store().clock();
+    let reply = each_field(call, &mut hash, names, |call, hash, key, old| {
+        // A field without a TTL counts as expiring last.
+        let holds = match condition {
+            Some("nx") => old.is_none(),
+            Some("xx") => old.is_some(),
+            Some("gt") => old.is_some_and(|old| new > old),
+            Some(_) => old.is_none_or(|old| new < old),
+            None => true,
+        };
+        if !holds {
+            NOT_CHANGED
+        } else if is_past {
+            hash.remove_field(call.store_mut(), key);
+            DELETED
+        } else {
+            hash.set_field_deadline(call.store_mut(), key, Some(new));
+            hash.is_changed = true;
+            CHANGED
+        }
+    })?;
+    call.save(&hash, if is_past { "hdel" } else { "hexpire" });
+    Ok(reply)
+}
+
+fn persist(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (mut hash, names) = (call.open(args[0], Hash)?, fields(&args[1..], BAD_COUNT)?);
+    let reply = each_field(call, &mut hash, names, |call, hash, key, _| {
+        hash.set_field_deadline(call.store_mut(), key, None).map_or(NO_TTL, |_| CHANGED)
+    })?;
+    call.save(&hash, "hpersist");
+    Ok(reply)
+}
+
+fn get(call: &mut Call<'_>, args: Args<'_>, unit: Unit, since: Since) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (mut hash, names) = (call.open(args[0], Hash)?, fields(&args[1..], BAD_COUNT)?);
+    each_field(call, &mut hash, names, |call, _, _, deadline| {
+        let Some(deadline) = deadline else { return NO_TTL };
+        let ms = match since {
+            Now => deadline.0.saturating_sub(call.now().0),
+            Epoch => call.store().unix_time(deadline),
+        };
+        (if unit == Seconds { ms.div_ceil(1000) } else { ms }) as i64
+    })
+}

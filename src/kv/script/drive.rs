@@ -1,0 +1,172 @@
+//! Drives a command that runs Lua: in a trial or as a read it runs, and from the log it is replayed.
+
+use super::Timer;
+use super::cache::Change;
+use super::host::{Host, Program, Script};
+use super::lua::Run;
+use super::outcome::{self, Replay};
+use super::shebang::Flags;
+use crate::kv::dispatch::{Call, Executor, Outcome, Stop};
+use crate::kv::state::scripts::{Halt, Usage};
+use crate::kv::state::store::Store;
+use crate::proto::reply::Reply;
+use crate::types::Revision;
+
+/// What differs between the commands that run Lua.
+pub(super) trait Invocation {
+    /// Identifies the code in the script cache, if it belongs there.
+    fn digest(&self) -> String {
+        String::new()
+    }
+
+    /// Finds the code and its flags, or returns the command's reply.
+    fn prepare<'a>(&'a self, store: &'a Store, digest: &'a str) -> Result<Prepared<'a>, Reply>;
+
+    /// Completes a run that has ended with `reply`. It may add to the `writes` that are logged.
+    fn finish(
+        &self,
+        _executor: &mut Executor<'_>,
+        _digest: &str,
+        reply: Reply,
+        _writes: &mut Vec<u8>,
+    ) -> (Change, Reply) {
+        (Change::None, reply)
+    }
+
+    /// Repeats the change to the script cache that `finish` has made.
+    fn change_cache(&self, _store: &mut Store, _change: Change) {}
+}
+
+pub(super) struct Prepared<'a> {
+    pub program: Program<'a>,
+    pub flags: Flags,
+    /// Whether it is refused before it starts while the store may not grow.
+    pub grows: bool,
+}
+
+/// A command that continues in a later turn.
+#[derive(Debug)]
+enum State {
+    /// The script's digest, and the store's revision before it.
+    Running(Host, String, Revision),
+    Replaying(Replay),
+}
+
+pub(super) fn run(call: &mut Call<'_>, invocation: &impl Invocation) -> Outcome {
+    call.require_store()?;
+    let paused = call.job.is_resumed.then(|| call.job.state::<Option<State>>().take()).flatten();
+    let executor = &mut call.executor;
+    let (revision, mut started) = (executor.store().revision(), None);
+    let is_replay = executor.logged_store().is_some_and(|store| store.scripts.recording.is_none());
+    let mut state = match paused {
+        Some(state) => state,
+        None if is_replay => {
+            match Replay::take(&mut executor.store_mut().scripts.outcomes, revision) {
+                Some(replay) => State::Replaying(replay),
+                None => return Ok(NO_OUTCOME),
+            }
+        }
+        None => {
+            let digest = invocation.digest();
+            match start(executor, invocation, &digest) {
+                Ok((host, run)) => {
+                    started = Some(run);
+                    State::Running(host, digest, revision)
+                }
+                Err(error) => {
+                    return Ok(record(executor, revision, Change::None, error, Vec::new()));
+                }
+            }
+        }
+    };
+    let reply = match &mut state {
+        State::Replaying(replay) => match replay.advance(executor) {
+            None => Some(NO_OUTCOME),
+            Some(false) => None,
+            Some(true) => {
+                invocation.change_cache(executor.store_mut(), replay.change);
+                Some(std::mem::replace(&mut replay.reply, Reply::Nil))
+            }
+        },
+        State::Running(host, digest, revision) => host.advance(executor, started).map(|result| {
+            let mut writes = std::mem::take(&mut host.writes);
+            let (change, reply) = match result {
+                Ok(reply) => invocation.finish(executor, digest, reply, &mut writes),
+                Err(text) => (Change::None, brief_error(text)),
+            };
+            record(executor, *revision, change, reply, writes)
+        }),
+    };
+    reply.ok_or_else(|| {
+        *call.job.state() = Some(state);
+        Stop::Pause
+    })
+}
+
+const NO_OUTCOME: Reply = Reply::Error(std::borrow::Cow::Borrowed(
+    "ERR the script was not run: the leader recorded no outcome for it",
+));
+
+pub(super) fn brief_error(text: String) -> Reply {
+    Reply::Error(format!("{text:.400}").into())
+}
+
+/// Returns the reply if the script does not start.
+fn start(
+    executor: &mut Executor<'_>,
+    invocation: &impl Invocation,
+    digest: &str,
+) -> Result<(Host, Run), Reply> {
+    let recording = executor.logged_store().and_then(|store| store.scripts.recording.as_mut());
+    if let Some(error) = recording.and_then(|recording| recording.forced_error.take()) {
+        return Err(brief_error(error));
+    }
+    let (store, scripts) = (executor.store(), &executor.store().scripts);
+    scripts.usage.update(|usage| Usage { has_script: true, ..usage });
+    if scripts.is_stopped() {
+        return Err(Reply::Nil);
+    }
+    let Prepared { program, flags, grows } = invocation.prepare(store, digest)?;
+    if let Some(refusal) = scripts.refusal().filter(|_| grows) {
+        if refusal.is_disk_full {
+            scripts.stop(Halt::DiskFull);
+        }
+        return Err(refusal.reply.clone());
+    }
+    let room = scripts.recording.as_ref().map_or(scripts.limits.effects_bytes, |recording| {
+        recording.room.saturating_sub(recording.outcomes.len())
+    });
+    let run = Run::new(&Script {
+        program,
+        is_resp3: store.scope().is_resp3,
+        seed: executor.seed(),
+        counts_steps: matches!(scripts.timer, Timer::Steps(_)),
+        memory_bytes: scripts.limits.memory_bytes,
+        room,
+    });
+    Ok((Host::new(store.scope(), flags, room), run))
+}
+
+/// Records the outcome in a trial, and returns the reply. The trial rolls back if a script stopped.
+fn record(
+    executor: &mut Executor<'_>,
+    revision: Revision,
+    change: Change,
+    reply: Reply,
+    writes: Vec<u8>,
+) -> Reply {
+    if let Some(error) = executor.store().scripts.stop_error() {
+        return Reply::Error(error.into());
+    }
+    if let Some(Store { scripts, .. }) = executor.logged_store()
+        && let Some(recording) = &mut scripts.recording
+    {
+        let is_first = recording.outcomes.is_empty();
+        outcome::push(&mut recording.outcomes, revision, change, &reply, writes);
+        // The host has checked a single script, whose framing does not count.
+        if !is_first && recording.outcomes.len() > recording.room {
+            scripts.stop(Halt::Effects);
+        }
+    }
+    reply
+}

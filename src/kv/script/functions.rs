@@ -1,0 +1,391 @@
+//! `FCALL` and `FUNCTION`.
+//!
+//! Only the leader runs a library that is being loaded. It logs the functions that it found as the
+//! internal command `function|store`. A call runs the library's top level again and then the
+//! function, so no state passes from one call to the next.
+
+use std::collections::BTreeSet;
+
+use super::cache::{self, Change};
+use super::drive::{self, Invocation, Prepared};
+use super::host::{Program, Role};
+use super::outcome::push_write;
+use super::{commands, shebang};
+use crate::kv::dispatch::logged::Owned;
+use crate::kv::dispatch::prelude::*;
+use crate::kv::dispatch::{ConnectionCommand, Executor, Handler, Output, ServerCommand};
+use crate::kv::glob;
+use crate::kv::state::functions::{Function, Library};
+use crate::kv::state::scope::Scope;
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::proto::rdb::{self, primitives, tag};
+use crate::proto::reply::escape_echo;
+
+/// The limits on all libraries together. They bound the commands that visit every library.
+const FUNCTIONS: usize = 16_384;
+const LIBRARIES_BYTES: usize = 32 * 1024 * 1024;
+
+const STORE: u16 = 269;
+const ALL_SHARDS: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
+
+const fn declare(name: &'static str, arity: i32, handler: Handler) -> Spec {
+    Spec::new(name, arity, handler).group(Group::Scripting).with(&[Flags::NOSCRIPT]).since("7.0.0")
+}
+
+pub const COMMANDS: &[Spec] = &[
+    declare("fcall", -3, Write(261, SET_4, call_function))
+        .targets(counted_keys::<2, true>)
+        .marked(Trait::RunsScript)
+        .marked(Trait::ParsesFirst)
+        .marked(Trait::MovableKeys)
+        .doc("function numkeys [key ...] [arg ...]", "Call a function atomically", "Its result.")
+        .complexity("Depends on the function.")
+        .errors("`ERR Function not found`")
+        .differs("A library's variables start afresh in each call."),
+    declare("fcall_ro", -3, Read(262, SET_4, call_function))
+        .targets(counted_keys::<2, false>)
+        .marked(Trait::RunsScript)
+        .marked(Trait::MovableKeys)
+        .doc(
+            "function numkeys [key ...] [arg ...]",
+            "Call a function that has the flag no-writes on this node",
+            "Its result.",
+        )
+        .complexity("Depends on the function."),
+];
+
+pub const LOAD: Spec = declare("function|load", -3, Write(263, SET_4, load))
+    .with(&[Flags::DENYOOM, Flags::CATEGORY_WRITE])
+    .marked(Trait::RunsScript)
+    .marked(Trait::ParsesFirst)
+    .doc("[REPLACE] function-code", "Add a library on all nodes", "The library's name.")
+    .complexity("Depends on the library.")
+    .tips(ALL_SHARDS);
+pub const RESTORE: Spec = declare("function|restore", -3, Write(264, SET_4, restore))
+    .with(&[Flags::DENYOOM, Flags::CATEGORY_WRITE])
+    .marked(Trait::RunsScript)
+    .marked(Trait::ParsesFirst)
+    .doc(
+        "payload [FLUSH|APPEND|REPLACE]",
+        "Add all libraries of a payload of FUNCTION DUMP, or none",
+        help::OK,
+    )
+    .complexity("Depends on the libraries.")
+    .tips(ALL_SHARDS);
+pub const DELETE: Spec = declare("function|delete", 3, Write(265, SET_4, delete))
+    .with(&[Flags::CATEGORY_WRITE])
+    .doc("library-name", "Delete a library and its functions", help::OK)
+    .errors("`ERR Library not found`")
+    .tips(ALL_SHARDS);
+pub const FLUSH: Spec = declare("function|flush", -2, Write(266, SET_4, flush))
+    .check(check_flush)
+    .with(&[Flags::CATEGORY_WRITE])
+    .fallback(|_| Some(&NO_FLUSH))
+    .doc("[ASYNC | SYNC]", "Delete all libraries", help::OK)
+    .complexity("O(N) where N is the number of functions.")
+    .errors("`ERR FUNCTION FLUSH only supports SYNC|ASYNC option`")
+    .tips(ALL_SHARDS);
+pub const LIST: Spec = declare("function|list", -2, Read(267, SET_4, list))
+    .fallback(|_| Some(&NO_LIST))
+    .doc(
+        "[LIBRARYNAME library-name-pattern] [WITHCODE]",
+        "List the libraries and their functions",
+        "A map per library.",
+    )
+    .complexity("O(N) where N is the number of functions.")
+    .tips(&["nondeterministic_output_order"]);
+pub const DUMP: Spec = declare("function|dump", 2, Read(268, SET_4, dump))
+    .doc("", "Serialize all libraries in Redis's format", "The payload.")
+    .complexity("O(N) where N is the size of the libraries.");
+
+pub const INTERNAL: &[Spec] = &[Spec::new("function|store", -2, Write(STORE, SET_4, store))];
+
+/// Earlier releases have no functions, but answer these two commands.
+static NO_FLUSH: Spec =
+    Spec::new("function|flush", -2, Local(ConnectionCommand::Server(ServerCommand::Nothing)));
+static NO_LIST: Spec =
+    Spec::new("function|list", -2, Local(ConnectionCommand::Server(ServerCommand::NoFunctions)));
+
+fn shown(name: &[u8]) -> String {
+    escape_echo(name, limits::ECHO_BYTES)
+}
+
+/// The arguments of `FCALL`.
+struct FunctionCall<'a> {
+    name: &'a [u8],
+    is_read_only: bool,
+    arguments: (usize, Args<'a>),
+}
+
+fn call_function(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let (name, keys) = args.get(1).zip(args.get(2)).ok_or_else(|| call.wrong_arity())?;
+    let keys = integer(keys).or(Err("ERR Bad number of keys provided"))?;
+    let (arguments, is_read_only) = (commands::arguments(args, keys)?, !call.spec.is_write());
+    drive::run(call, &FunctionCall { name, is_read_only, arguments })
+}
+
+impl Invocation for FunctionCall<'_> {
+    fn prepare<'a>(&'a self, store: &'a Store, _: &'a str) -> Result<Prepared<'a>, Reply> {
+        let error = |text: &'static str| Reply::Error(text.into());
+        store.work().add(self.name.len() + 8 * limits::LOOKUP_WORK);
+        let function = store.function(self.name).ok_or(error("ERR Function not found"))?;
+        let names = str::from_utf8(function.flags).unwrap_or_default();
+        let mut flags = shebang::Flags::default();
+        flags.declare(names).map_err(drive::brief_error)?;
+        if self.is_read_only && !flags.is_read_only {
+            return Err(error("ERR Can not execute a script with write flag using *_ro command."));
+        }
+        let program = Program {
+            role: Role::Function(function.name),
+            digest: str::from_utf8(function.digest).unwrap_or_default(),
+            body: shebang::body(function.library.source),
+            arguments: Some(self.arguments),
+        };
+        Ok(Prepared { program, flags, grows: flags.declares_growth() })
+    }
+}
+
+/// What happens to the existing libraries. The names are logged.
+const APPEND: &str = "append";
+const REPLACE: &str = "replace";
+const FLUSH_FIRST: &str = "flush";
+
+/// The libraries of `FUNCTION LOAD` or `FUNCTION RESTORE`.
+struct Loading<'a> {
+    /// The sources, or a payload that has them.
+    input: &'a [u8],
+    is_payload: bool,
+    policy: &'static str,
+    /// The sources' bodies, as the arguments of a run.
+    bodies: std::cell::OnceCell<Owned>,
+}
+
+fn load(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[1..];
+    let (input, options) = args.split_last().ok_or(SYNTAX)?;
+    if let Some(unknown) = options.iter().find(|option| !is(option, REPLACE)) {
+        return Err(format!("ERR Unknown option given: {}", shown(unknown)).into());
+    }
+    shebang::library_name(input).map_err(|problem| format!("{problem:.400}"))?;
+    let policy = if options.is_empty() { APPEND } else { REPLACE };
+    drive::run(call, &Loading { input, is_payload: false, policy, bodies: Default::default() })
+}
+
+fn restore(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    ensure(args.len() <= 4, CommandError::subcommand_syntax(args, "FUNCTION"))?;
+    let wanted = args.get(3).unwrap_or(APPEND.as_bytes());
+    let policy = [APPEND, REPLACE, FLUSH_FIRST].into_iter().find(|name| is(wanted, name)).ok_or(
+        "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
+    )?;
+    let input = args.get(2).unwrap_or_default();
+    drive::run(call, &Loading { input, is_payload: true, policy, bodies: Default::default() })
+}
+
+impl Loading<'_> {
+    /// The name and the source of each library.
+    fn libraries(&self, store: &Store) -> Result<Vec<(String, Vec<u8>)>, String> {
+        let named = |source: Vec<u8>| {
+            store.work().add(8 * source.len() + limits::LOOKUP_WORK);
+            Ok::<_, String>((shebang::library_name(&source)?, source))
+        };
+        if !self.is_payload {
+            return Ok(vec![named(self.input.to_vec())?]);
+        }
+        let (mut rest, _) = rdb::split_footer(self.input)
+            .filter(|_| rdb::is_intact(self.input))
+            .ok_or("ERR DUMP payload version or checksum are wrong")?;
+        let (mut libraries, mut room) = (Vec::new(), LIBRARIES_BYTES);
+        while let Some(found) = rest.split_off_first() {
+            if *found != tag::LIBRARY {
+                return Err("ERR given type is not a function".to_owned());
+            }
+            let source = primitives::string(&mut rest, room).map_err(|error| match error {
+                rdb::Error::TooLarge => too_many(),
+                error => format!("ERR can not read data from payload: {error}"),
+            })?;
+            if libraries.len() == FUNCTIONS {
+                return Err(too_many());
+            }
+            room -= source.len();
+            libraries.push(named(source)?);
+        }
+        Ok(libraries)
+    }
+
+    /// The command that stores the libraries, and its reply on success. `found` has an array per
+    /// library, with the name, the flags and the description of each function.
+    fn command(&self, executor: &Executor<'_>, found: &[Reply]) -> Result<(Owned, Reply), String> {
+        fn text(reply: &Reply) -> Option<&[u8]> {
+            if let Reply::Bulk(bytes) = reply { Some(bytes) } else { None }
+        }
+        let spec = executor.table.known(STORE);
+        let (mut args, mut reply) = (vec![spec.name.into(), self.policy.into()], Reply::OK);
+        for ((name, source), found) in self.libraries(executor.store())?.into_iter().zip(found) {
+            let Reply::Array(fields) = found else { continue };
+            let functions =
+                fields.as_chunks().0.iter().map(|[name, flags, description]| Function {
+                    name: text(name).unwrap_or_default(),
+                    flags: text(flags).unwrap_or_default(),
+                    description: text(description),
+                });
+            args.push(Library::encode(name.as_bytes(), &source, &functions.collect::<Vec<_>>()));
+            if !self.is_payload {
+                reply = Reply::Bulk(name.into());
+            }
+        }
+        Ok((Owned::new(spec, args), reply))
+    }
+}
+
+impl Invocation for Loading<'_> {
+    fn prepare<'a>(&'a self, store: &'a Store, _: &'a str) -> Result<Prepared<'a>, Reply> {
+        let libraries = self.libraries(store).map_err(drive::brief_error)?;
+        let bodies = libraries.iter().map(|(_, source)| shebang::body(source));
+        let arguments = Some((0, self.bodies.get_or_init(|| Owned::new(&LOAD, bodies)).args()));
+        let program = Program { role: Role::Libraries, digest: "", body: b"", arguments };
+        Ok(Prepared { program, flags: shebang::Flags::default(), grows: true })
+    }
+
+    fn finish(
+        &self,
+        executor: &mut Executor<'_>,
+        _: &str,
+        reply: Reply,
+        writes: &mut Vec<u8>,
+    ) -> (Change, Reply) {
+        let (Reply::Array(found), false) = (&reply, executor.store().scripts.is_stopped()) else {
+            return (Change::None, reply);
+        };
+        let reply = self.command(executor, found).map(|(command, success)| {
+            match executor.nested().run(command.spec, command.args(), &mut None) {
+                Some(Reply::OK) => {
+                    push_write(writes, Scope::default(), STORE, command.args());
+                    success
+                }
+                refusal => refusal.expect("it never pauses"),
+            }
+        });
+        (Change::None, reply.unwrap_or_else(drive::brief_error))
+    }
+}
+
+fn too_many() -> String {
+    let mib = LIBRARIES_BYTES >> 20;
+    format!("ERR all libraries together can have at most {FUNCTIONS} functions and {mib} MiB")
+}
+
+/// `function|store policy record...`: adds all of the libraries or none.
+fn store(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let (store, policy) = (call.store_mut(), args.get(1).unwrap_or_default());
+    let new: Vec<_> = args.iter().skip(2).filter_map(Library::decode).collect();
+    let (mut names, mut functions) = (BTreeSet::new(), BTreeSet::new());
+    for library in &new {
+        let exists = is(policy, APPEND) && store.library(library.name).is_some();
+        if !names.insert(library.name) || exists {
+            let quote = if new.len() == 1 { "'" } else { "" };
+            return Err(format!(
+                "ERR Library {quote}{}{quote} already exists",
+                shown(library.name)
+            )
+            .into());
+        }
+    }
+    let stays = |library: &Library<'_>| !is(policy, FLUSH_FIRST) && !names.contains(library.name);
+    for function in new.iter().flat_map(|library| library.functions()) {
+        let is_taken = store.function(function.name).is_some_and(|other| stays(&other.library));
+        if is_taken || !functions.insert(function.name.to_ascii_lowercase()) {
+            return Err(format!("ERR Function {} already exists", shown(function.name)).into());
+        }
+    }
+    let (mut count, mut bytes) = (0, 0);
+    for library in store.libraries().filter(stays).chain(new.iter().copied()) {
+        ensure(library.record.len() <= limits::VALUE_BYTES, "ERR a library has at most 8 MiB")?;
+        (count, bytes) = (count + library.functions().count(), bytes + library.record.len());
+    }
+    ensure(count <= FUNCTIONS && bytes <= LIBRARIES_BYTES, too_many())?;
+    if is(policy, FLUSH_FIRST) {
+        store.remove_libraries();
+    }
+    names.iter().for_each(|name| _ = store.remove_library(name));
+    for library in new {
+        store.add_library(library, cache::digest(library.source).as_bytes());
+    }
+    Ok(Reply::OK)
+}
+
+fn delete(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let name = call.operands(args)?[1];
+    ensure(call.store_mut().remove_library(name), "ERR Library not found").map(|()| Reply::OK)
+}
+
+fn check_flush(args: Args<'_>) -> Result<(), CommandError> {
+    match args.get(2) {
+        _ if args.len() > 3 => Err(CommandError::subcommand_syntax(args, "FUNCTION")),
+        Some(mode) if !is(mode, "async") && !is(mode, "sync") => {
+            Err(CommandError::FlushMode("FUNCTION"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn flush(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
+    call.store_mut().remove_libraries();
+    Ok(Reply::OK)
+}
+
+fn list(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let mut rest = &call.operands(args)?[1..];
+    let (mut pattern, mut with_code, mut steps) = (None, false, 0);
+    while let Some(option) = rest.split_off_first() {
+        if is(option, "withcode") && !with_code {
+            with_code = true;
+        } else if is(option, "libraryname") && pattern.is_none() {
+            let given = rest.split_off_first().ok_or("ERR library name argument was not given")?;
+            pattern = Some(given.to_ascii_lowercase());
+        } else {
+            return Err(format!("ERR Unknown argument {}", shown(option)).into());
+        }
+    }
+    let pattern = pattern.unwrap_or(b"*".into());
+    glob::check([&pattern[..]].into_iter())?;
+    let (store, out) = call.io();
+    for library in store.libraries() {
+        if glob::matches_counted(&pattern, &library.name.to_ascii_lowercase(), &mut steps) {
+            describe(out, library, with_code);
+            store.work().add(library.record.len());
+        }
+    }
+    store.work().add(steps);
+    Ok(out.array())
+}
+
+fn describe(out: &mut Output, library: Library<'_>, with_code: bool) {
+    let functions = library.functions().map(|Function { name, flags, description }| {
+        let flags = shebang::FLAGS
+            .into_iter()
+            .filter(|known| flags.split(|byte| *byte == b',').any(|flag| flag == known.as_bytes()));
+        Reply::Map(vec![
+            (Reply::Word("name"), Reply::bulk(name)),
+            (Reply::Word("description"), description.map_or(Reply::Nil, Reply::bulk)),
+            (Reply::Word("flags"), Reply::Set(flags.map(Reply::Simple).collect())),
+        ])
+    });
+    let mut fields = vec![
+        (Reply::Word("library_name"), Reply::bulk(library.name)),
+        (Reply::Word("engine"), Reply::Word("LUA")),
+        (Reply::Word("functions"), Reply::Array(functions.collect())),
+    ];
+    fields.extend(with_code.then(|| (Reply::Word("library_code"), Reply::bulk(library.source))));
+    out.push(&Reply::Map(fields));
+}
+
+fn dump(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
+    let mut body = Vec::new();
+    for library in call.store().libraries() {
+        body.push(tag::LIBRARY);
+        primitives::push_string(&mut body, library.source);
+    }
+    call.store().work().add(2 * body.len());
+    Ok(Reply::Bulk(rdb::payload(body, rdb::version_for(tag::LIBRARY)).into()))
+}

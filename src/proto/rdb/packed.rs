@@ -1,0 +1,199 @@
+//! The three formats that pack many items into one string. Numbers are little-endian unless noted.
+//!
+//! | format | header | item | end |
+//! |---|---|---|---|
+//! | listpack | size u32, count u16 | encoding, data, the item's size backwards | 0xff |
+//! | ziplist | size u32, last item u32, count u16 | the previous size, encoding, data | 0xff |
+//! | intset | item size u32, count u32 | an integer | |
+
+use byteorder::{BigEndian, LittleEndian, ReadBytesExt as _};
+
+use super::{Error, Result, require};
+use crate::proto::integer::parse_integer;
+
+const END: u8 = 0xff;
+/// The count of a listpack or ziplist that has too many items to say.
+const UNKNOWN_COUNT: u16 = u16::MAX;
+const LISTPACK_HEADER_BYTES: usize = 6;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Packing {
+    Listpack,
+    Ziplist,
+    Intset,
+}
+
+/// A cursor over the items of a packed string.
+#[derive(Debug)]
+pub struct Packed {
+    packing: Packing,
+    bytes: Vec<u8>,
+    offset: usize,
+    /// The number of items that the header still promises, if it has a count.
+    left: Option<usize>,
+    integer_bytes: usize,
+}
+
+impl Packed {
+    pub fn new(packing: Packing, bytes: Vec<u8>) -> Result<Packed> {
+        let mut rest = &bytes[..];
+        let size = rest.read_u32::<LittleEndian>()? as usize;
+        let left = if packing == Packing::Intset {
+            let count = rest.read_u32::<LittleEndian>()? as usize;
+            require(matches!(size, 2 | 4 | 8) && rest.len() == count * size, "intset")?;
+            Some(count)
+        } else {
+            if packing == Packing::Ziplist {
+                rest.read_u32::<LittleEndian>()?;
+            }
+            let count = rest.read_u16::<LittleEndian>()?;
+            require(size == bytes.len() && rest.last() == Some(&END), "packed list header")?;
+            (count != UNKNOWN_COUNT).then_some(count.into())
+        };
+        Ok(Packed { packing, offset: bytes.len() - rest.len(), left, integer_bytes: size, bytes })
+    }
+
+    /// Whether another item follows.
+    pub fn has_more(&self) -> Result<bool> {
+        let has_more =
+            self.offset + usize::from(self.packing != Packing::Intset) < self.bytes.len();
+        require(self.left.is_none_or(|left| has_more == (left > 0)), "packed list count")?;
+        Ok(has_more)
+    }
+
+    /// The next item, which must exist. An integer becomes its decimal digits.
+    pub fn item(&mut self) -> Result<Vec<u8>> {
+        require(self.has_more()?, "packed list length")?;
+        let end = self.bytes.len() - usize::from(self.packing != Packing::Intset);
+        let mut rest = &self.bytes[self.offset..end];
+        let item = match self.packing {
+            Packing::Listpack => listpack_item(&mut rest),
+            Packing::Ziplist => ziplist_item(&mut rest),
+            Packing::Intset => integer(&mut rest, self.integer_bytes),
+        };
+        (self.offset, self.left) = (end - rest.len(), self.left.map(|left| left - 1));
+        item.or(Err(Error::Malformed("packed list item")))
+    }
+
+    pub fn integer(&mut self) -> Result<i64> {
+        parse_integer(&self.item()?).ok_or(Error::Malformed("integer"))
+    }
+}
+
+fn digits(number: i64) -> Vec<u8> {
+    number.to_string().into()
+}
+
+fn integer(rest: &mut &[u8], bytes: usize) -> Result<Vec<u8>> {
+    Ok(digits(rest.read_int::<LittleEndian>(bytes)?))
+}
+
+fn take(rest: &mut &[u8], count: usize) -> Result<Vec<u8>> {
+    Ok(rest.split_off(..count).ok_or(Error::Truncated)?.to_vec())
+}
+
+/// The low `bits` of `first`, followed by the next byte.
+fn two_bytes(first: u8, bits: u32, rest: &mut &[u8]) -> Result<usize> {
+    Ok(usize::from(first & ((1 << bits) - 1)) << 8 | usize::from(rest.read_u8()?))
+}
+
+/// The bytes in which a listpack repeats an item's size: seven bits in each.
+fn back_length_bytes(size: usize) -> usize {
+    match size {
+        ..=0x7f => 1,
+        0x80..0x3fff => 2,
+        0x3fff..0x1f_ffff => 3,
+        0x1f_ffff..0xfff_ffff => 4,
+        _ => 5,
+    }
+}
+
+fn listpack_item(rest: &mut &[u8]) -> Result<Vec<u8>> {
+    let before = rest.len();
+    let item = match rest.read_u8()? {
+        small @ ..0x80 => digits(small.into()),
+        first @ 0x80..0xc0 => take(rest, usize::from(first & 0x3f))?,
+        // A signed integer of 13 bits.
+        first @ 0xc0..0xe0 => digits((two_bytes(first, 5, rest)? as i64) << 51 >> 51),
+        first @ 0xe0..0xf0 => two_bytes(first, 4, rest).and_then(|count| take(rest, count))?,
+        0xf0 => {
+            let count = rest.read_u32::<LittleEndian>()?;
+            take(rest, count as usize)?
+        }
+        first @ 0xf1..=0xf4 => integer(rest, [2, 3, 4, 8][usize::from(first - 0xf1)])?,
+        _ => return Err(Error::Truncated),
+    };
+    rest.split_off(..back_length_bytes(before - rest.len())).ok_or(Error::Truncated)?;
+    Ok(item)
+}
+
+fn ziplist_item(rest: &mut &[u8]) -> Result<Vec<u8>> {
+    const LONG_PREVIOUS_SIZE: u8 = 0xfe;
+    if rest.read_u8()? == LONG_PREVIOUS_SIZE {
+        rest.read_u32::<LittleEndian>()?;
+    }
+    match rest.read_u8()? {
+        count @ ..0x40 => take(rest, count.into()),
+        first @ 0x40..0x80 => two_bytes(first, 6, rest).and_then(|count| take(rest, count)),
+        0x80 => {
+            let count = rest.read_u32::<BigEndian>()?;
+            take(rest, count as usize)
+        }
+        0xfe => integer(rest, 1),
+        0xc0 => integer(rest, 2),
+        0xf0 => integer(rest, 3),
+        0xd0 => integer(rest, 4),
+        0xe0 => integer(rest, 8),
+        small @ 0xf1..=0xfd => Ok(digits((small - 0xf1).into())),
+        _ => Err(Error::Truncated),
+    }
+}
+
+/// A listpack that is being written.
+pub struct Listpack {
+    bytes: Vec<u8>,
+    count: usize,
+}
+
+impl Listpack {
+    pub fn new() -> Listpack {
+        Listpack { bytes: vec![0; LISTPACK_HEADER_BYTES], count: 0 }
+    }
+
+    pub fn push_integer(&mut self, number: i64) {
+        match number {
+            0..0x80 => self.push(&[number as u8], b""),
+            _ => self.push(&[0xf4], &number.to_le_bytes()),
+        }
+    }
+
+    pub fn push_string(&mut self, bytes: &[u8]) {
+        let [a, b, c, d] = (bytes.len() as u32).to_le_bytes();
+        match bytes.len() {
+            ..0x40 => self.push(&[0x80 | a], bytes),
+            0x40..0x1000 => self.push(&[0xe0 | b, a], bytes),
+            _ => self.push(&[0xf0, a, b, c, d], bytes),
+        }
+    }
+
+    fn push(&mut self, encoding: &[u8], data: &[u8]) {
+        let size = encoding.len() + data.len();
+        self.bytes.extend_from_slice(encoding);
+        self.bytes.extend_from_slice(data);
+        let last = back_length_bytes(size) - 1;
+        for at in 0..=last {
+            let continues = if at > 0 { 0x80 } else { 0 };
+            self.bytes.push((size >> (7 * (last - at))) as u8 & 0x7f | continues);
+        }
+        self.count += 1;
+    }
+
+    pub fn finish(mut self) -> Vec<u8> {
+        self.bytes.push(END);
+        let (size, count) =
+            (self.bytes.len() as u32, self.count.try_into().unwrap_or(UNKNOWN_COUNT));
+        let header = [&size.to_le_bytes()[..], &u16::to_le_bytes(count)].concat();
+        self.bytes[..LISTPACK_HEADER_BYTES].copy_from_slice(&header);
+        self.bytes
+    }
+}
