@@ -61,6 +61,13 @@ def read(connection, key):
     return call("GET", key)
 
 
+def field_deadlines(connection, key):
+    """The Unix times in milliseconds of the fields that have a TTL."""
+    fields = connection.call("HKEYS", key)
+    times = connection.call("HPEXPIRETIME", key, "FIELDS", len(fields), *fields)
+    return {field: time for field, time in zip(fields, times, strict=True) if time != -1}
+
+
 def dump(server):
     """Maps (database, key) to the value and whether it has a TTL."""
     state = {}

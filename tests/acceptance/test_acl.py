@@ -33,6 +33,8 @@ KEYLESS = {"dbsize", "kunwatch", "lease|grant", "lease|list", "session|open", "s
 # Arguments that cannot be derived from COMMAND. Lease 1 holds the key `other`.
 ARGUMENTS = {
     "bitfield": "1 SET u8 0 1",
+    "georadius": "1 1 1 1 m STORE other",
+    "georadiusbymember": "1 1 1 m STORE other",
     "session|do": "1 1 1 SET other 1",
     "txn": "THEN 3 SET other 1",
     "xread": "STREAMS other 0",
@@ -103,7 +105,7 @@ def status(node, method, path, **options):
 def protect(node):
     """Protect a node by replicated state alone, without a password file."""
     node.call("MSET", "app:k", "mine", "other", "theirs")
-    user(node, TENANT).close()
+    user(node, f"{TENANT} (+strlen ~other)").close()
     node.call("CONFIG", "SET", "requirepass", PASSWORD)
     node.credentials = [PASSWORD]
 
@@ -121,6 +123,7 @@ def check_protected(node):
     node.wait_healthy()
     app = node.connect(*APP)
     assert [outcome(app, f"GET {key}") for key in ("app:k", "other")] == ["OK", "NOPERM"]
+    assert outcome(app, "STRLEN other") == "OK"
 
 
 @pytest.fixture(scope="module")
@@ -224,6 +227,13 @@ def test_every_write_needs_write_access(follower):
         ("+@all %W~*", "DEL k", "CAS k old new"),
         ("+@all %W~*", "DEL k", "DELIFEQ k old"),
         ("+@all %R~other ~app:*", "COPY other app:copy", "RENAME other app:copy"),
+        ("+ping (+keys ~app:*) (+get ~*)", "KEYS app:*", "KEYS *"),
+        ("+@all ~app:* (+@all ~other)", "MGET other other", "MGET app:k other"),
+        ("+txn (+get ~other) (+set ~app:*)", "TXN THEN 2 GET other", "TXN THEN 3 SET other 1"),
+        ("+ping (+kwatch ~app:*) (+get ~*)", "KWATCH app:", "KWATCH other"),
+        ("+ping (+subscribe &a) (+publish &b)", "SUBSCRIBE a", "SUBSCRIBE b"),
+        ("+@all -@write ~*", "FUNCTION LIST", "FUNCTION FLUSH"),
+        ("+@all -@dangerous ~*", "DUMP k", "RESTORE k 0 payload"),
         ("+client|id", "CLIENT ID", "CLIENT LIST"),
     ],
 )
@@ -234,6 +244,15 @@ def test_permission(follower, rules, allowed, denied):
     assert b"no permissions" in follower.call("ACL", "DRYRUN", "app", *denied.split())
     assert follower.call("ACL", "DRYRUN", "app", *allowed.split()) == "OK"
     app.call(*allowed.split())
+
+
+def test_function_has_the_permissions_of_its_caller(follower):
+    code = "redis.register_function('get', function(_, args) return redis.call('GET', args[1]) end)"
+    follower.call("FUNCTION", "LOAD", "REPLACE", f"#!lua name=acl\n{code}")
+    app = user(follower, "+fcall (+get ~app:*)")
+    assert app.call("FCALL", "get", 0, "app:k") == b"mine"
+    with pytest.raises(ReplyError, match="permissions"):
+        app.call("FCALL", "get", 0, "other")
 
 
 def test_session_belongs_to_its_user(follower):
@@ -350,6 +369,8 @@ def test_acl_commands_through_redis_py(follower):
         app.pipeline(*[("GET", "other")] * 2)
         (entry,) = client.acl_log()
         assert [entry[name] for name in ("count", "reason", "object")] == [2, "key", "other"]
+        assert entry["client-info"]["user"] == "app"
+        assert client.client_info()["user"] == "default"
         assert client.acl_deluser("app", "nobody") == 1
 
 
@@ -357,7 +378,7 @@ def test_invalid_change_has_no_effect(follower):
     user(follower, TENANT)
     admin = follower.connect()
     before = admin.call("ACL", "LIST")
-    for rule in ("+nothing", "+@nothing", "#abc", "<unknown", "%X~k", "(+get)"):
+    for rule in ("+nothing", "+@nothing", "#abc", "<unknown", "%X~k", "(+get", "(on)"):
         assert outcome(admin, f"ACL SETUSER app off {rule}") == "ERR"
     assert outcome(admin, "ACL DELUSER app default") == "ERR"
     assert admin.call("ACL", "LIST") == before

@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 from urllib.request import urlopen
@@ -24,6 +25,7 @@ from harness import (
     encode,
     wait_for,
 )
+from payloads import compressed, length, seal, string
 
 LIMIT = 32 * MIB
 LIMITED = LONG_REQUESTS | {"limits.max_memory": LIMIT}
@@ -31,7 +33,9 @@ UNLIMITED = LONG_REQUESTS | {"limits.max_memory": 0}
 REPLY_LIMIT = 64 * MIB
 # A command in a table that gets one of these errors tests nothing.
 MALFORMED = re.compile(
-    "syntax|wrong number|unknown|WRONGTYPE|not allowed (inside|from)|an integer", re.IGNORECASE
+    "syntax|wrong number|unknown|WRONGTYPE|not allowed (inside|from)|an integer"
+    "|Bad data|checksum|Function not found|Error (compiling|registering)|could not decode",
+    re.IGNORECASE,
 )
 
 
@@ -102,14 +106,44 @@ FORMS = {
 # Memory of each command
 
 
+LIBRARY = """#!lua name=library
+redis.register_function{function_name='call', callback=function(_, args)
+  return redis.call(unpack(args)) end}
+redis.register_function{function_name='read', flags={'no-writes'}, callback=function(_, args)
+  return redis.call(unpack(args)) end}
+"""
+
+
+def library(number, size=0):
+    code = f"redis.register_function('f{number}', function() end)"
+    return f"#!lua name=l{number}\n{code} --".ljust(size)
+
+
+def sealed_once(body):
+    payload = cache(lambda: seal(body()))
+    return lambda _: payload()
+
+
+# Arguments that a text cannot hold, as functions of the repetition. The payloads expand to 4 MiB.
+GENERATED = {
+    "$library": lambda _: LIBRARY,
+    "$large-library": lambda number: library(number, MIB // 4),
+    "$libraries": lambda number: seal(b"\xf5" + compressed(library(number).encode(), MIB), 10),
+    "$string": sealed_once(lambda: b"\0" + compressed(b"v", 4 * MIB)),
+    "$list": sealed_once(lambda: b"\1" + length(16) + compressed(b"v", MIB // 4) * 16),
+}
+
+
 def expand(text, number=0):
     """Parse commands separated by `;`.
 
     `{}` is the number of the repetition, `x^N` is an argument of N bytes that starts with x, and
-    `a,b@N` is N times the arguments a and b.
+    `a,b@N` is N times the arguments a and b. `$name` is an argument from GENERATED.
     """
 
     def arguments(word):
+        if word in GENERATED:
+            return [GENERATED[word](number)]
         if "@" in word:
             group, count = word.split("@")
             return group.split(",") * int(count)
@@ -145,6 +179,11 @@ DATA = {
     "wide-entry": ("XADD k 1 f,v@100000", 1),
     "consumers": (f"XGROUP CREATE k g{{}} 0 MKSTREAM; XCLAIM k g1 {{}}^{64 * KIB} 0 1", 64),
     "groups": (f"XGROUP CREATE k {{}}^{64 * KIB} 0 MKSTREAM", 64),
+    "places": (f"GEOADD k 1 1 {{}}^{MIB // 4}", 16),
+    "one-place": (f"GEOADD k 1 1 v; GEOADD k 1 1 v^{MIB}", 1),
+    "expiring": (f"HSET k {{}}^{MIB // 4} v; HEXPIRE k 9999 FIELDS 1 {{}}^{MIB // 4}", 16),
+    "function": (f"SET k v^{4 * MIB}; FUNCTION LOAD $library", 1),
+    "libraries": ("FUNCTION LOAD $large-library", 16),
     "nothing": ("", 0),
 }
 
@@ -170,6 +209,7 @@ def consuming(data, *texts):
 
 
 ALONE = ("pipeline",)
+NOT_IN_SCRIPTS = ("pipeline", "multi")
 IDS = " ".join(str(number) for number in range(1, 3001))
 NAME = f"n^{64 * KIB}"
 # Most cases read or create about 400 MiB in total, well above the bound.
@@ -206,6 +246,7 @@ MEMORY = [
     *each("hash", "HGETALL k", "HKEYS k", "HVALS k", "HSCAN k 0", "HRANDFIELD k 16 WITHVALUES"),
     Case("one-field", "HGET k f"),
     *once("one-field", "HMGET k f@100", "HRANDFIELD k -100 WITHVALUES"),
+    *each("expiring", "COPY k {}", "HGETALL k", "DUMP k"),
     # Sets
     *each("set", "SMEMBERS k", "SSCAN k 0", "SUNION k", "SINTER k", "SDIFF k"),
     *consuming("set", "SPOP t 16"),
@@ -223,6 +264,20 @@ MEMORY = [
     *each("zset", "ZRANGESTORE {} k 0 7"),
     *once("one-score", "ZRANDMEMBER k -400", "ZMSCORE k v@400", "ZINTERCARD 200 k@200"),
     *once("one-score", "ZUNION 200 k@200", "ZINTER 200 k@200", "ZDIFF 200 k@200"),
+    # Geo
+    *each("places", "GEOSEARCH k FROMLONLAT 1 1 BYRADIUS 1 km ASC WITHCOORD"),
+    *each("places", "GEORADIUS k 1 1 1 km", "GEORADIUS_RO k 1 1 1 km"),
+    *each("places", "GEOSEARCHSTORE {} k FROMLONLAT 1 1 BYBOX 1 1 km"),
+    *each("places", "GEORADIUS k 1 1 1 km STOREDIST {}"),
+    *each("one-place", "GEORADIUSBYMEMBER k v 1 km", "GEORADIUSBYMEMBER_RO k v 1 km", times=400),
+    # Payloads and functions
+    *(Case(data, "DUMP k") for data in ("string", "list", "hash", "set", "zset", "stream")),
+    *each("nothing", "RESTORE {} 0 $string", "RESTORE {} 0 $list", "RESTORE k 0 $list REPLACE"),
+    *each("function", "FCALL call 0 GET k", "FCALL_RO read 0 GET k", forms=NOT_IN_SCRIPTS),
+    *each("function", "FCALL call 0 COPY k {}", forms=NOT_IN_SCRIPTS),
+    *each("libraries", "FUNCTION DUMP", "FUNCTION LIST WITHCODE", forms=NOT_IN_SCRIPTS),
+    Case("nothing", "FUNCTION LOAD $large-library", 400, ALONE),
+    Case("nothing", "FUNCTION RESTORE $libraries", 400, NOT_IN_SCRIPTS),
     # Streams
     *each("stream", "XRANGE k - +", "XREVRANGE k + -", "XREAD STREAMS k 0"),
     *each("stream", "XINFO STREAM k FULL COUNT 0", "XCLAIM k g1 c 0 1@16 FORCE"),
@@ -248,6 +303,8 @@ CONSTANT_SIZE = """
     pfadd pfcount pfmerge ssubscribe sunsubscribe
     pexpiretime psetex pttl publish randomkey setex setnx spublish strlen touch ttl type watch
     hdel hexists hincrby hincrbyfloat hlen hmset hset hsetnx hstrlen
+    hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl
+    geoadd geodist geohash geopos function|delete function|flush
     linsert llen lpush lpushx lrem lset ltrim rpush rpushx
     sadd scard sismember smove srem
     zadd zcard zcount zincrby zlexcount zrank zrem zremrangebylex zremrangebyrank zremrangebyscore
@@ -367,6 +424,36 @@ def a_zset(count):
     return in_parts(["ZADD", "k"], scores(count))
 
 
+def with_fields(count):
+    return ["FIELDS", count, *numbers(count)]
+
+
+def expiring_hash(count):
+    """Each field has its own deadline."""
+    deadlines = (["HEXPIRE", "k", 9999 + n, "FIELDS", 1, b"%x" % n] for n in range(count))
+    return [*a_hash(count), *deadlines]
+
+
+def places(count):
+    return flat((number % 997 / 100, number % 991 / 100, b"%x" % number) for number in range(count))
+
+
+def a_map(count):
+    return [["GEOADD", "k", *places(count)]]
+
+
+def libraries(count):
+    return [["FUNCTION", "LOAD", library(number)] for number in range(count)]
+
+
+def restoring(tag, after=b""):
+    def commands(count):
+        elements = b"".join(string(number) + after for number in numbers(count))
+        return [["RESTORE", "k", 0, seal(bytes([tag]) + length(count) + elements)]]
+
+    return commands
+
+
 def strings(count):
     return in_parts(["MSET"], fields(count))
 
@@ -412,6 +499,7 @@ def streams_from(start):
     return lambda n: [*names(n), *[start] * n]
 
 
+FCALL = "FCALL call 0 INCR n"
 # The smaller size, and functions of the size that return the data and the measured commands.
 SCALING = {
     "SADD": (100_000, nothing, single("SADD k", numbers)),
@@ -422,6 +510,27 @@ SCALING = {
     "HSET": (50_000, nothing, single("HSET k", fields)),
     "HMGET": (100_000, a_hash, single("HMGET k", numbers)),
     "HDEL": (100_000, a_hash, single("HDEL k", numbers)),
+    "HEXPIRE": (10_000, a_hash, single("HEXPIRE k 9999", with_fields)),
+    "HEXPIRE-pipelined": (5000, nothing, expiring_hash),
+    "HEXPIRE-past": (5000, expiring_hash, single("HEXPIRE k 0", with_fields)),
+    "HPERSIST": (5000, expiring_hash, single("HPERSIST k", with_fields)),
+    "HTTL": (5000, expiring_hash, single("HTTL k", with_fields)),
+    "HLEN-expiring": (5000, expiring_hash, many("HLEN k")),
+    "COPY-expiring": (5000, expiring_hash, single("COPY k t")),
+    "GEOADD": (10_000, nothing, single("GEOADD k", places)),
+    "GEOPOS": (10_000, a_map, single("GEOPOS k", numbers)),
+    "GEOHASH": (10_000, a_map, single("GEOHASH k", numbers)),
+    "GEOSEARCH": (10_000, a_map, single("GEOSEARCH k FROMLONLAT 5 5 BYRADIUS 900 km ASC")),
+    "GEOSEARCH-small-area": (2000, a_map, many("GEOSEARCH k FROMLONLAT 5 5 BYRADIUS 10 m")),
+    "GEOSEARCHSTORE": (10_000, a_map, single("GEOSEARCHSTORE t k FROMMEMBER 0 BYBOX 5e3 5e3 km")),
+    "DUMP-hash": (5000, expiring_hash, single("DUMP k")),
+    "DUMP-zset": (20_000, a_zset, single("DUMP k")),
+    "DUMP-stream": (2000, consumers, single("DUMP k")),
+    "RESTORE-list": (20_000, nothing, restoring(1)),
+    "RESTORE-hash": (20_000, nothing, restoring(4, string(b"v"))),
+    "RESTORE-zset": (10_000, nothing, restoring(5, bytes(8))),
+    "FUNCTION-LIST": (100, libraries, single("FUNCTION LIST WITHCODE")),
+    "FCALL": (200, lambda n: libraries(n) + expand("FUNCTION LOAD $library"), many(FCALL)),
     "ZADD": (50_000, nothing, single("ZADD k", scores)),
     "ZREM": (50_000, a_zset, single("ZREM k", numbers)),
     "ZPOPMIN": (20_000, a_zset, single("ZPOPMIN k {}")),

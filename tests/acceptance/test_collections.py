@@ -1,10 +1,11 @@
 """Collection types work with every feature that applies to a key, and blocking pops are safe."""
 
+import socket
 import subprocess
 import time
 
 import pytest
-from harness import KIB, LONG_REQUESTS, SMALL_LOG, ReplyError, paused, wait_for
+from harness import KIB, LONG_REQUESTS, SMALL_LOG, ReplyError, encode, paused, wait_for
 from keyspace import (
     HOUR_MS,
     TYPES,
@@ -251,3 +252,32 @@ def test_read_after_a_push_sees_the_pops_that_it_woke(trio):
         connection.call("RPUSH", "a", "job")
         assert connection.call("LLEN", "c") == count
         assert [waiter.read() for waiter in waiters] == [b"job"] * 2
+
+
+def send_and_half_close(connection, *lines):
+    """MSG_MORE holds the commands back, so that they arrive together with the FIN."""
+    connection.sendall(encode(*map(str.split, lines)), socket.MSG_MORE)
+    connection.shutdown(socket.SHUT_WR)
+
+
+@pytest.mark.parametrize("wait", ["BLPOP list 0", "XREAD BLOCK 0 STREAMS stream $"])
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_half_close_ends_a_wait_without_a_timeout(trio, wait, is_blocked):
+    node = trio[1]
+    if is_blocked:
+        connection = block(node, wait)
+        send_and_half_close(connection, "INCR later")
+    else:
+        connection = node.connect()
+        send_and_half_close(connection, "INCR earlier", wait, "INCR later")
+        assert connection.read() == 1
+    assert connection.input.read() == b""
+    wait_for("the wait to end", lambda: node.info()["blocked_clients"] == 0)
+    assert run(node, ["RPUSH", "list", "job"], ["LLEN", "list"], ["GET", "later"]) == [1, 1, None]
+
+
+def test_half_closed_client_gets_an_available_element(trio):
+    trio[1].call("RPUSH", "list", "job")
+    connection = trio[1].connect()
+    send_and_half_close(connection, "BLPOP list 0")
+    assert connection.read() == [b"list", b"job"]

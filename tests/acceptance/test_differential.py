@@ -9,17 +9,19 @@ import itertools
 import os
 import random
 import shlex
-import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from harness import HOST, LONG_REQUESTS, Connection, encode, wait_for
+from harness import HOST, LONG_REQUESTS, Connection, encode
+from reference import start_reference
 
 SEEDS = range(*map(int, os.environ.get("DIFFERENTIAL_SEEDS", "0:2").split(":")))
 TYPES = ["hash", "list", "set", "zset", "stream"]
 BAD_ARGUMENTS = ["", "x", "-1", "0", "1.5", "nan", "COUNT", "99999999999999999999", "<any>"]
 UNORDERED = {"KEYS", "HKEYS", "HVALS", "SMEMBERS", "SUNION", "SINTER", "SDIFF", "SPOP"}
+# Positions cluster inland, where the signs change, on the antimeridian, and near a pole.
+CENTERS = [(13.4, 38.1), (0, 0), (180, -17), (-40, 82)]
 # Fields of XINFO that depend on the clock or on Redis's memory layout.
 VOLATILE = b"idle inactive seen-time active-time radix-tree-keys radix-tree-nodes".split()
 # Returns an expression's values, also as text. The wording of library errors is not compared.
@@ -64,6 +66,15 @@ class Generator(random.Random):
             case "word":
                 text = self.choice(["a", "b", "c", "", "é\r\n", "long" * 300])
                 return [self.choice([text, self.randrange(self.size)])]
+            case "position":
+                # A smaller spread gives equal distances, whose order is not defined.
+                longitude, latitude = self.choice(CENTERS)
+                spread = self.choice([0.05, 0.5, 3])
+                longitude = (longitude + self.uniform(-spread, spread) + 180) % 360 - 180
+                return [f"{longitude:.7f}", f"{latitude + self.uniform(-spread, spread):.7f}"]
+            case "fields":
+                fields = self.expand(["{", "<word>", "}"])
+                return ["FIELDS", len(fields), *fields]
             case "id":
                 return [f"{max(0, self.last_id - self.randrange(2 * scale))}{self.sequence()}"]
             case "next":
@@ -156,6 +167,10 @@ class TypedConnection(Connection):
         """Return the replies to one step of a scenario."""
         if step == "...":
             return [self.drain()]
+        if step.startswith("library "):
+            options, _, code = step.removeprefix("library ").partition(": ")
+            name, *options = options.split()
+            return self.pipeline(["FUNCTION", "LOAD", *options, f"#!lua name={name}\n{code}"])
         if step.startswith("raw "):
             self.sendall(step[4:].encode().decode("unicode_escape").encode())
             return [self.read()]
@@ -198,8 +213,14 @@ def normalize(command, reply, is_mutated):
         return [reply[0], *sorted(reply[1:])]
     if name == "HGETALL":
         return [reply[0], *sorted(zip(reply[1::2], reply[2::2], strict=True))]
+    if name.startswith("GEO"):
+        marker, *items = parsed_doubles(reply)
+        is_ordered = name in ("GEOPOS", "GEOHASH") or {"ASC", "DESC"} & {*command}
+        return [marker, *(items if is_ordered else sorted(items, key=repr))]
     if name == "XPENDING" and len(command) > 3:
         return without_times(reply)
+    if command[:2] == ["ZRANGE", "distances"]:
+        return rounded(reply)
     if name.startswith(("Z", "BZ")):
         return unsigned_zeros(reply)
     return mask_info(reply) if name == "XINFO" else reply
@@ -210,6 +231,23 @@ def unsigned_zeros(reply):
     if isinstance(reply, list):
         return [unsigned_zeros(item) for item in reply]
     return {b"-0": b"0", b",-0\r\n": b",0\r\n"}.get(reply, reply)
+
+
+def parsed_doubles(reply):
+    """Redis sometimes prints a double with one digit more than it needs."""
+    if isinstance(reply, list):
+        return [parsed_doubles(item) for item in reply]
+    return float(reply[1:]) if isinstance(reply, bytes) and reply.startswith(b",") else reply
+
+
+def rounded(reply):
+    """The last bits of a distance depend on the math library."""
+    if isinstance(reply, list):
+        return [rounded(item) for item in reply]
+    try:
+        return round(float(reply.removeprefix(b",")), 4) if isinstance(reply, bytes) else reply
+    except ValueError:
+        return reply
 
 
 def first_difference(ours, theirs):
@@ -260,7 +298,7 @@ class Servers:
                 first + second, [self.node.port, self.redis_port] * 2, strict=True
             ):
                 connection.connect((HOST, port))
-                connection.pipeline(["HELLO", protocol], ["FLUSHALL"])
+                connection.pipeline(["HELLO", protocol], ["FLUSHALL"], ["FUNCTION", "FLUSH"])
             for number, line in enumerate(steps, 1):
                 step, _, difference = line.partition(" => ")
                 accepted, _, reason = difference.partition(" # ")
@@ -295,6 +333,11 @@ class Servers:
             for lines, (_, keys) in zip(readers.values(), found, strict=True):
                 for line in ["PEXPIRETIME @", *lines.split(",")]:
                     commands += ([key if w == "@" else w for w in line.split()] for key in keys)
+            hashes = found[list(readers).index("hash")][1]
+            listings = [["HKEYS", key] for key in hashes]
+            names = self.send(self.redis_port, [select, *listings], Connection)
+            for key, fields in zip(hashes, names[1:], strict=True):
+                commands.append(["HPEXPIRETIME", key, "FIELDS", len(fields), *fields])
         self.compare([(command, False) for command in commands], 2)
 
     def restart(self):
@@ -306,20 +349,7 @@ class Servers:
 @pytest.fixture
 def servers(request, new_node, new_cluster):
     variable = getattr(request, "param", "REDIS_SERVER")
-    if not os.environ.get(variable):
-        pytest.skip(f"{variable} does not name a redis-server binary")
-    owner = new_cluster(0)
-    port = owner.reserve_port()
-    options = ["--bind", HOST, "--port", str(port), "--save", "", "--enable-debug-command", "local"]
-    process = subprocess.Popen(
-        [os.environ[variable], *options],
-        cwd=owner.root,
-        env=os.environ | {"LC_ALL": "C"},
-        stdout=subprocess.DEVNULL,
-    )
-    owner.callback(process.wait)
-    owner.callback(process.kill)
-    wait_for("Redis", lambda: Servers.send(port, [["PING"]]))
+    port = start_reference(new_cluster(0), variable, "--enable-debug-command", "local").port
     settings = {"scripts.time_limit_ms": 10_000, "client.debug_commands": True}
     return Servers(new_node(LONG_REQUESTS | settings), port)
 
@@ -365,6 +395,37 @@ def test_large_collections(servers, topic):
     servers.compare_contents()
 
 
+@pytest.mark.parametrize("size", [6, 600, pytest.param(10_000, marks=pytest.mark.slow)])
+def test_field_ttls(servers, size):
+    for seed in SEEDS:
+        servers.node.save()
+        rng = Generator(f"{seed}:", size)
+        commands = list(rng.fill("hash"))
+        for _, key, *pairs in commands[:]:
+            for time in rng.sample(range(4 * 10**12, 42 * 10**11), 5):
+                fields = rng.sample(pairs[::2], size // 3)
+                commands.append(["HPEXPIREAT", key, time, "FIELDS", len(fields), *fields])
+        commands = [(command, False) for command in commands]
+        topics = ["field-ttl"] * 8 + ["hash"] * 4 + ["hash-key"]
+        commands += [rng.command(rng.choice(topics)) for _ in range(1000 if size == 6 else 150)]
+        servers.compare(commands, 2 + seed % 2, script_share=0.1)
+    servers.restart()
+    servers.compare_contents()
+
+
+@pytest.mark.parametrize("size", [30, pytest.param(5000, marks=pytest.mark.slow)])
+def test_geo(servers, size):
+    for seed in SEEDS:
+        rng = Generator(f"{seed}:", size)
+        places = [word for member in range(size) for word in (*rng.symbol("position"), member)]
+        commands = [(["GEOADD", f"{seed}:g1", *places], False)]
+        commands += [rng.command("geo") for _ in range(700)]
+        commands.append((["DEL", "distances"], False))
+        servers.compare(commands, 2 + seed % 2, script_share=0.1)
+    servers.restart()
+    servers.compare_contents()
+
+
 @pytest.mark.parametrize("topic", ["bits", "hyperloglog"])
 def test_string_encodings(servers, topic):
     for seed in SEEDS:
@@ -395,8 +456,9 @@ def test_commands_have_the_metadata_that_clients_route_by(servers):
         return {info[0]: (info[1], flags & set(info[2]), *info[3:6]) for info in commands}
 
     ours, theirs = routing(servers.node.port), routing(servers.redis_port)
-    # GETKEYS has the arity of Redis 7.0, and the script cache is part of the store.
-    shared = ours.keys() & theirs.keys() - {b"command|getkeys", b"script|exists"}
+    # GETKEYS has the arity of Redis 7.0. The script cache and the libraries are part of the store.
+    exempt = {b"command|getkeys", b"script|exists", b"function|dump", b"function|list"}
+    shared = ours.keys() & theirs.keys() - exempt
     assert len(shared) > 250
     different = {name: (ours[name], theirs[name]) for name in shared if ours[name] != theirs[name]}
     assert not different, "\n".join(map(str, sorted(different.items())))

@@ -7,7 +7,6 @@ raftkv's own commands and its HTTP routes are classified in OWN_COMMANDS and ROU
 import http.client
 import itertools
 import json
-import os
 import re
 import shlex
 import subprocess
@@ -17,7 +16,8 @@ from typing import NamedTuple
 
 import pytest
 import redis
-from harness import HOST, TIMEOUT_S, Cluster, Connection, ReplyError, wait_for
+from harness import HOST, TIMEOUT_S, Cluster, ReplyError
+from reference import start_reference
 
 CATEGORIES = """
 keyspace read write set sortedset list hash string bitmap hyperloglog geo stream pubsub admin fast
@@ -49,6 +49,9 @@ class Spec(NamedTuple):
     key_step: int
     categories: list[str]
     is_container: bool
+
+    def has_keys(self):
+        return self.first_key or "movablekeys" in self.flags
 
     def example(self):
         """The first key is `a`, and the others are `b`."""
@@ -149,24 +152,8 @@ def node(tmp_path_factory, bootstrapped_data):
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
     """A connection to Redis."""
-    if not os.environ.get("REDIS_SERVER"):
-        pytest.skip("REDIS_SERVER does not name a redis-server binary")
     with Cluster(tmp_path_factory.mktemp("redis") / "cluster", 0) as owner:
-        port = owner.reserve_port()
-        process = subprocess.Popen(
-            [os.environ["REDIS_SERVER"], "--bind", HOST, "--port", str(port), "--save", ""],
-            cwd=owner.root,
-            stdout=subprocess.DEVNULL,
-        )
-        owner.callback(process.wait)
-        owner.callback(process.kill)
-
-        def connect():
-            connection = owner.enter_context(Connection())
-            connection.connect((HOST, port))
-            return connection
-
-        yield wait_for("Redis", connect)
+        yield start_reference(owner, "REDIS_SERVER").connect()
 
 
 # Commands that both servers have
@@ -202,6 +189,10 @@ sort a; sort a STORE b; sort a STORE a STORE b; sort a BY nosort; sort a GET #; 
 xread STREAMS a b 0 0; xread BLOCK 1 STREAMS a 0; xreadgroup GROUP g c STREAMS a b > >
 xreadgroup GROUP g c NOACK STREAMS a 0; xadd a * f v; xadd a MAXLEN 1 * f v
 xclaim a g c 0 1; xclaim a g c 0 1 JUSTID; command getkeys GET a; client tracking ON
+fcall f 2 a b; fcall f 0 a; fcall_ro f 2 a b; restore a 0 x; restore a 0 x REPLACE
+georadius a 1 1 1 m; georadius a 1 1 1 m STORE b; georadius a 1 1 1 m STOREDIST b
+georadiusbymember a m 1 m; georadiusbymember a STORE 1 m
+georadiusbymember a m 1 m STORE b; georadiusbymember a m 1 m COUNT 1 STOREDIST b
 """
 CHANNEL_FORMS = """
 publish a m; publish b m; spublish a m; spublish b m; subscribe a; subscribe a b; ssubscribe a b
@@ -268,6 +259,39 @@ def test_key_rules_match_redis(node, reference):
     compare_dry_runs(node, reference, users, forms)
 
 
+def test_selectors_match_redis(node, reference):
+    forms = [line for line in shared_forms(node, reference)[0] if line not in KEY_EXCEPTIONS]
+    users = [
+        "(+@all ~* &*)",
+        "+@all ~a (+@all ~b)",
+        "+@read ~a (+@write ~b) (+@pubsub &a)",
+        "+@all %R~* (+@all %W~*)",
+        "~* &* (+@all) (+@hash +@geo ~a %R~b)",
+        "(+@all ~* &*) clearselectors (+@string +config|get +select|1 ~a)",
+    ]
+    compare_dry_runs(node, reference, users, forms + lines_of(CHANNEL_FORMS))
+    for rules in users:
+        for server in (node, reference):
+            set_user(server, rules)
+        ours, theirs = (server.call("ACL", "GETUSER", USER[0]) for server in (node, reference))
+        assert ours[-2:] == theirs[-2:] != [b"selectors", []]
+
+
+def test_key_flags_match_redis(node, reference):
+    forms, table = shared_forms(node, reference)
+    forms = [line for line in forms if table[name_of(line, table)].has_keys()]
+    # It writes a cached count only in Redis.
+    forms.remove("pfcount a b")
+    commands = [["COMMAND", "GETKEYSANDFLAGS", *line.split()] for line in forms]
+    replies = zip(forms, node.pipeline(*commands), reference.pipeline(*commands), strict=True)
+    different = [
+        f"{line}: raftkv {ours}, Redis {theirs}"
+        for line, ours, theirs in replies
+        if str(ours) != str(theirs) and line not in KEY_EXCEPTIONS
+    ]
+    assert not different, "\n".join(different)
+
+
 def test_channel_rules_match_redis(node, reference):
     users = [f"+@all {channels}" for channels in ("", "&a", "&a*", "&a &b", "&?", "&*", "~*")]
     compare_dry_runs(node, reference, users, lines_of(CHANNEL_FORMS))
@@ -288,7 +312,7 @@ def test_execution_matches_redis_dry_run(node, reference, context):
 
     def is_suitable(line):
         spec = table[name_of(line, table)]
-        has_keys = spec.first_key or "movablekeys" in spec.flags or spec.name == "publish"
+        has_keys = spec.has_keys() or spec.name == "publish"
         waits = "blocking" in spec.flags and not spec.name.startswith("xread")
         subscribes = spec.name.endswith("subscribe")
         is_refused = context == "script" and ("noscript" in spec.flags or "BLOCK" in line)
@@ -296,7 +320,8 @@ def test_execution_matches_redis_dry_run(node, reference, context):
 
     forms = [line for line in forms if is_suitable(line)]
     mismatches = Mismatches()
-    for rules in ("+@all %R~* &*", "+@all %W~*", f"+@all -@write {EVERYTHING}"):
+    selectors = "+@read ~a (+@write ~b) (+@geo +@hash ~a %W~b)"
+    for rules in ("+@all %R~* &*", "+@all %W~*", f"+@all -@write {EVERYTHING}", selectors):
         set_user(reference, rules)
         expected = dry_run(reference, forms)
         for line, reply in execute(node, rules, context, forms).items():

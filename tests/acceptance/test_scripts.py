@@ -246,6 +246,32 @@ def test_runaway_script_names_its_limit_and_has_no_effect(new_node, name):
     assert dump(node) == before
 
 
+@pytest.mark.slow
+def test_runaway_function_or_library_has_no_effect(new_cluster):
+    nodes = new_cluster(3, SHORT | SMALL).start().leader_first()
+    gateway = nodes[1]
+    for kind in TYPES:
+        fill(gateway, kind, kind)
+    before = dump(gateway)
+    for limit, script in (RUNAWAYS["pcall"], RUNAWAYS["rep"]):
+        code = f"#!lua name=library\nredis.register_function('f', function() {WRITES} {script} end)"
+        gateway.call("FUNCTION", "LOAD", "REPLACE", code)
+        with pytest.raises(ReplyError, match=limit):
+            gateway.call("FCALL", "f", 0)
+    libraries = gateway.call("FUNCTION", "DUMP")
+    with pytest.raises(ReplyError, match=f"{TIME}|timeout"):
+        gateway.call("FUNCTION", "LOAD", "REPLACE", f"{code} while true do end")
+    for node in nodes:
+        assert (dump(node), node.call("FUNCTION", "DUMP")) == (before, libraries)
+
+
+def test_loading_a_library_has_its_own_time_limit(new_node):
+    node = new_node({"scripts.time_limit_ms": 20_000})
+    with pytest.raises(ReplyError, match="FUNCTION LOAD timeout"):
+        node.call("FUNCTION", "LOAD", "#!lua name=library\nwhile true do end")
+    assert node.call("FUNCTION", "LIST") == []
+
+
 def test_runaway_script_aborts_its_whole_transaction(new_node):
     node, runaway = new_node(SHORT), ["EVAL", "redis.call('FLUSHALL') while true do end", 0]
     push = add("list", "list")

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from harness import BIN, KIB, SMALL_LOG, Node, ReplyError, wait_for
 from keyspace import HOUR_MS, TYPES, add, dump, run, select
+from payloads import seal, string
 from test_differential import Generator
 
 INCR = "return redis.call('INCR', KEYS[1])"
@@ -282,6 +283,45 @@ def test_script_cache_is_equal_on_old_and_new_nodes(new_cluster, old_bin):
     upgrade(cluster, third)
     assert [node.call("EVALSHA", loaded, 1, "n") for node in cluster.nodes] == [1, 2, 3]
     overflow_cache(second)
+    assert [node.info()["raft_diverging_peers"] for node in cluster.nodes] == [0, 0, 0]
+
+
+@pytest.mark.slow
+def test_command_set_4_is_refused_until_all_nodes_are_upgraded(new_cluster, old_bin):
+    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    first, second, third = cluster.nodes
+    if first.info()["raft_command_set"] != 3:
+        pytest.skip("needs a release with command set 3")
+    code = "#!lua name=library\nredis.register_function('f', function() return 1 end)"
+    commands = [
+        ["FUNCTION", "LOAD", code],
+        ["FCALL", "f", 0],
+        ["HEXPIRE", "hash", 3600, "FIELDS", 1, "field"],
+        ["GEOADD", "places", 1, 1, "here"],
+        ["RESTORE", "restored", 0, seal(b"\0" + string(b"value"))],
+        ["ACL", "SETUSER", "user", "(+get ~*)"],
+    ]
+    first.call("HSET", "hash", "field", 1)
+    for upgraded in (first, second):
+        upgrade(cluster, upgraded)
+        for leader in (third, upgraded):
+            leader.lead()
+            for node in (upgraded, third):
+                assert run(node, ["FUNCTION", "FLUSH"], ["FUNCTION", "LIST"]) == ["OK", []]
+            for command in commands:
+                with pytest.raises(ReplyError, match="command set"):
+                    upgraded.call(*command)
+            # ACL SETUSER is never allowed in a transaction.
+            for command in commands[:-1]:
+                assert "command set" in str(upgraded.pipeline(["MULTI"], command, ["EXEC"]))
+            # The leader runs the script, and an old one does not know the command.
+            with pytest.raises(ReplyError, match="Unknown" if leader is third else "command set"):
+                upgraded.call("EVAL", "return redis.call(unpack(ARGV))", 0, *commands[2])
+            for node in cluster.nodes:
+                assert run(node, ["KEYS", "*"], ["ACL", "USERS"]) == [[b"hash"], [b"default"]]
+    upgrade(cluster, third)
+    assert run(third, *commands) == [b"library", 1, [1], 1, "OK", "OK"]
+    assert dump(first) == dump(second) == dump(third)
     assert [node.info()["raft_diverging_peers"] for node in cluster.nodes] == [0, 0, 0]
 
 
