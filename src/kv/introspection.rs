@@ -3,6 +3,7 @@
 //! The format is Redis 7's: ten fields per command, and maps for documentation.
 
 use super::dispatch::{Access, Channels, Flags, Keys, Spec, Target, Trait};
+use super::state::store::Store;
 use super::table::TABLE;
 use crate::kv::error::CommandError;
 use crate::kv::glob;
@@ -100,12 +101,12 @@ pub fn help(args: Args<'_>) -> Reply {
 
 /// `COMMAND GETKEYS command [arg ...]`: the keys that the command names.
 pub fn get_keys(args: Args<'_>) -> Result<Reply, CommandError> {
-    keys_of(args, |key, _| Reply::bulk(key))
+    keys_of(args, None, |key, _| Reply::bulk(key))
 }
 
 /// `COMMAND GETKEYSANDFLAGS command [arg ...]`
-pub(crate) fn get_keys_and_flags(args: Args<'_>) -> Result<Reply, CommandError> {
-    keys_of(args, |key, flags| {
+pub(crate) fn get_keys_and_flags(store: &Store, args: Args<'_>) -> Result<Reply, CommandError> {
+    keys_of(args, Some(store), |key, flags| {
         let flags = flags.iter().map(|flag| Reply::Simple(flag));
         Reply::Array(vec![Reply::bulk(key), Reply::Set(flags.collect())])
     })
@@ -113,10 +114,18 @@ pub(crate) fn get_keys_and_flags(args: Args<'_>) -> Result<Reply, CommandError> 
 
 /// The flags of the key at this position among a command's keys. The declared ones are used if they
 /// agree with the access that these arguments need.
-fn key_flags(keys: Keys, position: usize, access: Access) -> &'static [&'static str] {
-    let declared = if position == 1 && !keys.second.is_empty() { keys.second } else { keys.access };
+fn key_flags(spec: &Spec, position: usize, access: Access) -> &'static [&'static str] {
+    let Keys { first, last, access: usual, second, .. } = spec.keys;
+    let declared = if position == 1 && !second.is_empty() { second } else { usual };
+    let is_declared = first > 0 && (position == 0 || last != first as i32);
     match access {
-        _ if !declared.is_empty() && Access::from_key_flags(declared) == access => declared,
+        _ if is_declared
+            && !has_variable_flags(spec)
+            && Access::from_key_flags(declared) == access =>
+        {
+            declared
+        }
+        Access::ReadWrite if spec.has(Trait::Pops) => Keys::TAKES.access,
         Access::Metadata => &["RO"],
         Access::Read => &["RO", "access"],
         Access::Write => &["OW", "update"],
@@ -124,19 +133,29 @@ fn key_flags(keys: Keys, position: usize, access: Access) -> &'static [&'static 
     }
 }
 
+fn has_variable_flags(spec: &Spec) -> bool {
+    spec.keys.access.contains(&"variable_flags")
+}
+
 fn keys_of(
     args: Args<'_>,
+    store: Option<&Store>,
     show: fn(&[u8], &[&'static str]) -> Reply,
 ) -> Result<Reply, CommandError> {
     let command = args.skip(2);
     let spec = TABLE.named(command).map_err(|_| CommandError::InvalidCommand)?;
     let mut keys = Vec::new();
-    TABLE.visit_targets(spec, command, &mut |target, access| {
+    let mut visit = |target: Target<'_>, access| {
         if let Target::Key(key) = target {
-            keys.push(show(key, key_flags(spec.keys, keys.len(), access)));
+            keys.push(show(key, key_flags(spec, keys.len(), access)));
         }
-    });
-    if spec.keys.first == 0 && keys.is_empty() {
+    };
+    match spec.permissions.zip(store).filter(|_| has_variable_flags(spec)) {
+        Some((permissions, store)) => permissions(store, command, &mut visit),
+        None => TABLE.visit_targets(spec, command, &mut visit),
+    }
+    let takes_any_keys = spec.has(Trait::RunsScript) && spec.has(Trait::MovableKeys);
+    if spec.keys.first == 0 && keys.is_empty() && !takes_any_keys {
         return Err(CommandError::NoKeys);
     }
     if !spec.takes(command.len()) {

@@ -6,5 +6,6 @@ mod http_request;
 mod node_input;
 mod peer_message;
 mod resp_decoder;
+mod restore_payload;
 mod snapshot_reader;
 mod wal_record;

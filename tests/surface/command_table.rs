@@ -47,7 +47,14 @@ fn log_codes_are_stable() {
                     98 lease|ttl, 99 lease|list";
     let third_set: Vec<_> = include_str!("codes_of_set_3.txt").lines().collect();
     let fourth_set = "233 bitpos, 234 bitop, 235 bitfield, 236 bitfield_ro, 237 pfadd, \
-                      238 pfcount, 239 pfmerge";
+                      238 pfcount, 239 pfmerge, 240 hexpire, 241 hpexpire, 242 hexpireat, \
+                      243 hpexpireat, 244 hpersist, 245 httl, 246 hpttl, 247 hexpiretime, \
+                      248 hpexpiretime, 249 dump, 250 restore, 251 geoadd, 252 geodist, \
+                      253 geohash, 254 geopos, 255 georadius, 256 georadius_ro, \
+                      257 georadiusbymember, 258 georadiusbymember_ro, 259 geosearch, \
+                      260 geosearchstore, 261 fcall, 262 fcall_ro, 263 function|load, \
+                      264 function|restore, 265 function|delete, 266 function|flush, \
+                      267 function|list, 268 function|dump, 269 function|store";
     assert_eq!(codes.join(", "), format!("{expected}, {}, {fourth_set}", third_set.join(", ")));
 }
 

@@ -518,9 +518,9 @@ pub(super) static TABLE: &[Setting] = &[
     fixed("appendonly", |_| "yes".to_owned()),
     fixed("databases", |_| limits::DATABASES.to_string()),
     // Redis's defaults. raftkv has one encoding, but libraries read these to size their data.
-    fixed("hash-max-listpack-entries", |_| "128".to_owned()),
+    fixed("hash-max-listpack-entries", |_| "512".to_owned()),
     fixed("hash-max-listpack-value", |_| "64".to_owned()),
-    fixed("hash-max-ziplist-entries", |_| "128".to_owned()),
+    fixed("hash-max-ziplist-entries", |_| "512".to_owned()),
     fixed("hash-max-ziplist-value", |_| "64".to_owned()),
     fixed("hll-sparse-max-bytes", |_| "3000".to_owned()),
     fixed("list-compress-depth", |_| "0".to_owned()),

@@ -113,12 +113,16 @@ impl Context<'_> {
             return result;
         }
         // One set of rules must allow the whole command. As in Redis, the denial that is reported
-        // comes from a set that allows at least the command itself, if there is one.
+        // comes from the set that allows the most arguments.
+        let progress = |denial: &Denial| {
+            let position = args.iter().position(|arg| arg == denial.object.as_bytes());
+            (denial.reason != "command").then_some(position)
+        };
         let mut verdict = self.check_rules(user, spec, args, &result);
         for selector in &user.selectors {
             let Err(denial) = &verdict else { break };
             let other = self.check_rules(selector, spec, args, &result);
-            if other.is_ok() || denial.reason == "command" {
+            if other.as_ref().err().is_none_or(|other| progress(other) > progress(denial)) {
                 verdict = other;
             }
         }

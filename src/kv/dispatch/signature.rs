@@ -86,6 +86,8 @@ impl Keys {
     pub(crate) const INSPECTS: Keys = Keys::one(&["RO"]);
     /// One key, to which data is added.
     pub(crate) const INSERTS: Keys = Keys::one(&["RW", "insert"]);
+    /// One key, whose data is changed without being returned.
+    pub(crate) const CHANGES: Keys = Keys::one(&["RW", "update"]);
     /// One key, whose data is changed and returned.
     pub(crate) const UPDATES: Keys = Keys::one(&["RW", "access", "update"]);
     /// One key, from which data is removed without being returned.

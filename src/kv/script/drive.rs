@@ -136,15 +136,15 @@ fn start(
     let room = scripts.recording.as_ref().map_or(scripts.limits.effects_bytes, |recording| {
         recording.room.saturating_sub(recording.outcomes.len())
     });
-    let run = Run::new(&Script {
+    let script = Script {
         program,
         is_resp3: store.scope().is_resp3,
         seed: executor.seed(),
         counts_steps: matches!(scripts.timer, Timer::Steps(_)),
         memory_bytes: scripts.limits.memory_bytes,
         room,
-    });
-    Ok((Host::new(store.scope(), flags, room), run))
+    };
+    Ok((Host::new(store, &script, flags), Run::new(&script)))
 }
 
 /// Records the outcome in a trial, and returns the reply. The trial rolls back if a script stopped.

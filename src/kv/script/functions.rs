@@ -263,6 +263,10 @@ impl Invocation for Loading<'_> {
                     push_write(writes, Scope::default(), STORE, command.args());
                     success
                 }
+                // Redis quotes a library's name only for FUNCTION LOAD.
+                Some(Reply::Error(text)) if self.is_payload => {
+                    Reply::Error(text.replace('\'', "").into())
+                }
                 refusal => refusal.expect("it never pauses"),
             }
         });
@@ -283,12 +287,7 @@ fn store(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     for library in &new {
         let exists = is(policy, APPEND) && store.library(library.name).is_some();
         if !names.insert(library.name) || exists {
-            let quote = if new.len() == 1 { "'" } else { "" };
-            return Err(format!(
-                "ERR Library {quote}{}{quote} already exists",
-                shown(library.name)
-            )
-            .into());
+            return Err(format!("ERR Library '{}' already exists", shown(library.name)).into());
         }
     }
     let stays = |library: &Library<'_>| !is(policy, FLUSH_FIRST) && !names.contains(library.name);

@@ -13,6 +13,7 @@ use crate::kv::dispatch::{
 use crate::kv::error::CommandError;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::Usage;
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -31,6 +32,9 @@ pub enum Role<'a> {
     /// Finds the functions of the libraries whose code is in the arguments.
     Libraries,
 }
+
+/// The time that loading may take per library, as in Redis.
+const LOAD_TIME: Duration = Duration::from_millis(500);
 
 pub struct Program<'a> {
     pub role: Role<'a>,
@@ -72,13 +76,20 @@ pub struct Host {
     /// The command that the script waits for.
     call: Option<(&'static Spec, Request, Resume)>,
     room: usize,
+    /// The command's script time at which loading libraries fails.
+    load_deadline: Option<Duration>,
     pub writes: Vec<u8>,
 }
 
 impl Host {
-    pub fn new(scope: Scope, flags: shebang::Flags, room: usize) -> Host {
-        let scope = Scope { database: scope.database, ..Scope::default() };
-        Host { parked: None, scope, flags, call: None, room, writes: Vec::new() }
+    pub fn new(store: &Store, script: &Script<'_>, flags: shebang::Flags) -> Host {
+        let (Program { role, arguments, .. }, room) = (&script.program, script.room);
+        let libraries = arguments.filter(|_| matches!(role, Role::Libraries));
+        let load_deadline = libraries.map(|(_, bodies)| {
+            store.scripts.usage.get().time + LOAD_TIME * bodies.len().max(1) as u32
+        });
+        let scope = Scope { database: store.scope().database, ..Scope::default() };
+        Host { parked: None, scope, flags, call: None, room, load_deadline, writes: Vec::new() }
     }
 
     /// Runs `started`, or else the parked script, until it ends or the turn's budget is spent. The
@@ -92,7 +103,7 @@ impl Host {
             executor.store().scripts.stop(Halt::Killed);
             return Some(Ok(Reply::Nil));
         };
-        let timer = executor.store().scripts.timer;
+        let (timer, load_deadline) = (executor.store().scripts.timer, self.load_deadline);
         let mut read_at = if let Timer::Clock(clock) = timer { clock() } else { Duration::ZERO };
         let mut charge = |executor: &Executor<'_>, steps: u32| {
             let time = match timer {
@@ -102,7 +113,7 @@ impl Host {
                     now - std::mem::replace(&mut read_at, now)
                 }
             };
-            spend(executor, time);
+            spend(executor, time, load_deadline);
         };
         // A command always runs to its end, because a half-edited collection is not valid.
         while self.finish_call(executor, &run) {
@@ -266,10 +277,13 @@ impl Host {
 }
 
 /// Counts time against the turn's work budget and the command's time limit.
-fn spend(executor: &Executor<'_>, time: Duration) {
+fn spend(executor: &Executor<'_>, time: Duration, load_deadline: Option<Duration>) {
     let (store, scripts) = (executor.store(), &executor.store().scripts);
     store.work().add(time.as_nanos() as usize / 2);
     scripts.usage.update(|usage| Usage { time: usage.time + time, ..usage });
+    if load_deadline.is_some_and(|deadline| scripts.usage.get().time > deadline) {
+        scripts.stop(Halt::LoadTime);
+    }
     if scripts.usage.get().time > scripts.limits.time {
         scripts.stop(Halt::Time);
     }

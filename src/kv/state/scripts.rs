@@ -32,6 +32,8 @@ pub enum Timer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Halt {
     Time,
+    /// A library's top level has run for too long.
+    LoadTime,
     #[cfg_attr(not(feature = "lua"), allow(dead_code))]
     Memory,
     Effects,
@@ -127,6 +129,9 @@ impl Environment {
         let limit = match (self.usage.get().stop?, self.refusal()) {
             (Halt::Killed, _) => {
                 return Some("ERR Script killed by user with SCRIPT KILL; it had no effect".into());
+            }
+            (Halt::LoadTime, _) => {
+                return Some("ERR Error registering functions: FUNCTION LOAD timeout".into());
             }
             (Halt::Time, _) => format!("scripts.time_limit_ms ({})", time.as_millis()),
             (Halt::Memory, _) => format!("scripts.max_memory ({memory_bytes} bytes)"),

@@ -25,6 +25,7 @@ use crate::node::clients::Clients;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::notes;
+use crate::node::replies::SILENCE;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, LogIndex, ServerId};
@@ -155,6 +156,13 @@ impl Waiters {
         true
     }
 
+    /// Ends the wait of a client that has stopped sending. A wait without a timeout has no reply for
+    /// that, so its connection is closed, and the commands after it do not run.
+    fn abandon(&mut self, id: ClientId) {
+        let is_endless = self.by_client.get(&id).is_some_and(|it| it.until == Instant::NEVER);
+        self.cancel(id, if is_endless { SILENCE } else { Reply::NilArray });
+    }
+
     fn follow(&mut self, history: &History) {
         let mut touches_all = !history.has(self.position);
         while let Some((change, detail)) = history.next_detailed(&mut self.position) {
@@ -256,7 +264,7 @@ impl Frontend {
         if let Some(client) = clients.find(id) {
             client.is_half_closed = true;
         }
-        self.waiters.cancel(id, Reply::NilArray);
+        self.waiters.abandon(id);
         self.busy.client_closed(id);
     }
 
@@ -295,10 +303,7 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) {
         let id = origin.client;
-        let client = backend
-            .clients
-            .find(id)
-            .filter(|client| client.mark.is_none() && !client.is_half_closed);
+        let client = backend.clients.find(id).filter(|client| client.mark.is_none());
         let wait = with_wait(command, args, |wait| {
             let keys = wait.keys.iter().map(|key| (origin.scope.database, key.to_vec()));
             (keys.collect::<Vec<Key>>(), wait.timeout_ms, wait.only_misses)
@@ -306,6 +311,7 @@ impl Frontend {
         let Some((client, (keys, timeout_ms, only_misses))) = client.zip(wait) else {
             return self.route_store_command(backend, now, origin, call, in_batch, effects);
         };
+        let is_abandoned = client.is_half_closed;
         (client.is_held, client.blocking_slot, origin.scope.may_block) =
             (true, Some(origin.number()), true);
         let waiters = &mut self.waiters;
@@ -315,7 +321,7 @@ impl Frontend {
         // A plain pop must not overtake those that are waiting.
         let (wanted, own) = (Wanted::of(command, args), backend.replica.id());
         let is_contended = |key: &Key| waiters.is_contended(key, wanted.kind, own);
-        let queues_up = keys.iter().all(is_contended) && only_misses;
+        let queues_up = keys.iter().all(is_contended) && only_misses && !is_abandoned;
         waiters.tickets += 1;
         let until = if timeout_ms == 0 {
             Instant::NEVER
@@ -339,7 +345,10 @@ impl Frontend {
             waiters.touched.insert(key.clone());
         }
         waiters.by_client.insert(id, waiter);
-        if queues_up {
+        if is_abandoned {
+            waiters.abandon(id);
+            self.route_store_command(backend, now, origin, call, in_batch, effects);
+        } else if queues_up {
             waiters.idle.insert((until, id));
             waiters.joined.push(id);
         } else if !self.begin_probe(backend, now, origin, call) {
@@ -540,6 +549,9 @@ impl Frontend {
     ) {
         if let Some((origin, client)) = self.waiters.remove(id).zip(backend.clients.find(id)) {
             client.blocking_slot = None;
+            if reply == SILENCE {
+                backend.clients.close(id, effects);
+            }
             backend.clients.answer(origin, reply, effects);
             backend.clients.released(id);
         }

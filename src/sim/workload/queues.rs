@@ -1,4 +1,4 @@
-//! Job queues, scripts and databases, as the miscellaneous clients use them.
+//! Job queues, scripts, functions, field TTLs and databases, as the miscellaneous clients use them.
 //!
 //! Every job is unique. No job may be popped twice, and an acknowledged one may leave the queues
 //! only through a pop whose reply showed it or is unknown.
@@ -12,6 +12,17 @@ use crate::proto::reply_decoder::Value;
 /// Scripts keep `made` equal to the elements of two lists plus `done`.
 const AUDIT: &str = "EVAL_RO return((redis.call('GET','made')or(0))-redis.call('LLEN','new')\
     -redis.call('LLEN','active')-(redis.call('GET','done')or(0))) 0";
+
+/// Counts the fields that have lost their deadline, or that HLEN and HKEYS disagree on.
+const FIELD_AUDIT: &str = "EVAL_RO local\tk=redis.call('HKEYS','timed');\
+    local\twrong=redis.call('HLEN','timed')-#k;for\t_,f\tin\tipairs(k)do\t\
+    if(redis.call('HPEXPIRETIME','timed','FIELDS',1,f)[1]<0)\
+    then\twrong=wrong+1\tend\tend;return(wrong) 0";
+
+const LIBRARY: &str = "FUNCTION LOAD REPLACE #!lua\tname=queue\n\
+    redis.register_function('make',function(_,a)redis.call('INCR','made');\
+    return(redis.call('LPUSH','new',a[1]))end)\n\
+    redis.register_function('fail',function()redis.call('SET','poison',1);string.rep('x',2^40)end)";
 
 /// Only scripts that must have no effect write this key.
 const POISON: &str = "EXISTS poison";
@@ -64,6 +75,19 @@ pub const COMMANDS: &[&str] = &[
     "XADD K MAXLEN 9 * field V",
     "MOVE K 1",
     "SWAPDB 1 2",
+    LIBRARY,
+    "FCALL make 0 V",
+    "FCALL fail 0",
+    "FUNCTION DELETE queue",
+    // More fields can be due at once than one entry removes.
+    "EVAL for\ti=1,ARGV[1]do\tredis.call('HSET','timed',i,i);\
+     redis.call('HPEXPIRE','timed',ARGV[2],'FIELDS',1,i)end 0 N N",
+    FIELD_AUDIT,
+    "EVAL local\tp=redis.call('DUMP','timed');if(p)then\t\
+     redis.call('RESTORE','timed',0,p,'REPLACE');redis.call('COPY','timed',KEYS[1],'DB',1,'REPLACE')end 1 K",
+    "GEOADD places L L V",
+    "GEOSEARCHSTORE near places FROMLONLAT 1 1 BYRADIUS N km STOREDIST",
+    "PFADD visitors V",
 ];
 
 /// No write runs at a time before it was sent. `sent_ms` is the cluster clock at that moment.
@@ -98,6 +122,9 @@ impl Ledger {
         match reply {
             Value::Integer(balance) if line == AUDIT => {
                 assert_eq!(*balance, 0, "linearizable: a script was split")
+            }
+            Value::Integer(wrong) if line == FIELD_AUDIT => {
+                assert_eq!(*wrong, 0, "linearizable: a hash field and its deadline were separated")
             }
             Value::Integer(count) if line == POISON => {
                 assert_eq!(*count, 0, "linearizable: an uncommitted write is visible")

@@ -18,10 +18,8 @@ const fn declare(name: &'static str, arity: i32, handler: Handler, keys: Keys) -
 }
 
 const fn setter(name: &'static str, handler: Handler) -> Spec {
-    declare(name, -6, handler, UPDATES).with(&[Flags::DENYOOM])
+    declare(name, -6, handler, Keys::CHANGES).with(&[Flags::DENYOOM])
 }
-
-const UPDATES: Keys = Keys::one(&["RW", "update"]);
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     setter("hexpire", Write(240, SET_4, |call, args| expire(call, args, Seconds, Now))).doc(
@@ -45,7 +43,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Set the expiry of fields as a Unix time in milliseconds",
             SET_REPLIES,
         ),
-    declare("hpersist", -5, Write(244, SET_4, persist), UPDATES).doc(
+    declare("hpersist", -5, Write(244, SET_4, persist), Keys::CHANGES).doc(
         FIELDS,
         "Remove the TTL of fields",
         "Per field: 1 if removed, -1 if it has no TTL, or -2 if it is missing.",

@@ -14,12 +14,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("hset", -4, Write(120, SET_3, set))
         .of(Hash)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .keys(Keys::INSERTS)
+        .keys(Keys::CHANGES)
         .doc("key field value [field value ...]", "Set fields", "The number of new fields."),
     Spec::new("hmset", -4, Write(121, SET_3, |call, args| set(call, args).and(Ok(Reply::OK))))
         .of(Hash)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .keys(Keys::INSERTS)
+        .keys(Keys::CHANGES)
         .doc("key field value [field value ...]", "Set fields", "`OK`"),
     Spec::new("hsetnx", 4, Write(122, SET_3, set_new))
         .of(Hash)

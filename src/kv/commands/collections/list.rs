@@ -121,7 +121,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("lset", 4, Write(162, SET_3, set))
         .of(List)
         .with(&[Flags::DENYOOM])
-        .keys(Keys::INSERTS)
+        .keys(Keys::CHANGES)
         .doc("key index element", "Replace an element", "`OK`"),
     Spec::new("lrange", 4, Read(163, SET_3, range)).of(List).keys(Keys::READS).doc(
         "key start stop",

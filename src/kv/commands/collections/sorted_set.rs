@@ -14,7 +14,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("zadd", -4, Write(168, SET_3, add))
         .of(SortedSet)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .keys(Keys::INSERTS)
+        .keys(Keys::CHANGES)
         .doc(
             "key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
             "Add members or change their scores",

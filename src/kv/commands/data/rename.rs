@@ -51,7 +51,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .differs("The copy inherits the source's lease."),
     Spec::new("move", 3, Write(106, SET_3, move_key))
         .with(&[Flags::FAST])
-        .keys(Keys::TAKES)
+        .keys(Keys::UPDATES)
         .notifies("move_to", NotifyFlags::GENERIC)
         .notifies_on_delete("move_from")
         .marked(Trait::ParsesFirst)

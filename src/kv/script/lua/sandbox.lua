@@ -278,10 +278,12 @@ setmetatable(globals, STRICT)
 
 -- Running a script ------------------------------------------------------------------------------
 
-local line
+-- The line of the last error, and the library function that was called.
+local line, callee
 
 local function note_line(problem)
-  line = native.line()
+  -- A tail call leaves no line.
+  line = native.line() or callee and native.first_line(callee)
   return problem
 end
 
@@ -292,10 +294,10 @@ local function describe(problem)
 end
 
 local function run(body, name, chunk)
-  line = nil
+  line, callee = nil, nil
   reset_cjson()
   local ok, result = xpcall(body, note_line)
-  globals.KEYS, globals.ARGV = false, false
+  globals.KEYS, globals.ARGV, callee = false, false, nil
   if ok then return result end
   return { err = describe(result) .. " script: " .. name .. ", on " .. chunk .. (line or 1) .. "." }
 end
@@ -333,12 +335,11 @@ end
 local function run_function(library, keys, argv, name)
   globals.KEYS, globals.ARGV = nil, nil
   return run(function()
-    local found
     run_top_level(library, function(first, callback)
       if type(first) == "table" then first, callback = first.function_name, first.callback end
-      if first == name then found = callback end
+      if first == name then callee = callback end
     end)
-    return found(keys, argv)
+    return callee(keys, argv)
   end, name, "@user_function:")
 end
 

@@ -109,7 +109,8 @@ fn kind_of(backend: &Backend, id: ClientId) -> ClientKind {
     }
 }
 
-/// One line of `CLIENT LIST`: those of Redis's fields that apply here, in Redis's order.
+/// One line of `CLIENT LIST`: Redis's fields, in Redis's order. Those about its buffers are 0,
+/// because client libraries fail without them.
 pub(in crate::node::frontend) fn client_line(
     backend: &Backend,
     id: ClientId,
@@ -121,6 +122,7 @@ pub(in crate::node::frontend) fn client_line(
     let listeners = &backend.subscriptions;
     let (channels, patterns) = listeners.subscribers().counts(id);
     let (database, user) = (client.database, client.user().replace(' ', "-"));
+    let watched = client.block.watched.len();
     let shards = listeners.audience(true).count(id);
     let mut flags = String::new();
     let letters = [
@@ -138,7 +140,9 @@ pub(in crate::node::frontend) fn client_line(
     }
     format!(
         "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={database} \
-             sub={channels} psub={patterns} ssub={shards} multi={multi} cmd={} user={user} redir={} \
+             sub={channels} psub={patterns} ssub={shards} multi={multi} watch={watched} qbuf=0 \
+             qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=0 events=r \
+             cmd={} user={user} redir={} \
              resp={} lib-name={} lib-ver={}\n",
         client.info.id,
         client.info.address,

@@ -67,7 +67,8 @@ impl Frontend {
             Extension::Acl => super::acl::inspect(backend, now, id, args),
             Extension::WaitAof => wait_aof_reply(replicas_now(backend, id)),
             Extension::GetKeysAndFlags => {
-                introspection::get_keys_and_flags(args).unwrap_or_else(|error| error.reply())
+                introspection::get_keys_and_flags(backend.replica.store(), args)
+                    .unwrap_or_else(|error| error.reply())
             }
             // No script runs beside a transaction.
             Extension::ScriptKill => CommandError::NotBusy.reply(),

@@ -33,14 +33,11 @@ const fn storing(name: &'static str, arity: i32, handler: Handler) -> Spec {
 }
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    declare("geoadd", -5, Write(251, SET_4, add))
-        .with(&[Flags::DENYOOM])
-        .keys(Keys::one(&["RW", "update"]))
-        .doc(
-            "key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]",
-            "Add members or change their positions",
-            "The number added.",
-        ),
+    declare("geoadd", -5, Write(251, SET_4, add)).with(&[Flags::DENYOOM]).keys(Keys::CHANGES).doc(
+        "key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]",
+        "Add members or change their positions",
+        "The number added.",
+    ),
     declare("geodist", -4, Read(252, SET_4, distance)).doc(
         "key member1 member2 [M|KM|FT|MI]",
         "Get the distance between two members",

@@ -144,14 +144,15 @@ impl Shape {
         (east.unwrap_or(PI) / radians(1.0), north.min(PI) / radians(1.0))
     }
 
-    /// Ascending, disjoint ranges of scores that include all of it.
+    /// Disjoint ranges of scores that include all of it. That of the center is first.
     pub fn cover(self, center: Point) -> Vec<Range<u64>> {
         let (east, north) = self.reach(center);
         // One more cell on each side absorbs rounding. Longitudes wrap around.
         let span = |middle: f64, reach: f64, max| {
             [cell(middle - reach, max) - 1, cell(middle + reach, max) + 1]
         };
-        let across = span(center.longitude, east, MAX_LONGITUDE);
+        let across = Some(span(center.longitude, east, MAX_LONGITUDE));
+        let across = across.filter(|[low, high]| high - low < CELLS).unwrap_or([0, CELLS - 1]);
         let along = span(center.latitude, north, MAX_LATITUDE).map(|cell| cell.clamp(0, CELLS - 1));
         let fits = |[low, high]: [i64; 2], shift| (high >> shift) - (low >> shift) < SEARCH_CELLS;
         let shift = (0..BITS).find(|shift| fits(across, *shift) && fits(along, *shift));
@@ -172,9 +173,10 @@ impl Shape {
             }
         }
         // The eastern and northern edges of the map have scores of more than 52 bits.
-        if across[0] < 0 || across[1] >= CELLS || along[1] == CELLS - 1 {
+        if across[0] <= 0 || across[1] >= CELLS - 1 || along[1] == CELLS - 1 {
             ranges.push(1 << (2 * BITS)..1 << (2 * BITS + 2));
         }
+        ranges.sort_by_key(|scores| !scores.contains(&(center.score() as u64)));
         ranges
     }
 }

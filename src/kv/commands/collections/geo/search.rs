@@ -165,11 +165,11 @@ impl<'a> Query<'a> {
         Ok((center, shape, unit))
     }
 
-    /// A number that orders a match at this distance.
-    fn order(&self, meters: f64) -> u64 {
+    /// A number that orders a match at this distance, which was found after `earlier` others.
+    fn order(&self, meters: f64, earlier: usize) -> u64 {
         match self.is_descending {
             Some(true) => !meters.to_bits(),
-            None if self.count.is_none() || self.takes_any => 0,
+            None if self.count.is_none() || self.takes_any => earlier as u64,
             _ => meters.to_bits(),
         }
     }
@@ -220,7 +220,7 @@ fn scan(
                 break;
             }
             if let Some(meters) = shape.distance_within(center, Point::of_score(split(key).1)) {
-                kept.push((query.order(meters), ranks.start));
+                kept.push((query.order(meters, kept.len()), ranks.start));
                 if kept.len() > limit {
                     kept.pop();
                 }

@@ -15,7 +15,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("xadd", -5, Write(212, SET_3, entries::add))
         .of(Stream)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .keys(Keys::INSERTS)
+        .keys(Keys::CHANGES)
         .doc(
             "key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value [field \
              value ...]",
@@ -52,7 +52,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("xsetid", -3, Write(218, SET_3, entries::set_id))
         .of(Stream)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .keys(Keys::INSERTS)
+        .keys(Keys::CHANGES)
         .doc(
             "key last-id [ENTRIESADDED count] [MAXDELETEDID id]",
             "Set a stream's last ID",
@@ -83,7 +83,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("xack", -4, Write(221, SET_3, pending::acknowledge))
         .of(Stream)
         .with(&[Flags::FAST])
-        .keys(Keys::REMOVES)
+        .keys(Keys::CHANGES)
         .doc("key group id [id ...]", "Acknowledge entries", "The number acknowledged."),
     Spec::new("xpending", -3, Read(222, SET_3, pending::list)).of(Stream).keys(Keys::READS).doc(
         "key group [[IDLE milliseconds] start end count [consumer]]",
@@ -93,7 +93,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("xclaim", -6, Write(223, SET_3, pending::claim))
         .of(Stream)
         .with(&[Flags::FAST])
-        .keys(Keys::REMOVES)
+        .keys(Keys::CHANGES)
         .expansion(expansion)
         .doc(
             "key group consumer min-idle id [id ...] [IDLE ms] [TIME unix-ms] [RETRYCOUNT count] \
@@ -139,11 +139,11 @@ const GROUP: &[Spec] = &[
         Write(226, SET_3, |call, args| groups::position(call, args, false)),
     )
     .of(Stream)
-    .keys(Keys::of_subcommand(&["RW", "insert"]))
+    .keys(Keys::of_subcommand(Keys::CHANGES.access))
     .doc("key group id|$ [ENTRIESREAD count]", "Set a group's last delivered ID", "`OK`"),
     Spec::new("xgroup|destroy", 4, Write(227, SET_3, groups::destroy))
         .of(Stream)
-        .keys(Keys::of_subcommand(&["RW", "insert"]))
+        .keys(Keys::of_subcommand(Keys::REMOVES.access))
         .doc("key group", "Delete a group", "1 or 0."),
     Spec::new("xgroup|createconsumer", 5, Write(228, SET_3, groups::create_consumer))
         .of(Stream)
@@ -152,7 +152,7 @@ const GROUP: &[Spec] = &[
         .doc("key group consumer", "Create a consumer", "1 or 0."),
     Spec::new("xgroup|delconsumer", 5, Write(229, SET_3, groups::delete_consumer))
         .of(Stream)
-        .keys(Keys::of_subcommand(&["RW", "insert"]))
+        .keys(Keys::of_subcommand(Keys::REMOVES.access))
         .doc("key group consumer", "Delete a consumer", "The number of its pending entries."),
 ];
 
