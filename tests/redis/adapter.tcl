@@ -3,7 +3,7 @@
 
 set ::redis::internal_settings {(?x) ^(
     \w+-max-(ziplist|listpack|intset)- | list-compress- | stream-node- | quicklist-packed- |
-    aof-use-rdb-preamble | appendfsync | set-disable-deny-scripts
+    aof-use-rdb-preamble | appendfsync | set-disable-deny-scripts | sanitize-dump-payload
 )}
 
 rename ::redis::__dispatch__ ::redis::send_to_server
