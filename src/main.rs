@@ -33,7 +33,9 @@ fn main() -> ExitCode {
         Some(Subcommands::Demo(demo)) => daemon::demo::demo(demo),
         Some(Subcommands::Snapshot { command }) => match command {
             SnapshotSubcommands::Restore(restore) => snapshot::restore::restore(restore),
-            SnapshotSubcommands::Inspect { file, json } => snapshot::inspect::inspect(file, *json),
+            SnapshotSubcommands::Inspect { file, last, json } => {
+                snapshot::inspect::inspect(file, *last, *json)
+            }
         },
         Some(Subcommands::RecoverQuorum(recover)) => recover_quorum::recover_quorum(recover),
         Some(Subcommands::Verify(verify)) => daemon::inspect::verify(verify),

@@ -227,6 +227,15 @@ impl Connection {
         self.stream.set_nonblocking(false).is_err() || !waiting
     }
 
+    /// The next bytes that arrive, undecoded. For a protocol other than requests and replies.
+    #[doc(hidden)]
+    pub fn receive_bytes(&mut self, deadline: Instant) -> Result<&[u8], LinkError> {
+        if self.input_used == self.input.len() {
+            self.fill(deadline)?;
+        }
+        Ok(&self.input[std::mem::replace(&mut self.input_used, self.input.len())..])
+    }
+
     fn decode_reply(&mut self) -> Result<Option<Value>, LinkError> {
         let unread = &self.input[self.input_used..];
         let mut rest = unread;

@@ -14,6 +14,13 @@ use crate::proto::reply_decoder::Value;
 use crate::types::Lineage;
 
 impl Client {
+    /// The selected database, and whether a transaction is open.
+    #[doc(hidden)]
+    pub fn state(&self) -> (u8, bool) {
+        let selected = self.database.as_ref().and_then(|it| str::from_utf8(it).ok()?.parse().ok());
+        (selected.unwrap_or(self.connector.database), self.block.is_open)
+    }
+
     /// The current endpoint, or the next to try; empty if there is none.
     pub fn endpoint(&self) -> &str {
         self.options.endpoints.get(self.current).map_or("", String::as_str)

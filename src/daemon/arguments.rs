@@ -122,9 +122,17 @@ pub enum SnapshotSubcommands {
     Restore(RestoreArguments),
 
     /// Verify a backup and summarize its contents
+    ///
+    /// For the directory of a continuous backup, lists the periods that can be restored, the gaps
+    /// between them, and the recent FLUSHALL and FLUSHDB commands.
     Inspect {
-        /// The backup
+        /// The backup: a file, or the directory of a continuous backup
         file: PathBuf,
+
+        /// For a directory: list the flushes in this period before the backup's end
+        #[arg(long, value_name = "PERIOD", default_value = "24h")]
+        #[arg(value_parser = humantime::parse_duration)]
+        last: std::time::Duration,
 
         /// One line of JSON instead of a table
         #[arg(long)]
@@ -134,8 +142,16 @@ pub enum SnapshotSubcommands {
 
 #[derive(Args, Debug)]
 pub struct RestoreArguments {
-    /// The backup
+    /// The backup: a file, - for standard input, or the directory of a continuous backup
     pub file: PathBuf,
+
+    /// From a directory: restore the state at this UTC time, such as 2026-01-31T14:05:00Z
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_rfc3339_weak)]
+    pub until: Option<std::time::SystemTime>,
+
+    /// From a directory: restore the state before the command or transaction with this revision
+    #[arg(long, value_name = "REVISION", conflicts_with = "until")]
+    pub before_revision: Option<u64>,
 
     /// Form one cluster of all nodes in the configuration. The node with the lowest id gets the data,
     /// and the others copy it when they start; the same command is safe on every node

@@ -10,26 +10,19 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use raftkv::config::Config;
-use raftkv::kv::command_set::THIS;
-use raftkv::kv::loader::Loader;
 use raftkv::kv::machine::StateMachine;
 use raftkv::limits;
-use raftkv::node::restore::{
-    RestoreError, SnapshotRewriter, begin_snapshot_of, replay, restored_header,
-};
+use raftkv::node::restore::replay;
 use raftkv::proto::entry::{EntryKind, Recovered};
 use raftkv::proto::snapshot::SnapshotHeader;
-use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::inspection::{self, Start};
 use raftkv::storage::restore::DirectoryBuilder;
 use raftkv::storage::{Storage, aside, shelf};
-use raftkv::types::Revision;
 
 use super::arguments::RecoverArguments;
-use super::progress::Progress;
-use super::snapshot::for_each_chunk;
 use super::snapshot::restore::{new_cluster, new_lineage};
+use super::snapshot::state;
 use super::{FAULT, USAGE, fail, storage_options};
 
 /// Why recovery failed.
@@ -91,7 +84,8 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Prob
     let begun =
         DirectoryBuilder::begin_over(storage, &options, lineage).map_err(|error| text(&error))?;
     let (mut founding, quarantine_dir) = begun;
-    let revision = write(config, &mut founding, &header, &mut machine)?;
+    let new = new_cluster(config, &founding);
+    let revision = state::write(&mut founding, (new, &[]), &header, &mut machine)?;
     founding.finish().map_err(|error| text(&error))?;
     Ok(format!(
         "server {} is the only member of a new cluster \"{}\" (lineage {:016x}): {} records\n\
@@ -133,7 +127,7 @@ fn warning(config: &Config, recovered: &Recovered, membership: &Membership) -> S
         members += &format!("    {} {}, peer {}{own}\n", role(member), member.id, member.peer);
     }
     let directory = match (&recovered.recovering, membership.member(config.id)) {
-        (Some(why), _) => format!("  MIND: {why}.\n"),
+        (Some(why), _) => format!("  CAUTION: {why}.\n"),
         (None, None) => {
             "  This server is NOT A MEMBER according to its log: its data may be stale.\n"
                 .to_owned()
@@ -211,58 +205,11 @@ fn is_confirmed(name: &str) -> Result<bool, String> {
 
 /// Loads the snapshot and applies every entry after it.
 fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine), String> {
-    let mut machine = StateMachine::default();
-    if let Some((header, _)) = &recovered.snapshot {
-        let path = shelf::path(&config.data_dir.join("snap"), header.id);
-        let mut loader = Loader::new();
-        for_each_chunk(&path, "loading", |bytes| {
-            loader.feed(bytes).map_err(|error| error.to_string())
-        })?;
-        machine = loader.finish().map_err(|error| error.to_string())?.1;
-    }
+    let mut machine = match &recovered.snapshot {
+        Some((header, _)) => state::load(&shelf::path(&config.data_dir.join("snap"), header.id))?,
+        None => StateMachine::default(),
+    };
     recovered.entries.iter().for_each(|entry| replay(&mut machine, entry));
-    // Begin a snapshot only to get its header, from which the new cluster's header is derived.
-    let mut bytes = Vec::new();
-    begin_snapshot_of(&mut machine, recovered.identity.cluster, &mut bytes);
-    machine.abandon_snapshot();
-    match SnapshotDecoder::new().decode(&mut &bytes[..]) {
-        // Refuse an unknown command set before moving any file, so a newer build can still recover.
-        Ok(Some(SnapshotItem::Header(header))) if header.command_set > THIS.known => {
-            Err(RestoreError::CommandSet(header.command_set).to_string())
-        }
-        Ok(Some(SnapshotItem::Header(header))) => Ok((header, machine)),
-        other => unreachable!("a snapshot begins with its header: {other:?}"),
-    }
-}
-
-/// Writes the new cluster's first snapshot. Returns its initial revision.
-fn write(
-    config: &Config,
-    founding: &mut DirectoryBuilder,
-    header: &SnapshotHeader,
-    machine: &mut StateMachine,
-) -> Result<Revision, String> {
-    let new = new_cluster(config, founding);
-    let header_of_new = restored_header(header, &new).map_err(|error| error.to_string())?;
-    let (id, revision) = (header_of_new.id, header_of_new.revision);
-    let mut refounding = SnapshotRewriter::new(new);
-    let (mut bytes, mut output) = (Vec::new(), Vec::new());
-    begin_snapshot_of(machine, header.cluster, &mut bytes);
-    let mut progress = Progress::new("writing", machine.store().used_bytes() as u64);
-    let mut done = 0;
-    loop {
-        let end = machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes);
-        done += bytes.len() as u64;
-        refounding.feed(&bytes, &mut output).map_err(|error| error.to_string())?;
-        bytes.clear();
-        founding.write(id, std::mem::take(&mut output)).map_err(|error| error.to_string())?;
-        progress.at(done);
-        if end.is_some() {
-            break;
-        }
-    }
-    progress.end();
-    refounding.finish(&mut output).map_err(|error| error.to_string())?;
-    founding.write(id, output).map_err(|error| error.to_string())?;
-    Ok(revision)
+    // This refuses an unknown command set before any file moves, so a newer build can still recover.
+    Ok((state::header_of(&mut machine, recovered.identity.cluster)?, machine))
 }

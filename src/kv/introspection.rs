@@ -9,6 +9,7 @@ use crate::kv::error::CommandError;
 use crate::kv::glob;
 use crate::limits;
 use crate::proto::args::Args;
+use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
 
 /// The flags that Redis shows, in its order.
@@ -155,6 +156,9 @@ fn keys_of(
         None => TABLE.visit_targets(spec, command, &mut visit),
     }
     let takes_any_keys = spec.has(Trait::RunsScript) && spec.has(Trait::MovableKeys);
+    if takes_any_keys && command.get(2).and_then(parse_integer) != Some(keys.len() as i64) {
+        keys.clear();
+    }
     if spec.keys.first == 0 && keys.is_empty() && !takes_any_keys {
         return Err(CommandError::NoKeys);
     }

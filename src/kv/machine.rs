@@ -21,7 +21,9 @@ use crate::proto::part::Part;
 use crate::proto::reply::Reply;
 use crate::proto::snapshot::{ClusterRecord, Section, SnapshotEnd, SnapshotHeader, SnapshotRecord};
 use crate::testing::{Defect, Mutation, has_defect, is_on};
-use crate::types::{ClusterId, CommandSet, Lineage, LogIndex, SnapshotId, Term};
+use crate::types::{
+    ClusterId, ClusterTime, CommandSet, Lineage, LogIndex, Revision, SnapshotId, Term,
+};
 
 /// The state that results from applying the log.
 #[derive(Default, Debug)]
@@ -49,6 +51,14 @@ pub struct SnapshotContext {
     pub membership: Bytes,
 }
 
+/// What a flush has emptied.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Flushed {
+    All,
+    Database(u8),
+}
+
 impl StateMachine {
     /// Read access to the store.
     pub fn store(&self) -> &Store {
@@ -64,6 +74,19 @@ impl StateMachine {
     /// only valid between entries.
     pub fn digest(&self) -> u64 {
         self.digest.value(&self.store)
+    }
+
+    /// The Unix time in milliseconds at which the cluster clock shows `time`.
+    #[doc(hidden)]
+    pub fn unix_ms(&self, time: ClusterTime) -> u64 {
+        self.store.unix_time(time)
+    }
+
+    /// What the last flush emptied, if it has a later revision than `revision`.
+    #[doc(hidden)]
+    pub fn flush_after(&self, revision: Revision) -> Option<Flushed> {
+        let (_, database) = self.store.last_flush.filter(|(at, _)| *at > revision)?;
+        Some(database.map_or(Flushed::All, Flushed::Database))
     }
 
     /// The active command set version.

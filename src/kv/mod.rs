@@ -16,6 +16,8 @@ pub mod introspection;
 pub mod loader;
 pub mod machine;
 pub mod manual;
+#[doc(hidden)]
+pub mod rdb_export;
 pub mod rng;
 pub(crate) mod script;
 pub(crate) mod state;

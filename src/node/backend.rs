@@ -132,6 +132,8 @@ impl Backend {
                 expiring: totals.expiring,
                 expired: totals.expired.saturating_sub(self.clients.stats.expired_baseline),
                 leases: totals.leases,
+                is_mirror: self.replica.store().is_mirror(),
+                backup_time_ms: self.replica.store().backup_time(),
                 used_bytes: totals.used_bytes as u64,
                 limit_bytes: self.memory_limit(),
                 sessions: totals.sessions,

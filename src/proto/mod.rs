@@ -23,6 +23,8 @@ pub mod http;
 pub mod inline;
 pub mod integer;
 pub mod kept_reply;
+#[doc(hidden)]
+pub mod log_archive;
 pub(crate) mod memory_note;
 pub mod message;
 pub(crate) mod otlp;

@@ -1,4 +1,4 @@
-//! Reading evicted entries back from disk, for the state machine and for lagging followers.
+//! Reading evicted entries back from disk, for the state machine, lagging followers and backups.
 //!
 //! This keeps the log's memory independent of its length. One read is in flight at a time, and one
 //! run of entries is cached per consumer. `applied` is the last entry that the state machine does
@@ -29,6 +29,7 @@ impl Raft {
         let last_stored = self.log.memory_base().last.index;
         fed.map(|(_, progress)| progress.next_index)
             .chain([applied.next()])
+            .chain(self.reader_cursors())
             .filter(|index| *index <= last_stored)
             .collect()
     }
@@ -76,6 +77,7 @@ impl Raft {
             let surplus = self.log.bytes().saturating_sub(kept_bytes);
             self.log.evict(self.log.index_past(surplus, count.min(limits::COMPACT_ENTRIES)));
         }
-        self.discard_through(snapshot.min(consumed).min(self.log.memory_base().last.index));
+        let covered = snapshot.min(consumed).min(self.log.memory_base().last.index);
+        self.discard_through(self.passed_by_readers(covered));
     }
 }

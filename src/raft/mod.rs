@@ -31,6 +31,7 @@ pub mod log;
 pub mod membership;
 pub mod progress;
 mod read;
+mod readers;
 mod replication;
 pub mod sending;
 mod server;

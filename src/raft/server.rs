@@ -180,6 +180,7 @@ pub struct Raft {
     pub(super) log_tail_bytes: usize,
     /// `None` if the driver cannot read the log back.
     pub(super) fetches: Option<Fetches>,
+    pub(super) readers: Vec<super::readers::Reader>,
     /// Snapshot chunks to read and send to followers.
     pub(super) chunk_reads: Vec<ChunkRead>,
     /// Whether the cluster knows this node's ID under a different data directory.
@@ -248,6 +249,7 @@ impl Raft {
             chunk_reads: Vec::new(),
             log_tail_bytes: setup.log_tail_bytes,
             fetches,
+            readers: Vec::new(),
             recovering: false,
             disk_space: LocalSpace::default(),
             is_over_quota: false,

@@ -192,6 +192,7 @@ impl Raft {
     /// discarded entries is sent a snapshot. `taking` is the last index of the snapshot being
     /// taken.
     pub fn compact(&mut self, now: Instant, last_applied: LogIndex, taking: Option<LogIndex>) {
+        self.expire_readers(now);
         if self.fetches.is_some() {
             return self.evict(last_applied, self.needed_after(now, taking));
         }

@@ -7,6 +7,8 @@
 //! A failed write or sync is fatal: the process reports it and exits. It is never retried, and
 //! corruption is never repaired silently.
 
+#[doc(hidden)]
+pub mod archive;
 mod compat;
 pub mod error;
 pub mod inspection;

@@ -2,10 +2,12 @@
 //! redis-cli.
 //!
 //! This file parses the arguments and runs commands. `render`, `tables` and `paint` format replies,
-//! `stream` handles streaming commands, `raft` waits for membership changes, `save` takes backups
-//! and `prompt` is the interactive loop. `watch`, `stat`, `latency`, `bigkeys` and `pipe` implement
-//! the options of those names. `raftkv::client` decides which commands are safe to resend.
+//! `stream` handles streaming commands, `raft` waits for membership changes, `save` and `backup`
+//! take backups, `migrate` imports and exports, and `prompt` is the interactive loop. `watch`, `stat`,
+//! `latency`, `bigkeys`, `scan` and `pipe` implement the options of those names.
+//! `raftkv::client` decides which commands are safe to resend.
 
+mod backup;
 mod bigkeys;
 #[path = "../common/connect.rs"]
 mod connect;
@@ -19,6 +21,7 @@ mod prompt;
 mod raft;
 mod render;
 mod save;
+mod scan;
 mod shorthand;
 mod stat;
 mod stream;
@@ -26,7 +29,7 @@ mod tables;
 mod watch;
 
 use std::ffi::OsString;
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, BufRead, IsTerminal, Read as _, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -63,7 +66,12 @@ Examples:
   rkv-cli snapshot save FILE             back up a running cluster; restore with
                                          raftkvd snapshot restore FILE. Without a majority, --stale
                                          saves the node's local state
+  rkv-cli backup DIR                     keep backing up, for restores to any point in time
   rkv-cli import redis://HOST:6379       copy all keys from Redis; export copies them back
+  rkv-cli import dump.rdb                the same with an RDB file
+  rkv-cli import redis://HOST --follow   mirror a Redis that is in use; --finish cuts over
+  rkv-cli --scan --pattern 'user:*'      list keys
+  rkv-cli -x SET logo < logo.png         take the last argument from stdin
   rkv-cli --watch user:                  stream changes under a prefix, once and in order
   rkv-cli --latency GET greeting         measure read latency
   rkv-cli --pipe < commands.txt          bulk load: RESP, or one command per line
@@ -105,6 +113,20 @@ struct Arguments {
     #[arg(long, group = "mode")]
     #[arg(help_heading = "Instead of a command")]
     bigkeys: bool,
+
+    /// List the keys, one per line
+    #[arg(long, group = "mode")]
+    #[arg(help_heading = "Instead of a command")]
+    scan: bool,
+
+    /// With --scan: only the keys that match this pattern
+    #[arg(long, requires = "scan")]
+    #[arg(help_heading = "Instead of a command")]
+    pattern: Option<OsString>,
+
+    /// Read the command's last argument from stdin
+    #[arg(short = 'x', conflicts_with = "mode", requires = "command")]
+    last_from_stdin: bool,
 
     /// Send commands from stdin, as RESP or one per line, and only count the replies
     #[arg(long, group = "mode")]
@@ -364,10 +386,14 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
         latency::run(client, command, arguments.count, output)
     } else if arguments.bigkeys {
         bigkeys::run(client, output)
+    } else if arguments.scan {
+        scan::run(client, &arguments.pattern.map_or(b"*".into(), OsString::into_vec), output)
     } else if arguments.pipe {
         pipe::run(client, output)
     } else if migrate::handles(command) {
         Ok(migrate::run(&options, command, arguments.connect.db))
+    } else if backup::handles(command) {
+        Ok(backup::run(&options, command))
     } else if !command.is_empty() {
         session.run(command)
     } else if is_prompt {
@@ -391,17 +417,28 @@ fn main() -> ExitCode {
     // Leave time to try other nodes after one times out.
     options.retry_timeout = options.retry_timeout.max(options.reply_timeout + FAILOVER_MARGIN);
     let command = std::mem::take(&mut arguments.command);
-    let command: Vec<Vec<u8>> = command.into_iter().map(OsString::into_vec).collect();
-    let has_mode = arguments.watch.is_some() || arguments.stat || arguments.bigkeys;
+    let mut command: Vec<Vec<u8>> = command.into_iter().map(OsString::into_vec).collect();
+    let has_mode =
+        arguments.watch.is_some() || arguments.stat || arguments.bigkeys || arguments.scan;
     if (has_mode || arguments.pipe) && !command.is_empty() {
-        eprintln!("rkv-cli: --watch, --stat, --bigkeys and --pipe take no command; see --help");
+        eprintln!(
+            "rkv-cli: --watch, --stat, --bigkeys, --scan and --pipe take no command; see --help"
+        );
         return ExitCode::from(Outcome::BadUsage as u8);
     }
     if arguments.count.is_some() && !arguments.takes_count() {
         eprintln!("rkv-cli: warning: --count is ignored without --watch, --stat or --latency");
     }
-    if !migrate::handles(&command) {
+    if !migrate::handles(&command) && !backup::handles(&command) {
         shorthand::warn_about_flags(&Arguments::command(), &command);
+    }
+    if arguments.last_from_stdin {
+        let mut last = Vec::new();
+        if let Err(error) = io::stdin().read_to_end(&mut last) {
+            eprintln!("rkv-cli: stdin: {error}");
+            return ExitCode::FAILURE;
+        }
+        command.push(last);
     }
     if let Some(wanted) = save::parse(&command) {
         if arguments.connect.db.is_some_and(|database| database > 0) {

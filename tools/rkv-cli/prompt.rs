@@ -290,7 +290,11 @@ fn read_lines(
     mut history: Option<&Path>,
 ) -> io::Result<()> {
     loop {
-        let line = match editor.readline(&format!("{}> ", session.client.endpoint())) {
+        let (database, is_in_transaction) = session.client.state();
+        let database = if database > 0 { format!("[{database}]") } else { String::new() };
+        let (endpoint, mark) =
+            (session.client.endpoint(), if is_in_transaction { "(TX)" } else { "" });
+        let line = match editor.readline(&format!("{endpoint}{database}{mark}> ")) {
             Ok(line) => line,
             Err(ReadlineError::Interrupted) => continue,
             Err(ReadlineError::Eof) => return Ok(()),

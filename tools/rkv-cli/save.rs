@@ -7,14 +7,14 @@
 use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal, Seek as _, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use raftkv::client::{Connection, Wire};
+use raftkv::client::{Connection, Options, Wire};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 use raftkv::proto::snapshot::SnapshotEnd;
@@ -104,29 +104,55 @@ pub fn save(
         return Err(format!("{} already exists; --force overwrites it", path.display()));
     }
     let mut node = Node::connect(endpoints, wire, timeout)?;
-    let mut tried = 0;
-    loop {
-        let source = node.snapshot(wanted.stale)?;
-        if let Some(end) = fetch(&mut node, source, wanted)? {
-            let (index, file) = (source.id.index, path.display());
-            let SnapshotEnd { records, bytes } = end;
-            return Ok(format!(
-                "saved {records} records, {bytes} bytes, up to entry {index}, to {file}"
-            ));
+    let (index, SnapshotEnd { records, bytes }) = match wanted.is_stdout() {
+        true => node.download(wanted.stale, None)?,
+        false => {
+            let mut target = Target::begin(wanted)?;
+            let saved = node.download(wanted.stale, Some((&mut target.file, &target.temporary)))?;
+            target.finish().map(|()| saved)?
         }
-        tried += 1;
-        if tried == ATTEMPTS || wanted.is_stdout() {
-            let text = "snapshots are being replaced faster than they can be downloaded";
-            return Err(format!("{}: {text}", node.endpoint));
-        }
-    }
+    };
+    let file = path.display();
+    Ok(format!("saved {records} records, {bytes} bytes, up to entry {index}, to {file}"))
 }
 
+/// Downloads a current snapshot into a temporary file.
+pub fn download(options: &Options, file: &mut File) -> Result<(), Problem> {
+    let mut node = Node::connect(&options.endpoints, options.wire, options.reply_timeout)?;
+    node.download(false, Some((file, Path::new(TEMPORARY)))).map(drop)
+}
+
+/// Like [`download`], but only from this lineage and without showing progress. Returns the
+/// snapshot's last entry.
+pub fn download_quietly(
+    options: &Options,
+    lineage: u64,
+    file: &mut File,
+) -> Result<LogIndex, Problem> {
+    let mut node = Node::connect(&options.endpoints, options.wire, options.reply_timeout)?;
+    if node.connection.lineage() != Some(lineage) {
+        return Err(format!("{}: it belongs to another cluster now", node.endpoint));
+    }
+    node.is_quiet = true;
+    node.download(false, Some((file, Path::new(TEMPORARY)))).map(|(index, _)| index)
+}
+
+const TEMPORARY: &str = "the temporary file";
+
+/// A file and its name; `None` is stdout.
+type Destination<'a> = Option<(&'a mut File, &'a Path)>;
+
 /// Downloads the snapshot. Returns `None` if the node no longer has it.
-fn fetch(node: &mut Node, source: Source, wanted: &Save) -> Result<Option<SnapshotEnd>, Problem> {
-    let mut target = (!wanted.is_stdout()).then(|| Target::begin(wanted)).transpose()?;
+fn fetch(
+    node: &mut Node,
+    source: Source,
+    to: &mut Destination<'_>,
+) -> Result<Option<SnapshotEnd>, Problem> {
+    if let Some((file, name)) = to {
+        file.set_len(0).and_then(|()| file.rewind()).map_err(|error| named(name, &error))?;
+    }
     let mut decoder = SnapshotDecoder::new();
-    let progress = Progress::new(source.bytes);
+    let progress = (!node.is_quiet).then(|| Progress::new(source.bytes));
     let mut requested = 0;
     let mut in_flight = VecDeque::new();
     let mut done = 0;
@@ -146,19 +172,18 @@ fn fetch(node: &mut Node, source: Source, wanted: &Save) -> Result<Option<Snapsh
         check(&mut decoder, &chunk, source.id).map_err(|problem| {
             format!("{}: the received snapshot is corrupt: {problem}", node.endpoint)
         })?;
-        match &mut target {
-            Some(target) => target.write(&chunk)?,
+        match to {
+            Some((file, name)) => file.write_all(&chunk).map_err(|error| named(name, &error))?,
             None => io::stdout()
                 .write_all(&chunk)
                 .and_then(|()| io::stdout().flush())
                 .map_err(|error| format!("stdout: {error}"))?,
         }
         done += length;
-        progress.at(done);
+        progress.iter().for_each(|progress| progress.at(done));
     }
     let end = decoder.finish().map_err(|error| format!("{}: {error}", node.endpoint))?;
-    target.map_or(Ok(()), Target::finish)?;
-    progress.end();
+    progress.iter().for_each(Progress::end);
     Ok(Some(end))
 }
 
@@ -179,15 +204,38 @@ struct Node {
     endpoint: String,
     connection: Connection,
     timeout: Duration,
+    is_quiet: bool,
 }
 
 impl Node {
+    /// Downloads a snapshot, and returns its last entry and its totals.
+    fn download(
+        &mut self,
+        stale: bool,
+        mut to: Destination<'_>,
+    ) -> Result<(LogIndex, SnapshotEnd), Problem> {
+        // Stdout cannot start again.
+        for _ in 0..if to.is_some() { ATTEMPTS } else { 1 } {
+            let source = self.snapshot(stale)?;
+            if let Some(end) = fetch(self, source, &mut to)? {
+                return Ok((source.id.index, end));
+            }
+        }
+        let text = "snapshots are being replaced faster than they can be downloaded";
+        Err(format!("{}: {text}", self.endpoint))
+    }
+
     fn connect(endpoints: &[String], wire: Wire, timeout: Duration) -> Result<Node, Problem> {
         let mut problems = Vec::new();
         for endpoint in endpoints {
             match connector().open(endpoint, wire, timeout) {
                 Ok(connection) => {
-                    return Ok(Node { endpoint: endpoint.clone(), connection, timeout });
+                    return Ok(Node {
+                        endpoint: endpoint.clone(),
+                        connection,
+                        timeout,
+                        is_quiet: false,
+                    });
                 }
                 Err(error) => problems.push(format!("{endpoint}: {error}")),
             }
@@ -286,16 +334,16 @@ fn number(info: &str, name: &str) -> Result<u64, Problem> {
 }
 
 /// The output file, which has a temporary name until it is complete.
-struct Target {
+pub struct Target {
     path: PathBuf,
     temporary: PathBuf,
-    file: File,
+    pub file: File,
     force: bool,
     is_done: bool,
 }
 
 impl Target {
-    fn begin(wanted: &Save) -> Result<Target, Problem> {
+    pub fn begin(wanted: &Save) -> Result<Target, Problem> {
         let path = wanted.file.clone();
         let mut name = path.as_os_str().to_owned();
         name.push(".tmp");
@@ -321,12 +369,8 @@ impl Target {
         Ok(Target { path, temporary, file, force: wanted.force, is_done: false })
     }
 
-    fn write(&mut self, bytes: &[u8]) -> Result<(), Problem> {
-        self.file.write_all(bytes).map_err(|error| named(&self.temporary, &error))
-    }
-
     /// Syncs the file, renames it and syncs the directory.
-    fn finish(mut self) -> Result<(), Problem> {
+    pub fn finish(mut self) -> Result<(), Problem> {
         self.file.sync_all().map_err(|error| named(&self.temporary, &error))?;
         let flags = if self.force { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
         let renamed = match renameat_with(CWD, &self.temporary, CWD, &self.path, flags) {
@@ -437,7 +481,7 @@ mod tests {
         let wanted = Save { file: file.clone(), force: false, stale: false };
         let mut target = Target::begin(&wanted).unwrap();
         assert!(Target::begin(&wanted).is_err(), "two at once");
-        target.write(b"ours").unwrap();
+        target.file.write_all(b"ours").unwrap();
         std::fs::write(&file, b"theirs").unwrap();
         assert!(target.finish().is_err());
         assert_eq!(std::fs::read(&file).unwrap(), b"theirs");
@@ -452,7 +496,7 @@ mod tests {
         // A leftover from a killed backup does not block a new one.
         std::fs::write(directory.path().join("backup.tmp"), b"the rest of an older one").unwrap();
         let mut target = Target::begin(&wanted).unwrap();
-        target.write(b"whole").unwrap();
+        target.file.write_all(b"whole").unwrap();
         assert!(Target::begin(&wanted).is_err(), "two at once");
         target.finish().unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"whole");

@@ -89,16 +89,16 @@ fn read(info: &str, endpoint: &str) -> Sample {
         info.lines().find_map(field)
     };
     let number = |name: &str| value(name).and_then(|text| text.parse().ok()).unwrap_or(0);
-    let keys = value("db0").and_then(|text| {
-        let first = text.split(',').next()?;
-        first.strip_prefix("keys=")?.parse().ok()
+    let keys = info.lines().filter_map(|line| {
+        let (_, counts) = line.strip_prefix("db")?.split_once(":keys=")?;
+        counts.split(',').next()?.parse::<u64>().ok()
     });
     Sample {
         node: endpoint.to_owned(),
         role: value("raft_role").unwrap_or_default(),
         term: number("raft_term"),
         leader: number("raft_leader_id"),
-        keys: keys.unwrap_or(0),
+        keys: keys.sum(),
         memory_bytes: number("used_memory"),
         clients: number("connected_clients"),
         commands: number("total_commands_processed"),
@@ -199,7 +199,7 @@ mod tests {
         let info = "# Memory\r\nused_memory:2097152\r\nconnected_clients:3\r\nraft_role:leader\r\n\
                     raft_term:4\r\nraft_leader_id:2\r\nraft_commit_index:12\r\n\
                     raft_applied_index:10\r\ntotal_commands_processed:99\r\n\
-                    db0:keys=7,expires=0,avg_ttl=0\r\n";
+                    db0:keys=4,expires=0,avg_ttl=0\r\ndb3:keys=3,expires=0,avg_ttl=0\r\n";
         let sample = read(info, "a:1");
         let raw = OutputFormat { style: Style::Raw, paint: Paint::OFF };
         let words: Vec<String> =

@@ -5,23 +5,64 @@
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
+use raftkv::kv::machine::Flushed;
 use raftkv::raft::membership::{Member, Membership};
 use serde_json::{Value, json};
 
+use super::history::{Flush, History, Span, show_time};
 use super::{Contents, verify};
 use crate::daemon::inspect::json::hex;
 use crate::daemon::{FAULT, fail};
 
 /// Exits with 0, or with 1 if the file is not an intact snapshot.
-pub fn inspect(path: &Path, json: bool) -> ExitCode {
-    match verify(path) {
-        Ok(contents) => {
-            print!("{}", if json { as_json(path, &contents) } else { as_table(path, &contents) });
+pub fn inspect(path: &Path, last: Duration, json: bool) -> ExitCode {
+    let show = if json { as_json } else { as_table };
+    let text = match path.is_dir() {
+        true => describe_directory(path, last, json),
+        false => verify(path).map(|contents| show(path, &contents)),
+    };
+    match text {
+        Ok(text) => {
+            print!("{text}");
             ExitCode::SUCCESS
         }
         Err(problem) => fail(FAULT, &problem),
     }
+}
+
+/// Describes each lineage of a continuous backup, with the flushes of its `last` period.
+fn describe_directory(path: &Path, last: Duration, json: bool) -> Result<String, String> {
+    let (mut text, mut lineages) = (String::new(), Vec::new());
+    for history in History::find(path)? {
+        text += &format!("{}\n", history.directory.display());
+        let (mut spans, mut flushes, mut reached) = (Vec::new(), Vec::new(), None);
+        for Span { entries: [first, last], unix_ms, first_revision } in history.spans()? {
+            let [from, to] = unix_ms.map(show_time);
+            if let Some(reached) = reached.replace(last) {
+                text += &format!(
+                    "  GAP          the log after entry {reached} is missing up to entry {first}\n"
+                );
+            }
+            text += &format!("  restorable   {from} (revision {first_revision}) to {to}\n");
+            spans.push(json!({"from": from, "to": to, "first_revision": first_revision.0}));
+        }
+        for Flush { unix_ms, revision, what } in history.flushes(last)? {
+            let (time, (name, database)) = (
+                show_time(unix_ms),
+                match what {
+                    Flushed::All => ("FLUSHALL".to_owned(), None),
+                    Flushed::Database(number) => (format!("FLUSHDB {number}"), Some(number)),
+                },
+            );
+            text += &format!("  {name:<12} {time}: undo with --before-revision {revision}\n");
+            flushes.push(json!({"time": time, "revision": revision.0, "database": database}));
+        }
+        let directory = history.directory.to_string_lossy();
+        lineages.push(json!({"directory": directory, "restorable": spans, "flushes": flushes}));
+    }
+    Ok(if json { format!("{}\n", json!({"lineages": lineages})) } else { text })
 }
 
 fn members(contents: &Contents) -> Vec<Member> {

@@ -3,8 +3,10 @@
 //! `restore` creates a data directory from a backup and `inspect` summarizes one. Both verify every
 //! checksum in the file before using its contents.
 
+mod history;
 pub mod inspect;
 pub mod restore;
+pub mod state;
 
 use std::fs::File;
 use std::io::Read;

@@ -32,6 +32,8 @@ impl Test<'_> {
 
 pub enum Clause<'a> {
     If(&'a [u8], Test<'a>),
+    /// The position of the live import must be this one. Empty means that there is none.
+    IfMirror(&'a [u8]),
     /// A command after `THEN` or `ELSE`.
     Branch {
         is_then: bool,
@@ -67,6 +69,7 @@ fn parse_condition(args: Args<'_>) -> Result<(Clause<'_>, usize), CommandError> 
             let revision = parse_integer(operand()?).and_then(|number| u64::try_from(number).ok());
             (Test::Revision(Revision(revision.ok_or(CommandError::NotAnInteger)?)), 4)
         }
+        b"mirror" => return Ok((Clause::IfMirror(key), 3)),
         b"exists" => (Test::Exists, 3),
         b"missing" => (Test::Missing, 3),
         _ => return Err(CommandError::Syntax),
@@ -84,7 +87,7 @@ pub fn all(args: Args<'_>) -> impl Iterator<Item = Clause<'_>> {
 pub fn branches(args: Args<'_>) -> impl Iterator<Item = (bool, Args<'_>)> {
     all(args).filter_map(|clause| match clause {
         Clause::Branch { is_then, command } => Some((is_then, command)),
-        Clause::If(..) => None,
+        Clause::If(..) | Clause::IfMirror(_) => None,
     })
 }
 
@@ -92,6 +95,6 @@ pub fn branches(args: Args<'_>) -> impl Iterator<Item = (bool, Args<'_>)> {
 pub fn conditions(args: Args<'_>) -> impl Iterator<Item = (&[u8], Test<'_>)> {
     all(args).filter_map(|clause| match clause {
         Clause::If(key, test) => Some((key, test)),
-        Clause::Branch { .. } => None,
+        Clause::Branch { .. } | Clause::IfMirror(_) => None,
     })
 }

@@ -115,6 +115,7 @@ pub(crate) enum Extension {
     AclChange,
     ScriptKill,
     WaitAof,
+    RaftLog,
     GetKeysAndFlags,
     /// The counterpart of a pub/sub command for shard channels.
     Sharded(ConnectionCommand),

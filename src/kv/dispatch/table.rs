@@ -182,7 +182,12 @@ impl Table {
     /// A `TXN` is refused whole unless each of its commands is valid.
     fn check_txn(&self, args: Args<'_>) -> Result<(), CommandError> {
         let mut rest = args.skip(1);
-        while let Some(clause) = clauses::next(&mut rest)? {
+        while let (is_first, Some(clause)) =
+            (rest.len() + 1 == args.len(), clauses::next(&mut rest)?)
+        {
+            if matches!(clause, Clause::IfMirror(_)) && !is_first {
+                return Err(CommandError::Syntax);
+            }
             if let Clause::Branch { command, .. } = clause
                 && self.resolve_branch(command)?.has(Trait::ListsKeys)
             {
@@ -217,6 +222,7 @@ impl Table {
         if spec.code == logged::TXN {
             return clauses::all(args).for_each(|clause| match clause {
                 Clause::If(key, _) => visit(Target::Key(key), Access::Read),
+                Clause::IfMirror(_) => {}
                 Clause::Branch { command, .. } => {
                     if let Some(spec) = self.branch(command) {
                         self.visit_targets(spec, command, visit);

@@ -120,7 +120,7 @@ impl Host {
             if executor.store().scripts.is_stopped() {
                 run.stop();
             }
-            match run.resume() {
+            match run.resume(executor.store().scripts.usage.get().time) {
                 Event::Step => charge(executor, 1),
                 Event::Pause if matches!(timer, Timer::Steps(_)) => continue,
                 Event::Pause => charge(executor, 0),
@@ -162,6 +162,13 @@ impl Host {
             Ok(command) => command,
             Err(refusal) => return run.answer(refusal),
         };
+        if command.has(Trait::Waits) {
+            // A script's writes are on no disk while it runs.
+            return run.answer(match command.local() {
+                Some(_) => Reply::Integer(0),
+                None => Reply::Array(vec![Reply::Integer(0); 2]),
+            });
+        }
         if let Some(local) = command.local() {
             return run.answer(self.local(executor, local, args));
         }

@@ -40,7 +40,7 @@ mod lua {
             Run
         }
 
-        pub fn resume(&mut self) -> Event {
+        pub fn resume(&mut self, _: std::time::Duration) -> Event {
             Event::Done(Err("ERR this server was built without the lua feature".to_owned()))
         }
 

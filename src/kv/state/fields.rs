@@ -51,14 +51,15 @@ impl Collection {
 
     /// Whether any expired field awaits removal.
     pub fn has_expired_fields(&self, store: &Store) -> bool {
-        self.expiring.next.is_some_and(|next| next <= store.clock())
+        self.expiring.next.is_some_and(|next| next <= store.expiry_clock())
     }
 
     /// The number of expired fields that await removal.
     pub fn expired_fields(&self, store: &Store) -> usize {
         match self.has_expired_fields(store) {
             true => {
-                self.seek(store, &by_deadline(store.clock().next(), b"")).0 - self.soonest_rank()
+                self.seek(store, &by_deadline(store.expiry_clock().next(), b"")).0
+                    - self.soonest_rank()
             }
             false => 0,
         }
@@ -73,7 +74,9 @@ impl Collection {
     /// Whether a stored field is past its deadline.
     pub fn is_expired(&self, store: &Store, key: &[u8]) -> bool {
         self.has_expired_fields(store)
-            && self.field_deadline(store, key).is_some_and(|deadline| deadline <= store.clock())
+            && self
+                .field_deadline(store, key)
+                .is_some_and(|deadline| deadline <= store.expiry_clock())
     }
 
     /// [`Collection::get`], but an expired field is missing.
@@ -111,7 +114,9 @@ impl Collection {
     /// Clears the deadline of a field, and returns whether the field had expired.
     fn clear_deadline(&mut self, store: &mut Store, key: &[u8]) -> bool {
         self.expiring.next.is_some()
-            && self.set_field_deadline(store, key, None).is_some_and(|old| old <= store.clock())
+            && self
+                .set_field_deadline(store, key, None)
+                .is_some_and(|old| old <= store.expiry_clock())
     }
 
     /// Writes a field without a deadline. Returns whether it was missing or expired.

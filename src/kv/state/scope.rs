@@ -14,7 +14,7 @@ pub const PREFIX_BYTES: usize = MARK.len() + 1;
 pub const PAGES: u8 = limits::DATABASES;
 /// Deleted collections whose pages are not freed yet.
 pub const GARBAGE: u8 = PAGES + 1;
-/// The spaces from this one to [`FUNCTIONS`] survive `FLUSHALL`.
+/// The spaces from this one to [`BACKUP`] survive `FLUSHALL`.
 pub const USERS: u8 = PAGES + 2;
 pub const SESSION_OWNERS: u8 = PAGES + 3;
 pub const SCRIPTS: u8 = PAGES + 4;
@@ -23,8 +23,13 @@ pub const EVALUATED_SCRIPTS: u8 = PAGES + 5;
 /// Function libraries, and the functions that they register. From command set 4.
 pub const LIBRARIES: u8 = PAGES + 6;
 pub const FUNCTIONS: u8 = PAGES + 7;
+/// One record with an empty key: the position of a live import. From command set 4.
+pub const MIRROR: u8 = PAGES + 8;
+/// One record with an empty key: the Unix time in milliseconds, little-endian, up to which a
+/// continuous backup is complete. From command set 4.
+pub const BACKUP: u8 = PAGES + 9;
 /// The hashes that have field deadlines. From command set 4.
-pub const FIELD_DEADLINES: u8 = PAGES + 8;
+pub const FIELD_DEADLINES: u8 = PAGES + 10;
 pub const SPACES: usize = FIELD_DEADLINES as usize + 1;
 
 /// The state of a connection that affects how its command runs.

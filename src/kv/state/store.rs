@@ -97,6 +97,9 @@ pub struct Store {
     /// Lookups that missed and that hit. Statistics, not replicated state.
     lookups: [Cell<u64>; 2],
     expired: u64,
+    /// The revision of the last flush, and its database unless it emptied all. Not replicated, and
+    /// not restored by a rollback.
+    pub(in crate::kv) last_flush: Option<(Revision, Option<u8>)>,
     /// The scope of the running command. Keys are looked up in its database.
     scope: Cell<Scope>,
     counts: spaces::Counts,
@@ -122,6 +125,12 @@ impl Store {
     /// The time of the last applied entry, which decides whether a key has expired.
     pub fn clock(&self) -> ClusterTime {
         self.clock
+    }
+
+    /// The time that the deadlines of keys and fields are compared with. In a mirror none is due.
+    #[inline]
+    pub(in crate::kv) fn expiry_clock(&self) -> ClusterTime {
+        if self.is_mirror() { ClusterTime(0) } else { self.clock }
     }
 
     /// Advances the clock to `time`. The clock never goes back, which would revive expired keys. It
@@ -190,7 +199,7 @@ impl Store {
             self.work.touch(0);
             // Keys that are also past their own deadline were counted above.
             self.split(key).0 == database
-                && self.records.get(key).is_some_and(|record| record.deadline > self.clock)
+                && self.records.get(key).is_some_and(|record| record.deadline > self.expiry_clock())
         });
         self.count_in(database).0 - dead - leased.count()
     }
@@ -203,7 +212,7 @@ impl Store {
 
     fn count_past_deadline(&self, limit: usize) -> usize {
         let first = self.deadlines.iter().take(limit);
-        first.take_while(|(deadline, _)| *deadline <= self.clock).count()
+        first.take_while(|(deadline, _)| *deadline <= self.expiry_clock()).count()
     }
 
     /// The number of stored keys that have a deadline, including expired ones.
@@ -265,11 +274,10 @@ impl Store {
     /// [`expire_due`](Store::expire_due) next has work to do.
     pub fn next_deadline(&self) -> Option<ClusterTime> {
         let of_key = self.deadlines.first().map(|(deadline, _)| *deadline);
+        let of_data =
+            [of_key, self.next_field_deadline()].map(|it| it.filter(|_| !self.is_mirror()));
         let of_garbage = self.has_garbage().then_some(self.clock);
-        [of_key, self.leases.next_deadline(), self.next_field_deadline(), of_garbage]
-            .into_iter()
-            .flatten()
-            .min()
+        [self.leases.next_deadline(), of_garbage].into_iter().chain(of_data).flatten().min()
     }
 
     /// Recent changes in revision order.
@@ -299,7 +307,7 @@ impl Store {
             let Some((deadline, _)) = self.deadlines.first() else {
                 break;
             };
-            if *deadline > self.clock {
+            if *deadline > self.expiry_clock() {
                 break;
             }
             self.work.touch(0);
@@ -464,7 +472,7 @@ impl Store {
         self.work.touch(value.len());
         let reported_deadline = self.reported(deadline);
         let deadline = deadline.unwrap_or(NEVER);
-        if deadline <= self.clock {
+        if deadline <= self.expiry_clock() {
             if !self.delete(key) {
                 self.revision = self.revision.next();
             }
@@ -605,7 +613,7 @@ impl Store {
         };
         let reported_deadline = self.reported(deadline);
         let deadline = deadline.unwrap_or(NEVER);
-        if deadline <= self.clock {
+        if deadline <= self.expiry_clock() {
             return self.delete(name);
         }
         self.revision = self.revision.next();
@@ -672,14 +680,12 @@ impl Store {
         if self.stored() > 0 {
             self.work.add(CLEARED_BYTES);
             self.revision = self.revision.next();
-            self.log_detailed(ChangeKind::Cleared, detail, b"", b"", None);
+            self.log_flush(detail);
         }
         let kept: Vec<_> = self
             .records
             .iter_from(&scope::qualify(scope::USERS, b""))
-            .take_while(|record| {
-                (scope::USERS..=scope::FUNCTIONS).contains(&self.split(record.key).0)
-            })
+            .take_while(|record| (scope::USERS..=scope::BACKUP).contains(&self.split(record.key).0))
             .map(|record| (record.key.to_vec(), record.value.to_vec()))
             .collect();
         if self.undo.is_some() {
@@ -707,7 +713,7 @@ impl Store {
 
     #[inline]
     fn is_alive(&self, record: RecordRef<'_>) -> bool {
-        record.deadline > self.clock && !self.leases.is_dead(record.key, self.clock)
+        record.deadline > self.expiry_clock() && !self.leases.is_dead(record.key, self.clock)
     }
 
     /// Finds the record of a live key that is about to change.

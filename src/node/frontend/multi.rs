@@ -379,3 +379,11 @@ pub fn has_write<'a>(client: &Client, commands: impl Iterator<Item = &'a Spec>) 
     }
     false
 }
+
+/// Makes an open transaction fail at `EXEC`, because one of its commands was refused.
+pub(super) fn abort_transaction(clients: &mut Clients, id: ClientId) {
+    if let Some(transaction) = clients.find(id).and_then(|client| client.block.transaction.as_mut())
+    {
+        transaction.is_aborted = true;
+    }
+}

@@ -11,9 +11,9 @@ use super::Frontend;
 use super::access;
 use super::local::acl;
 use super::local::cluster::redirection;
-use super::multi::{has_write, queue_command, queue_invalid};
+use super::multi::{abort_transaction, has_write, queue_command, queue_invalid};
 use super::pending_reads::Responder;
-use crate::kv::commands::data::session;
+use crate::kv::commands::data::{mirror, session};
 use crate::kv::commands::server::clients::ClientCommand;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::commands::server::general::ServerCommand;
@@ -123,7 +123,7 @@ impl Resolved<'_> {
             Some(C::Info) => !backend.replica.is_mid_entry(),
             _ => match self.command().and_then(Spec::extension) {
                 Some(Extension::Report) => !backend.replica.is_mid_entry(),
-                extension => extension == Some(Extension::ScriptKill),
+                extension => matches!(extension, Some(Extension::ScriptKill | Extension::RaftLog)),
             },
         }
     }
@@ -412,6 +412,10 @@ impl Frontend {
                 None => queue_invalid(&mut backend.clients, id, early, args),
             };
             return backend.clients.answer(origin, reply, effects);
+        }
+        if backend.replica.store().is_mirror() && mirror::is_refused(command, args) {
+            abort_transaction(&mut backend.clients, id);
+            return backend.clients.answer(origin, Reply::Error(mirror::REFUSAL.into()), effects);
         }
         if origin.scope.database > 0
             && let Some(early) = backend.replica.requires(CommandSet::THIRD, "select")

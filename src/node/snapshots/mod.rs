@@ -4,6 +4,7 @@
 
 mod export;
 mod load;
+pub(super) mod log_export;
 mod pace;
 pub mod restore;
 mod schedule;

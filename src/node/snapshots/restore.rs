@@ -3,6 +3,8 @@
 //! The records stay. The lineage and membership are new, and the revision jumps past any that a
 //! client has seen. Holds at most one block of records.
 
+use std::ops::ControlFlow;
+
 use crate::config::NodeConfig;
 use crate::kv::machine::{SnapshotContext, StateMachine};
 use crate::kv::state::dedup::Verdict;
@@ -18,8 +20,8 @@ use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use crate::proto::snapshot_encoder::SnapshotEncoder;
 use crate::raft::membership::{Member, Membership};
 use crate::types::{
-    BatchSeq, Boot, ClusterId, CommandSet, Incarnation, Lineage, LogIndex, Revision, ServerId,
-    SnapshotId, WallClock,
+    BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, Lineage, LogIndex, Revision,
+    ServerId, SnapshotId, WallClock,
 };
 
 // Released names, kept so that existing programs still compile.
@@ -214,7 +216,25 @@ impl SnapshotRewriter {
 
 /// Applies an entry as a node would, and discards the replies.
 pub fn replay(machine: &mut StateMachine, entry: &Entry) {
+    let _ = replay_commands(machine, entry, |_, _| ControlFlow::Continue(()));
+}
+
+/// The Unix time in milliseconds at which the clock of a snapshot's cluster shows `time`.
+#[doc(hidden)]
+pub fn unix_ms_of(header: &SnapshotHeader, time: ClusterTime) -> u64 {
+    time.0.saturating_add_signed(header.cluster_record().wall_offset_ms.saturating_neg())
+}
+
+/// Like [`replay`], but calls `observe` with the number of commands that have run: first with 0, and
+/// then after each. A transaction or a script is one command. A break skips the rest of the entry.
+#[doc(hidden)]
+pub fn replay_commands(
+    machine: &mut StateMachine,
+    entry: &Entry,
+    mut observe: impl FnMut(&StateMachine, usize) -> ControlFlow<()>,
+) -> ControlFlow<()> {
     machine.begin(entry);
+    observe(machine, 0)?;
     match entry.kind {
         EntryKind::Empty => {}
         EntryKind::CommandSet => {
@@ -229,12 +249,14 @@ pub fn replay(machine: &mut StateMachine, entry: &Entry) {
             if let Some(batch) = Batch::decode(&entry.payload)
                 && machine.admit(batch.id) == Verdict::Apply
             {
-                for command in batch.commands() {
+                for (position, command) in batch.commands().enumerate() {
                     machine.execute(command);
+                    observe(machine, position + 1)?;
                 }
             }
         }
     }
+    ControlFlow::Continue(())
 }
 
 /// Starts a snapshot of an offline state machine. It is only input for [`SnapshotRewriter`], so its

@@ -41,7 +41,19 @@ pub fn all(metrics: &Metrics<'_>) -> impl Iterator<Item = Family> {
             Sample::Integer(at),
         )
     });
-    scalars(metrics).into_iter().chain(expiry).chain(breakdowns(metrics)).chain(durations(metrics))
+    let backup_age = metrics.store.backup_time_ms.map(|ms| {
+        single(
+            "backup_age_seconds",
+            "How far the continuous backup was behind at its last report, plus the time since.",
+            Sample::Integer(metrics.raft.cluster_time.0.saturating_sub(ms) / 1000),
+        )
+    });
+    scalars(metrics)
+        .into_iter()
+        .chain(expiry)
+        .chain(backup_age)
+        .chain(breakdowns(metrics))
+        .chain(durations(metrics))
 }
 
 fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
@@ -74,6 +86,11 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
         ("expired_keys_total", "Keys that expired.", store.expired),
         ("keyspace_hits_total", "Lookups by reads that found a key.", metrics.commands.hits),
         ("keyspace_misses_total", "Lookups by reads that found no key.", metrics.commands.misses),
+        (
+            "mirror",
+            "Whether a live import suspends expiry and other writes.",
+            store.is_mirror.into(),
+        ),
         ("leases", "Leases.", store.leases as u64),
         ("sessions", "Client sessions.", store.sessions as u64),
         ("memory_used_bytes", "The size of the data.", store.used_bytes),

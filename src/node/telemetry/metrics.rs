@@ -83,6 +83,9 @@ pub struct StoreMetrics {
     pub offset: LogIndex,
     pub expired: u64,
     pub leases: usize,
+    pub is_mirror: bool,
+    /// The Unix time up to which the continuous backup is complete, if one has reported.
+    pub backup_time_ms: Option<u64>,
     /// Keys and keys with a TTL, per database.
     pub databases: Vec<(usize, usize)>,
 }

@@ -5,6 +5,7 @@
 //! a collection. The encoder writes the oldest form that can hold a value.
 
 mod decode;
+pub mod file;
 mod packed;
 pub(crate) mod primitives;
 mod stream;

@@ -1,36 +1,152 @@
-//! `import URL` and `export URL`: copies all keys between this cluster and a Redis server, then
-//! compares them. Both sides must be idle, or the comparison reports the keys that changed.
+//! `import` and `export`: moves data between this cluster and a Redis server or an RDB file.
+//!
+//! `copy` copies between two idle servers, `file` handles RDB files, and `follow` mirrors a server
+//! that keeps taking writes. Whatever is not copied is a problem, which is listed and fails the run.
 
+mod copy;
+mod extra;
+mod file;
+mod follow;
+mod load;
+mod replica;
 mod server;
 mod stream;
+mod writer;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
-use raftkv::client::{Client, Options, Wire};
+use raftkv::client::{Client, Connector, Options, Wire};
 
 use crate::Outcome;
 use crate::connect::connector;
-use server::{ByteStrings, Item, Result, Server, flatten};
+use server::{Result, Server};
 
-/// How far two expiry times may differ, given that they are copied as TTLs.
-const TTL_TOLERANCE_MS: u64 = 2000;
-
-/// Copy all keys with their types, databases and TTLs
+/// Copy all keys with their types, databases and TTLs, and all function libraries
 #[derive(Parser)]
 struct Arguments {
-    /// The Redis server, as redis://user:password@host:port; a final /N copies only that database
+    /// An RDB file (- for stdin or stdout), or a Redis server as redis://user:password@host:port; a
+    /// final /N copies only that database
+    #[arg(value_name = "FILE|URL")]
     url: String,
 
-    /// Overwrite keys that exist at the destination
+    /// Overwrite keys, or the file, at the destination; with --follow, delete all its keys first
     #[arg(long)]
     replace: bool,
+
+    /// Delete the keys that exist only at the destination, instead of reporting them as problems
+    #[arg(long, conflicts_with_all = ["follow", "finish", "abort"])]
+    prune: bool,
+
+    /// Keep the keys that exist only at the destination, and do not report them
+    #[arg(long, conflicts_with_all = ["prune", "follow", "finish", "abort"])]
+    merge: bool,
+
+    /// Import as a replica of the server, and keep applying its writes until --finish
+    #[arg(long, group = "live")]
+    follow: bool,
+
+    /// Cut over: wait until --follow has applied the server's last write, and then end it
+    #[arg(long, group = "live")]
+    finish: bool,
+
+    /// End --follow without waiting, and keep what has been copied
+    #[arg(long, group = "live")]
+    abort: bool,
 
     /// The CAs of a rediss:// URL
     #[arg(long, value_name = "FILE")]
     redis_cacert: Option<PathBuf>,
+}
+
+impl Arguments {
+    /// The file, unless the argument is a server: a URL, or a host that no file is named after.
+    fn file(&self) -> Option<&Path> {
+        let path = Path::new(&self.url);
+        let looks_like_file = self.url == "-"
+            || self.url.ends_with(".rdb")
+            || self.url.starts_with(['/', '.'])
+            || path.is_file();
+        (looks_like_file && !self.url.contains("://")).then_some(path)
+    }
+
+    fn is_live(&self) -> bool {
+        self.follow || self.finish || self.abort
+    }
+}
+
+/// The Redis server of a URL.
+struct Remote {
+    connector: Connector,
+    options: Options,
+    /// The only database to copy.
+    database: Option<u64>,
+}
+
+impl Remote {
+    fn parse(arguments: &Arguments) -> Result<Remote> {
+        let builder = Client::builder().endpoint(&arguments.url);
+        let builder = arguments.redis_cacert.iter().fold(builder, |it, file| it.ca_file(file));
+        let (connector, mut options) = builder.into_parts()?;
+        let location = arguments.url.rsplit("://").next().and_then(|rest| rest.rsplit('@').next());
+        let location = location.unwrap_or_default();
+        let (address, database) = location.split_once('/').unwrap_or((location, ""));
+        if options.endpoints != [address] {
+            options.endpoints = vec![format!("{address}:6379")];
+        }
+        options.wire = Wire::Text;
+        Ok(Remote { connector, options, database: database.parse().ok() })
+    }
+
+    fn server(&self) -> Server {
+        Server(self.connector.client(self.options.clone()))
+    }
+}
+
+/// The progress bar, and the problems so far.
+struct Report {
+    bar: ProgressBar,
+    problems: usize,
+    /// The keys that have a problem. Each counts once.
+    keys: BTreeSet<(u64, Vec<u8>)>,
+}
+
+impl Report {
+    fn new() -> Report {
+        Report { bar: ProgressBar::new(0), problems: 0, keys: BTreeSet::new() }
+    }
+
+    /// Restarts the bar for `total` keys or bytes.
+    fn begin(&self, what: String, total: u64, is_bytes: bool) {
+        let amount = if is_bytes { "{bytes} of {total_bytes}" } else { "{pos} of {len} keys" };
+        let style =
+            ProgressStyle::with_template(&format!("{{msg}} [{{bar:30}}] {amount}, {{eta}} left"));
+        self.bar.reset();
+        self.bar.set_style(style.expect("the template is valid"));
+        self.bar.set_length(total);
+        self.bar.set_message(what);
+    }
+
+    fn note(&self, text: &str) {
+        self.bar.suspend(|| eprintln!("{text}"));
+    }
+
+    fn problem(&mut self, text: &str) {
+        self.problems += 1;
+        self.note(text);
+    }
+
+    fn key_problem(&mut self, database: u64, key: &[u8], text: &str) {
+        if self.keys.insert((database, key.to_vec())) {
+            self.problem(&describe_key(database, key, text));
+        }
+    }
+}
+
+fn describe_key(database: u64, key: &[u8], text: &str) -> String {
+    format!("db {database} key \"{}\": {text}", key[..key.len().min(256)].escape_ascii())
 }
 
 pub fn handles(command: &[Vec<u8>]) -> bool {
@@ -43,186 +159,62 @@ pub fn handles(command: &[Vec<u8>]) -> bool {
 pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outcome {
     let arguments =
         Arguments::parse_from(command.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()));
-    if let Some(database) =
-        selected.filter(|it| *it > 0 && !arguments.url.ends_with(&format!("/{it}")))
-    {
-        eprintln!(
-            "rkv-cli: import and export keep each key in its database; to copy only database \
-             {database}, end the Redis URL with /{database}"
-        );
+    let is_import = command[0].eq_ignore_ascii_case(b"import");
+    if let Some(problem) = usage_problem(&arguments, is_import, selected) {
+        eprintln!("rkv-cli: {problem}");
         return Outcome::BadUsage;
     }
-    match migrate(options, &arguments, command[0].eq_ignore_ascii_case(b"import")) {
-        Ok(0) => Outcome::Done,
-        Ok(_) => Outcome::Failed,
+    let mut report = Report::new();
+    let result = migrate(options, &arguments, is_import, &mut report);
+    report.bar.finish_and_clear();
+    match result {
+        // An export may have used stdout for the file.
+        Ok(summary) if arguments.url == "-" && !is_import => eprintln!("{summary}"),
+        Ok(summary) => println!("{summary}, problems: {}", report.problems),
         Err(error) => {
             eprintln!("rkv-cli: {error}");
-            Outcome::Failed
+            return Outcome::Failed;
         }
     }
+    if report.problems == 0 { Outcome::Done } else { Outcome::Failed }
 }
 
-/// Returns the number of problems.
-fn migrate(options: &Options, arguments: &Arguments, is_import: bool) -> Result<usize> {
-    let builder = arguments
-        .redis_cacert
-        .iter()
-        .fold(Client::builder().endpoint(&arguments.url), |builder, file| builder.ca_file(file));
-    let (remote, mut remote_options) = builder.into_parts()?;
-    let location = arguments
-        .url
-        .rsplit("://")
-        .next()
-        .and_then(|rest| rest.rsplit('@').next())
-        .unwrap_or_default();
-    let (address, only) = location.split_once('/').unwrap_or((location, ""));
-    if remote_options.endpoints != [address] {
-        remote_options.endpoints = vec![format!("{address}:6379")];
+fn usage_problem(arguments: &Arguments, is_import: bool, selected: Option<u8>) -> Option<String> {
+    if arguments.is_live() && (!is_import || arguments.file().is_some()) {
+        return Some("--follow, --finish and --abort are for an import from a server".into());
     }
-    remote_options.wire = Wire::Text;
-    let (own, other) =
-        (Server(connector().client(options.clone())), Server(remote.client(remote_options)));
-    let (source, target) = if is_import { (other, own) } else { (own, other) };
-    let style = ProgressStyle::with_template("{msg} [{bar:30}] {pos} of {len} keys, {eta} left")?;
-    let mut run = Migration {
-        source,
-        target,
-        replaces: arguments.replace,
-        bar: ProgressBar::new(0).with_style(style),
-        database: String::new(),
-        reported: BTreeSet::new(),
-        copied: 0,
-        verified: 0,
+    let database = selected.filter(|it| *it > 0 && !arguments.url.ends_with(&format!("/{it}")))?;
+    let advice = match arguments.file() {
+        Some(_) => "a file has all databases".to_owned(),
+        None => format!("to copy only database {database}, end the Redis URL with /{database}"),
     };
-    let info = flatten(run.source.0.command(&["INFO"])?).concat();
-    let info = String::from_utf8_lossy(&info);
-    if info.contains("redis_mode:cluster") || info.contains("server_mode:cluster") {
-        return Err("the source is one shard of a Redis Cluster, which is not supported".into());
-    }
-    if run
-        .source
-        .0
-        .command(&["FUNCTION", "LIST"])
-        .is_ok_and(|functions| !flatten(functions).is_empty())
-    {
-        run.report(b"", "the source has functions, which are not copied");
-    }
-    for (database, counts) in
-        info.lines().filter_map(|line| line.strip_prefix("db")?.split_once(":keys="))
-    {
-        if only.is_empty() || only == database {
-            database.clone_into(&mut run.database);
-            run.bar.set_length(counts.split(',').next().unwrap_or_default().parse()?);
-            run.migrate_database()?;
-        }
-    }
-    run.bar.finish_and_clear();
-    println!(
-        "copied: {}, verified: {}, problems: {}",
-        run.copied,
-        run.verified,
-        run.reported.len()
-    );
-    Ok(run.reported.len())
+    Some(format!("import and export keep each key in its database; {advice}"))
 }
 
-struct Migration {
-    source: Server,
-    target: Server,
-    replaces: bool,
-    bar: ProgressBar,
-    database: String,
-    reported: BTreeSet<(String, Vec<u8>)>,
-    copied: usize,
-    verified: usize,
-}
-
-impl Migration {
-    fn report(&mut self, key: &[u8], problem: &str) {
-        if self.reported.insert((self.database.clone(), key.to_vec())) {
-            let place = if self.database.is_empty() {
-                String::new()
-            } else {
-                format!("db {} key \"{}\": ", self.database, key.escape_ascii())
-            };
-            self.bar.suspend(|| eprintln!("{place}{problem}"));
-        }
+/// Returns the summary.
+fn migrate(
+    options: &Options,
+    arguments: &Arguments,
+    is_import: bool,
+    report: &mut Report,
+) -> Result<String> {
+    let mut own = Server(connector().client(options.clone()));
+    if arguments.file().is_some() || arguments.is_live() {
+        // Best effort: if discovery fails, failover uses only the given endpoints.
+        let _ = own.0.discover();
     }
-
-    fn migrate_database(&mut self) -> Result<()> {
-        self.source.0.command(&["SELECT", &self.database])?;
-        if let Err(error) = self.target.0.command(&["SELECT", &self.database]) {
-            self.report(b"*", &format!("the database is not copied: {error}"));
-            return Ok(());
-        }
-        for (name, pass) in [
-            ("copying", Self::copy as fn(&mut Self, &ByteStrings) -> _),
-            ("verifying", Self::verify),
-        ] {
-            self.bar.reset();
-            self.bar.set_message(format!("{name} db {}", self.database));
-            let mut cursor = None;
-            while let Some(mut keys) = self.source.scan(&[b"SCAN"], &mut cursor)? {
-                self.bar.inc(keys.len() as u64);
-                keys.retain(|key| !self.reported.contains(&(self.database.clone(), key.clone())));
-                pass(self, &keys)?;
+    match arguments.file() {
+        Some(path) if is_import => file::import(own, path, arguments, report),
+        Some(path) => file::export(options, path, arguments.replace, report),
+        None => {
+            let remote = Remote::parse(arguments)?;
+            match () {
+                () if arguments.follow => follow::run(own, &remote, arguments.replace, report),
+                () if arguments.finish => follow::finish(own, &remote, report),
+                () if arguments.abort => follow::abort(own),
+                () if is_import => copy::run([remote.server(), own], &remote, arguments, report),
+                () => copy::run([own, remote.server()], &remote, arguments, report),
             }
         }
-        Ok(())
     }
-
-    fn copy(&mut self, keys: &ByteStrings) -> Result<()> {
-        let (mut commands, mut owners) = (Vec::new(), Vec::new());
-        for ((key, item), existing) in
-            keys.iter().zip(self.source.read(keys)?).zip(self.target.read(keys)?)
-        {
-            match (item, existing) {
-                (Err(problem), _) => self.report(key, &format!("not copied: {problem}")),
-                (Ok(None), _) => {}
-                (Ok(Some(item)), Ok(Some(existing))) if is_same(&item, &existing) => {}
-                (_, Ok(Some(_))) if !self.replaces => self.report(
-                    key,
-                    "not copied: it exists with another value; --replace overwrites it",
-                ),
-                (_, Err(problem)) if !self.replaces => {
-                    self.report(key, &format!("not copied: at the destination: {problem}"))
-                }
-                (Ok(Some(item)), _) => {
-                    commands.extend(item.into_commands(key));
-                    owners.resize(commands.len(), key);
-                    self.copied += 1;
-                }
-            }
-        }
-        let before = self.reported.len();
-        for (key, result) in owners.into_iter().zip(self.target.pipeline(&commands)?) {
-            if let Err(problem) = result {
-                self.report(key, &format!("not copied completely: {problem}"));
-            }
-        }
-        self.copied -= self.reported.len() - before;
-        Ok(())
-    }
-
-    fn verify(&mut self, keys: &ByteStrings) -> Result<()> {
-        for ((key, copy), original) in
-            keys.iter().zip(self.target.read(keys)?).zip(self.source.read(keys)?)
-        {
-            match (original, copy) {
-                (Ok(Some(original)), Ok(Some(copy))) if is_same(&original, &copy) => {
-                    self.verified += 1
-                }
-                (Ok(Some(item)), Ok(None)) | (Ok(None), Ok(Some(item)))
-                    if item.ttl_ms().is_some_and(|ms| ms < TTL_TOLERANCE_MS) => {}
-                (Ok(None), Ok(None)) => {}
-                _ => self.report(key, "verification failed: the copy differs from the source"),
-            }
-        }
-        Ok(())
-    }
-}
-
-fn is_same(one: &Item, other: &Item) -> bool {
-    let [left, right] = [one, other].map(|item| item.ttl_ms().unwrap_or(u64::MAX));
-    one.commands == other.commands && left.abs_diff(right) <= TTL_TOLERANCE_MS
 }

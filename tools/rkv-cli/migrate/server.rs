@@ -1,7 +1,7 @@
 //! Reads keys as the commands that recreate them. Equal values give equal commands on any server.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use raftkv::client::{Client, ClientError};
 use raftkv::limits;
@@ -28,21 +28,41 @@ pub fn flatten(value: Value) -> ByteStrings {
     }
 }
 
+/// The value of a field of `INFO`.
+pub fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
 pub struct Item {
-    pub commands: Vec<ByteStrings>,
-    expires: Option<Instant>,
+    commands: Vec<ByteStrings>,
+    /// A Unix time in milliseconds.
+    expires_ms: Option<i64>,
+    /// How far off that may be.
+    error_ms: u64,
 }
 
 impl Item {
-    pub fn ttl_ms(&self) -> Option<u64> {
-        self.expires.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u64)
+    pub fn ttl_ms(&self) -> Option<i64> {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.expires_ms.map(|ms| ms - now.as_millis() as i64)
+    }
+
+    pub fn matches(&self, other: &Item) -> bool {
+        let [own, others] = [self, other].map(|item| item.expires_ms.unwrap_or(i64::MAX));
+        self.commands == other.commands
+            && own.abs_diff(others) <= 2 * self.error_ms.max(other.error_ms)
     }
 
     pub fn into_commands(self, key: &[u8]) -> impl Iterator<Item = ByteStrings> {
         let expiry =
-            self.ttl_ms().map(|ms| byte_strings(&[b"PEXPIRE", key, ms.to_string().as_bytes()]));
+            self.expires_ms.map(|ms| byte_strings(&[b"PEXPIREAT", key, ms.to_string().as_bytes()]));
         [byte_strings(&[b"DEL", key])].into_iter().chain(self.commands).chain(expiry)
     }
+}
+
+fn is_unknown<T>(result: &Result<T>) -> bool {
+    let error = result.as_ref().err().and_then(|error| error.downcast_ref());
+    matches!(error, Some(ClientError::Reply(reply)) if reply.text.starts_with("ERR unknown"))
 }
 
 pub struct Server(pub Client);
@@ -63,6 +83,75 @@ impl Server {
                 }
             })
             .collect()
+    }
+
+    pub fn info(&mut self) -> Result<String> {
+        Ok(String::from_utf8_lossy(&flatten(self.0.command(&["INFO"])?).concat()).into_owned())
+    }
+
+    pub fn refuse_cluster(&mut self) -> Result<()> {
+        let info = self.info()?;
+        match ["redis_mode", "server_mode"]
+            .iter()
+            .any(|name| info_field(&info, name) == Some("cluster"))
+        {
+            true => {
+                Err("the source is one shard of a Redis Cluster, which is not supported".into())
+            }
+            false => Ok(()),
+        }
+    }
+
+    /// The databases that have keys, with their sizes.
+    pub fn databases(&mut self) -> Result<Vec<(u64, u64)>> {
+        // INFO shows a raftkv node's own state, which this read brings up to date.
+        self.0.command(&["DBSIZE"])?;
+        let parse = |line: &str| {
+            let (database, counts) = line.strip_prefix("db")?.split_once(":keys=")?;
+            Some((database.parse().ok()?, counts.split(',').next()?.parse().ok()?))
+        };
+        Ok(self.info()?.lines().filter_map(parse).collect())
+    }
+
+    /// The source of each function library. There are none if the command is not available.
+    pub fn libraries(&mut self) -> Result<ByteStrings> {
+        match self.0.command(&["FUNCTION", "LIST", "WITHCODE"]) {
+            Ok(Value::Array(all)) => {
+                Ok(all.into_iter().filter_map(|it| flatten(it).pop()).collect())
+            }
+            Ok(_) | Err(ClientError::Reply(_)) => Ok(Vec::new()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// What `PEXPIRETIME` returns for each key, and its error. Redis 6 lacks that command, so there it
+    /// is the server's time plus the TTL.
+    fn deadlines(&mut self, keys: &ByteStrings) -> Result<Vec<Result<(i64, u64)>>> {
+        let number = |reply: Result<Value>| match reply? {
+            Value::Integer(number) => Ok(number),
+            _ => Result::Err("unexpected reply about a TTL".into()),
+        };
+        let exact = keys.iter().map(|key| byte_strings(&[b"PEXPIRETIME", key]));
+        let exact = self.pipeline(&exact.collect::<Vec<_>>())?;
+        if !exact.first().is_some_and(is_unknown) {
+            return Ok(exact.into_iter().map(|reply| Ok((number(reply)?, 0))).collect());
+        }
+        let unix_ms = |reply: Result<Value>| -> Result<i64> {
+            let parts =
+                flatten(reply?).into_iter().map(|part| Ok(String::from_utf8(part)?.parse()?));
+            let parts = parts.collect::<Result<Vec<i64>>>()?;
+            Ok(parts.iter().zip([1_000_000, 1]).map(|(part, us)| part * us).sum::<i64>() / 1000)
+        };
+        let time = || byte_strings(&[b"TIME"]);
+        let commands = keys.iter().flat_map(|key| [time(), byte_strings(&[b"PTTL", key]), time()]);
+        let mut replies = self.pipeline(&commands.collect::<Vec<_>>())?.into_iter();
+        let triples =
+            std::iter::from_fn(|| Some((replies.next()?, replies.next()?, replies.next()?)));
+        let deadlines = triples.map(|(before, ttl, after)| {
+            let (before, ttl, after) = (unix_ms(before)?, number(ttl)?, unix_ms(after)?);
+            Ok(if ttl < 0 { (ttl, 0) } else { (after + ttl, 2 + after.abs_diff(before)) })
+        });
+        Ok(deadlines.collect())
     }
 
     /// The next page, or `None` after the last.
@@ -92,14 +181,12 @@ impl Server {
         let mut ask = |name: &[u8]| {
             self.pipeline(&keys.iter().map(|key| byte_strings(&[name, key])).collect::<Vec<_>>())
         };
-        let (types, strings, ttls, now) =
-            (ask(b"TYPE")?, ask(b"GET")?, ask(b"PTTL")?, Instant::now());
+        let (types, strings, ttls) = (ask(b"TYPE")?, ask(b"GET")?, self.deadlines(keys)?);
         let items =
             keys.iter().zip(types).zip(strings).zip(ttls).map(|(((key, kind), string), ttl)| {
-                let expires = match ttl? {
-                    Value::Integer(-2) => return Ok(None),
-                    Value::Integer(ms @ 0..) => Some(now + Duration::from_millis(ms as u64)),
-                    _ => None,
+                let (expires_ms, error_ms) = match ttl? {
+                    (-2, _) => return Ok(None),
+                    (ms, error_ms) => ((ms >= 0).then_some(ms), error_ms),
                 };
                 let commands = match &flatten(kind?).concat()[..] {
                     b"none" => return Ok(None),
@@ -110,7 +197,7 @@ impl Server {
                         self.list(key)?.into_iter().map(|element| vec![element]),
                     ),
                     b"set" => batches(b"SADD", key, self.members(b"SSCAN", key, 1)?),
-                    b"hash" => batches(b"HSET", key, self.hash(key)?),
+                    b"hash" => self.hash(key)?,
                     b"zset" => batches(
                         b"ZADD",
                         key,
@@ -129,7 +216,7 @@ impl Server {
                 if commands.iter().flatten().any(|arg| arg.len() > limits::VALUE_BYTES) {
                     return Err(format!("a value exceeds {} MiB", limits::VALUE_BYTES >> 20).into());
                 }
-                Ok(Some(Item { commands, expires }))
+                Ok(Some(Item { commands, expires_ms, error_ms }))
             });
         Ok(items.collect())
     }
@@ -162,21 +249,22 @@ impl Server {
 
     fn hash(&mut self, key: &[u8]) -> Result<Vec<ByteStrings>> {
         let rows = Vec::from_iter(self.members(b"HSCAN", key, 2)?);
+        let mut expiries = Vec::new();
         for page in rows.chunks(PAGE) {
             let mut command =
-                byte_strings(&[b"HTTL", key, b"FIELDS", page.len().to_string().as_bytes()]);
+                byte_strings(&[b"HPEXPIRETIME", key, b"FIELDS", page.len().to_string().as_bytes()]);
             command.extend(page.iter().map(|row| row[0].clone()));
-            let ttls = match self.0.command(&command) {
-                Err(ClientError::Reply(reply)) if reply.text.starts_with("ERR unknown command") => {
-                    break;
-                }
-                ttls => flatten(ttls?),
-            };
-            if ttls.iter().any(|ttl| !ttl.starts_with(b"-")) {
-                return Err("TTLs on hash fields are not supported".into());
+            let times = self.0.command(&command).map_err(Into::into);
+            if is_unknown(&times) {
+                break;
+            }
+            for (row, time) in page.iter().zip(flatten(times?)).filter(|(_, time)| time != b"-1") {
+                // A field that has just expired is deleted by a time in the past.
+                let time = if time == b"-2" { b"1" } else { &time[..] };
+                expiries.push(byte_strings(&[b"HPEXPIREAT", key, time, b"FIELDS", b"1", &row[0]]));
             }
         }
-        Ok(rows)
+        Ok([batches(b"HSET", key, rows), expiries].concat())
     }
 }
 

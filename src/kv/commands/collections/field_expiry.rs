@@ -140,7 +140,7 @@ fn expire(call: &mut Call<'_>, args: Args<'_>, unit: Unit, since: Since) -> Outc
         &args[2 + usize::from(condition.is_some())..],
         "ERR Parameter `numFields` should be greater than 0",
     )?;
-    let is_past = new <= call.store().clock();
+    let is_past = new <= call.store().expiry_clock();
     let reply = each_field(call, &mut hash, names, |call, hash, key, old| {
         // A field without a TTL counts as expiring last.
         let holds = match condition {

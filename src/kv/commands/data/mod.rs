@@ -14,6 +14,7 @@ pub(crate) mod hyperloglog;
 pub mod keys;
 pub mod lcs;
 pub mod lease;
+pub(crate) mod mirror;
 pub mod object;
 pub mod range;
 pub mod rename;

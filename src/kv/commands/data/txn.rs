@@ -3,16 +3,20 @@
 //! It takes one round trip and one log position, so nothing runs between the comparisons and the
 //! commands. Like every write, it is applied exactly once.
 
+use super::mirror;
 use super::transaction::{Statement, run_statements};
 use crate::kv::dispatch::clauses::{self, Clause};
 use crate::kv::dispatch::logged;
 use crate::kv::dispatch::prelude::*;
+use crate::kv::state::scope::MIRROR;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("txn", -4, Write(logged::TXN, SET_1, run))
     .group(Group::Transactions)
     .with(&[Flags::DENYOOM])
     .marked(Trait::UnrestrictedOverHttp)
     .marked(Trait::MovableKeys)
+    .newer_form(SET_4, mirror::is_guarded)
+    .implied(|args| mirror::is_guarded(args).then_some("mirror|set"))
     .doc(
         "[IF VALUE key value | IF REV key revision | IF EXISTS key | IF MISSING key [IF ...]] \
              [THEN numargs command [arg ...] [THEN ...]] [ELSE numargs command [arg ...] [ELSE \
@@ -43,6 +47,9 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let Progress { mut has_failed, is_running } = *call.job.state();
     if !is_running {
         while let Some(clause) = clauses::next(&mut rest)? {
+            if let Clause::IfMirror(position) = clause {
+                has_failed = call.store().internal(MIRROR, b"").unwrap_or_default() != position;
+            }
             if let Clause::If(key, test) = clause
                 && !has_failed
             {
@@ -57,7 +64,7 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         rest = args.skip(1);
     }
     let table = call.table;
-    let replies = run_statements(call, rest, |rest| {
+    let mut replies = run_statements(call, rest, |rest| {
         loop {
             if let Clause::Branch { is_then, command } = clauses::next(rest).ok()??
                 && is_then != has_failed
@@ -69,6 +76,11 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             }
         }
     })?;
+    if let (Reply::Array(replies), true) = (&mut replies, mirror::is_guarded(args)) {
+        // An import needs only the errors, and its session must be able to keep the reply.
+        let successes = replies.iter_mut().filter(|reply| !matches!(reply, Reply::Error(_)));
+        successes.for_each(|reply| *reply = Reply::OK);
+    }
     Ok(Reply::Array(vec![Reply::Integer((!has_failed).into()), replies]))
 }
 

@@ -329,6 +329,8 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
         .errors("`ERR a snapshot at index ... is already in progress`")
         .own(),
     export::EXPORT,
+    export::LOG,
+    export::BACKED_UP,
     membership::ADD,
     membership::REMOVE,
     membership::PROMOTE,

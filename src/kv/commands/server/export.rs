@@ -1,7 +1,8 @@
-//! Declaration and parser for `RAFT EXPORT`, with which a client pulls a backup in chunks.
+//! The commands with which a client pulls a backup: a snapshot in chunks, and the log after it.
 
-use crate::kv::dispatch::ConnectionCommand as C;
 use crate::kv::dispatch::prelude::*;
+use crate::kv::dispatch::{ConnectionCommand as C, Extension, Handler::Extended};
+use crate::kv::state::scope::BACKUP;
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::types::{LogIndex, SnapshotId, Term};
@@ -18,6 +19,52 @@ pub(in crate::kv) const EXPORT: Spec = Spec::new("raft|export", 6, Local(C::Raft
          longer exists.",
     )
     .own();
+
+pub(in crate::kv) const LOG: Spec = Spec::new("raft|log", 4, Extended(Extension::RaftLog))
+    .check(|args| parse_log(args).map(drop))
+    .group(Group::Raft)
+    .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
+    .doc(
+        "index max-bytes",
+        "Read committed log entries, for rkv-cli backup; index 0 is the next one to commit",
+        "The commit index, the Unix time in milliseconds and the encoded entries, or nil if this \
+         node no longer has them.",
+    )
+    .own()
+    .since("0.3.0");
+
+pub(in crate::kv) const BACKED_UP: Spec =
+    Spec::new("raft|backedup", 3, Write(274, SET_4, backed_up))
+        .group(Group::Raft)
+        .with(&[Flags::ADMIN, Flags::NOSCRIPT])
+        .marked(Trait::ParsesFirst)
+        .doc(
+            "unix-time-milliseconds",
+            "Record up to when the continuous backup is complete, for monitoring; 0 clears it",
+            help::OK,
+        )
+        .own()
+        .since("0.3.0");
+
+/// The most that one `RAFT LOG` returns, apart from one large entry.
+const LOG_BYTES: usize = 4 * 1024 * 1024;
+
+/// Parses `RAFT LOG` into an index and a size.
+pub(crate) fn parse_log(args: Args<'_>) -> Result<(LogIndex, usize), CommandError> {
+    let number = |place| args.get(place).and_then(parse_integer)?.try_into().ok();
+    let (index, bytes): (u64, u64) = number(2).zip(number(3)).ok_or(CommandError::NotAnInteger)?;
+    Ok((LogIndex(index), LOG_BYTES.min(bytes as usize)))
+}
+
+fn backed_up(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let time =
+        u64::try_from(integer(call.operands(args)?[1])?).or(Err(CommandError::NotAnInteger))?;
+    call.require_store()?;
+    let record = time.to_le_bytes();
+    call.store_mut().set_internal(BACKUP, b"", (time > 0).then_some(&record));
+    Ok(Reply::OK)
+}
 
 /// A chunk of a snapshot file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -24,8 +24,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .differs("Returns the time that the cluster has agreed on, at millisecond resolution."),
     Spec::new("wait", 3, Local(C::Server(ServerCommand::Wait)))
         .check(|args| wait(args).map(drop))
-        .with(&[Flags::NOSCRIPT, Flags::CATEGORY_CONNECTION])
+        .with(&[Flags::CATEGORY_CONNECTION])
         .marked(Trait::Waits)
+        .marked(Trait::InScripts)
         .doc(
             "numreplicas timeout",
             "Wait until this connection's last write is durable on N other nodes",
@@ -43,8 +44,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         ),
     Spec::new("waitaof", 4, Extended(Extension::WaitAof))
         .check(|args| wait_aof(args).map(drop))
-        .with(&[Flags::NOSCRIPT, Flags::CATEGORY_CONNECTION])
+        .with(&[Flags::CATEGORY_CONNECTION])
         .marked(Trait::Waits)
+        .marked(Trait::InScripts)
         .doc(
             "numlocal numreplicas timeout",
             "WAIT, with the reply of a server that syncs every write",

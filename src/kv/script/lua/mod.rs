@@ -204,6 +204,10 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         lua.create_function(|lua, ()| enforce_limits(lua).and(start_hook(lua)))?,
     )?;
     native.set("first_line", lua.create_function(|_, of: Function| Ok(of.info().line_defined))?)?;
+    native.set(
+        "clock",
+        lua.create_function(|_, ()| Ok(Shared::current().time.get().as_secs_f64()))?,
+    )?;
     native.set("null", Value::NULL)?;
     native.set("flags", lua.create_table_from(shebang::FLAGS.map(|name| (name, true)))?)?;
     native.set("name_bytes", shebang::NAME_BYTES)?;

@@ -6,6 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use super::{Interpreter, fail};
 use crate::fiber::{self, Fiber};
@@ -37,6 +38,8 @@ pub(super) struct Shared {
     /// Nobody waits for the result, so the run must end without further work.
     pub is_abandoned: Cell<bool>,
     pub ticks: Cell<u32>,
+    /// For `os.clock`.
+    pub time: Cell<Duration>,
     /// The limit on what this script allocates.
     pub memory_bytes: Cell<usize>,
     /// The heap sizes at which allocations fail, and at which garbage is collected.
@@ -104,7 +107,9 @@ impl Run {
         Run { fiber, shared }
     }
 
-    pub fn resume(&mut self) -> Event {
+    /// `time` is what the command's scripts have used so far.
+    pub fn resume(&mut self, time: Duration) -> Event {
+        self.shared.time.set(time);
         CURRENT.set(Rc::clone(&self.shared));
         match self.fiber.resume() {
             None => self.shared.event.take().unwrap_or(Event::Pause),
@@ -151,7 +156,7 @@ impl Drop for Ticket {
         run.stop();
         run.shared.is_abandoned.set(true);
         while !run.fiber.is_done() {
-            run.resume();
+            run.resume(Duration::ZERO);
         }
     }
 }

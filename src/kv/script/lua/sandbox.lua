@@ -256,7 +256,7 @@ function cmsgpack.unpack_one(bytes, offset) return native.msgpack_decode(bytes, 
 
 for name, library in pairs({
   bit = native.bit, cjson = cjson, cmsgpack = cmsgpack, math = math, redis = redis, server = redis,
-  string = string, struct = native.struct, table = table,
+  os = { clock = native.clock }, string = string, struct = native.struct, table = table,
 }) do
   globals[name] = protect(library)
 end

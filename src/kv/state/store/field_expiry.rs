@@ -44,7 +44,7 @@ impl Store {
     }
 
     #[inline]
-    pub(super) fn has_field_deadlines(&self) -> bool {
+    pub(in crate::kv) fn has_field_deadlines(&self) -> bool {
         self.count_in(FIELD_DEADLINES).0 > 0
     }
 
@@ -53,7 +53,7 @@ impl Store {
     }
 
     fn due_hashes(&self) -> impl Iterator<Item = (ClusterTime, &[u8])> {
-        self.hashes_by_deadline().take_while(|(deadline, _)| *deadline <= self.clock)
+        self.hashes_by_deadline().take_while(|(deadline, _)| *deadline <= self.expiry_clock())
     }
 
     fn hash_at(&self, stored: &[u8]) -> Option<Collection> {
@@ -67,7 +67,7 @@ impl Store {
         let next = record
             .filter(|record| record.is_collection())
             .and_then(|record| RootHeader::expiring(record.value).next);
-        next.is_some_and(|next| next <= self.clock)
+        next.is_some_and(|next| next <= self.expiry_clock())
     }
 
     /// A lower bound on the number of expired fields that await removal, up to `limit`.

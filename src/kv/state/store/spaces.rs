@@ -143,6 +143,24 @@ impl Store {
         }
     }
 
+    /// Reports the flush that took the current revision.
+    pub(super) fn log_flush(&mut self, detail: Detail) {
+        self.last_flush = Some((self.revision, detail.is_special.then_some(detail.database)));
+        self.log_detailed(ChangeKind::Cleared, detail, b"", b"", None);
+    }
+
+    /// Whether a live import is in progress.
+    #[inline]
+    pub(crate) fn is_mirror(&self) -> bool {
+        self.counts.spaces[usize::from(scope::MIRROR)].0 > 0
+    }
+
+    /// The Unix time in milliseconds up to which a continuous backup last reported to be complete.
+    pub(crate) fn backup_time(&self) -> Option<u64> {
+        let record = self.records.get(&scope::prefix(scope::BACKUP)).filter(|_| self.has_spaces());
+        record?.value.try_into().ok().map(u64::from_le_bytes)
+    }
+
     /// Removes keys of the selected database, and returns whether it is empty now.
     pub(in crate::kv) fn flush_slice(&mut self) -> bool {
         let database = self.scope().database;
@@ -155,7 +173,7 @@ impl Store {
         let is_empty = self.count_in(database).0 == 0;
         if is_empty && removed > 0 {
             self.take_revision();
-            self.log_detailed(ChangeKind::Cleared, detail, b"", b"", None);
+            self.log_flush(detail);
         }
         is_empty
     }

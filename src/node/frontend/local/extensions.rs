@@ -9,6 +9,7 @@ use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::frontend::Frontend;
 use crate::node::frontend::blocked::{replicas_now, wait_aof_reply};
+use crate::node::snapshots::log_export;
 use crate::node::telemetry::report;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -69,6 +70,10 @@ impl Frontend {
             Extension::GetKeysAndFlags => {
                 introspection::get_keys_and_flags(backend.replica.store(), args)
                     .unwrap_or_else(|error| error.reply())
+            }
+            Extension::RaftLog => {
+                let reader = backend.clients.get(id).map_or(0, |client| client.info.id);
+                log_export::read(&mut backend.replica, now, reader, args)
             }
             // No script runs beside a transaction.
             Extension::ScriptKill => CommandError::NotBusy.reply(),

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::kv::commands::collections::stream::layout::{self, Delivery, Group, Id, Meta};
+use crate::kv::commands::collections::stream::layout::{self, Delivery, Extent, Group, Id, Meta};
 use crate::kv::commands::collections::{members, sorted_set};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, Kind};
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::rdb::{Decoder, Element, Error, Type};
+use crate::proto::rdb::{Decoder, Element, Error, Type, tag};
 use crate::types::ClusterTime;
 
 const BAD_FORMAT: &str = "ERR Bad data format";
@@ -32,6 +32,8 @@ pub struct Importer {
 #[derive(Default)]
 struct StreamProgress {
     last_entry: Id,
+    /// The format has no counts of entries read, so they are estimated.
+    is_first_format: bool,
     group: Option<Group>,
     consumer: Vec<u8>,
     /// The group's pending entries that have no consumer yet, with their delivery times and counts.
@@ -68,7 +70,9 @@ impl Importer {
             Type::Hash => collection(Kind::Hash),
             Type::Stream => collection(Kind::Stream),
         };
-        Ok(Importer { decoder, offset: 1, value, stream: StreamProgress::default() })
+        let stream =
+            StreamProgress { is_first_format: body[0] == tag::STREAM_1, ..Default::default() };
+        Ok(Importer { decoder, offset: 1, value, stream })
     }
 
     /// Adds the next element, and returns whether there was one. A failure leaves nothing behind.
@@ -162,6 +166,9 @@ impl StreamProgress {
             }
             (Element::Group { name, last, entries_read }, _) => {
                 layout::check_name(&name)?;
+                let estimate =
+                    self.is_first_format.then(|| Extent::of(store, stream).position(last));
+                let entries_read = estimate.unwrap_or(entries_read);
                 let is_new = Group::find(store, stream, &name).is_none();
                 self.group.insert(Group { name, last, entries_read }).put(store, stream);
                 is_new && self.unowned.is_empty()

@@ -156,7 +156,7 @@ fn restore(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         }
     }
     let store = call.store_mut();
-    let is_past = deadline.is_some_and(|deadline| deadline <= store.clock());
+    let is_past = deadline.is_some_and(|deadline| deadline <= store.expiry_clock());
     match importer.finish() {
         import::Value::String(value) => _ = store.set(key, &value, deadline),
         import::Value::Collection(tree) if is_past => {

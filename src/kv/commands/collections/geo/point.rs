@@ -197,7 +197,7 @@ mod tests {
         let rng = Rng::new(1);
         for round in 0..20_000 {
             let (center, far) = (random_point(&rng), random_point(&rng));
-            let between = |from: f64, to: f64| from + (to - from) / f64::from(1 << (round % 28));
+            let between = |from: f64, to: f64| to + (from - to) * (1.0 - 0.5_f64.powi(round % 28));
             let score = Point {
                 longitude: between(center.longitude, far.longitude),
                 latitude: between(center.latitude, far.latitude),
@@ -223,6 +223,6 @@ mod tests {
         for _ in 0..10_000 {
             hasher.update(&random_point(&rng).meters_to(random_point(&rng)).to_le_bytes());
         }
-        assert_eq!(hasher.finalize(), 0);
+        assert_eq!(hasher.finalize(), 3_709_940_451);
     }
 }

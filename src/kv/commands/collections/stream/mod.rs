@@ -80,6 +80,18 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Read entries as a consumer",
             "Entries per stream, or nil.",
         ),
+    Spec::new("xsetpending", -6, Write(273, SET_4, pending::set))
+        .of(Stream)
+        .with(&[Flags::DENYOOM])
+        .keys(Keys::CHANGES)
+        .expansion(expansion)
+        .doc(
+            "key group consumer seen-time active-time [id delivery-time delivery-count ...]",
+            "Create a consumer and its pending entries exactly, as an import does",
+            help::OK,
+        )
+        .own()
+        .since("0.3.0"),
     Spec::new("xack", -4, Write(221, SET_3, pending::acknowledge))
         .of(Stream)
         .with(&[Flags::FAST])

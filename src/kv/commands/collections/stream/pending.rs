@@ -26,6 +26,32 @@ pub fn acknowledge(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::count(count))
 }
 
+/// `XSETPENDING`. Unlike `XCLAIM`, it accepts entries that have been deleted.
+pub fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    const BAD_NUMBER: &str = "ERR a time or a count is not an integer, or is out of range";
+    let args = &call.operands(args)?[..];
+    let (consumer, (triples, [])) = (args[2], args[5..].as_chunks()) else { return Err(SYNTAX) };
+    let number = |arg, least| at_least(arg, least, BAD_NUMBER).map(|number| number as i64);
+    let parse = |[id, time, count]: [_; 3]| -> Outcome<_> {
+        Ok((parse_id(id, 0)?, number(time, 0)?, number(count, 0)?))
+    };
+    let times = [number(args[3], 0)?, number(args[4], -1)?];
+    layout::check_name(consumer)?;
+    if !call.job.is_resumed {
+        triples.iter().try_for_each(|triple| parse(*triple).map(drop))?;
+    }
+    let (mut stream, group) = open_group(call, args[0], args[1])?;
+    call.steps(&mut stream, 0..triples.len(), |call, stream, at| {
+        let (id, time, count) = parse(triples[at])?;
+        let delivery = Delivery { time, count, consumer: consumer.to_vec() };
+        group.set_delivery(call.store_mut(), stream, id, Some(delivery));
+        Ok(())
+    })?;
+    group.put_consumer(call.store_mut(), &mut stream, consumer, times);
+    call.save(&stream, "");
+    Ok(Reply::OK)
+}
+
 fn summary(call: &mut Call<'_>, args: ArgSlice<'_>) -> Outcome {
     let (mut stream, group) = open_group(call, args[0], args[1])?;
     let (all, consumers) =

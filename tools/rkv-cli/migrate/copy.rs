@@ -1,0 +1,169 @@
+//! Copies all keys from one server to another, and then compares them. Both must be idle, or the
+//! comparison reports the keys that changed.
+
+use super::extra::{self, SourceKeys};
+use super::server::{ByteStrings, Item, Result, Server};
+use super::{Arguments, Remote, Report};
+
+/// A key that is missing on one side is no problem if it expires this soon on the other.
+const EXPIRING_MS: i64 = 2000;
+
+struct Migration<'a> {
+    source: Server,
+    target: Server,
+    replaces: bool,
+    report: &'a mut Report,
+    database: u64,
+    /// Collected only if the destination had keys.
+    source_keys: Option<SourceKeys>,
+    copied: usize,
+    verified: usize,
+}
+
+pub fn run(
+    [mut source, mut target]: [Server; 2],
+    remote: &Remote,
+    arguments: &Arguments,
+    report: &mut Report,
+) -> Result<String> {
+    source.refuse_cluster()?;
+    let is_wanted = |(database, _): &(u64, u64)| remote.database.is_none_or(|it| it == *database);
+    let [databases, mut used] = [source.databases()?, target.databases()?];
+    used.retain(is_wanted);
+    let source_keys = (!used.is_empty() && !arguments.merge).then(SourceKeys::default);
+    let (replaces, database) = (arguments.replace, 0);
+    let mut run = Migration {
+        source,
+        target,
+        replaces,
+        report,
+        database,
+        source_keys,
+        copied: 0,
+        verified: 0,
+    };
+    let libraries = run.source.libraries()?;
+    copy_libraries(&mut run.target, libraries, replaces, run.report)?;
+    for (database, keys) in databases.into_iter().filter(is_wanted) {
+        run.database = database;
+        run.migrate_database(keys)?;
+    }
+    let mut summary = String::new();
+    if let Some(keys) = run.source_keys {
+        summary = extra::check(&mut run.target, &used, keys, arguments.prune, run.report)?;
+    }
+    Ok(format!("{summary}copied: {}, verified: {}", run.copied, run.verified))
+}
+
+/// Loads the libraries whose source the target does not have yet.
+pub fn copy_libraries(
+    target: &mut Server,
+    sources: ByteStrings,
+    replaces: bool,
+    report: &mut Report,
+) -> Result<()> {
+    let present = target.libraries()?;
+    for source in sources.into_iter().filter(|source| !present.contains(source)) {
+        let mut command = vec![b"FUNCTION".to_vec(), b"LOAD".to_vec()];
+        command.extend(replaces.then(|| b"REPLACE".to_vec()));
+        let title = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        let title = format!("{:.100}", String::from_utf8_lossy(title));
+        command.push(source);
+        if let Some(Err(problem)) = target.pipeline(&[command])?.pop() {
+            report.problem(&format!("the library \"{title}\" is not copied: {problem}"));
+        }
+    }
+    Ok(())
+}
+
+impl Migration<'_> {
+    fn report(&mut self, key: &[u8], problem: &str) {
+        self.report.key_problem(self.database, key, problem);
+    }
+
+    fn migrate_database(&mut self, count: u64) -> Result<()> {
+        let select = ["SELECT", &self.database.to_string()];
+        self.source.0.command(&select)?;
+        if let Err(error) = self.target.0.command(&select) {
+            self.report(b"*", &format!("the database is not copied: {error}"));
+            return Ok(());
+        }
+        for (name, pass) in [
+            ("copying", Self::copy as fn(&mut Self, &ByteStrings) -> _),
+            ("verifying", Self::verify),
+        ] {
+            self.report.begin(format!("{name} db {}", self.database), count, false);
+            let mut cursor = None;
+            while let Some(mut keys) = self.source.scan(&[b"SCAN"], &mut cursor)? {
+                self.report.bar.inc(keys.len() as u64);
+                // Only the last pass counts, so a key that is deleted before it is reported.
+                if let Some(all) = self.source_keys.as_mut().filter(|_| name == "verifying") {
+                    keys.iter().for_each(|key| all.insert(self.database, key));
+                }
+                keys.retain(|key| !self.report.keys.contains(&(self.database, key.clone())));
+                pass(self, &keys)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn copy(&mut self, keys: &ByteStrings) -> Result<()> {
+        let (mut commands, mut owners) = (Vec::new(), Vec::new());
+        for ((key, item), existing) in
+            keys.iter().zip(self.source.read(keys)?).zip(self.target.read(keys)?)
+        {
+            match (item, existing) {
+                (Err(problem), _) => self.report(key, &format!("not copied: {problem}")),
+                (Ok(None), _) => {}
+                (Ok(Some(item)), Ok(Some(existing))) if item.matches(&existing) => {}
+                (_, Ok(Some(_))) if !self.replaces => self.report(
+                    key,
+                    "not copied: it exists with another value; --replace overwrites it",
+                ),
+                (_, Err(problem)) if !self.replaces => {
+                    self.report(key, &format!("not copied: at the destination: {problem}"))
+                }
+                (Ok(Some(item)), _) => {
+                    commands.extend(item.into_commands(key));
+                    owners.resize(commands.len(), key);
+                    self.copied += 1;
+                }
+            }
+        }
+        let before = self.report.problems;
+        for (key, result) in owners.into_iter().zip(self.target.pipeline(&commands)?) {
+            if let Err(problem) = result {
+                self.report(key, &format!("not copied completely: {problem}"));
+            }
+        }
+        self.copied -= self.report.problems - before;
+        Ok(())
+    }
+
+    fn verify(&mut self, keys: &ByteStrings) -> Result<()> {
+        // A hash's field may expire between the reads of its two sides.
+        let differing = self.differing(keys)?;
+        for key in self.differing(&differing)? {
+            self.report(&key, "verification failed: the copy differs from the source");
+        }
+        Ok(())
+    }
+
+    fn differing(&mut self, keys: &ByteStrings) -> Result<ByteStrings> {
+        let is_expiring = |item: &Item| item.ttl_ms().is_some_and(|ms| ms < EXPIRING_MS);
+        let mut differing = Vec::new();
+        for ((key, copy), original) in
+            keys.iter().zip(self.target.read(keys)?).zip(self.source.read(keys)?)
+        {
+            match (original, copy) {
+                (Ok(Some(original)), Ok(Some(copy))) if original.matches(&copy) => {
+                    self.verified += 1
+                }
+                (Ok(Some(item)), Ok(None)) | (Ok(None), Ok(Some(item))) if is_expiring(&item) => {}
+                (Ok(None), Ok(None)) => {}
+                _ => differing.push(key.clone()),
+            }
+        }
+        Ok(differing)
+    }
+}

@@ -1,0 +1,58 @@
+//! Finds the keys that exist only at the destination, such as jobs that the source has finished
+//! since an earlier import.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use super::server::{Result, Server, byte_strings};
+use super::{Report, describe_key};
+
+/// The source's keys, as a randomly keyed 64-bit hash each.
+#[derive(Default)]
+pub struct SourceKeys {
+    hasher: RandomState,
+    hashes: Vec<u64>,
+}
+
+impl SourceKeys {
+    pub fn insert(&mut self, database: u64, key: &[u8]) {
+        self.hashes.push(self.hasher.hash_one((database, key)));
+    }
+}
+
+/// Reports or deletes the other keys in these `databases`, which come with their sizes. Returns the
+/// start of the run's summary.
+pub fn check(
+    target: &mut Server,
+    databases: &[(u64, u64)],
+    SourceKeys { hasher, mut hashes }: SourceKeys,
+    prunes: bool,
+    report: &mut Report,
+) -> Result<String> {
+    hashes.sort_unstable();
+    let mut count = 0;
+    for &(database, size) in databases {
+        target.0.command(&["SELECT", &database.to_string()])?;
+        report.begin(format!("checking db {database}"), size, false);
+        let mut cursor = None;
+        while let Some(mut keys) = target.scan(&[b"SCAN"], &mut cursor)? {
+            report.bar.inc(keys.len() as u64);
+            keys.retain(|key| {
+                hashes.binary_search(&hasher.hash_one((database, &key[..]))).is_err()
+            });
+            count += keys.len();
+            if !prunes {
+                for key in keys {
+                    report.problem(&describe_key(database, &key, "exists only at the destination"));
+                }
+            } else if !keys.is_empty() {
+                target.0.command(&[byte_strings(&[b"UNLINK"]), keys].concat())?;
+            }
+        }
+    }
+    if count > 0 && !prunes {
+        report.note(
+            "--prune deletes the keys that exist only at the destination; --merge keeps them",
+        );
+    }
+    Ok(if prunes { format!("deleted: {count}, ") } else { String::new() })
+}

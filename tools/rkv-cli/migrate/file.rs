@@ -1,0 +1,158 @@
+//! Imports and exports RDB files.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, BufReader, IsTerminal as _, Seek as _};
+use std::path::Path;
+
+use raftkv::client::Options;
+use raftkv::kv::rdb_export::{self, Exported};
+use raftkv::proto::rdb::file::Key;
+use raftkv::proto::reply_decoder::Value;
+
+use super::copy::copy_libraries;
+use super::extra::{self, SourceKeys};
+use super::load::Survey;
+use super::server::{PAGE, Result, Server, byte_strings};
+use super::writer::Writer;
+use super::{Arguments, Report};
+use crate::save::{self, Save, Target};
+
+const BUFFER_BYTES: usize = 256 * 1024;
+
+/// The file, or a copy of it if it cannot be read twice.
+fn open(path: &Path) -> io::Result<File> {
+    let mut input =
+        File::open(if path == Path::new("-") { Path::new("/dev/stdin") } else { path })?;
+    if input.metadata()?.is_file() {
+        return Ok(input);
+    }
+    let mut copy = tempfile::tempfile()?;
+    io::copy(&mut input, &mut copy).map(|_| copy)
+}
+
+fn from_start(mut file: &File) -> io::Result<BufReader<&File>> {
+    file.rewind().map(|()| BufReader::with_capacity(BUFFER_BYTES, file))
+}
+
+/// Finds which keys exist in the cluster, a page at a time.
+#[derive(Default)]
+struct Conflicts {
+    page: Vec<(u64, Key)>,
+    found: Vec<(u64, Key)>,
+}
+
+impl Conflicts {
+    fn add(&mut self, cluster: &mut Server, number: u64, key: Key) -> Result<()> {
+        if self.page.len() == PAGE
+            || self.page.last().is_some_and(|it| it.1.database != key.database)
+        {
+            self.check(cluster)?;
+        }
+        self.page.push((number, key));
+        Ok(())
+    }
+
+    fn check(&mut self, cluster: &mut Server) -> Result<()> {
+        let Some((_, first)) = self.page.first() else { return Ok(()) };
+        cluster.0.command(&["SELECT", &first.database.to_string()])?;
+        let commands = self.page.iter().map(|(_, key)| byte_strings(&[b"EXISTS", &key.name]));
+        for (reply, key) in
+            cluster.pipeline(&commands.collect::<Vec<_>>())?.into_iter().zip(self.page.drain(..))
+        {
+            self.found.extend((reply? != Value::Integer(0)).then_some(key));
+        }
+        Ok(())
+    }
+}
+
+pub fn import(
+    mut cluster: Server,
+    path: &Path,
+    arguments: &Arguments,
+    report: &mut Report,
+) -> Result<String> {
+    let named = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+    let file = open(path).map_err(|error| named(&error))?;
+    let used = cluster.databases()?;
+    let is_used: BTreeSet<_> = used.iter().map(|(database, _)| *database).collect();
+    let (mut keys, mut conflicts) = (SourceKeys::default(), Conflicts::default());
+    report.begin("verifying".into(), file.metadata()?.len(), true);
+    let survey = Survey::take(from_start(&file)?, report, |number, key| {
+        if !is_used.contains(&key.database) {
+            return Ok(());
+        }
+        keys.insert(key.database, &key.name);
+        if arguments.replace { Ok(()) } else { conflicts.add(&mut cluster, number, key) }
+    });
+    let mut survey = survey.map_err(|error| format!("{}; nothing was written", named(&error)))?;
+    // A key that cannot be imported is at the source all the same.
+    report.keys.iter().for_each(|(database, key)| keys.insert(*database, key));
+    conflicts.check(&mut cluster)?;
+    for (number, key) in conflicts.found {
+        report.key_problem(
+            key.database,
+            &key.name,
+            "not copied: it exists; --replace overwrites it",
+        );
+        survey.skipped.insert(number);
+    }
+    let libraries = std::mem::take(&mut survey.libraries);
+    copy_libraries(&mut cluster, libraries, arguments.replace, report)?;
+    let mut writer = Writer::new(cluster, report);
+    let copied = survey.load(from_start(&file)?, &mut writer, !used.is_empty())?;
+    let summary = match arguments.merge {
+        true => String::new(),
+        false => extra::check(&mut writer.cluster, &used, keys, arguments.prune, writer.report)?,
+    };
+    Ok(format!("{summary}copied: {copied}"))
+}
+
+pub fn export(
+    options: &Options,
+    path: &Path,
+    replaces: bool,
+    report: &mut Report,
+) -> Result<String> {
+    let wanted = Save { file: path.into(), force: replaces, stale: false };
+    if wanted.is_stdout() && io::stdout().is_terminal() {
+        return Err("stdout is a terminal; redirect it or name a file".into());
+    }
+    if !replaces && !wanted.is_stdout() && path.symlink_metadata().is_ok() {
+        return Err(format!("{} already exists; --replace overwrites it", path.display()).into());
+    }
+    // The temporary files are as large as the data, so they go where the result does.
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let place = if wanted.is_stdout() {
+        std::env::temp_dir()
+    } else {
+        parent.unwrap_or(".".as_ref()).into()
+    };
+    let temporary =
+        || tempfile::tempfile_in(&place).map_err(|error| format!("{}: {error}", place.display()));
+    let (mut snapshot, mut scratch) = (temporary()?, temporary()?);
+    save::download(options, &mut snapshot)?;
+    report.begin("converting".into(), 2 * snapshot.metadata()?.len(), true);
+    let mut convert = |out: &mut dyn io::Write| {
+        rdb_export::export(&mut snapshot, &mut scratch, out, |bytes| report.bar.inc(bytes))
+    };
+    let Exported { keys, libraries, leased_keys, users } = match wanted.is_stdout() {
+        true => convert(&mut io::stdout().lock())?,
+        false => {
+            let mut target = Target::begin(&wanted)?;
+            let exported =
+                convert(&mut target.file).map_err(|it| format!("{}: {it}", path.display()))?;
+            target.finish().map(|()| exported)?
+        }
+    };
+    if leased_keys > 0 {
+        report.note(&format!(
+            "note: RDB has no leases; {leased_keys} keys got their lease's end as a TTL"
+        ));
+    }
+    if users > 0 {
+        report
+            .note(&format!("note: RDB has no ACL users; {users} are not exported (see ACL LIST)"));
+    }
+    Ok(format!("exported: {keys}, libraries: {libraries}"))
+}

@@ -1,0 +1,259 @@
+//! Loads an RDB file in two passes. The first verifies all of it and finds what cannot be imported;
+//! only the second writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+
+use raftkv::limits;
+use raftkv::proto::rdb::file::{FileReader, Item, Key};
+use raftkv::proto::rdb::{self, Element, StreamId, Type};
+
+use super::Report;
+use super::server::{ByteStrings, Result};
+use super::writer::Writer;
+
+/// What the first pass has found.
+#[derive(Default)]
+pub struct Survey {
+    pub bytes: u64,
+    pub libraries: ByteStrings,
+    /// In a replication snapshot: the database in which the command stream continues.
+    pub stream_database: u64,
+    /// The keys to leave out, by their number in the file.
+    pub skipped: BTreeSet<u64>,
+}
+
+/// Adds the reader's offset to an error.
+fn located<T, R: Read>(
+    result: std::result::Result<T, rdb::Error>,
+    at: &FileReader<R>,
+) -> Result<T> {
+    result.map_err(|error| format!("at offset {}: {error}", at.offset()).into())
+}
+
+/// Why raftkv cannot store an element.
+fn obstacle(element: &Element) -> Option<String> {
+    let (largest, total, limit) = match element {
+        Element::Bytes(bytes) | Element::Scored(bytes, _) => (bytes.len(), 0, limits::VALUE_BYTES),
+        Element::Field(name, value, _) => {
+            (name.len().max(value.len()), name.len() + value.len(), limits::VALUE_BYTES)
+        }
+        Element::Entry(_, items) => {
+            let largest = items.iter().map(Vec::len).max().unwrap_or(0);
+            (largest, items.iter().map(|item| 16 + item.len()).sum(), limits::VALUE_BYTES)
+        }
+        Element::Group { name, .. } | Element::Consumer(name, ..) => {
+            (name.len(), 0, limits::KEY_BYTES)
+        }
+        _ => return None,
+    };
+    // The rest of a command is for its key and its group.
+    let is_too_large = largest > limit || total > limits::COMMAND_BYTES - 4 * limits::KEY_BYTES;
+    is_too_large.then(|| format!("a value exceeds the limit of {limit} bytes"))
+}
+
+impl Survey {
+    /// Reads a whole file. `visit` gets each key that can be imported, with its number.
+    pub fn take(
+        input: impl Read,
+        report: &mut Report,
+        mut visit: impl FnMut(u64, Key) -> Result<()>,
+    ) -> Result<Survey> {
+        let (mut reader, mut survey, mut number) = (FileReader::new(input), Survey::default(), 0);
+        while let Some(item) = located(reader.item(), &reader)? {
+            match item {
+                Item::Key(key, _) => {
+                    let mut problem = (key.name.len() > limits::KEY_BYTES)
+                        .then(|| format!("the key exceeds {} bytes", limits::KEY_BYTES));
+                    while let Some(element) = located(reader.element(), &reader)? {
+                        if let Element::Omitted(what) = element {
+                            report.key_problem(
+                                key.database,
+                                &key.name,
+                                &format!("copied without {what}"),
+                            );
+                        }
+                        problem = problem.or_else(|| obstacle(&element));
+                    }
+                    if key.database >= limits::DATABASES.into() {
+                        report.key_problem(key.database, b"*", "not copied: no such database");
+                        survey.skipped.insert(number);
+                    } else if let Some(problem) = problem {
+                        report.key_problem(
+                            key.database,
+                            &key.name,
+                            &format!("not copied: {problem}"),
+                        );
+                        survey.skipped.insert(number);
+                    } else {
+                        visit(number, key)?;
+                    }
+                    number += 1;
+                }
+                Item::ModuleKey(key, module) => {
+                    let problem = format!("not copied: the module type {module} is not supported");
+                    report.key_problem(key.database, &key.name, &problem);
+                }
+                Item::ModuleState(module) => {
+                    report.note(&format!("note: the state of the module {module} is not copied"))
+                }
+                Item::Library(source) => survey.libraries.push(source),
+                Item::Property(name, value) if name == b"repl-stream-db" => {
+                    survey.stream_database = String::from_utf8_lossy(&value).parse().unwrap_or(0)
+                }
+                Item::Property(..) => {}
+            }
+            if number.is_multiple_of(1024) {
+                report.bar.set_position(reader.offset());
+            }
+        }
+        Ok(Survey { bytes: reader.offset(), ..survey })
+    }
+
+    /// Writes the keys of the same file, and returns their number. With `replaces`, it deletes each
+    /// collection first.
+    pub fn load(&self, input: impl Read, writer: &mut Writer<'_>, replaces: bool) -> Result<u64> {
+        writer.report.begin("importing".into(), self.bytes, true);
+        let (mut reader, mut number, mut copied) = (FileReader::new(input), 0, 0);
+        while let Some(item) = located(reader.item(), &reader)? {
+            let Item::Key(key, of) = item else { continue };
+            if !self.skipped.contains(&number) {
+                writer.select(key.database)?;
+                if replaces && of != Type::String {
+                    writer.push(&[b"DEL", &key.name])?;
+                }
+                let mut value = Value { key: &key, of, writer, stream: Stream::default() };
+                while let Some(element) = located(reader.element(), &reader)? {
+                    value.add(element)?;
+                }
+                value.finish()?;
+                copied += 1;
+            }
+            number += 1;
+            if number.is_multiple_of(1024) || of != Type::String {
+                writer.report.bar.set_position(reader.offset());
+            }
+        }
+        writer.flush().map(|()| copied)
+    }
+}
+
+fn text(number: impl ToString) -> Vec<u8> {
+    number.to_string().into()
+}
+
+fn id_text(id: StreamId) -> Vec<u8> {
+    format!("{}-{}", id >> 64, id as u64).into()
+}
+
+/// Turns the elements of one value into commands.
+struct Value<'v, 'r> {
+    key: &'v Key,
+    of: Type,
+    writer: &'v mut Writer<'r>,
+    stream: Stream,
+}
+
+#[derive(Default)]
+struct Stream {
+    has_entries: bool,
+    group: Vec<u8>,
+    /// The group's pending entries, with their delivery times and counts.
+    pending: BTreeMap<StreamId, (i64, i64)>,
+    /// The last consumer's name and its two times.
+    consumer: [Vec<u8>; 3],
+}
+
+impl Value<'_, '_> {
+    fn add(&mut self, element: Element) -> Result<()> {
+        let (key, writer) = (&self.key.name[..], &mut *self.writer);
+        match (element, self.of, self.key.expires_ms) {
+            (Element::Bytes(value), Type::String, None) => {
+                writer.append(&[b"MSET"], [key.into(), value])
+            }
+            (Element::Bytes(value), Type::String, Some(ms)) => writer.push_all(vec![vec![
+                "SET".into(),
+                key.into(),
+                value,
+                "PXAT".into(),
+                text(ms.max(1)),
+            ]]),
+            (Element::Bytes(item), Type::List, _) => writer.append(&[b"RPUSH", key], [item]),
+            (Element::Bytes(member), ..) => writer.append(&[b"SADD", key], [member]),
+            (Element::Scored(member, score), ..) => {
+                writer.append(&[b"ZADD", key], [format!("{score:e}").into(), member])
+            }
+            (Element::Field(name, value, None), ..) => {
+                writer.append(&[b"HSET", key], [name, value])
+            }
+            (Element::Field(name, value, Some(ms)), ..) => {
+                writer.append(&[b"HSET", key], [name.clone(), value])?;
+                writer.push(&[b"HPEXPIREAT", key, &text(ms.max(1)), b"FIELDS", b"1", &name])
+            }
+            (element, ..) => self.stream.add(key, element, writer),
+        }
+    }
+
+    fn finish(self) -> Result<()> {
+        match self.key.expires_ms.filter(|_| self.of != Type::String) {
+            Some(ms) => self.writer.push(&[b"PEXPIREAT", &self.key.name, &text(ms.max(1))]),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Stream {
+    fn add(&mut self, key: &[u8], element: Element, writer: &mut Writer<'_>) -> Result<()> {
+        let mut items = Vec::new();
+        match element {
+            Element::Entry(id, items) => {
+                self.has_entries = true;
+                let head = ["XADD".into(), key.into(), id_text(id)];
+                return writer.push_all(vec![head.into_iter().chain(items).collect()]);
+            }
+            Element::StreamState { last, max_deleted, added } => {
+                if !self.has_entries {
+                    writer.push(&[b"XGROUP", b"CREATE", key, b"", b"0", b"MKSTREAM"])?;
+                    writer.push(&[b"XGROUP", b"DESTROY", key, b""])?;
+                }
+                let (last, added, deleted) = (&id_text(last), &text(added), &id_text(max_deleted));
+                return writer.push(&[
+                    b"XSETID",
+                    key,
+                    last,
+                    b"ENTRIESADDED",
+                    added,
+                    b"MAXDELETEDID",
+                    deleted,
+                ]);
+            }
+            Element::Group { name, last, entries_read } => {
+                let (last, read) = (&id_text(last), &text(entries_read.unwrap_or(-1)));
+                self.group = name;
+                return writer.push(&[
+                    b"XGROUP",
+                    b"CREATE",
+                    key,
+                    &self.group,
+                    last,
+                    b"ENTRIESREAD",
+                    read,
+                ]);
+            }
+            Element::Pending(id, time, count) => {
+                self.pending.insert(id, (time, count));
+                return Ok(());
+            }
+            Element::Consumer(name, seen, active) => {
+                self.consumer = [name, text(seen), text(active)]
+            }
+            Element::Owned(id) => {
+                let (time, count) = self.pending.remove(&id).unwrap_or((0, 1));
+                items = vec![id_text(id), text(time), text(count)];
+            }
+            _ => return Ok(()),
+        }
+        let [name, seen, active] = &self.consumer;
+        writer.append(&[b"XSETPENDING", key, &self.group, name, seen, active], items)
+    }
+}

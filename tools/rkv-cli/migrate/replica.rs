@@ -1,0 +1,251 @@
+//! The replica's side of Redis's replication protocol.
+//!
+//! A thread receives the stream into a temporary file as fast as it arrives, because a source drops
+//! a replica whose backlog outgrows its buffer. That thread also sends the acknowledgements.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::fs::FileExt as _;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
+use std::time::{Duration, Instant};
+
+use raftkv::client::{Connection, LinkError, Wire};
+use raftkv::proto::reply_decoder::Value;
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::Remote;
+use super::server::{ByteStrings, Result};
+
+const ACK_INTERVAL: Duration = Duration::from_millis(100);
+/// A source sends something at least every ten seconds. This is Redis's own `repl-timeout`.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The length of the mark that ends a snapshot of unknown size.
+const MARK_BYTES: usize = 40;
+/// The file's space is released in steps of this size.
+const RELEASE_BYTES: u64 = 16 * 1024 * 1024;
+
+/// The source does not let this client replicate.
+#[derive(Debug)]
+pub struct Forbidden(String);
+
+impl std::fmt::Display for Forbidden {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            out,
+            "the source forbids replication: {}\nAllow PSYNC and REPLCONF for this user, or stop \
+             the writers and use `rkv-cli import URL` or `rkv-cli import dump.rdb`",
+            self.0
+        )
+    }
+}
+
+impl std::error::Error for Forbidden {}
+
+#[derive(Default)]
+struct State {
+    received: u64,
+    /// Why nothing more will arrive.
+    failure: Option<String>,
+    /// The offset to acknowledge; `None` while the source does not expect one.
+    acknowledged: Option<u64>,
+}
+
+struct Spool {
+    file: File,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+impl Spool {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no holder panics")
+    }
+
+    /// Waits until there are bytes after `offset`, or none will come.
+    fn wait(&self, offset: u64, timeout: Duration) -> MutexGuard<'_, State> {
+        let is_empty = |state: &mut State| state.received <= offset && state.failure.is_none();
+        self.changed
+            .wait_timeout_while(self.state(), timeout, is_empty)
+            .expect("no holder panics")
+            .0
+    }
+}
+
+/// Runs until the connection fails or the spool has no reader.
+fn receive(mut connection: Connection, spool: &Weak<Spool>) -> Result<()> {
+    let (mut heard, mut last_ack) = (Instant::now(), Instant::now());
+    while let Some(spool) = spool.upgrade() {
+        match connection.receive_bytes(Instant::now() + ACK_INTERVAL) {
+            Err(LinkError::TimedOut) if heard.elapsed() < SILENCE_TIMEOUT => {}
+            bytes => {
+                let (bytes, end) = (bytes?, spool.state().received);
+                spool
+                    .file
+                    .write_all_at(bytes, end)
+                    .map_err(|it| format!("the buffer in TMPDIR: {it}"))?;
+                spool.state().received += bytes.len() as u64;
+                spool.changed.notify_all();
+                heard = Instant::now();
+            }
+        }
+        let acknowledged = spool.state().acknowledged;
+        if let Some(offset) = acknowledged.filter(|_| last_ack.elapsed() >= ACK_INTERVAL) {
+            connection.queue(&["REPLCONF", "ACK", &offset.to_string()]);
+            connection.flush(Instant::now() + SILENCE_TIMEOUT)?;
+            last_ack = Instant::now();
+        }
+    }
+    Ok(())
+}
+
+/// Reads the spool from an offset, and waits for bytes that have not arrived.
+pub struct Cursor {
+    spool: Arc<Spool>,
+    offset: u64,
+}
+
+impl Read for Cursor {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let state = self.spool.wait(self.offset, 2 * SILENCE_TIMEOUT);
+        let count = (state.received - self.offset).min(buffer.len() as u64) as usize;
+        if count == 0 && !buffer.is_empty() {
+            return Err(io::Error::other(state.failure.clone().unwrap_or("timed out".into())));
+        }
+        drop(state);
+        self.spool.file.read_exact_at(&mut buffer[..count], self.offset)?;
+        self.offset += count as u64;
+        Ok(count)
+    }
+}
+
+/// How the source continues.
+pub enum Start {
+    /// With the commands after the requested offset, perhaps under a new replication ID.
+    Continue(Option<String>),
+    /// With a snapshot that has this replication ID and offset.
+    Snapshot(String, u64),
+}
+
+pub struct Replica {
+    pub input: BufReader<Cursor>,
+    released: u64,
+}
+
+impl Replica {
+    /// Asks to continue after this replication ID and offset, or else for a snapshot.
+    pub fn connect(remote: &Remote, after: Option<(&str, u64)>) -> Result<(Replica, Start)> {
+        let timeout = remote.options.reply_timeout;
+        let mut connection =
+            remote.connector.open(&remote.options.endpoints[0], Wire::Text, timeout)?;
+        let capabilities = ["REPLCONF", "capa", "eof", "capa", "psync2"];
+        if let Value::Error(text) = connection.call(&capabilities, timeout)? {
+            return Err(refusal(&text));
+        }
+        let (id, next) = after.map_or(("?", -1), |(id, offset)| (id, offset as i64 + 1));
+        connection.queue(&["PSYNC", id, &next.to_string()]);
+        connection.flush(Instant::now() + timeout)?;
+        let (file, state, changed) = (tempfile::tempfile()?, Mutex::default(), Condvar::new());
+        let spool = Arc::new(Spool { file, state, changed });
+        let weak = Arc::downgrade(&spool);
+        std::thread::spawn(move || {
+            if let (Err(error), Some(spool)) = (receive(connection, &weak), weak.upgrade()) {
+                spool.state().failure = Some(error.to_string());
+                spool.changed.notify_all();
+            }
+        });
+        let mut replica =
+            Replica { input: BufReader::new(Cursor { spool, offset: 0 }), released: 0 };
+        let line = replica.line()?;
+        let start = match line.split(' ').collect::<Vec<_>>()[..] {
+            ["+FULLRESYNC", id, offset] => Start::Snapshot(id.to_owned(), offset.parse()?),
+            ["+CONTINUE", ref id @ ..] => Start::Continue(id.first().map(|id| id.to_string())),
+            _ => return Err(refusal(line.trim_start_matches('-'))),
+        };
+        Ok((replica, start))
+    }
+
+    /// The next line, after the empty ones with which a source shows that it is alive.
+    fn line(&mut self) -> io::Result<String> {
+        let mut line = Vec::new();
+        while line.trim_ascii().is_empty() {
+            line.clear();
+            self.input.by_ref().take(4096).read_until(b'\n', &mut line)?;
+        }
+        Ok(String::from_utf8_lossy(line.trim_ascii()).into_owned())
+    }
+
+    fn offset(&self) -> u64 {
+        self.input.get_ref().offset - self.input.buffer().len() as u64
+    }
+
+    fn spool(&self) -> &Arc<Spool> {
+        &self.input.get_ref().spool
+    }
+
+    /// Reads what precedes a snapshot. Returns the snapshot's size if it is known, and a second
+    /// reader of it.
+    pub fn begin_snapshot(&mut self) -> Result<(Option<u64>, BufReader<Cursor>)> {
+        let line = self.line()?;
+        let size = line.strip_prefix('$').ok_or_else(|| format!("the source sent {line}"))?;
+        let size = if size.starts_with("EOF:") { None } else { Some(size.parse()?) };
+        Ok((
+            size,
+            BufReader::new(Cursor { spool: Arc::clone(self.spool()), offset: self.offset() }),
+        ))
+    }
+
+    /// Reads what follows a snapshot whose size was not known.
+    pub fn skip_end_mark(&mut self) -> io::Result<()> {
+        self.input.read_exact(&mut [0; MARK_BYTES])
+    }
+
+    pub fn acknowledge(&self, offset: u64) {
+        self.spool().state().acknowledged = Some(offset);
+    }
+
+    /// Whether the connection has ended, and all that it delivered has been read.
+    pub fn has_failed(&self) -> bool {
+        let state = self.spool().state();
+        state.failure.is_some() && state.received == self.offset()
+    }
+
+    /// Whether reading would not wait, after waiting at most this long.
+    pub fn is_ready(&self, timeout: Duration) -> bool {
+        !self.input.buffer().is_empty() || {
+            let state = self.spool().wait(self.offset(), timeout);
+            state.received > self.offset() || state.failure.is_some()
+        }
+    }
+
+    /// The next command, and its size in the stream.
+    pub fn command(&mut self) -> io::Result<(ByteStrings, u64)> {
+        let start = self.offset();
+        if start - self.released >= RELEASE_BYTES {
+            // A file system without holes keeps the space until the next connection.
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            let _ = fallocate(&self.spool().file, flags, 0, start);
+            self.released = start;
+        }
+        let mut command = Vec::new();
+        for _ in 0..self.number('*')? {
+            let (length, mut arg) = (self.number('$')?, Vec::new());
+            arg.reserve(length.min(RELEASE_BYTES) as usize);
+            self.input.by_ref().take(length).read_to_end(&mut arg)?;
+            self.input.read_exact(&mut [0; 2])?;
+            command.push(arg);
+        }
+        Ok((command, self.offset() - start))
+    }
+
+    fn number(&mut self, marker: char) -> io::Result<u64> {
+        let line = self.line()?;
+        let number = line.strip_prefix(marker).and_then(|digits| digits.parse().ok());
+        number.ok_or_else(|| io::Error::other(format!("the command stream has {line:.80}")))
+    }
+}
+
+fn refusal(error: &str) -> Box<dyn std::error::Error> {
+    let is_temporary =
+        ["LOADING", "NOMASTERLINK", "BUSY"].iter().any(|code| error.starts_with(code));
+    if is_temporary { error.into() } else { Forbidden(error.to_owned()).into() }
+}

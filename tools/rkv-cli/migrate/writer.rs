@@ -1,0 +1,238 @@
+//! Writes commands to the cluster in groups. Each group is one `TXN`, and is applied exactly once.
+
+use std::time::Duration;
+
+use raftkv::client::ClientError;
+use raftkv::proto::reply_decoder::Value;
+
+use super::server::{ByteStrings, Result, Server, byte_strings, flatten};
+use super::{Report, describe_key};
+
+/// A group is sent once it has this size. Each argument counts as `ARG_BYTES` more.
+const GROUP_BYTES: usize = 1024 * 1024;
+const ARG_BYTES: usize = 16;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// How far a live import has come. It is stored in the cluster, with each group.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Position {
+    /// The source's replication ID; `None` until its snapshot is loaded.
+    pub replication_id: Option<String>,
+    /// The offset in its command stream. Before that, a number that changes with each group.
+    pub offset: u64,
+    /// The database that the stream has selected.
+    pub database: u64,
+    /// The problems since the last full copy.
+    pub problems: usize,
+}
+
+impl Position {
+    fn encode(&self) -> String {
+        let Position { replication_id, offset, database, problems } = self;
+        format!("{} {offset} {database} {problems}", replication_id.as_deref().unwrap_or("-"))
+    }
+
+    fn decode(text: &str) -> Option<Position> {
+        let [id, offset, database, problems] = text.split(' ').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        Some(Position {
+            replication_id: (id != "-").then(|| id.to_owned()),
+            offset: offset.parse().ok()?,
+            database: database.parse().ok()?,
+            problems: problems.parse().ok()?,
+        })
+    }
+
+    /// The cluster's position; `None` if no live import is in progress.
+    pub fn read(cluster: &mut Server) -> Result<Option<Position>> {
+        let Some(text) = flatten(cluster.0.command(&["MIRROR", "GET"])?).pop() else {
+            return Ok(None);
+        };
+        let position = Position::decode(&String::from_utf8_lossy(&text));
+        Ok(Some(position.ok_or("the cluster's mirror position was not set by rkv-cli")?))
+    }
+
+    /// The start of a `TXN` that runs only at this position.
+    pub fn guard(position: Option<&Position>) -> ByteStrings {
+        let text = position.map(Position::encode).unwrap_or_default();
+        byte_strings(&[b"TXN", b"IF", b"MIRROR", text.as_bytes()])
+    }
+}
+
+/// The cluster's position is no longer the one that this process wrote.
+#[derive(Debug)]
+pub struct Superseded(pub Option<Position>);
+
+impl std::fmt::Display for Superseded {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("another process has taken over the import, or has ended it")
+    }
+}
+
+impl std::error::Error for Superseded {}
+
+pub struct Writer<'a> {
+    pub cluster: Server,
+    pub report: &'a mut Report,
+    /// For a live import: the position that the cluster has, and the one after the open group.
+    pub committed: Option<Position>,
+    pub position: Option<Position>,
+    database: u64,
+    /// The database of the connection, if it is known.
+    selected: Option<u64>,
+    commands: Vec<ByteStrings>,
+    bytes: usize,
+}
+
+fn size(args: &[Vec<u8>]) -> usize {
+    args.iter().map(|arg| ARG_BYTES + arg.len()).sum()
+}
+
+impl<'a> Writer<'a> {
+    pub fn new(cluster: Server, report: &'a mut Report) -> Writer<'a> {
+        let (committed, position, commands) = (None, None, Vec::new());
+        Writer {
+            cluster,
+            report,
+            committed,
+            position,
+            database: 0,
+            selected: None,
+            commands,
+            bytes: 0,
+        }
+    }
+
+    /// Sets the database of the following commands.
+    pub fn select(&mut self, database: u64) -> Result<()> {
+        if database != self.database && !self.commands.is_empty() {
+            self.flush()?;
+        }
+        self.database = database;
+        Ok(())
+    }
+
+    /// Adds commands that must be in the same group.
+    pub fn push_all(&mut self, commands: Vec<ByteStrings>) -> Result<()> {
+        self.reserve(commands.iter().map(|command| size(command)).sum())?;
+        self.commands.extend(commands);
+        Ok(())
+    }
+
+    pub fn push(&mut self, command: &[&[u8]]) -> Result<()> {
+        self.push_all(vec![byte_strings(command)])
+    }
+
+    /// Adds `items` to the last command if that starts with `head`, or else to a new one.
+    pub fn append(&mut self, head: &[&[u8]], items: impl Into<ByteStrings>) -> Result<()> {
+        let items = items.into();
+        self.reserve(size(&items))?;
+        let is_same = |last: &ByteStrings| last.iter().take(head.len()).eq(head);
+        if !self.commands.last().is_some_and(is_same) {
+            self.commands.push(byte_strings(head));
+            self.bytes += self.commands.last().map_or(0, |head| size(head));
+        }
+        self.commands.last_mut().expect("there is one now").extend(items);
+        Ok(())
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<()> {
+        if self.bytes > 0 && self.bytes + bytes > GROUP_BYTES {
+            self.flush()?;
+        }
+        self.bytes += bytes;
+        Ok(())
+    }
+
+    /// Sends the open group. In a live import it also stores the position, if that has changed.
+    pub fn flush(&mut self) -> Result<()> {
+        loop {
+            if let Some(position) = &mut self.position {
+                position.problems = self.report.problems;
+                if position.replication_id.is_none() && !self.commands.is_empty() {
+                    position.offset += 1;
+                }
+            }
+            if self.commands.is_empty() && self.position == self.committed {
+                return Ok(());
+            }
+            self.send_group()?;
+        }
+    }
+
+    fn send_group(&mut self) -> Result<()> {
+        let mut commands = std::mem::take(&mut self.commands);
+        let mut head = byte_strings(&[b"TXN"]);
+        if let Some(position) = &self.position {
+            head = Position::guard(self.committed.as_ref());
+            commands.push(byte_strings(&[b"MIRROR", b"SET", position.encode().as_bytes()]));
+        }
+        let counts: Vec<_> = commands.iter().map(|command| command.len().to_string()).collect();
+        let mut args: Vec<&[u8]> = head.iter().map(Vec::as_slice).collect();
+        for (command, count) in commands.iter().zip(&counts) {
+            args.extend([&b"THEN"[..], count.as_bytes()]);
+            args.extend(command.iter().map(Vec::as_slice));
+        }
+        for (command, reply) in commands.iter().zip(self.execute(&args)?) {
+            if let Value::Error(text) = reply
+                && !text.starts_with("ERR reply dropped")
+            {
+                let (name, key) =
+                    (command[0].escape_ascii(), command.get(1).map_or(&[][..], |it| it));
+                self.report.problem(&describe_key(
+                    self.database,
+                    key,
+                    &format!("{name} failed: {text}"),
+                ));
+            }
+        }
+        (self.committed, self.bytes) = (self.position.clone(), 0);
+        Ok(())
+    }
+
+    /// Returns the replies of a `TXN`. A live import retries until it knows that the group has run.
+    fn execute(&mut self, txn: &[&[u8]]) -> Result<Vec<Value>> {
+        let (mut is_in_doubt, mut has_warned) = (false, false);
+        loop {
+            let error = match self.select_and_send(txn) {
+                Ok(Value::Array(parts)) => match <[_; 2]>::try_from(parts) {
+                    Ok([Value::Integer(1), Value::Array(replies)]) => return Ok(replies),
+                    _ => return self.explain_refusal(is_in_doubt),
+                },
+                Ok(other) => return Err(format!("unexpected reply to TXN: {other:?}").into()),
+                Err(error) => error,
+            };
+            let is_permanent = matches!(&error, ClientError::Reply(reply) if !reply.is_retryable())
+                || matches!(error, ClientError::TooLarge { .. });
+            if self.position.is_none() || is_permanent {
+                return Err(format!("the import is incomplete: {error}").into());
+            }
+            is_in_doubt |= !error.is_surely_not_done();
+            if !std::mem::replace(&mut has_warned, true) {
+                self.report.note(&format!("waiting for the cluster: {error}"));
+            }
+            std::thread::sleep(RETRY_PAUSE);
+        }
+    }
+
+    fn select_and_send(&mut self, txn: &[&[u8]]) -> std::result::Result<Value, ClientError> {
+        if self.selected != Some(self.database) {
+            self.cluster.0.command(&["SELECT", &self.database.to_string()])?;
+            self.selected = Some(self.database);
+        }
+        self.cluster.0.command(txn)
+    }
+
+    /// The guard has failed, which is fine only if an earlier attempt has run.
+    fn explain_refusal(&mut self, is_in_doubt: bool) -> Result<Vec<Value>> {
+        match Position::read(&mut self.cluster)? {
+            found if is_in_doubt && found == self.position => {
+                let lost = "a group of writes was applied, but its replies were lost";
+                self.report.problem(&format!("{lost}: one of its commands may have failed"));
+                Ok(Vec::new())
+            }
+            found => Err(Superseded(found).into()),
+        }
+    }
+}
