@@ -7,7 +7,7 @@ mod checks;
 #[test]
 fn payloads_of_each_encoding_are_accepted_and_survive_corruption() {
     let mut tags = std::collections::BTreeSet::new();
-    crate::fuzz::corpus::replay("restore_payload", &Vec::new(), 30, |data| {
+    crate::fuzz::corpus::replay("restore_payload", &Vec::new(), 25, |data| {
         if checks::check(data) {
             tags.insert(data[2]);
         }

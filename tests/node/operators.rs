@@ -405,8 +405,11 @@ fn save_answers_once_the_snapshot_is_durable() {
     let client = cluster.connect(leader);
     let lines = ["LASTSAVE", "SET a 1", "SAVE", "LASTSAVE"];
     let replies = after(&mut cluster, client, 2000, &lines);
-    assert_eq!(replies[..3], [Value::Integer(0), ok(), ok()]);
-    assert!(matches!(replies[3], Value::Integer(second) if second > 0), "{replies:?}");
+    let [Value::Integer(started), _, _, Value::Integer(saved)] = replies[..] else {
+        panic!("{replies:?}")
+    };
+    assert_eq!(replies[1..3], [ok(), ok()]);
+    assert!(0 < started && started <= saved, "{replies:?}");
     let status = cluster.node(leader).expect("the node is running").status();
     assert!(status.snapshot.is_some(), "it is durable");
     // LASTSAVE advances even without new data; otherwise a client polling it would wait forever.

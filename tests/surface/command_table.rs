@@ -21,7 +21,7 @@ fn by_code_finds_only_logged_commands() {
     for row in all().filter(|row| row.code != NEVER_LOGGED) {
         assert!(std::ptr::eq(by_code(row.code).expect(row.name), row));
     }
-    for code in [NEVER_LOGGED, 17, 255, 256, u16::MAX] {
+    for code in [NEVER_LOGGED, 17, 999, 1024, u16::MAX] {
         assert!(by_code(code).is_none(), "{code}");
     }
 }
@@ -54,7 +54,9 @@ fn log_codes_are_stable() {
                       257 georadiusbymember, 258 georadiusbymember_ro, 259 geosearch, \
                       260 geosearchstore, 261 fcall, 262 fcall_ro, 263 function|load, \
                       264 function|restore, 265 function|delete, 266 function|flush, \
-                      267 function|list, 268 function|dump, 269 function|store";
+                      267 function|list, 268 function|dump, 269 function|store, \
+                      270 mirror|set, 271 mirror|end, 272 mirror|get, 273 xsetpending, \
+                      274 raft|backedup";
     assert_eq!(codes.join(", "), format!("{expected}, {}, {fourth_set}", third_set.join(", ")));
 }
 
