@@ -4,7 +4,7 @@
 export PATH="$PWD/target/ci-python/bin:$PATH:$PWD/target/ci-cargo/bin:/usr/sbin:/sbin"
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 logs=$(mktemp -d)
-trap 'rm -rf "$logs"' EXIT
+trap 'jobs -p | xargs -r kill 2>/dev/null || true; rm -rf "$logs"' EXIT
 
 step() { printf '\n== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
 
@@ -30,7 +30,7 @@ install_packages() (
 
 install_acceptance_tools() {
   install_packages build-essential chromium curl haproxy libfaketime mount netcat-openbsd \
-    nginx-light openssl prometheus redis-server redis-tools
+    nginx-light nutcracker openssl prometheus redis-server redis-tools
   # Newer Debian releases package it separately.
   command -v promtool >/dev/null || install_packages promtool
   install_python_tools

@@ -34,8 +34,22 @@ services:
     hostname: node3
     ports: ["127.0.0.1:${PORT_PREFIX:-7}103:7101", "127.0.0.1:${PORT_PREFIX:-7}303:7301"]
     volumes: ["node3:/data", *config]
+  # Continuous backup. Start it with: docker compose --profile backup up -d
+  backup:
+    <<: *node
+    profiles: [backup]
+    depends_on: [node1]
+    entrypoint: [rkv-cli]
+    # The image's user owns /data, and so owns a new volume that is mounted there.
+    command: [backup, /data, --keep, "${BACKUP_KEEP:-7d}"]
+    environment:
+      RAFTKV_ENDPOINTS: node1:7101,node2:7101,node3:7101
+    # The image's health check is for a node.
+    healthcheck: {disable: true}
+    volumes: ["backup:/data"]
 
 volumes:
+  backup:
   node1:
   node2:
   node3:

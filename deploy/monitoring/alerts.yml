@@ -160,3 +160,20 @@ groups:
         annotations:
           summary: A TLS certificate expires within 14 days.
           runbook_url: docs/MONITORING.md#raftkvcertificateexpiring
+
+      - alert: RaftkvBackupStale
+        # A node that is cut off misses the backup's reports.
+        expr: max without (instance, pod) (raftkv_backup_age_seconds and raftkv_available == 1) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The continuous backup is more than 5 minutes behind.
+          runbook_url: docs/MONITORING.md#raftkvbackupstale
+
+      - alert: RaftkvMigrationUnfinished
+        expr: max without (instance, pod) (raftkv_mirror) == 1
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: A live migration has blocked other writes for 6 hours.
+          runbook_url: docs/MONITORING.md#raftkvmigrationunfinished

@@ -286,3 +286,36 @@ tests:
             exp_annotations:
               summary: A TLS certificate expires within 14 days.
               runbook_url: docs/MONITORING.md#raftkvcertificateexpiring
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_backup_age_seconds{cluster="bad",instance="a"}', values: '0+60x30'}
+      - {series: 'raftkv_available{cluster="bad",instance="a"}', values: '1x30'}
+      - {series: 'raftkv_backup_age_seconds{cluster="good",instance="b"}', values: '30x30'}
+      - {series: 'raftkv_available{cluster="good",instance="b"}', values: '1x30'}
+      - {series: 'raftkv_backup_age_seconds{cluster="good",instance="cut-off"}', values: '0+60x30'}
+      - {series: 'raftkv_available{cluster="good",instance="cut-off"}', values: '0x30'}
+      - {series: 'raftkv_available{cluster="no-backup",instance="c"}', values: '1x30'}
+    alert_rule_test:
+      - alertname: RaftkvBackupStale
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {cluster: "bad", severity: warning}
+            exp_annotations:
+              summary: The continuous backup is more than 5 minutes behind.
+              runbook_url: docs/MONITORING.md#raftkvbackupstale
+
+  - interval: 5m
+    input_series:
+      - {series: 'raftkv_mirror{cluster="bad",instance="a"}', values: '1x80'}
+      - {series: 'raftkv_mirror{cluster="bad",instance="b"}', values: '1x80'}
+      - {series: 'raftkv_mirror{cluster="finished",instance="c"}', values: '1x60 0x20'}
+      - {series: 'raftkv_mirror{cluster="recent",instance="d"}', values: '0x20 1x60'}
+    alert_rule_test:
+      - alertname: RaftkvMigrationUnfinished
+        eval_time: 6h10m
+        exp_alerts:
+          - exp_labels: {cluster: "bad", severity: warning}
+            exp_annotations:
+              summary: A live migration has blocked other writes for 6 hours.
+              runbook_url: docs/MONITORING.md#raftkvmigrationunfinished

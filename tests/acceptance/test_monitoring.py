@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -99,12 +100,29 @@ def test_every_alert_has_a_runbook_and_a_rule_test():
 
 
 def test_metrics_match_stats_alerts_and_docs(cluster):
-    url = cluster.leader_first()[0].url
+    leader = cluster.leader_first()[0]
+    url = leader.url
+    # The backup's age exists only after a report.
+    leader.call("RAFT", "BACKEDUP", time.time_ns() // 1_000_000)
     exported = set(re.findall(r"# TYPE raftkv_(\w+)", get(url + "/metrics").text))
     assert exported == {name for name, value in get(url + "/stats").json().items() if value != {}}
     assert {name for name in exported if f"`{name}`" not in GUIDE} == set()
     used = re.findall(r"raftkv_(\w+?)(?:_bucket)?\b", " ".join(rule["expr"] for rule in RULES))
     assert set(used) - exported <= {"certificate_expiry_timestamp_seconds"}
+
+
+def test_metrics_show_the_backup_age_and_a_migration(node):
+    def stats():
+        return get(node.url + "/stats").json()
+
+    node.call("RAFT", "BACKEDUP", time.time_ns() // 1_000_000 - 600_000)
+    assert stats()["backup_age_seconds"] == pytest.approx(600, abs=TIMEOUT_S)
+    node.call("RAFT", "BACKEDUP", 0)
+    assert "backup_age_seconds" not in stats()
+    node.call("MIRROR", "SET", "position")
+    assert stats()["mirror"] == 1
+    node.call("MIRROR", "END")
+    assert stats()["mirror"] == 0
 
 
 def test_info_counts_commands_errors_and_lookups(cluster):

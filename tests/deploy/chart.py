@@ -4,16 +4,23 @@ import yaml
 from commands import DEPLOY, run
 
 CHART = DEPLOY / "helm/raftkv"
-BACKUP = "backup.enabled=true,backup.existingClaim=backups"
+BACKUP = "backup.enabled=true,backup.existingClaim=backups,continuousBackup.enabled=true"
 TLS = f"{BACKUP},tls.existingSecret=tls,auth.existingSecret=auth"
 MUTUAL_TLS = f"{TLS},tls.requireClientCertificates=true"
 
 
-def pod_specs(values):
-    """The server's pod spec, followed by the backup job's if there is one."""
+def render(values):
+    """The chart's objects by kind. Of the two services, only the last is kept."""
     text = run("helm", "template", "raftkv", CHART, "-n", "default", "--set", values)
-    specs = {item["kind"]: item["spec"] for item in yaml.safe_load_all(text)}
+    return {item["kind"]: item for item in yaml.safe_load_all(text)}
+
+
+def pod_specs(values):
+    """The pod specs of the server, the backup job and the continuous backup, if they exist."""
+    specs = {kind: item["spec"] for kind, item in render(values).items()}
     owners = [specs["StatefulSet"]]
     if "CronJob" in specs:
         owners.append(specs["CronJob"]["jobTemplate"]["spec"])
+    if "Deployment" in specs:
+        owners.append(specs["Deployment"])
     return [owner["template"]["spec"] for owner in owners]

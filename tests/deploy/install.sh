@@ -44,8 +44,12 @@ install_deb() (
   as_root dpkg --path-include='/usr/share/*' -i "target/packages/raftkv_$version"-*.deb
   ls /usr/share/{man/man1/raftkvd.1.gz,bash-completion/completions/rkv-cli}
   as_root runuser -u raftkv -- /usr/bin/raftkvd check -c /etc/raftkv/node.toml >/dev/null
-  systemd-analyze verify --man=no raftkv.service
-  systemd-analyze security --offline=yes --threshold=20 raftkv.service | tail -n 1
+  ls /etc/default/raftkv-backup
+  for unit in raftkv.service raftkv-backup.service; do
+    systemd-analyze verify --man=no "$unit"
+    systemd-analyze security --offline=yes --threshold=20 "$unit" | tail -n 1
+    [ ! -L "/etc/systemd/system/multi-user.target.wants/$unit" ]
+  done
   run_demo /usr
 )
 

@@ -8,7 +8,7 @@ import secrets
 from pathlib import Path
 
 import pytest
-from chart import CHART, MUTUAL_TLS, TLS, pod_specs
+from chart import BACKUP, CHART, MUTUAL_TLS, TLS, pod_specs, render
 from commands import DEPLOY, background, run
 from harness import BIN, HOST, Cluster, wait_for
 
@@ -76,6 +76,26 @@ def test_chart_installs_and_upgrades(api_server, values):
         assert headless["selector"] == stateful_set["template"]["metadata"]["labels"]
     finally:
         run("helm", "uninstall", "raftkv")
+    if "continuousBackup" in values:
+        # The claim outlives the release. No controller runs here to remove its finalizer.
+        claim = "pvc/raftkv-continuous-backup"
+        run("kubectl", "patch", claim, "-p", '{"metadata": {"finalizers": null}}')
+        run("kubectl", "delete", claim)
+
+
+def test_continuous_backup_has_its_own_labels_and_claim():
+    assert not {"Deployment", "PersistentVolumeClaim"} & set(render("replicas=3"))
+    objects = render(BACKUP)
+    pod, claim = objects["Deployment"]["spec"]["template"], objects["PersistentVolumeClaim"]
+    assert not objects["Service"]["spec"]["selector"].items() <= pod["metadata"]["labels"].items()
+    (volume,) = pod["spec"]["volumes"]
+    assert volume["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
+    assert claim["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
+
+    objects = render(f"{BACKUP},continuousBackup.existingClaim=mine")
+    (volume,) = objects["Deployment"]["spec"]["template"]["spec"]["volumes"]
+    assert volume["persistentVolumeClaim"]["claimName"] == "mine"
+    assert "PersistentVolumeClaim" not in objects
 
 
 def test_documented_password_is_a_valid_bearer_token(api_server, monkeypatch):
@@ -109,6 +129,8 @@ def test_grace_period_outlasts_the_drain(values, drain_ms, grace_s):
         ("replicaCount=5", "not allowed"),
         ("tls.enabled=true", "not allowed"),
         ("backup.enabled=true", "needs backup.existingClaim"),
+        ("continuousBackup.retention=1d", "not allowed"),
+        ("continuousBackup.keep=7", "string"),
         ("tls.requireClientCertificates=true", "needs tls.existingSecret"),
     ],
 )

@@ -10,7 +10,7 @@ from harness import BIN
 PACKAGED_LINK = re.compile(r"\]\(((?:\.\./)?(?:deploy|docs|examples)/[^)#]+)")
 
 
-def test_tarball_has_the_files_that_its_manual_links_to(tmp_path: Path) -> None:
+def test_tarball_has_the_units_and_the_files_that_its_manual_links_to(tmp_path: Path) -> None:
     tarball = run("env", f"RAFTKV_BIN={BIN}", DEPLOY / "package.sh", "tar")
     run("tar", "-xf", DEPLOY.parent / tarball, "-C", tmp_path, "--strip-components=1")
     manual = tmp_path / "share/doc/raftkv"
@@ -21,3 +21,6 @@ def test_tarball_has_the_files_that_its_manual_links_to(tmp_path: Path) -> None:
     }
     assert manual.resolve() / "deploy/monitoring/alerts.yml" in targets
     assert [target for target in sorted(targets) if not target.exists()] == []
+    for unit, program in {"raftkv": "raftkvd", "raftkv-backup": "rkv-cli"}.items():
+        text = (tmp_path / f"lib/systemd/system/{unit}.service").read_text()
+        assert f"ExecStart=/usr/local/bin/{program} " in text

@@ -20,7 +20,8 @@ class Pods(ExitStack):
     def __init__(self, root, image, values):
         super().__init__()
         self.root, self.image, self.network = root, image, unique_name()
-        self.server, self.backup = (spec["containers"][0] for spec in pod_specs(values))
+        containers = (spec["containers"][0] for spec in pod_specs(values))
+        self.server, self.backup, self.continuous_backup = containers
         self.running = set()
         run("docker", "network", "create", "--internal", self.network)
         self.callback(run, "docker", "network", "rm", self.network)
@@ -134,3 +135,9 @@ def test_cluster_life_cycle(pods):
 
     pods.launch(pods.backup, "job", "--rm")
     run(BIN / "raftkvd", "snapshot", "inspect", pods.root / "backup/job.rkv")
+
+    pods.launch(pods.continuous_backup, "backup", "--detach", f"--name={pods.name('backup')}")
+    pods.running.add("backup")
+    wait_for("a snapshot", lambda: list(pods.root.glob("archive/*/snapshot-*.rkv")))
+    pods.delete("backup")
+    assert "restorable" in run(BIN / "raftkvd", "snapshot", "inspect", pods.root / "archive")

@@ -60,9 +60,23 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
+# A CronJob that saves one snapshot per run.
 backup:
   enabled: false
   schedule: "0 3 * * *"
   existingClaim: ""
   # One file per run, never deleted. A fixed name keeps only the newest backup.
   file: $(POD_NAME).rkv
+
+# A pod that keeps snapshots and the committed log, for restores to any point in time.
+continuousBackup:
+  enabled: false
+  keep: 7d
+  snapshotEvery: 24h
+  sealEvery: 1m
+  # Without existingClaim, the chart creates a claim, which `helm uninstall` keeps.
+  existingClaim: ""
+  size: 32Gi
+  storageClass: ""
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}

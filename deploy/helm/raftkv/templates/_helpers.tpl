@@ -16,7 +16,7 @@ app.kubernetes.io/name: raftkv
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{/* The remaining templates are shared by the server and the backup job. */}}
+{{/* The remaining templates are shared by the server and the backup pods. */}}
 {{- define "raftkv.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false

@@ -1,0 +1,67 @@
+{{- /* `helm upgrade --reuse-values` from a chart without this section leaves it unset. */}}
+{{- $backup := .Values.continuousBackup | default dict }}
+{{- if $backup.enabled }}
+{{- $name := print (include "raftkv.name" .) "-continuous-backup" }}
+{{- /* The services, the disruption budget and the anti-affinity must not select this pod. */}}
+{{- $labels := dict "app.kubernetes.io/name" "raftkv-backup" "app.kubernetes.io/instance" .Release.Name }}
+{{- /* Unlike the client service, the pods' own names also reach nodes that are not ready. */}}
+{{- $endpoints := list }}
+{{- range until (int .Values.initialMembers) }}
+{{- $endpoints = append $endpoints (printf "%s-%d.%s:7101" (include "raftkv.name" $) . (include "raftkv.domain" $)) }}
+{{- end }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels: {{ toJson $labels }}
+spec:
+  replicas: 1
+  # Only one process can use the directory.
+  strategy: {type: Recreate}
+  selector:
+    matchLabels: {{ toJson $labels }}
+  template:
+    metadata:
+      labels: {{ toJson $labels }}
+    spec:
+      {{- include "raftkv.pod" . | nindent 6 }}
+      containers:
+        - name: backup
+          {{- include "raftkv.container" . | nindent 10 }}
+          command:
+            - rkv-cli
+            - backup
+            - /backup
+            {{- range $key, $period := pick $backup "keep" "snapshotEvery" "sealEvery" }}
+            - {{ printf "--%s=%s" (kebabcase $key) $period | quote }}
+            {{- end }}
+          env:
+            {{- include "raftkv.clientEnv" . | nindent 12 }}
+            - {name: RAFTKV_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
+          resources: {{ toJson $backup.resources }}
+          volumeMounts:
+            - {name: archive, mountPath: /backup}
+            {{- include "raftkv.secretMounts" . | indent 12 }}
+      volumes:
+        - name: archive
+          persistentVolumeClaim:
+            claimName: {{ $backup.existingClaim | default $name | quote }}
+        {{- include "raftkv.secretVolumes" . | indent 8 }}
+{{- if not $backup.existingClaim }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $name }}
+  labels: {{ toJson $labels }}
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  accessModes: [ReadWriteOnce]
+  {{- with $backup.storageClass }}
+  storageClassName: {{ quote . }}
+  {{- end }}
+  resources:
+    requests:
+      storage: {{ required "continuousBackup.enabled needs continuousBackup.size or existingClaim" $backup.size | quote }}
+{{- end }}
+{{- end }}
