@@ -6,6 +6,7 @@ import subprocess
 import pytest
 from harness import BIN, HOST, MIB, TIMEOUT_S, wait_for
 from keyspace import HOUR_MS, dump, populate, run, select
+from test_dump import FUTURE_MS, LIBRARY
 
 PASSWORD = "redis-password"
 
@@ -78,8 +79,41 @@ def test_overwrites_only_with_replace(migrate, route):
     target.call("MSET", "key", "old", "unrelated", "kept")
     assert 'db 0 key "key": not copied' in migrate(direction, code=1)
     assert target.call("GET", "key") == b"old"
-    migrate(direction, "--replace")
+    migrate(direction, "--replace", "--merge")
     assert run(target, ["LPOP", "key"], ["GET", "unrelated"]) == [b"new", b"kept"]
+
+
+def test_reports_keys_that_exist_only_at_the_destination(migrate, route):
+    direction, source, target = route
+    source.call("MSET", "finished", 1, "kept", 1)
+    select(source, 3).call("SET", "kept", 1)
+    migrate(direction)
+    run(source, ["DEL", "finished"], ["SELECT", 3], ["FLUSHDB"])
+    output = migrate(direction, "--replace", code=1)
+    assert 'db 0 key "finished": exists only' in output and 'db 3 key "kept": exists only' in output
+    assert len(dump(target)) == 3
+    assert "deleted: 1," in migrate(direction, "--prune", path="/3")
+    assert target.call("EXISTS", "finished") == 1
+    assert "deleted: 1," in migrate(direction, "--prune")
+    assert dump(target) == dump(source)
+
+
+def test_deadlines_are_exact(migrate, route):
+    direction, source, target = route
+    run(source, ["SET", "string", 1], ["SADD", "set", 1])
+    for deadline in (FUTURE_MS, FUTURE_MS + 1):
+        run(source, *(["PEXPIREAT", key, deadline] for key in ("string", "set")))
+        migrate(direction, "--replace")
+        assert run(target, ["PEXPIRETIME", "string"], ["PEXPIRETIME", "set"]) == [deadline] * 2
+
+
+def test_copies_functions(migrate, route):
+    direction, source, target = route
+    source.call("FUNCTION", "LOAD", LIBRARY.format("f"))
+    target.call("FUNCTION", "LOAD", LIBRARY.format("f").replace("return 'f'", "return 'old'"))
+    assert "name=f" in migrate(direction, code=1)
+    migrate(direction, "--replace")
+    assert target.call("FCALL", "f", 0) == b"f"
 
 
 def test_url_selects_one_database(migrate, route):
@@ -93,9 +127,8 @@ def test_url_selects_one_database(migrate, route):
 def test_lists_what_it_cannot_copy(migrate, node, redis):
     redis.call("MSET", "large", b"x" * 9 * MIB, "small", 1)
     select(redis, 20).call("SET", "key", 1)
-    redis.call("FUNCTION", "LOAD", "#!lua name=l\nredis.register_function('f', function() end)")
     output = migrate("import", code=1)
-    for text in ('"large"', "db 20", "functions", "copied: 1, verified: 1, problems: 3"):
+    for text in ('"large"', "db 20", "copied: 1, verified: 1, problems: 2"):
         assert text in output
     assert set(dump(node)) == {(0, b"small")}
 

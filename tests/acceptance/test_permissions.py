@@ -378,9 +378,11 @@ OWN_CATEGORIES = {
     "@write @slow @transaction": "txn",
     "@write @fast": "session|open session|close",
     "@slow @connection": "client|capa client|readmode session|do session|help",
-    "@slow": "lease raft sentinel session raft|health raft|info raft|nodes raft|report",
-    "@admin @slow @dangerous": """config|reload raft|add raft|export raft|move raft|promote
-        raft|remove raft|replace raft|snapshot raft|transfer""",
+    "@write @stream @slow": "xsetpending",
+    "@slow": "lease mirror raft sentinel session raft|health raft|info raft|nodes raft|report",
+    "@admin @slow @dangerous": """config|reload raft|add raft|export raft|log raft|move
+        raft|promote raft|remove raft|replace raft|snapshot raft|transfer
+        raft|backedup mirror|end mirror|get mirror|set""",
     "@admin @slow": """sentinel|get-master-addr-by-name sentinel|master sentinel|masters
         sentinel|replicas sentinel|sentinels sentinel|slaves""",
 }
@@ -418,6 +420,7 @@ OWN_COMMANDS = [
     Case("CAD k old", SWAPS, "RW"),
     Case("DELIFEQ k old", SWAPS, "RW"),
     Case("DELEX k IFEQ old", SWAPS, "RW"),
+    Case("XSETPENDING s g c 1 1", CHANGES, "W"),
     Case("MSETEX 1 k v EX 100", CHANGES, "W"),
     Case("SET k v IFEQ old", SWAPS, "RW"),
     Case("SET k v IFNE old", SWAPS, "RW"),
@@ -475,6 +478,13 @@ OWN_COMMANDS = [
     Case("RAFT TRANSFER DRYRUN", ADMIN),
     Case("RAFT SNAPSHOT", ADMIN),
     Case("RAFT EXPORT 1 1 0 100", ADMIN, "R"),
+    Case("RAFT LOG 0 0", ADMIN, "R"),
+    Case("RAFT BACKEDUP 0", ADMIN),
+    Case("MIRROR GET", ADMIN),
+    Case("TXN IF MIRROR position", ADMIN, needs="txn mirror|get"),
+    # Refused after the permission check, because a position cannot be empty.
+    Case("MIRROR SET ''", ADMIN, "W"),
+    Case("MIRROR END", ADMIN, "W"),
     Case("KUNWATCH", NOTHING),
     # Last, because a watch changes the state of the connection.
     Case("KWATCH idle:", VALUES, "R"),
@@ -535,7 +545,8 @@ class Rules(NamedTuple):
     def may_run(self, name, categories):
         if name == ANY_WRITE:
             writes = [name for name, own in categories.items() if "@write" in own]
-            return any(self.may_run(name, categories) for name in [*writes, "publish", "eval"])
+            writes += ["publish", "eval", "mirror|end", "mirror|set", "raft|backedup"]
+            return any(self.may_run(name, categories) for name in writes)
         targets = {"@all", name, name.split("|")[0], *categories[name]}
         signs = [rule[0] for rule in self.commands.split() if rule[1:] in targets]
         return signs[-1:] == ["+"]
