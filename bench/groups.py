@@ -12,10 +12,12 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from statistics import quantiles
 from typing import TypeVar
 
 import loads
 import measures
+import operations
 import servers
 from ratios import RATE, Row
 from relay import ROUND_TRIP_MS, RaftkvDistant
@@ -32,9 +34,11 @@ HEADLINE = [
     ("SET at 5,000/s, p99", "--rate 5000", "p99", 1, ValkeyReplicated.name, 1.0),
     ("SET, 50 clients", "", "", 1, ValkeyReplicated.name, 1.25),
     ("SET, pipeline 16", "-P 16", "", 4, Valkey.name, 1.0),
-    ("GET, pipeline 16", "-w get -P 16", "", 1, Valkey.name, 1.0),
+    ("GET, pipeline 16", "-w get -P 16", "", 1, Valkey.name, 1.1),
     ("SET 1 KiB, pipeline 16", "-P 16 --value-bytes 1024", "", 2, ValkeyReplicated.name, 1.5),
 ]
+# The leader's CPU time per command, as a multiple of a single Valkey's.
+CPU_TARGETS = {"SET, 50 clients": 1.0, "SET, pipeline 16": 0.8, "GET, pipeline 16": 0.8, "SET 1 KiB, pipeline 16": 1.0}
 BASIC = {"SET, 50 clients": "-w set", "GET, 50 clients": "-w get"}
 PIPELINED = {"SET, pipeline 16": "-w set -P 16", "GET, pipeline 16": "-w get -P 16"}
 
@@ -94,20 +98,31 @@ class Run:
         return row
 
 
+def noting_cpu(row: Row, server: Server, load: Callable[[Server], float], seconds: int) -> float:
+    """Run a load that returns a rate, and add the leader's CPU time per command to `row`."""
+    rate, used = loads.leader_cpu(server, partial(load, server))
+    row.samples.setdefault(server.name, []).append(used / (1000 * rate * seconds))
+    return rate
+
+
 def headline(run: Run) -> Iterator[Row]:
     if not (rows := [row for row in HEADLINE if run.options.only in row[0]]):
         return
     running = run.start_available([Raftkv, Valkey, ValkeyReplicated, Etcd], run.options.keys)
     for name, flags, percentile, factor, baseline, target in rows:
         seconds = factor * run.options.seconds
+        cpu = Row(f"{name}, leader's CPU", "µs", {}, Valkey.name, CPU_TARGETS.get(name, 0))
+        load = partial(loads.resp, flags=flags, keys=run.options.keys, seconds=seconds, percentile=percentile)
         cases: Cases = {
-            server.name: (server, partial(loads.resp, server, flags, run.options.keys, seconds, percentile))
+            server.name: (server, partial(noting_cpu, cpu, server, load, seconds))
             for server in running
             if not (isinstance(server, Etcd) and "-P" in flags)  # etcd has no pipelines
         }
         row = run.compare(name, cases, baseline, target, "ms" if percentile else RATE)
         row.note = f"{seconds} s per run" + ("; overwrites 100-byte values" if "KiB" in name else "")
         yield row
+        if cpu.target:
+            yield cpu
 
 
 def followers(run: Run) -> Iterator[Row]:
@@ -170,6 +185,70 @@ def distant(run: Run) -> Iterator[Row]:
         yield row
 
 
+def zones(run: Run) -> Iterator[Row]:
+    """Compare with a SET on the leader, which takes one round trip between nodes and one sync."""
+    server, seconds = run.start(RaftkvDistant, 0), run.options.seconds
+    sha = servers.ask(server.endpoints[0], "SCRIPT", "LOAD", loads.RATE_LIMIT)
+    limit, plain = f"EVALSHA {sha} 1 limit:__rand_int__ {10**12}", f"SET bench:__rand_int__ {loads.VALUE}"
+    alone = partial(loads.median_beside, server, others=[], seconds=seconds)
+    leader, follower = server.leader(), server.survivor()
+    rows: list[tuple[str, Callable[[], float], float]] = [
+        ("SET through a follower", partial(alone, plain, endpoint=follower), 1.35),
+        ("Script through a follower", partial(alone, limit, endpoint=follower), 1.35),
+        ("RPUSH to BLPOP on the leader", partial(loads.median_handoff, leader, seconds), 1.3),
+        ("RPUSH to BLPOP on a follower", partial(loads.median_handoff, follower, seconds), 1.6),
+    ]
+    for name, measured, target in rows:
+        if run.options.only in name:
+            cases: Cases = {"measured": (server, measured), "SET on the leader": (server, partial(alone, plain))}
+            row = run.compare(name, cases, "SET on the leader", target, "ms")
+            row.note = f"p50; {ROUND_TRIP_MS} ms round trip"
+            yield row
+
+
+def faults(run: Run) -> Iterator[Row]:
+    """The time from a fault of the leader to the next acknowledged write, under a steady load."""
+    for name, kind, fault in operations.FAULTS:
+        if run.options.only in name:
+            server = run.start(kind, 0)
+            times = partial(operations.failover_times, server, fault, 4 * run.options.rounds)
+            values = measures.attempt(server, name, times) or []
+            note = f"p95 {quantiles(values, n=20, method='inclusive')[-1]:.0f} ms of {len(values)}" if values else ""
+            yield Row(name, "ms", {server.name: values}, note=note)
+            run.cleanup.close()
+
+
+def commands(run: Run) -> Iterator[Row]:
+    running = run.start_available([Raftkv, Valkey], 0)
+    for server in running:
+        operations.add_places(server)
+    for name, text in {
+        "PFADD": "visitors __rand_int__",
+        "BITFIELD": "counters INCRBY u16 #500 1",
+        "GEOSEARCH": "places FROMLONLAT 13.5 52.5 BYRADIUS 3 km ASC",
+    }.items():
+        if run.options.only in name:
+            load = partial(loads.cpu_per_command, flags=f"-r 1000000 {name} {text}", count=20_000 * run.options.seconds)
+            cases: Cases = {one.name: (one, partial(load, one)) for one in running}
+            yield run.compare(f"{name}, leader's CPU", cases, Valkey.name, 3, "µs")
+    if run.options.only in (name := "100,000 hash fields expiring at once"):
+        yield once(name, "elections", running[:1], operations.elections_while_fields_expire)
+
+
+def copies(run: Run) -> Iterator[Row]:
+    keys, seconds = run.options.keys, run.options.seconds
+    server = run.start(Raftkv, keys)
+    pipelined = partial(loads.resp, server, "-P 16", keys, seconds)
+    if run.options.only in (name := "SET, pipeline 16, with continuous backup"):
+        cases: Cases = {"measured": (server, partial(operations.with_backup, server, pipelined))}
+        yield run.compare(name, cases | {"baseline": (server, pipelined)}, "baseline", 0.9)
+    if run.options.only in (name := "Import of an RDB file, against pipelined SET"):
+        peaks: list[float] = []
+        cases = {"measured": (server, partial(operations.import_rate, server, peaks))}
+        yield (row := run.compare(name, cases | {"baseline": (server, pipelined)}, "baseline", 0.5))
+        row.note = f"rkv-cli peaked at {max(peaks, default=0):.0f} MiB"
+
+
 def collections(run: Run) -> Iterator[Row]:
     commands = {
         "HSET": f"hash __rand_int__ {loads.VALUE}",
@@ -214,11 +293,7 @@ def growth(count: int, command: str, check: str, server: Server) -> float:
 
 def elections(members: int, server: Server) -> float:
     """Count the terms that start while the sorted set is changed, snapshotted under load and deleted."""
-
-    def term() -> int:
-        return max(int(servers.info(one, "raft")["raft_term"]) for one in server.endpoints)
-
-    before = term()
+    before = operations.term(server)
     change = partial(loads.command, server, "ZINCRBY zset 1000 member:__rand_int__", members, 1)
     change()
     server.settle()
@@ -229,7 +304,7 @@ def elections(members: int, server: Server) -> float:
     servers.wait_for("a snapshot on each node", lambda: all(server.snapshots(one) > counts[one] for one in counts))
     loads.expect(server, "DEL zset", 1)
     time.sleep(2)  # Longer than an election timeout: the set may be freed after the reply.
-    return term() - before
+    return operations.term(server) - before
 
 
 def memory(run: Run) -> Iterator[Row]:
@@ -261,15 +336,16 @@ def large(run: Run) -> Iterator[Row]:
             yield run.compare(f"{keys:,} keys, {name}", cases)
 
 
-ALL = {group.__name__: group for group in (headline, followers, http, tls, script, distant, collections, memory, large)}
+GROUPS = (headline, followers, http, tls, script, distant, zones, faults, collections, commands, copies, memory, large)
+ALL = {group.__name__: group for group in GROUPS}
 
 
 def missing(group: str) -> str | None:
     """Return the reason why a group cannot run here, if any."""
     if group == "http" and not shutil.which("wrk"):
         return "no wrk (Debian: wrk)"
-    if group == "distant" and not shutil.which("cc"):
+    if group in ("distant", "zones", "faults") and not shutil.which("cc"):
         return "no cc to compile the relay (Debian: build-essential)"
-    if group in ("script", "distant", "collections", "memory") and not shutil.which("valkey-benchmark"):
+    if group in ("script", "distant", "collections", "commands", "memory") and not shutil.which("valkey-benchmark"):
         return "no valkey-benchmark 9.1 or later (conda-forge: valkey-server)"
     return None

@@ -7,6 +7,7 @@ import re
 import socket
 import subprocess
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -148,9 +149,9 @@ def call_with_pauses(endpoint: str, text: str, seconds: int) -> list[float]:
     return latencies
 
 
-def median_beside(server: Server, measured: str, others: list[str], seconds: int) -> float:
-    """The median latency in ms of one client on the leader, beside one more client per other command."""
-    call = partial(call_with_pauses, server.leader(), seconds=seconds)
+def median_beside(server: Server, measured: str, others: list[str], seconds: int, endpoint: str = "") -> float:
+    """The median latency in ms of one client, by default on the leader, beside one more per other command."""
+    call = partial(call_with_pauses, endpoint or server.leader(), seconds=seconds)
     with ThreadPoolExecutor(1 + len(others)) as pool:
         latencies, *_ = pool.map(call, [measured, *others])
     return median(latencies)
@@ -162,19 +163,49 @@ def median_of_many(server: Server, text: str, clients: int, seconds: int) -> flo
     return benchmark_figure(server.leader(), flags, "p50_latency_ms")
 
 
-def cpu_per_call(server: Server, seconds: int) -> float:
-    """Microseconds of user and system time that the leader's process spends per `redis.call`."""
-    leader, scripts = server.leader(), 4000 * seconds
+def leader_cpu(server: Server, load: Callable[[], float]) -> tuple[float, float]:
+    """Run a load; return its result and the leader's user and system time in microseconds."""
+    leader = server.leader()
     stat = Path(f"/proc/{server.processes[server.endpoints.index(leader)].pid}/stat")
 
     def cpu_seconds() -> float:
         user, system = stat.read_text().rpartition(")")[2].split()[11:13]
         return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
-    sha = ask(leader, "SCRIPT", "LOAD", MANY_CALLS)
     before = cpu_seconds()
-    benchmark(leader, f"-c 16 -r {SMALL_KEYSPACE} -n {scripts} EVALSHA {sha} 1 calls:__rand_int__ {VALUE}")
+    result = load()
     used = cpu_seconds() - before
     if server.leader() != leader:
         raise Failed("the leader changed during the run")
-    return used * 1e6 / (scripts * CALLS_PER_SCRIPT)
+    return result, used * 1e6
+
+
+def cpu_per_command(server: Server, flags: str, count: int) -> float:
+    return leader_cpu(server, partial(benchmark, server.leader(), f"-n {count} {flags}"))[1] / count
+
+
+def cpu_per_call(server: Server, seconds: int) -> float:
+    """Microseconds that the leader's process spends per `redis.call`."""
+    sha = ask(server.leader(), "SCRIPT", "LOAD", MANY_CALLS)
+    flags = f"-c 16 -r {SMALL_KEYSPACE} EVALSHA {sha} 1 calls:__rand_int__ {VALUE}"
+    return cpu_per_command(server, flags, 4000 * seconds) / CALLS_PER_SCRIPT
+
+
+def median_handoff(endpoint: str, seconds: int) -> float:
+    """The median time in ms from sending RPUSH until a client in BLPOP on the same node has the element."""
+    host, port = endpoint.split(":")
+    latencies, end = [], time.monotonic() + seconds
+    with (
+        socket.create_connection((host, int(port)), timeout=30) as producer,
+        socket.create_connection((host, int(port)), timeout=30) as worker,
+    ):
+        while time.monotonic() < end:
+            worker.sendall(b"BLPOP jobs 0\r\n")
+            time.sleep(random.uniform(2, 3) * MAX_PAUSE_SECONDS)
+            sent = time.monotonic()
+            producer.sendall(b"RPUSH jobs job\r\n")
+            popped = worker.recv(1024)
+            latencies.append(1000 * (time.monotonic() - sent))
+            if (pushed := producer.recv(1024)) != b":1\r\n" or not popped.endswith(b"\njob\r\n"):
+                raise Failed(f"RPUSH: {pushed!r}, BLPOP: {popped!r}")
+    return median(latencies)

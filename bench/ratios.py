@@ -8,7 +8,7 @@ RATE = "k/s"
 
 @dataclass
 class Row:
-    """A ratio divides the median of the first column by that of another; `target` applies to `baseline`."""
+    """Ratios divide the first column by another, round by round; `target` applies to `baseline`."""
 
     name: str
     unit: str
@@ -19,18 +19,25 @@ class Row:
     # Summed over the first column's runs: completed during a run, and completed after it.
     snapshots: list[int] = field(default_factory=list)
 
+    def ratios(self, column: str) -> list[float]:
+        ours, theirs = next(iter(self.samples.values())), self.samples.get(column, [])
+        # After a failed run, the remaining samples no longer pair up.
+        if ours is theirs or len(ours) != len(theirs):
+            return []
+        return [one / other for one, other in zip(ours, theirs, strict=True) if other > 0]
+
     def ratio(self, column: str) -> float | None:
-        ours, theirs = next(iter(self.samples.values())), self.samples.get(column)
-        if not ours or not theirs or ours is theirs or median(theirs) <= 0:
-            return None
-        return median(ours) / median(theirs)
+        return median(ratios) if (ratios := self.ratios(column)) else None
 
     def cell(self, column: str) -> str:
         if not (values := self.samples.get(column)):
             return "FAILED" if column in self.samples else "-"
         middle, low, high = (f"{x:.3g}" if x < 100 else f"{x:.0f}" for x in (median(values), min(values), max(values)))
         text = f"{middle} ({low}–{high})" if len(values) > 1 else middle
-        return text if (ratio := self.ratio(column)) is None else f"{text}, **{ratio:.2f}x**"
+        if not (ratios := self.ratios(column)):
+            return text
+        spread = f" ({min(ratios):.2f}–{max(ratios):.2f})" if len(ratios) > 1 else ""
+        return f"{text}, **{median(ratios):.2f}x**{spread}"
 
     def verdict(self) -> str:
         if not self.target or (ratio := self.ratio(self.baseline)) is None:

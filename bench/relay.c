@@ -2,6 +2,9 @@
 //
 // Usage: relay ONE_WAY_MICROSECONDS LISTEN_PORT:TARGET_PORT ...
 //
+// The signal SIGRTMIN + N cuts off node N, the target of the Nth route: its connections stay open
+// and deliver nothing. SIGRTMIN ends the cut.
+//
 // It shares the CPUs with the servers under test, so it sleeps until the next chunk is due and
 // never spins. It works without privileges and without the kernel's netem module.
 #define _GNU_SOURCE
@@ -10,6 +13,7 @@
 #include <fcntl.h>
 #include <netinet/tcp.h>
 #include <poll.h>
+#include <signal.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -20,6 +24,8 @@
 #include <unistd.h>
 
 enum { LISTENERS = 16, SOCKETS = 128, READ_BYTES = 256 << 10, QUEUE_BYTES = 16 << 20 };
+// Where the first bytes of a peer connection name the node that dialled. See docs/FORMATS.md.
+enum { SENDER_OFFSET = 20 };
 static const int64_t SECOND_NS = 1000000000;
 
 // A chunk of length 0 is the end of the stream.
@@ -32,7 +38,7 @@ struct chunk {
 
 // A socket and the data waiting to be written to it. Sockets i and i ^ 1 form one connection.
 struct end {
-    int fd;
+    int fd, node;
     bool at_eof, is_blocked;
     size_t queued_bytes;
     struct chunk *head, *tail;
@@ -40,6 +46,13 @@ struct end {
 
 static struct end ends[SOCKETS];
 static int64_t delay_ns;
+static volatile sig_atomic_t cut_node;
+
+static void cut(int signal) { cut_node = signal - SIGRTMIN; }
+
+static bool is_cut(int slot) {
+    return cut_node && (ends[slot].node == cut_node || ends[slot ^ 1].node == cut_node);
+}
 
 static void fail(const char *what) {
     perror(what);
@@ -65,7 +78,7 @@ static int listen_on(int port) {
     return fd;
 }
 
-static void accept_connection(int listener, int target_port) {
+static void accept_connection(int listener, int target_port, int target) {
     int fds[2] = {accept(listener, NULL, NULL), socket(AF_INET, SOCK_STREAM, 0)}, slot = 0;
     while (slot < SOCKETS && ends[slot].fd >= 0) slot += 2;
     struct sockaddr_in address = loopback(target_port);
@@ -75,7 +88,7 @@ static void accept_connection(int listener, int target_port) {
         if (is_open) {
             setsockopt(fds[side], IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
             fcntl(fds[side], F_SETFL, O_NONBLOCK);
-            ends[slot + side] = (struct end){.fd = fds[side]};
+            ends[slot + side] = (struct end){.fd = fds[side], .node = side ? target : 0};
         } else if (fds[side] >= 0) {
             close(fds[side]);
         }
@@ -106,6 +119,7 @@ static void receive(int slot) {
         length = 0;
         ends[slot].at_eof = true;
     }
+    if (!ends[slot].node && length > SENDER_OFFSET) ends[slot].node = buffer[SENDER_OFFSET];
     struct chunk *chunk = malloc(sizeof *chunk + length);
     if (!chunk) fail("malloc");
     *chunk = (struct chunk){.due_ns = now_ns() + delay_ns, .length = length};
@@ -118,7 +132,7 @@ static void receive(int slot) {
 
 static void send_due_chunks(int slot, int64_t now) {
     struct end *end = &ends[slot];
-    while (end->head && end->head->due_ns <= now && !end->is_blocked) {
+    while (end->head && end->head->due_ns <= now && !end->is_blocked && !is_cut(slot)) {
         struct chunk *chunk = end->head;
         ssize_t sent =
             send(end->fd, chunk->data + chunk->sent, chunk->length - chunk->sent, MSG_NOSIGNAL);
@@ -148,6 +162,7 @@ int main(int argc, char **argv) {
         polled[i] = (struct pollfd){.fd = listen_on(port), .events = POLLIN};
     }
     for (int slot = 0; slot < SOCKETS; slot++) ends[slot].fd = -1;
+    for (int node = 0; node <= listeners; node++) signal(SIGRTMIN + node, cut);
     // By default the kernel may extend every sleep by 50 microseconds.
     prctl(PR_SET_TIMERSLACK, 1UL);
 
@@ -162,7 +177,7 @@ int main(int argc, char **argv) {
             short events = (can_read ? POLLIN : 0) | (end->is_blocked ? POLLOUT : 0);
             sockets[slot] = (struct pollfd){.fd = events ? end->fd : -1, .events = events};
             if (end->fd >= 0) used = slot + 1;
-            if (end->head && !end->is_blocked && end->head->due_ns < wake_ns) {
+            if (end->head && !end->is_blocked && !is_cut(slot) && end->head->due_ns < wake_ns) {
                 wake_ns = end->head->due_ns;
             }
         }
@@ -178,7 +193,7 @@ int main(int argc, char **argv) {
             if (ready & POLLIN) receive(slot);
         }
         for (int i = 0; i < listeners; i++) {
-            if (polled[i].revents) accept_connection(polled[i].fd, target_ports[i]);
+            if (polled[i].revents) accept_connection(polled[i].fd, target_ports[i], i + 1);
         }
     }
 }

@@ -147,8 +147,20 @@ impl Client {
     }
 
     /// Remembers SELECT and AUTH, so that a new connection uses the same database and user.
-    pub(super) fn note_database(&mut self, args: &[impl AsRef<[u8]>], is_done: bool) {
-        if is_done && is_command(args, "SELECT") {
+    pub(super) fn note_database(
+        &mut self,
+        args: &[impl AsRef<[u8]>],
+        is_queued: bool,
+        result: &Result<Value, ClientError>,
+    ) {
+        let is_done = result.is_ok();
+        let is_aborted = is_command(args, "DISCARD")
+            || is_command(args, "EXEC") && !matches!(result, Ok(Value::Array(_)));
+        if is_queued && is_aborted {
+            self.database = self.database_at_multi.take();
+        } else if is_done && is_command(args, "MULTI") {
+            self.database_at_multi = self.database.clone();
+        } else if is_done && is_command(args, "SELECT") {
             let chosen = args.get(1).map(|database| database.as_ref().to_vec());
             self.database =
                 chosen.filter(|database| database != b"0" || self.connector.database > 0);
@@ -157,7 +169,7 @@ impl Client {
             self.session = None;
             self.connector.login = args.iter().map(|arg| arg.as_ref().to_vec()).collect();
         } else if is_done && is_command(args, "RESET") {
-            self.database = None;
+            self.database = (self.connector.database > 0).then(|| b"0".to_vec());
         }
     }
 

@@ -83,6 +83,8 @@ pub struct Client {
     pub(super) block: Block,
     /// The database chosen with SELECT, unless it is the default.
     pub(super) database: Option<Vec<u8>>,
+    /// Its value at the last MULTI, which returns if the transaction does not run.
+    pub(super) database_at_multi: Option<Vec<u8>>,
     /// The token for the next `SESSION OPEN`. It is reused if the reply is lost.
     token: Option<String>,
     /// The number of resends.
@@ -124,6 +126,7 @@ impl Client {
             lacks_sessions: false,
             block: Block::default(),
             database: None,
+            database_at_multi: None,
             connector: Default::default(),
             token: None,
             retries: 0,
@@ -361,8 +364,9 @@ impl Client {
         result: Result<Value, ClientError>,
     ) -> Result<Value, ClientError> {
         if let Request::Command(args) = request {
+            let is_queued = self.block.is_open;
             self.block.note(args, result.is_ok());
-            self.note_database(args, result.is_ok());
+            self.note_database(args, is_queued, &result);
         }
         match doubt {
             None => result,

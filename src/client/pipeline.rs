@@ -124,7 +124,7 @@ impl Client {
                     }
                 }
             };
-            self.note_database(args, result.is_ok());
+            self.note_database(args, is_queued, &result);
             // A read that cannot be retried does not stop the pipeline.
             stop = stop.or(stop_after(&result, mark.is_some()).filter(|_| !is_past));
             is_cut_off |= matches!(result, Err(ClientError::Unreachable { .. }));

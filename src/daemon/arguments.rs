@@ -146,7 +146,7 @@ pub struct RestoreArguments {
     pub file: PathBuf,
 
     /// From a directory: restore the state at this UTC time, such as 2026-01-31T14:05:00Z
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_rfc3339_weak)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub until: Option<std::time::SystemTime>,
 
     /// From a directory: restore the state before the command or transaction with this revision
@@ -223,4 +223,8 @@ pub struct DemoArguments {
     /// Use TLS on all ports and require a password
     #[arg(long)]
     pub secure: bool,
+}
+
+fn parse_time(text: &str) -> Result<std::time::SystemTime, &'static str> {
+    humantime::parse_rfc3339_weak(text).map_err(|_| "expected UTC, such as 2026-01-31T14:05:00Z")
 }

@@ -314,6 +314,7 @@ impl Node {
             }
             Message::Admin { term: Term::ZERO, words, .. } => match notes::parse(&words)[..] {
                 [b"alive", note] => backend.receive_alive(from, note),
+                [b"synced", term, index] => notes::receive_synced(backend, from, term, index),
                 [b"lags", lags] => notes::receive_progress(backend, from, lags),
                 [b"busy", &[holds]] => self.frontend.leader_is_busy(backend, now, from, holds == 1),
                 [b"kill", number] => self.frontend.kill_requested(backend, from, number, effects),

@@ -8,7 +8,7 @@ use super::backend::Backend;
 use crate::proto::admin::{AdminId, decode_args, encode_args};
 use crate::proto::args::{Args, push_arg};
 use crate::proto::message::Message;
-use crate::types::{Boot, ServerId, Term};
+use crate::types::{Boot, Instant, LogIndex, ServerId, Term};
 
 pub fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<Effect>) {
     let mut encoded = Vec::new();
@@ -31,6 +31,22 @@ pub fn share_progress(backend: &Backend, effects: &mut Vec<Effect>) {
     let lags: Vec<u8> = lags.flat_map(u64::to_le_bytes).collect();
     for id in matches.keys() {
         send(backend, *id, &[b"lags", &lags], effects);
+    }
+}
+
+/// Tells followers how far this leader's log is durable, if that lets them commit sooner.
+pub fn announce_synced(backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+    let raft = backend.replica.raft_mut();
+    let Some((index, followers)) = raft.take_announcement(now) else { return };
+    let [term, index] = [raft.current_term().0, index.0].map(u64::to_le_bytes);
+    for id in followers {
+        send(backend, id, &[b"synced", &term, &index], effects);
+    }
+}
+
+pub fn receive_synced(backend: &mut Backend, from: ServerId, term: &[u8], index: &[u8]) {
+    if let [Ok(term), Ok(index)] = [term, index].map(|it| it.try_into().map(u64::from_le_bytes)) {
+        backend.replica.raft_mut().receive_announcement(from, Term(term), LogIndex(index));
     }
 }
 

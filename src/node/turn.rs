@@ -175,5 +175,6 @@ impl Node {
             }
         }
         self.actions = actions;
+        super::notes::announce_synced(backend, now, effects);
     }
 }

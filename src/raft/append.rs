@@ -26,7 +26,9 @@ const PART_TIMEOUTS: u32 = 16;
 #[derive(Default, Debug)]
 pub(super) struct Following {
     /// The last index known to match the leader's log.
-    verified_index: LogIndex,
+    pub verified_index: LogIndex,
+    /// The last index that the leader has announced as durable on its own disk.
+    pub leader_synced: LogIndex,
     /// The last index acknowledged to the leader.
     acknowledged_index: LogIndex,
     /// Whether the leader expects a response even if nothing new is durable.
@@ -124,6 +126,7 @@ impl Raft {
         if term > self.current_term || !is_known_leader {
             self.become_follower(now, term, Some(from));
         }
+        self.observe_punctuality(now);
         self.leader_heard = Some(now);
         self.leader_last_message = now;
         self.leader_contact = now;
@@ -246,7 +249,9 @@ impl Raft {
             }
             verified_index = index;
         }
-        let is_commit_update = is_empty && leader_commit.min(verified_index) > self.commit_index;
+        // After an announcement, this node may already have committed what the leader now reports.
+        let reported = self.following().leader_commit.min(self.commit_index);
+        let is_commit_update = is_empty && leader_commit.min(verified_index) > reported;
         self.commit_index = self.commit_index.max(leader_commit.min(verified_index));
         let following = self.following();
         following.verified_index = following.verified_index.max(verified_index);

@@ -10,7 +10,8 @@
 //! This implementation adds four things to the dissertation:
 //!
 //! - **Fast election.** A follower whose connection to the leader closes starts a pre-vote within
-//!   milliseconds instead of waiting for the election timeout.
+//!   milliseconds instead of waiting for the election timeout. So does one whose leader has been
+//!   silent for the minimum timeout, if that is unusual (see `silence`).
 //! - **Bootstrap.** A new cluster has no membership in its log. Its first election needs the vote
 //!   of every configured initial member, and the winner appends the first membership.
 //! - **Incarnations.** Each data directory has a random ID, its incarnation. The first membership
@@ -127,6 +128,9 @@ impl Raft {
             self.reset_candidate_timer(now);
             return;
         }
+        if self.has_punctual_leader() && !self.suspect_leader(now) {
+            return;
+        }
         if !self.is_bootstrapping() && !self.membership().is_voter(self.id) {
             reached(Mark::LeftCandidate);
         }
@@ -235,6 +239,16 @@ impl Raft {
             // Let the other node campaign first: two simultaneous candidates would split the vote.
             let delay = self.random_between(FAST_PRE_VOTE_RETRY.0, FAST_PRE_VOTE_RETRY.1);
             self.election_deadline = self.election_deadline.max(now.after(delay));
+            // If both are asking, only the one with the longer log or else the lower ID goes on.
+            let own = (self.log.last_term(), self.log.last_index(), from);
+            if matches!(self.role, Role::PreCandidate(_))
+                && (request.last_log_term, request.last_log_index, self.id) > own
+            {
+                self.role = Role::Follower(Following::default());
+            }
+        } else if is_later && !would_follow && self.has_punctual_leader() && !has_leader_contact {
+            // The leader has failed, and this node is a better candidate than the one that noticed.
+            self.election_deadline = self.election_deadline.min(now);
         }
     }
 
@@ -441,7 +455,10 @@ impl Raft {
     /// Picks a new random election timeout (§3.4). After repeated terms without a leader it doubles
     /// per term, up to eight times its length, because a slow disk or link may need that long.
     pub(super) fn reset_election_timer(&mut self, now: Instant) {
-        let (min, max) = self.config.election_timeout;
+        let (min, mut max) = self.config.election_timeout;
+        if self.has_punctual_leader() {
+            max = max.min(min + FAST_PRE_VOTE_DELAY.1);
+        }
         let failed_terms = self.current_term.0.saturating_sub(self.log.last_term().0);
         let failed_terms = failed_terms.saturating_sub(2);
         let doublings = if self.leader.is_none() { failed_terms.min(3) } else { 0 };

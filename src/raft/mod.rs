@@ -9,13 +9,15 @@
 //!    leader's view of one follower).
 //! 4. `snapshot` (compaction, and receiving a snapshot), then `install`, [`sending`] and `flow`
 //!    (sending one).
-//! 5. `read` (linearizable reads), `transfer` (leadership transfer), `disk_space` (full disks),
-//!    [`change`] and `catch_up` (membership changes), and [`clock`] (the cluster clock).
+//! 5. `read` (linearizable reads), `announce` (earlier commits on followers), `silence` (failure
+//!    detection), `transfer` (leadership transfer), `disk_space` (full disks), [`change`] and
+//!    `catch_up` (membership changes), and [`clock`] (the cluster clock).
 //!
 //! Handling an input only changes state. At the end of each turn (one event loop iteration),
 //! [`Raft::flush`] derives one disk write and each peer's messages from that state. A turn with a
 //! hundred inputs therefore costs one write and one message per peer.
 
+mod announce;
 mod append;
 mod catch_up;
 pub mod change;
@@ -35,6 +37,7 @@ mod readers;
 mod replication;
 pub mod sending;
 mod server;
+mod silence;
 mod snapshot;
 mod transfer;
 

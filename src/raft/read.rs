@@ -2,8 +2,8 @@
 //!
 //! Every AppendEntries carries an increasing round number, which the response echoes. A new read
 //! requests a round that starts after the read arrived. Once a majority has echoed that round in
-//! this term, no other leader existed when the read arrived. The commit index at that moment
-//! therefore covers every write that was acknowledged before the read.
+//! this term, no other leader existed when the read arrived. The leader's read index at that
+//! moment therefore covers every write that was acknowledged before the read.
 
 use super::server::{Raft, Role};
 use crate::testing::{Mutation, is_on};
@@ -30,11 +30,12 @@ impl Raft {
         if !self.is_ready() && !is_on(Mutation::ReadBeforeTermCommits) {
             return None;
         }
+        let index = self.read_index();
         let Role::Leader(leading) = &mut self.role else {
             return None;
         };
         leading.round_requested = true;
-        Some((leading.read_round.next(), self.commit_index))
+        Some((leading.read_round.next(), index))
     }
 
     /// The read index for a request from the follower `asker`, if no round is needed. The request
@@ -44,7 +45,7 @@ impl Raft {
         let is_either = |id: ServerId| id == self.id || id == asker;
         let is_quorum =
             self.membership().is_quorum(is_either) || is_on(Mutation::QuestionIsMajority);
-        (self.is_ready() && is_quorum).then_some(self.commit_index)
+        (self.is_ready() && is_quorum).then(|| self.read_index())
     }
 
     /// The latest round that a majority has echoed in this term; 0 unless this node is the leader.
@@ -64,12 +65,13 @@ impl Raft {
         self.membership().quorum_value(echoed).unwrap_or(ReadRound::ZERO)
     }
 
-    /// Whether this leader's lease holds, so that no other leader can have been elected yet.
+    /// Whether this leader's lease holds, so that no other node can have committed more than it.
     pub fn has_lease(&self, now: Instant) -> bool {
         match &self.role {
             Role::Leader(leading) => {
                 self.config.lease
                     && self.is_ready()
+                    && self.read_index() == self.commit_index
                     && leading.transfer.is_none()
                     && !leading.lease_forfeited
                     && now < leading.lease_until

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
+use super::announce::Announcements;
 use super::catch_up::Turnover;
 use super::progress::Progress;
 use super::server::{Raft, Role};
@@ -45,6 +46,7 @@ pub(super) struct Leading {
     pub space_retry_at: Option<Instant>,
     /// Members that are joining or leaving.
     pub turnover: Turnover,
+    pub announcements: Announcements,
 }
 
 impl Leading {
@@ -63,6 +65,7 @@ impl Leading {
             lacks_space: false,
             space_retry_at: None,
             turnover: Turnover::default(),
+            announcements: Announcements::default(),
         }
     }
 }

@@ -20,6 +20,7 @@ use super::install::ChunkRead;
 use super::log::Log;
 use super::membership::Membership;
 use super::replication::Leading;
+use super::silence::Punctuality;
 use super::snapshot::{Snapshot, SnapshotChunk, Snapshots};
 use crate::config::RaftConfig;
 use crate::limits;
@@ -171,6 +172,7 @@ pub struct Raft {
     /// Until then, failed elections are retried within milliseconds: the leader's connection has
     /// closed, and the other nodes are about to notice that too.
     pub(super) fast_election_until: Instant,
+    pub(super) punctuality: Punctuality,
     /// The connected peers, each with the incarnation from its handshake.
     pub(super) links: BTreeMap<ServerId, Incarnation>,
     pub(super) withheld: VecDeque<Withheld>,
@@ -242,6 +244,7 @@ impl Raft {
             leader_contact: now,
             up_to_date: now,
             fast_election_until: Instant::ZERO,
+            punctuality: Punctuality::default(),
             links: BTreeMap::new(),
             withheld: VecDeque::new(),
             outbox: Vec::new(),
@@ -508,6 +511,7 @@ impl Raft {
         self.durability.persisted(now, through);
         self.count_own_vote(now);
         self.advance_commit();
+        self.commit_announced();
     }
 
     /// Ends a turn: appends the writes and messages that the current state requires to `actions`.

@@ -11,6 +11,9 @@ pub(crate) enum Defect {
     TrialSkipsUnapplied,
     SnapshotDropsParts,
     SnapshotDropsMemoryLimit,
+    AnnouncesBeforeSync,
+    AnnouncesToMinority,
+    ReadIgnoresAnnouncement,
 }
 
 /// Each defect with its name in tables and its description.
@@ -36,6 +39,21 @@ pub(crate) const ALL: &[(Defect, &str, &str)] = &[
         Defect::SnapshotDropsMemoryLimit,
         "snapshot-drops-memory-limit",
         "A node that loads a snapshot accepts writes that the others refuse for lack of memory.",
+    ),
+    (
+        Defect::AnnouncesBeforeSync,
+        "announces-before-sync",
+        "A leader lets followers commit entries that its own disk doesn't have yet.",
+    ),
+    (
+        Defect::AnnouncesToMinority,
+        "announces-to-minority",
+        "A leader lets a follower commit although the two are not a quorum.",
+    ),
+    (
+        Defect::ReadIgnoresAnnouncement,
+        "read-ignores-announcement",
+        "Reads wait only for the leader's commit index, although a follower's may be higher.",
     ),
 ];
 

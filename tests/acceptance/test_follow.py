@@ -261,7 +261,7 @@ def test_needs_replace_for_a_used_cluster_and_can_be_aborted(migration, node):
     assert "no live import" in migration.command("--abort", code=1)
     migration.follow("--replace")
     assert "aborted" in migration.command("--abort")
-    migration.tool.wait()
+    migration.tool.wait(code=1)
     assert run(node, ["KEYS", "*"], ["INCR", "new"]) == [[b"new"], 2]
 
 

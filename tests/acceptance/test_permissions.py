@@ -481,7 +481,7 @@ OWN_COMMANDS = [
     Case("RAFT LOG 0 0", ADMIN, "R"),
     Case("RAFT BACKEDUP 0", ADMIN),
     Case("MIRROR GET", ADMIN),
-    Case("TXN IF MIRROR position", ADMIN, needs="txn mirror|get"),
+    Case("TXN IF MIRROR position", ADMIN, needs="txn mirror|set"),
     # Refused after the permission check, because a position cannot be empty.
     Case("MIRROR SET ''", ADMIN, "W"),
     Case("MIRROR END", ADMIN, "W"),

@@ -13,6 +13,7 @@ mod monitor;
 mod operators;
 mod recording;
 mod redis_replies;
+mod round_trips;
 mod scripts;
 mod tracking;
 mod transactions;

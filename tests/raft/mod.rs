@@ -8,5 +8,6 @@ mod hellos;
 mod membership;
 mod membership_links;
 mod membership_storm;
+mod silence;
 mod snapshots;
 mod support;

@@ -174,7 +174,7 @@ struct Arguments {
     color: When,
 
     /// The prompt's history file, '' for none [default: ~/.rkv_history]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = str::parse::<PathBuf>)]
     history: Option<PathBuf>,
 
     /// Use plain RESP instead of frames (works with any Redis server)

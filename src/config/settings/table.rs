@@ -91,8 +91,8 @@ pub(super) static TABLE: &[Setting] = &[
         }),
         parameter: None,
         help: "A follower that receives nothing from a leader for a random time in this range \
-               starts an election. For members more than 50 ms apart, use at least five times the \
-               round trip.",
+               starts an election; just after the minimum if heartbeats had been on time. For \
+               members more than 50 ms apart, use at least five times the round trip.",
     },
     Setting {
         key: Some(Key {

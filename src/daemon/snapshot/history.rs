@@ -116,6 +116,13 @@ impl History {
         Ok(spans)
     }
 
+    /// The entries on both sides of a hole in the log that no later snapshot makes up for.
+    pub fn final_gap(&self) -> Option<[LogIndex; 2]> {
+        let reached = self.archive.reach(self.headers.last()?.id.index);
+        let later = self.archive.logs.iter().find(|log| log.last > reached)?;
+        Some([reached, later.first])
+    }
+
     /// Loads a snapshot, and passes the entries after it to `apply` until that breaks. Returns
     /// whether it has.
     fn replay(
@@ -162,13 +169,17 @@ impl History {
             })
         })?;
         let (last, is_last_snapshot) = (machine.store(), snapshot + 1 == self.headers.len());
+        let is_final = is_last_snapshot && self.final_gap().is_none();
         let is_complete = match point {
-            Point::Latest => true,
+            Point::Latest => is_final,
             Point::Until(ms) => machine.unix_ms(last.clock()) == ms,
             Point::BeforeRevision(revision) => last.revision().next() == revision,
         };
         if !is_reached && !is_complete {
-            let place = if is_last_snapshot { "is after the backup's end" } else { "is in a gap" };
+            let place = match is_final {
+                true => "is after the backup's end, which is what a restore without a point gives",
+                false => "is in or after a gap",
+            };
             return Err(self.not_covered(place)?);
         }
         let Some((index, commands)) = stop else { return Ok(machine) };

@@ -40,14 +40,11 @@ fn describe_directory(path: &Path, last: Duration, json: bool) -> Result<String,
         let (mut spans, mut flushes, mut reached) = (Vec::new(), Vec::new(), None);
         for Span { entries: [first, last], unix_ms, first_revision } in history.spans()? {
             let [from, to] = unix_ms.map(show_time);
-            if let Some(reached) = reached.replace(last) {
-                text += &format!(
-                    "  GAP          the log after entry {reached} is missing up to entry {first}\n"
-                );
-            }
+            text.extend(reached.replace(last).map(|reached| gap_line([reached, first])));
             text += &format!("  restorable   {from} (revision {first_revision}) to {to}\n");
             spans.push(json!({"from": from, "to": to, "first_revision": first_revision.0}));
         }
+        text.extend(history.final_gap().map(gap_line));
         for Flush { unix_ms, revision, what } in history.flushes(last)? {
             let (time, (name, database)) = (
                 show_time(unix_ms),
@@ -60,9 +57,18 @@ fn describe_directory(path: &Path, last: Duration, json: bool) -> Result<String,
             flushes.push(json!({"time": time, "revision": revision.0, "database": database}));
         }
         let directory = history.directory.to_string_lossy();
-        lineages.push(json!({"directory": directory, "restorable": spans, "flushes": flushes}));
+        lineages.push(json!({
+            "directory": directory,
+            "restorable": spans,
+            "ends_in_gap": history.final_gap().is_some(),
+            "flushes": flushes,
+        }));
     }
     Ok(if json { format!("{}\n", json!({"lineages": lineages})) } else { text })
+}
+
+fn gap_line([reached, next]: [raftkv::types::LogIndex; 2]) -> String {
+    format!("  GAP          the log after entry {reached} is missing up to entry {next}\n")
 }
 
 fn members(contents: &Contents) -> Vec<Member> {

@@ -11,6 +11,8 @@ impl Spec {
         let is_in = |group| self.group == group && !matches!(self.handler, Handler::Container);
         let is_of = |kind| self.kind == Some(kind);
         let (is_admin, is_watch) = (has(Flags::ADMIN), self.has(Trait::WatchesKeys));
+        // `+@read` and `+@write` must not grant an operator's command.
+        let [reads, writes] = [Flags::READONLY, Flags::WRITE].map(|flag| has(flag) && !is_admin);
         // These go through the log, but Redis does not count them as writes.
         let is_stateless = matches!(self.group, Group::Scripting | Group::PubSub);
         let is_generic =
@@ -22,8 +24,8 @@ impl Spec {
                 "@keyspace",
                 is_generic && !self.has(Trait::HyperLogLog) || has(Flags::CATEGORY_KEYSPACE),
             ),
-            ("@read", has(Flags::READONLY) && self.group != Group::Scripting || is_watch),
-            ("@write", has(Flags::WRITE) && !is_stateless || has(Flags::CATEGORY_WRITE)),
+            ("@read", reads && self.group != Group::Scripting || is_watch),
+            ("@write", writes && !is_stateless || has(Flags::CATEGORY_WRITE)),
             ("@set", is_of(Kind::Set) || self.has(Trait::Sorts)),
             (
                 "@sortedset",

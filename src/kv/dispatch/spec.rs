@@ -41,6 +41,8 @@ pub enum Trait {
     MovableKeys,
     /// Its reply has removed elements, so a transaction never drops the reply for its size.
     Pops,
+    /// It adds elements to its first key, for which a blocked client may be waiting.
+    Pushes,
     /// It runs or loads a script, so the leader logs an outcome for it.
     RunsScript,
     /// Its handler calls [`super::Executor::require_store`] before it uses the store, as those of

@@ -145,6 +145,14 @@ impl Gateway {
         (self.waiting.len(), self.waiting_bytes)
     }
 
+    /// Whether a write can join the open batch, and no earlier one has waited longer than `usual`.
+    pub fn is_prompt(&self, now: Instant, usual: Duration) -> bool {
+        let oldest = self.pending.front().map(|pending| pending.since);
+        let oldest = oldest.or(self.waiting.front().map(|unsent| unsent.since));
+        self.open.as_ref().is_some_and(|unsent| !unsent.is_script)
+            && oldest.is_none_or(|since| now.since(since) <= usual)
+    }
+
     /// Whether no client awaits an answer.
     pub fn is_idle(&self) -> bool {
         let is_decided = self.pending.iter().all(|pending| pending.is_given_up);

@@ -118,6 +118,16 @@ impl Frontend {
                 let (spec, args) = (TABLE.exec(transaction.effect), composite.args());
                 if args.encoded().len() <= limits::COMMAND_BYTES {
                     self.route_store_command(backend, now, origin, (spec, args), in_batch, effects);
+                    let queued = transaction.queued.iter().filter(|_| !block.has_changed);
+                    for Queued { command, count, start, end } in queued {
+                        if let Ok(command) = command
+                            && !self.waiters.is_empty()
+                        {
+                            let call =
+                                (*command, Args::new(*count, &transaction.arena[*start..*end]));
+                            self.hand_off(backend, now, origin.scope.database, call, effects);
+                        }
+                    }
                     return;
                 }
                 CommandError::TransactionTooLong.reply()

@@ -459,6 +459,9 @@ impl Frontend {
             }
             Handler::Write(..) | Handler::Read(..) => {
                 self.route_store_command(backend, now, origin, (command, args), in_batch, effects);
+                if !self.waiters.is_empty() {
+                    self.hand_off(backend, now, origin.scope.database, (command, args), effects);
+                }
             }
             _ if census::kind(command).is_some() => {
                 census::begin(backend, now, origin, args, effects)
@@ -552,6 +555,7 @@ impl Frontend {
         let is_at_once = match read_mode {
             ReadMode::Linearizable => false,
             ReadMode::Lease => {
+                backend.replica.raft_mut().note_lease_read(now);
                 let is_current =
                     !backend.replica.has_unapplied() && backend.replica.overdue(now).is_none();
                 !follows_read && backend.replica.raft().has_lease(now) && is_current

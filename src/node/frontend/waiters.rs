@@ -7,6 +7,8 @@
 //! If none of its keys exists on this node, the attempt is a linearizable read, called a probe. An
 //! idle worker therefore writes nothing to the log, and an outage leaves none of its pops in doubt.
 
+mod handoff;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
@@ -43,6 +45,20 @@ type Key = (u8, Vec<u8>);
 /// they only read.
 type Class = (Kind, Option<QueueId>);
 
+/// The waiters of one key, by class and ticket.
+type Queue = BTreeMap<(Class, u64), ClientId>;
+
+/// Each class in a queue, with its waiters in order.
+fn classes(queue: &Queue) -> impl Iterator<Item = (Class, impl Iterator<Item = ClientId>)> {
+    let first = queue.first_key_value().map(|((class, _), _)| *class);
+    let next = |class: &Class| {
+        let mut rest = queue.range((Excluded((*class, u64::MAX)), Unbounded));
+        rest.next().map(|((class, _), _)| *class)
+    };
+    std::iter::successors(first, next)
+        .map(|class| (class, queue.range((class, 0)..=(class, u64::MAX)).map(|(_, id)| *id)))
+}
+
 /// The result of a probe that has found a key. No blocking command has this reply.
 const KEY_EXISTS: Reply = Reply::OK;
 
@@ -59,6 +75,8 @@ struct Waiter {
     /// The reply when `until` has passed.
     timeout_reply: Reply,
     is_attempting: bool,
+    /// Its attempt follows a push that had not been applied yet.
+    is_handed_off: bool,
     /// An attempt has found nothing, which makes a timeout linearizable.
     has_missed: bool,
 }
@@ -72,7 +90,7 @@ impl Waiter {
 
     /// A client stays blocked while its pop is in flight.
     fn is_blocked(&self) -> bool {
-        self.has_missed || !self.is_attempting
+        self.has_missed || self.is_handed_off || !self.is_attempting
     }
 
     fn is_cancelled(&self) -> bool {
@@ -93,8 +111,7 @@ impl Waiter {
 #[derive(Debug, Default)]
 pub struct Waiters {
     by_client: BTreeMap<ClientId, Waiter>,
-    /// By key, then by class and ticket.
-    queues: BTreeMap<Key, BTreeMap<(Class, u64), ClientId>>,
+    queues: BTreeMap<Key, Queue>,
     /// The waiters that are between attempts.
     idle: BTreeSet<(Instant, ClientId)>,
     /// The keys whose queues must be looked at.
@@ -182,16 +199,14 @@ impl Waiters {
         self.touched.extend(self.queues.keys().cloned());
     }
 
-    /// The first idle waiters that the key has elements for, and whether one was left to another
-    /// node.
+    /// The first idle or handed-off waiters that the key has elements for, and whether one was left
+    /// to another node.
     fn servable(&self, store: &Store, key: &Key, own: ServerId) -> (Vec<ClientId>, bool) {
         let (mut served, mut is_deferred) = (Vec::new(), false);
-        let Some(queue) = self.queues.get(key) else { return (served, false) };
-        let mut next = queue.first_key_value();
-        while let Some((&(class @ (_, rivalry), _), _)) = next {
+        for ((_, rivalry), ids) in self.queues.get(key).into_iter().flat_map(classes) {
             let mut claimed = 0;
-            for (_, id) in queue.range((class, 0)..=(class, u64::MAX)) {
-                let waiter = &self.by_client[id];
+            for id in ids {
+                let waiter = &self.by_client[&id];
                 let available =
                     store.within(waiter.origin.scope, || waiter.wanted.available(store, &key.1));
                 let contested = rivalry.filter(|_| available > claimed && !waiter.is_attempting);
@@ -199,7 +214,8 @@ impl Waiters {
                     .map_or(0, |queue| self.rivals.ahead_of(queue, waiter.arrival, own).count());
                 if available > claimed + ahead {
                     claimed += 1;
-                    served.extend(Some(*id).filter(|_| !waiter.is_attempting));
+                    served
+                        .extend(Some(id).filter(|_| !waiter.is_attempting || waiter.is_handed_off));
                     continue;
                 }
                 is_deferred |= ahead > 0;
@@ -208,7 +224,6 @@ impl Waiters {
                     break;
                 }
             }
-            next = queue.range((Excluded((class, u64::MAX)), Unbounded)).next();
         }
         (served, is_deferred)
     }
@@ -338,6 +353,7 @@ impl Frontend {
             until,
             timeout_reply: Reply::NilArray,
             is_attempting: !queues_up,
+            is_handed_off: false,
             has_missed: false,
         };
         for key in &waiter.keys {
@@ -478,10 +494,13 @@ impl Frontend {
                     self.waiters.deferred.remove(&key);
                 }
                 for id in servable {
-                    if self.waiters.by_client[&id].call.spec.is_write() {
-                        self.waiters.woken.insert(id, cause);
+                    let waiter = &self.waiters.by_client[&id];
+                    if waiter.call.spec.is_write() {
+                        self.waiters.woken.entry(id).or_insert(cause);
                     }
-                    self.attempt(backend, now, id, false, effects);
+                    if !waiter.is_handed_off {
+                        self.attempt(backend, now, id, false, effects);
+                    }
                 }
             }
         }
@@ -522,8 +541,10 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) {
         let Some(waiter) = self.waiters.by_client.get_mut(&id) else { return };
+        let is_refused = std::mem::take(&mut waiter.is_handed_off) && handoff::is_refusal(&reply);
         match &reply {
             Reply::Nil | Reply::NilArray => {}
+            _ if is_refused => {}
             _ if reply == KEY_EXISTS && waiter.is_cancelled() => {}
             _ if reply == KEY_EXISTS => return self.attempt(backend, now, id, false, effects),
             _ => {
@@ -534,7 +555,8 @@ impl Frontend {
                 waiter.wanted = Wanted::of(waiter.call.spec, args);
             }
         }
-        (waiter.is_attempting, waiter.has_missed) = (false, true);
+        waiter.is_attempting = false;
+        waiter.has_missed |= !is_refused;
         waiter.set_waiting(&mut self.waiters.rivals, true);
         self.waiters.idle.insert((waiter.until, id));
         self.waiters.touched.extend(waiter.keys.iter().cloned());

@@ -228,6 +228,7 @@ impl Replica {
         let fits = payload.len() <= limits::BATCH_BYTES;
         match Batch::decode(&payload) {
             Some(batch) if fits && batch.id.gateway.server == from => {
+                self.raft.note_forwarded(now);
                 self.append_batch(now, payload);
             }
             _ => self.malformed_batches += 1,

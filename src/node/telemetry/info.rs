@@ -256,6 +256,7 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_snapshot_bytes", status.snapshot.map_or(0, |(_, bytes)| bytes).to_string()),
         ("raft_snapshot_due_after_bytes", metrics.snapshots.due_after_bytes.to_string()),
         ("raft_disk_stalled", if metrics.raft.is_disk_stalled { "yes" } else { "no" }.to_owned()),
+        ("raft_mirror", if metrics.store.is_mirror { "yes" } else { "no" }.to_owned()),
         ("raft_snapshot_state", snapshot_state(metrics)),
         ("raft_bad_snapshots", metrics.snapshots.rejected.to_string()),
         ("raft_diverging_peers", metrics.raft.diverging_peers.to_string()),

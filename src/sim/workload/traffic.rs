@@ -194,6 +194,7 @@ impl World {
         let bytes = self.clients[number].lines(lines);
         let stream = self.clients[number].stream.expect("it was just connected");
         self.network.send(self.now, stream, 0, bytes);
+        self.schedule_network();
         true
     }
 

@@ -108,6 +108,10 @@ pub fn run(options: &Options, command: &[Vec<u8>]) -> Outcome {
     }
 }
 
+fn is_denial(problem: &str) -> bool {
+    ["NOAUTH", "NOPERM", "WRONGPASS"].iter().any(|prefix| problem.contains(prefix))
+}
+
 fn lock(shared: &Mutex<Shared>) -> std::sync::MutexGuard<'_, Shared> {
     shared.lock().expect("no holder panics")
 }
@@ -129,6 +133,10 @@ impl Backup {
                     Ok(()) => break,
                     Err(Stop::Compacted) => is_compacted = true,
                     Err(Stop::Fatal(problem)) => return Err(problem),
+                    // Retrying would look like a running backup that has never saved anything.
+                    Err(Stop::Node(problem)) if before.is_none() && is_denial(&problem) => {
+                        return Err(format!("{endpoint}: {problem}"));
+                    }
                     Err(Stop::Node(problem)) => self.log_problem(format!("{endpoint}: {problem}")),
                 }
             }

@@ -74,7 +74,7 @@ pub fn run(
         let error = match follow(&mut writer, remote, lag, &mut was_connected) {
             Err(error) if error.is::<Lost>() && was_connected => error,
             Err(error) if matches!(error.downcast_ref(), Some(Superseded(None))) => {
-                return Ok("the import has ended".into());
+                return ended(&writer);
             }
             Err(error) => return Err(error),
         };
@@ -83,12 +83,16 @@ pub fn run(
         }
         std::thread::sleep(RECONNECT_PAUSE);
         if let Err(error) = check_position(&mut writer) {
-            return if error.0.is_none() {
-                Ok("the import has ended".into())
-            } else {
-                Err(error.into())
-            };
+            return if error.0.is_none() { ended(&writer) } else { Err(error.into()) };
         }
+    }
+}
+
+/// The result of a follower that has found no import in progress. A cut-over needs a complete copy.
+fn ended(writer: &Writer<'_>) -> Result<String> {
+    match writer.committed.as_ref().is_some_and(|position| position.replication_id.is_some()) {
+        true => Ok("the import has ended".into()),
+        false => Err(Superseded(None).into()),
     }
 }
 
@@ -201,7 +205,10 @@ fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) -> R
         writer.report.problem(&describe_key(own, key, &text));
         return Ok(());
     }
-    writer.select(own)?;
+    match is_global || matches!(&name[..], b"move" | b"copy" | b"eval" | b"evalsha") {
+        true => writer.select_in_order(own)?,
+        false => writer.select(own)?,
+    }
     writer.push_all(commands)
 }
 
@@ -371,6 +378,10 @@ pub fn abort(mut cluster: Server) -> Result<String> {
     if cluster.0.command(&["MIRROR", "GET"])? == Value::Nil {
         return Err(NO_IMPORT.into());
     }
+    // A follower that sees this position fails, where it would take a plain end for the cut-over.
+    let aborted = Position { replication_id: None, offset: 0, database: 0, problems: 0 };
+    cluster.0.command(&["MIRROR", "SET", &aborted.encode()])?;
+    std::thread::sleep(2 * RECONNECT_PAUSE);
     cluster.0.command(&["MIRROR", "END"])?;
     Ok("the import was aborted; the copy may be incomplete".into())
 }

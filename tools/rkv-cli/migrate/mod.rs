@@ -170,6 +170,7 @@ pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outc
     match result {
         // An export may have used stdout for the file.
         Ok(summary) if arguments.url == "-" && !is_import => eprintln!("{summary}"),
+        Ok(summary) if arguments.abort => println!("{summary}"),
         Ok(summary) => println!("{summary}, problems: {}", report.problems),
         Err(error) => {
             eprintln!("rkv-cli: {error}");

@@ -1,5 +1,6 @@
 //! Writes commands to the cluster in groups. Each group is one `TXN`, and is applied exactly once.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftkv::client::ClientError;
@@ -27,7 +28,7 @@ pub struct Position {
 }
 
 impl Position {
-    fn encode(&self) -> String {
+    pub fn encode(&self) -> String {
         let Position { replication_id, offset, database, problems } = self;
         format!("{} {offset} {database} {problems}", replication_id.as_deref().unwrap_or("-"))
     }
@@ -66,11 +67,14 @@ pub struct Superseded(pub Option<Position>);
 
 impl std::fmt::Display for Superseded {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("another process has taken over the import, or has ended it")
+        out.write_str("another process has taken over the import, or has aborted it")
     }
 }
 
 impl std::error::Error for Superseded {}
+
+/// A database, and the arguments of a `TXN` in it.
+type Txn<'a> = (u64, Vec<&'a [u8]>);
 
 pub struct Writer<'a> {
     pub cluster: Server,
@@ -81,7 +85,12 @@ pub struct Writer<'a> {
     database: u64,
     /// The database of the connection, if it is known.
     selected: Option<u64>,
+    /// The open group's commands in `database`, and in the others. Those of different databases do
+    /// not affect each other, so their order is not kept.
     commands: Vec<ByteStrings>,
+    others: BTreeMap<u64, Vec<ByteStrings>>,
+    /// Whether `commands` may affect other databases.
+    is_ordered: bool,
     bytes: usize,
 }
 
@@ -100,16 +109,34 @@ impl<'a> Writer<'a> {
             database: 0,
             selected: None,
             commands,
+            others: BTreeMap::new(),
+            is_ordered: false,
             bytes: 0,
         }
     }
 
     /// Sets the database of the following commands.
     pub fn select(&mut self, database: u64) -> Result<()> {
-        if database != self.database && !self.commands.is_empty() {
+        if database == self.database {
+            return Ok(());
+        }
+        if std::mem::take(&mut self.is_ordered) || self.position.is_none() {
             self.flush()?;
         }
+        let next = self.others.remove(&database).unwrap_or_default();
+        let previous = std::mem::replace(&mut self.commands, next);
+        self.others.extend(Some((self.database, previous)).filter(|(_, it)| !it.is_empty()));
         self.database = database;
+        Ok(())
+    }
+
+    /// Like [`Writer::select`], for a command that reads or changes other databases too.
+    pub fn select_in_order(&mut self, database: u64) -> Result<()> {
+        self.select(database)?;
+        if !self.others.is_empty() {
+            self.flush()?;
+        }
+        self.is_ordered = true;
         Ok(())
     }
 
@@ -148,13 +175,14 @@ impl<'a> Writer<'a> {
     /// Sends the open group. In a live import it also stores the position, if that has changed.
     pub fn flush(&mut self) -> Result<()> {
         loop {
+            let is_empty = self.commands.is_empty() && self.others.is_empty();
             if let Some(position) = &mut self.position {
                 position.problems = self.report.problems;
-                if position.replication_id.is_none() && !self.commands.is_empty() {
+                if position.replication_id.is_none() && !is_empty {
                     position.offset += 1;
                 }
             }
-            if self.commands.is_empty() && self.position == self.committed {
+            if is_empty && self.position == self.committed {
                 return Ok(());
             }
             self.send_group()?;
@@ -162,26 +190,34 @@ impl<'a> Writer<'a> {
     }
 
     fn send_group(&mut self) -> Result<()> {
+        let mut parts: Vec<_> = std::mem::take(&mut self.others).into_iter().collect();
         let mut commands = std::mem::take(&mut self.commands);
         let mut head = byte_strings(&[b"TXN"]);
         if let Some(position) = &self.position {
             head = Position::guard(self.committed.as_ref());
             commands.push(byte_strings(&[b"MIRROR", b"SET", position.encode().as_bytes()]));
         }
-        let counts: Vec<_> = commands.iter().map(|command| command.len().to_string()).collect();
-        let mut args: Vec<&[u8]> = head.iter().map(Vec::as_slice).collect();
-        for (command, count) in commands.iter().zip(&counts) {
-            args.extend([&b"THEN"[..], count.as_bytes()]);
-            args.extend(command.iter().map(Vec::as_slice));
-        }
-        for (command, reply) in commands.iter().zip(self.execute(&args)?) {
+        parts.push((self.database, commands));
+        let most_args = parts.iter().flat_map(|(_, it)| it).map(Vec::len).max().unwrap_or(0);
+        let counts: Vec<_> = (0..=most_args).map(|count| count.to_string()).collect();
+        let txns = parts.iter().map(|(database, commands)| {
+            let mut args: Vec<&[u8]> = head.iter().map(Vec::as_slice).collect();
+            for command in commands {
+                args.extend([&b"THEN"[..], counts[command.len()].as_bytes()]);
+                args.extend(command.iter().map(Vec::as_slice));
+            }
+            (*database, args)
+        });
+        let replies = self.execute(&txns.collect::<Vec<_>>())?;
+        let sent = parts.iter().flat_map(|(database, it)| it.iter().map(|one| (*database, one)));
+        for ((database, command), reply) in sent.zip(replies) {
             if let Value::Error(text) = reply
                 && !text.starts_with("ERR reply dropped")
             {
                 let (name, key) =
                     (command[0].escape_ascii(), command.get(1).map_or(&[][..], |it| it));
                 self.report.problem(&describe_key(
-                    self.database,
+                    database,
                     key,
                     &format!("{name} failed: {text}"),
                 ));
@@ -191,16 +227,24 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Returns the replies of a `TXN`. A live import retries until it knows that the group has run.
-    fn execute(&mut self, txn: &[&[u8]]) -> Result<Vec<Value>> {
+    /// Returns the replies of all commands. A live import retries until it knows that they have run.
+    fn execute(&mut self, txns: &[Txn<'_>]) -> Result<Vec<Value>> {
         let (mut is_in_doubt, mut has_warned) = (false, false);
         loop {
-            let error = match self.select_and_send(txn) {
-                Ok(Value::Array(parts)) => match <[_; 2]>::try_from(parts) {
-                    Ok([Value::Integer(1), Value::Array(replies)]) => return Ok(replies),
-                    _ => return self.explain_refusal(is_in_doubt),
-                },
-                Ok(other) => return Err(format!("unexpected reply to TXN: {other:?}").into()),
+            let error = match self.send(txns) {
+                Ok(results) => {
+                    let mut all = Vec::new();
+                    for result in results {
+                        let Value::Array(parts) = result else {
+                            return Err(format!("unexpected reply to TXN: {result:?}").into());
+                        };
+                        match <[_; 2]>::try_from(parts) {
+                            Ok([Value::Integer(1), Value::Array(replies)]) => all.extend(replies),
+                            _ => return self.explain_refusal(is_in_doubt),
+                        }
+                    }
+                    return Ok(all);
+                }
                 Err(error) => error,
             };
             let is_permanent = matches!(&error, ClientError::Reply(reply) if !reply.is_retryable())
@@ -216,12 +260,29 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn select_and_send(&mut self, txn: &[&[u8]]) -> std::result::Result<Value, ClientError> {
-        if self.selected != Some(self.database) {
-            self.cluster.0.command(&["SELECT", &self.database.to_string()])?;
-            self.selected = Some(self.database);
+    /// Runs the transactions as one atomic write, and returns the reply of each.
+    fn send(&mut self, txns: &[Txn<'_>]) -> std::result::Result<Vec<Value>, ClientError> {
+        let client = &mut self.cluster.0;
+        if let [(database, txn)] = txns {
+            if self.selected != Some(*database) {
+                client.command(&["SELECT", &database.to_string()])?;
+                self.selected = Some(*database);
+            }
+            return Ok(vec![client.command(txn)?]);
         }
-        self.cluster.0.command(txn)
+        self.selected = None;
+        client.command(&["MULTI"])?;
+        for (database, txn) in txns {
+            let queued = client.command(&["SELECT", &database.to_string()]);
+            if let Err(error) = queued.and_then(|_| client.command(txn)) {
+                let _ = client.command(&["DISCARD"]);
+                return Err(error);
+            }
+        }
+        Ok(match client.command(&["EXEC"])? {
+            Value::Array(replies) => replies.into_iter().skip(1).step_by(2).collect(),
+            other => vec![other],
+        })
     }
 
     /// The guard has failed, which is fine only if an earlier attempt has run.

@@ -15,11 +15,13 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(List)
         .with(&[Flags::DENYOOM, Flags::FAST])
         .keys(Keys::INSERTS)
+        .marked(Trait::Pushes)
         .doc("key element [element ...]", "Prepend elements", "The new length."),
     Spec::new("rpush", -3, Write(147, SET_3, |call, args| push(call, args, Right)))
         .of(List)
         .with(&[Flags::DENYOOM, Flags::FAST])
         .keys(Keys::INSERTS)
+        .marked(Trait::Pushes)
         .doc("key element [element ...]", "Append elements", "The new length."),
     Spec::new("lpushx", -3, Write(148, SET_3, |call, args| push_existing(call, args, Left)))
         .of(List)

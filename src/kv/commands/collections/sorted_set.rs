@@ -13,6 +13,7 @@ use End::{Max, Min};
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("zadd", -4, Write(168, SET_3, add))
         .of(SortedSet)
+        .marked(Trait::Pushes)
         .with(&[Flags::DENYOOM, Flags::FAST])
         .keys(Keys::CHANGES)
         .doc(

@@ -14,6 +14,7 @@ use crate::kv::state::collection::Kind::Stream;
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("xadd", -5, Write(212, SET_3, entries::add))
         .of(Stream)
+        .marked(Trait::Pushes)
         .with(&[Flags::DENYOOM, Flags::FAST])
         .keys(Keys::CHANGES)
         .doc(

@@ -1,0 +1,61 @@
+//! Decides how long a follower waits for a leader that has gone silent.
+//!
+//! If the leader's messages have been arriving on time, silence for the minimum election timeout
+//! means that it has failed, and its followers start a fast election. If they have been late, the
+//! machines or the network are probably overloaded. Followers then wait for a random timeout, so
+//! that fewer delays depose a working leader.
+
+use std::time::Duration;
+
+use super::server::Raft;
+use crate::types::{Instant, Term};
+
+/// How long a new leader's messages must be on time.
+const PROBATION: Duration = Duration::from_secs(1);
+
+/// How long they must be on time after one was late.
+const PROBATION_AFTER_DELAY: Duration = Duration::from_secs(10);
+
+/// How regularly the leader's messages have been arriving.
+#[derive(Default, Debug)]
+pub(super) struct Punctuality {
+    /// The term of the last one.
+    term: Term,
+    /// From then on the leader counts as punctual, unless another of its messages is late.
+    from: Instant,
+}
+
+impl Raft {
+    /// Records a message from the leader, before `leader_contact` is updated.
+    pub(super) fn observe_punctuality(&mut self, now: Instant) {
+        if std::mem::replace(&mut self.punctuality.term, self.current_term) != self.current_term {
+            self.punctuality.from = self.punctuality.from.max(now.after(PROBATION));
+        } else if now.since(self.leader_contact) > self.config.heartbeat + self.tolerated_delay() {
+            self.punctuality.from = now.after(PROBATION_AFTER_DELAY);
+        }
+    }
+
+    /// Whether this node follows a leader whose messages were on time up to the last one.
+    pub(super) fn has_punctual_leader(&self) -> bool {
+        self.leader.is_some() && self.leader_contact >= self.punctuality.from
+    }
+
+    /// Handles the silence of a punctual leader. Returns whether the pre-vote should start now.
+    pub(super) fn suspect_leader(&mut self, now: Instant) -> bool {
+        let is_on_time = now.since(self.election_deadline) <= self.tolerated_delay();
+        if is_on_time {
+            // The other followers may have heard from the leader slightly later than this one.
+            self.fast_election_until = now.after(self.config.election_timeout.1);
+        } else {
+            // This node was not running, and whatever stopped it may have stopped the leader too.
+            self.punctuality.from = now.after(PROBATION_AFTER_DELAY);
+            self.election_deadline = now.after(self.config.heartbeat);
+        }
+        is_on_time
+    }
+
+    /// A quarter of the delay that would make a heartbeat miss the minimum election timeout.
+    fn tolerated_delay(&self) -> Duration {
+        self.config.election_timeout.0.saturating_sub(self.config.heartbeat) / 4
+    }
+}
