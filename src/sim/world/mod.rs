@@ -353,7 +353,7 @@ impl World {
         }
     }
 
-    fn schedule_network(&mut self) {
+    pub(super) fn schedule_network(&mut self) {
         for (host, stream) in self.network.take_writable() {
             if let Host::Server(id) = host {
                 self.deliver(id, PendingInput::Writable(stream));
