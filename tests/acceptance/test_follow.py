@@ -7,6 +7,7 @@ import os
 import time
 
 import pytest
+import requests
 from harness import KIB, TIMEOUT_S, ReplyError, paused
 from keyspace import TYPES, add, populate, replace_leader, run, select
 from reference import start_reference
@@ -348,3 +349,16 @@ def test_large_migration_needs_under_two_seconds_without_writers(new_cluster, ne
     assert time.monotonic() - stopped < 2
     tool.wait()
     assert_equal(migration.source, gateway)
+
+
+def test_mirror_is_visible_and_refuses_http_writes_as_unavailable(node):
+    def state():
+        return b"raft_mirror:yes" in node.call("INFO", "raft")
+
+    def put():
+        return requests.put(f"{node.url}/kv/k", json={"value": "v"}, timeout=TIMEOUT_S).status_code
+
+    node.call("MIRROR", "SET", "position")
+    assert (state(), put()) == (True, 503)
+    node.call("MIRROR", "END")
+    assert (state(), put()) == (False, 200)

@@ -30,8 +30,9 @@ Commands that do not access data take at most 65,536. |
 command was not executed. |
 | `INDOUBT ...` | The write may have been applied, or may still be applied later. |
 | `LOADING ... (NN%)` | This node is loading a snapshot. Try another node. |
-| `OOM ...` | The store has reached its quota. Commands marked *grows* are rejected. |
+| `OOM ...` | The store has reached its memory limit. Commands marked *grows* are rejected. |
 | `MISCONF ...` | Too many nodes have full disks. Commands marked *grows* are rejected. |
+| `READONLY ...` | A live migration is running. Writes are rejected until its cut-over. |
 
 Labels: *write* and *read* commands are linearizable, ordered by the log. *grows* commands may
 enlarge the store. *node* commands are handled by the receiving node, without the log.
