@@ -281,3 +281,15 @@ def test_half_closed_client_gets_an_available_element(trio):
     connection = trio[1].connect()
     send_and_half_close(connection, "BLPOP list 0")
     assert connection.read() == [b"list", b"job"]
+
+
+def test_waiter_that_is_cut_off_during_its_pop_leaves_the_queue_at_once(node):
+    node.call("ACL", "SETUSER", "worker", "on", ">secret", "~*", "+@all")
+    revoked = node.connect("worker", "secret")
+    revoked.sendall(b"BLPOP key 0\r\n")
+    wait_for("the first waiter", lambda: node.info()["blocked_clients"] == 1)
+    waiting, pusher = block(node, "BLPOP key 0"), node.connect()
+    assert pusher.pipeline(("ACL", "DELUSER", "worker"), ("RPUSH", "key", "job")) == [1, 1]
+    # A read waits for the pops that a push has woken.
+    assert pusher.call("LLEN", "key") == 0
+    assert waiting.read() == [b"key", b"job"]

@@ -193,3 +193,38 @@ fn push_during_an_outage_leaves_no_pop_in_doubt() {
     assert_eq!(batch.commands().count(), 1);
     assert_eq!(cluster.replies(waiter), []);
 }
+
+#[test]
+fn push_that_adds_nothing_costs_no_waiter_its_place() {
+    let cases: [(&str, &[&str]); 3] = [
+        ("BZPOPMIN q 0", &["ZADD q XX 1 none", "ZADD q 1 job"]),
+        ("BLPOP q 0", &["LPUSHX q none", "RPUSH q job"]),
+        ("BLPOP q 0", &["MULTI", "RPUSH q none", "EXEC", "RPUSH q job"]),
+    ];
+    for (wait, pushes) in cases {
+        let (mut cluster, ids) = distant(3, Cluster::calm());
+        let [first, second] = [(); 2].map(|()| blocked(&mut cluster, ids[1], wait));
+        let pusher = client(&mut cluster, ids[1]);
+        cluster.send(pusher, &["WATCH w"]);
+        next_replies(&mut cluster, pusher);
+        assert_eq!(cluster.call(ids[0], "SET w changed"), ok());
+        cluster.send(pusher, pushes);
+        cluster.run_for(SETTLE);
+        let counts = [first, second].map(|waiter| cluster.replies(waiter).len());
+        assert_eq!(counts, [1, 0], "{pushes:?}");
+    }
+}
+
+#[test]
+fn commands_after_a_push_find_its_waiters_served() {
+    let (mut cluster, ids) = distant(3, Cluster::calm());
+    let first = client(&mut cluster, ids[1]);
+    cluster.send(first, &["CLIENT ID", "BLPOP q 0"]);
+    let [Value::Integer(id)] = next_replies(&mut cluster, first).0[..] else { panic!("no ID") };
+    let second = blocked(&mut cluster, ids[1], "BLPOP q 0");
+    let pusher = client(&mut cluster, ids[1]);
+    cluster.send(pusher, &["RPUSH q 1 2", &format!("CLIENT UNBLOCK {id}"), "LPOP q"]);
+    cluster.run_for(SETTLE);
+    assert_eq!(cluster.replies(pusher), [Value::Integer(2), Value::Integer(0), Value::Nil]);
+    assert_eq!([first, second].map(|it| cluster.replies(it)), [[popped("1")], [popped("2")]]);
+}

@@ -393,12 +393,13 @@ impl Clients {
         if let Reply::Error(error) = &mut reply {
             self.finish_error(origin, error);
         }
-        let Some(client) = self.find(origin.client).filter(|client| !client.outbox.is_cut_off)
-        else {
-            return;
-        };
+        let Some(client) = self.find(origin.client) else { return };
+        // Also for a client that was cut off, which keeps its place in the queue until then.
         if client.blocking_slot == Some(origin.slot) {
             return self.attempts.push((origin.client, reply));
+        }
+        if client.outbox.is_cut_off {
+            return;
         }
         if client.outbox.left_in != turn {
             (client.outbox.left_in, client.outbox.left_bytes) = (turn, 0);

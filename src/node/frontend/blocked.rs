@@ -217,6 +217,7 @@ impl Frontend {
     ) -> bool {
         backend.replica.store().work().add(self.holding.len() * limits::PASSED_WORK);
         if let Some(id) = backend.clients.find_by_number(number as u64)
+            && !self.waiters.is_handed_off(id)
             && self.waiters.cancel(id, if is_error { UNBLOCKED } else { Reply::NilArray })
         {
             return true;

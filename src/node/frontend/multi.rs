@@ -118,7 +118,8 @@ impl Frontend {
                 let (spec, args) = (TABLE.exec(transaction.effect), composite.args());
                 if args.encoded().len() <= limits::COMMAND_BYTES {
                     self.route_store_command(backend, now, origin, (spec, args), in_batch, effects);
-                    let queued = transaction.queued.iter().filter(|_| !block.has_changed);
+                    // A transaction that may abort would cost a waiter its place.
+                    let queued = transaction.queued.iter().filter(|_| watched.is_empty());
                     for Queued { command, count, start, end } in queued {
                         if let Ok(command) = command
                             && !self.waiters.is_empty()

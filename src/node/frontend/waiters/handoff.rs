@@ -8,8 +8,12 @@ use crate::node::backend::Backend;
 use crate::node::effect::Effect;
 use crate::node::frontend::Frontend;
 use crate::node::frontend::pipeline::Call;
+use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, ServerId};
+
+/// The most options that `ZADD` and `XADD` have.
+const OPTIONS: usize = 6;
 
 /// Whether the result of a handoff is an error that took nothing, and may be the pusher's alone. If
 /// it concerns the waiter too, an ordinary attempt gets it again.
@@ -17,26 +21,39 @@ pub(super) fn is_refusal(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(text) if !text.starts_with("INDOUBT"))
 }
 
+/// How many elements a push adds to an empty key, at least. A waiter that is handed nothing would be
+/// overtaken by the next one.
+fn sure_elements(kind: Kind, args: Args<'_>) -> usize {
+    let is_condition =
+        |arg: &[u8]| [&b"xx"[..], b"nomkstream"].iter().any(|it| arg.eq_ignore_ascii_case(it));
+    match kind {
+        Kind::List => args.len() - 2,
+        _ => usize::from(!args.iter().skip(2).take(OPTIONS).any(is_condition)),
+    }
+}
+
 impl Waiters {
-    /// The waiters that a new element of `key` is for: every reader, and the next in each queue.
-    fn next_in_line(&self, key: &Key, kind: Kind, own: ServerId) -> Vec<ClientId> {
+    /// Whether this client's pop follows a push, so that it no longer counts as blocked.
+    pub fn is_handed_off(&self, id: ClientId) -> bool {
+        self.by_client.get(&id).is_some_and(|waiter| waiter.is_handed_off)
+    }
+
+    /// The waiters that `count` new elements of `key` are for: every reader, and the next in each queue.
+    fn next_in_line(&self, key: &Key, kind: Kind, count: usize, own: ServerId) -> Vec<ClientId> {
         let mut next = Vec::new();
         let classes = self.queues.get(key).into_iter().flat_map(classes);
         for ((_, rivalry), ids) in classes.filter(|((wanted, _), _)| *wanted == kind) {
             // Those that are skipped here already have an element.
-            let mut unserved = ids
+            let unserved = ids
                 .map(|id| (id, &self.by_client[&id]))
                 .filter(|(id, waiter)| !waiter.is_handed_off && !self.woken.contains_key(id));
             let Some(queue) = rivalry else {
                 next.extend(unserved.filter(|(_, it)| !it.is_attempting).map(|(id, _)| id));
                 continue;
             };
-            if let Some((id, waiter)) = unserved.next()
-                && !waiter.is_attempting
-                && self.rivals.ahead_of(queue, waiter.arrival, own).next().is_none()
-            {
-                next.push(id);
-            }
+            let is_oldest = |arrival| self.rivals.ahead_of(queue, arrival, own).next().is_none();
+            let first = unserved.take_while(|(_, it)| !it.is_attempting && is_oldest(it.arrival));
+            next.extend(first.take(count).map(|(id, _)| id));
         }
         next
     }
@@ -58,11 +75,12 @@ impl Frontend {
             && backend.health.holds_writes().is_none()
             && !self.busy.holds_writes()
             && self.gateway.is_prompt(now, backend.config.raft.heartbeat);
-        if !is_prompt {
+        let count = sure_elements(kind, args);
+        if !is_prompt || count == 0 {
             return;
         }
         let key = (database, args.iter().nth(1).unwrap_or_default().to_vec());
-        for id in self.waiters.next_in_line(&key, kind, backend.replica.id()) {
+        for id in self.waiters.next_in_line(&key, kind, count, backend.replica.id()) {
             let waiter = self.waiters.by_client.get_mut(&id).expect("it is waiting");
             let (origin, call) = (waiter.origin, waiter.call.clone());
             // An earlier read of its connection must not be overtaken.
