@@ -28,9 +28,10 @@ pub(super) struct Punctuality {
 impl Raft {
     /// Records a message from the leader, before `leader_contact` is updated.
     pub(super) fn observe_punctuality(&mut self, now: Instant) {
+        let delay = now.since(self.leader_contact).checked_sub(self.config.heartbeat);
         if std::mem::replace(&mut self.punctuality.term, self.current_term) != self.current_term {
             self.punctuality.from = self.punctuality.from.max(now.after(PROBATION));
-        } else if now.since(self.leader_contact) > self.config.heartbeat + self.tolerated_delay() {
+        } else if delay.is_some_and(|delay| delay > self.tolerated_delay()) {
             self.punctuality.from = now.after(PROBATION_AFTER_DELAY);
         }
     }

@@ -22,6 +22,9 @@ use crate::types::{ClusterTime, Revision, SnapshotId};
 /// The estimated overhead of a queued record beyond its key and value.
 const EARLY_BYTES: usize = 88;
 
+/// The largest value that is copied into a shared buffer, which is cheaper than allocating for it.
+const COPIED_BYTES: usize = 2048;
+
 /// The overhead of an [`OldVersion`] beyond its key, and how many times larger a value must be to
 /// get one. Old versions last until the cursor arrives, so their total must be small relative to
 /// the store. A copy lasts only a few slices, but many copies of large values would be costly.
@@ -61,13 +64,23 @@ pub(in crate::kv) struct Capture {
     /// later changes to the store do not affect the snapshot.
     orphans: Option<Records>,
     /// Records that were replaced or removed before the cursor reached them.
-    early: VecDeque<(Box<[u8]>, Record)>,
+    early: VecDeque<Early>,
+    /// The keys and values of the [`Early::Copied`] records in order, from `copies_start` on.
+    copies: Vec<u8>,
+    copies_start: usize,
     early_bytes: usize,
     /// The old versions of records that changed in place before the cursor reached them.
     old_versions: BTreeMap<Box<[u8]>, OldVersion>,
 }
 
-/// The old version of a record whose old value is a prefix of its current value.
+/// A record that waits for the next slice.
+#[derive(Clone, Debug)]
+enum Early {
+    Moved(Box<[u8]>, Record),
+    Copied { key_bytes: usize, version: OldVersion },
+}
+
+/// The old version of a record whose old value is a prefix of its current value, or was copied.
 #[derive(Clone, Copy, Debug)]
 struct OldVersion {
     value_bytes: usize,
@@ -131,6 +144,8 @@ impl Capture {
             cursor: None,
             orphans: None,
             early: VecDeque::new(),
+            copies: Vec::new(),
+            copies_start: 0,
             early_bytes: 0,
             old_versions: BTreeMap::new(),
         }
@@ -168,6 +183,21 @@ impl Capture {
         None
     }
 
+    /// Reports that `record` is about to be overwritten. Returns whether it has been saved; if not,
+    /// and the snapshot [wants](Capture::wants) it, it must be passed to [`Capture::on_remove`].
+    pub(in crate::kv) fn copy(&mut self, record: RecordRef<'_>) -> bool {
+        let RecordRef { key, value, revision, deadline } = record;
+        if value.len() > COPIED_BYTES || self.orphans.is_some() || !self.is_missing(key, revision) {
+            return false;
+        }
+        self.copies.extend_from_slice(key);
+        self.copies.extend_from_slice(value);
+        let version = OldVersion { value_bytes: value.len(), revision, deadline };
+        self.early.push_back(Early::Copied { key_bytes: key.len(), version });
+        self.early_bytes += early_bytes(record);
+        true
+    }
+
     /// Reports that `record` is about to get a new deadline or be appended to.
     pub(in crate::kv) fn before_change(&mut self, record: RecordRef<'_>) {
         let key = record.key;
@@ -199,7 +229,10 @@ impl Capture {
     pub(in crate::kv) fn abandon(self) -> LazyFreeQueue {
         let mut queue = LazyFreeQueue::default();
         queue.push_records(self.orphans.unwrap_or_default());
-        queue.push(self.early, |(_, record)| record.value.len());
+        queue.push(self.early, |early| match early {
+            Early::Moved(_, record) => record.value.len(),
+            Early::Copied { .. } => 0,
+        });
         queue.push(self.old_versions, |(key, _)| key.len());
         queue
     }
@@ -225,13 +258,7 @@ impl Capture {
                 None => self.sections = None,
             }
         }
-        while !budget.is_spent()
-            && let Some((key, record)) = self.early.pop_front()
-        {
-            self.early_bytes -= early_bytes(&key, &record);
-            let record = record.with_key(&key).as_snapshot_record();
-            budget.spend(self.write(SnapshotRecord { is_early: true, ..record }, out));
-        }
+        self.write_early(&mut budget, out);
         let is_at_end = match self.orphans.take() {
             Some(mut orphans) => {
                 let is_at_end = self.walk_orphans(&mut orphans, &mut budget, out);
@@ -252,6 +279,31 @@ impl Capture {
         let records = self.encoder.records();
         assert_eq!(records, self.total_records, "each record was written once");
         self.encoder.finish(out)
+    }
+
+    fn write_early(&mut self, budget: &mut Budget, out: &mut Vec<u8>) {
+        let mut copies = std::mem::take(&mut self.copies);
+        while !budget.is_spent()
+            && let Some(early) = self.early.pop_front()
+        {
+            let record = match &early {
+                Early::Moved(key, record) => record.with_key(key),
+                &Early::Copied { key_bytes, version } => {
+                    let OldVersion { value_bytes, revision, deadline } = version;
+                    let bytes = &copies[self.copies_start..][..key_bytes + value_bytes];
+                    self.copies_start += bytes.len();
+                    let (key, value) = bytes.split_at(key_bytes);
+                    RecordRef { key, value, revision, deadline }
+                }
+            };
+            self.early_bytes -= early_bytes(record);
+            let record = SnapshotRecord { is_early: true, ..record.as_snapshot_record() };
+            budget.spend(self.write(record, out));
+        }
+        if self.copies_start >= copies.len() / 2 {
+            copies.drain(..std::mem::take(&mut self.copies_start));
+        }
+        self.copies = copies;
     }
 
     fn walk_store(&mut self, records: &Records, budget: &mut Budget, out: &mut Vec<u8>) -> bool {
@@ -313,8 +365,8 @@ impl Capture {
     }
 
     fn push_early(&mut self, key: &[u8], record: Record) {
-        self.early_bytes += early_bytes(key, &record);
-        self.early.push_back((key.into(), record));
+        self.early_bytes += early_bytes(record.with_key(key));
+        self.early.push_back(Early::Moved(key.into(), record));
     }
 
     fn take_old_version(&mut self, key: &[u8]) -> Option<OldVersion> {
@@ -336,6 +388,6 @@ impl Capture {
     }
 }
 
-fn early_bytes(key: &[u8], record: &Record) -> usize {
-    EARLY_BYTES + key.len() + record.value.len()
+fn early_bytes(record: RecordRef<'_>) -> usize {
+    EARLY_BYTES + record.key.len() + record.value.len()
 }

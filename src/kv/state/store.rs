@@ -273,11 +273,11 @@ impl Store {
     /// The soonest deadline still stored, even if it has passed. This is when
     /// [`expire_due`](Store::expire_due) next has work to do.
     pub fn next_deadline(&self) -> Option<ClusterTime> {
+        let earliest = |a: Option<ClusterTime>, b| a.zip(b).map(|(a, b)| a.min(b)).or(a).or(b);
         let of_key = self.deadlines.first().map(|(deadline, _)| *deadline);
-        let of_data =
-            [of_key, self.next_field_deadline()].map(|it| it.filter(|_| !self.is_mirror()));
+        let of_data = earliest(of_key, self.next_field_deadline()).filter(|_| !self.is_mirror());
         let of_garbage = self.has_garbage().then_some(self.clock);
-        [self.leases.next_deadline(), of_garbage].into_iter().chain(of_data).flatten().min()
+        earliest(of_data, earliest(self.leases.next_deadline(), of_garbage))
     }
 
     /// Recent changes in revision order.
@@ -521,7 +521,9 @@ impl Store {
         // Usually the new value reuses the old one's memory, or is at least as large as it.
         let is_freed =
             value_before >= limits::LAZY_FREE_VALUE_BYTES && value.len() < value_before / 2;
-        if is_captured || is_freed {
+        let is_copied = is_captured
+            && self.capture.as_mut().is_some_and(|capture| capture.copy(self.records.at(handle)));
+        if is_captured && !is_copied || is_freed {
             let record = self.records.take_value(handle);
             self.retire(key, record);
         }

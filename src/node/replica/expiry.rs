@@ -35,17 +35,18 @@ impl Replica {
 
     /// When the timekeeper must append the next entry.
     pub fn expiry_deadline(&self, now: Instant) -> Instant {
-        match self.next_time_to_log() {
-            Some(deadline) if self.is_timekeeper() && !self.holds_batches() => {
-                now.after(self.raft.until(now, deadline))
-            }
-            _ => Instant::NEVER,
+        if !self.is_timekeeper() || self.holds_batches() {
+            return Instant::NEVER;
         }
+        self.next_time_to_log().map_or(Instant::NEVER, |time| now.after(self.raft.until(now, time)))
     }
 
     /// Appends an empty entry when a deadline is due. Its timestamp expires the keys on every node.
     pub fn expire_keys(&mut self, now: Instant) {
         self.raft.logs_leader_seen = self.next_lease_tick().is_some();
+        if !self.raft.is_leader() {
+            return;
+        }
         // Held batches will carry the time themselves.
         let is_free = |_: &_| !self.holds_batches() && !self.is_in_trial();
         let Some(deadline) = self.next_time_to_log().filter(is_free) else {

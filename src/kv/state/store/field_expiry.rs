@@ -48,8 +48,10 @@ impl Store {
         self.count_in(FIELD_DEADLINES).0 > 0
     }
 
+    #[inline]
     pub(super) fn next_field_deadline(&self) -> Option<ClusterTime> {
-        self.hashes_by_deadline().next().map(|(deadline, _)| deadline)
+        let first = self.has_field_deadlines().then(|| self.hashes_by_deadline().next());
+        first.flatten().map(|(deadline, _)| deadline)
     }
 
     fn due_hashes(&self) -> impl Iterator<Item = (ClusterTime, &[u8])> {
