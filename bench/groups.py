@@ -187,7 +187,8 @@ def distant(run: Run) -> Iterator[Row]:
 
 def zones(run: Run) -> Iterator[Row]:
     """Compare with a SET on the leader, which takes one round trip between nodes and one sync."""
-    server, seconds = run.start(RaftkvDistant, 0), run.options.seconds
+    server: Raftkv = run.start(RaftkvDistant, 0)
+    seconds = run.options.seconds
     sha = servers.ask(server.endpoints[0], "SCRIPT", "LOAD", loads.RATE_LIMIT)
     limit, plain = f"EVALSHA {sha} 1 limit:__rand_int__ {10**12}", f"SET bench:__rand_int__ {loads.VALUE}"
     alone = partial(loads.median_beside, server, others=[], seconds=seconds)
@@ -239,9 +240,10 @@ def copies(run: Run) -> Iterator[Row]:
     keys, seconds = run.options.keys, run.options.seconds
     server = run.start(Raftkv, keys)
     pipelined = partial(loads.resp, server, "-P 16", keys, seconds)
-    if run.options.only in (name := "SET, pipeline 16, with continuous backup"):
-        cases: Cases = {"measured": (server, partial(operations.with_backup, server, pipelined))}
-        yield run.compare(name, cases | {"baseline": (server, pipelined)}, "baseline", 0.9)
+    for place, parent in {"the nodes' disk": server.folder, "another device (tmpfs)": Path("/dev/shm")}.items():
+        if run.options.only in (name := f"SET, pipeline 16, with a backup to {place}"):
+            cases: Cases = {"measured": (server, partial(operations.with_backup, server, parent, pipelined))}
+            yield run.compare(name, cases | {"baseline": (server, pipelined)}, "baseline", 0.9)
     if run.options.only in (name := "Import of an RDB file, against pipelined SET"):
         peaks: list[float] = []
         cases = {"measured": (server, partial(operations.import_rate, server, peaks))}

@@ -4,9 +4,11 @@ import os
 import random
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import loads
 import measures
@@ -86,8 +88,8 @@ def cli(server: Server, *arguments: str) -> list[str]:
     return [f"{server.tools}/rkv-cli", "-c", ",".join(server.endpoints), *arguments]
 
 
-def with_backup(server: Server, load: Callable[[], float]) -> float:
-    """Run a load once a continuous backup has caught up."""
+def with_backup(server: Server, parent: Path, load: Callable[[], float]) -> float:
+    """Run a load once a continuous backup to a new directory in `parent` has caught up."""
 
     def is_current() -> bool:
         metrics = (ask(one, "RAFT", "REPORT", "METRICS", timeout=30) or "" for one in server.endpoints)
@@ -95,8 +97,10 @@ def with_backup(server: Server, load: Callable[[], float]) -> float:
         return any(age and float(age) < time.monotonic() - started for age in ages)
 
     started = time.monotonic()
-    command = cli(server, "backup", str(server.folder / "backup"), "--seal-every", "1s")
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as backup:
+    with (
+        tempfile.TemporaryDirectory(dir=parent) as directory,
+        subprocess.Popen(cli(server, "backup", directory), stderr=subprocess.DEVNULL) as backup,
+    ):
         try:
             wait_for("the backup to catch up", is_current, 120)
             server.settle()

@@ -130,7 +130,12 @@ impl Leases {
     pub(in crate::kv) fn is_dead(&self, key: &[u8], now: ClusterTime) -> bool {
         // Usually no lease has expired, which saves the lookup.
         let any_expired = self.next_deadline().is_some_and(|deadline| deadline <= now);
-        any_expired && self.of_key(key).is_some_and(|id| self.table[&id].deadline <= now)
+        any_expired && self.has_expired_lease(key, now)
+    }
+
+    #[inline(never)]
+    fn has_expired_lease(&self, key: &[u8], now: ClusterTime) -> bool {
+        self.of_key(key).is_some_and(|id| self.table[&id].deadline <= now)
     }
 
     /// The keys of expired leases. [`limits::COUNTED_DEAD_KEYS`] limits both the leases visited and
@@ -185,10 +190,15 @@ impl Leases {
     }
 
     /// Detaches a key that was overwritten or removed.
+    #[inline]
     pub(in crate::kv) fn detach(&mut self, key: &[u8]) {
-        if self.by_key.is_empty() {
-            return;
+        if !self.by_key.is_empty() {
+            self.detach_if_attached(key);
         }
+    }
+
+    #[inline(never)]
+    fn detach_if_attached(&mut self, key: &[u8]) {
         let Some((shared, id)) = self.by_key.remove_entry(key) else { return };
         self.remember(Undo::Detached(shared, id));
         let lease = self.table.get_mut(&id).expect("a key's lease is in the table");

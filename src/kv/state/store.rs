@@ -754,10 +754,15 @@ impl Store {
     }
 
     /// Keeps `deadlines` in step with a record whose deadline changed.
+    #[inline]
     fn move_deadline(&mut self, key: &[u8], before: ClusterTime, after: ClusterTime) {
-        if before == after {
-            return;
+        if before != after {
+            self.replace_deadline(key, before, after);
         }
+    }
+
+    #[inline(never)]
+    fn replace_deadline(&mut self, key: &[u8], before: ClusterTime, after: ClusterTime) {
         self.count_key(key, 0, isize::from(after != NEVER) - isize::from(before != NEVER));
         if before != NEVER {
             let was_there = self.deadlines.remove(&(before, Box::from(key)));
