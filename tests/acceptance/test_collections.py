@@ -1,5 +1,6 @@
 """Collection types work with every feature that applies to a key, and blocking pops are safe."""
 
+import resource
 import socket
 import subprocess
 import time
@@ -293,3 +294,30 @@ def test_waiter_that_is_cut_off_during_its_pop_leaves_the_queue_at_once(node):
     # A read waits for the pops that a push has woken.
     assert pusher.call("LLEN", "key") == 0
     assert waiting.read() == [b"key", b"job"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("wait", "push"),
+    [
+        ("BLPOP key 0", "RPUSH key {}"),
+        ("BZPOPMIN key 0", "ZADD key 1 {}"),
+        ("XREAD COUNT 1 BLOCK 0 STREAMS key $", "XADD key * job {}"),
+        ("XREADGROUP GROUP group worker COUNT 1 BLOCK 0 STREAMS key >", "XADD key * job {}"),
+    ],
+)
+def test_many_pushes_to_many_waiters_cause_no_election(new_cluster, wait, push):
+    count, (_, most_files) = 9000, resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    leader = new_cluster(3).start().leader_first()[0]
+    if "GROUP" in wait:
+        leader.call("XGROUP", "CREATE", "key", "group", "$", "MKSTREAM")
+    waiters = [leader.connect() for _ in range(count)]
+    for waiter in waiters:
+        waiter.sendall(f"{wait}\r\n".encode())
+    wait_for("the waiters", lambda: leader.info()["blocked_clients"] == count)
+    term = leader.info()["raft_term"]
+    replies = leader.connect().pipeline(*(push.format(n).split() for n in range(count)))
+    assert all(isinstance(reply, int | bytes) for reply in replies)
+    assert all(isinstance(waiter.read(), list) for waiter in waiters)
+    assert leader.info()["raft_term"] == term

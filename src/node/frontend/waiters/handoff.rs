@@ -12,6 +12,10 @@ use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, ServerId};
 
+/// How many queues of a key, and waiters in each, one push looks at. Without a bound, many pushes to
+/// many waiters take quadratic time. The others are served once the push is applied.
+const SCANNED: usize = 32;
+
 /// The most options that `ZADD` and `XADD` have.
 const OPTIONS: usize = 6;
 
@@ -41,10 +45,11 @@ impl Waiters {
     /// The waiters that `count` new elements of `key` are for: every reader, and the next in each queue.
     fn next_in_line(&self, key: &Key, kind: Kind, count: usize, own: ServerId) -> Vec<ClientId> {
         let mut next = Vec::new();
-        let classes = self.queues.get(key).into_iter().flat_map(classes);
+        let classes = self.queues.get(key).into_iter().flat_map(classes).take(SCANNED);
         for ((_, rivalry), ids) in classes.filter(|((wanted, _), _)| *wanted == kind) {
             // Those that are skipped here already have an element.
             let unserved = ids
+                .take(SCANNED)
                 .map(|id| (id, &self.by_client[&id]))
                 .filter(|(id, waiter)| !waiter.is_handed_off && !self.woken.contains_key(id));
             let Some(queue) = rivalry else {
