@@ -138,7 +138,7 @@ fn node_with_stalled_disk_still_shuts_down() {
     assert_eq!(cluster.client(leader).must(&["INCR", "n"]), Reply::Integer(1));
     let newest = cluster.info_number(leader, "raft_last_log_index");
     eventually("the follower has appended the entry", WAIT_TIMEOUT, || {
-        (cluster.info_number(slow, "raft_last_log_index") == newest).then_some(())
+        (cluster.info_number(slow, "raft_last_log_index") >= newest).then_some(())
     });
     cluster.nodes[slow].signal(Signal::TERM);
     let status = cluster.nodes[slow].wait(WAIT_TIMEOUT);
