@@ -321,6 +321,9 @@ impl CommandSet {
     pub(crate) const THIRD: CommandSet = CommandSet(3);
     /// Script outcomes in parts, and a cache in which `EVAL` never evicts a loaded script.
     pub(crate) const FOURTH: CommandSet = CommandSet(4);
+    /// `WATCH` of missing keys and the rights of anonymous writes are decided in the log, script
+    /// outcomes are tied to the digest, and leaders log the lag of the cluster clock.
+    pub(crate) const FIFTH: CommandSet = CommandSet(5);
 }
 
 impl Default for CommandSet {

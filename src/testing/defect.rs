@@ -14,6 +14,16 @@ pub(crate) enum Defect {
     AnnouncesBeforeSync,
     AnnouncesToMinority,
     ReadIgnoresAnnouncement,
+    WatchMissesCreation,
+    SnapshotDropsCreations,
+    TrialDropsParts,
+    ClockFromAnyTerm,
+    RestartIgnoresLag,
+    SnapshotResetsSettings,
+    SubscribesAtOnce,
+    RefusesAtOnce,
+    AnonymousWriteUnchecked,
+    LoginIsNotConfirmed,
 }
 
 /// Each defect with its name in tables and its description.
@@ -54,6 +64,56 @@ pub(crate) const ALL: &[(Defect, &str, &str)] = &[
         Defect::ReadIgnoresAnnouncement,
         "read-ignores-announcement",
         "Reads wait only for the leader's commit index, although a follower's may be higher.",
+    ),
+    (
+        Defect::WatchMissesCreation,
+        "watch-misses-creation",
+        "Only the client's own node checks whether a watched key was created and deleted again.",
+    ),
+    (
+        Defect::SnapshotDropsCreations,
+        "snapshot-drops-creations",
+        "A node that loads a snapshot runs a transaction that the others abort.",
+    ),
+    (
+        Defect::TrialDropsParts,
+        "trial-drops-parts",
+        "A script runs without the effects of an unapplied script whose outcome is in parts.",
+    ),
+    (
+        Defect::ClockFromAnyTerm,
+        "clock-from-any-term",
+        "A new leader continues from the highest estimate, even if that is of an earlier term.",
+    ),
+    (
+        Defect::RestartIgnoresLag,
+        "restart-ignores-lag",
+        "After a full restart, the cluster clock jumps ahead by the lag that it had before.",
+    ),
+    (
+        Defect::SnapshotResetsSettings,
+        "snapshot-resets-settings",
+        "A node that loads a snapshot runs scripts with the default limits.",
+    ),
+    (
+        Defect::SubscribesAtOnce,
+        "subscribes-at-once",
+        "A new subscriber on a lagging node receives messages that were acknowledged earlier.",
+    ),
+    (
+        Defect::RefusesAtOnce,
+        "refuses-at-once",
+        "A lagging node refuses a login or a command that an acknowledged change allows.",
+    ),
+    (
+        Defect::AnonymousWriteUnchecked,
+        "anonymous-write-unchecked",
+        "A lagging node lets a client without a login write after a password was set.",
+    ),
+    (
+        Defect::LoginIsNotConfirmed,
+        "login-is-not-confirmed",
+        "A login with a removed password on a lagging node stays valid.",
     ),
 ];
 

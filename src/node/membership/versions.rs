@@ -1,7 +1,7 @@
 //! Negotiates the command set version for rolling upgrades.
 //!
 //! Each node announces its newest version in the handshake. The leader raises the version in force
-//! once every member supports it, and older nodes are refused from then on.
+//! to the newest that every member supports, and older nodes are refused from then on.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,7 @@ use crate::kv::versions;
 use crate::node::replica::Replica;
 use crate::proto::entry::EntryKind;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
+use crate::raft::membership::Member;
 use crate::testing::{Mutation, is_on};
 use crate::types::{CommandSet, Incarnation, Instant, LogIndex, ServerId, Term};
 
@@ -36,19 +37,22 @@ impl Members {
     /// The members that have not announced support for this node's newest version.
     pub fn awaited_for_upgrade(&self, replica: &Replica) -> Vec<ServerId> {
         let members = replica.raft().membership().members().iter();
-        let behind = members.filter(|member| {
-            let announced = match member.id == self.identity.server {
-                true => Some((self.identity.incarnation, replica.known_command_set())),
-                false => self.versions.announced.get(&member.id).copied(),
-            };
-            !announced.is_some_and(|(incarnation, known)| {
-                incarnation == member.incarnation && known >= replica.known_command_set()
-            })
-        });
+        let own = replica.known_command_set();
+        let behind = members.filter(|member| self.supported_by(replica, member) < own);
         behind.map(|member| member.id).collect()
     }
 
-    /// On the leader, raises the version in force once every member supports the leader's. A member
+    /// The newest version that a member is known to support.
+    fn supported_by(&self, replica: &Replica, member: &Member) -> CommandSet {
+        let announced = match member.id == self.identity.server {
+            true => Some((self.identity.incarnation, replica.known_command_set())),
+            false => self.versions.announced.get(&member.id).copied(),
+        };
+        let current = announced.filter(|(incarnation, _)| *incarnation == member.incarnation);
+        current.map_or(CommandSet(0), |(_, known)| known)
+    }
+
+    /// On the leader, raises the version in force to the newest that every member supports. A member
     /// that is added meanwhile without that support is refused like any outdated node.
     pub fn raise_command_set(&mut self, replica: &mut Replica, now: Instant) {
         let known = replica.known_command_set();
@@ -69,13 +73,15 @@ impl Members {
         if !(is_current || is_new()) {
             return;
         }
-        let awaits = !self.awaited_for_upgrade(replica).is_empty();
-        if self.is_raising_command_set(replica)
-            || (awaits && !is_on(Mutation::RaisesCommandSetAlone))
-        {
+        let members = raft.membership().members().iter();
+        let common = match is_on(Mutation::RaisesCommandSetAlone) {
+            true => known,
+            false => members.map(|it| self.supported_by(replica, it)).fold(known, CommandSet::min),
+        };
+        if self.is_raising_command_set(replica) || common <= replica.machine().command_set() {
             return;
         }
-        let payload = Bytes::copy_from_slice(&versions::encode(known));
+        let payload = Bytes::copy_from_slice(&versions::encode(common));
         if let Some(index) = replica.raft_mut().propose(now, EntryKind::CommandSet, payload) {
             self.versions.raised = Some((replica.raft().current_term(), index));
         }
