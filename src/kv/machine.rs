@@ -8,6 +8,7 @@ use super::dispatch::{Executor, Resume, logged, prefetch_keys};
 use super::engine::work::Until;
 use super::error::OUT_OF_MEMORY;
 use super::state::capture::SnapshotProgress;
+use super::state::creations::Creations;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
 use super::state::scripts::{Limits, Timer};
@@ -320,6 +321,9 @@ impl StateMachine {
     /// Restores a snapshot section. Returns `None` if it is malformed.
     pub(super) fn restore_section(&mut self, section: Section, bytes: &[u8]) -> Option<()> {
         match section {
+            Section::Sessions if Creations::is_block(bytes) => {
+                Creations::decode(bytes).map(|creations| self.store.creations = creations)
+            }
             Section::Sessions => self.store.sessions.restore(bytes),
             Section::Leases => self.store.leases.restore(bytes),
         }

@@ -66,3 +66,8 @@ const _: () = assert!(SESSION_REPLY_BYTES + SESSION_REPLY_COST <= SESSIONS_BYTES
 const _: () = assert!(SESSION_TOUCH_MS < SESSION_IDLE_MS);
 const _: () = assert!(SESSION_REPLY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);
 const _: () = assert!(KEY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);
+
+/// Creations of keys that the store remembers for `WATCH`. A transaction that watches a missing key
+/// aborts if this many keys are created between the state that its node has applied and its own
+/// entry. Replicated state depends on this number, so it must not change.
+pub(crate) const RECENT_CREATIONS: usize = 32 * 1024;

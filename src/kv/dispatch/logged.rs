@@ -11,8 +11,6 @@
 //!
 //! A `_GROWS` code marks a wrapper or transaction that is refused when memory or disk is short.
 
-use std::collections::BTreeMap;
-
 use super::{NEVER_LOGGED, Spec, Table};
 use crate::kv::state::scope::Scope;
 use crate::proto::args::{Args, push_arg};
@@ -215,7 +213,7 @@ impl Table {
 }
 
 /// A `MULTI` transaction as the arguments of one command: `exec`, the number of watched keys (u64),
-/// each key and its revision (u64), and then the statements. A statement is a header, with its code
+/// each key and its [`Watched`] (u64), and then the statements. A statement is a header, with its code
 /// (u16) and its number of arguments (u32), followed by those arguments.
 #[derive(Debug)]
 pub struct Composite {
@@ -226,15 +224,47 @@ pub struct Composite {
 /// The code of a statement that the receiving node has answered. Its argument is the reply.
 pub const ANSWERED: u16 = NEVER_LOGGED;
 
+/// What a transaction requires of a watched key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Watched {
+    /// The key has this revision, or is missing if that is 0.
+    At(Revision),
+    /// The key is missing, and has not been created after this revision. From command set 5.
+    MissingSince(Revision),
+    /// The client's node has seen a change, so the transaction aborts.
+    Changed,
+}
+
+impl Watched {
+    /// Set in the number that encodes [`Watched::MissingSince`]. No revision is that high.
+    const MISSING: u64 = 1 << 62;
+
+    fn encode(self) -> u64 {
+        match self {
+            Watched::At(revision) => revision.0,
+            Watched::MissingSince(revision) => revision.0 | Watched::MISSING,
+            Watched::Changed => u64::MAX,
+        }
+    }
+
+    fn decode(number: u64) -> Watched {
+        match number {
+            ..Watched::MISSING => Watched::At(Revision(number)),
+            u64::MAX => Watched::Changed,
+            _ => Watched::MissingSince(Revision(number - Watched::MISSING)),
+        }
+    }
+}
+
 impl Composite {
-    /// A transaction that runs only if these keys still have these revisions. A missing key has 0.
-    pub fn new(watched: &BTreeMap<Box<[u8]>, Revision>) -> Composite {
+    /// A transaction that runs only if these stored keys are as required.
+    pub fn new<'a>(watched: impl ExactSizeIterator<Item = (&'a [u8], Watched)>) -> Composite {
         let mut composite = Composite { count: 0, bytes: Vec::new() };
         composite.push_arg(b"exec");
         composite.push_arg(&(watched.len() as u64).to_le_bytes());
-        for (key, revision) in watched {
+        for (key, required) in watched {
             composite.push_arg(key);
-            composite.push_arg(&revision.0.to_le_bytes());
+            composite.push_arg(&required.encode().to_le_bytes());
         }
         composite
     }
@@ -269,11 +299,11 @@ impl Composite {
 }
 
 /// Visits the watched keys of a [`Composite`], and returns its statements; `None` if malformed.
-pub fn visit_watched(args: Args<'_>, mut visit: impl FnMut(&[u8], Revision)) -> Option<Args<'_>> {
+pub fn visit_watched(args: Args<'_>, mut visit: impl FnMut(&[u8], Watched)) -> Option<Args<'_>> {
     let number = |arg: Option<&[u8]>| Some(u64::from_le_bytes(arg?.try_into().ok()?));
     let mut rest = args.skip(2);
     for _ in 0..number(args.get(1))? {
-        visit(rest.get(0)?, Revision(number(rest.get(1))?));
+        visit(rest.get(0)?, Watched::decode(number(rest.get(1))?));
         rest = rest.skip(2);
     }
     Some(rest)

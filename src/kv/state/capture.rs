@@ -91,17 +91,26 @@ struct OldVersion {
 /// The session and lease tables at the start of a snapshot, encoded on demand.
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Sections {
+    /// The encoded table of recent creations, which is small enough to be encoded at once.
+    creations: Option<Vec<u8>>,
     sessions: Captured<Session>,
     leases: Captured<Lease>,
 }
 
 impl Sections {
-    pub(in crate::kv) fn new(sessions: Captured<Session>, leases: Captured<Lease>) -> Sections {
-        Sections { sessions, leases }
+    pub(in crate::kv) fn new(
+        creations: Option<Vec<u8>>,
+        sessions: Captured<Session>,
+        leases: Captured<Lease>,
+    ) -> Sections {
+        Sections { creations, sessions, leases }
     }
 
     /// Encodes the next section.
     fn next(&mut self) -> Option<(Section, Vec<u8>)> {
+        if let Some(creations) = self.creations.take() {
+            return Some((Section::Sessions, creations));
+        }
         let sessions = self.sessions.next().map(|bytes| (Section::Sessions, bytes));
         let sessions = sessions.filter(|_| !is_on(Mutation::SnapshotForgetsSessions));
         sessions.or_else(|| self.leases.next().map(|bytes| (Section::Leases, bytes)))

@@ -5,6 +5,7 @@
 
 pub mod capture;
 pub(crate) mod collection;
+pub(super) mod creations;
 pub mod dedup;
 pub(super) mod digest;
 pub(crate) mod fields;

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::capture::Capture;
+use super::creations::Creations;
 use super::history::{ChangeKind, Detail, History};
 use super::leases::Leases;
 use super::scope::{self, Scope};
@@ -86,6 +87,7 @@ pub struct Store {
     /// Client sessions, which deduplicate retried commands.
     pub(in crate::kv) sessions: Sessions,
     pub(in crate::kv) leases: Leases,
+    pub(in crate::kv) creations: Creations,
     work: Work,
     pub(in crate::kv) reply_arena: ReplyArena,
     /// The version whose rules commands follow.
@@ -478,10 +480,20 @@ impl Store {
             }
             return self.revision;
         }
-        let is_new = self.put(&self.locate(key), value, deadline, 0);
+        let is_new = self.put_key(&self.locate(key), value, deadline, 0);
         let detail = Detail { database: self.scope().database, is_special: false, is_new };
         self.log_detailed(ChangeKind::Set, detail, key, value, reported_deadline);
         self.revision
+    }
+
+    /// Like `put`, for a key that clients can see and watch.
+    #[inline(always)]
+    fn put_key(&mut self, key: &[u8], value: &[u8], deadline: ClusterTime, flag: u64) -> bool {
+        let is_new = self.put(key, value, deadline, flag);
+        if is_new && self.command_set >= CommandSet::FIFTH {
+            self.creations.push(self.revision, key, self.undo.is_some());
+        }
+        is_new
     }
 
     /// Writes a record under its stored key, at a new revision that is tagged with `flag`. Returns

@@ -2,7 +2,8 @@
 //!
 //! WATCH compares revisions, and a missing key has none, so a key that was created and deleted
 //! again would look unchanged. This table detects the creation in the change history, before any
-//! client of this node can have read it.
+//! client of this node can have read it. Creations that this node has not applied when EXEC arrives
+//! are detected in the log; see `kv/state/creations.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,8 @@
 //! MULTI, WATCH and EXEC. EXEC turns the queued commands into one write or one read.
 //!
 //! WATCH records local revisions. On a lagging node EXEC may abort needlessly, but never misses a
-//! change.
-
-use std::collections::BTreeMap;
+//! change. For a missing key, `clients/absent_keys.rs` detects a creation up to the state that this
+//! node has applied, and `kv/state/creations.rs` from there to the transaction's entry.
 
 use super::Frontend;
 use super::access;
@@ -12,20 +11,22 @@ use super::pipeline::{show_invalid, show_monitors};
 use crate::kv::commands::server::clients::ClientCommand;
 use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::dispatch::logged::Composite;
-use crate::kv::dispatch::logged::{self, Logged};
+use crate::kv::dispatch::logged::{self, Logged, Watched};
 use crate::kv::dispatch::{ConnectionCommand, Handler, Spec};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::Clients;
-use crate::node::clients::transaction::{Queued, Transaction, watched_bytes};
+use crate::node::clients::transaction::{Block, Queued, Transaction, watched_bytes};
 use crate::node::clients::{Client, Origin};
 use crate::node::effect::Effect;
+use crate::node::replica::Replica;
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
-use crate::types::{ClientId, Instant, Revision};
+use crate::testing::{Defect, has_defect};
+use crate::types::{ClientId, CommandSet, Instant, Revision};
 
 /// Whether a command runs immediately even inside MULTI.
 fn is_never_queued(command: &Spec) -> bool {
@@ -75,8 +76,11 @@ impl Frontend {
             backend.clients.answer(origin, CommandError::ExecWithoutMulti.reply(), effects);
             return;
         }
-        let block = backend.clients.take_block(origin.client);
-        let transaction = block.transaction.expect("just seen");
+        if !backend.snapshots.is_loading() {
+            backend.clients.check_absent_keys(backend.replica.store().history());
+        }
+        let mut block = backend.clients.take_block(origin.client);
+        let transaction = block.transaction.take().expect("just seen");
         let grows = transaction.effect == logged::Effect::Grows;
         let writes = transaction.effect != logged::Effect::Reads;
         // The state machine is incomplete while a snapshot is loading.
@@ -106,20 +110,14 @@ impl Frontend {
             Some(why) => abort_because(&why),
             None => {
                 let id = origin.client;
-                let mut watched = block.watched;
-                if block.has_changed {
-                    // No key has this revision, so EXEC aborts. The abort must still be decided in
-                    // the log, because a retried EXEC in a session may already have been executed.
-                    watched.values_mut().for_each(|revision| *revision = Revision(u64::MAX));
-                }
                 let composite =
-                    self.build_composite(backend, now, id, &transaction, &watched, effects);
+                    self.build_composite(backend, now, id, &transaction, &block, effects);
                 backend.subscriptions.trackers_mut().note_exec(origin);
                 let (spec, args) = (TABLE.exec(transaction.effect), composite.args());
                 if args.encoded().len() <= limits::COMMAND_BYTES {
                     self.route_store_command(backend, now, origin, (spec, args), in_batch, effects);
                     // A transaction that may abort would cost a waiter its place.
-                    let queued = transaction.queued.iter().filter(|_| watched.is_empty());
+                    let queued = transaction.queued.iter().filter(|_| block.watched.is_empty());
                     for Queued { command, count, start, end } in queued {
                         if let Ok(command) = command
                             && !self.waiters.is_empty()
@@ -144,10 +142,10 @@ impl Frontend {
         now: Instant,
         id: ClientId,
         transaction: &Transaction,
-        watched: &BTreeMap<Box<[u8]>, Revision>,
+        block: &Block,
         effects: &mut Vec<Effect>,
     ) -> Composite {
-        let mut composite = Composite::new(watched);
+        let mut composite = Composite::new(requirements(&backend.replica, block));
         let scope_of =
             |backend: &Backend| backend.clients.get(id).map(Client::scope).unwrap_or_default();
         let database = scope_of(backend).database;
@@ -203,6 +201,27 @@ impl Frontend {
         }
         composite
     }
+}
+
+/// What the transaction requires of each watched key. The watches on missing keys must have been
+/// checked against everything that this node has applied.
+fn requirements<'a>(
+    replica: &Replica,
+    block: &'a Block,
+) -> impl ExactSizeIterator<Item = (&'a [u8], Watched)> + use<'a> {
+    let checked = replica.store().committed_revision();
+    let log_knows_creations = replica.machine().command_set() >= CommandSet::FIFTH
+        && !has_defect(Defect::WatchMissesCreation);
+    block.watched.iter().map(move |(key, revision)| {
+        let required = match *revision {
+            // The abort must still be decided in the log, because a retried EXEC in a session may
+            // already have been executed.
+            _ if block.has_changed => Watched::Changed,
+            Revision::ZERO if log_knows_creations => Watched::MissingSince(checked),
+            revision => Watched::At(revision),
+        };
+        (&**key, required)
+    })
 }
 
 /// Queues a command if the client has an open transaction. Returns `None` if it has none, or if the

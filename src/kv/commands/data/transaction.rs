@@ -7,12 +7,15 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+use crate::kv::dispatch::logged::Watched;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::dispatch::{ConnectionCommand as C, logged};
+use crate::kv::state::creations::KeyHash;
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::kept_reply::stable_size;
 use crate::testing::{Mutation, is_on};
-use crate::types::CommandSet;
+use crate::types::{CommandSet, Revision};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("multi", 1, Local(C::Multi))
@@ -80,14 +83,8 @@ pub(in crate::kv) const INTERNAL: &[Spec] = &[
 fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let mut rest = call.resume_args(args);
     if !call.job.is_resumed {
-        let mut holds = true;
-        let statements = logged::visit_watched(args, |key, revision| {
-            holds &= call.store().revision_of_stored(key) == revision
-                && !call.store().has_expired_fields(key)
-                || is_on(Mutation::ExecIgnoresWatch);
-            holds &= !is_on(Mutation::ExecDiscardsAtWill) || !revision.0.is_multiple_of(3);
-        });
-        rest = statements.ok_or(SYNTAX)?;
+        let (holds, statements) = check_watched(call.store(), args).ok_or(SYNTAX)?;
+        rest = statements;
         let mut unparsed = rest;
         while logged::next_statement(&mut unparsed).is_some() {}
         ensure(unparsed.is_empty(), SYNTAX)?;
@@ -106,6 +103,28 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             _ => Statement::Answered(CommandError::Syntax.reply()),
         })
     })
+}
+
+/// Whether no watched key has changed, and the transaction's statements; `None` if it is malformed.
+fn check_watched<'a>(store: &Store, args: Args<'a>) -> Option<(bool, Args<'a>)> {
+    let (mut holds, mut missing, mut since) = (true, Vec::new(), store.revision());
+    let statements = logged::visit_watched(args, |key, watched| {
+        let revision = match watched {
+            Watched::At(revision) => revision,
+            Watched::MissingSince(revision) => {
+                missing.push(KeyHash::of(key));
+                since = since.min(revision);
+                Revision::ZERO
+            }
+            Watched::Changed => Revision(u64::MAX),
+        };
+        holds &= store.revision_of_stored(key) == revision && !store.has_expired_fields(key);
+        holds &= !is_on(Mutation::ExecDiscardsAtWill) || !revision.0.is_multiple_of(3);
+    })?;
+    missing.sort_unstable();
+    store.work().add(size_of::<KeyHash>() * store.creations.count_after(since));
+    holds &= !store.creations.may_include(since, &missing);
+    Some((holds || is_on(Mutation::ExecIgnoresWatch), statements))
 }
 
 /// One step of a transaction.

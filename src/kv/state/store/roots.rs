@@ -97,7 +97,7 @@ impl Store {
         if let Some(next) = RootHeader::expiring(root).next {
             self.index_fields(stored, next);
         }
-        self.is_root_new = self.put(stored, root, deadline, COLLECTION);
+        self.is_root_new = self.put_key(stored, root, deadline, COLLECTION);
         if kept.is_none() {
             self.leases.detach(stored);
         }

@@ -96,6 +96,11 @@ impl Store {
             .map_or_else(|| self.used_bytes(), |savepoint| savepoint.totals.used_bytes)
     }
 
+    /// [`Totals::revision`], without computing the rest.
+    pub(crate) fn committed_revision(&self) -> Revision {
+        self.undo.as_ref().map_or(self.revision, |savepoint| savepoint.totals.revision)
+    }
+
     /// Reverts changes until the budget is spent. Returns whether the savepoint is closed.
     pub(in crate::kv) fn roll_back(&mut self, until: Until) -> bool {
         let mut savepoint = self.undo.take().expect("a savepoint is open");
@@ -119,6 +124,7 @@ impl Store {
         let Savepoint {
             capture, totals, content_bytes, counts, wall_offset_ms, memory_limit, ..
         } = *savepoint;
+        self.creations.roll_back(totals.revision);
         (self.clock, self.revision, self.expired) = (totals.clock, totals.revision, totals.expired);
         (self.capture, self.content_bytes, self.counts) = (capture, content_bytes, counts);
         (self.wall_offset_ms, self.memory_limit) = (wall_offset_ms, memory_limit);
@@ -188,6 +194,7 @@ impl Store {
             self.next_deadline(),
             self.sessions.digest(),
             self.history.end(),
+            self.creations.count_after(Revision::ZERO),
         );
         hasher.update(format!("{summary:?}").as_bytes());
         hasher.finalize()

@@ -11,6 +11,7 @@ use crate::kv::engine::records::Records;
 use crate::kv::state::capture::{Capture, Sections, SnapshotProgress};
 use crate::kv::state::history::History;
 use crate::proto::snapshot::{SnapshotEnd, SnapshotHeader, SnapshotRecord};
+use crate::testing::{Defect, has_defect};
 use crate::types::ClusterTime;
 
 impl Store {
@@ -19,7 +20,9 @@ impl Store {
     pub(in crate::kv) fn begin_capture(&mut self, header: &SnapshotHeader, out: &mut Vec<u8>) {
         assert!(self.capture.is_none(), "one snapshot is taken at a time");
         assert_eq!(header.revision, self.revision, "the header must describe this state");
-        let sections = Sections::new(self.sessions.captured(), self.leases.captured());
+        let creations =
+            self.creations.encode().filter(|_| !has_defect(Defect::SnapshotDropsCreations));
+        let sections = Sections::new(creations, self.sessions.captured(), self.leases.captured());
         let capture = Capture::new(header, sections, self.records.len(), out);
         self.capture = Some(Box::new(capture));
     }
