@@ -11,7 +11,6 @@ use super::state::capture::SnapshotProgress;
 use super::state::creations::Creations;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
-use super::state::scripts::{Limits, Timer};
 use super::state::staged::Staged;
 use super::state::store::Store;
 use super::table::TABLE;
@@ -141,10 +140,6 @@ impl StateMachine {
     /// Sets the history's size limit, which is lower if no client subscribes to changes.
     pub fn bound_history(&mut self, has_subscribers: bool) {
         self.store.bound_history(has_subscribers);
-    }
-
-    pub(crate) fn configure_scripts(&mut self, limits: Limits, timer: Timer) {
-        (self.store.scripts.limits, self.store.scripts.timer) = (limits, timer);
     }
 
     /// Replaces the set of member gateways.
@@ -337,5 +332,6 @@ impl StateMachine {
     /// Must be called after the last record is restored.
     pub(super) fn finish_restore(&mut self) {
         self.store.finish_restore();
+        super::script::cache::finish_restore(&mut self.store);
     }
 }

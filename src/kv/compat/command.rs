@@ -156,7 +156,7 @@ fn read<const CODE: u16>(context: &ReadContext<'_>, args: Args<'_>) -> Result<Re
 
 fn run(executor: Executor<'_>, code: u16, args: Args<'_>) -> Result<Reply, CommandError> {
     let spec = TABLE.by_code(code).map_or_else(|| TABLE.named(args), Ok)?;
-    executor.store().scripts.begin_command();
+    executor.store().scripts.begin_command(&Default::default());
     match Call::new(executor, spec).run_handler(args) {
         Ok(reply) => Ok(reply),
         // The commands that 0.2.0 added return their errors as replies.

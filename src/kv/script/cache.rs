@@ -71,6 +71,15 @@ pub fn refresh(store: &mut Store, digest: &[u8]) {
     }
 }
 
+/// Rebuilds the hint that decides which scripts are marked as used, after a snapshot was loaded.
+/// The newest revision may be that of a script that was only used, which costs one more mark each.
+pub fn finish_restore(store: &mut Store) {
+    if store.command_set() >= CommandSet::FOURTH {
+        let revisions = store.internals(EVALUATED_SCRIPTS, b"").map(|script| script.revision);
+        store.scripts.last_cached = revisions.max().unwrap_or_default();
+    }
+}
+
 pub fn clear(store: &mut Store) {
     for space in [SCRIPTS, EVALUATED_SCRIPTS] {
         store.remove_internal(space, b"", usize::MAX);

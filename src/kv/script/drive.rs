@@ -133,15 +133,15 @@ fn start(
         }
         return Err(refusal.reply.clone());
     }
-    let room = scripts.recording.as_ref().map_or(scripts.limits.effects_bytes, |recording| {
+    let room = scripts.recording.as_ref().map_or(scripts.limits().effects_bytes, |recording| {
         recording.room.saturating_sub(recording.outcomes.len())
     });
     let script = Script {
         program,
         is_resp3: store.scope().is_resp3,
         seed: executor.seed(),
-        counts_steps: matches!(scripts.timer, Timer::Steps(_)),
-        memory_bytes: scripts.limits.memory_bytes,
+        counts_steps: matches!(scripts.timer(), Timer::Steps(_)),
+        memory_bytes: scripts.limits().memory_bytes,
         room,
     };
     Ok((Host::new(store, &script, flags), Run::new(&script)))

@@ -103,7 +103,7 @@ impl Host {
             executor.store().scripts.stop(Halt::Killed);
             return Some(Ok(Reply::Nil));
         };
-        let (timer, load_deadline) = (executor.store().scripts.timer, self.load_deadline);
+        let (timer, load_deadline) = (executor.store().scripts.timer(), self.load_deadline);
         let mut read_at = if let Timer::Clock(clock) = timer { clock() } else { Duration::ZERO };
         let mut charge = |executor: &Executor<'_>, steps: u32| {
             let time = match timer {
@@ -186,7 +186,7 @@ impl Host {
         let Some((spec, request, resume)) = &mut self.call else { return true };
         // The reply to a write must be the same when it is replayed under other limits.
         if !spec.is_write() {
-            executor.extra_reply_bytes = executor.store().scripts.limits.memory_bytes;
+            executor.extra_reply_bytes = executor.store().scripts.limits().memory_bytes;
         }
         let outer = executor.store().enter(self.scope);
         let reply = executor.nested().run(spec, Args::new(request.count, &request.encoded), resume);
@@ -291,7 +291,7 @@ fn spend(executor: &Executor<'_>, time: Duration, load_deadline: Option<Duration
     if load_deadline.is_some_and(|deadline| scripts.usage.get().time > deadline) {
         scripts.stop(Halt::LoadTime);
     }
-    if scripts.usage.get().time > scripts.limits.time {
+    if scripts.usage.get().time > scripts.limits().time {
         scripts.stop(Halt::Time);
     }
 }

@@ -4,7 +4,7 @@
 //! rolls back (see `trial`). It records an *outcome* per script: the writes and the reply. Applying
 //! the batch then replays the outcomes. Both take as many turns as they need.
 
-mod cache;
+pub(super) mod cache;
 pub(in crate::kv) mod commands;
 mod drive;
 pub(in crate::kv) mod functions;

@@ -28,6 +28,27 @@ pub enum Timer {
     Steps(Duration),
 }
 
+/// A node's settings for scripts. The node owns them and lends them to each command, so that they
+/// are not part of the state that a snapshot replaces.
+#[derive(Debug, Clone, Copy)]
+pub struct ScriptSettings {
+    pub limits: Limits,
+    pub timer: Timer,
+}
+
+impl Default for ScriptSettings {
+    fn default() -> ScriptSettings {
+        ScriptSettings {
+            limits: Limits {
+                time: limits::SCRIPT_TIME,
+                memory_bytes: limits::SCRIPT_MEMORY_BYTES,
+                effects_bytes: limits::SCRIPT_EFFECTS_BYTES,
+            },
+            timer: Timer::Steps(Duration::from_micros(1)),
+        }
+    }
+}
+
 /// Why the running command's scripts must have no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Halt {
@@ -68,10 +89,10 @@ pub struct Recording {
 }
 
 /// What the scripts of the running command need besides the replicated state.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Environment {
-    pub limits: Limits,
-    pub timer: Timer,
+    /// Only [`Environment::begin_command`] sets this, for the duration of one command.
+    settings: Cell<ScriptSettings>,
     pub usage: Cell<Usage>,
     pub recording: Option<Recording>,
     /// The outcomes that are still to be replayed.
@@ -80,28 +101,20 @@ pub struct Environment {
     pub last_cached: Revision,
 }
 
-impl Default for Environment {
-    fn default() -> Environment {
-        Environment {
-            limits: Limits {
-                time: limits::SCRIPT_TIME,
-                memory_bytes: limits::SCRIPT_MEMORY_BYTES,
-                effects_bytes: limits::SCRIPT_EFFECTS_BYTES,
-            },
-            timer: Timer::Steps(Duration::from_micros(1)),
-            usage: Cell::default(),
-            recording: None,
-            outcomes: Bytes::new(),
-            last_cached: Revision::ZERO,
-        }
-    }
-}
-
 impl Environment {
     /// Starts the budget that the scripts of a command or transaction share.
     #[inline]
-    pub fn begin_command(&self) {
+    pub fn begin_command(&self, settings: &ScriptSettings) {
+        self.settings.set(*settings);
         self.usage.take();
+    }
+
+    pub fn limits(&self) -> Limits {
+        self.settings.get().limits
+    }
+
+    pub fn timer(&self) -> Timer {
+        self.settings.get().timer
     }
 
     /// Whether the last command that began has started a script.
@@ -124,7 +137,7 @@ impl Environment {
 
     /// The error of a command whose scripts were stopped.
     pub fn stop_error(&self) -> Option<String> {
-        let Limits { time, memory_bytes, effects_bytes } = self.limits;
+        let Limits { time, memory_bytes, effects_bytes } = self.limits();
         let room = self.recording.as_ref().map_or(effects_bytes, |recording| recording.room);
         let limit = match (self.usage.get().stop?, self.refusal()) {
             (Halt::Killed, _) => {

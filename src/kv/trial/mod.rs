@@ -17,7 +17,7 @@ use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::machine::StateMachine;
 use crate::kv::script::commands::EVAL;
 use crate::kv::state::dedup::{Gateways, Verdict};
-use crate::kv::state::scripts::{Outcomes, Recording, Refusal};
+use crate::kv::state::scripts::{Outcomes, Recording, Refusal, ScriptSettings};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -68,6 +68,7 @@ pub struct Attempt {
     pub voided: BTreeMap<usize, String>,
     /// Outcomes of more bytes are logged before the batch, in parts.
     pub inline_bytes: usize,
+    pub settings: ScriptSettings,
 }
 
 #[derive(Debug)]
@@ -152,7 +153,7 @@ impl Trial {
             store,
             &Entry { index: LogIndex::ZERO, term, time, kind, payload: Bytes::new() },
         );
-        let mut room = store.scripts.limits.effects_bytes;
+        let mut room = attempt.settings.limits.effects_bytes;
         if store.command_set() < CommandSet::FOURTH {
             room = room.min(ENTRY_BYTES.saturating_sub(payload.len()));
         }
@@ -255,7 +256,7 @@ impl Running {
         position: usize,
         command: BatchCommand<'_>,
     ) {
-        machine.store.scripts.begin_command();
+        machine.store.scripts.begin_command(&self.attempt.settings);
         self.ceiling = machine.store.allowance().saturating_add(machine.store.used_bytes() as u64);
         let error = self.attempt.voided.get(&position).cloned();
         // The arguments of a void script are logged for the slow log, if there is space.

@@ -13,6 +13,7 @@ use crate::kv::dispatch::Trait;
 use crate::kv::dispatch::{Executor, prefetch_keys};
 use crate::kv::dispatch::{ReadContext, Spec};
 use crate::kv::engine::work::Until;
+use crate::kv::state::scripts::ScriptSettings;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
@@ -149,6 +150,7 @@ pub struct Responder<'a> {
     pub long_read: &'a mut Option<LongRead>,
     /// The work after which one read is interrupted.
     pub slice_work: u64,
+    pub script_settings: ScriptSettings,
     pub effects: &'a mut Vec<Effect>,
 }
 
@@ -183,7 +185,7 @@ impl Responder<'_> {
             false => {
                 let (until, mut resume) = (context.store.work().until(self.slice_work), None);
                 let before = context.store.lookups();
-                store.scripts.begin_command();
+                store.scripts.begin_command(&self.script_settings);
                 let executor = Executor::for_read(&TABLE, context, until).with_user(user.cloned());
                 let reply = store.within(origin.scope, || executor.run(command, args, &mut resume));
                 self.clients.stats.count_lookups(before, context.store.lookups());

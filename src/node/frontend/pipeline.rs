@@ -575,6 +575,7 @@ impl Frontend {
                 listings: &mut self.listings,
                 long_read: &mut self.long_read,
                 slice_work: backend.config.limits.turn_work,
+                script_settings: *backend.replica.script_settings(),
                 effects,
             };
             responder.answer(origin, command, &context, args);

@@ -146,6 +146,7 @@ impl Frontend {
                 listings: &mut self.listings,
                 long_read: &mut self.long_read,
                 slice_work,
+                script_settings: *backend.replica.script_settings(),
                 effects,
             },
             latencies: &mut backend.telemetry.slowlog().latencies,

@@ -20,6 +20,7 @@ use crate::kv::dispatch::ReadContext;
 use crate::kv::machine::StateMachine;
 use crate::kv::rng::Rng;
 use crate::kv::script::{Limits, Timer};
+use crate::kv::state::scripts::ScriptSettings;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::kv::versions::{Build, THIS};
@@ -30,7 +31,7 @@ use crate::proto::memory_note;
 use crate::proto::message::{GatewayId, GrowthRefusal};
 use crate::raft::Raft;
 use crate::raft::membership::{Member, Membership};
-use crate::testing::{Mark, reached};
+use crate::testing::{Defect, Mark, has_defect, reached};
 use crate::types::{
     ClusterTime, CommandSet, DiskSpace, Instant, LogIndex, LogSpace, Revision, ServerId, Term,
 };
@@ -68,6 +69,7 @@ pub struct Replica {
     /// `build.newest()`, which every command is compared with.
     newest_needed: CommandSet,
     scripts: scripts::Sequencer,
+    script_settings: ScriptSettings,
     memory_limit: u64,
     /// The memory limit that this node last appended as leader, with the term.
     logged_memory_limit: Option<(Term, u64)>,
@@ -86,6 +88,7 @@ impl Replica {
             skew: SkewReports::default(),
             build: THIS,
             scripts: Default::default(),
+            script_settings: ScriptSettings::default(),
             memory_limit: 0,
             logged_memory_limit: None,
             newest_needed: THIS.newest(),
@@ -134,16 +137,27 @@ impl Replica {
     }
 
     pub fn configure_scripts(&mut self, config: &Settings) {
-        let limits = Limits {
+        self.script_settings.limits = Limits {
             time: config.script_time,
             memory_bytes: config.script_memory_bytes as usize,
             effects_bytes: config.script_effects_bytes as usize,
         };
-        self.machine.configure_scripts(limits, self.store().scripts.timer);
     }
 
     pub fn set_script_timer(&mut self, timer: Timer) {
-        self.machine.configure_scripts(self.store().scripts.limits, timer);
+        self.script_settings.timer = timer;
+    }
+
+    pub fn script_settings(&self) -> &ScriptSettings {
+        &self.script_settings
+    }
+
+    /// Adopts the state that a snapshot holds.
+    pub fn replace_machine(&mut self, machine: StateMachine) {
+        self.machine = machine;
+        if has_defect(Defect::SnapshotResetsSettings) {
+            self.script_settings = ScriptSettings::default();
+        }
     }
 
     pub fn malformed_batches(&self) -> u64 {

@@ -347,6 +347,7 @@ impl Replica {
             }),
             voided: first.voided.clone(),
             inline_bytes: self.scripts.part_bytes.unwrap_or(PART_BYTES),
+            settings: self.script_settings,
         };
         open.trial.start(&mut self.machine, attempt);
         true

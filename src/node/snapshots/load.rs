@@ -126,7 +126,7 @@ impl Snapshots {
         assert_eq!(header.id, id, "a snapshot's header matches its file name");
         replica.note_in_force(header.command_set);
         assert!(!replica.machine().has_pending_frees(), "the old state is freed before loading");
-        *replica.machine_mut() = machine;
+        replica.replace_machine(machine);
         self.used_at_attempt = header.used_bytes;
         header
     }
