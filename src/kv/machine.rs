@@ -111,17 +111,16 @@ impl StateMachine {
     /// Starts applying an entry: advances the clock and removes some expired keys.
     pub fn begin(&mut self, entry: &Entry) {
         assert_eq!(entry.index, self.last.index.next(), "monotone: entries are applied in order");
-        let staged = self.staged.take();
+        let (staged, before) = (self.staged.take(), self.digest());
+        self.digest = Digest::begin(before, entry);
         match Part::of(entry).filter(|_| self.command_set() >= CommandSet::FOURTH) {
-            Some(part) => {
-                self.staged = Staged::add(staged, part, (self.last, self.digest()));
-                self.digest.begin(entry, &self.store);
-            }
+            Some(part) => self.staged = Staged::add(staged, part, (self.last, before)),
             None => {
-                self.digest.begin(entry, &self.store);
                 self.store.begin_entry(entry, entry.term > self.last.term);
                 let staged = staged.filter(|_| entry.kind == EntryKind::Batch);
-                self.store.scripts.outcomes = staged.and_then(Staged::finish).unwrap_or_default();
+                let (base, outcomes) =
+                    staged.and_then(Staged::finish).unwrap_or((before, Bytes::new()));
+                self.store.scripts.begin_entry(base, outcomes);
             }
         }
         self.last = SnapshotId { index: entry.index, term: entry.term };
@@ -129,6 +128,11 @@ impl StateMachine {
 
     pub(super) fn last_term(&self) -> Term {
         self.last.term
+    }
+
+    /// Whether the last applied entry is a part of the next batch's outcomes.
+    pub(super) fn has_staged_parts(&self) -> bool {
+        self.staged.is_some()
     }
 
     /// The entry that a snapshot taken now ends with, and the digest after it.

@@ -4,13 +4,12 @@ use super::Timer;
 use super::cache::Change;
 use super::host::{Host, Program, Script};
 use super::lua::Run;
-use super::outcome::{self, Replay};
+use super::outcome::{self, Replay, StateId};
 use super::shebang::Flags;
 use crate::kv::dispatch::{Call, Executor, Outcome, Stop};
 use crate::kv::state::scripts::{Halt, Usage};
 use crate::kv::state::store::Store;
 use crate::proto::reply::Reply;
-use crate::types::Revision;
 
 /// What differs between the commands that run Lua.
 pub(super) trait Invocation {
@@ -47,8 +46,8 @@ pub(super) struct Prepared<'a> {
 /// A command that continues in a later turn.
 #[derive(Debug)]
 enum State {
-    /// The script's digest, and the store's revision before it.
-    Running(Host, String, Revision),
+    /// The script's digest, and the state in which it started.
+    Running(Host, String, StateId),
     Replaying(Replay),
 }
 
@@ -56,12 +55,12 @@ pub(super) fn run(call: &mut Call<'_>, invocation: &impl Invocation) -> Outcome 
     call.require_store()?;
     let paused = call.job.is_resumed.then(|| call.job.state::<Option<State>>().take()).flatten();
     let executor = &mut call.executor;
-    let (revision, mut started) = (executor.store().revision(), None);
+    let (before, mut started) = (StateId::of(executor.store()), None);
     let is_replay = executor.logged_store().is_some_and(|store| store.scripts.recording.is_none());
     let mut state = match paused {
         Some(state) => state,
         None if is_replay => {
-            match Replay::take(&mut executor.store_mut().scripts.outcomes, revision) {
+            match Replay::take(&mut executor.store_mut().scripts.outcomes, before) {
                 Some(replay) => State::Replaying(replay),
                 None => return Ok(NO_OUTCOME),
             }
@@ -71,10 +70,10 @@ pub(super) fn run(call: &mut Call<'_>, invocation: &impl Invocation) -> Outcome 
             match start(executor, invocation, &digest) {
                 Ok((host, run)) => {
                     started = Some(run);
-                    State::Running(host, digest, revision)
+                    State::Running(host, digest, before)
                 }
                 Err(error) => {
-                    return Ok(record(executor, revision, Change::None, error, Vec::new()));
+                    return Ok(record(executor, before, Change::None, error, Vec::new()));
                 }
             }
         }
@@ -88,13 +87,13 @@ pub(super) fn run(call: &mut Call<'_>, invocation: &impl Invocation) -> Outcome 
                 Some(std::mem::replace(&mut replay.reply, Reply::Nil))
             }
         },
-        State::Running(host, digest, revision) => host.advance(executor, started).map(|result| {
+        State::Running(host, digest, before) => host.advance(executor, started).map(|result| {
             let mut writes = std::mem::take(&mut host.writes);
             let (change, reply) = match result {
                 Ok(reply) => invocation.finish(executor, digest, reply, &mut writes),
                 Err(text) => (Change::None, brief_error(text)),
             };
-            record(executor, *revision, change, reply, writes)
+            record(executor, *before, change, reply, writes)
         }),
     };
     reply.ok_or_else(|| {
@@ -150,7 +149,7 @@ fn start(
 /// Records the outcome in a trial, and returns the reply. The trial rolls back if a script stopped.
 fn record(
     executor: &mut Executor<'_>,
-    revision: Revision,
+    before: StateId,
     change: Change,
     reply: Reply,
     writes: Vec<u8>,
@@ -162,7 +161,7 @@ fn record(
         && let Some(recording) = &mut scripts.recording
     {
         let is_first = recording.outcomes.is_empty();
-        outcome::push(&mut recording.outcomes, revision, change, &reply, writes);
+        outcome::push(&mut recording.outcomes, before, change, &reply, writes);
         // The host has checked a single script, whose framing does not count.
         if !is_first && recording.outcomes.len() > recording.room {
             scripts.stop(Halt::Effects);

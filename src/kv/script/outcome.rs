@@ -1,35 +1,54 @@
 //! The logged result of one script, and its replay. A *field* is a varint length and that many bytes.
 //!
 //! ```text
-//! outcome = field(field(revision u64 | cache change u8 | reply) | write ...)
+//! outcome = field(field(state u64 | cache change u8 | reply) | write ...)
 //! write   = field(scope u8 | command code u16 | argument count u32 | arguments)
 //! ```
 //!
-//! The revision is the store's before the script. An empty outcome replays as an error.
+//! The state is a [`StateId`]. An outcome that is empty, or that was recorded on another state,
+//! replays as an error and has no effect.
 
 use bytes::{Buf, Bytes};
 
 use super::cache::Change;
 use crate::kv::dispatch::{Executor, Resume};
+use crate::kv::state::digest::fold;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::Outcomes;
+use crate::kv::state::store::Store;
 use crate::proto::admin::decode_args;
 use crate::proto::args::Args;
 use crate::proto::kept_reply::{decode_shared_reply, encode_reply_head};
 use crate::proto::reply::Reply;
 use crate::proto::varint;
-use crate::types::Revision;
+use crate::types::CommandSet;
 
-/// Appends the outcome of a script that started at `revision`.
+/// Identifies the state in which a script starts.
+///
+/// Before command set 5 it is the store's revision, which two different states can share. From then
+/// on it also covers the digest of every earlier entry and of its results.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct StateId(u64);
+
+impl StateId {
+    pub fn of(store: &Store) -> StateId {
+        StateId(match store.command_set() >= CommandSet::FIFTH {
+            true => fold(store.scripts.base, store.revision().0),
+            false => store.revision().0,
+        })
+    }
+}
+
+/// Appends the outcome of a script that started in `state`.
 pub(super) fn push(
     outcomes: &mut Outcomes,
-    revision: Revision,
+    state: StateId,
     change: Change,
     reply: &Reply,
     writes: Vec<u8>,
 ) {
     let mut head = Vec::with_capacity(32);
-    head.extend(revision.0.to_le_bytes());
+    head.extend(state.0.to_le_bytes());
     head.push(change as u8);
     let reply = encode_reply_head(reply, &mut head);
     let mut inner = Vec::with_capacity(4);
@@ -66,7 +85,7 @@ pub(super) struct Replay {
 
 impl Replay {
     /// Takes the next outcome. `None` if there is none, or if it was recorded on another state.
-    pub fn take(outcomes: &mut Bytes, revision: Revision) -> Option<Replay> {
+    pub fn take(outcomes: &mut Bytes, state: StateId) -> Option<Replay> {
         let all = std::mem::take(outcomes);
         let mut later = &all[..];
         let mut writes = field(&mut later)?;
@@ -74,7 +93,7 @@ impl Replay {
         let (recorded, [change, reply @ ..]) = field(&mut writes)?.split_first_chunk()? else {
             return None;
         };
-        let is_current = u64::from_le_bytes(*recorded) == revision.0;
+        let is_current = u64::from_le_bytes(*recorded) == state.0;
         debug_assert!(is_current, "state-machine-safety: a script was tried on another state");
         Some(Replay {
             change: match change {

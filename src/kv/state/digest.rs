@@ -21,14 +21,14 @@ impl Digest {
         Digest { folded: digest, is_open: false }
     }
 
-    /// Folds in a new entry. `store` must be as the previous entry left it.
-    pub(in crate::kv) fn begin(&mut self, entry: &Entry, store: &Store) {
-        let mut folded = self.value(store);
+    /// Starts an entry that follows the state with the digest `before`.
+    pub(in crate::kv) fn begin(before: u64, entry: &Entry) -> Digest {
+        let mut folded = before;
         let sum = u64::from(crc32fast::hash(&entry.payload)) << 8 | entry.kind as u64;
         for number in [entry.index.0, entry.term.0, entry.time.0, sum] {
             folded = fold(folded, number);
         }
-        *self = Digest { folded, is_open: true };
+        Digest { folded, is_open: true }
     }
 
     /// The digest between two entries. `store` must be as the last entry left it.
@@ -47,7 +47,7 @@ impl Digest {
 
 /// Mixes `number` into `digest`. It is a bijection in each argument, so changing either one changes
 /// the result.
-fn fold(digest: u64, number: u64) -> u64 {
+pub(in crate::kv) fn fold(digest: u64, number: u64) -> u64 {
     // The multiplier is 2^64 divided by the golden ratio, made odd.
     let mixed = (digest.rotate_left(5) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed ^ (mixed >> 32)

@@ -97,11 +97,18 @@ pub struct Environment {
     pub recording: Option<Recording>,
     /// The outcomes that are still to be replayed.
     pub outcomes: Bytes,
+    /// The digest of the state before the running entry, and before its parts if it has any.
+    pub base: u64,
     /// When `EVAL` last added a script to the cache. Only a hint, so it is not replicated.
     pub last_cached: Revision,
 }
 
 impl Environment {
+    /// Starts an entry with the outcomes that were logged before it in parts.
+    pub fn begin_entry(&mut self, base: u64, outcomes: Bytes) {
+        (self.base, self.outcomes) = (base, outcomes);
+    }
+
     /// Starts the budget that the scripts of a command or transaction share.
     #[inline]
     pub fn begin_command(&self, settings: &ScriptSettings) {

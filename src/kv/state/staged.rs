@@ -32,8 +32,9 @@ impl Staged {
         Some(staged)
     }
 
-    /// The outcomes, if they are complete.
-    pub fn finish(self) -> Option<Bytes> {
-        (self.bytes.len() as u64 == self.total).then(|| self.bytes.into())
+    /// The digest of the state that the outcomes were recorded on, and the outcomes, if they are
+    /// complete.
+    pub fn finish(self) -> Option<(u64, Bytes)> {
+        (self.bytes.len() as u64 == self.total).then(|| (self.before.1, self.bytes.into()))
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A trial starts at the applied state and first replays the entries that are not applied yet, so a
 //! script need not wait for them to commit. The store is hidden until all of it is rolled back.
+//!
+//! The trial keeps the same running digest as the state machine, and each outcome records it. If the
+//! trial's state ever differed from the applied one, no node would apply the outcome.
 
 mod growth;
 
@@ -17,6 +20,7 @@ use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::machine::StateMachine;
 use crate::kv::script::commands::EVAL;
 use crate::kv::state::dedup::{Gateways, Verdict};
+use crate::kv::state::digest::Digest;
 use crate::kv::state::scripts::{Outcomes, Recording, Refusal, ScriptSettings};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
@@ -27,6 +31,7 @@ use crate::proto::batch::{
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::part::Part;
 use crate::proto::reply::Reply;
+use crate::testing::{Defect, has_defect};
 use crate::types::{ClusterTime, CommandSet, LogIndex, Term};
 
 /// The size of a batch with its outcomes. The rest of a frame is for their framing.
@@ -47,8 +52,9 @@ pub fn has_scripts(payload: &[u8]) -> bool {
     commands_of(payload).any(has_script)
 }
 
-/// Whether a trial can replay an entry before it is applied. Users, for one, are checked while the
-/// store is hidden.
+/// Whether a trial can replay an entry before it is applied. An entry that changes users cannot be
+/// replayed: permission checks read the user table during a trial, and would see the uncommitted
+/// change. Parts, memberships and command sets change state that a savepoint does not cover.
 pub fn is_replayable(entry: &Entry) -> bool {
     match entry.kind {
         EntryKind::Empty => Part::of(entry).is_none(),
@@ -103,6 +109,10 @@ pub struct Trial {
     gateways: Gateways,
     /// The term of the last entry that has run.
     term: Term,
+    /// The digest up to the last entry that has run.
+    digest: Digest,
+    /// Whether the next entry follows applied parts, which hold its outcomes if it is a batch.
+    follows_parts: bool,
     running: Option<Running>,
     #[cfg(feature = "testing")]
     fingerprint: u32,
@@ -114,6 +124,8 @@ impl Trial {
         let trial = Trial {
             gateways: machine.gateways.clone(),
             term: machine.last_term(),
+            digest: Digest::of_snapshot(machine.digest()),
+            follows_parts: machine.has_staged_parts() && !has_defect(Defect::TrialDropsParts),
             running: None,
             #[cfg(feature = "testing")]
             fingerprint: machine.store.fingerprint(),
@@ -128,13 +140,24 @@ impl Trial {
     }
 
     fn begin_entry(&mut self, store: &mut Store, entry: &Entry) {
+        store.scripts.begin_entry(self.digest.value(store), Bytes::new());
         store.begin_entry(entry, entry.term > self.term);
-        self.term = entry.term;
+        (self.term, self.follows_parts) = (entry.term, false);
     }
 
-    /// Runs the log's next entry. Returns `false` if the budget is too small; the trial must end then.
+    /// Records the log entry that the last replayed or resolved batch is.
+    pub fn note_entry(&mut self, machine: &StateMachine, entry: &Entry) {
+        self.digest = Digest::begin(machine.store.scripts.base, entry);
+    }
+
+    /// Runs the log's next entry. Returns `false` if the budget is too small, or if the entry's
+    /// outcomes are in parts. The trial must end then, and the entry be applied first.
     pub fn replay(&mut self, machine: &mut StateMachine, entry: &Entry, until: Until) -> bool {
+        if self.follows_parts && entry.kind == EntryKind::Batch {
+            return false;
+        }
         self.begin_entry(&mut machine.store, entry);
+        self.note_entry(machine, entry);
         let batch = Some(&entry.payload).filter(|_| entry.kind == EntryKind::Batch);
         let batch = batch.and_then(|payload| Batch::decode(payload));
         let is_within = |machine: &StateMachine| !machine.store.work().is_over(until);

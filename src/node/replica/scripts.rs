@@ -395,6 +395,8 @@ impl Replica {
         };
         self.raft.append_at(time, EntryKind::Batch, payload);
         open.through = self.raft.log().last_index();
+        let entry = self.raft.log().entry(open.through).expect("it was just appended");
+        open.trial.note_entry(&self.machine, entry);
         self.scripts.last_large_growth = open.through;
         if is_long {
             // The next script is probably long too.
