@@ -230,7 +230,7 @@ impl StateMachine {
         };
         let record = ClusterRecord {
             identity: self.identity,
-            wall_offset_ms: self.store.wall_offset_ms,
+            wall_offset: self.store.wall_offset,
             has_users: !self.store.users().is_empty(),
             memory_limit: match has_defect(Defect::SnapshotDropsMemoryLimit) {
                 true => 0,

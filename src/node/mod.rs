@@ -130,7 +130,7 @@ impl Node {
             seed,
         };
         let mut replica = Replica::new(Raft::with_prefix(setup, prefix, now));
-        replica.raft_mut().clock.set_offset(wall_offset.0, wall_offset.1);
+        replica.raft_mut().clock.recover_offset(wall_offset.0, wall_offset.1);
         snapshots.note_log_bytes(replica.raft().log().total_bytes() as u64);
         let mut members = Members::new(identity, recovered.lineage, recovered.known_peers);
         if let Some(reason) = recovered.recovering {

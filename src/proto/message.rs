@@ -139,7 +139,8 @@ pub struct Vote {
     pub pre_vote: bool,
     /// Whether the vote was granted.
     pub granted: bool,
-    /// The voter's estimate of the cluster clock, if a leader has contacted it since it started.
+    /// The voter's estimate of the cluster clock, if a leader has contacted it since it started. In a
+    /// granted vote it continues the clock of the candidate's last entry, or is zero.
     pub cluster_time: Option<ClusterTime>,
     /// The voter's wall clock, if it has no estimate.
     pub wall: Option<WallClock>,

@@ -23,6 +23,7 @@ pub mod http;
 pub mod inline;
 pub mod integer;
 pub mod kept_reply;
+pub(crate) mod lag_note;
 #[doc(hidden)]
 pub mod log_archive;
 pub(crate) mod memory_note;

@@ -28,6 +28,7 @@ use std::fmt;
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
+use super::lag_note::WallOffset;
 use super::message::GatewayId;
 use crate::limits;
 use crate::types::{
@@ -323,7 +324,8 @@ pub(super) fn checksum(before: u32, head: &[u8; BLOCK_HEADER_BYTES], payload: &[
 pub(crate) struct ClusterRecord {
     /// The identity of a bootstrapped cluster, or zero.
     pub identity: Lineage,
-    pub wall_offset_ms: i64,
+    /// Its lag is zero before command set 5.
+    pub wall_offset: WallOffset,
     /// The state has ACL users, so nothing may be served before it is loaded.
     pub has_users: bool,
     /// The logged memory limit in bytes, from command set 4; 0 means none.
@@ -340,8 +342,8 @@ impl ClusterRecord {
         };
         (self != ClusterRecord::default()).then_some((
             id,
-            Boot(self.has_users.into()),
-            BatchSeq(self.wall_offset_ms.cast_unsigned()),
+            Boot(self.wall_offset.lag_ms << 1 | u64::from(self.has_users)),
+            BatchSeq(self.wall_offset.ms.cast_unsigned()),
         ))
     }
 }
@@ -353,8 +355,8 @@ impl SnapshotHeader {
         };
         let record = ClusterRecord {
             identity: Lineage(id.incarnation.0),
-            wall_offset_ms: offset.0.cast_signed(),
-            has_users: flags.0 == 1,
+            wall_offset: WallOffset { ms: offset.0.cast_signed(), lag_ms: flags.0 >> 1 },
+            has_users: flags.0 & 1 == 1,
             memory_limit: id.admitted.0,
         };
         if record.row() == Some(row) { record } else { ClusterRecord::default() }

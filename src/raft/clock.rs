@@ -1,13 +1,20 @@
 //! The cluster clock: a time in milliseconds that the leader stamps on log entries.
 //!
 //! Keys expire by the log, never by a replica's own clock. Each node keeps a running estimate: the
-//! last cluster time it received plus the monotonic time elapsed since. A new leader continues from
-//! the highest estimate among its voters. A wrong or jumping wall clock therefore never expires a
-//! key early and never revives one.
+//! last cluster time it received plus the monotonic time elapsed since. Wall clocks are used only
+//! when no voter has heard from a leader since it started, so a wrong one never revives a key, and
+//! expires none early unless the whole cluster was down.
+//!
+//! Delayed messages make the clock lag, which only extends TTLs. It must never jump ahead. Each
+//! leader's clock is therefore a continuation of the clock that stamped its last entry, and only
+//! estimates from that entry's term count. For example, the leader of term 2 may lag five seconds
+//! behind that of term 1. If the leader of term 3 used an estimate from term 1, a TTL that started in
+//! term 2 would end five seconds early.
 
 use std::time::Duration;
 
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::proto::lag_note::WallOffset;
+use crate::testing::{Defect, Mark, Mutation, has_defect, is_on, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, Term, WallClock};
 
 /// A leader slews towards its wall clock by one part in this many (0.05%).
@@ -36,6 +43,20 @@ pub struct ClusterClock {
     confirm_after: Duration,
     /// The cluster clock minus a correct wall clock, with the log index that recorded it.
     offset: (LogIndex, i64),
+    /// How far the cluster clock lagged behind `offset`, according to the log that was recovered.
+    recovered_lag_ms: u64,
+    /// The last term in which this node led. Its estimate for that term is exact.
+    led: Option<Term>,
+    /// The log's last entry, and a time by which this node had it.
+    last_entry: (LastEntry, Instant),
+}
+
+/// The last entry of a log.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) struct LastEntry {
+    pub index: LogIndex,
+    pub term: Term,
+    pub time: ClusterTime,
 }
 
 /// A leader's timestamp, and when it was received.
@@ -60,6 +81,9 @@ impl ClusterClock {
             unconfirmed: None,
             confirm_after,
             offset: (LogIndex::ZERO, 0),
+            recovered_lag_ms: 0,
+            led: None,
+            last_entry: (LastEntry::default(), now),
         }
     }
 
@@ -87,9 +111,9 @@ impl ClusterClock {
         }
     }
 
-    /// Handles a new leader's first timestamps, which have no baseline. The leader may be long
-    /// dead, and this node's vote would pass its stale time on. So a timestamp counts only once a
-    /// later one agrees with it. Until then any existing estimate keeps running.
+    /// Handles a new leader's first timestamps, which have no baseline and may have been delayed. A
+    /// timestamp becomes the estimate only once a later one agrees with it. Until then any existing
+    /// estimate keeps running.
     fn observe_new_leader(&mut self, now: Instant, term: Term, time: ClusterTime) {
         let Some(first) = self.unconfirmed.filter(|first| first.term == term) else {
             self.unconfirmed = Some(Timestamp { term, time, received: now });
@@ -142,20 +166,106 @@ impl ClusterClock {
         }
     }
 
-    /// Sets the clock when this node becomes leader. `voted` is the highest estimate among its
+    /// Adopts the offset and the lag at the end of the log that was recovered at startup.
+    pub(crate) fn recover_offset(&mut self, index: LogIndex, offset: WallOffset) {
+        self.set_offset(index, offset.ms);
+        if !has_defect(Defect::RestartIgnoresLag) {
+            self.recovered_lag_ms = offset.lag_ms;
+        }
+    }
+
+    /// Whether this node has led, or received a timestamp, since it started.
+    pub(crate) fn has_timestamp(&self) -> bool {
+        self.base.is_some() || self.unconfirmed.is_some()
+    }
+
+    /// Records the log's last entry. A late call is safe: it only makes the clock lag.
+    #[inline]
+    pub(super) fn note_last_entry(&mut self, now: Instant, last: LastEntry) {
+        if self.last_entry.0 != last {
+            self.last_entry = (last, now);
+        }
+    }
+
+    /// A time that the clock of the entry at `index` and `term` has reached, if this node knows one.
+    ///
+    /// Every TTL in the log started by that entry's time, so drift after it is within each TTL's
+    /// tolerance. Drift before it is not: a node that was cut off for a day may be seconds ahead.
+    /// The part of an estimate that may precede the entry is therefore reduced by the largest drift.
+    fn continuation(&self, now: Instant, index: LogIndex, term: Term) -> Option<ClusterTime> {
+        let elapsed_ms = |since| now.since(since).as_millis() as u64;
+        let entry = Some(self.last_entry).filter(|(own, _)| (own.index, own.term) == (index, term));
+        let confirmed =
+            self.base.map(|time| Timestamp { term: self.term, time, received: self.since });
+        let timestamps = confirmed.into_iter().chain(self.unconfirmed).filter(|it| it.term == term);
+        let estimates = timestamps.map(|Timestamp { time, received, .. }| {
+            let before_entry_ms = match entry {
+                _ if self.led == Some(term) => 0,
+                Some((entry, _)) => entry.time.0.saturating_sub(time.0).min(elapsed_ms(received)),
+                None => elapsed_ms(received),
+            };
+            time.plus_ms(elapsed_ms(received) - before_entry_ms / RATE_SHARE)
+        });
+        estimates.max().or(entry.map(|(entry, since)| entry.time.plus_ms(elapsed_ms(since))))
+    }
+
+    /// The time in a vote for a candidate whose log ends at `index` and `term`. It is `None` if this
+    /// node has just started, and zero if it knows nothing of that term's clock.
+    pub(super) fn time_for_vote(
+        &self,
+        now: Instant,
+        (index, term): (LogIndex, Term),
+    ) -> Option<ClusterTime> {
+        // An empty log has no TTL, and no clock to continue.
+        if index == LogIndex::ZERO || has_defect(Defect::ClockFromAnyTerm) {
+            return self.estimate(now);
+        }
+        self.has_timestamp().then(|| self.continuation(now, index, term).unwrap_or_default())
+    }
+
+    /// Sets the clock when this node becomes the leader of `term`, with `last` as its last entry.
+    /// `voted` is the highest time among its votes, and `walls` are the wall clocks of the voters
+    /// that have just started.
+    pub(super) fn lead_term(
+        &mut self,
+        now: Instant,
+        (term, last): (Term, LastEntry),
+        voted: Option<ClusterTime>,
+        walls: Vec<WallClock>,
+    ) {
+        self.note_last_entry(now, last);
+        let known = self.time_for_vote(now, (last.index, last.term)).max(voted);
+        // A candidate that has just started still knows how long it has had its last entry.
+        let known = known.map(|time| match self.has_timestamp() {
+            true => time,
+            false => time.max(self.continuation(now, last.index, last.term).unwrap_or_default()),
+        });
+        self.resume(now, known, walls, last.time);
+        (self.term, self.led, self.unconfirmed) = (term, Some(term), None);
+    }
+
+    /// Sets the clock for a leader whose log is of the same term as every estimate. `voted` is the highest estimate among its
     /// votes, `walls` are the wall clocks of voters without one, and `logged` is the time of its
     /// last entry.
-    ///
-    /// If no node has an estimate, the lower median of the wall clocks is used: one fast clock must
-    /// not expire keys irreversibly.
     pub fn lead(
         &mut self,
         now: Instant,
         voted: Option<ClusterTime>,
+        walls: Vec<WallClock>,
+        logged: ClusterTime,
+    ) {
+        self.resume(now, self.estimate(now).max(voted), walls, logged);
+    }
+
+    /// Continues from `known`, but not from before `logged`. If nothing is known, the lower median of
+    /// the wall clocks is used: one fast clock must not expire keys irreversibly.
+    fn resume(
+        &mut self,
+        now: Instant,
+        known: Option<ClusterTime>,
         mut walls: Vec<WallClock>,
         logged: ClusterTime,
     ) {
-        let known = self.estimate(now).max(voted);
         reached(if known.is_some() { Mark::ClockFromVotes } else { Mark::ClockFromWall });
         walls.extend(self.wall(now));
         walls.sort_unstable();
@@ -164,7 +274,7 @@ impl ClusterClock {
         let time = match known {
             Some(known) if is_on(Mutation::LeadsByWallClock) => known.max(wall),
             Some(known) => known,
-            None => wall,
+            None => ClusterTime(wall.0.saturating_sub(self.recovered_lag_ms)),
         };
         self.set(now, time.max(logged));
         self.slewed = now;
@@ -287,6 +397,51 @@ mod tests {
         clock.observe_leader(later.after(2 * SECOND), Term(2), ClusterTime(2_000_000));
         clock.observe_leader(later.after(3 * SECOND), Term(2), ClusterTime(2_001_000));
         assert_eq!(clock.estimate(later.after(3 * SECOND)), Some(ClusterTime(2_001_000)));
+    }
+
+    fn entry(term: u64, time_ms: u64) -> LastEntry {
+        LastEntry { index: LogIndex(9), term: Term(term), time: ClusterTime(time_ms) }
+    }
+
+    #[test]
+    fn only_timestamps_of_the_last_entrys_term_count() {
+        let begin = Instant(0).after(SECOND);
+        let (mut clock, later) = (confirmed_clock(begin, 1_000_000), begin.after(SECOND));
+        let last = entry(2, 995_000);
+        // 1. A voter that knows only term 1 contributes nothing, but rules out the wall clocks.
+        assert_eq!(clock.time_for_vote(later, (last.index, last.term)), Some(ClusterTime::ZERO));
+        // 2. With the entry, it counts from the time at which it got it.
+        clock.note_last_entry(begin, last);
+        assert_eq!(clock.time_for_vote(later, (last.index, last.term)), Some(ClusterTime(996_000)));
+        // 3. A timestamp of that term needs no confirmation.
+        clock.observe_leader(later, Term(2), ClusterTime(996_100));
+        clock.observe_wall(later, WallClock(9_000_000));
+        clock.lead_term(later, (Term(3), last), None, Vec::new());
+        assert_eq!(clock.estimate(later), Some(ClusterTime(996_100)));
+    }
+
+    #[test]
+    fn estimate_from_before_the_last_entry_is_reduced_by_the_largest_drift() {
+        let begin = Instant(0).after(SECOND);
+        let (mut clock, later) = (confirmed_clock(begin, 1_000_000), begin.after(100 * SECOND));
+        let last = entry(1, 1_040_000);
+        let time = |clock: &ClusterClock| clock.time_for_vote(later, (last.index, last.term));
+        assert_eq!(time(&clock), Some(ClusterTime(1_075_000)), "the entry's time is unknown");
+        clock.note_last_entry(later, last);
+        assert_eq!(time(&clock), Some(ClusterTime(1_090_000)));
+    }
+
+    #[test]
+    fn wall_clocks_count_only_if_all_have_just_started_and_then_with_the_lag() {
+        let now = Instant(0).after(SECOND);
+        for (voted, expected) in [(None, 7_000), (Some(0), 6_000), (Some(6_500), 6_500)] {
+            let mut clock = ClusterClock::new(Instant(0), SECOND);
+            clock.recover_offset(LogIndex(1), WallOffset { ms: -1_000, lag_ms: 2_000 });
+            clock.note_last_entry(Instant(0), entry(1, 5_000));
+            clock.observe_wall(now, WallClock(10_000));
+            clock.lead_term(now, (Term(2), entry(1, 5_000)), voted.map(ClusterTime), Vec::new());
+            assert_eq!(clock.estimate(now), Some(ClusterTime(expected)), "{voted:?}");
+        }
     }
 
     #[test]

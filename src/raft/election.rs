@@ -18,7 +18,8 @@
 //!   records the incarnation of each voter. A node that later loses its disk is thereby detected,
 //!   and takes no part in elections (`recovering`) until it is admitted again.
 //! - **Cluster clock.** Keys expire by a clock that the leader maintains. Votes carry each voter's
-//!   estimate of it, so that the winner can continue it.
+//!   estimate of the clock that stamped the candidate's last entry, so that the winner can continue
+//!   it.
 //!
 //! `reached(Mark::..)` records test coverage, and `is_on(Mutation::..)` injects a bug for the
 //! simulator to catch. In shipped builds the first does nothing and the second is always false.
@@ -27,6 +28,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::append::Following;
+use super::clock::LastEntry;
 use super::membership::{Member, Membership};
 use super::replication::Leading;
 use super::server::{Raft, Role};
@@ -56,9 +58,9 @@ const FAST_CAMPAIGN_RETRY: (Duration, Duration) =
 pub(super) struct Ballot {
     /// The nodes that granted their vote, each with its incarnation.
     granted: BTreeMap<ServerId, Incarnation>,
-    /// The highest cluster clock estimate among those nodes.
+    /// The highest cluster time among those votes.
     time: Option<ClusterTime>,
-    /// The wall clocks of the nodes that have no estimate.
+    /// The wall clocks of the nodes that have just started.
     walls: Vec<WallClock>,
     /// Whether the leader requested this campaign to transfer leadership (§3.10).
     transfer: bool,
@@ -215,6 +217,7 @@ impl Raft {
                 self.save_hard_state(self.current_term, Some(from));
             }
             self.reset_election_timer(now);
+            self.candidate_log = (request.last_log_index, request.last_log_term);
         }
         let vote = self.vote(now, self.current_term, false, granted);
         self.withhold(from, vote);
@@ -344,7 +347,12 @@ impl Raft {
     /// Becomes leader and immediately appends an entry of the new term (§3.4, §6.4), because only
     /// such an entry can commit those left by earlier terms (§3.6.2).
     fn become_leader(&mut self, now: Instant, ballot: Ballot) {
-        self.clock.lead(now, ballot.time, ballot.walls, self.log.last_time());
+        self.clock.lead_term(
+            now,
+            (self.current_term, self.last_entry()),
+            ballot.time,
+            ballot.walls,
+        );
         self.leader = Some(self.id);
         self.drop_withheld();
         let is_bootstrapping = self.is_bootstrapping();
@@ -422,9 +430,18 @@ impl Raft {
         }
     }
 
-    /// Builds a vote response. It carries the cluster clock estimate, or else the wall clock.
+    pub(super) fn last_entry(&self) -> LastEntry {
+        let log = &self.log;
+        LastEntry { index: log.last_index(), term: log.last_term(), time: log.last_time() }
+    }
+
+    /// Builds a vote response. It carries a cluster time or, if this node has just started, the wall
+    /// clock. The candidate uses them only in a granted vote.
     pub(super) fn vote(&self, now: Instant, term: Term, pre_vote: bool, granted: bool) -> Message {
-        let cluster_time = self.clock.estimate(now);
+        let cluster_time = match granted && !pre_vote {
+            true => self.clock.time_for_vote(now, self.candidate_log),
+            false => self.clock.estimate(now),
+        };
         let wall = self.clock.wall(now).filter(|_| cluster_time.is_none());
         Message::Vote(Vote { term, pre_vote, granted, cluster_time, wall })
     }

@@ -155,6 +155,8 @@ pub struct Raft {
     pub(super) memberships: Vec<(LogIndex, Membership)>,
 
     pub(crate) clock: ClusterClock,
+    /// The index and term of the last entry of the candidate that this node last voted for.
+    pub(super) candidate_log: (LogIndex, Term),
     /// The latest cluster time at which a leader is known to have been serving.
     pub(super) leader_seen: Option<ClusterTime>,
     /// Whether a new leader logs `leader_seen`. Leases need it, from command set 2.
@@ -222,6 +224,7 @@ impl Raft {
         );
         let mut raft = Raft {
             clock: ClusterClock::new(now, setup.config.election_timeout.0 / 2),
+            candidate_log: Default::default(),
             id: setup.id,
             incarnation: setup.incarnation,
             config: setup.config,
@@ -267,6 +270,7 @@ impl Raft {
         for entry in memberships {
             raft.adopt_membership(entry.index, &entry.payload);
         }
+        raft.clock.note_last_entry(now, raft.last_entry());
         raft.start_election_timer(now);
         raft
     }
@@ -518,6 +522,7 @@ impl Raft {
     pub fn flush(&mut self, now: Instant, actions: &mut Vec<Action>) {
         self.progress_change(now);
         self.progress_transfer(now);
+        self.clock.note_last_entry(now, self.last_entry());
         // Entries are replicated before this node's own write is durable (§10.2.1). The driver may
         // flush its sockets and start the write in either order.
         if let Some((seq, write)) = self.durability.take_write(now) {

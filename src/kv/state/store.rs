@@ -33,8 +33,8 @@ use crate::kv::engine::slab::Handle;
 use crate::kv::engine::work::Work;
 use crate::kv::state::user::Users;
 use crate::limits;
-use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::Entry;
+use crate::proto::lag_note::WallOffset;
 use crate::proto::memory_note;
 use crate::types::{ClusterTime, CommandSet, Revision};
 
@@ -92,8 +92,7 @@ pub struct Store {
     pub(in crate::kv) reply_arena: ReplyArena,
     /// The version whose rules commands follow.
     command_set: CommandSet,
-    /// The cluster clock minus the wall clocks of a majority.
-    pub(crate) wall_offset_ms: i64,
+    pub(crate) wall_offset: WallOffset,
     /// The limit on [`Store::used_bytes`] that was logged last; 0 means none.
     pub(crate) memory_limit: u64,
     /// Lookups that missed and that hit. Statistics, not replicated state.
@@ -145,9 +144,7 @@ impl Store {
     pub(in crate::kv) fn begin_entry(&mut self, entry: &Entry, is_new_term: bool) {
         self.credit_leases(entry, is_new_term);
         self.advance_clock(entry.time);
-        if let Some(ClockNote::WallOffset(ms)) = ClockNote::of(entry) {
-            self.wall_offset_ms = ms;
-        }
+        self.wall_offset.apply(entry);
         if let Some(limit) = memory_note::of(entry) {
             self.memory_limit = limit;
         }
@@ -157,12 +154,12 @@ impl Store {
 
     /// The Unix time in milliseconds at which the cluster clock shows `time`.
     pub(crate) fn unix_time(&self, time: ClusterTime) -> u64 {
-        time.0.saturating_add_signed(self.wall_offset_ms.saturating_neg())
+        time.0.saturating_add_signed(self.wall_offset.ms.saturating_neg())
     }
 
     /// What the cluster clock shows at a Unix time in milliseconds.
     pub(in crate::kv) fn cluster_time(&self, unix_ms: i64) -> i64 {
-        unix_ms.saturating_add(self.wall_offset_ms)
+        unix_ms.saturating_add(self.wall_offset.ms)
     }
 
     /// A deadline as the change history reports it to clients.

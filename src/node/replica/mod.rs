@@ -256,6 +256,7 @@ impl Replica {
             return;
         }
         self.log_memory_limit(now);
+        self.log_grown_lag(now);
         if let Some(payload) = self.hold(payload) {
             let payload = without_growth(&payload, self.batch_refusal()).unwrap_or(payload);
             self.raft.propose(now, EntryKind::Batch, payload);

@@ -4,17 +4,25 @@
 //! wall clocks. Absolute times go through a replicated offset instead. A node whose wall clock
 //! disagrees with the offset reports that to the leader, which logs a new offset once a majority
 //! reports the same one.
+//!
+//! After a full restart the cluster clock is reset from wall clocks. If it lagged before, that would
+//! be a jump, and TTLs would end early. A leader therefore logs its lag before it appends a batch,
+//! and the reset subtracts it. The leader's wall clock alone is enough for that: if it is ahead, keys
+//! expire late.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use super::Replica;
 use crate::node::notices::Notices;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::{Entry, EntryKind, Recovered};
+use crate::proto::lag_note::{self, WallOffset};
 use crate::proto::message::Message;
 use crate::proto::snapshot::SnapshotHeader;
-use crate::types::{CommandSet, Instant, LogIndex, ServerId, WallClock};
+use crate::types::{CommandSet, Instant, LogIndex, ServerId, Term, WallClock};
 
 /// Clocks that differ by less agree. The leader slews smaller differences away.
 const TOLERANCE_MS: u64 = 1000;
@@ -22,11 +30,19 @@ const TOLERANCE_MS: u64 = 1000;
 /// How long a report counts. A skewed node reports every second.
 const REPORT_LIFETIME: Duration = Duration::from_millis(2500);
 
+/// A lag that has grown by less is not logged. Wall clocks differ by about as much.
+const LAG_GROWTH_MS: i64 = 10;
+
+/// A lag that has shrunk by less is not logged. Slewing takes 200 s to remove this much.
+const LAG_DECLINE_MS: i64 = 100;
+
 #[derive(Default, Debug)]
 pub struct SkewReports {
     /// The offset that would fit each skewed member's wall clock, and when it was reported.
     offsets: BTreeMap<ServerId, (i64, Instant)>,
     is_skewed: bool,
+    /// [`WallOffset::lagging_ms`] after the last note that this node appended, with the term.
+    logged: Option<(Term, i64)>,
 }
 
 impl Replica {
@@ -49,6 +65,7 @@ impl Replica {
         wall: WallClock,
     ) -> Option<(ServerId, Message)> {
         self.raft.clock.observe_wall(now, wall);
+        self.log_declined_lag(now);
         let skew_ms = self.clock_skew_ms(now);
         let is_skewed = skew_ms.unsigned_abs() > TOLERANCE_MS;
         if std::mem::replace(&mut self.skew.is_skewed, is_skewed) != is_skewed {
@@ -92,32 +109,77 @@ impl Replica {
             |id| offsets.get(&id).is_some_and(|(ms, _)| ms.abs_diff(offset_ms) <= TOLERANCE_MS);
         if self.raft.membership().is_quorum(agrees) {
             offsets.clear();
-            self.raft.propose(now, EntryKind::Empty, ClockNote::WallOffset(offset_ms).encode());
+            self.append_note(now, ClockNote::WallOffset(offset_ms).encode(), offset_ms);
+        }
+    }
+
+    fn append_note(&mut self, now: Instant, note: Bytes, lagging_ms: i64) {
+        if self.raft.propose(now, EntryKind::Empty, note).is_some() {
+            self.skew.logged = Some((self.raft.current_term(), lagging_ms));
+        }
+    }
+
+    /// [`WallOffset::lagging_ms`] at the end of a leader's log, or `None` while entries of earlier
+    /// terms may still change it.
+    fn logged_lagging_ms(&self) -> Option<i64> {
+        let term = self.raft.current_term();
+        let own = self.skew.logged.filter(|(logged_in, _)| *logged_in == term).map(|(_, ms)| ms);
+        let is_current = self.raft.log().term_at(self.last_applied()) == Some(term);
+        own.or(is_current.then(|| self.store().wall_offset.lagging_ms()))
+    }
+
+    fn may_log_lag(&self) -> bool {
+        self.machine.command_set() >= CommandSet::FIFTH
+            && self.raft.accepts_proposals()
+            && !self.is_log_reserved()
+    }
+
+    /// Logs a lag that has grown. Must precede each batch, which may start a TTL.
+    #[inline]
+    pub(super) fn log_grown_lag(&mut self, now: Instant) {
+        let offset_ms = self.raft.clock.offset_ms();
+        let is_behind = |own_ms: i64, than: i64| own_ms < than.saturating_sub(LAG_GROWTH_MS);
+        if let Some(own_ms) = self.own_offset_ms(now)
+            && is_behind(own_ms, self.logged_lagging_ms().unwrap_or(offset_ms))
+            && self.may_log_lag()
+        {
+            self.append_note(now, lag_note::encode(own_ms), own_ms);
+        }
+    }
+
+    /// Logs a lag that has shrunk, so that keys do not expire needlessly late after a full restart.
+    fn log_declined_lag(&mut self, now: Instant) {
+        let own_ms = self.own_offset_ms(now).map(|ms| ms.min(self.raft.clock.offset_ms()));
+        if let Some((own_ms, logged_ms)) = own_ms.zip(self.logged_lagging_ms())
+            && own_ms > logged_ms.saturating_add(LAG_DECLINE_MS)
+            && self.may_log_lag()
+        {
+            self.append_note(now, lag_note::encode(own_ms), own_ms);
         }
     }
 
     /// Passes the store's offset at `index` to Raft. This also corrects an offset that was
     /// recovered from an entry that never committed.
     pub fn note_offset(&mut self, index: LogIndex) {
-        self.raft.clock.set_offset(index, self.machine.store().wall_offset_ms);
+        self.raft.clock.set_offset(index, self.machine.store().wall_offset.ms);
     }
 
     /// Does the same for the offset in a snapshot.
     pub fn adopt_snapshot(&mut self, header: &SnapshotHeader) {
-        self.raft.clock.set_offset(header.id.index, header.cluster_record().wall_offset_ms);
+        self.raft.clock.set_offset(header.id.index, header.cluster_record().wall_offset.ms);
     }
 }
 
-/// The latest wall clock offset on disk, with its log index.
-pub fn recovered_wall_offset(recovered: &Recovered, markers: &[Entry]) -> (LogIndex, i64) {
-    let logged = markers.iter().chain(&recovered.entries).rev().find_map(|entry| {
-        match ClockNote::of(entry)? {
-            ClockNote::WallOffset(ms) => Some((entry.index, ms)),
-            ClockNote::LeaderLastSeen(_) => None,
-        }
-    });
+/// The wall clock offset at the end of the log on disk, and the index that recorded its `ms`.
+pub fn recovered_wall_offset(recovered: &Recovered, markers: &[Entry]) -> (LogIndex, WallOffset) {
     let header = recovered.snapshot.as_ref().map(|(header, _)| header);
-    logged
-        .or(header.map(|header| (header.id.index, header.cluster_record().wall_offset_ms)))
-        .unwrap_or_default()
+    let saved = header.map(|header| (header.id.index, header.cluster_record().wall_offset));
+    let (mut index, mut offset) = saved.unwrap_or_default();
+    for entry in markers.iter().chain(&recovered.entries) {
+        offset.apply(entry);
+        if let Some(ClockNote::WallOffset(_)) = ClockNote::of(entry) {
+            index = entry.index;
+        }
+    }
+    (index, offset)
 }

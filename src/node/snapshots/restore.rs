@@ -222,7 +222,7 @@ pub fn replay(machine: &mut StateMachine, entry: &Entry) {
 /// The Unix time in milliseconds at which the clock of a snapshot's cluster shows `time`.
 #[doc(hidden)]
 pub fn unix_ms_of(header: &SnapshotHeader, time: ClusterTime) -> u64 {
-    time.0.saturating_add_signed(header.cluster_record().wall_offset_ms.saturating_neg())
+    time.0.saturating_add_signed(header.cluster_record().wall_offset.ms.saturating_neg())
 }
 
 /// Like [`replay`], but calls `observe` with the number of commands that have run: first with 0, and

@@ -326,7 +326,7 @@ impl World {
     /// The leader's term and the cluster clock on it, while that clock needs no correction.
     fn leader_clock(&self) -> Option<(Term, u64)> {
         let id = self.leader().filter(|_| {
-            !has_jumps(&self.script) && self.checkers.committed_store().wall_offset_ms == 0
+            !has_jumps(&self.script) && self.checkers.committed_store().wall_offset.ms == 0
         })?;
         let raft = self.node(id)?.raft();
         Some((raft.current_term(), raft.cluster_time(self.servers[&id].clock.local(self.now))?.0))

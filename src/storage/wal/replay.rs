@@ -12,6 +12,7 @@ use crate::limits;
 use crate::proto::batch::changes_users;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::{Entry, EntryKind, HardState};
+use crate::proto::lag_note;
 use crate::proto::record::{Body, RecordError};
 use crate::proto::stored_log::RecoveredPrefix;
 use crate::storage::error::StorageError;
@@ -247,6 +248,7 @@ impl Replay {
                 self.prefix.stored.push(&entry);
                 if entry.kind == EntryKind::Membership
                     || ClockNote::of(&entry).is_some()
+                    || lag_note::of(&entry).is_some()
                     || changes_users(&entry)
                 {
                     self.prefix.markers.push(entry);

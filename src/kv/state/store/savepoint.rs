@@ -11,6 +11,7 @@ use crate::kv::engine::records::Records;
 use crate::kv::engine::work::Until;
 use crate::kv::state::capture::Capture;
 use crate::limits;
+use crate::proto::lag_note::WallOffset;
 use crate::types::{ClusterTime, Revision};
 
 /// The number of records that `Store::fingerprint` covers.
@@ -51,7 +52,7 @@ pub(super) struct Savepoint {
     totals: Totals,
     content_bytes: usize,
     counts: Counts,
-    wall_offset_ms: i64,
+    wall_offset: WallOffset,
     memory_limit: u64,
 }
 
@@ -67,7 +68,7 @@ impl Store {
             totals: self.totals(),
             content_bytes: self.content_bytes,
             counts: self.counts.clone(),
-            wall_offset_ms: self.wall_offset_ms,
+            wall_offset: self.wall_offset,
             memory_limit: self.memory_limit,
         }));
     }
@@ -121,13 +122,12 @@ impl Store {
         }
         self.leases.roll_back();
         self.sessions.roll_back();
-        let Savepoint {
-            capture, totals, content_bytes, counts, wall_offset_ms, memory_limit, ..
-        } = *savepoint;
+        let Savepoint { capture, totals, content_bytes, counts, wall_offset, memory_limit, .. } =
+            *savepoint;
         self.creations.roll_back(totals.revision);
         (self.clock, self.revision, self.expired) = (totals.clock, totals.revision, totals.expired);
         (self.capture, self.content_bytes, self.counts) = (capture, content_bytes, counts);
-        (self.wall_offset_ms, self.memory_limit) = (wall_offset_ms, memory_limit);
+        (self.wall_offset, self.memory_limit) = (wall_offset, memory_limit);
         true
     }
 

@@ -87,7 +87,7 @@ impl Store {
         let mut store = Store { revision: header.revision, history, ..Store::default() };
         store.advance_clock(header.clock);
         store.raise(header.command_set);
-        store.wall_offset_ms = header.cluster_record().wall_offset_ms;
+        store.wall_offset = header.cluster_record().wall_offset;
         store.memory_limit = header.cluster_record().memory_limit;
         store
     }
