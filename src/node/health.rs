@@ -67,6 +67,8 @@ pub struct Health {
     next_check: Instant,
     /// The last check's diagnosis, and since when every check has had one.
     impaired: Option<(Impairment, Instant)>,
+    /// The diagnosis has lasted for longer than an election takes.
+    is_out_of_service: bool,
     /// Why no new batch is sent, if none is.
     holds_writes: Option<Impairment>,
     /// A commit index that the leader announced, and by when this node should reach it. It is
@@ -85,6 +87,11 @@ impl Health {
     #[inline]
     pub fn is_due(&self, now: Instant) -> bool {
         now >= self.next_check || self.holds_writes.is_some()
+    }
+
+    /// Whether this node has been unable to serve for so long that waiting is unlikely to help.
+    pub fn is_out_of_service(&self) -> bool {
+        self.is_out_of_service
     }
 
     /// A write that is sent now would probably run without this node seeing its result.
@@ -163,6 +170,7 @@ impl Backend {
         let health = &mut self.health;
         let since = health.impaired.map_or(now, |(_, since)| since);
         health.impaired = impairment.map(|impairment| (impairment, since));
+        health.is_out_of_service = impairment.is_some() && now.since(since) >= 2 * timeout;
         // The leader stops sending to a follower whose disk is stalled long before the check fails.
         let stalling = (raft.disk_stall(now) > timeout).then_some(Impairment::DiskStalled);
         health.holds_writes = impairment.or(stalling);

@@ -4,6 +4,7 @@
 //! all voters. A limit that is set explicitly on a follower affects only that node's clients.
 
 use super::backend::Backend;
+use super::clients::Client;
 use crate::proto::message::GrowthRefusal;
 use crate::types::Instant;
 
@@ -37,9 +38,30 @@ impl Backend {
     }
 
     /// Why this node's clients may not grow the store, according to the leader or the local limit.
+    #[inline]
     pub fn growth_refusal(&self) -> Option<GrowthRefusal> {
+        // The leader's last message may be older than the entries that this node has applied.
+        let store = self.replica.store();
+        let is_current = |refusal: &GrowthRefusal| {
+            *refusal == GrowthRefusal::Disk
+                || store.committed_bytes().max(1) as u64 >= store.memory_limit
+        };
         let own = || self.is_over_quota().then_some(GrowthRefusal::Memory);
-        self.replica.raft().growth_refusal().or_else(own)
+        self.replica.raft().growth_refusal().filter(is_current).or_else(own)
+    }
+
+    /// The same for one client's next command. The log decides instead if it enforces this node's
+    /// limit and the client has unapplied writes, which may free memory. It also decides for a write
+    /// in a session, which may be a retry of one that has run.
+    #[inline]
+    pub fn growth_refusal_for(&self, client: &Client) -> Option<GrowthRefusal> {
+        self.growth_refusal().filter(|refusal| {
+            let store = self.replica.store();
+            let (logged, own) = (store.memory_limit, self.memory_limit());
+            let log_decides = client.writing > 0 && logged > 0 && (own == 0 || logged <= own)
+                || client.mark.is_some() && store.is_full();
+            *refusal == GrowthRefusal::Disk || !log_decides
+        })
     }
 
     /// Runs before batches are sent. Returns whether the store has reached the limit.

@@ -72,7 +72,7 @@ impl Node {
         self.frontend.run_parked(&mut self.backend, now, effects);
         self.frontend.advance_listings(&mut self.backend, effects);
         self.frontend.observe_work(&mut self.backend, now, effects);
-        self.frontend.seal_turn(&self.backend);
+        self.frontend.seal_turn(&mut self.backend, now);
         let room = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
             DiskSpace::Exhausted.into()
         } else {

@@ -4,6 +4,7 @@
 //! commands whatever order they complete in.
 
 mod absent_keys;
+mod login;
 mod retries;
 mod script_window;
 pub mod stats;
@@ -11,10 +12,10 @@ pub mod transaction;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use absent_keys::AbsentKeys;
 use bytes::Bytes;
+pub use login::{Confirmation, Credentials, Login};
 use script_window::ScriptWindow;
 use transaction::Block;
 
@@ -88,6 +89,7 @@ pub struct Client {
     pub is_http: bool,
     pub database: u8,
     pub login: Login,
+    pub credentials: Option<Box<Credentials>>,
     /// The slot of its blocking command, whose replies go to `Clients::attempts`.
     pub blocking_slot: Option<u64>,
     pub is_half_closed: bool,
@@ -126,6 +128,20 @@ pub struct Parked {
     pub is_held: bool,
     /// Whether it is in `Clients::unparked`, which must list it only once.
     pub is_released: bool,
+    /// Where the first of them stand with a read barrier, and how many commands that applies to.
+    pub barrier: Option<(Barrier, usize)>,
+}
+
+/// The state of the read barrier that a connection's parked commands wait for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Barrier {
+    Pending,
+    /// This node has applied everything that was acknowledged before the commands arrived.
+    Passed,
+    /// The first command has stopped waiting, and is decided on the local state.
+    Abandoned,
+    /// No read index arrived in time.
+    Failed,
 }
 
 /// The commands since a connection last had none outstanding; see [`retries`].
@@ -152,15 +168,6 @@ struct Outbox {
     is_cut_off: bool,
     /// Bytes of pushes that its socket has not accepted yet.
     pushed_bytes: usize,
-}
-
-#[derive(Debug, Clone, PartialEq)]
-pub enum Login {
-    /// The default user, as long as that has no password.
-    Anonymous,
-    /// The HTTP request's credentials are wrong.
-    Rejected,
-    User(Arc<str>),
 }
 
 #[derive(Debug)]
@@ -203,6 +210,8 @@ pub struct Clients {
     pub stats: stats::CommandStats,
     /// The results of attempts by blocking commands.
     pub attempts: Vec<(ClientId, Reply)>,
+    /// The clients that have logged in during this turn.
+    pub logins: Vec<ClientId>,
     /// See [`Clients::as_loading`].
     reports_loading: bool,
 }
@@ -248,6 +257,7 @@ impl Clients {
             blocking_slot: None,
             database: 0,
             login: Login::Anonymous,
+            credentials: None,
             profile: Profile {
                 last_command: "NULL",
                 since: now,
@@ -591,6 +601,7 @@ impl Clients {
     pub fn unpark(&mut self, id: ClientId) {
         let Some(client) = self.find(id) else { return };
         let is_free = !client.is_held
+            && !matches!(client.parked.barrier, Some((Barrier::Pending, _)))
             && client.reading == 0
             && (client.writing == 0 || !client.parked.awaits_earlier);
         if is_free && !client.parked.requests.is_empty() && !client.parked.is_released {
@@ -683,6 +694,12 @@ impl Client {
 
     pub fn user(&self) -> &str {
         if let Login::User(name) = &self.login { name } else { crate::kv::acl::DEFAULT }
+    }
+
+    /// Whether its login has only been checked on a state that may have been out of date.
+    #[inline]
+    pub fn is_unconfirmed(&self) -> bool {
+        self.credentials.as_ref().is_some_and(|it| it.confirmation != Confirmation::Done)
     }
 
     /// Whether it is being disconnected and gets no more replies.

@@ -48,6 +48,11 @@ impl Block {
         self.transaction.as_ref().map(|transaction| transaction.queued.len())
     }
 
+    /// Whether a transaction is open and can make the store grow.
+    pub fn grows(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| transaction.effect == Effect::Grows)
+    }
+
     /// Makes EXEC fail, if a transaction is open.
     pub fn abort(&mut self) {
         if let Some(transaction) = &mut self.transaction {

@@ -7,7 +7,8 @@ use super::local::client::client_line;
 use super::pipeline::Call;
 use crate::config::PasswordHash;
 use crate::kv::acl::{self, DEFAULT, Denial, RECOVERY};
-use crate::kv::commands::server::connection::{Credentials, ReadMode};
+use crate::kv::commands::server::connection::{ReadMode, hello_with_credentials};
+use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::dispatch::ConnectionCommand;
 use crate::kv::dispatch::{Flags, Group, NEVER_LOGGED};
 use crate::kv::error::CommandError;
@@ -15,12 +16,13 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::auth::LoggedDenial;
 use crate::node::backend::Backend;
-use crate::node::clients::Clients;
-use crate::node::clients::{Client, Login};
+use crate::node::clients::{Client, Confirmation, Credentials, Login};
 use crate::node::effect::Effect;
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 use crate::types::{ClientId, Instant, LogIndex};
+
+const AUTH: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Auth);
 
 const USERS_UNKNOWN: &str = "LOADING this node has not loaded the cluster's users yet";
 
@@ -48,8 +50,8 @@ pub(super) fn unauthenticated(backend: &Backend, client: &Client) -> Reply {
     }
 }
 
-fn verify(backend: &Backend, [name, password]: [&[u8]; 2]) -> Option<Login> {
-    let (secrets, password) = (&backend.config.auth, PasswordHash::of(password));
+fn verify(backend: &Backend, name: &[u8], password: PasswordHash) -> Option<Login> {
+    let secrets = &backend.config.auth;
     if name == b"recovery" && secrets.recovery_password == Some(password) {
         return Some(Login::User(RECOVERY.into()));
     }
@@ -65,9 +67,58 @@ fn verify(backend: &Backend, [name, password]: [&[u8]; 2]) -> Option<Login> {
         .then(|| if is_anonymous { Login::Anonymous } else { Login::User(user.name.clone()) })
 }
 
-fn set_login(clients: &mut Clients, id: ClientId, login: Login) {
-    if let Some(client) = clients.find(id) {
-        client.login = login;
+/// The first candidate that names a user with its password, or else the verdict on the last.
+fn verify_any(backend: &Backend, candidates: &[(Box<[u8]>, PasswordHash)]) -> Option<Login> {
+    let mut logins = candidates.iter().map(|(name, password)| verify(backend, name, *password));
+    let named = logins.clone().flatten().find(|login| *login != Login::Anonymous);
+    named.or_else(|| logins.next_back()?)
+}
+
+/// Records the verdict on `candidates`. The log checks anonymous writes, and the recovery user does
+/// not depend on replicated state. Any other verdict needs to be confirmed.
+fn set_login(client: &mut Client, login: Login, candidates: Vec<(Box<[u8]>, PasswordHash)>) {
+    client.login = login;
+    let is_local = client.login == Login::Anonymous || client.user() == RECOVERY;
+    client.credentials = (!is_local)
+        .then(|| Box::new(Credentials { candidates, confirmation: Confirmation::Needed }));
+}
+
+/// Checks a login again after the read barrier with this number has passed.
+pub(super) fn confirm(
+    backend: &mut Backend,
+    id: ClientId,
+    barrier: u64,
+    effects: &mut Vec<Effect>,
+) {
+    let credentials = backend.clients.get(id).and_then(|client| client.credentials.as_ref());
+    let is_due =
+        |it: &Credentials| matches!(it.confirmation, Confirmation::Awaits(n) if n <= barrier);
+    let Some(credentials) = credentials.filter(|it| is_due(it)) else { return };
+    let login = verify_any(backend, &credentials.candidates).unwrap_or(Login::Rejected);
+    let Some(client) = backend.clients.find(id) else { return };
+    client.credentials.iter_mut().for_each(|it| it.confirmation = Confirmation::Done);
+    if std::mem::replace(&mut client.login, login) != client.login {
+        enforce_on(backend, [id], effects);
+    }
+}
+
+/// The user name and password of `AUTH` or `HELLO`, if the command is a login.
+fn credentials_of<'a>((command, args): Call<'a>) -> Option<[&'a [u8]; 2]> {
+    match (command.local()?, args.get(2)) {
+        (AUTH, Some(password)) => Some([args.get(1)?, password]),
+        (AUTH, None) => Some([DEFAULT.as_bytes(), args.get(1)?]),
+        (ConnectionCommand::Hello, _) => hello_with_credentials(args).ok()?.1,
+        _ => None,
+    }
+}
+
+/// Whether the command is a login that this node's state refuses.
+pub(super) fn is_failing_login(backend: &Backend, call @ (command, args): Call<'_>) -> bool {
+    let is_open = || backend.auth.is_open(&backend.config, backend.replica.store().users());
+    match (command.local(), credentials_of(call)) {
+        (Some(AUTH), _) if args.len() == 2 && is_open() => true,
+        (_, Some([name, password])) => verify(backend, name, PasswordHash::of(password)).is_none(),
+        _ => false,
     }
 }
 
@@ -76,21 +127,29 @@ pub(super) fn log_in(
     backend: &mut Backend,
     now: Instant,
     id: ClientId,
-    credentials: Credentials<'_>,
+    credentials: Option<[&[u8]; 2]>,
 ) -> Result<(), Reply> {
-    let Some(credentials @ [name, _]) = credentials else {
+    let Some([name, password]) = credentials else {
         let refused = backend.clients.get(id).filter(|client| !is_authenticated(backend, client));
         return refused.map_or(Ok(()), |client| Err(unauthenticated(backend, client)));
     };
-    if let Some(login) = verify(backend, credentials) {
-        set_login(&mut backend.clients, id, login);
-        return Ok(());
+    let password = PasswordHash::of(password);
+    let Some(login) = verify(backend, name, password) else {
+        return Err(refuse_login(backend, now, id, name));
+    };
+    if let Some(client) = backend.clients.find(id) {
+        set_login(client, login, vec![(name.into(), password)]);
+        backend.clients.logins.push(id);
     }
+    Ok(())
+}
+
+fn refuse_login(backend: &mut Backend, now: Instant, id: ClientId, name: &[u8]) -> Reply {
     if !backend.auth.knows_users() {
-        return Err(Reply::Error(USERS_UNKNOWN.into()));
+        return Reply::Error(USERS_UNKNOWN.into());
     }
     log_denial(backend, now, id, Some(name), Denial { reason: "auth", object: "AUTH".to_owned() });
-    Err(CommandError::WrongPassword.reply())
+    CommandError::WrongPassword.reply()
 }
 
 pub(super) fn auth(backend: &mut Backend, now: Instant, id: ClientId, args: Args<'_>) -> Reply {
@@ -106,18 +165,28 @@ pub(super) fn auth(backend: &mut Backend, now: Instant, id: ClientId, args: Args
 }
 
 /// Every HTTP request is authenticated again, by `user:password` or the default user's password.
+/// Credentials that were confirmed on this connection need no further barrier.
 pub(super) fn log_in_http(backend: &mut Backend, now: Instant, id: ClientId, token: Option<&[u8]>) {
-    let Some(token) = token else { return set_login(&mut backend.clients, id, Login::Anonymous) };
-    let whole = [DEFAULT.as_bytes(), token];
-    let credentials = match token.iter().position(|byte| *byte == b':') {
-        Some(0) => [whole[0], &token[1..]],
-        Some(at) if !matches!(verify(backend, whole), Some(Login::User(_))) => {
-            [&token[..at], &token[at + 1..]]
+    let candidate = |name: &[u8], password| (name.into(), PasswordHash::of(password));
+    let default = DEFAULT.as_bytes();
+    let candidates =
+        token.map_or(Vec::new(), |token| match token.iter().position(|byte| *byte == b':') {
+            Some(0) => vec![candidate(default, &token[1..])],
+            Some(at) => vec![candidate(default, token), candidate(&token[..at], &token[at + 1..])],
+            None => vec![candidate(default, token)],
+        });
+    let login = match (verify_any(backend, &candidates), candidates.last()) {
+        (Some(login), _) => login,
+        (None, None) => Login::Anonymous,
+        (None, Some((name, _))) => {
+            refuse_login(backend, now, id, name);
+            Login::Rejected
         }
-        _ => whole,
     };
-    if log_in(backend, now, id, Some(credentials)).is_err() {
-        set_login(&mut backend.clients, id, Login::Rejected);
+    let Some(client) = backend.clients.find(id) else { return };
+    let is_repeated = client.credentials.as_ref().is_some_and(|it| it.candidates == candidates);
+    if !is_repeated || login != client.login || login == Login::Rejected {
+        set_login(client, login, candidates);
     }
 }
 
@@ -135,13 +204,12 @@ fn log_denial(
     backend.auth.log(LoggedDenial { denial, user, context, client, at: now, count: 1 });
 }
 
-pub(super) fn authorize(
-    backend: &mut Backend,
-    now: Instant,
-    id: ClientId,
+/// Checks a command against this node's users. The error is `None` if the client is not logged in.
+pub(super) fn check(
+    backend: &Backend,
+    client: &Client,
     (command, args): Call<'_>,
-) -> Result<(), Reply> {
-    let Some(client) = backend.clients.get(id) else { return Ok(()) };
+) -> Result<(), Option<Denial>> {
     if command.flags.contains(Flags::NO_AUTH)
         || command.local() == Some(ConnectionCommand::RaftHealth)
         || client.user() == RECOVERY
@@ -149,41 +217,62 @@ pub(super) fn authorize(
         return Ok(());
     }
     if !is_authenticated(backend, client) || !backend.auth.knows_users() {
-        return Err(unauthenticated(backend, client));
+        return Err(None);
     }
     let store = backend.replica.store();
     let user = store.users().get(client.user().as_bytes());
     acl::Context { table: &TABLE, store, scope: client.scope() }
         .check_enabled(user, command, args)
         .and_then(|()| user.map_or(Ok(()), |user| user.check_session_use(&TABLE, command)))
-        .map_err(|denial| {
-            let reply = denial.reply();
-            log_denial(backend, now, id, None, denial);
-            reply
-        })
+        .map_err(Some)
+}
+
+/// Like [`check`], but logs a denial and returns its error.
+pub(super) fn authorize(
+    backend: &mut Backend,
+    now: Instant,
+    id: ClientId,
+    call: Call<'_>,
+) -> Result<(), Reply> {
+    let Some(client) = backend.clients.get(id) else { return Ok(()) };
+    let Err(denial) = check(backend, client, call) else { return Ok(()) };
+    let Some(denial) = denial else { return Err(unauthenticated(backend, client)) };
+    let reply = denial.reply();
+    log_denial(backend, now, id, None, denial);
+    Err(reply)
 }
 
 /// Closes the connections that the current users and password files no longer allow.
 pub(super) fn enforce(backend: &mut Backend, effects: &mut Vec<Effect>) {
-    let users = backend.replica.store().users();
-    let is_revoked = |(id, client): &(ClientId, &Client)| match users.get(client.user().as_bytes())
-    {
+    let ids: Vec<_> = backend.clients.iter_with_ids().map(|(id, _)| id).collect();
+    enforce_on(backend, ids, effects);
+}
+
+fn enforce_on(
+    backend: &mut Backend,
+    ids: impl IntoIterator<Item = ClientId>,
+    effects: &mut Vec<Effect>,
+) {
+    for id in ids {
+        if backend.clients.get(id).is_some_and(|client| is_revoked(backend, id, client)) {
+            backend.subscriptions.leave(id);
+            backend.clients.cut_off(id, effects);
+        }
+    }
+}
+
+fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
+    match backend.replica.store().users().get(client.user().as_bytes()) {
         _ if client.user() == RECOVERY => backend.config.auth.recovery_password.is_none(),
         // An idle one gets NOAUTH for its next command.
         _ if !is_authenticated(backend, client) => {
             client.reading + client.writing > 0
                 || client.is_held
-                || backend.subscriptions.has(*id)
-                || backend.subscriptions.trackers().has(*id)
+                || backend.subscriptions.has(id)
+                || backend.subscriptions.trackers().has(id)
         }
-        Some(user) if user.is_enabled => !backend.subscriptions.are_permitted(*id, user),
+        Some(user) if user.is_enabled => !backend.subscriptions.are_permitted(id, user),
         _ => true,
-    };
-    let revoked: Vec<_> =
-        backend.clients.iter_with_ids().filter(is_revoked).map(|(id, _)| id).collect();
-    for id in revoked {
-        backend.subscriptions.leave(id);
-        backend.clients.cut_off(id, effects);
     }
 }
 

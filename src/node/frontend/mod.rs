@@ -1,6 +1,7 @@
 //! Routes client commands and holds them until they can be answered.
 
 pub(super) mod access;
+mod barrier;
 mod blocked;
 mod busy;
 mod gateway;
@@ -47,6 +48,7 @@ pub struct Frontend {
     /// This node's own batch, while it is being applied.
     own_batch: Option<OwnBatch>,
     reads: Reads,
+    barriers: barrier::Barriers,
     listings: Listings,
     long_read: Option<LongRead>,
     holding: Holding,
@@ -77,6 +79,7 @@ impl Frontend {
             gateway: Gateway::new(boot),
             own_batch: None,
             waiters: Default::default(),
+            barriers: Default::default(),
             busy: Default::default(),
             kills: Default::default(),
             has_filled_window: false,
@@ -168,6 +171,7 @@ impl Frontend {
             }
             self.gateway.time_out(now, timeout, &mut backend.clients, effects);
             self.reads.time_out(now, timeout, &mut backend.clients, effects);
+            self.release_barriers(backend, effects);
         }
         self.kills.time_out(backend, if is_exiting { Instant::NEVER } else { now }, effects);
         self.reads.ask_overdue_again(now, backend.config.resend_after());
@@ -226,7 +230,10 @@ impl Frontend {
     }
 
     /// Closes this turn's write batch and read group.
-    pub fn seal_turn(&mut self, backend: &Backend) {
+    pub fn seal_turn(&mut self, backend: &mut Backend, now: Instant) {
+        if !backend.clients.logins.is_empty() {
+            self.confirm_logins(backend, now);
+        }
         if !self.keeps_batch_open(backend) {
             self.gateway.end_batch();
         }

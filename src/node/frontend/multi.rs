@@ -66,7 +66,8 @@ impl Frontend {
         in_batch: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let refused = backend.growth_refusal();
+        let refused =
+            backend.clients.get(origin.client).and_then(|it| backend.growth_refusal_for(it));
         let loading_percent = backend.snapshots.loading_percent();
         let Some(client) = backend.clients.find(origin.client) else {
             return;
@@ -244,7 +245,8 @@ fn queue_in_transaction(
     command: &'static Spec,
     args: Args<'_>,
 ) -> Option<Reply> {
-    let refused = backend.growth_refusal().filter(|_| TABLE.grows(command, args));
+    let refused =
+        backend.growth_refusal_for(backend.clients.get(id)?).filter(|_| TABLE.grows(command, args));
     let loading_percent = backend.snapshots.loading_percent();
     let queued = backend.clients.find(id)?.block.transaction.as_ref()?;
     let queued_bytes = queued.arena.len();
@@ -408,6 +410,22 @@ pub fn has_write<'a>(client: &Client, commands: impl Iterator<Item = &'a Spec>) 
         }
     }
     false
+}
+
+/// The reply to a command that is refused with `error`, which also ends or aborts a transaction.
+pub(super) fn refuse_in_transaction(
+    clients: &mut Clients,
+    id: ClientId,
+    command: &Spec,
+    error: Reply,
+) -> Reply {
+    let is_open = clients.get(id).is_some_and(|client| client.block.transaction.is_some());
+    if is_open && command.local() == Some(ConnectionCommand::Exec) {
+        clients.take_block(id);
+        return abort_because(&error);
+    }
+    abort_transaction(clients, id);
+    error
 }
 
 /// Makes an open transaction fail at `EXEC`, because one of its commands was refused.

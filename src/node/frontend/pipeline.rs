@@ -9,9 +9,12 @@ use bytes::Bytes;
 
 use super::Frontend;
 use super::access;
+use super::barrier::{Gate, Reason};
 use super::local::acl;
 use super::local::cluster::redirection;
-use super::multi::{abort_transaction, has_write, queue_command, queue_invalid};
+use super::multi::{
+    abort_transaction, has_write, queue_command, queue_invalid, refuse_in_transaction,
+};
 use super::pending_reads::Responder;
 use crate::kv::commands::data::{mirror, session};
 use crate::kv::commands::server::clients::ClientCommand;
@@ -28,7 +31,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::census;
 use crate::node::clients::Clients;
-use crate::node::clients::{Login, Origin};
+use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::requests::{Request, Requests};
@@ -272,7 +275,10 @@ impl Frontend {
                 // It waits for the next turn, or for earlier reads, which will unpark it.
                 return backend.clients.unpark(id);
             }
-            self.route_request(backend, now, id, request, in_batch, effects);
+            if let Err(reason) = self.route_request(backend, now, id, request, in_batch, effects) {
+                self.await_barrier(backend, now, id, (reason, places.end - position));
+                return self.park(backend, id, (batch, position..places.end), true, false, effects);
+            }
             if self.has_filled_window {
                 self.has_filled_window = false;
                 let rest = position + 1..places.end;
@@ -284,6 +290,7 @@ impl Frontend {
         }
     }
 
+    /// Routes one request, unless it must wait for a read barrier.
     fn route_request(
         &mut self,
         backend: &mut Backend,
@@ -292,20 +299,24 @@ impl Frontend {
         request: &Resolved<'_>,
         in_batch: bool,
         effects: &mut Vec<Effect>,
-    ) {
-        backend.telemetry.count_command();
+    ) -> Result<(), Reason> {
+        if request.command().is_none() {
+            begin_request(backend, id);
+        }
         match request {
             Resolved::Command(command, args) => {
-                self.route_command(backend, now, id, (command, *args), in_batch, effects);
+                self.route_command(backend, now, id, (command, *args), in_batch, effects)?;
             }
             Resolved::InSession(mark, command, args) => {
                 if let Some(client) = backend.clients.find(id) {
                     client.mark = Some(*mark);
                 }
-                self.route_command(backend, now, id, (command, *args), in_batch, effects);
+                let routed =
+                    self.route_command(backend, now, id, (command, *args), in_batch, effects);
                 if let Some(client) = backend.clients.find(id) {
                     client.mark = None;
                 }
+                routed?;
             }
             Resolved::Invalid(error, args) => {
                 if !access::is_unprotected(backend)
@@ -314,7 +325,8 @@ impl Frontend {
                     && let Err(denied) =
                         self.admit(backend, now, id, (command, *args), ReadMode::Linearizable)
                 {
-                    return answer_now(&mut backend.clients, id, denied, effects);
+                    answer_now(&mut backend.clients, id, denied, effects);
+                    return Ok(());
                 }
                 backend.clients.stats.count_invalid(*args, error.is_found_early());
                 let is_queued =
@@ -349,18 +361,47 @@ impl Frontend {
                 backend.clients.close(id, effects);
             }
         }
+        Ok(())
     }
 
+    #[inline]
     fn route_command(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         id: ClientId,
+        call: Call<'_>,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Reason> {
+        match self.gate(backend, id, call) {
+            Gate::Wait(reason) => return Err(reason),
+            Gate::Open { is_permitted } => {
+                begin_request(backend, id);
+                self.dispatch(backend, now, (id, is_permitted), call, in_batch, effects);
+            }
+            Gate::Refuse(reply) => {
+                begin_request(backend, id);
+                let reply = refuse_in_transaction(&mut backend.clients, id, call.0, reply);
+                if let Some(origin) = backend.clients.open_command(id, Some(call.0)) {
+                    backend.clients.answer(origin, reply, effects);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a command that need not wait, and passes it to its handler.
+    fn dispatch(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        (id, is_permitted): (ClientId, bool),
         (command, args): Call<'_>,
         in_batch: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let growth_refusal = backend.growth_refusal();
+        let growth_refusal = backend.clients.get(id).and_then(|it| backend.growth_refusal_for(it));
         let loading_percent = backend.snapshots.loading_percent();
         let Some(client) = backend.clients.find(id) else {
             return;
@@ -371,7 +412,6 @@ impl Frontend {
         client.profile.last_command = command.name;
         let (read_mode, is_http) = (client.read_mode, client.is_http);
         let is_in_session = client.mark.is_some();
-        let is_rejected = client.login == Login::Rejected;
         let Some(origin) = backend.clients.open_command(id, Some(command)) else {
             return;
         };
@@ -381,7 +421,7 @@ impl Frontend {
             Handler::Local(command) => Some(command),
             _ => None,
         };
-        if (is_rejected || !self.was_admitted || !access::is_unprotected(backend))
+        if (!is_permitted || !self.was_admitted)
             && let Err(denied) = self.admit(backend, now, id, (command, args), read_mode)
         {
             return backend.clients.answer(origin, denied, effects);
@@ -437,9 +477,8 @@ impl Frontend {
         if own.is_none() && backend.replica.is_out_of_reach(read_mode, command.is_write()) {
             return backend.clients.answer(origin, left_behind(), effects);
         }
-        if let Some(refused) = growth_refusal.filter(|_| own.is_none() && TABLE.grows(command, args))
-            // It may be a retry of a write that has run. The log refuses it if it is not.
-            && !(is_in_session && refused == GrowthRefusal::Memory && backend.replica.store().is_full())
+        if let Some(refused) =
+            growth_refusal.filter(|_| own.is_none() && TABLE.grows(command, args))
         {
             reached(Mark::GrowthRefused);
             return backend.clients.answer(origin, refusal(refused), effects);
@@ -588,6 +627,17 @@ impl Frontend {
                 false => self.reads.push(now, origin, command, args),
             }
         }
+    }
+}
+
+/// Counts a request that is about to be routed, also against the barrier that has covered it.
+#[inline]
+fn begin_request(backend: &mut Backend, id: ClientId) {
+    backend.telemetry.count_command();
+    if let Some(client) = backend.clients.find(id)
+        && let Some((barrier, count)) = client.parked.barrier
+    {
+        client.parked.barrier = (count > 1).then(|| (barrier, count - 1));
     }
 }
 

@@ -11,7 +11,7 @@ use super::pending_reads::{HeldReads, Responder, ThrottledReads};
 use crate::kv::dispatch::{ReadContext, Spec};
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::{Clients, Origin};
+use crate::node::clients::{Barrier, Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::not_done;
 use crate::node::telemetry::slowlog::Slowlog;
@@ -36,6 +36,8 @@ struct Group {
     asked_from: Option<ReadId>,
     /// Some of its reads were throttled, so the group's latency does not apply to all of them.
     is_in_part: bool,
+    /// Its number as a read barrier, or 0 if no client waits for it as one.
+    barrier: u64,
 }
 
 /// What a group waits for.
@@ -73,6 +75,7 @@ impl Group {
             next: 0,
             asked_from: None,
             is_in_part: false,
+            barrier: 0,
         }
     }
 
@@ -103,6 +106,10 @@ pub struct Reads {
     /// index.
     early: Vec<(ServerId, ReadId)>,
     remote: VecDeque<RemoteRead>,
+    /// The numbers of the last read barriers that began, passed and timed out.
+    last_barrier: u64,
+    passed_barrier: u64,
+    failed_barrier: u64,
 }
 
 impl Reads {
@@ -119,6 +126,9 @@ impl Reads {
             throttled: ThrottledReads::new(),
             early: Vec::new(),
             remote: VecDeque::new(),
+            last_barrier: 0,
+            passed_barrier: 0,
+            failed_barrier: 0,
         }
     }
 
@@ -148,6 +158,22 @@ impl Reads {
     pub fn push(&mut self, now: Instant, origin: Origin, command: &'static Spec, args: Args<'_>) {
         let group = self.open_group.get_or_insert_with(|| Group::new(now, State::Fresh));
         group.reads.push(origin, command, args, 0);
+    }
+
+    /// Makes this turn's group a read barrier, and returns its number.
+    pub fn begin_barrier(&mut self, now: Instant) -> u64 {
+        let group = self.open_group.get_or_insert_with(|| Group::new(now, State::Fresh));
+        if group.barrier == 0 {
+            self.last_barrier += 1;
+            group.barrier = self.last_barrier;
+        }
+        group.barrier
+    }
+
+    /// How a barrier has ended, if it has. A later barrier that has passed serves it too.
+    pub fn outcome_of_barrier(&self, barrier: u64) -> Option<Barrier> {
+        let has_failed = (barrier <= self.failed_barrier).then_some(Barrier::Failed);
+        (barrier <= self.passed_barrier).then_some(Barrier::Passed).or(has_failed)
     }
 
     /// Defers a read that only lacks budget in this turn.
@@ -298,6 +324,7 @@ impl Reads {
             }
             let group = self.groups.pop_front().expect("just seen");
             self.bytes -= group.reads.bytes();
+            self.passed_barrier = self.passed_barrier.max(group.barrier);
             let clients = &mut *responder.clients;
             if !group.is_in_part {
                 let at = ClusterTime(context.store.unix_time(context.now));
@@ -336,6 +363,7 @@ impl Reads {
             reached(Mark::ReadTimedOut);
             let group = self.groups.remove(place).expect("just seen");
             self.bytes -= group.reads.bytes();
+            self.failed_barrier = self.failed_barrier.max(group.barrier);
             let reply: Reply = not_done(timeout);
             for origin in group.reads.origins().skip(group.next) {
                 clients.answer(origin, reply.clone(), effects);
@@ -388,13 +416,19 @@ impl Reads {
 }
 
 impl Frontend {
-    /// Answers confirmed reads: this node's own and, on the leader, the followers' requests.
+    /// Answers confirmed reads, and releases the commands that have waited for a barrier.
     pub fn release_reads(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         effects: &mut Vec<Effect>,
     ) {
+        self.answer_reads(backend, now, effects);
+        self.release_barriers(backend, effects);
+    }
+
+    /// Answers confirmed reads: this node's own and, on the leader, the followers' requests.
+    fn answer_reads(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
         let Reads { groups, remote, is_cut_short, .. } = &self.reads;
         if groups.is_empty() && remote.is_empty() && !is_cut_short {
             return;

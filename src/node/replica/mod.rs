@@ -50,6 +50,8 @@ pub struct Replica {
     id: ServerId,
     raft: Raft,
     machine: StateMachine,
+    /// The last index of the log when this node started.
+    recovered_index: LogIndex,
     /// The entry that an earlier turn applied only in part.
     interrupted: Option<Applying>,
     /// Whether the last turn far exceeded its work budget.
@@ -79,6 +81,7 @@ impl Replica {
     pub fn new(raft: Raft) -> Replica {
         Replica {
             id: raft.id(),
+            recovered_index: raft.log().last_index(),
             raft,
             machine: StateMachine::default(),
             interrupted: None,
@@ -263,11 +266,12 @@ impl Replica {
         }
     }
 
-    /// Why a leader refuses whole batches. A logged memory limit refuses single commands instead.
+    /// Why a leader refuses whole batches. A logged memory limit refuses single commands instead, at
+    /// their position in the log, where earlier commands may have freed memory.
     #[inline]
     fn batch_refusal(&self) -> Option<GrowthRefusal> {
-        let refusal = self.raft.growth_refusal();
-        refusal.filter(|refusal| *refusal == GrowthRefusal::Disk || !self.store().is_full())
+        let is_logged = || self.logged_memory_limit() == self.memory_limit;
+        self.raft.growth_refusal().filter(|refusal| *refusal == GrowthRefusal::Disk || !is_logged())
     }
 
     /// The memory limit at the end of a leader's log, as far as it knows.

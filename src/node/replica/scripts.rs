@@ -302,7 +302,7 @@ impl Replica {
         if self.scripts.trial.as_ref().map_or(!self.may_begin_trial(), |open| open.is_ending) {
             return false;
         }
-        let (log, applied) = (self.raft.log(), self.last_applied());
+        let (log, applied, refused) = (self.raft.log(), self.last_applied(), self.batch_refusal());
         let through = self.scripts.trial.as_ref().map_or(applied, |open| open.through);
         let unapplied = (through.0 + 1..=log.last_index().0).map(LogIndex);
         let mut bytes = 0;
@@ -341,7 +341,7 @@ impl Replica {
             payload: first.payload.clone(),
             term: self.scripts.term,
             time: open.time,
-            refusal: self.raft.growth_refusal().map(|refused| Refusal {
+            refusal: refused.map(|refused| Refusal {
                 is_disk_full: refused == GrowthRefusal::Disk,
                 reply: refusal(refused),
             }),

@@ -26,6 +26,17 @@ impl Replica {
         self.machine.command_set() >= CommandSet::FOURTH
     }
 
+    /// Whether the version in force is the newest that this build supports.
+    #[inline]
+    pub fn has_newest_command_set(&self) -> bool {
+        self.machine.command_set() >= self.build.known
+    }
+
+    /// Whether this node has yet to apply the log that it had when it started.
+    pub fn is_replaying(&self) -> bool {
+        self.last_applied() < self.recovered_index.min(self.raft.log().last_index())
+    }
+
     /// Applies an entry that raises the version in force.
     pub fn apply_command_set(&mut self, notices: &mut Notices, entry: &Entry) {
         let Some(set) = versions::decode(&entry.payload) else {

@@ -26,6 +26,12 @@ pub fn is_change((command, args): Call<'_>) -> bool {
             && args.iter().step_by(2).any(|name| name.eq_ignore_ascii_case(b"requirepass"))
 }
 
+/// Whether an `ACL` command that changes nothing reports on the users.
+pub fn shows_users(args: Args<'_>) -> bool {
+    let name = args.get(1).unwrap_or_default().to_ascii_lowercase();
+    matches!(&name[..], b"users" | b"list" | b"getuser" | b"dryrun")
+}
+
 impl Frontend {
     pub(in crate::node::frontend) fn handle_acl_change(
         &mut self,

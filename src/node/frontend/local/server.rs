@@ -162,7 +162,7 @@ fn reset(backend: &mut Backend, id: ClientId) -> Reply {
     if let Some(client) = backend.clients.find(id) {
         client.protocol = Protocol::Resp2;
         client.profile.name.clear();
-        (client.database, client.login) = (0, Login::Anonymous);
+        (client.database, client.login, client.credentials) = (0, Login::Anonymous, None);
         client.read_mode = ReadMode::Linearizable;
         client.takes_redirects = false;
         client.enable_replies();
