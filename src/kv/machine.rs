@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 
+use super::acl;
 use super::dispatch::{Executor, Resume, logged, prefetch_keys};
 use super::engine::work::Until;
 use super::error::OUT_OF_MEMORY;
@@ -205,7 +206,16 @@ impl StateMachine {
         {
             return Some(Reply::Error(OUT_OF_MEMORY.into()));
         }
-        Executor::for_log(&TABLE, &mut self.store, until).run(
+        let user = match self.store.users().is_empty() {
+            true => None,
+            false => {
+                match acl::check_unnamed(&TABLE, &self.store, command, self.unfinished.is_some()) {
+                    Ok(user) => user,
+                    Err(denied) => return Some(denied),
+                }
+            }
+        };
+        Executor::for_log(&TABLE, &mut self.store, until).with_user(user).run(
             spec,
             command.args,
             &mut self.unfinished,

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 pub use growth::Growth;
 
+use crate::kv::acl::RECOVERY;
 use crate::kv::dispatch::Trait;
 use crate::kv::dispatch::logged::{self, Logged, Owned};
 use crate::kv::engine::work::Until;
@@ -21,6 +22,7 @@ use crate::kv::machine::StateMachine;
 use crate::kv::script::commands::EVAL;
 use crate::kv::state::dedup::{Gateways, Verdict};
 use crate::kv::state::digest::Digest;
+use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::{Outcomes, Recording, Refusal, ScriptSettings};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
@@ -285,9 +287,9 @@ impl Running {
         // The arguments of a void script are logged for the slow log, if there is space.
         if error.as_deref() == Some(OUT_OF_MEMORY) {
             // Like every other refusal for memory, it uses no number of a session.
-            self.substitutes.insert(position, empty_script());
+            self.substitutes.insert(position, permitted(&machine.store, empty_script()));
         } else if error.is_some() && (is_transaction(command) || self.attempt.is_disk_full()) {
-            self.substitutes.insert(position, substitute(command));
+            self.substitutes.insert(position, permitted(&machine.store, substitute(command)));
         }
         recording(machine).forced_error = error;
     }
@@ -333,6 +335,15 @@ fn void_error(command: BatchCommand<'_>, error: String) -> String {
 
 fn empty_script() -> Owned {
     Owned::new(TABLE.known(EVAL), ["EVAL", "", "0"])
+}
+
+/// Gives a substitute a user that may run it. Without one, the log would check it as anonymous.
+fn permitted(store: &Store, substitute: Owned) -> Owned {
+    if store.users().is_empty() || store.command_set() < CommandSet::FIFTH {
+        return substitute;
+    }
+    let (scope, user) = (Scope::default(), RECOVERY.as_bytes());
+    Logged::Scoped { scope, user, inner: substitute.logged() }.encode(&TABLE)
 }
 
 /// An empty script, which takes the place of a void command and its number in a session.

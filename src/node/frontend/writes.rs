@@ -10,6 +10,7 @@ use super::Frontend;
 use super::gateway::Pending;
 use super::pending_reads::Responder;
 use super::pipeline::Call;
+use crate::kv::acl::ANONYMOUS;
 use crate::kv::commands::server::pubsub;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::{Group, Spec};
@@ -19,7 +20,7 @@ use crate::kv::state::dedup::Verdict;
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
 use crate::node::clients::Clients;
-use crate::node::clients::Origin;
+use crate::node::clients::{Login, Origin};
 use crate::node::effect::Effect;
 use crate::node::health::Impairment;
 use crate::node::replica::{BatchObserver, Executed, Replica};
@@ -101,17 +102,22 @@ impl Frontend {
         sent: &Spec,
     ) {
         let has_users = !backend.replica.store().users().is_empty();
+        let command_set = backend.replica.machine().command_set();
         let needs_protocol = origin.scope.is_resp3
             && sent.group != Group::String
-            && backend.replica.machine().command_set() >= CommandSet::THIRD;
-        let is_script = if origin.scope.database == 0 && !has_users && !needs_protocol {
+            && command_set >= CommandSet::THIRD;
+        // The log takes a write without a user for an anonymous one, in case users exist by then.
+        let client = backend.clients.get(origin.client);
+        let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
+        let checks_anonymous = command_set >= CommandSet::FIFTH;
+        let needs_user = has_users || checks_anonymous && !is_anonymous;
+        let is_script = if origin.scope.database == 0 && !needs_user && !needs_protocol {
             self.gateway.push_write(now, origin, command, args)
         } else {
-            let user = backend
-                .clients
-                .get(origin.client)
-                .filter(|_| has_users)
-                .map_or("", |client| client.user());
+            let user = match checks_anonymous && is_anonymous {
+                true => ANONYMOUS,
+                false => client.filter(|_| needs_user).map_or("", |client| client.user()),
+            };
             let (scope, inner) = (origin.scope, command.logged(args));
             let wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);
             self.gateway.push_write(now, origin, wrapped.spec, wrapped.args())
