@@ -103,6 +103,7 @@ impl Node {
             return;
         }
         replica.adopt_snapshot(header);
+        replica.expect_command_set((header.id, header.command_set));
         self.backend.auth.await_snapshot(header);
         self.frontend.abort_long_read(&mut self.backend.clients, effects);
         if let Some(applying) = self.backend.replica.take_interrupted() {

@@ -43,7 +43,7 @@ pub(crate) use membership::loopback_warnings;
 pub(crate) use notices::CLUSTER_MISMATCH;
 use notices::Notices;
 pub use queues::Queue;
-use replica::{Replica, recovered_wall_offset};
+use replica::{Replica, recovered_command_set, recovered_wall_offset};
 pub(crate) use replies::DRAINING;
 pub(crate) use requests::HttpContext;
 pub use requests::{Request, Requests};
@@ -111,12 +111,10 @@ impl Node {
         let initial_members = config.cluster.nodes.iter().filter(|_| may_bootstrap);
         let identity = recovered.identity;
         let mut snapshots = Snapshots::new(recovered.snapshot.as_ref());
-        let wall_offset = recovered_wall_offset(
-            &recovered,
-            prefix.as_ref().map_or(&[], |prefix| &prefix.markers),
-        );
-        let auth =
-            auth::Auth::new(&recovered, prefix.as_ref().map_or(&[], |prefix| &prefix.markers));
+        let markers = prefix.as_ref().map_or(&[][..], |prefix| &prefix.markers);
+        let wall_offset = recovered_wall_offset(&recovered, markers);
+        let command_set = recovered_command_set(&recovered, markers);
+        let auth = auth::Auth::new(&recovered, markers);
         let snapshot = recovered.snapshot.map(|(header, bytes)| snapshot_of(&header, bytes));
         let setup = Setup {
             id: identity.server,
@@ -131,6 +129,7 @@ impl Node {
         };
         let mut replica = Replica::new(Raft::with_prefix(setup, prefix, now));
         replica.raft_mut().clock.recover_offset(wall_offset.0, wall_offset.1);
+        replica.expect_command_set(command_set);
         snapshots.note_log_bytes(replica.raft().log().total_bytes() as u64);
         let mut members = Members::new(identity, recovered.lineage, recovered.known_peers);
         if let Some(reason) = recovered.recovering {

@@ -28,7 +28,8 @@ pub(crate) struct StoredLog {
 #[derive(Debug, Default)]
 pub(crate) struct RecoveredPrefix {
     pub stored: StoredLog,
-    /// Its memberships, clock notes and ACL changes, which matter before they are applied.
+    /// Its memberships, command sets, clock notes and ACL changes, which matter before they are
+    /// applied.
     pub markers: Vec<Entry>,
 }
 

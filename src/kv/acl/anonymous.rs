@@ -38,7 +38,8 @@ pub(in crate::kv) fn check_unnamed(
     if let Logged::Resolved { inner, .. } = Logged::decode(command) {
         command = inner;
     }
-    let is_named = matches!(Logged::decode(command), Logged::Scoped { .. });
+    let is_named = matches!(Logged::decode(command), Logged::Scoped { .. })
+        || has_defect(Defect::AnonymousWriteUnchecked);
     if is_named || command.code == ACL_CODE || store.command_set() < CommandSet::FIFTH {
         return Ok(None);
     }

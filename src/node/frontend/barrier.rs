@@ -243,6 +243,6 @@ fn depends_on_command_set(backend: &Backend, client: &Client, (command, args): C
         && (replica.not_yet(command, args).is_some() && !is_exempt_read
             || client.database > 0 && replica.machine().command_set() < CommandSet::THIRD
             || client.block.queued().is_some()
-                && replica.is_replaying()
+                && replica.machine().command_set() < replica.logged_command_set()
                 && (command.is_data() || command.local() == Some(ConnectionCommand::Exec)))
 }

@@ -10,6 +10,7 @@ mod wall_clock;
 pub use apply::{Applying, BatchObserver, Executed};
 use bytes::Bytes;
 use divergence::Checkpoints;
+pub use versions::recovered_command_set;
 use wall_clock::SkewReports;
 pub use wall_clock::recovered_wall_offset;
 
@@ -50,8 +51,8 @@ pub struct Replica {
     id: ServerId,
     raft: Raft,
     machine: StateMachine,
-    /// The last index of the log when this node started.
-    recovered_index: LogIndex,
+    /// A version that the state machine may not have reached, with the entry that activates it.
+    unapplied_set: ((LogIndex, Term), CommandSet),
     /// The entry that an earlier turn applied only in part.
     interrupted: Option<Applying>,
     /// Whether the last turn far exceeded its work budget.
@@ -81,7 +82,7 @@ impl Replica {
     pub fn new(raft: Raft) -> Replica {
         Replica {
             id: raft.id(),
-            recovered_index: raft.log().last_index(),
+            unapplied_set: Default::default(),
             raft,
             machine: StateMachine::default(),
             interrupted: None,

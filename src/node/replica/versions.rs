@@ -11,9 +11,9 @@ use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::notices::Notices;
 use crate::proto::args::Args;
-use crate::proto::entry::Entry;
+use crate::proto::entry::{Entry, EntryKind, Recovered};
 use crate::testing::{Mark, Mutation, is_on, reached};
-use crate::types::CommandSet;
+use crate::types::{CommandSet, SnapshotId};
 
 impl Replica {
     /// The newest version that this build supports.
@@ -32,9 +32,18 @@ impl Replica {
         self.machine.command_set() >= self.build.known
     }
 
-    /// Whether this node has yet to apply the log that it had when it started.
-    pub fn is_replaying(&self) -> bool {
-        self.last_applied() < self.recovered_index.min(self.raft.log().last_index())
+    /// The version at the end of the log, as far as this node knows. After a restart it is ahead of
+    /// the state machine's until the snapshot is loaded and the log is applied.
+    pub fn logged_command_set(&self) -> CommandSet {
+        let ((index, term), set) = self.unapplied_set;
+        let log = self.raft.log();
+        let is_in_log = index <= log.base().last.index || log.term_at(index) == Some(term);
+        self.machine.command_set().max(if is_in_log { set } else { CommandSet::FIRST })
+    }
+
+    /// Records the version that an entry or a snapshot will bring into force.
+    pub fn expect_command_set(&mut self, (last, set): (SnapshotId, CommandSet)) {
+        self.unapplied_set = ((last.index, last.term), set);
     }
 
     /// Applies an entry that raises the version in force.
@@ -106,4 +115,15 @@ impl Replica {
         let in_force = self.machine.command_set();
         (in_force < needed).then_some(CommandError::NotYet { name, needed, in_force })
     }
+}
+
+/// The last version that the snapshot or the log on disk brings into force, and with which entry.
+pub fn recovered_command_set(recovered: &Recovered, markers: &[Entry]) -> (SnapshotId, CommandSet) {
+    let logged = markers.iter().chain(&recovered.entries).rev().find_map(|entry| {
+        let set =
+            versions::decode(&entry.payload).filter(|_| entry.kind == EntryKind::CommandSet)?;
+        Some((SnapshotId { index: entry.index, term: entry.term }, set))
+    });
+    let saved = recovered.snapshot.as_ref().map(|(header, _)| (header.id, header.command_set));
+    logged.or(saved).unwrap_or_default()
 }

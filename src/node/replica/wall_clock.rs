@@ -110,6 +110,7 @@ impl Replica {
         if self.raft.membership().is_quorum(agrees) {
             offsets.clear();
             self.append_note(now, ClockNote::WallOffset(offset_ms).encode(), offset_ms);
+            self.log_grown_lag(now);
         }
     }
 
@@ -129,7 +130,7 @@ impl Replica {
     }
 
     fn may_log_lag(&self) -> bool {
-        self.machine.command_set() >= CommandSet::FIFTH
+        self.logged_command_set() >= CommandSet::FIFTH
             && self.raft.accepts_proposals()
             && !self.is_log_reserved()
     }

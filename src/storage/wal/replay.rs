@@ -246,7 +246,7 @@ impl Replay {
             self.entry_bytes = 0;
             for entry in self.entries.drain(..) {
                 self.prefix.stored.push(&entry);
-                if entry.kind == EntryKind::Membership
+                if matches!(entry.kind, EntryKind::Membership | EntryKind::CommandSet)
                     || ClockNote::of(&entry).is_some()
                     || lag_note::of(&entry).is_some()
                     || changes_users(&entry)
