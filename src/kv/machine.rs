@@ -115,7 +115,10 @@ impl StateMachine {
         let (staged, before) = (self.staged.take(), self.digest());
         self.digest = Digest::begin(before, entry);
         match Part::of(entry).filter(|_| self.command_set() >= CommandSet::FOURTH) {
-            Some(part) => self.staged = Staged::add(staged, part, (self.last, before)),
+            Some(part) => {
+                self.store.work().add(part.bytes.len());
+                self.staged = Staged::add(staged, part, (self.last, before));
+            }
             None => {
                 self.store.begin_entry(entry, entry.term > self.last.term);
                 let staged = staged.filter(|_| entry.kind == EntryKind::Batch);

@@ -22,6 +22,12 @@ use crate::raft::Raft;
 use crate::types::{ClientId, Instant, Lineage, LogIndex, ServerId, WallClock};
 
 impl Node {
+    /// Whether a login or a subscription would be decided on the local state now, without a read
+    /// barrier.
+    pub(crate) fn skips_barriers(&self) -> bool {
+        self.frontend.skips_barriers(&self.backend) || self.stopping.has_begun()
+    }
+
     /// Returns the log lines produced since the last call.
     pub fn take_notices(&mut self) -> Vec<String> {
         self.backend.notices.take()

@@ -48,6 +48,7 @@ pub const STRIKES: &[&str] = &[
     "hello-lost",
     "hello-twice",
     "inline-client",
+    "killed-after-parts",
     "killed-before-write",
     "killed-behind-applying",
     "leader-deaf",
@@ -147,6 +148,13 @@ pub const INVARIANTS: &[&str] = &[
     "one-change",
     "known-commands",
     "watch-lossless",
+    "reply-matches",
+    "script-state",
+    "watch-aborts",
+    "ttl-not-early",
+    "pubsub-lossless",
+    "tracking-lossless",
+    "users-current",
 ];
 
 /// The reason that a run failed.

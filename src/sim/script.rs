@@ -58,7 +58,8 @@ settings! {
     request_timeout_ms = 2000,
     /// Watchers, with one watch each.
     watchers = 0,
-    /// Clients that send the commands that other workloads do not cover.
+    /// Clients that send the commands that other workloads do not cover. From the third on, they
+    /// coordinate through locks, transactions, messages and users.
     visitors = 0,
     /// Milliseconds until a client times out, or a watcher moves to another node.
     client_timeout_ms = 1000,

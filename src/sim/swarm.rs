@@ -10,7 +10,7 @@ use super::faults::{
     client_outages, leader_isolation, membership_churn, partial_healing, upgrades,
 };
 use super::script::{Fault, Kind, Script, Settings};
-use super::workload::{misc_clients, watchers};
+use super::workload::{coordinators, misc_clients, watchers};
 
 /// Makes this RNG independent of the world's, which uses the same seed.
 const SALT: u64 = 0x5eed_5eed_5eed_5eed;
@@ -75,6 +75,7 @@ pub fn script(seed: u64) -> Script {
     watchers::configure(seed, &mut settings);
     misc_clients::configure(seed, &mut settings);
     upgrades::configure(seed, &mut settings);
+    coordinators::configure(&mut settings);
     client_outages::configure(seed, &mut settings);
     if settings.chaos_ms > LONG_MS {
         // An hour of log would overflow the small buffer, and the connection would be closed and

@@ -11,7 +11,7 @@ pub(in crate::kv) mod functions;
 mod host;
 #[cfg(feature = "lua")]
 mod lua;
-mod outcome;
+pub(super) mod outcome;
 mod shebang;
 
 pub use crate::kv::state::scripts::{Halt, Limits, Outcomes, Refusal, Timer};

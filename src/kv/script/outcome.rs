@@ -73,6 +73,24 @@ fn field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     bytes.split_off(..length)
 }
 
+/// What a script has done, apart from its change to the script cache.
+#[derive(Debug, PartialEq)]
+pub struct Effects {
+    pub reply: Reply,
+    /// Its encoded writes.
+    pub writes: Bytes,
+}
+
+impl Effects {
+    /// Decodes outcomes up to the first malformed one.
+    pub fn all_of(mut outcomes: Bytes) -> Vec<Effects> {
+        let next = || Replay::decode(&mut outcomes).map(|(_, replay)| replay);
+        std::iter::from_fn(next)
+            .map(|Replay { reply, writes, .. }| Effects { reply, writes })
+            .collect()
+    }
+}
+
 /// An outcome that is being applied.
 #[derive(Debug)]
 pub(super) struct Replay {
@@ -86,6 +104,15 @@ pub(super) struct Replay {
 impl Replay {
     /// Takes the next outcome. `None` if there is none, or if it was recorded on another state.
     pub fn take(outcomes: &mut Bytes, state: StateId) -> Option<Replay> {
+        let (recorded, replay) = Replay::decode(outcomes)?;
+        debug_assert!(
+            recorded == state,
+            "state-machine-safety: a script was tried on another state"
+        );
+        (recorded == state).then_some(replay)
+    }
+
+    fn decode(outcomes: &mut Bytes) -> Option<(StateId, Replay)> {
         let all = std::mem::take(outcomes);
         let mut later = &all[..];
         let mut writes = field(&mut later)?;
@@ -93,18 +120,17 @@ impl Replay {
         let (recorded, [change, reply @ ..]) = field(&mut writes)?.split_first_chunk()? else {
             return None;
         };
-        let is_current = u64::from_le_bytes(*recorded) == state.0;
-        debug_assert!(is_current, "state-machine-safety: a script was tried on another state");
-        Some(Replay {
+        let replay = Replay {
             change: match change {
                 1 => Change::Add,
                 2 => Change::Refresh,
                 _ => Change::None,
             },
-            reply: decode_shared_reply(all.slice_ref(reply)).filter(|_| is_current)?,
+            reply: decode_shared_reply(all.slice_ref(reply))?,
             writes: all.slice_ref(writes),
             resume: None,
-        })
+        };
+        Some((StateId(u64::from_le_bytes(*recorded)), replay))
     }
 
     /// Applies writes until the budget is spent. Returns whether all are done; `None` if malformed.

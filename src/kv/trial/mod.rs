@@ -7,6 +7,7 @@
 //! trial's state ever differed from the applied one, no node would apply the outcome.
 
 mod growth;
+pub(crate) mod rerun;
 
 use std::collections::BTreeMap;
 

@@ -139,14 +139,17 @@ impl Frontend {
         match reason {
             Reason::Safety => false,
             Reason::Freshness => backend.health.is_out_of_service(),
-            // No reads are answered during a long script. Writes have been held back for a while
-            // by then, so this node has had time to apply the earlier ones.
-            Reason::Refusal => {
-                backend.health.is_out_of_service()
-                    || self.busy.holds_writes()
-                    || has_defect(Defect::RefusesAtOnce)
-            }
+            Reason::Refusal => self.skips_barriers(backend) || has_defect(Defect::RefusesAtOnce),
         }
+    }
+
+    /// Whether refusals stand without a barrier. That includes the time of a long script, during
+    /// which no reads are answered. Writes have been held back for a while by then, so this node has
+    /// had time to apply the earlier ones.
+    pub fn skips_barriers(&self, backend: &Backend) -> bool {
+        backend.health.is_out_of_service()
+            || backend.snapshots.is_loading()
+            || self.busy.holds_writes()
     }
 
     /// Starts a barrier for the first `count` commands of a client, which the caller parks.

@@ -1,12 +1,11 @@
 //! Tracks whether servers agree on the cluster clock in runs where wall clocks jump.
 //!
-//! A new leader continues from the highest estimate among the nodes that elected it, and uses its
-//! wall clock only if none has one. Only then may a wall clock jump invalidate earlier deadlines.
+//! A new leader uses wall clocks only if it and all nodes that elected it have had no timestamp since
+//! they started. Only then may a wall clock jump invalidate earlier deadlines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::node::Role;
 use crate::sim::script::{Kind, Script};
 use crate::sim::world::World;
 use crate::types::{ServerId, Term};
@@ -20,7 +19,7 @@ const SLEW: u64 = 2000;
 /// Tracks which nodes had an estimate of the cluster clock.
 pub(crate) struct ClockAgreement {
     /// Whether wall clocks jump in this run. If not, falling back on them is harmless.
-    is_needed: bool,
+    has_jumps: bool,
     /// The last term in which each server had no estimate.
     no_estimate_in: BTreeMap<ServerId, Term>,
     /// Terms in which a leader was observed.
@@ -31,7 +30,7 @@ pub(crate) struct ClockAgreement {
 impl ClockAgreement {
     pub fn new(script: &Script) -> ClockAgreement {
         ClockAgreement {
-            is_needed: has_jumps(script),
+            has_jumps: has_jumps(script),
             no_estimate_in: BTreeMap::new(),
             led: BTreeSet::new(),
             is_agreed: true,
@@ -57,20 +56,19 @@ pub(crate) fn expiry_slack(script: &Script) -> Duration {
 impl World {
     /// Updates the tracked clock state after a node's turn.
     pub(crate) fn track_clock(&mut self, id: ServerId) {
-        if !self.clock_agreement.is_needed {
-            return;
-        }
-        let local = self.servers[&id].clock.local(self.now);
         if let Some(node) = self.node(id) {
             let term = node.raft().current_term();
-            let knows = node.raft().cluster_time(local).is_some();
-            let leads = node.status().role == Role::Leader;
+            let knows = node.raft().clock.has_timestamp();
+            let leads = node.raft().is_leader();
             if !knows {
                 self.clock_agreement.no_estimate_in.insert(id, term);
             }
             if leads && self.clock_agreement.led.insert(term) && self.may_reset_clock(id, term) {
-                self.clock_agreement.is_agreed = false;
-                self.recorder.clocks_diverged();
+                self.checkers.ttl.reset_from_wall_clocks(self.now, self.clock_agreement.has_jumps);
+                if self.clock_agreement.has_jumps {
+                    self.clock_agreement.is_agreed = false;
+                    self.recorder.clocks_diverged();
+                }
             }
         }
         if !self.clock_agreement.is_agreed && self.agrees_on_time() {

@@ -8,11 +8,11 @@ use super::fingerprints::Fingerprints;
 use super::{Checkers, fingerprint};
 use crate::node::Node;
 use crate::proto::entry::{Entry, EntryKind};
-use crate::types::{LogIndex, ServerId, Term};
+use crate::types::{Instant, LogIndex, ServerId, Term};
 
 impl Checkers {
-    pub(super) fn check_log(&mut self, id: ServerId, node: &Node) {
-        let Checkers { servers, entries, payloads, .. } = self;
+    pub(super) fn check_log(&mut self, now: Instant, id: ServerId, node: &Node) {
+        let Checkers { servers, entries, payloads, ttl, .. } = self;
         let tracked = servers.get_mut(&id).expect("the node has started");
         let mut changes = Vec::new();
         let log = node.raft().log();
@@ -45,6 +45,7 @@ impl Checkers {
             let index = tracked.log.last_index().next();
             let entry = &logged(payloads, node, index);
             payloads.entry((index, entry.term)).or_insert_with(|| entry.clone());
+            ttl.appended(entry, now);
             let prev_term = tracked.log.last().map_or(base.term, |fingerprint| fingerprint.term);
             let fingerprint = fingerprint(entry);
             let key = (index, fingerprint.term);
@@ -110,6 +111,7 @@ impl Checkers {
                         self.commit_membership(entry);
                     }
                     self.once.apply(entry);
+                    self.ttl.committed(entry);
                 }
             }
         }

@@ -15,11 +15,17 @@ mod leaders;
 mod log;
 mod members;
 mod once;
+pub(super) mod pushes;
+mod replay;
+pub(super) mod replies;
 pub(super) mod rules;
+pub(super) mod scripts;
 mod snapshots;
 mod stable;
 #[cfg(test)]
 mod tests;
+mod ttl;
+mod users;
 mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +37,7 @@ use rules::Rules;
 use snapshots::{Known, StableSnapshots};
 use stable::StableLog;
 
+use super::script::Settings;
 use super::world::media::Media;
 use crate::kv::state::store::Store;
 use crate::kv::versions::Build;
@@ -127,6 +134,8 @@ pub(super) struct Checkers {
     pub distrusted: BTreeSet<ServerId>,
     /// Every entry that was in any log.
     payloads: BTreeMap<(LogIndex, Term), Entry>,
+    pub ttl: ttl::TtlCheck,
+    pub passwords: users::Passwords,
 }
 
 impl Checkers {
@@ -134,10 +143,17 @@ impl Checkers {
         self.once.store()
     }
 
-    pub fn new(initial_members: usize) -> Checkers {
+    /// Records that a write which was sent at `sent` is in the committed entry at `index`.
+    pub fn note_write(&mut self, index: LogIndex, sent: Instant) {
+        self.ttl.started(&self.once.log[index.0 as usize - 1].0, sent);
+    }
+
+    pub fn new(settings: &Settings) -> Checkers {
         Checkers {
+            ttl: ttl::TtlCheck::new(settings),
+            passwords: Default::default(),
             payloads: BTreeMap::new(),
-            initial_members,
+            initial_members: settings.nodes as usize,
             rules: Rules::default(),
             servers: BTreeMap::new(),
             leaders: BTreeMap::new(),
@@ -249,7 +265,7 @@ impl Checkers {
     /// its role if that changed.
     pub fn after_turn(&mut self, now: Instant, id: ServerId, node: &Node) -> Option<Role> {
         self.check_monotone(id, node);
-        self.check_log(id, node);
+        self.check_log(now, id, node);
         self.check_decided(id, node);
         if self.check_applied(id, node) {
             self.replaced.push((id, now));

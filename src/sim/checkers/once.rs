@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::kv::machine::StateMachine;
+use crate::kv::state::history::ChangeKind;
 use crate::kv::state::store::Store;
 use crate::kv::versions;
 use crate::kv::versions::{Build, THIS};
-use crate::proto::batch::Batch;
+use crate::proto::batch::{Batch, BatchCommand};
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::raft::membership::Membership;
@@ -26,6 +27,10 @@ pub(super) struct ReferenceStore {
     taken: BTreeMap<(GatewayId, Boot), u64>,
     /// The cached digest of the store after the last entry.
     digest: Option<u32>,
+    /// The committed entries, and whether each is a batch that takes effect.
+    pub(super) log: Vec<(Entry, bool)>,
+    /// The published messages in order: the entry, the channel and the payload of each.
+    pub(super) messages: Vec<(LogIndex, Vec<u8>, Vec<u8>)>,
 }
 
 impl ReferenceStore {
@@ -36,6 +41,8 @@ impl ReferenceStore {
             builds: BTreeMap::new(),
             taken: BTreeMap::new(),
             digest: None,
+            log: Vec::new(),
+            messages: Vec::new(),
         }
     }
 
@@ -56,6 +63,7 @@ impl ReferenceStore {
     pub fn apply(&mut self, entry: &Entry) {
         self.digest = None;
         self.machine.begin(entry);
+        let mut takes_effect = false;
         match entry.kind {
             EntryKind::Empty => {}
             EntryKind::CommandSet => {
@@ -84,7 +92,8 @@ impl ReferenceStore {
             EntryKind::Batch => {
                 let batch = Batch::decode(&entry.payload);
                 let batch = batch.expect("a gateway of this version built it");
-                if self.takes_effect(batch.id) {
+                takes_effect = self.takes_effect(batch.id);
+                if takes_effect {
                     for command in batch.commands() {
                         let needed = self.builds.values().next();
                         let needed = needed.map_or(THIS, |build| *build).needed_in_log(command);
@@ -93,9 +102,21 @@ impl ReferenceStore {
                             "known-commands: entry {} has a command outside the active set",
                             entry.index
                         );
-                        self.machine.execute(command);
+                        self.execute(entry.index, command);
                     }
                 }
+            }
+        }
+        self.log.push((entry.clone(), takes_effect));
+    }
+
+    fn execute(&mut self, index: LogIndex, command: BatchCommand<'_>) {
+        super::scripts::check(&mut self.machine, command);
+        let mut position = self.store().history().end();
+        self.machine.execute(command);
+        while let Some((change, _)) = self.machine.store().history().next_detailed(&mut position) {
+            if change.kind == ChangeKind::Message {
+                self.messages.push((index, change.key.to_vec(), change.value.to_vec()));
             }
         }
     }

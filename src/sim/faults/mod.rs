@@ -10,6 +10,7 @@ pub(super) mod leader_isolation;
 pub(super) mod membership_churn;
 pub(super) mod only_copy;
 pub(super) mod partial_healing;
+mod parts;
 pub(super) mod targeted;
 pub(super) mod upgrades;
 

@@ -3,8 +3,8 @@
 //! They lease, expire, rename, copy, list and track their own keys, and publish and subscribe. Some
 //! send oversized requests or close other clients' sessions.
 //!
-//! No model predicts their replies. Each command must get one reply consistent with the command
-//! table and satisfy *state-machine-safety*, *exactly-once* and *watch-lossless*.
+//! Each command must get one reply, which is checked against the committed log (*reply-matches*).
+//! Some visitors are [`Coordinator`]s, which choose their own commands.
 
 use std::time::Duration;
 
@@ -12,17 +12,19 @@ use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
+use super::coordinators::{self, Answer, Coordinator};
 use super::queues;
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
-use crate::sim::checkers::clocks::has_jumps;
+use crate::sim::checkers::Checkers;
+use crate::sim::checkers::replies::ReplyCheck;
 use crate::sim::script::Settings;
 use crate::sim::world::link::Port;
 use crate::sim::world::network::{Host, StreamId};
 use crate::sim::world::process::PendingInput;
 use crate::sim::world::{Event, World};
-use crate::types::{ServerId, Term};
+use crate::types::{CommandSet, Instant, ServerId};
 
 /// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0x5151_7065_5151_7065;
@@ -41,6 +43,7 @@ const MEMORY_LIMIT_IN: u64 = 3;
 /// The maximum number of commands in a pipeline.
 const PIPELINE: usize = 12;
 
+const HELLO: &str = "HELLO 3";
 const SUBSCRIBE: &str = "SUBSCRIBE news";
 
 /// A command with a value one byte over the limit.
@@ -140,8 +143,12 @@ pub(crate) struct Visitor {
     awaited: usize,
     /// The number of pipelines sent, which identifies the one that a timeout belongs to.
     pipelines: u64,
-    /// The leader's term and clock when its pipeline was sent.
-    leader_clock: Option<(Term, u64)>,
+    /// Its node, and the life of that node's process.
+    server: (ServerId, u64),
+    /// When its pipeline was sent.
+    sent: Instant,
+    replies: ReplyCheck,
+    coordinator: Option<Coordinator>,
     is_for_large: bool,
     /// Not in runs that start under command set 1, which splits oversized transactions.
     sends_oversized: bool,
@@ -152,13 +159,17 @@ impl Visitor {
     /// All visitors of a run.
     pub fn all(seed: u64, settings: &Settings) -> Vec<Visitor> {
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed ^ BEHAVIOUR_SALT);
-        let visitor = |_| Visitor {
+        let visitor = |number| Visitor {
             stream: None,
             decoder: ReplyDecoder::new(),
             lines: Vec::new(),
             awaited: 0,
             pipelines: 0,
-            leader_clock: None,
+            server: Default::default(),
+            sent: Instant::ZERO,
+            replies: ReplyCheck::default(),
+            coordinator: (number >= coordinators::FIRST)
+                .then(|| Coordinator::new(number, seed, settings)),
             sends_oversized: settings.upgrades == 0,
             is_for_large: random.random_range(0..LARGE_IN) == 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
@@ -168,12 +179,25 @@ impl Visitor {
 
     /// Encodes its next commands. A new connection first selects RESP3, which distinguishes pushes
     /// from replies. SUBSCRIBE is answered by a push.
-    fn pipeline(&mut self, is_new: bool) -> Bytes {
+    fn pipeline(&mut self, is_new: bool, checkers: &mut Checkers) -> Bytes {
         self.lines.clear();
-        if is_new {
-            self.lines.push("HELLO 3".to_owned());
-            let subscribes = self.random.random_bool(0.3);
-            self.lines.extend(subscribes.then(|| SUBSCRIBE.to_owned()));
+        self.lines.extend(is_new.then(|| HELLO.to_owned()));
+        match &mut self.coordinator {
+            Some(coordinator) => {
+                self.lines.extend(coordinator.pipeline(&mut self.random, checkers))
+            }
+            None => self.choose_commands(is_new),
+        }
+        let mut out = Vec::new();
+        self.lines.iter().for_each(|line| encode(line, &mut out));
+        self.awaited = self.lines.len();
+        self.pipelines += 1;
+        out.into()
+    }
+
+    fn choose_commands(&mut self, is_new: bool) {
+        if is_new && self.random.random_bool(0.3) {
+            self.lines.push(SUBSCRIBE.to_owned());
         }
         // First, so that only another client's script can delay it.
         if self.sends_oversized && self.random.random_bool(0.5) {
@@ -200,11 +224,6 @@ impl Visitor {
         if self.random.random_range(0..OVERSIZED_IN) == 0 && self.sends_oversized {
             self.lines.push(OVERSIZED_TRANSACTION.to_owned());
         }
-        let mut out = Vec::new();
-        self.lines.iter().for_each(|line| encode(line, &mut out));
-        self.awaited = self.lines.len();
-        self.pipelines += 1;
-        out.into()
     }
 
     fn push_one_of(&mut self, commands: &[&str]) {
@@ -229,6 +248,12 @@ impl Visitor {
     }
 }
 
+fn oversized_transaction() -> String {
+    let reads = "THEN 2 BITCOUNT pad ".repeat(2 + (limits::TRANSACTION_WORK >> 16) as usize);
+    let body = format!("THEN 4 SETRANGE pad 65535 x {reads}THEN 2 DEL pad");
+    format!("TXN THEN 2 INCR debit {body} THEN 2 INCR credit")
+}
+
 /// Encodes one command.
 fn encode(line: &str, out: &mut Vec<u8>) {
     let value;
@@ -237,12 +262,7 @@ fn encode(line: &str, out: &mut Vec<u8>) {
             value = vec![b'9'; limits::VALUE_BYTES + 1];
             vec![b"SET", b"v0", &value]
         }
-        OVERSIZED_TRANSACTION => {
-            let reads =
-                "THEN 2 BITCOUNT pad ".repeat(2 + (limits::TRANSACTION_WORK >> 16) as usize);
-            let body = format!("THEN 4 SETRANGE pad 65535 x {reads}THEN 2 DEL pad");
-            return encode(&format!("TXN THEN 2 INCR debit {body} THEN 2 INCR credit"), out);
-        }
+        OVERSIZED_TRANSACTION => return encode(&oversized_transaction(), out),
         TOO_LONG_IN_ALL => {
             let large = &[b'9'; limits::COMMAND_BYTES / 2];
             vec![b"MSET", b"v0", large, b"v1", large]
@@ -297,11 +317,19 @@ impl World {
         if is_new && !self.connect_visitor(number) {
             return self.visitor_pauses(number);
         }
-        self.visitors[number].leader_clock = self.leader_clock();
         self.vary_memory_limit(number);
         let visitor = &mut self.visitors[number];
-        let (bytes, pipeline) = (visitor.pipeline(is_new), visitor.pipelines);
-        self.ledger.sent(&visitor.lines);
+        let (bytes, pipeline) = (visitor.pipeline(is_new, &mut self.checkers), visitor.pipelines);
+        visitor.sent = self.now;
+        visitor.replies.sending(&self.checkers);
+        match &mut visitor.coordinator {
+            None => self.ledger.sent(&visitor.lines),
+            Some(coordinator) => {
+                let (server, life) = (&self.servers[&visitor.server.0], visitor.server.1);
+                let process = server.process.as_ref().filter(|_| server.life == life);
+                coordinator.pushes.sending(&self.checkers, process.map(|process| &process.node));
+            }
+        }
         self.network.send(self.now, visitor.stream.expect("just connected"), 0, bytes);
         self.count_fault("visitor");
         let timeout = Duration::from_millis(self.script.settings.client_timeout_ms);
@@ -323,13 +351,12 @@ impl World {
         }
     }
 
-    /// The leader's term and the cluster clock on it, while that clock needs no correction.
-    fn leader_clock(&self) -> Option<(Term, u64)> {
-        let id = self.leader().filter(|_| {
-            !has_jumps(&self.script) && self.checkers.committed_store().wall_offset.ms == 0
-        })?;
-        let raft = self.node(id)?.raft();
-        Some((raft.current_term(), raft.cluster_time(self.servers[&id].clock.local(self.now))?.0))
+    /// Records whether a node decides logins and subscriptions on its local state.
+    pub(crate) fn track_availability(&mut self, id: ServerId) {
+        let server = self.servers.get_mut(&id).expect("the node exists");
+        if server.process.as_ref().is_some_and(|process| process.node.skips_barriers()) {
+            server.unavailable_at = self.now;
+        }
     }
 
     fn connect_visitor(&mut self, number: usize) -> bool {
@@ -345,6 +372,9 @@ impl World {
         let visitor = &mut self.visitors[number];
         visitor.stream = Some(stream);
         visitor.decoder = ReplyDecoder::new();
+        visitor.server = (server, self.servers[&server].life);
+        visitor.replies.connected(server);
+        visitor.coordinator.iter_mut().for_each(Coordinator::connected);
         true
     }
 
@@ -359,10 +389,13 @@ impl World {
     /// Handles a pipeline's timeout: the visitor disconnects and tries another node.
     pub(crate) fn visit_ends(&mut self, number: usize, pipeline: u64) {
         let visitor = &self.visitors[number];
-        if visitor.pipelines == pipeline
-            && visitor.awaited > 0
-            && let Some(stream) = visitor.stream
-        {
+        if visitor.pipelines == pipeline && visitor.awaited > 0 {
+            self.disconnect_visitor(number);
+        }
+    }
+
+    fn disconnect_visitor(&mut self, number: usize) {
+        if let Some(stream) = self.visitors[number].stream {
             self.network.close(self.now, stream, 0);
             self.visitor_loses(number, stream);
         }
@@ -381,40 +414,65 @@ impl World {
         self.hash_into_trace(self.now.0 ^ !(number as u64));
         self.hash_into_trace(u64::from(crc32fast::hash(bytes)));
         let mut rest = bytes;
-        let term = self.leader_clock().map(|(term, _)| term);
-        let visitor = &mut self.visitors[number];
-        if visitor.stream != Some(stream) {
-            return;
-        }
-        let was_listening = visitor.awaited > 0;
-        let mut too_long_refused = 0;
-        while let Some(value) = visitor.decoder.decode(&mut rest).expect("servers speak RESP") {
-            // `SUBSCRIBE` is answered by a push, or refused by a node that is joining.
-            if matches!(&value, Value::Push(words) if words[0] != Value::Bulk(b"subscribe".to_vec()))
-            {
-                continue;
+        while self.visitors[number].stream == Some(stream)
+            && let Some(value) =
+                self.visitors[number].decoder.decode(&mut rest).expect("servers speak RESP")
+        {
+            match &value {
+                // `SUBSCRIBE` is answered by a push, or refused by a node that is joining.
+                Value::Push(words) if words[0] != Value::Bulk(b"subscribe".to_vec()) => {
+                    if let Some(coordinator) = &mut self.visitors[number].coordinator {
+                        coordinator.pushes.pushed(&self.checkers, words);
+                    }
+                }
+                _ => self.visitor_is_answered(number, &value),
             }
-            let lines = &visitor.lines;
-            assert!(
-                visitor.awaited > 0,
-                "exactly-once: one reply too many to {lines:?}: {value:?}"
-            );
+        }
+    }
 
-            let line = &lines[lines.len() - visitor.awaited];
-            visitor.awaited -= 1;
-            check_atomic(line, &value);
-            self.ledger.answered(line, &value, self.checkers.committed_store());
-            // The next leader's clock may lag by the delay of a message.
-            if let Some((_, sent_ms)) = visitor.leader_clock.filter(|(then, _)| Some(*then) == term)
-            {
-                queues::check_stamp(line, &value, sent_ms);
-            }
-            too_long_refused += u64::from(is_refused(line, &value));
+    fn visitor_is_answered(&mut self, number: usize, value: &Value) {
+        let visitor = &mut self.visitors[number];
+        let lines = &visitor.lines;
+        assert!(visitor.awaited > 0, "exactly-once: one reply too many to {lines:?}: {value:?}");
+        let line = &lines[lines.len() - visitor.awaited];
+        visitor.awaited -= 1;
+        // A node that has not loaded the users refuses it. Pushes would then look like replies.
+        if line == HELLO && matches!(value, Value::Error(_)) {
+            return self.disconnect_visitor(number);
         }
-        *self.fault_counts.entry("too-long-refused").or_default() += too_long_refused;
-        let visitor = &self.visitors[number];
-        if was_listening && visitor.awaited == 0 {
-            self.visitor_pauses(number);
+        let is_too_long = is_refused(line, value);
+        *self.fault_counts.entry("too-long-refused").or_default() += u64::from(is_too_long);
+        check_atomic(line, value);
+        let index = match (is_too_long, &line[..]) {
+            (true, _) => None,
+            (_, OVERSIZED_TRANSACTION) => {
+                visitor.replies.answered(&self.checkers, &oversized_transaction(), value)
+            }
+            _ => visitor.replies.answered(&self.checkers, line, value),
+        };
+        // Earlier command sets don't log the clock's lag.
+        let is_timed =
+            queues::identifies_time(line) && visitor.replies.command_set() >= CommandSet::FIFTH;
+        if let Some(index) = index.filter(|_| is_timed) {
+            self.checkers.note_write(index, visitor.sent);
+        }
+        match &mut visitor.coordinator {
+            None => self.ledger.answered(line, value, self.checkers.committed_store()),
+            Some(coordinator) => {
+                let (sent, now) = (visitor.sent, self.now);
+                let may_be_local = self.servers[&visitor.server.0].unavailable_at >= sent
+                    || now.since(sent) >= coordinators::shortest_timeout(&self.script.settings);
+                let written = index.map(|_| visitor.replies.store());
+                let answer = Answer { line, value, sent, now, may_be_local, written };
+                coordinator.answered(&mut self.checkers, &answer);
+            }
+        }
+        match visitor.awaited {
+            0 if visitor.coordinator.as_ref().is_some_and(Coordinator::reconnects) => {
+                self.disconnect_visitor(number)
+            }
+            0 => self.visitor_pauses(number),
+            _ => {}
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Simulated clients and operators.
 
 pub(super) mod clients;
+pub(super) mod coordinators;
 pub(super) mod misc_clients;
 pub(super) mod operators;
 pub(crate) mod queues;

@@ -27,8 +27,7 @@ const LIBRARY: &str = "FUNCTION LOAD REPLACE #!lua\tname=queue\n\
 /// Only scripts that must have no effect write this key.
 const POISON: &str = "EXISTS poison";
 
-const STAMP_TTL_MS: i64 = 1_000_000;
-/// Writes that reply with the time of their entry plus [`STAMP_TTL_MS`].
+/// Writes that reply with the time of their entry plus their TTL.
 pub const PLAIN_STAMP: &str = "TXN THEN 5 SET stamp 1 PX 1000000 THEN 2 PEXPIRETIME stamp";
 const SCRIPT_STAMP: &str =
     "EVAL redis.call('SET','stamp',1,'PX',1000000);return{{redis.call('PEXPIRETIME','stamp')}} 0";
@@ -90,18 +89,9 @@ pub const COMMANDS: &[&str] = &[
     "PFADD visitors V",
 ];
 
-/// No write runs at a time before it was sent. `sent_ms` is the cluster clock at that moment.
-pub fn check_stamp(line: &str, reply: &Value, sent_ms: u64) {
-    let mut value = reply;
-    while let Value::Array(parts) = value
-        && let Some(last) = parts.last()
-    {
-        value = last;
-    }
-    if let (PLAIN_STAMP | SCRIPT_STAMP, Value::Integer(stamp)) = (line, value) {
-        let early_ms = sent_ms as i64 + STAMP_TTL_MS - stamp;
-        assert!(early_ms <= 0, "linearizable: a write ran {early_ms} ms before it was sent");
-    }
+/// Whether the line and its reply identify the time of its log entry.
+pub fn identifies_time(line: &str) -> bool {
+    matches!(line, PLAIN_STAMP | SCRIPT_STAMP) || line.contains(" job:")
 }
 
 #[derive(Default)]

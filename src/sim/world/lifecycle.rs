@@ -12,8 +12,8 @@ use super::server::client_address;
 use super::{DIR, Event, World};
 use crate::config::Settings;
 use crate::config::{NodeConfig, SyncMode};
-use crate::kv::script::Timer;
 use crate::node::Node;
+use crate::sim::checkers::scripts;
 use crate::sim::script::Kind;
 use crate::storage::{self, Storage, StorageError};
 use crate::types::{Boot, Instant, ServerId};
@@ -23,9 +23,7 @@ use crate::types::{Boot, Instant, ServerId};
 const FAILED_START_PAUSE: Duration = Duration::from_millis(300);
 const STARTS_PER_BACKOFF: u32 = 10;
 
-/// Scripts are slow and parts are small here, so that a cheap script takes many turns and entries.
-const SCRIPT_STEP: Duration = Duration::from_micros(500);
-const SCRIPT_TIME: Duration = Duration::from_secs(10);
+/// Parts are small here, so that a cheap script takes many entries.
 const PART_BYTES: usize = 2048;
 
 impl World {
@@ -130,14 +128,16 @@ impl World {
         server.failed_starts = 0;
         let now = server.clock.local(self.now);
         let mut settings = Settings::from(config);
-        settings.script_time = SCRIPT_TIME;
+        settings.script_time = scripts::SETTINGS.limits.time;
+        settings.script_memory_bytes = scripts::SETTINGS.limits.memory_bytes as u64;
+        settings.script_effects_bytes = scripts::SETTINGS.limits.effects_bytes as u64;
         // Half of the runs with scripts let commands wait for as long as those run.
         settings.has_explicit_timeout &=
             self.script.settings.visitors == 0 || self.script.seed % 2 == 1;
         let mut node =
             Node::with_prefix(&settings, recovered, Some(storage.take_prefix()), seed, now)
                 .of_build(server.build);
-        node.set_script_timer(Timer::Steps(SCRIPT_STEP));
+        node.set_script_timer(scripts::SETTINGS.timer);
         node.set_part_bytes(PART_BYTES);
         self.checkers.set_build(id, server.build);
         server.disk.with(|state| self.checkers.started(id, &node, &state.media));

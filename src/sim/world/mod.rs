@@ -224,7 +224,7 @@ impl World {
             requests: Vec::new(),
             recorder: Recorder::new(clocks::expiry_slack(script)),
             clock_agreement: ClockAgreement::new(script),
-            checkers: Checkers::new(settings.nodes as usize),
+            checkers: Checkers::new(settings),
             random,
             story: Story::new(is_tracing),
             is_healing: false,
@@ -374,8 +374,11 @@ impl World {
     fn handle_event(&mut self, event: Event) {
         match event {
             Event::Turn { server } => {
+                self.track_availability(server);
                 self.turn(server);
+                self.track_availability(server);
                 self.track_clock(server);
+                self.kill_after_parts(server);
             }
             Event::Arrive { stream, end, what } => {
                 if let Some((host, what)) = self.network.arrive(stream, end, what) {

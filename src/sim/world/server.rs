@@ -96,6 +96,8 @@ pub(crate) struct Server {
     pub has_corrupt_snapshot: bool,
     pub last_turn: Instant,
     pub idle_turns: u32,
+    /// When its node was last unable to wait for read barriers.
+    pub unavailable_at: Instant,
     /// It has been launched. A spare is launched later or never.
     pub is_launched: bool,
     /// It starts with `--join`, so it never bootstraps a cluster.
@@ -146,6 +148,7 @@ impl Server {
             has_corrupt_snapshot: false,
             last_turn: Instant::ZERO,
             idle_turns: 0,
+            unavailable_at: Instant::ZERO,
             is_launched: !is_spare,
             joins: is_spare,
             is_held: false,

@@ -1,0 +1,54 @@
+//! Runs the scripts of a committed command again, so that the simulator can compare what they do in
+//! the applied state with what the leader has logged.
+
+use bytes::Bytes;
+
+use crate::kv::dispatch::logged::Logged;
+use crate::kv::engine::work::Until;
+use crate::kv::error::OUT_OF_MEMORY;
+use crate::kv::machine::StateMachine;
+pub use crate::kv::script::outcome::Effects;
+use crate::kv::state::scripts::{Outcomes, Recording, Refusal, ScriptSettings};
+use crate::proto::batch::BatchCommand;
+use crate::proto::reply::Reply;
+
+impl StateMachine {
+    /// The logged effects of the scripts in `command`, which must be the next to be executed.
+    pub(crate) fn logged_effects(&self, command: BatchCommand<'_>) -> Vec<Effects> {
+        Effects::all_of(match Logged::decode(command) {
+            Logged::Resolved { outcomes, .. } => Bytes::copy_from_slice(outcomes),
+            _ => self.store.scripts.outcomes.clone(),
+        })
+    }
+
+    /// Runs the scripts in `command` and rolls them back. Returns their effects, or the error of a
+    /// script that exceeded a limit.
+    pub(crate) fn rerun(
+        &mut self,
+        mut command: BatchCommand<'_>,
+        settings: &ScriptSettings,
+    ) -> Result<Vec<Effects>, String> {
+        if let Logged::Resolved { inner, .. } = Logged::decode(command) {
+            command = inner;
+        }
+        let refusal = Refusal { is_disk_full: false, reply: Reply::Error(OUT_OF_MEMORY.into()) };
+        let saved = self.store.scripts.clone();
+        self.store.scripts.recording = Some(Recording {
+            outcomes: Outcomes::default(),
+            room: settings.limits.effects_bytes,
+            refusal: self.store.is_full().then_some(refusal),
+            forced_error: None,
+        });
+        self.store.scripts.begin_command(settings);
+        self.store.open_savepoint();
+        self.execute(command);
+        self.store.roll_back(Until::UNLIMITED);
+        let scripts = std::mem::replace(&mut self.store.scripts, saved);
+        if let Some(error) = scripts.stop_error() {
+            return Err(error);
+        }
+        let mut encoded = Vec::new();
+        scripts.recording.expect("set above").outcomes.drain_into(usize::MAX, &mut encoded);
+        Ok(Effects::all_of(encoded.into()))
+    }
+}

@@ -1,0 +1,63 @@
+//! A fresh state machine that runs the committed log one command at a time.
+
+use crate::kv::machine::StateMachine;
+use crate::kv::state::store::Store;
+use crate::kv::versions;
+use crate::proto::batch::{Batch, BatchCommand};
+use crate::proto::entry::{Entry, EntryKind};
+use crate::proto::reply::Reply;
+use crate::types::{LogIndex, ServerId};
+
+/// The committed entries, and whether each is a batch that takes effect.
+pub(super) type Log = [(Entry, bool)];
+
+#[derive(Debug, Default)]
+pub(super) struct Replay {
+    machine: StateMachine,
+    /// How many commands of the last entry have run.
+    position: usize,
+}
+
+impl Replay {
+    pub fn machine(&self) -> &StateMachine {
+        &self.machine
+    }
+
+    pub fn store(&self) -> &Store {
+        self.machine.store()
+    }
+
+    /// The command that the next step runs, with the node that sent it; `None` if that step begins an
+    /// entry.
+    pub fn next_command<'a>(&self, log: &'a Log) -> Option<(ServerId, BatchCommand<'a>)> {
+        let (entry, takes_effect) =
+            log.get(self.machine.last_applied().0.checked_sub(1)? as usize)?;
+        let batch = takes_effect.then(|| Batch::decode_again(&entry.payload))??;
+        Some((batch.id.gateway.server, batch.commands().nth(self.position)?))
+    }
+
+    /// Runs the next command and returns its reply, or else begins the next entry. Returns `None` at
+    /// the end of the log.
+    pub fn step(&mut self, log: &Log) -> Option<Option<Reply>> {
+        if let Some((_, command)) = self.next_command(log) {
+            self.position += 1;
+            return Some(Some(self.machine.execute(command)));
+        }
+        let (entry, _) = log.get(self.machine.last_applied().0 as usize)?;
+        self.machine.begin(entry);
+        self.position = 0;
+        if entry.kind == EntryKind::CommandSet {
+            self.machine.raise(versions::decode(&entry.payload)?);
+        }
+        Some(None)
+    }
+
+    /// Runs the log to the end of the entry at `index`.
+    pub fn skip_through(&mut self, log: &Log, index: LogIndex) {
+        while self.machine.last_applied() < index
+            || self.machine.last_applied() == index && self.next_command(log).is_some()
+        {
+            self.step(log).expect("the entry is committed");
+        }
+    }
+}

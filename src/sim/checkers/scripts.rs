@@ -1,0 +1,61 @@
+//! *script-state*: a script sees exactly the state to which its writes are applied.
+//!
+//! Nodes replay the outcome that the leader logged, so they agree with each other even if the leader
+//! ran the script on a wrong state. The reference store therefore runs each committed script again,
+//! with the configured limits, and must get the same reply and the same writes.
+
+use std::time::Duration;
+
+use crate::kv::dispatch::logged;
+use crate::kv::machine::StateMachine;
+use crate::kv::script::{Limits, Timer};
+use crate::kv::state::scripts::ScriptSettings;
+use crate::kv::trial::has_script;
+use crate::limits;
+use crate::proto::batch::BatchCommand;
+use crate::proto::reply::Reply;
+
+/// The settings of every simulated node. Scripts are slow, so that a cheap one takes many turns. The
+/// limits differ from the defaults, so that a node that loses them is noticed.
+pub(crate) const SETTINGS: ScriptSettings = ScriptSettings {
+    limits: Limits {
+        time: Duration::from_secs(10),
+        memory_bytes: limits::SCRIPT_MEMORY_BYTES / 2,
+        effects_bytes: limits::SCRIPT_EFFECTS_BYTES,
+    },
+    timer: Timer::Steps(Duration::from_micros(500)),
+};
+
+/// Whether an error says that the leader or an operator stopped a script, which the log's state does
+/// not determine.
+pub(super) fn is_interruption(error: &str) -> bool {
+    error.starts_with("OOM") || error.starts_with("MISCONF") || error.contains("Script killed")
+}
+
+/// Checks a command that `machine` is about to execute.
+pub(super) fn check(machine: &mut StateMachine, command: BatchCommand<'_>) {
+    let sent = logged::sent(command);
+    // An empty script replaces a command that had no effect. Random numbers depend on the revision,
+    // and so on the leader's hints about the script cache.
+    let is_random = || sent.args.iter().any(|arg| arg.windows(11).any(|it| it == b"math.random"));
+    if !has_script(command) || sent.args.get(1) == Some(b"") || is_random() {
+        return;
+    }
+    let logged = machine.logged_effects(command);
+    let error = logged.iter().find_map(|effects| match &effects.reply {
+        Reply::Error(text) => Some(text),
+        _ => None,
+    });
+    if error.is_some_and(|text| is_interruption(text)) {
+        return;
+    }
+    let shown = || sent.args.get(1).unwrap_or_default().escape_ascii().to_string();
+    match machine.rerun(command, &SETTINGS) {
+        Ok(effects) => assert_eq!(logged, effects, "script-state: {:.200}", shown()),
+        Err(stopped) => assert!(
+            error.is_some_and(|text| *text == stopped) && logged[0].writes.is_empty(),
+            "script-state: '{stopped}', but the log has {logged:?} for {:.200}",
+            shown()
+        ),
+    }
+}

@@ -1,0 +1,302 @@
+//! Simulated clients that coordinate through the cluster, as applications do.
+//!
+//! They take locks and leases, run optimistic transactions on keys that the others create and delete,
+//! publish and subscribe, cache what they read, and change passwords. They are visitors, so each reply
+//! is also checked against the committed log. Their keys start with `c:`.
+
+use std::time::Duration;
+
+use rand::RngExt;
+use rand_xoshiro::Xoshiro256PlusPlus;
+
+use crate::kv::acl::{Context, DEFAULT};
+use crate::kv::dispatch::logged::Owned;
+use crate::kv::state::scope::Scope;
+use crate::kv::state::store::Store;
+use crate::kv::table::TABLE;
+use crate::proto::reply_decoder::Value;
+use crate::sim::checkers::Checkers;
+use crate::sim::checkers::pushes::{CHANNEL, PushCheck};
+use crate::sim::script::Settings;
+use crate::types::{Instant, Revision};
+
+/// The visitors from this number on are coordinators.
+pub(crate) const FIRST: u64 = 2;
+const COUNT: u64 = 3;
+
+/// Ways to write the key `K`, most of which leave it missing. `J` is a unique value, `N` a small number.
+const CHANGES: &[&[&str]] = &[
+    &["SET K J NX", "DEL K"],
+    &["SET K J NX", "DEL K"],
+    &["DEL K", "RPUSH K J", "LPOP K"],
+    &["SET K J PX N"],
+    &["DEL K", "HSET K f J", "HPEXPIRE K N FIELDS 1 f"],
+    &["SET K J", "RENAME K c:renamed"],
+    &["SET K J", "MOVE K 3", "DEL K"],
+    &["MULTI", "SET K J", "DEL K", "EXEC"],
+    &["SET K J"],
+    &["DEL K"],
+];
+
+/// A script whose outcome is logged in parts, a write that it makes fail, and a script that shows
+/// whether that write has run.
+const SCRIPTS: &[&[&str]] = &[
+    &["EVAL redis.call('SET','c:large',string.rep(ARGV[1],200)) 0 J"],
+    &["EVAL return(redis.call('SET','c:copy',string.sub(redis.call('GET','c:large')or'',1,40))) 0"],
+    &["SET c:large never NX", "EVAL return(redis.call('GETRANGE','c:large',0,40)) 0"],
+    &["EVAL redis.call('SET','c:large',1);string.rep('x',2^40) 0"],
+];
+
+/// A write that the default user is allowed and forbidden in turn. No other client sends it.
+const RESTRICTED: &str = "PSETEX c:restricted 1000";
+
+/// Adds coordinators to the runs with two visitors. They need the newest command set.
+pub(crate) fn configure(settings: &mut Settings) {
+    if settings.visitors == FIRST && settings.upgrades == 0 {
+        settings.visitors += COUNT;
+    }
+}
+
+/// What the replies to the last pipeline mean.
+#[derive(Debug, Default)]
+enum Pending {
+    #[default]
+    Nothing,
+    /// `WATCH`, which the next pipeline follows with a transaction.
+    Watch,
+    Lock {
+        token: String,
+        ttl_ms: u64,
+    },
+    /// A lease's ID and TTL, and whether the lease and then its key were granted.
+    Lease {
+        id: u64,
+        ttl_ms: u64,
+        is_granted: bool,
+        is_held: bool,
+    },
+    Password {
+        user: String,
+        password: u64,
+    },
+    /// `is_revoked` means that a later password was acknowledged before the login was sent.
+    Login {
+        user: String,
+        password: u64,
+        is_revoked: bool,
+        has_succeeded: bool,
+    },
+}
+
+/// One reply, and when it was asked for.
+pub(crate) struct Answer<'a> {
+    pub line: &'a str,
+    pub value: &'a Value,
+    pub sent: Instant,
+    pub now: Instant,
+    /// The node may have answered from its local state, because it had no quorum.
+    pub may_be_local: bool,
+    /// The state after the command, if it is a write that has run.
+    pub written: Option<&'a Store>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Coordinator {
+    number: u64,
+    /// Whether the cluster of this run gets users.
+    has_users: bool,
+    /// Counts its users. It moves on to a new one when a change is in doubt.
+    user: u64,
+    values: u64,
+    pending: Pending,
+    /// The login to try after the next reconnect.
+    login: Option<(String, u64)>,
+    pub pushes: PushCheck,
+    is_tracking: bool,
+}
+
+impl Coordinator {
+    pub fn new(number: u64, seed: u64, settings: &Settings) -> Coordinator {
+        Coordinator {
+            number,
+            // A node that has not loaded the users refuses MULTI, which the clients with
+            // transactions do not expect.
+            has_users: seed.is_multiple_of(2) && settings.transactions == 0,
+            user: 0,
+            values: 0,
+            pending: Pending::Nothing,
+            login: None,
+            pushes: PushCheck::default(),
+            is_tracking: false,
+        }
+    }
+
+    pub fn connected(&mut self) {
+        (self.pending, self.pushes, self.is_tracking) = Default::default();
+    }
+
+    /// Whether it moves to a new connection after the last reply: to log in on any node right after
+    /// a change of its password, and to end that login.
+    pub fn reconnects(&self) -> bool {
+        matches!(self.pending, Pending::Password { .. } | Pending::Login { .. })
+    }
+
+    fn unique(&mut self) -> u64 {
+        self.values += 1;
+        self.number * 1_000_000_000 + self.values
+    }
+
+    /// The lines of its next pipeline.
+    pub fn pipeline(
+        &mut self,
+        random: &mut Xoshiro256PlusPlus,
+        checkers: &mut Checkers,
+    ) -> Vec<String> {
+        let (key, ttl_ms) =
+            (format!("c:key{}", random.random_range(0..2)), random.random_range(20..400));
+        let (unique, small) = (self.unique(), random.random_range(1..20));
+        let token = format!("job:{unique}");
+        let fill = |lines: &[&str]| -> Vec<String> {
+            let word = |word| match word {
+                "K" => key.clone(),
+                "J" => token.clone(),
+                "N" => small.to_string(),
+                word => str::to_owned(word),
+            };
+            lines
+                .iter()
+                .map(|line| line.split(' ').map(word).collect::<Vec<_>>().join(" "))
+                .collect()
+        };
+        if let Some((user, newest)) = self.login.take() {
+            let password = newest - u64::from(newest > 1 && random.random_bool(0.5));
+            let mut lines = vec![format!("AUTH {user} {password}")];
+            lines.extend(fill(&[["SET c:secret J", "GET c:secret"][random.random_range(0..2)]]));
+            let is_revoked = password < newest;
+            self.pending = Pending::Login { user, password, is_revoked, has_succeeded: false };
+            return lines;
+        }
+        match std::mem::take(&mut self.pending) {
+            Pending::Watch if random.random_bool(0.8) => {
+                return fill(&["MULTI", "SET c:done J", "EXEC"]);
+            }
+            Pending::Watch => return fill(&["MULTI", "GET c:done", "EXEC"]),
+            lease @ Pending::Lease { id, is_held: true, .. } if random.random_bool(0.6) => {
+                self.pending = lease;
+                return vec![format!("LEASE KEEPALIVE {id}")];
+            }
+            _ => {}
+        }
+        match random.random_range(0..20) {
+            0..4 => {
+                self.pending = Pending::Watch;
+                fill(&["WATCH K", "EXISTS K"][..random.random_range(1..=2)])
+            }
+            4..6 => {
+                let line = format!("SET c:lock {token} NX PX {ttl_ms}");
+                self.pending = Pending::Lock { token, ttl_ms };
+                vec![line]
+            }
+            6 => {
+                let id = unique;
+                self.pending = Pending::Lease { id, ttl_ms, is_granted: false, is_held: false };
+                vec![
+                    format!("LEASE GRANT {ttl_ms} {id}"),
+                    format!("SET c:leader {token} NX LEASE {id}"),
+                ]
+            }
+            7 if !self.pushes.is_subscribed() => vec![format!("SUBSCRIBE {CHANNEL}")],
+            7..10 => vec![format!("PUBLISH {CHANNEL} {token}")],
+            10 if !self.is_tracking => fill(&["CLIENT TRACKING ON"]),
+            10..12 => fill(&["GETREV K"]),
+            12..14 if cfg!(feature = "lua") => fill(SCRIPTS[random.random_range(0..SCRIPTS.len())]),
+            14 if self.has_users => self.change_password(checkers),
+            15 if self.has_users && random.random_bool(0.3) => {
+                vec![format!(
+                    "ACL SETUSER default {}psetex",
+                    ["+", "-", "-"][random.random_range(0..3)]
+                )]
+            }
+            15..17 if self.has_users => vec![format!("{RESTRICTED} {token}")],
+            _ => fill(CHANGES[random.random_range(0..CHANGES.len())]),
+        }
+    }
+
+    fn change_password(&mut self, checkers: &mut Checkers) -> Vec<String> {
+        let name = |user| format!("user{}.{user}", self.number);
+        self.user += u64::from(checkers.passwords.is_in_doubt(&name(self.user)));
+        let user = name(self.user);
+        let password = checkers.passwords.next(&user);
+        let line = format!("ACL SETUSER {user} on resetpass >{password} ~* &* +@all");
+        self.pending = Pending::Password { user, password };
+        vec![line]
+    }
+
+    /// Checks a reply, and records what it promises.
+    pub fn answered(&mut self, checkers: &mut Checkers, answer: &Answer<'_>) {
+        let Answer { line, value, sent, now, .. } = *answer;
+        self.pushes.answered(checkers);
+        let is_ok = *value == Value::Simple("OK".to_owned());
+        let is_error = matches!(value, Value::Error(_));
+        match (&mut self.pending, line.split(' ').next().unwrap_or_default()) {
+            (_, "SUBSCRIBE") if !is_error => self.pushes.subscribed(checkers, !answer.may_be_local),
+            (_, "CLIENT") => self.is_tracking = is_ok,
+            (_, "GETREV") if self.is_tracking && !is_error => {
+                self.pushes.cache(checkers, &line["GETREV ".len()..], revision_in(value))
+            }
+            (_, "PSETEX") if is_ok => check_permitted(answer),
+            (Pending::Lock { token, ttl_ms }, "SET") if is_ok => {
+                checkers.ttl.holds(("c:lock", token), sent, *ttl_ms, now)
+            }
+            (Pending::Lease { is_granted, is_held: false, .. }, "LEASE") => *is_granted = !is_error,
+            (
+                Pending::Lease { id, ttl_ms, is_granted: true, is_held },
+                name @ ("SET" | "LEASE"),
+            ) => {
+                *is_held = is_ok || name == "LEASE" && matches!(value, Value::Integer(1..));
+                if *is_held {
+                    checkers.ttl.holds(("c:leader", &id.to_string()), sent, *ttl_ms, now);
+                }
+            }
+            (Pending::Password { user, password }, "ACL") if is_ok => {
+                checkers.passwords.acknowledged(user);
+                self.login = Some((user.clone(), *password));
+            }
+            (Pending::Login { user, password, has_succeeded, .. }, "AUTH") => {
+                *has_succeeded = is_ok;
+                let must_succeed =
+                    checkers.passwords.is_valid(user, *password) && !answer.may_be_local;
+                assert!(is_ok || !must_succeed, "users-current: {line} got {value:?}");
+            }
+            (Pending::Login { user, is_revoked: true, has_succeeded: true, .. }, _) => {
+                assert!(is_error, "users-current: {line} ran with a revoked password of {user}");
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The revision in a reply to `GETREV`.
+fn revision_in(value: &Value) -> Revision {
+    match value {
+        Value::Array(parts) => parts.last().map_or(Revision::ZERO, revision_in),
+        Value::Integer(revision) => Revision(*revision as u64),
+        _ => Revision::ZERO,
+    }
+}
+
+/// Checks that the default user was allowed an anonymous write at its position in the log.
+fn check_permitted(answer: &Answer<'_>) {
+    let store = answer.written.expect("a write that succeeds is in the log");
+    let user = store.users().get(DEFAULT.as_bytes());
+    let command = Owned::new(TABLE.lookup(b"psetex").expect("it exists"), answer.line.split(' '));
+    let context = Context { table: &TABLE, store, scope: Scope::default() };
+    let verdict = context.check_enabled(user, command.spec, command.args());
+    assert!(verdict.is_ok(), "users-current: {} ran without permission", answer.line);
+}
+
+/// How long a node waits at least before it gives up on a read index.
+pub(crate) fn shortest_timeout(settings: &Settings) -> Duration {
+    // The node's clock may be faster than the true time.
+    Duration::from_millis(settings.request_timeout_ms.min(settings.election_max_ms) * 4 / 5)
+}
