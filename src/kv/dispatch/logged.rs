@@ -11,6 +11,8 @@
 //!
 //! A `_GROWS` code marks a wrapper or transaction that is refused when memory or disk is short.
 
+use std::collections::BTreeMap;
+
 use super::{NEVER_LOGGED, Spec, Table};
 use crate::kv::state::scope::Scope;
 use crate::proto::args::{Args, push_arg};
@@ -257,8 +259,15 @@ impl Watched {
 }
 
 impl Composite {
+    /// A transaction that runs only if these keys still have these revisions. A missing key has 0.
+    pub fn new(watched: &BTreeMap<Box<[u8]>, Revision>) -> Composite {
+        Composite::watching(watched.iter().map(|(key, revision)| (&**key, Watched::At(*revision))))
+    }
+
     /// A transaction that runs only if these stored keys are as required.
-    pub fn new<'a>(watched: impl ExactSizeIterator<Item = (&'a [u8], Watched)>) -> Composite {
+    pub(crate) fn watching<'a>(
+        watched: impl ExactSizeIterator<Item = (&'a [u8], Watched)>,
+    ) -> Composite {
         let mut composite = Composite { count: 0, bytes: Vec::new() };
         composite.push_arg(b"exec");
         composite.push_arg(&(watched.len() as u64).to_le_bytes());

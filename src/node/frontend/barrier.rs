@@ -240,12 +240,13 @@ fn subscribes(command: &Spec) -> bool {
 /// Whether a newer command set, which this node may not have applied yet, would change what happens
 /// to the command. A restarted node begins with the set of its snapshot, or with the first.
 fn depends_on_command_set(backend: &Backend, client: &Client, (command, args): Call<'_>) -> bool {
-    let replica = &backend.replica;
+    let (replica, in_force) = (&backend.replica, backend.replica.machine().command_set());
     let is_exempt_read = client.is_http && !command.is_write();
+    let is_exec = command.local() == Some(ConnectionCommand::Exec);
+    let is_in_transaction = client.block.queued().is_some() && (is_exec || command.is_data());
     !replica.has_newest_command_set()
         && (replica.not_yet(command, args).is_some() && !is_exempt_read
-            || client.database > 0 && replica.machine().command_set() < CommandSet::THIRD
-            || client.block.queued().is_some()
-                && replica.machine().command_set() < replica.logged_command_set()
-                && (command.is_data() || command.local() == Some(ConnectionCommand::Exec)))
+            || client.database > 0 && in_force < CommandSet::THIRD
+            || is_exec && client.block.absent_keys().next().is_some()
+            || is_in_transaction && in_force < replica.logged_command_set())
 }

@@ -146,7 +146,7 @@ impl Frontend {
         block: &Block,
         effects: &mut Vec<Effect>,
     ) -> Composite {
-        let mut composite = Composite::new(requirements(&backend.replica, block));
+        let mut composite = Composite::watching(requirements(&backend.replica, block));
         let scope_of =
             |backend: &Backend| backend.clients.get(id).map(Client::scope).unwrap_or_default();
         let database = scope_of(backend).database;
