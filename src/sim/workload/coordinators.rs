@@ -57,6 +57,34 @@ pub(crate) fn configure(settings: &mut Settings) {
     }
 }
 
+/// What a coordinator does with one pipeline.
+#[derive(Debug, Clone, Copy)]
+enum Activity {
+    Watch,
+    Change,
+    Lock,
+    Lease,
+    Subscribe,
+    Publish,
+    Read,
+    Script,
+    ChangePassword,
+    ChangeRights,
+    WriteRestricted,
+}
+
+/// Each run has one of these topics, from which most of its activities come. Races need several
+/// clients to do related things within a few milliseconds.
+const TOPICS: &[&[Activity]] = &[
+    &[Activity::Watch, Activity::Change, Activity::Change],
+    &[Activity::Lock, Activity::Lock, Activity::Lease],
+    &[Activity::Subscribe, Activity::Publish, Activity::Publish],
+    &[Activity::Read, Activity::Change],
+    &[Activity::Script],
+    &[Activity::ChangePassword],
+    &[Activity::ChangeRights, Activity::WriteRestricted, Activity::WriteRestricted],
+];
+
 /// What the replies to the last pipeline mean.
 #[derive(Debug, Default)]
 enum Pending {
@@ -103,6 +131,7 @@ pub(crate) struct Answer<'a> {
 #[derive(Debug)]
 pub(crate) struct Coordinator {
     number: u64,
+    topic: &'static [Activity],
     /// Whether the cluster of this run gets users.
     has_users: bool,
     /// Counts its users. It moves on to a new one when a change is in doubt.
@@ -111,21 +140,27 @@ pub(crate) struct Coordinator {
     pending: Pending,
     /// The login to try after the next reconnect.
     login: Option<(String, u64)>,
+    /// The activity after the next reconnect.
+    next: Option<Activity>,
     pub pushes: PushCheck,
     is_tracking: bool,
 }
 
 impl Coordinator {
     pub fn new(number: u64, seed: u64, settings: &Settings) -> Coordinator {
+        let topic = TOPICS[(seed / 2 % TOPICS.len() as u64) as usize];
+        let needs_users = matches!(topic[0], Activity::ChangePassword | Activity::ChangeRights);
         Coordinator {
             number,
+            topic,
             // A node that has not loaded the users refuses MULTI, which the clients with
             // transactions do not expect.
-            has_users: seed.is_multiple_of(2) && settings.transactions == 0,
+            has_users: (needs_users || seed.is_multiple_of(4)) && settings.transactions == 0,
             user: 0,
             values: 0,
             pending: Pending::Nothing,
             login: None,
+            next: None,
             pushes: PushCheck::default(),
             is_tracking: false,
         }
@@ -135,10 +170,11 @@ impl Coordinator {
         (self.pending, self.pushes, self.is_tracking) = Default::default();
     }
 
-    /// Whether it moves to a new connection after the last reply: to log in on any node right after
-    /// a change of its password, and to end that login.
+    /// Whether it moves to a new connection at once after the last reply, so that any node may see
+    /// its next command right after the acknowledgement. It also does so to end a login.
     pub fn reconnects(&self) -> bool {
-        matches!(self.pending, Pending::Password { .. } | Pending::Login { .. })
+        self.next.is_some()
+            || matches!(self.pending, Pending::Password { .. } | Pending::Login { .. })
     }
 
     fn unique(&mut self) -> u64 {
@@ -187,17 +223,19 @@ impl Coordinator {
             }
             _ => {}
         }
-        match random.random_range(0..20) {
-            0..4 => {
+        let any_topic = TOPICS[random.random_range(0..TOPICS.len())];
+        let topic = if random.random_bool(0.7) { self.topic } else { any_topic };
+        match self.next.take().unwrap_or(topic[random.random_range(0..topic.len())]) {
+            Activity::Watch => {
                 self.pending = Pending::Watch;
                 fill(&["WATCH K", "EXISTS K"][..random.random_range(1..=2)])
             }
-            4..6 => {
+            Activity::Lock => {
                 let line = format!("SET c:lock {token} NX PX {ttl_ms}");
                 self.pending = Pending::Lock { token, ttl_ms };
                 vec![line]
             }
-            6 => {
+            Activity::Lease => {
                 let id = unique;
                 self.pending = Pending::Lease { id, ttl_ms, is_granted: false, is_held: false };
                 vec![
@@ -205,19 +243,27 @@ impl Coordinator {
                     format!("SET c:leader {token} NX LEASE {id}"),
                 ]
             }
-            7 if !self.pushes.is_subscribed() => vec![format!("SUBSCRIBE {CHANNEL}")],
-            7..10 => vec![format!("PUBLISH {CHANNEL} {token}")],
-            10 if !self.is_tracking => fill(&["CLIENT TRACKING ON"]),
-            10..12 => fill(&["GETREV K"]),
-            12..14 if cfg!(feature = "lua") => fill(SCRIPTS[random.random_range(0..SCRIPTS.len())]),
-            14 if self.has_users => self.change_password(checkers),
-            15 if self.has_users && random.random_bool(0.3) => {
+            Activity::Subscribe if !self.pushes.is_subscribed() => {
+                vec![format!("SUBSCRIBE {CHANNEL}")]
+            }
+            Activity::Subscribe | Activity::Publish => {
+                self.next = random.random_bool(0.1).then_some(Activity::Subscribe);
+                vec![format!("PUBLISH {CHANNEL} {token}")]
+            }
+            Activity::Read if !self.is_tracking => fill(&["CLIENT TRACKING ON"]),
+            Activity::Read => fill(&["GETREV K"]),
+            Activity::Script if cfg!(feature = "lua") => {
+                fill(SCRIPTS[random.random_range(0..SCRIPTS.len())])
+            }
+            Activity::ChangePassword if self.has_users => self.change_password(checkers),
+            Activity::ChangeRights if self.has_users => {
+                self.next = Some(Activity::WriteRestricted);
                 vec![format!(
                     "ACL SETUSER default {}psetex",
                     ["+", "-", "-"][random.random_range(0..3)]
                 )]
             }
-            15..17 if self.has_users => vec![format!("{RESTRICTED} {token}")],
+            Activity::WriteRestricted if self.has_users => vec![format!("{RESTRICTED} {token}")],
             _ => fill(CHANGES[random.random_range(0..CHANGES.len())]),
         }
     }

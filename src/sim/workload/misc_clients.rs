@@ -469,7 +469,9 @@ impl World {
         }
         match visitor.awaited {
             0 if visitor.coordinator.as_ref().is_some_and(Coordinator::reconnects) => {
-                self.disconnect_visitor(number)
+                let stream = visitor.stream.take().expect("it has just been answered");
+                self.network.close(self.now, stream, 0);
+                self.schedule(Duration::ZERO, Event::Visitor { visitor: number });
             }
             0 => self.visitor_pauses(number),
             _ => {}
