@@ -12,6 +12,8 @@ from keyspace import HOUR_MS, TYPES, add, dump, run, select
 from payloads import seal, string
 from test_differential import Generator
 
+# The newest command set of the build under test.
+NEW_COMMAND_SET = 5
 INCR = "return redis.call('INCR', KEYS[1])"
 # Replicas agree on the last value only if they apply the same recorded effects.
 COUNT = """
@@ -253,6 +255,7 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
         assert info["raft_diverging_peers"] == 0
     states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
     assert states[0] == states[1] == states[2]
+    assert new_command_set == NEW_COMMAND_SET
     assert new_command_set > old_command_set, "the upgrade activated no new command set"
 
 
