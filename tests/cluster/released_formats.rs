@@ -12,7 +12,9 @@ use raftkv::types::ServerId;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const VERSIONS: [&str; 4] = ["v1", "v2", "v3", "v3-0.2.0"];
+const VERSIONS: [&str; 5] = ["v1", "v2", "v3", "v3-0.2.0", "v4"];
+/// The versions that also have a continuous backup.
+const CONTINUOUS_VERSIONS: [&str; 1] = ["v4"];
 
 fn fixture(version: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(version).join(name)
@@ -58,23 +60,47 @@ fn data_directories_open() {
     }
 }
 
+/// Restores a backup of the fixture into a node that is not started yet.
+fn restore(version: &str, backup: &str, flags: &[&str]) -> Cluster {
+    let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let node = &cluster.nodes[0];
+    let mut restore = Command::new(env!("CARGO_BIN_EXE_raftkvd"));
+    restore.args(["snapshot", "restore"]).arg(fixture(version, backup)).args(flags);
+    let output = restore
+        .arg("-c")
+        .arg(&node.file)
+        .arg("--data-dir")
+        .arg(&node.data)
+        .args(["--id", "1"])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    cluster
+}
+
 #[test]
 fn backups_restore() {
     for version in VERSIONS {
-        let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
-        let node = &cluster.nodes[0];
-        let mut restore = Command::new(env!("CARGO_BIN_EXE_raftkvd"));
-        restore.args(["snapshot", "restore"]).arg(fixture(version, "backup.snap"));
-        let output = restore
-            .arg("-c")
-            .arg(&node.file)
-            .arg("--data-dir")
-            .arg(&node.data)
-            .args(["--id", "1"])
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
-        start_and_check(cluster, cases(version, "backup.expected"));
+        start_and_check(restore(version, "backup.snap", &[]), cases(version, "backup.expected"));
+    }
+}
+
+#[test]
+fn continuous_backups_restore_the_latest_state() {
+    for version in CONTINUOUS_VERSIONS {
+        start_and_check(restore(version, "continuous", &[]), cases(version, "backup.expected"));
+    }
+}
+
+#[test]
+fn continuous_backups_restore_to_a_time_and_to_a_revision() {
+    for version in CONTINUOUS_VERSIONS {
+        for option in ["until", "before-revision"] {
+            let point = fixture(version, &format!("{option}.point"));
+            let point = std::fs::read_to_string(point).unwrap();
+            let cluster = restore(version, "continuous", &[&format!("--{option}"), point.trim()]);
+            start_and_check(cluster, cases(version, &format!("{option}.expected")));
+        }
     }
 }
 
