@@ -2,6 +2,7 @@
 
 RAFTKV_BIN is the directory of the binaries under test (default: target/release).
 RAFTKV_OLD_BIN is the directory of an earlier release's binaries, for the upgrade tests.
+RAFTKV_FROM_SNAPSHOT=1 makes new nodes save a snapshot and restart before a test uses them.
 """
 
 import itertools
@@ -12,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from harness import BIN, LONG_REQUESTS, SLOW_SCRIPTS, Cluster
+from harness import BIN, FROM_SNAPSHOT, LONG_REQUESTS, SLOW_SCRIPTS, Cluster
 
 
 @pytest.fixture
@@ -54,6 +55,9 @@ def new_node(new_cluster, bootstrapped_data):
         subprocess.check_call(["cp", "-a", "--sparse=always", bootstrapped_data, node.data])
         node.start(stderr=stderr)
         node.wait_healthy()
+        if FROM_SNAPSHOT:
+            # The copied directory contains the snapshot.
+            node.assert_has_snapshot()
         return node
 
     return create

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 BIN = Path(os.environ.get("RAFTKV_BIN") or Path(__file__).parents[2] / "target/release").resolve()
+# Whether a new cluster restarts from snapshots before a test gets it.
+FROM_SNAPSHOT = os.environ.get("RAFTKV_FROM_SNAPSHOT", "") not in ("", "0")
 HOST = "127.0.0.1"
 KIB = 1024
 MIB = 1024 * KIB
@@ -248,6 +250,9 @@ class Node:
     def save(self) -> None:
         wait_for(f"a snapshot on {self}", lambda: self.call("SAVE"))
 
+    def assert_has_snapshot(self) -> None:
+        assert self.info()["raft_snapshot_index"] > 0, f"{self} has no snapshot"
+
     def lead(self) -> None:
         def leads() -> bool:
             if self.info()["raft_role"] != "leader":
@@ -286,10 +291,26 @@ class Cluster(ExitStack):
         return int(holder.getsockname()[1])
 
     def start(self) -> "Cluster":
+        is_new = not any((node.data / "meta").exists() for node in self.nodes)
         for node in self.nodes:
             node.start()
         self.wait_ready()
+        if FROM_SNAPSHOT and is_new:
+            self.restart_from_snapshots()
         return self
+
+    def restart_from_snapshots(self) -> None:
+        """Replace each node's state machine by one that was loaded from a snapshot."""
+        for node in self.nodes:
+            node.save()
+        self.kill()
+        for node in self.nodes:
+            # Tests that read the log expect the lines of a single process.
+            node.log.unlink()
+            node.start()
+        self.wait_ready()
+        for node in self.nodes:
+            node.assert_has_snapshot()
 
     def kill(self) -> None:
         for node in self.nodes:
