@@ -25,7 +25,7 @@ COUNT = """
 class Load:
     """Writes through random nodes and records which writes were acknowledged."""
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, more_writers=()):
         self.cluster = cluster
         self.session = cluster.nodes[0].call("SESSION", "OPEN")
         self.lease = cluster.nodes[0].call("LEASE", "GRANT", HOUR_MS)
@@ -36,6 +36,7 @@ class Load:
             self.digest = cluster.nodes[0].call("SCRIPT", "LOAD", COUNT)
             self.script_session = cluster.nodes[0].call("SESSION", "OPEN")
             writers += (self.eval, self.evalsha, self.script_multi, self.script_in_session)
+        writers += more_writers
         self.acknowledged = {writer.__name__: [] for writer in writers}
         self.attempts = Counter()
         self.stopping = threading.Event()
