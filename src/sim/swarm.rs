@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::faults::{
-    client_outages, leader_isolation, membership_churn, partial_healing, upgrades,
+    client_outages, lagging_clock, leader_isolation, membership_churn, partial_healing, upgrades,
 };
 use super::script::{Fault, Kind, Script, Settings};
 use super::workload::{coordinators, misc_clients, watchers};
@@ -75,7 +75,7 @@ pub fn script(seed: u64) -> Script {
     watchers::configure(seed, &mut settings);
     misc_clients::configure(seed, &mut settings);
     upgrades::configure(seed, &mut settings);
-    coordinators::configure(&mut settings);
+    coordinators::configure(seed, &mut settings);
     client_outages::configure(seed, &mut settings);
     if settings.chaos_ms > LONG_MS {
         // An hour of log would overflow the small buffer, and the connection would be closed and
@@ -92,6 +92,7 @@ pub fn script(seed: u64) -> Script {
     leader_isolation::plan(seed, &settings, &mut faults);
     upgrades::plan(seed, &settings, &mut faults);
     client_outages::plan(seed, &settings, &mut faults);
+    lagging_clock::plan(seed, &settings, &mut faults);
     for fault in faults.iter_mut().filter(|fault| fault.kind == Kind::ReadError) {
         // A read fails either while the node runs or during its startup.
         fault.c = settings.rough_disks * (fault.at_ms % 2);

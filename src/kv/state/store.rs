@@ -665,6 +665,11 @@ impl Store {
         self.revision
     }
 
+    /// How many creations of keys are remembered for `WATCH`. It is the same on every node.
+    pub(crate) fn recent_creations(&self) -> usize {
+        self.creations.count_after(Revision::ZERO)
+    }
+
     /// The client sessions.
     pub fn sessions(&self) -> &Sessions {
         &self.sessions

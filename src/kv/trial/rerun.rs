@@ -22,11 +22,13 @@ impl StateMachine {
     }
 
     /// Runs the scripts in `command` and rolls them back. Returns their effects, or the error of a
-    /// script that exceeded a limit.
+    /// script that exceeded a limit. `lacks_memory` means that the leader has reached a memory limit
+    /// that it has not logged yet.
     pub(crate) fn rerun(
         &mut self,
         mut command: BatchCommand<'_>,
         settings: &ScriptSettings,
+        lacks_memory: bool,
     ) -> Result<Vec<Effects>, String> {
         if let Logged::Resolved { inner, .. } = Logged::decode(command) {
             command = inner;
@@ -36,7 +38,7 @@ impl StateMachine {
         self.store.scripts.recording = Some(Recording {
             outcomes: Outcomes::default(),
             room: settings.limits.effects_bytes,
-            refusal: self.store.is_full().then_some(refusal),
+            refusal: (lacks_memory || self.store.is_full()).then_some(refusal),
             forced_error: None,
         });
         self.store.scripts.begin_command(settings);

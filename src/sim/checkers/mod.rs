@@ -288,6 +288,7 @@ fn digest(store: &Store) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&store.clock().0.to_le_bytes());
     hasher.update(&store.revision().0.to_le_bytes());
+    hasher.update(&(store.recent_creations() as u64).to_le_bytes());
     for (key, item) in store.iter_from(b"") {
         hasher.update(key);
         hasher.update(item.value);

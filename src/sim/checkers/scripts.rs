@@ -50,7 +50,10 @@ pub(super) fn check(machine: &mut StateMachine, command: BatchCommand<'_>) {
         return;
     }
     let shown = || sent.args.get(1).unwrap_or_default().escape_ascii().to_string();
-    match machine.rerun(command, &SETTINGS) {
+    match machine.rerun(command, &SETTINGS, false) {
+        Ok(effects) if effects == logged => {}
+        // A script can catch the error of a leader that is out of memory.
+        Ok(_) if machine.rerun(command, &SETTINGS, true).as_ref() == Ok(&logged) => {}
         Ok(effects) => assert_eq!(logged, effects, "script-state: {:.200}", shown()),
         Err(stopped) => assert!(
             error.is_some_and(|text| *text == stopped) && logged[0].writes.is_empty(),

@@ -6,6 +6,7 @@
 
 pub(super) mod client_outages;
 pub(super) mod corruption;
+pub(super) mod lagging_clock;
 pub(super) mod leader_isolation;
 pub(super) mod membership_churn;
 pub(super) mod only_copy;

@@ -24,6 +24,9 @@ use crate::types::{Instant, Revision};
 pub(crate) const FIRST: u64 = 2;
 const COUNT: u64 = 3;
 
+/// A work budget with which applying pauses after each part of a script's outcome.
+const PART_TURN_WORK: u64 = 1500;
+
 /// Ways to write the key `K`, most of which leave it missing. `J` is a unique value, `N` a small number.
 const CHANGES: &[&[&str]] = &[
     &["SET K J NX", "DEL K"],
@@ -38,12 +41,14 @@ const CHANGES: &[&[&str]] = &[
     &["DEL K"],
 ];
 
-/// A script whose outcome is logged in parts, a write that it makes fail, and a script that shows
-/// whether that write has run.
+/// A script whose outcome is logged in two parts.
+const LARGE: &str = "EVAL redis.call('SET','c:large',string.rep(ARGV[1],280)) 0 J";
+
+/// Scripts that depend on it, a write that it makes fail, and a script that exceeds a limit.
 const SCRIPTS: &[&[&str]] = &[
-    &["EVAL redis.call('SET','c:large',string.rep(ARGV[1],200)) 0 J"],
-    &["EVAL return(redis.call('SET','c:copy',string.sub(redis.call('GET','c:large')or'',1,40))) 0"],
-    &["SET c:large never NX", "EVAL return(redis.call('GETRANGE','c:large',0,40)) 0"],
+    &[LARGE, "EVAL return(redis.call('SET','c:copy',redis.call('GETRANGE','c:large',0,40))) 0"],
+    &[LARGE, "SET c:large never NX", "EVAL return(redis.call('GETRANGE','c:large',0,40)) 0"],
+    &["DEL c:large"],
     &["EVAL redis.call('SET','c:large',1);string.rep('x',2^40) 0"],
 ];
 
@@ -51,10 +56,17 @@ const SCRIPTS: &[&[&str]] = &[
 const RESTRICTED: &str = "PSETEX c:restricted 1000";
 
 /// Adds coordinators to the runs with two visitors. They need the newest command set.
-pub(crate) fn configure(settings: &mut Settings) {
+pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     if settings.visitors == FIRST && settings.upgrades == 0 {
         settings.visitors += COUNT;
+        if matches!(topic_of(seed), [Activity::Script]) && settings.turn_work == 0 {
+            settings.turn_work = PART_TURN_WORK;
+        }
     }
+}
+
+fn topic_of(seed: u64) -> &'static [Activity] {
+    TOPICS[(seed / 2 % TOPICS.len() as u64) as usize]
 }
 
 /// What a coordinator does with one pipeline.
@@ -148,7 +160,7 @@ pub(crate) struct Coordinator {
 
 impl Coordinator {
     pub fn new(number: u64, seed: u64, settings: &Settings) -> Coordinator {
-        let topic = TOPICS[(seed / 2 % TOPICS.len() as u64) as usize];
+        let topic = topic_of(seed);
         let needs_users = matches!(topic[0], Activity::ChangePassword | Activity::ChangeRights);
         Coordinator {
             number,

@@ -194,7 +194,7 @@ impl Store {
             self.next_deadline(),
             self.sessions.digest(),
             self.history.end(),
-            self.creations.count_after(Revision::ZERO),
+            self.recent_creations(),
         );
         hasher.update(format!("{summary:?}").as_bytes());
         hasher.finalize()
