@@ -2,6 +2,7 @@
 //!
 //! The tests play its peers, disk, clock and clients, so there are no sockets or sleeps.
 
+mod cluster_clock;
 mod divergence;
 mod exactly_once;
 mod fixtures;
@@ -14,9 +15,11 @@ mod operators;
 mod recording;
 mod redis_replies;
 mod round_trips;
+mod script_state;
 mod scripts;
 mod tracking;
 mod transactions;
 mod values;
 mod versions;
+mod watched_keys;
 mod watches;

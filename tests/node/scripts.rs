@@ -113,6 +113,8 @@ fn scripts_in_flight_together_take_one_round_trip() {
     let delay = Settings { delay_min_us: 10_000, delay_max_us: 10_000, ..Cluster::calm() };
     let (mut cluster, [leader, ..]) = trio(1, delay);
     let script = eval("return redis.call('INCR','n')");
+    // The first write follows an entry with the clock's lag, which is one network delay.
+    cluster.call(leader, "DEL n");
     let start = cluster.node(leader).unwrap().raft().log().last_index();
     let clients = [&script, "INCR n", &script, &script, "INCR n"].map(|line| {
         let client = send(&mut cluster, leader, &[line]);

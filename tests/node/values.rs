@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use raftkv::proto::reply_decoder::Value;
-use raftkv::sim::Cluster;
+use raftkv::sim::mutants::Mutant;
 use raftkv::sim::script::Settings;
+use raftkv::sim::{Cluster, Connection};
 use raftkv::types::ServerId;
 
 pub fn bulk(text: &str) -> Value {
@@ -38,4 +39,33 @@ fn led(mut cluster: Cluster) -> (Cluster, ServerId) {
     let leader = cluster.leader().expect("there is a leader");
     cluster.converge(Duration::from_secs(2));
     (cluster, leader)
+}
+
+/// The two nodes of a three-node cluster that are not `leader`.
+pub fn followers(cluster: &Cluster, leader: ServerId) -> [ServerId; 2] {
+    let others: Vec<ServerId> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    others.try_into().expect("the cluster has three nodes")
+}
+
+/// Runs until a connection has `count` replies, and returns them.
+pub fn await_replies(cluster: &mut Cluster, connection: Connection, count: usize) -> Vec<Value> {
+    let (deadline, mut replies) = (cluster.now().after(Duration::from_secs(20)), Vec::new());
+    while replies.len() < count {
+        assert!(cluster.now() < deadline, "only {replies:?}");
+        cluster.step();
+        replies.extend(cluster.replies(connection));
+    }
+    replies
+}
+
+/// Pipelines `lines` and returns their replies as soon as they have arrived.
+pub fn ask(cluster: &mut Cluster, connection: Connection, lines: &[&str]) -> Vec<Value> {
+    cluster.send(connection, lines);
+    await_replies(cluster, connection, lines.len())
+}
+
+/// Checks that a test fails with the named mutation, and so tests what it claims to.
+pub fn assert_fails_with(mutation: &str, test: impl FnOnce() + std::panic::UnwindSafe) {
+    let mutant = Mutant::all().find(|mutant| mutant.name() == mutation).expect("a known mutation");
+    assert!(std::panic::catch_unwind(|| mutant.with(test)).is_err(), "{mutation} goes unnoticed");
 }

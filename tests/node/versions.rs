@@ -70,7 +70,7 @@ fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
 
 #[test]
 fn sole_leader_activates_its_newest_command_set() {
-    for (build, in_force) in [(THIS, CommandSet(4)), (OLD, CommandSet::FIRST), (NEW, NEW.known)] {
+    for (build, in_force) in [(THIS, CommandSet(5)), (OLD, CommandSet::FIRST), (NEW, NEW.known)] {
         let mut node = node(1, build, 1, None);
         assert!(run(&mut node, 1).is_empty());
         assert!(node.raft().is_leader());
@@ -90,6 +90,18 @@ fn leader_activates_a_command_set_only_when_every_member_supports_it() {
         leader.judge_hello(Instant(second * 1_000_000_000), &hello).unwrap();
         run(&mut leader, second);
         assert_eq!(leader.machine().command_set(), in_force);
+    }
+}
+
+#[test]
+fn leader_activates_the_newest_command_set_that_an_older_member_supports() {
+    let mut leader = node(1, THIS, 2, None);
+    run(&mut leader, 1);
+    for (second, known) in [(3, CommandSet(3)), (5, CommandSet(4)), (7, THIS.known)] {
+        let hello = node(2, Build { known, newer: NEWER }, 2, None).hello_to(ServerId(1));
+        leader.judge_hello(Instant(second * 1_000_000_000), &hello).unwrap();
+        run(&mut leader, second);
+        assert_eq!(leader.machine().command_set(), known);
     }
 }
 

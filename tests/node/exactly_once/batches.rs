@@ -203,6 +203,11 @@ fn refused_growth_is_rejected_before_taking_a_sequence_number() {
         world.refuses_growth = Some(refused);
         world.append_from(2, 2, 1);
         world.request(1, "SET a 1");
+        // A refusal for memory waits for a read index, in case a deletion was acknowledged.
+        for (_, id) in world.read_requests() {
+            world.answer_read(id, 1);
+            world.turn();
+        }
         let replies = world.replies(1);
         assert!(replies[0].starts_with(error), "{replies:?}");
         assert_eq!(world.forwarded(2).len(), 0);
