@@ -285,7 +285,9 @@ impl ClusterClock {
         let Some(time) = self.estimate(now) else {
             return;
         };
-        let step_ms = now.since(self.slewed).as_millis() as u64 / SLEW;
+        // After a pause, the whole step would shorten a TTL that has only just started.
+        let since_entry_ms = now.since(self.last_entry.1).as_millis() as u64;
+        let step_ms = (now.since(self.slewed).as_millis() as u64).min(since_entry_ms + SLEW) / SLEW;
         if step_ms == 0 {
             return;
         }
@@ -450,6 +452,17 @@ mod tests {
         clock.observe_wall(Instant(0), WallClock(1_000));
         clock.lead(Instant(0), None, Vec::new(), ClusterTime(5_000));
         assert_eq!(clock.estimate(Instant(0)), Some(ClusterTime(5_000)));
+    }
+
+    #[test]
+    fn slew_after_a_pause_does_not_shorten_a_new_ttl() {
+        let mut clock = ClusterClock::new(Instant(0), SECOND);
+        clock.lead(Instant(0), Some(ClusterTime(1_000_000)), Vec::new(), ClusterTime(0));
+        let later = Instant(0).after(1000 * SECOND);
+        clock.note_last_entry(later, entry(1, 2_000_000));
+        clock.observe_wall(later, WallClock(3_600_000));
+        clock.slew(later);
+        assert_eq!(clock.estimate(later), Some(ClusterTime(2_000_001)));
     }
 
     #[test]

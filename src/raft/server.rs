@@ -447,6 +447,7 @@ impl Raft {
     pub fn tick(&mut self, now: Instant, wall: WallClock) {
         self.clock.observe_wall(now, wall);
         if self.is_leader() {
+            self.clock.note_last_entry(now, self.last_entry());
             self.clock.slew(now);
             self.tick_leader(now);
         } else if now >= self.election_deadline {
