@@ -3,6 +3,7 @@
 //! WAIT is exact on the leader. A follower knows only that a majority has a committed entry, so it
 //! reports that lower bound and never waits without a timeout.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Frontend;
@@ -38,7 +39,12 @@ enum WaitKind {
 /// The blocked clients and the current CLIENT PAUSE.
 #[derive(Default, Debug)]
 pub struct Holding {
-    held: Vec<Held>,
+    held: BTreeMap<ClientId, Held>,
+    /// The clients in WAIT and DEBUG SLEEP, by timeout.
+    timeouts: BTreeSet<(Instant, ClientId)>,
+    /// The clients in WAIT, by the number of replicas and the index that they wait for.
+    replicas: BTreeMap<usize, BTreeSet<(LogIndex, ClientId)>>,
+    saving: BTreeSet<ClientId>,
     pause: Option<(Instant, Paused)>,
 }
 
@@ -50,8 +56,7 @@ impl Holding {
 
     /// The command that blocks a client.
     pub fn command_of(&self, client: ClientId) -> &'static str {
-        let held = self.held.iter().find(|held| held.origin.client == client);
-        match held.map(|held| held.what) {
+        match self.held.get(&client).map(|held| held.what) {
             Some(WaitKind::Snapshot { .. }) => "SAVE",
             Some(WaitKind::Time) => "DEBUG SLEEP",
             // A client that was just released has its reply, and parks no more commands.
@@ -63,7 +68,50 @@ impl Holding {
     /// The earliest timeout.
     pub fn deadline(&self) -> Instant {
         let pause = self.pause.map_or(Instant::NEVER, |(until, _)| until);
-        self.held.iter().map(|held| held.until).fold(pause, Instant::min)
+        self.timeouts.first().map_or(pause, |(until, _)| pause.min(*until))
+    }
+
+    fn insert(&mut self, held: Held) {
+        let id = held.origin.client;
+        self.held.insert(id, held);
+        if let WaitKind::Replicas { wanted, index, .. } = held.what {
+            self.replicas.entry(wanted).or_default().insert((index, id));
+        }
+        match held.what {
+            WaitKind::Snapshot { .. } => self.saving.insert(id),
+            _ => self.timeouts.insert((held.until, id)),
+        };
+    }
+
+    pub fn remove(&mut self, id: ClientId) {
+        let Some(held) = self.held.remove(&id) else { return };
+        self.saving.remove(&id);
+        self.timeouts.remove(&(held.until, id));
+        if let WaitKind::Replicas { wanted, index, .. } = held.what
+            && let Some(waiting) = self.replicas.get_mut(&wanted)
+            && waiting.remove(&(index, id))
+            && waiting.is_empty()
+        {
+            self.replicas.remove(&wanted);
+        }
+    }
+
+    /// The clients whose wait may be over, found without visiting the others. `replicated` is in
+    /// descending order.
+    fn due(&self, backend: &Backend, now: Instant, replicated: &[LogIndex]) -> BTreeSet<ClientId> {
+        let timed_out = self.timeouts.iter().take_while(|(until, _)| *until <= now);
+        let is_leader = backend.replica.raft().is_leader();
+        let endless = self.timeouts.iter().rev();
+        let endless = endless.take_while(|(until, _)| *until == Instant::NEVER && !is_leader);
+        let mut due: BTreeSet<_> = timed_out.chain(endless).map(|(_, id)| *id).collect();
+        for (wanted, known) in (1..).zip(replicated) {
+            let waiting = self.replicas.get(&wanted).into_iter().flatten();
+            due.extend(waiting.take_while(|(index, _)| index <= known).map(|(_, id)| id));
+        }
+        if !backend.snapshots.is_snapshot_wanted() {
+            due.extend(&self.saving);
+        }
+        due
     }
 
     /// Pauses clients for `ms` milliseconds. It never shortens or narrows a current pause.
@@ -161,7 +209,7 @@ impl Frontend {
     fn hold_client(&mut self, clients: &mut Clients, held: Held) {
         if let Some(client) = clients.find(held.origin.client) {
             client.is_held = true;
-            self.holding.held.push(held);
+            self.holding.insert(held);
         }
     }
 
@@ -180,9 +228,14 @@ impl Frontend {
             return;
         }
 
-        let replicated = replicated_indexes(backend);
-        let held = std::mem::take(&mut self.holding.held);
-        for held in held {
+        let mut replicated = replicated_indexes(backend);
+        replicated.sort_by(|a, b| b.cmp(a));
+        let due = match is_stopping {
+            true => self.holding.held.keys().copied().collect(),
+            false => self.holding.due(backend, now, &replicated),
+        };
+        for id in due {
+            let held = self.holding.held[&id];
             let is_due = held.until <= now || is_stopping;
             let reply = match held.what {
                 WaitKind::Time => is_due.then_some(Reply::OK),
@@ -197,12 +250,9 @@ impl Frontend {
                     (is_due || is_endless || count >= wanted).then(|| reply(count))
                 }
             };
-            match reply {
-                Some(reply) => release_client(&mut backend.clients, held.origin, reply, effects),
-                None if backend.clients.find(held.origin.client).is_some() => {
-                    self.holding.held.push(held);
-                }
-                None => {}
+            if let Some(reply) = reply {
+                self.holding.remove(id);
+                release_client(&mut backend.clients, held.origin, reply, effects);
             }
         }
     }
@@ -215,29 +265,19 @@ impl Frontend {
         is_error: bool,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        backend.replica.store().work().add(self.holding.len() * limits::PASSED_WORK);
-        if let Some(id) = backend.clients.find_by_number(number as u64)
-            && !self.waiters.is_handed_off(id)
+        let Some(id) = backend.clients.find_by_number(number as u64) else { return false };
+        if !self.waiters.is_handed_off(id)
             && self.waiters.cancel(id, if is_error { UNBLOCKED } else { Reply::NilArray })
         {
             return true;
         }
-        let clients = &mut backend.clients;
-        let mut is_selected = |held: &Held| {
-            let client = clients.find(held.origin.client);
-            let is_waiting = matches!(held.what, WaitKind::Replicas { .. });
-            is_waiting && client.is_some_and(|client| client.info.id as i64 == number)
-        };
-        let holding = &mut self.holding;
-        let Some(place) = holding.held.iter().position(&mut is_selected) else {
+        let Some(&held @ Held { what: WaitKind::Replicas { index, reply, .. }, .. }) =
+            self.holding.held.get(&id)
+        else {
             return false;
         };
-        let held = holding.held.swap_remove(place);
-        let reply = match held.what {
-            _ if is_error => UNBLOCKED,
-            WaitKind::Replicas { index, reply, .. } => reply(replicas_with(backend, index)),
-            WaitKind::Time | WaitKind::Snapshot { .. } => unreachable!("only a WAIT is selected"),
-        };
+        self.holding.remove(id);
+        let reply = if is_error { UNBLOCKED } else { reply(replicas_with(backend, index)) };
         release_client(&mut backend.clients, held.origin, reply, effects);
         true
     }

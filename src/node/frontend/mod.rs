@@ -223,6 +223,7 @@ impl Frontend {
     pub fn client_gone(&mut self, backend: &mut Backend, client: ClientId) {
         self.reads.forget(client);
         self.waiters.remove(client);
+        self.holding.remove(client);
         self.busy.client_closed(client);
         self.drop_parked(&mut backend.clients, client);
         backend.subscriptions.leave(client);
