@@ -24,7 +24,8 @@ impl Node {
         };
         let is_followed =
             !self.backend.subscriptions.is_empty() || self.backend.clients.watches_absent_keys();
-        self.backend.replica.machine_mut().bound_history(is_followed);
+        let has_many_waiters = self.frontend.has_many_waiters();
+        self.backend.replica.machine_mut().bound_history(is_followed || has_many_waiters);
         while self.backend.replica.can_apply(&budget)
             && !self.frontend.has_long_read()
             && self.backend.snapshots.may_apply(&self.backend.replica)

@@ -673,6 +673,53 @@ def test_time_to_serve_waiters_is_linear(new_node, name):
     check_scaling(400 if name == "PSUBSCRIBE" else 800, measure)
 
 
+# What prepares a client's key, what it waits with, and what serves all clients in one burst.
+GROUP_READ = "COUNT 1 BLOCK 0 STREAMS s >"
+CROWDS = {
+    "BLPOP": ("", "BLPOP k 0", "RPUSH k v"),
+    "BLPOP-distinct-keys": ("", "BLPOP k{} 0", "RPUSH k{} v"),
+    "XREAD": ("", "XREAD COUNT 1 BLOCK 0 STREAMS s {}-0", "XADD s {}-1 f v"),
+    "XREADGROUP": ("", "XREADGROUP GROUP g c{} " + GROUP_READ, "XADD s * f v"),
+    "XREADGROUP-distinct-groups": (
+        "XGROUP CREATE s g{} $",
+        "XREADGROUP GROUP g{} c " + GROUP_READ,
+        "XADD s * f v",
+    ),
+    "WAIT": ("", "WAIT 9 100000{}", "CLIENT UNBLOCK {}"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CROWDS)
+def test_time_to_block_and_serve_a_crowd_is_linear(new_node, name):
+    prepare, wait, serve = CROWDS[name]
+
+    def measure(n):
+        node = new_node(UNLIMITED | {"limits.max_clients": n + 100})
+        node.call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
+        assert exchange(node, repeat(prepare, n if prepare else 0)) == []
+        with ExitStack() as stack:
+            waiters = [stack.enter_context(node.connect()) for _ in range(n)]
+            last_id = waiters[-1].call("CLIENT", "ID")
+            start = cpu_seconds(node)
+            for number, waiter in enumerate(waiters, 1):
+                waiter.sendall(encode(*expand(wait, number)))
+                # Each client arrives in a turn of its own.
+                time.sleep(1e-5)
+            wait_for("the waiters", lambda: node.info()["blocked_clients"] == n)
+            assert exchange(node, repeat(serve, last_id if name == "WAIT" else n)) == []
+            assert not any(errors_in(waiter.read()) for waiter in waiters)
+            spent = cpu_seconds(node) - start
+            node.kill()
+        print(f"{name}: {spent:.3f} s of CPU for {n} clients")
+        return spent
+
+    size = int(os.environ.get("RAFTKV_CROWD", "9000"))
+    if os.sysconf("SC_OPEN_MAX") < size + 1000:
+        pytest.skip(f"needs {size + 1000} file descriptors")
+    check_scaling(size // 10, measure)
+
+
 # The memory limit
 
 

@@ -21,5 +21,6 @@ mod tracking;
 mod transactions;
 mod values;
 mod versions;
+mod waiters;
 mod watched_keys;
 mod watches;

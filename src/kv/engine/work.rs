@@ -25,6 +25,12 @@ impl Work {
         self.done.set(self.done.get() + bytes as u64);
     }
 
+    /// All work so far.
+    #[cfg(feature = "testing")]
+    pub fn done(&self) -> u64 {
+        self.done.get()
+    }
+
     /// The limit that allows `budget` more bytes of work from now.
     pub fn until(&self, budget: u64) -> Until {
         Until(self.done.get().saturating_add(budget))

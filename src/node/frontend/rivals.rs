@@ -77,9 +77,16 @@ impl Rivals {
         queues.into_iter().flat_map(pair).flat_map(u64::to_le_bytes).collect()
     }
 
-    pub fn receive(&mut self, from: ServerId, announcements: &[u8]) {
+    /// Passes each queue that was announced to `visit`.
+    pub fn receive(
+        &mut self,
+        from: ServerId,
+        announcements: &[u8],
+        mut visit: impl FnMut(QueueId),
+    ) {
         for pair in announcements.as_chunks().0.as_chunks().0 {
             let [queue, arrival] = pair.map(u64::from_le_bytes);
+            visit(QueueId(queue));
             self.remote.remove(&(QueueId(queue), from));
             if arrival != NONE && self.remote.len() < REMOTE_WAITERS {
                 self.remote.insert((QueueId(queue), from), LogIndex(arrival));

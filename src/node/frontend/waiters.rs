@@ -6,22 +6,30 @@
 //!
 //! If none of its keys exists on this node, the attempt is a linearizable read, called a probe. An
 //! idle worker therefore writes nothing to the log, and an outage leaves none of its pops in doubt.
+//!
+//! The cost of an event does not depend on the number of waiters that it leaves waiting. An event
+//! marks the classes that it concerns, and only the first unserved waiter of each is looked at.
 
+mod deferrals;
 mod handoff;
+mod queue;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
+
+use deferrals::Deferrals;
+use queue::{Class, Place, Queue};
 
 use super::Frontend;
 use super::pipeline::Call;
 use super::rivals::{ANNOUNCEMENT_BYTES, QueueId, Rivals};
-use crate::kv::commands::collections::blocking::{Retry, Wanted, with_wait};
+use crate::kv::commands::collections::blocking::{Retry, Wakes, Wanted, with_wait};
 use crate::kv::dispatch::Spec;
 use crate::kv::dispatch::logged::Owned;
 use crate::kv::state::collection::Kind;
 use crate::kv::state::history::{ChangeKind, History, Position};
 use crate::kv::state::store::Store;
+use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::Clients;
 use crate::node::clients::Origin;
@@ -38,26 +46,12 @@ const CHAINED_MOVES: u8 = 3;
 /// The announcements in one note.
 const NOTE_BYTES: usize = 256 * ANNOUNCEMENT_BYTES;
 
+/// The most waiters and keys that are all looked at again if the history drops unseen changes. More
+/// of them get the full history.
+const RECHECKED: usize = 256;
+
 /// A database and a key.
 type Key = (u8, Vec<u8>);
-
-/// The waiters of one key that compete for the same elements: their type, and their queue unless
-/// they only read.
-type Class = (Kind, Option<QueueId>);
-
-/// The waiters of one key, by class and ticket.
-type Queue = BTreeMap<(Class, u64), ClientId>;
-
-/// Each class in a queue, with its waiters in order.
-fn classes(queue: &Queue) -> impl Iterator<Item = (Class, impl Iterator<Item = ClientId>)> {
-    let first = queue.first_key_value().map(|((class, _), _)| *class);
-    let next = |class: &Class| {
-        let mut rest = queue.range((Excluded((*class, u64::MAX)), Unbounded));
-        rest.next().map(|((class, _), _)| *class)
-    };
-    std::iter::successors(first, next)
-        .map(|class| (class, queue.range((class, 0)..=(class, u64::MAX)).map(|(_, id)| *id)))
-}
 
 /// The result of a probe that has found a key. No blocking command has this reply.
 const KEY_EXISTS: Reply = Reply::OK;
@@ -79,6 +73,8 @@ struct Waiter {
     is_handed_off: bool,
     /// An attempt has found nothing, which makes a timeout linearizable.
     has_missed: bool,
+    /// If its pop in flight was woken: by which entry, and the number of moves in between.
+    cause: Option<(LogIndex, u8)>,
 }
 
 impl Waiter {
@@ -97,8 +93,23 @@ impl Waiter {
         self.until == Instant::ZERO
     }
 
-    fn place(&self, key: &Key) -> (Class, u64) {
-        ((self.wanted.kind, self.queue(key)), self.ticket)
+    /// Whether a new element would wake it. A pop that was handed off is woken once its element
+    /// exists, so that reads wait for it.
+    fn is_unserved(&self) -> bool {
+        !self.is_attempting
+            || self.is_handed_off && self.cause.is_none() && self.call.spec.is_write()
+    }
+
+    fn class(&self, key: &Key) -> Class {
+        (self.wanted.kind, self.queue(key))
+    }
+
+    fn place(&self, key: &Key) -> Place {
+        (self.class(key), self.wanted.position(&key.1), self.ticket)
+    }
+
+    fn available(&self, store: &Store, key: &Key) -> usize {
+        store.within(self.origin.scope, || self.wanted.available(store, &key.1))
     }
 
     fn set_waiting(&self, rivals: &mut Rivals, is_waiting: bool) {
@@ -114,17 +125,18 @@ pub struct Waiters {
     queues: BTreeMap<Key, Queue>,
     /// The waiters that are between attempts.
     idle: BTreeSet<(Instant, ClientId)>,
-    /// The keys whose queues must be looked at.
-    touched: BTreeSet<Key>,
-    /// Woken pops in flight, with the entry that woke them and the number of moves in between.
-    woken: BTreeMap<ClientId, (LogIndex, u8)>,
+    /// The classes that must be looked at. `None` stands for all classes of the key.
+    touched: BTreeSet<(Key, Option<Class>)>,
+    /// Woken pops in flight, by the entry that woke them.
+    woken: BTreeSet<(LogIndex, ClientId)>,
+    /// The number of waiters that count as blocked.
+    blocked: usize,
     position: Position,
     tickets: u64,
     rivals: Rivals,
     /// The waiters that have joined their queues in this turn without an attempt.
     joined: Vec<ClientId>,
-    /// The keys whose elements are left to other nodes, and until when.
-    deferred: BTreeMap<Key, Instant>,
+    deferrals: Deferrals,
 }
 
 impl Waiters {
@@ -137,27 +149,68 @@ impl Waiters {
             return Instant::ZERO;
         }
         let timeout = self.idle.first().map_or(Instant::NEVER, |(until, _)| *until);
-        self.deferred.values().fold(timeout, |earliest, until| earliest.min(*until))
+        timeout.min(self.deferrals.deadline())
     }
 
     /// As in Redis, a read after a push waits for the pops that the push woke on this node.
     pub fn readable_through(&self, applied: LogIndex) -> LogIndex {
-        self.woken.values().map(|(cause, _)| cause.prev()).fold(applied, LogIndex::min)
+        self.woken.first().map_or(applied, |(cause, _)| applied.min(cause.prev()))
+    }
+
+    /// Adds a waiter to the indexes, or removes it from them. Its queues must exist.
+    fn index(&mut self, id: ClientId, is_present: bool) {
+        fn set<T: Ord>(index: &mut BTreeSet<T>, entry: Option<T>, is_present: bool) {
+            entry.map(|entry| if is_present { index.insert(entry) } else { index.remove(&entry) });
+        }
+        let waiter = &self.by_client[&id];
+        set(&mut self.idle, (!waiter.is_attempting).then_some((waiter.until, id)), is_present);
+        set(&mut self.woken, waiter.cause.map(|(index, _)| (index, id)), is_present);
+        if waiter.is_blocked() {
+            self.blocked = if is_present { self.blocked + 1 } else { self.blocked - 1 };
+        }
+        for key in &waiter.keys {
+            let queue = self.queues.get_mut(key).expect("a waiter's keys have queues");
+            match is_present {
+                true => queue.insert(waiter.place(key), id, waiter.is_unserved()),
+                false => queue.remove(waiter.place(key)),
+            }
+        }
+    }
+
+    /// Every change of a waiter goes through here, which keeps the indexes correct.
+    fn update(&mut self, id: ClientId, change: impl FnOnce(&mut Waiter)) {
+        self.index(id, false);
+        change(self.by_client.get_mut(&id).expect("it was indexed"));
+        self.index(id, true);
+    }
+
+    fn touch_classes_of(&mut self, id: ClientId) {
+        let waiter = &self.by_client[&id];
+        self.touched.extend(waiter.keys.iter().map(|key| (key.clone(), Some(waiter.class(key)))));
+    }
+
+    fn insert(&mut self, id: ClientId, waiter: Waiter) {
+        for key in &waiter.keys {
+            self.queues.entry(key.clone()).or_default();
+        }
+        self.by_client.insert(id, waiter);
+        self.index(id, true);
+        self.touch_classes_of(id);
     }
 
     pub fn remove(&mut self, id: ClientId) -> Option<Origin> {
-        self.woken.remove(&id);
+        self.by_client.get(&id)?.set_waiting(&mut self.rivals, false);
+        self.index(id, false);
         let waiter = self.by_client.remove(&id)?;
-        self.idle.remove(&(waiter.until, id));
-        waiter.set_waiting(&mut self.rivals, false);
         for key in &waiter.keys {
-            let queue = self.queues.entry(key.clone()).or_default();
-            queue.remove(&waiter.place(key));
-            if queue.is_empty() {
+            let (queue, class) = (self.queues.get(key), waiter.class(key));
+            if queue.is_some_and(|queue| queue.waiters(class).next().is_some()) {
+                self.touched.insert((key.clone(), Some(class)));
+                continue;
+            }
+            self.deferrals.end(key, class);
+            if queue.is_some_and(Queue::is_empty) {
                 self.queues.remove(key);
-                self.deferred.remove(key);
-            } else {
-                self.touched.insert(key.clone());
             }
         }
         Some(waiter.origin)
@@ -165,12 +218,14 @@ impl Waiters {
 
     /// Times a client out now. Returns whether it was waiting.
     pub fn cancel(&mut self, id: ClientId, reply: Reply) -> bool {
-        let Some(waiter) = self.by_client.get_mut(&id) else { return false };
-        if self.idle.remove(&(waiter.until, id)) {
-            self.idle.insert((Instant::ZERO, id));
+        let is_waiting = self.by_client.contains_key(&id);
+        if is_waiting {
+            self.update(id, |waiter| {
+                (waiter.until, waiter.timeout_reply) = (Instant::ZERO, reply);
+                waiter.has_missed = true;
+            });
         }
-        (waiter.until, waiter.timeout_reply, waiter.has_missed) = (Instant::ZERO, reply, true);
-        true
+        is_waiting
     }
 
     /// Ends the wait of a client that has stopped sending. A wait without a timeout has no reply for
@@ -180,80 +235,100 @@ impl Waiters {
         self.cancel(id, if is_endless { SILENCE } else { Reply::NilArray });
     }
 
+    /// Marks the classes that the changes since the last call may have made servable.
     fn follow(&mut self, history: &History) {
-        let mut touches_all = !history.has(self.position);
-        while let Some((change, detail)) = history.next_detailed(&mut self.position) {
-            touches_all |= change.kind == ChangeKind::Cleared;
-            self.touched.extend(
-                Some((detail.database, change.key.to_vec()))
-                    .filter(|key| self.queues.contains_key(key)),
-            );
+        if !history.has(self.position) {
+            return self.touch_all(history);
         }
-        if touches_all {
-            self.touch_all(history);
+        let mut cleared = BTreeSet::new();
+        while let Some((change, detail)) = history.next_detailed(&mut self.position) {
+            let key = (detail.database, change.key.to_vec());
+            let class = match change.kind {
+                ChangeKind::Cleared => {
+                    let one = detail.database..detail.database + 1;
+                    cleared.extend(if detail.is_special { one } else { 0..limits::DATABASES });
+                    continue;
+                }
+                ChangeKind::Deadline | ChangeKind::Message => continue,
+                _ if !self.queues.contains_key(&key) => continue,
+                ChangeKind::Set if detail.is_special => match Wakes::of(change.value) {
+                    Wakes::Nobody => continue,
+                    Wakes::Group(name) => {
+                        Some((Kind::Stream, Some(QueueId::new(key.0, &key.1, &name))))
+                    }
+                    Wakes::Anybody => None,
+                },
+                _ => None,
+            };
+            self.touched.insert((key, class));
+        }
+        for database in cleared {
+            let queues = self.queues.range((database, Vec::new())..(database + 1, Vec::new()));
+            self.touched.extend(queues.map(|(key, _)| (key.clone(), None)));
         }
     }
 
     fn touch_all(&mut self, history: &History) {
         self.position = history.end();
-        self.touched.extend(self.queues.keys().cloned());
+        self.touched.extend(self.queues.keys().map(|key| (key.clone(), None)));
     }
 
-    /// The first idle or handed-off waiters that the key has elements for, and whether one was left
-    /// to another node.
-    fn servable(&self, store: &Store, key: &Key, own: ServerId) -> (Vec<ClientId>, bool) {
-        let (mut served, mut is_deferred) = (Vec::new(), false);
-        for ((_, rivalry), ids) in self.queues.get(key).into_iter().flat_map(classes) {
-            let mut claimed = 0;
-            for id in ids {
-                let waiter = &self.by_client[&id];
-                let available =
-                    store.within(waiter.origin.scope, || waiter.wanted.available(store, &key.1));
-                let contested = rivalry.filter(|_| available > claimed && !waiter.is_attempting);
-                let ahead = contested
-                    .map_or(0, |queue| self.rivals.ahead_of(queue, waiter.arrival, own).count());
-                if available > claimed + ahead {
-                    claimed += 1;
-                    served
-                        .extend(Some(id).filter(|_| !waiter.is_attempting || waiter.is_handed_off));
-                    continue;
-                }
-                is_deferred |= ahead > 0;
-                // Readers each have their own position. All others get no more than this one.
-                if rivalry.is_some() {
-                    break;
-                }
+    /// Takes the next key that was marked, with its classes that must be looked at.
+    fn pop_touched(&mut self) -> Option<(Key, Vec<Class>)> {
+        let (key, class) = self.touched.pop_first()?;
+        let all = || self.queues.get(&key).into_iter().flat_map(Queue::unserved_classes).collect();
+        let classes = class.map_or_else(all, |class| vec![class]);
+        Some((key, classes))
+    }
+
+    /// The first unserved waiter of a class, if the key has an element for it. If that element is
+    /// left to another node, the class is deferred, at most until `patience`.
+    fn next_servable(
+        &mut self,
+        store: &Store,
+        (key, class): (&Key, Class),
+        own: ServerId,
+        patience: Instant,
+    ) -> Option<ClientId> {
+        if let Some((id, claimed)) = self.queues.get(key).and_then(|it| it.first_unserved(class)) {
+            let waiter = &self.by_client[&id];
+            let unclaimed = waiter.available(store, key).saturating_sub(claimed);
+            let contested = class.1.filter(|_| !waiter.is_attempting);
+            let ahead = |queue| self.rivals.ahead_of(queue, waiter.arrival, own).count();
+            if unclaimed > contested.map_or(0, ahead) {
+                return Some(id);
+            } else if unclaimed > 0 {
+                self.deferrals.begin(key, class, patience);
+                return None;
             }
         }
-        (served, is_deferred)
+        self.deferrals.end(key, class);
+        None
     }
 
     /// Whether a new waiter would overtake one that has found `key` empty.
     fn is_contended(&self, key: &Key, kind: Kind, own: ServerId) -> bool {
         let queue = QueueId::new(key.0, &key.1, b"");
-        let class = (kind, Some(queue));
         self.rivals.ahead_of(queue, LogIndex(u64::MAX), own).next().is_some()
             || self.queues.get(key).is_some_and(|waiters| {
-                let mut waiters = waiters.range((class, 0)..=(class, u64::MAX));
+                let mut waiters = waiters.waiters((kind, Some(queue)));
                 let mut ends = waiters.next().into_iter().chain(waiters.next_back());
-                ends.any(|(_, id)| self.by_client[id].is_blocked())
+                ends.any(|id| self.by_client[&id].is_blocked())
             })
     }
 
-    /// Stops waiting for nodes that have not taken their elements in time.
-    fn end_deferrals(&mut self, now: Instant, own: ServerId) {
-        let Waiters { deferred, queues, by_client, rivals, touched, .. } = self;
-        deferred.retain(|key, until| {
-            if now >= *until {
-                for waiter in queues.get(key).into_iter().flatten().map(|(_, id)| &by_client[id]) {
-                    waiter
-                        .queue(key)
-                        .inspect(|queue| rivals.ignore_ahead_of(*queue, waiter.arrival, own));
-                }
-                touched.insert(key.clone());
+    /// Stops waiting for nodes that have not taken their elements in time. An entry of a stream can
+    /// be taken or deleted without marking its class, so the `store` is checked if it is visible.
+    fn end_deferrals(&mut self, store: Option<&Store>, now: Instant, own: ServerId) {
+        while let Some((key, class)) = self.deferrals.pop_due(now) {
+            let newest = self.queues.get(&key).and_then(|queue| queue.waiters(class).next_back());
+            if let Some((waiter, queue)) = newest.map(|id| &self.by_client[&id]).zip(class.1)
+                && store.is_none_or(|store| waiter.available(store, &key) > 0)
+            {
+                self.rivals.ignore_ahead_of(queue, waiter.arrival, own);
             }
-            now < *until
-        });
+            self.touched.insert((key, Some(class)));
+        }
     }
 }
 
@@ -271,8 +346,12 @@ fn announce(backend: &Backend, peer: ServerId, announcements: &[u8], effects: &m
 
 impl Frontend {
     pub(super) fn blocked_count(&self) -> usize {
-        let waiters = self.waiters.by_client.values();
-        self.holding.len() + waiters.filter(|waiter| waiter.is_blocked()).count()
+        self.holding.len() + self.waiters.blocked
+    }
+
+    /// Whether it would be expensive to look at all waiters after changes were missed.
+    pub fn has_many_waiters(&self) -> bool {
+        self.waiters.by_client.len().max(self.waiters.queues.len()) > RECHECKED
     }
 
     pub fn stop_waiting(&mut self, clients: &mut Clients, id: ClientId) {
@@ -284,13 +363,16 @@ impl Frontend {
     }
 
     pub fn waiters_announced(&mut self, from: ServerId, announcements: &[u8]) {
-        self.waiters.rivals.receive(from, announcements);
-        self.waiters.touched.extend(self.waiters.deferred.keys().cloned());
+        let Waiters { rivals, deferrals, touched, .. } = &mut self.waiters;
+        rivals.receive(from, announcements, |queue| {
+            touched.extend(deferrals.of(queue).map(|(key, class)| (key, Some(class))))
+        });
     }
 
     pub fn forget_waiters_of(&mut self, peer: ServerId) {
-        self.waiters.rivals.forget(peer);
-        self.waiters.touched.extend(self.waiters.deferred.keys().cloned());
+        let Waiters { rivals, deferrals, touched, .. } = &mut self.waiters;
+        rivals.forget(peer);
+        touched.extend(deferrals.all().map(|(key, class)| (key, Some(class))));
     }
 
     pub fn announce_waiters_to(
@@ -355,17 +437,13 @@ impl Frontend {
             is_attempting: !queues_up,
             is_handed_off: false,
             has_missed: false,
+            cause: None,
         };
-        for key in &waiter.keys {
-            waiters.queues.entry(key.clone()).or_default().insert(waiter.place(key), id);
-            waiters.touched.insert(key.clone());
-        }
-        waiters.by_client.insert(id, waiter);
+        waiters.insert(id, waiter);
         if is_abandoned {
             waiters.abandon(id);
             self.route_store_command(backend, now, origin, call, in_batch, effects);
         } else if queues_up {
-            waiters.idle.insert((until, id));
             waiters.joined.push(id);
         } else if !self.begin_probe(backend, now, origin, call) {
             self.route_store_command(backend, now, origin, call, in_batch, effects);
@@ -456,11 +534,13 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) {
         let own = backend.replica.id();
-        self.waiters.end_deferrals(now, own);
+        let visible = backend.has_visible_state().then(|| backend.replica.store());
+        self.waiters.end_deferrals(visible, now, own);
         let mut cause = (backend.replica.last_applied().max(LogIndex(1)), 0);
         for (id, reply) in std::mem::take(&mut backend.clients.attempts) {
             // Only moves reply with a single element.
-            if let Some((index, moves @ ..CHAINED_MOVES)) = self.waiters.woken.remove(&id)
+            if let Some(waiter) = self.waiters.by_client.get(&id)
+                && let Some((index, moves @ ..CHAINED_MOVES)) = waiter.cause
                 && matches!(reply, Reply::Bulk(_))
             {
                 cause = cause.min((index, moves + 1));
@@ -482,25 +562,9 @@ impl Frontend {
         }
         if backend.has_visible_state() && !self.holding.is_paused(now, true) {
             self.waiters.follow(backend.replica.store().history());
-            while let Some(key) = self.waiters.touched.pop_first() {
-                let (servable, is_deferred) =
-                    self.waiters.servable(backend.replica.store(), &key, own);
-                if is_deferred {
-                    self.waiters
-                        .deferred
-                        .entry(key)
-                        .or_insert(now.after(2 * backend.config.raft.heartbeat));
-                } else {
-                    self.waiters.deferred.remove(&key);
-                }
-                for id in servable {
-                    let waiter = &self.waiters.by_client[&id];
-                    if waiter.call.spec.is_write() {
-                        self.waiters.woken.entry(id).or_insert(cause);
-                    }
-                    if !waiter.is_handed_off {
-                        self.attempt(backend, now, id, false, effects);
-                    }
+            while let Some((key, classes)) = self.waiters.pop_touched() {
+                for class in classes {
+                    self.serve_class(backend, now, (&key, class), cause, effects);
                 }
             }
         }
@@ -512,6 +576,29 @@ impl Frontend {
             .for_each(|waiter| waiter.set_waiting(rivals, true));
     }
 
+    /// Wakes the waiters of a class for which the key has elements.
+    fn serve_class(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        class: (&Key, Class),
+        cause: (LogIndex, u8),
+        effects: &mut Vec<Effect>,
+    ) {
+        let (own, patience) = (backend.replica.id(), now.after(2 * backend.config.raft.heartbeat));
+        while let Some(id) =
+            self.waiters.next_servable(backend.replica.store(), class, own, patience)
+        {
+            self.waiters.update(id, |waiter| {
+                waiter.is_attempting = true;
+                waiter.cause = waiter.call.spec.is_write().then_some(cause);
+            });
+            if !self.waiters.by_client[&id].is_handed_off {
+                self.attempt(backend, now, id, false, effects);
+            }
+        }
+    }
+
     fn attempt(
         &mut self,
         backend: &mut Backend,
@@ -520,9 +607,10 @@ impl Frontend {
         may_probe: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let waiter = self.waiters.by_client.get_mut(&id).expect("it is waiting");
-        waiter.is_attempting = true;
-        self.waiters.idle.remove(&(waiter.until, id));
+        if !self.waiters.by_client[&id].is_attempting {
+            self.waiters.update(id, |waiter| waiter.is_attempting = true);
+        }
+        let waiter = &self.waiters.by_client[&id];
         let (origin, call) = (waiter.origin, waiter.call.clone());
         let call = (call.spec, call.args());
         if !backend.clients.awaits(origin) {
@@ -540,26 +628,26 @@ impl Frontend {
         reply: Reply,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(waiter) = self.waiters.by_client.get_mut(&id) else { return };
-        let is_refused = std::mem::take(&mut waiter.is_handed_off) && handoff::is_refusal(&reply);
+        let Some(waiter) = self.waiters.by_client.get(&id) else { return };
+        let is_refused = waiter.is_handed_off && handoff::is_refusal(&reply);
+        let retry = Retry::of(&reply);
         match &reply {
             Reply::Nil | Reply::NilArray => {}
-            _ if is_refused => {}
+            _ if is_refused || retry.is_some() => {}
             _ if reply == KEY_EXISTS && waiter.is_cancelled() => {}
             _ if reply == KEY_EXISTS => return self.attempt(backend, now, id, false, effects),
-            _ => {
-                let Some(Retry(args)) = Retry::of(&reply) else {
-                    return self.release(backend, id, reply, effects);
-                };
+            _ => return self.release(backend, id, reply, effects),
+        }
+        waiter.set_waiting(&mut self.waiters.rivals, true);
+        self.waiters.update(id, |waiter| {
+            if let Some(Retry(args)) = retry {
                 waiter.call = Owned::new(waiter.call.spec, args.iter());
                 waiter.wanted = Wanted::of(waiter.call.spec, args);
             }
-        }
-        waiter.is_attempting = false;
-        waiter.has_missed |= !is_refused;
-        waiter.set_waiting(&mut self.waiters.rivals, true);
-        self.waiters.idle.insert((waiter.until, id));
-        self.waiters.touched.extend(waiter.keys.iter().cloned());
+            (waiter.is_attempting, waiter.is_handed_off, waiter.cause) = (false, false, None);
+            waiter.has_missed |= !is_refused;
+        });
+        self.waiters.touch_classes_of(id);
     }
 
     fn release(

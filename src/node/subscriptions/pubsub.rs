@@ -399,6 +399,8 @@ impl Subscribers {
         let mut cost = 0;
         let named = (detail.is_special && change.kind == ChangeKind::Set).then(|| {
             let (class, event) = change.value.split_at(1);
+            // The name may be followed by a space and what the event concerns.
+            let event = event.split(|byte| *byte == b' ').next().unwrap_or_default();
             (
                 str::from_utf8(event).unwrap_or_default(),
                 NotifyFlags::parse(class).unwrap_or_default(),

@@ -6,4 +6,4 @@ mod batches;
 mod leader;
 mod order;
 mod sessions;
-mod support;
+pub(super) mod support;

@@ -148,6 +148,16 @@ impl World {
         World::start_with(config, 1).elected()
     }
 
+    /// Like `leading`, after node 2 has activated the newest command set.
+    pub fn leading_with_all_commands() -> World {
+        let mut world = World::start(1);
+        let newest = world.node.hello_to(ServerId(2)).command_set;
+        world.append(2, &Bytes::copy_from_slice(&newest.0.to_le_bytes()));
+        world.log[1].kind = EntryKind::CommandSet;
+        world.append_from(2, 2, 2);
+        world.elected()
+    }
+
     fn elected(self) -> World {
         let mut world = self;
         world.become_leader();
@@ -452,6 +462,11 @@ impl World {
             self.append(2, batch);
         }
         self.append_from(2, 2, self.log.len() as u64);
+    }
+
+    /// Takes the replies to all clients, in the order in which they were sent.
+    pub fn take_replies(&mut self) -> Vec<(u32, String)> {
+        std::mem::take(&mut self.replies)
     }
 
     pub fn take_sent(&mut self) -> Vec<(u64, Message)> {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::stream::layout::{self, Group, Id};
+pub use super::stream::layout::Id as StreamId;
+use super::stream::layout::{self, Group};
 use super::stream::reading::Request;
 use super::{members, peek, syntax};
 use crate::kv::dispatch::Wait;
@@ -53,6 +54,33 @@ impl<'a> Retry<'a> {
     }
 }
 
+/// Which waiters a change of a collection may make servable.
+pub enum Wakes {
+    Nobody,
+    /// The consumers of the group with this name.
+    Group(Vec<u8>),
+    Anybody,
+}
+
+impl Wakes {
+    /// The event `name` with the group that it concerns. Notifications show only the name.
+    pub(super) fn group_event(name: &str, group: &[u8]) -> String {
+        format!("{name} {}", hex::encode(group))
+    }
+
+    /// For an event in the history, which starts with the letter of its class. A new group wakes
+    /// nobody, because the removal of an earlier group of that name has woken its consumers.
+    pub fn of(event: &[u8]) -> Wakes {
+        let mut parts = event[1..].split(|byte| *byte == b' ');
+        match (parts.next().unwrap_or_default(), parts.next().map(hex::decode)) {
+            (_, Some(Ok(group))) => Wakes::Group(group),
+            (b"xgroup-create" | b"xgroup-createconsumer" | b"xgroup-delconsumer", _)
+            | (b"xdel" | b"xtrim" | b"xsetid", _) => Wakes::Nobody,
+            _ => Wakes::Anybody,
+        }
+    }
+}
+
 /// What a waiting command needs, parsed once.
 #[derive(Debug)]
 pub struct Wanted {
@@ -60,7 +88,7 @@ pub struct Wanted {
     /// The consumer group of `XREADGROUP`.
     pub group: Option<Vec<u8>>,
     /// For `XREAD`, the ID after which each stream is read.
-    positions: BTreeMap<Vec<u8>, Id>,
+    positions: BTreeMap<Vec<u8>, StreamId>,
 }
 
 impl Wanted {
@@ -73,6 +101,11 @@ impl Wanted {
         let words: Vec<_> = args.iter().skip(1).collect();
         let request = Request::parse(&words, spec.is_write()).unwrap_or_default();
         Wanted { kind, group: request.group().map(Vec::from), positions: request.positions() }
+    }
+
+    /// The ID after which `XREAD` reads `key`. It is 0 for the other commands.
+    pub fn position(&self, key: &[u8]) -> StreamId {
+        self.positions.get(key).filter(|_| self.group.is_none()).copied().unwrap_or(0)
     }
 
     /// How many clients with this need `key` could serve now. A missing group wakes all of them, with

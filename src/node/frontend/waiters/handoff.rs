@@ -1,7 +1,8 @@
 //! Puts a waiter's attempt directly after a push from the same node, in the same batch. The element
 //! then reaches the waiter after one commit instead of two.
 
-use super::{Key, Waiters, classes};
+use super::queue::SCANNED;
+use super::{Key, Waiters};
 use crate::kv::dispatch::Trait;
 use crate::kv::state::collection::Kind;
 use crate::node::backend::Backend;
@@ -11,10 +12,6 @@ use crate::node::frontend::pipeline::Call;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, ServerId};
-
-/// How many queues of a key, and waiters in each, one push looks at. Without a bound, many pushes to
-/// many waiters take quadratic time. The others are served once the push is applied.
-const SCANNED: usize = 32;
 
 /// The most options that `ZADD` and `XADD` have.
 const OPTIONS: usize = 6;
@@ -43,15 +40,17 @@ impl Waiters {
     }
 
     /// The waiters that `count` new elements of `key` are for: every reader, and the next in each queue.
+    ///
+    /// Only a few classes and waiters are looked at, or many pushes to many waiters would take
+    /// quadratic time. The others are served once the push is applied.
     fn next_in_line(&self, key: &Key, kind: Kind, count: usize, own: ServerId) -> Vec<ClientId> {
         let mut next = Vec::new();
-        let classes = self.queues.get(key).into_iter().flat_map(classes).take(SCANNED);
-        for ((_, rivalry), ids) in classes.filter(|((wanted, _), _)| *wanted == kind) {
+        let Some(waiters) = self.queues.get(key) else { return next };
+        for class @ (_, rivalry) in waiters.classes().take(SCANNED).filter(|it| it.0 == kind) {
             // Those that are skipped here already have an element.
-            let unserved = ids
-                .take(SCANNED)
+            let unserved = (waiters.waiters(class).take(SCANNED))
                 .map(|id| (id, &self.by_client[&id]))
-                .filter(|(id, waiter)| !waiter.is_handed_off && !self.woken.contains_key(id));
+                .filter(|(_, waiter)| !waiter.is_handed_off && waiter.cause.is_none());
             let Some(queue) = rivalry else {
                 next.extend(unserved.filter(|(_, it)| !it.is_attempting).map(|(id, _)| id));
                 continue;
@@ -86,13 +85,12 @@ impl Frontend {
         }
         let key = (database, args.iter().nth(1).unwrap_or_default().to_vec());
         for id in self.waiters.next_in_line(&key, kind, count, backend.replica.id()) {
-            let waiter = self.waiters.by_client.get_mut(&id).expect("it is waiting");
+            let waiter = &self.waiters.by_client[&id];
             let (origin, call) = (waiter.origin, waiter.call.clone());
             // An earlier read of its connection must not be overtaken.
             let is_free = backend.clients.get(id).is_some_and(|client| client.reading == 0);
             if waiter.until > now && is_free && backend.clients.awaits(origin) {
-                (waiter.is_attempting, waiter.is_handed_off) = (true, true);
-                self.waiters.idle.remove(&(waiter.until, id));
+                self.waiters.update(id, |it| (it.is_attempting, it.is_handed_off) = (true, true));
                 let call = (call.spec, call.args());
                 self.route_store_command(backend, now, origin, call, true, effects);
             }

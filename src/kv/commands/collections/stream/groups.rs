@@ -1,6 +1,7 @@
 //! `XGROUP`. The arguments start with the subcommand.
 
 use super::layout::{self, ALL, Group, Meta, open_group, parse_bound, parse_id};
+use crate::kv::commands::collections::blocking::Wakes;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::Stream;
@@ -41,7 +42,10 @@ pub fn position(call: &mut Call<'_>, args: Args<'_>, creates: bool) -> Outcome {
     meta.put(call.store_mut(), &mut stream);
     Group { name: args[2].to_vec(), last, entries_read: Some(entries_read) }
         .put(call.store_mut(), &mut stream);
-    call.save(&stream, if creates { "xgroup-create" } else { "xgroup-setid" });
+    match creates {
+        true => call.save(&stream, "xgroup-create"),
+        false => call.save(&stream, &Wakes::group_event("xgroup-setid", args[2])),
+    }
     Ok(Reply::OK)
 }
 
@@ -55,7 +59,7 @@ pub fn destroy(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let contents = group.contents(call.store(), &stream);
     call.remove_runs(&mut stream, contents, |job| (job.first, usize::MAX))?;
     stream.remove(call.store_mut(), &Group::key(args[2]));
-    call.save(&stream, "xgroup-destroy");
+    call.save(&stream, &Wakes::group_event("xgroup-destroy", args[2]));
     Ok(Reply::Integer(1))
 }
 
