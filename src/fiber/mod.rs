@@ -4,14 +4,18 @@
 //! because its own coroutines cannot yield across `pcall`, a C function or the collector.
 #![allow(unsafe_code)]
 
+pub mod number;
+
 use std::cell::Cell;
+use std::ffi::c_int;
 use std::ptr;
 
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, Yielder};
 
-/// Only the pages that are used take memory.
-const STACK_BYTES: usize = 16 * 1024 * 1024;
+/// Enough for the deepest JSON value in a build without optimisation. Only the pages that are used
+/// take memory.
+const STACK_BYTES: usize = 64 * 1024 * 1024;
 
 thread_local! {
     /// The fiber that is running on this thread, or null.
@@ -72,6 +76,18 @@ pub fn suspend() {
         yielder.suspend(());
         RUNNING.set(running);
     }
+}
+
+/// Makes the Lua code that is suspended on `thread` fail at its next instruction or check, or
+/// withdraws that.
+pub fn interrupt(thread: &mlua::Thread, is_stopped: bool) {
+    unsafe extern "C" {
+        /// build.rs adds it to Lua.
+        fn raftkv_interrupt(state: *mut mlua::lua_State, is_stopped: c_int);
+    }
+    // SAFETY: `thread` keeps the state alive. The function writes only the hook's fields, which Lua
+    // allows at any time.
+    unsafe { raftkv_interrupt(thread.state(), is_stopped.into()) }
 }
 
 /// Declared in lua.h.

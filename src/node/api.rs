@@ -88,6 +88,12 @@ impl Node {
         self.backend.replica.set_script_timer(timer);
     }
 
+    /// Measures the time of scripts with this monotonic clock.
+    #[cfg(feature = "testing")]
+    pub fn set_script_clock(&mut self, clock: fn() -> std::time::Duration) {
+        self.set_script_timer(Timer::Clock(clock));
+    }
+
     /// Makes script outcomes of more than `bytes` go into the log in parts of that size.
     pub(crate) fn set_part_bytes(&mut self, bytes: usize) {
         self.backend.replica.set_part_bytes(bytes);

@@ -10,6 +10,7 @@ mod hostile_peer;
 mod lineage;
 mod loading;
 mod long_turns;
+mod lua_limits;
 mod monitor;
 mod operators;
 mod recording;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::lua::{Event, Run, Ticket};
-use super::outcome::push_write;
+use super::outcome::push_write_head;
 use super::{Halt, Timer, shebang};
 use crate::kv::acl::{self, Denial};
 use crate::kv::dispatch::{
@@ -22,6 +22,9 @@ use crate::proto::reply::Reply;
 /// A script that has written may add this much more while disks are full, so that a consumer can
 /// still move a job from one queue to another.
 const FULL_DISK_GROWTH_BYTES: usize = 16 * 1024;
+
+/// A larger write is recorded in chunks of this size, over several turns if necessary.
+const COPY_BYTES: usize = 1024 * 1024;
 
 /// What a run does with its code.
 #[derive(Clone, Copy)]
@@ -75,6 +78,8 @@ pub struct Host {
     flags: shebang::Flags,
     /// The command that the script waits for.
     call: Option<(&'static Spec, Request, Resume)>,
+    /// The bytes at the end of that command that are not in `writes` yet.
+    unrecorded: usize,
     room: usize,
     /// The command's script time at which loading libraries fails.
     load_deadline: Option<Duration>,
@@ -89,7 +94,16 @@ impl Host {
             store.scripts.usage.get().time + LOAD_TIME * bodies.len().max(1) as u32
         });
         let scope = Scope { database: store.scope().database, ..Scope::default() };
-        Host { parked: None, scope, flags, call: None, room, load_deadline, writes: Vec::new() }
+        Host {
+            parked: None,
+            scope,
+            flags,
+            call: None,
+            unrecorded: 0,
+            room,
+            load_deadline,
+            writes: Vec::new(),
+        }
     }
 
     /// Runs `started`, or else the parked script, until it ends or the turn's budget is spent. The
@@ -176,7 +190,8 @@ impl Host {
             if self.writes.len() + request.encoded.len() > self.room {
                 return executor.store().scripts.stop(Halt::Effects);
             }
-            push_write(&mut self.writes, self.scope, command.code, args);
+            push_write_head(&mut self.writes, self.scope, command.code, args);
+            self.unrecorded = request.encoded.len();
         }
         self.call = Some((command, request, None));
     }
@@ -184,6 +199,16 @@ impl Host {
     /// Continues the command that the script waits for. Returns whether none is left.
     fn finish_call(&mut self, executor: &mut Executor<'_>, run: &Run) -> bool {
         let Some((spec, request, resume)) = &mut self.call else { return true };
+        for chunk in request.encoded[request.encoded.len() - self.unrecorded..].chunks(COPY_BYTES) {
+            self.writes.extend_from_slice(chunk);
+            self.unrecorded -= chunk.len();
+            if self.unrecorded > 0 {
+                executor.store().work().add(chunk.len());
+                if executor.is_spent() {
+                    return false;
+                }
+            }
+        }
         // The reply to a write must be the same when it is replayed under other limits.
         if !spec.is_write() {
             executor.extra_reply_bytes = executor.store().scripts.limits().memory_bytes;

@@ -60,11 +60,16 @@ pub(super) fn push(
 }
 
 pub(super) fn push_write(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Args<'_>) {
+    push_write_head(writes, scope, code, args);
+    writes.extend_from_slice(args.encoded());
+}
+
+/// The part of a write that precedes its encoded arguments.
+pub(super) fn push_write_head(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Args<'_>) {
     varint::push(writes, 7 + args.encoded().len());
     writes.push(scope.to_byte());
     writes.extend(code.to_le_bytes());
     writes.extend((args.len() as u32).to_le_bytes());
-    writes.extend_from_slice(args.encoded());
 }
 
 /// Splits off the next field.

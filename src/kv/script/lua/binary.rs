@@ -1,11 +1,10 @@
 //! The `bit` and `struct` libraries.
 
 use byteorder::{ByteOrder as _, LittleEndian};
-use mlua::{Lua, LuaString, MultiValue, Result, Table, Value, Variadic};
+use mlua::{Lua, LuaString, MultiValue, Result, Table, Value};
 
-use super::{budget, fail, values};
-
-const FIELDS: usize = 1000;
+use super::{STACK_VALUES, budget, fail, values};
+use crate::fiber::number::take_while;
 
 fn to_bits(number: f64) -> i32 {
     number.round_ties_even() as i64 as i32
@@ -20,8 +19,14 @@ pub fn bit(lua: &Lua) -> Result<Table> {
         })
     };
     let fold = |apply: fn(i32, i32) -> i32| {
-        lua.create_function(move |_, (first, rest): (f64, Variadic<f64>)| {
-            Ok(rest.into_iter().map(to_bits).fold(to_bits(first), apply))
+        lua.create_function(move |lua, (first, rest): (f64, MultiValue)| {
+            rest.into_iter().try_fold(to_bits(first), |bits, value| {
+                // Converting a string can take long.
+                if value.is_string() {
+                    budget::tick()?;
+                }
+                Ok(apply(bits, to_bits(lua.unpack(value)?)))
+            })
         })
     };
     let to_hex = |_: &Lua, (number, digits): (f64, Option<f64>)| {
@@ -83,13 +88,11 @@ fn parse(mut format: &[u8]) -> Result<Vec<Field>> {
     let (mut fields, mut is_big_endian, mut max_alignment) = (Vec::new(), false, 1);
     while let Some(&option) = format.split_off_first() {
         budget::tick()?;
-        let digits;
-        (digits, format) =
-            format.split_at(format.iter().take_while(|byte| byte.is_ascii_digit()).count());
-        let given = (!digits.is_empty())
-            .then(|| String::from_utf8_lossy(digits).parse::<i32>())
-            .transpose()
-            .or_else(|_| fail("integral size overflow"))?;
+        let has_size = format.first().is_some_and(u8::is_ascii_digit);
+        take_while(&mut format, |byte| byte == b'0');
+        let given = (take_while(&mut format, |byte| byte.is_ascii_digit()).iter())
+            .try_fold(0_i32, |size, digit| size.checked_mul(10)?.checked_add((digit - b'0').into()))
+            .map_or_else(|| fail("integral size overflow"), |size| Ok(has_size.then_some(size)))?;
         let size = match (option, given.map(|size| size as usize)) {
             (b' ', None) => continue,
             (b'<' | b'=' | b'>', None) => {
@@ -108,7 +111,7 @@ fn parse(mut format: &[u8]) -> Result<Vec<Field>> {
             (b'i' | b'I', Some(size @ 1..=16)) | (b'c', Some(size)) => size,
             _ => return fail(format!("invalid format option '{}'", option.escape_ascii())),
         };
-        if fields.len() == FIELDS {
+        if fields.len() == STACK_VALUES {
             return fail("the format has too many fields");
         }
         fields.push(Field {
@@ -122,7 +125,6 @@ fn parse(mut format: &[u8]) -> Result<Vec<Field>> {
 }
 
 fn pack(lua: &Lua, (format, mut items): (LuaString, MultiValue)) -> Result<LuaString> {
-    super::check_count(&items)?;
     let mut out = Vec::new();
     for field in parse(&format.as_bytes())? {
         budget::tick_with(out.len())?;
@@ -131,12 +133,13 @@ fn pack(lua: &Lua, (format, mut items): (LuaString, MultiValue)) -> Result<LuaSt
         match field.option {
             b'x' => out.push(0),
             b'c' | b's' => {
-                let text = lua.unpack::<LuaString>(next())?.as_bytes().to_vec();
+                let text = lua.unpack::<LuaString>(next())?.as_bytes();
                 let Some(text) = text.get(..if field.size == 0 { text.len() } else { field.size })
                 else {
                     return fail("string too short");
                 };
-                out.extend(text.iter().chain((field.option == b's').then_some(&0)));
+                values::extend(&mut out, text)?;
+                out.extend((field.option == b's').then_some(0));
             }
             option => {
                 let number: f64 = lua.unpack(next())?;
@@ -161,10 +164,12 @@ fn unpack(
         return fail("offset must be 1 or greater, and within the data");
     };
     for field in parse(&format.as_bytes())? {
+        budget::tick()?;
         at = field.align(at);
         let rest = data.get(at..).unwrap_or_default();
         let size = match (field.option, field.size) {
-            (b's', _) => rest.iter().position(|byte| *byte == 0),
+            (b's', _) => Some(take_while(&mut &*rest, |byte| byte != 0).len())
+                .filter(|length| *length < rest.len()),
             (_, 0) => items.pop_back().as_ref().and_then(values::number).map(|size| size as usize),
             (_, size) => Some(size),
         };

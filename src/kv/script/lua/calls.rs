@@ -58,7 +58,12 @@ fn encode(shared: &Shared, mut words: Words) -> Result<std::result::Result<Reque
             Words::Many(table, _) => table.raw_get(index)?,
         };
         match (&word, values::number(&word)) {
-            (Value::String(text), _) => push_arg(&mut encoded, &text.as_bytes()),
+            (Value::String(text), _) => {
+                // As in `push_arg`, but with pauses.
+                let text = text.as_bytes();
+                encoded.extend((text.len() as u32).to_le_bytes());
+                values::extend(&mut encoded, &text)?;
+            }
             (_, Some(number)) => push_arg(&mut encoded, format_double(number).as_bytes()),
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }

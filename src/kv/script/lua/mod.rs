@@ -9,12 +9,11 @@ mod run;
 mod values;
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use calls::{Words, call, is_permitted};
 use mlua::chunk::ChunkMode;
-use mlua::{
-    Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, VmState,
-};
+use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 use run::Shared;
 pub use run::{Event, Run, Ticket};
 
@@ -32,6 +31,10 @@ const COMPILED_BYTES: usize = 16 * 1024 * 1024;
 /// Garbage that may stay after a script.
 const GARBAGE_BYTES: usize = 1024 * 1024;
 
+/// The values that Lua's stack holds for one call. In Redis this limits the results of a function,
+/// and the nesting of JSON and MessagePack.
+const STACK_VALUES: usize = 8000;
+
 /// The chunk names of scripts and of libraries.
 const CHUNKS: [&str; 2] = ["@user_script", "@user_function"];
 
@@ -46,6 +49,8 @@ struct Sandbox {
 
 struct Interpreter {
     lua: Lua,
+    /// The thread on which all scripts run.
+    thread: Rc<mlua::Thread>,
     sandbox: Sandbox,
     compiled: BTreeMap<String, Function>,
     compiled_bytes: usize,
@@ -69,11 +74,6 @@ struct Job {
 
 fn fail<T>(message: impl std::fmt::Display) -> mlua::Result<T> {
     Err(mlua::Error::runtime(message))
-}
-
-/// mlua has 8000 slots for the values that Rust holds, and can panic when they run out.
-fn check_count(arguments: &MultiValue) -> mlua::Result<()> {
-    if arguments.len() > 4096 { fail("more than 4096 values to pack") } else { Ok(()) }
 }
 
 /// For loops in Rust that allocate Lua values.
@@ -199,10 +199,6 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
             })?,
         ),
     ])?;
-    native.set(
-        "defer_hook",
-        lua.create_function(|lua, ()| enforce_limits(lua).and(start_hook(lua)))?,
-    )?;
     native.set("first_line", lua.create_function(|_, of: Function| Ok(of.info().line_defined))?)?;
     native.set(
         "clock",
@@ -224,6 +220,7 @@ impl Interpreter {
             lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(natives(&lua)?)?;
         Ok(Interpreter {
             live_bytes: budget::collect(&lua),
+            thread: Rc::new(lua.current_thread()),
             lua,
             sandbox: Sandbox {
                 environments: [scripts, libraries],
@@ -300,7 +297,7 @@ impl Interpreter {
         if self.compiled_bytes > COMPILED_BYTES {
             (self.compiled, self.compiled_bytes) = Default::default();
         }
-        // At most 2,048 functions, because each takes one of mlua's slots.
+        // At most 2,048 functions, however short their sources are.
         self.compiled_bytes += source.len().max(COMPILED_BYTES / 2048);
         self.compiled.insert(job.digest.clone(), function.clone());
         Ok(function)

@@ -4,15 +4,12 @@ use byteorder::{BigEndian, ByteOrder as _};
 use mlua::{ExternalResult as _, Lua, LuaString, MultiValue, Result, Value};
 use rmp::{Marker, encode as write};
 
-use super::{budget, fail, values};
+use super::{STACK_VALUES, budget, fail, values};
 
 /// Deeper tables are encoded as nil, which also ends cycles.
 const ENCODE_DEPTH: usize = 16;
-const DECODE_DEPTH: usize = 120;
-const RESULTS: usize = 1000;
 
 pub fn encode(lua: &Lua, items: MultiValue) -> Result<LuaString> {
-    super::check_count(&items)?;
     let mut out = Vec::new();
     items.iter().try_for_each(|item| push(&mut out, item, 0))?;
     if out.is_empty() { fail("MessagePack pack needs input.") } else { lua.create_string(out) }
@@ -27,9 +24,10 @@ fn push(out: &mut Vec<u8>, value: &Value, depth: usize) -> Result<()> {
             write::write_f32(out, number as f32).into_lua_err()
         }
         Value::Number(number) => write::write_f64(out, number).into_lua_err(),
-        Value::String(ref text) => write::write_str_len(out, text.as_bytes().len() as u32)
-            .map(|_| out.extend_from_slice(&text.as_bytes()))
-            .into_lua_err(),
+        Value::String(ref text) => {
+            write::write_str_len(out, text.as_bytes().len() as u32).into_lua_err()?;
+            values::extend(out, &text.as_bytes())
+        }
         Value::Table(ref table) if depth < ENCODE_DEPTH => {
             let (length, count) = values::shape(table)?;
             if length == Some(count) {
@@ -56,7 +54,7 @@ pub fn decode(
         return fail("Start offset greater than input length.");
     };
     while !rest.is_empty() && Some(items.len()) != limit {
-        if items.len() == RESULTS {
+        if items.len() == STACK_VALUES {
             return fail("too many return values at once; use unpack_one or unpack_limit instead.");
         }
         items.push_back(take(lua, &mut rest, 0)?);
@@ -95,7 +93,10 @@ fn take(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
         FixStr(_) | Str8 | Str16 | Str32 | Bin8 | Bin16 | Bin32 => {
             Value::String(lua.create_string(bytes(rest, size as usize)?)?)
         }
-        FixArray(_) | Array16 | Array32 | FixMap(_) | Map16 | Map32 if depth < DECODE_DEPTH => {
+        FixArray(_) | Array16 | Array32 | FixMap(_) | Map16 | Map32 => {
+            if depth == STACK_VALUES {
+                return fail("stack overflow (the input is nested too deeply)");
+            }
             let table = lua.create_table()?;
             for index in 1..=size {
                 let key = if matches!(marker, FixMap(_) | Map16 | Map32) {

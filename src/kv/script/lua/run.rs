@@ -86,6 +86,9 @@ impl Shared {
 pub struct Run {
     fiber: Fiber<(Interpreter, Result<Reply, String>)>,
     shared: Rc<Shared>,
+    thread: Rc<mlua::Thread>,
+    /// Whether it last suspended in Lua's runtime, which does not check whether it is stopped.
+    is_paused: bool,
 }
 
 impl Run {
@@ -99,21 +102,31 @@ impl Run {
             random: Some(Rng::new(script.seed)).into(),
             ..Shared::default()
         });
-        let job = interpreter.job(script);
+        let (job, thread) = (interpreter.job(script), Rc::clone(&interpreter.thread));
         let fiber = Fiber::new(move || {
             let result = interpreter.execute(job);
             (interpreter, result)
         });
-        Run { fiber, shared }
+        Run { fiber, shared, thread, is_paused: false }
     }
 
     /// `time` is what the command's scripts have used so far.
     pub fn resume(&mut self, time: Duration) -> Event {
         self.shared.time.set(time);
         CURRENT.set(Rc::clone(&self.shared));
+        if self.is_paused && self.shared.is_stopped.get() {
+            fiber::interrupt(&self.thread, true);
+        }
         match self.fiber.resume() {
-            None => self.shared.event.take().unwrap_or(Event::Pause),
+            None => {
+                let event = self.shared.event.take();
+                self.is_paused = event.is_none();
+                event.unwrap_or(Event::Pause)
+            }
             Some((interpreter, result)) => {
+                if self.shared.is_stopped.get() {
+                    fiber::interrupt(&self.thread, false);
+                }
                 IDLE.with_borrow_mut(|idle| idle.push(interpreter));
                 Event::Done(result)
             }

@@ -66,8 +66,6 @@ function globals.unpack(list, first, last)
     for index = first, last do copy[index - first] = rawget(list, index) end
     return unpack(copy, 0, last - first)
   end
-  -- The hook needs stack space, so it must not run until the caller has consumed the values.
-  if last - first > 7900 then native.defer_hook() end
   -- The arguments count towards Lua's limit of 8000 values.
   if first == 1 and last == #list then return unpack(list) end
   return unpack(list, first, last)

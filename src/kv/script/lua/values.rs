@@ -8,6 +8,8 @@ use crate::kv::script::Halt;
 use crate::proto::reply::{Protocol, Reply, push_count};
 
 const DEPTH: usize = 1000;
+/// A longer error stays encoded, because a [`Reply::Error`] is validated and copied without pauses.
+const ERROR_BYTES: usize = 1024 * 1024;
 
 pub fn number(value: &Value) -> Option<f64> {
     value.as_number().or(value.as_integer().map(|integer| integer as f64))
@@ -15,6 +17,15 @@ pub fn number(value: &Value) -> Option<f64> {
 
 pub fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> mlua::Result<Value> {
     lua.create_table_from([(tag, value)]).map(Value::Table)
+}
+
+/// Visits the entries of a table. `Table::for_each` cannot be nested deeply, because each call takes
+/// one of Lua's 200 levels of C calls.
+pub fn for_each(
+    table: &Table,
+    mut visit: impl FnMut(Value, Value) -> mlua::Result<()>,
+) -> mlua::Result<()> {
+    table.pairs().try_for_each(|pair| pair.and_then(|(key, value)| visit(key, value)))
 }
 
 /// The length of a table whose keys are all positive integers, and the number of its entries.
@@ -135,7 +146,7 @@ impl Encoder {
     pub fn finish(mut self, result: &Value) -> mlua::Result<Reply> {
         self.push(result, 0)?;
         Ok(match &self.out[..] {
-            [b'-', text @ ..] => error(text),
+            [b'-', text @ ..] if text.len() <= ERROR_BYTES => error(text),
             _ => Reply::Encoded(self.out.into()),
         })
     }
@@ -146,59 +157,81 @@ impl Encoder {
             return Err(budget::exceed(Halt::Effects));
         }
         let reply = match value {
-            Value::String(text) => {
-                push_count(&mut self.out, b'$', text.as_bytes().len());
-                extend(&mut self.out, &text.as_bytes())?;
-                self.out.extend(b"\r\n");
-                return Ok(());
-            }
+            Value::String(text) => return self.push_bulk(b'$', b"", &text.as_bytes()),
             Value::Boolean(value) if self.has_resp3_booleans && self.is_resp3 => {
-                line(b'#', if *value { b"t" } else { b"f" })
+                return self.push_line(b'#', if *value { b"t" } else { b"f" });
             }
             Value::Boolean(value) if self.has_resp3_booleans || *value => {
                 Reply::Integer((*value).into())
             }
             Value::Table(_) if depth == DEPTH => error(b"ERR reached lua stack limit"),
-            Value::Table(table) => match self.tagged_scalar(table)? {
-                Some(reply) => reply,
-                None => return self.push_aggregate(table, depth + 1),
-            },
+            Value::Table(table) => return self.push_table(table, depth + 1),
             other => number(other).map_or(Reply::Nil, |number| Reply::Integer(number as i64)),
         };
+        self.push_reply(&reply)
+    }
+
+    fn push_reply(&mut self, reply: &Reply) -> mlua::Result<()> {
         reply.encode(if self.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut self.out);
         Ok(())
     }
 
-    fn tagged_scalar(&self, table: &Table) -> mlua::Result<Option<Reply>> {
-        for tag in ["err", "ok", "double", "big_number", "verbatim_string"] {
-            return Ok(match (tag, table.raw_get(tag)?) {
-                ("err", Value::String(text)) => Some(error(&text.as_bytes())),
-                ("ok", Value::String(text)) => Some(line(b'+', &text.as_bytes())),
-                ("double", value @ (Value::Number(_) | Value::Integer(_))) => {
-                    number(&value).map(|number| Output::new(self.is_resp3, 0).double(number))
-                }
-                ("big_number", Value::String(text)) if self.is_resp3 => {
-                    Some(line(b'(', &text.as_bytes()))
-                }
-                ("big_number", Value::String(text)) => {
-                    Some(Reply::bulk(&one_line(&text.as_bytes())))
-                }
-                ("verbatim_string", Value::Table(parts)) => parts
-                    .raw_get::<Value>("string")?
-                    .as_string()
-                    .map(|text| Reply::Text(text.as_bytes().to_vec().into())),
-                _ => continue,
-            });
-        }
-        Ok(None)
+    fn push_bulk(&mut self, marker: u8, prefix: &[u8], text: &[u8]) -> mlua::Result<()> {
+        push_count(&mut self.out, marker, prefix.len() + text.len());
+        [prefix, text, b"\r\n"].iter().try_for_each(|part| extend(&mut self.out, part))
     }
 
-    fn push_aggregate(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+    fn push_line(&mut self, marker: u8, text: &[u8]) -> mlua::Result<()> {
+        self.out.push(marker);
+        self.end_line(text)
+    }
+
+    /// Appends the text with spaces in place of its line breaks, and ends the line.
+    fn end_line(&mut self, text: &[u8]) -> mlua::Result<()> {
+        for chunk in text.chunks(4096) {
+            budget::tick()?;
+            self.out.extend(
+                chunk.iter().map(|&it| if matches!(it, b'\r' | b'\n') { b' ' } else { it }),
+            );
+        }
+        self.out.extend(b"\r\n");
+        Ok(())
+    }
+
+    fn push_table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+        for tag in ["err", "ok", "double", "big_number", "verbatim_string"] {
+            return match (tag, table.raw_get(tag)?) {
+                ("err", Value::String(text)) => match text.as_bytes() {
+                    text if text.len() > ERROR_BYTES => self.push_line(b'-', &text),
+                    text => self.push_reply(&error(&text)),
+                },
+                ("ok", Value::String(text)) => self.push_line(b'+', &text.as_bytes()),
+                ("double", value) => match number(&value) {
+                    Some(number) => self.push_reply(&Output::new(self.is_resp3, 0).double(number)),
+                    None => continue,
+                },
+                ("big_number", Value::String(text)) if self.is_resp3 => {
+                    self.push_line(b'(', &text.as_bytes())
+                }
+                ("big_number", Value::String(text)) => {
+                    push_count(&mut self.out, b'$', text.as_bytes().len());
+                    self.end_line(&text.as_bytes())
+                }
+                ("verbatim_string", Value::Table(parts)) => match parts.raw_get("string")? {
+                    Value::String(text) if self.is_resp3 => {
+                        self.push_bulk(b'=', b"txt:", &text.as_bytes())
+                    }
+                    Value::String(text) => self.push_bulk(b'$', b"", &text.as_bytes()),
+                    _ => break,
+                },
+                _ => continue,
+            };
+        }
         for (tag, marker, width) in [("map", b'%', 2), ("set", b'~', 1)] {
             if let Value::Table(inner) = table.raw_get(tag)? {
                 let (marker, count) = if self.is_resp3 { (marker, 1) } else { (b'*', width) };
                 push_count(&mut self.out, marker, count * shape(&inner)?.1);
-                return inner.for_each(|key: Value, value| {
+                return for_each(&inner, |key, value| {
                     [key, value][..width].iter().try_for_each(|item| self.push(item, depth))
                 });
             }
@@ -222,12 +255,4 @@ pub fn extend(out: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
         out.extend_from_slice(chunk);
     }
     Ok(())
-}
-
-fn one_line(text: &[u8]) -> Vec<u8> {
-    text.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }).collect()
-}
-
-fn line(marker: u8, text: &[u8]) -> Reply {
-    Reply::Encoded([&[marker][..], &one_line(text), b"\r\n"].concat().into())
 }

@@ -3,7 +3,8 @@
 use mlua::{Lua, LuaString, Result, Table, Value};
 
 use super::setting;
-use crate::kv::script::lua::{budget, enforce_limits, fail};
+use crate::fiber::number::{parse_number, starts_with};
+use crate::kv::script::lua::{budget, enforce_limits, fail, values};
 
 pub fn decode(lua: &Lua, (text, changed): (LuaString, Option<Table>)) -> Result<Value> {
     let (text, changed) = (text.as_bytes(), changed.as_ref());
@@ -156,7 +157,7 @@ impl Parser<'_> {
                     let bytes = if unescaped.is_empty() {
                         plain
                     } else {
-                        unescaped.extend_from_slice(plain);
+                        values::extend(&mut unescaped, plain)?;
                         &unescaped
                     };
                     return Ok(Token::Scalar(Value::String(self.lua.create_string(bytes)?)));
@@ -173,7 +174,7 @@ impl Parser<'_> {
             match escape {
                 Ok((character, length)) => {
                     budget::tick()?;
-                    unescaped.extend_from_slice(plain);
+                    values::extend(&mut unescaped, plain)?;
                     unescaped.extend(character.encode_utf8(&mut [0; 4]).bytes());
                     self.at += length;
                 }
@@ -198,44 +199,10 @@ fn unicode_escape(text: &[u8]) -> Option<(char, usize)> {
     Some((character, 6 * character.len_utf16()))
 }
 
-fn starts_with(text: &[u8], prefix: &str) -> bool {
-    text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
-}
-
 /// Whether the text starts like a number that C reads and JSON forbids.
 fn is_invalid_number(text: &[u8]) -> bool {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     text[0] == b'+'
         || matches!(digits, [b'0', b'0'..=b'9', ..])
         || ["0x", "inf", "nan"].iter().any(|prefix| starts_with(digits, prefix))
-}
-
-/// C's `strtod`: the number that starts the text, and its length.
-fn parse_number(text: &[u8]) -> Option<(f64, usize)> {
-    let count = |from: usize, radix| {
-        let rest = text.get(from..).unwrap_or_default();
-        rest.iter().take_while(|byte| char::from(**byte).is_digit(radix)).count()
-    };
-    let sign_at = |at: usize| usize::from(matches!(text.get(at), Some(b'+' | b'-')));
-    let parse = |from: usize, to: usize| str::from_utf8(&text[from..to]).ok()?.parse::<f64>().ok();
-    let start = sign_at(0);
-    if let Some(word) = ["infinity", "inf", "nan"].iter().find(|w| starts_with(&text[start..], w)) {
-        return Some((parse(0, start + word.len())?, start + word.len()));
-    }
-    let is_hex = starts_with(&text[start..], "0x") && count(start + 2, 16) > 0;
-    let (start, radix, mark) = if is_hex { (start + 2, 16, "p") } else { (start, 10, "e") };
-    let point = start + count(start, radix);
-    let fraction = (text.get(point) == Some(&b'.')).then(|| count(point + 1, radix));
-    let mantissa_end = fraction.map_or(point, |digits| point + 1 + digits);
-    let exponent = mantissa_end + 1 + sign_at(mantissa_end + 1);
-    let has_exponent = starts_with(&text[mantissa_end..], mark) && count(exponent, 10) > 0;
-    let end = if has_exponent { exponent + count(exponent, 10) } else { mantissa_end };
-    if !is_hex {
-        return Some((parse(0, end)?, end));
-    }
-    let digits = text[start..mantissa_end].iter().filter_map(|byte| char::from(*byte).to_digit(16));
-    let mantissa = digits.fold(0.0, |value, digit| value * 16.0 + f64::from(digit));
-    let power = parse(end.min(mantissa_end + 1), end).unwrap_or(0.0);
-    let magnitude = mantissa * (power - 4.0 * fraction.unwrap_or(0) as f64).exp2();
-    Some((if text[0] == b'-' { -magnitude } else { magnitude }, end))
 }

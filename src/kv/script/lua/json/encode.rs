@@ -16,7 +16,7 @@ pub fn encode(lua: &Lua, (value, changed): (Value, Option<Table>)) -> Result<Lua
         sparse_safe: setting(changed, "encode_sparse_array", 3)?.unwrap_or(10),
         out: Vec::new(),
     };
-    encoder.push(value, 0)?;
+    budget::without_allocation_limit(lua, || encoder.push(value, 0))?;
     lua.create_string(encoder.out)
 }
 
@@ -97,7 +97,7 @@ impl Encoder {
                 self.push(table.raw_get(index)?, depth).map(|()| self.out.push(b','))
             })?;
         } else {
-            table.for_each(|key, value| {
+            values::for_each(table, |key, value| {
                 self.push_key(&key)?;
                 self.push(value, depth).map(|()| self.out.push(b','))
             })?;

@@ -9,8 +9,6 @@ pub use encode::encode;
 use mlua::{FromLua, Result, Table};
 
 const DEFAULT_DEPTH: usize = 1000;
-/// Each level holds some of mlua's 8000 slots.
-const MAX_DEPTH: usize = 1500;
 
 /// One value of a setting, if the script has set it. sandbox.lua has validated it.
 fn setting<T: FromLua>(changed: Option<&Table>, name: &str, position: usize) -> Result<Option<T>> {
@@ -19,5 +17,5 @@ fn setting<T: FromLua>(changed: Option<&Table>, name: &str, position: usize) -> 
 }
 
 fn depth(changed: Option<&Table>, name: &str) -> Result<usize> {
-    Ok(setting(changed, name, 1)?.unwrap_or(DEFAULT_DEPTH).min(MAX_DEPTH))
+    Ok(setting(changed, name, 1)?.unwrap_or(DEFAULT_DEPTH).min(super::STACK_VALUES))
 }
