@@ -84,6 +84,15 @@ def test_notifications_kwatch_and_tracking(trio, kind):
             assert tracker.read() == [b"invalidate", [b"key"]]
 
 
+def test_notifications_of_a_consumer_group_have_plain_names(new_node):
+    node = new_node({"client.notify_keyspace_events": "Kt"})
+    subscriber = node.connect()
+    subscriber.call("SUBSCRIBE", "__keyspace@0__:s")
+    for action, *rest in (["create", "$", "MKSTREAM"], ["setid", 0], ["destroy"]):
+        node.call("XGROUP", action, "s", "a group", *rest)
+        assert subscriber.read()[2].decode() == f"xgroup-{action}"
+
+
 @each_type
 def test_copy_is_independent(trio, kind):
     node = trio[1]
