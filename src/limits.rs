@@ -1,19 +1,21 @@
 //! All of the program's limits, with compile-time checks of the relations between them.
 //!
 //! Each limit documents what happens when it is reached. No other module hard-codes a limit. The
-//! submodules, re-exported here, hold the limits for notifications, peer connections, sessions and
-//! leases, and snapshots.
+//! submodules, re-exported here, hold the limits for notifications, free memory, peer connections,
+//! sessions and leases, and snapshots.
 
 use std::time::Duration;
 
 mod compat;
 mod listeners;
+mod memory;
 mod peers;
 mod sessions;
 mod snapshots;
 
 pub use compat::*;
 pub use listeners::*;
+pub(crate) use memory::*;
 pub use peers::*;
 pub use sessions::*;
 pub use snapshots::*;

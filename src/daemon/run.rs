@@ -16,6 +16,7 @@ use log::{info, warn};
 use raftkv::config::Settings;
 use raftkv::event_loop::{Ended, LoopError, Server};
 use raftkv::limits;
+use raftkv::storage::pages::StorePages;
 use raftkv::storage::{Storage, StorageError, allocator};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
@@ -39,6 +40,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     }
     exit_on_panic(config.log.file.is_some());
     allocator::keep_freed();
+    StorePages::serve_this_thread();
     if let Some(parent) = arguments.end_with_parent
         && !exit_with_parent(parent)
     {

@@ -148,6 +148,8 @@ pub struct Server {
     has_appended: bool,
     /// Whether there may be freed memory to return to the operating system.
     has_freed: bool,
+    /// Whether the heap has more pages to return to the operating system.
+    is_releasing: bool,
     dropped_log_lines: fn() -> u64,
     /// The version of the node's peer list that `peers` reflects.
     peers_stamp: PeersStamp,
@@ -251,6 +253,7 @@ impl Server {
             longest_recent_turn: Duration::ZERO,
             has_appended: false,
             has_freed: true,
+            is_releasing: false,
             dropped_log_lines: || 0,
             peers_stamp: PeersStamp::default(),
             drain: None,

@@ -29,7 +29,7 @@ use crate::driver::turn::{self, Steps};
 use crate::node::{CLUSTER_MISMATCH, Effect, Facts, HostMetrics, Input, loopback_warnings};
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::storage::SnapshotEvent;
-use crate::sys::{allocator, process};
+use crate::sys::{allocator, pages, process};
 use crate::types::{DiskSpace, Instant};
 use crate::{driver, limits};
 
@@ -76,6 +76,7 @@ impl Server {
         self.log_leadership();
         self.log_disk();
         self.snapshot_lines.log(&self.node.status());
+        self.is_releasing = pages::release_slice();
         self.record_turn_time(began);
         Ok(self.check_exit())
     }
@@ -148,6 +149,7 @@ impl Server {
             || self.clients.has_gone()
             || self.clients.has_drained()
             || (self.node.is_asked_to_stop() && self.stop_deadline.is_none())
+            || self.is_releasing
             || clients_wait;
         if unfinished {
             return (Some(Duration::ZERO), now);
@@ -357,6 +359,7 @@ impl Server {
             dropped_spans: self.exporter.as_ref().map_or(0, |exporter| exporter.dropped()),
         };
         self.node.share_progress(&mut self.effects);
+        pages::end_interval();
         self.trim_memory_when_idle();
         self.update_peers();
         if self.log_space.is_starved() {

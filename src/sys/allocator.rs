@@ -1,5 +1,6 @@
 //! Controls when the C allocator returns freed memory to the operating system.
 //!
+//! In the server it serves only what [`super::pages`] leaves to it, mainly the helper threads.
 //! See mallopt(3) and malloc_trim(3). Trimming must stay off latency-sensitive paths. With a C
 //! library that lacks them, only large write buffers are released.
 #![cfg_attr(
@@ -14,7 +15,7 @@ use super::huge_pages;
 
 /// Allocations of at least this size get their own mapping. It exceeds any batch or loop buffer.
 #[cfg(target_env = "gnu")]
-const MMAP_THRESHOLD_BYTES: i32 = 32 * 1024 * 1024;
+const MMAP_THRESHOLD_BYTES: i32 = super::pages::MAPPED_BYTES as i32;
 
 /// The free memory kept at the top of the heap, so that the kernel need not fault in and zero pages
 /// for every batch.

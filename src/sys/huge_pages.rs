@@ -11,7 +11,7 @@ use std::ptr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::pages::{make_usable, release, reserve};
+use super::mapping::{Advice, advise, make_usable, release, reserve};
 
 /// The huge page size on most machines.
 const HUGE_BYTES: usize = 2 * 1024 * 1024;
@@ -47,24 +47,13 @@ impl Used {
             // SAFETY: exactly this range was just reserved.
             if let Some(base) = base.filter(|at| unsafe { make_usable(*at, BUFFERS * HUGE_BYTES) })
             {
-                ask_for_huge_pages(base);
+                // If the system has no huge pages, ordinary ones are used.
+                advise(base, BUFFERS * HUGE_BYTES, Advice::HugePages);
                 BASE.store(base, Ordering::Relaxed);
             }
         }
         Some(BASE.load(Ordering::Relaxed)).filter(|base| *base != 0)
     }
-}
-
-/// Requests huge pages. If the system has none, ordinary pages are used.
-fn ask_for_huge_pages(base: usize) {
-    #[cfg(target_os = "linux")]
-    {
-        let space = ptr::with_exposed_provenance_mut(base);
-        // SAFETY: the range is ours and not yet in use.
-        unsafe { libc::madvise(space, BUFFERS * HUGE_BYTES, libc::MADV_HUGEPAGE) };
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = base;
 }
 
 /// An empty vector with this capacity, in a huge page if one is free and large enough.
@@ -75,9 +64,9 @@ pub(crate) fn with_capacity(bytes: usize) -> Vec<u8> {
     memory
 }
 
-/// Whether the current allocation should use one of these buffers.
+/// Whether the current allocation should use one of these buffers. A request counts once.
 pub(super) fn is_wanted(layout: Layout) -> bool {
-    IS_WANTED.get() && layout.size() <= HUGE_BYTES && layout.align() <= HUGE_BYTES
+    IS_WANTED.take() && layout.size() <= HUGE_BYTES && layout.align() <= HUGE_BYTES
 }
 
 /// Takes an uninitialized 2 MiB buffer, preferring one that is backed by memory. `None` if all are

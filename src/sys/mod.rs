@@ -3,7 +3,10 @@
 pub mod allocator;
 pub(crate) mod clock;
 pub(crate) mod files;
+mod heap;
 pub(crate) mod huge_pages;
+mod mapping;
 pub mod pages;
 pub(crate) mod process;
+mod runs;
 pub(crate) mod sockets;

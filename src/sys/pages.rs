@@ -1,182 +1,144 @@
-//! The server's global allocator, which keeps store pages and large I/O buffers off the C heap.
+//! The server's global allocator, which lets resident memory follow the data.
 //!
-//! Fixed-size record and index pages make up most of a node's memory. On the C heap they would be
-//! interleaved with log entries and buffers and pin the space those free. Here they have their own
-//! address range and are released page by page. Large I/O buffers come from [`super::huge_pages`],
-//! and everything else from the C allocator. Linking the library does not install this allocator.
+//! The C allocator cannot return the free space between live allocations in bounded time, so the
+//! event loop's thread allocates from [`super::heap`] instead, without a lock. The other threads
+//! allocate little and use the C allocator. When one of them frees memory of the heap, it puts the
+//! allocation on a list that the loop empties every turn. Large I/O buffers come from
+//! [`super::huge_pages`]. Linking the library does not install this allocator.
 #![allow(unsafe_code, reason = "allocators are an unsafe interface")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
 use std::ptr;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Once;
+use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 
-use super::huge_pages;
-use crate::limits::STORE_PAGE_BYTES;
+use super::heap::{Heap, SLOT_ALIGNMENT};
+use super::runs::{PAGE_BYTES, Runs};
+use super::{huge_pages, process};
+use crate::limits;
 
-/// The pages in a group, which is one word of each bitmap.
-const GROUP_PAGES: usize = u64::BITS as usize;
+/// The C allocator gives an allocation of this size a mapping of its own, which it can grow
+/// without copying.
+pub(super) const MAPPED_BYTES: usize = 32 * 1024 * 1024;
 
-const GROUP_BYTES: usize = GROUP_PAGES * STORE_PAGE_BYTES;
-
-/// The maximum number of groups. Unused ones cost only address space.
-const GROUPS: usize = 16 * 1024;
-const SPACE_BYTES: usize = GROUPS * GROUP_BYTES;
-
-/// The free pages kept in memory, so that a store that grows and shrinks avoids system calls.
-const KEPT_PAGES: usize = 64;
-
-/// The global allocator that gives store pages and large I/O buffers their own address ranges.
+/// The global allocator that gives the event loop and large I/O buffers their own address ranges.
 #[derive(Debug)]
 pub struct StorePages;
 
-static SPACE: Mutex<Space> = Mutex::new(Space::new());
+thread_local! {
+    /// The heap, on the thread that owns it. It is taken out while it runs, so that its own tables
+    /// come from the C allocator.
+    static HEAP: Cell<Option<&'static mut Heap>> = const { Cell::new(None) };
+}
 
-/// The range's base address, readable without the lock; 0 until it is mapped.
+/// The heap's address range. It is set once, before the heap allocates anything.
 static BASE: AtomicUsize = AtomicUsize::new(0);
+static BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// The pages, and which of them are free.
-struct Space {
-    /// Whether reserving the address space has been attempted.
-    is_initialized: bool,
-    /// No group before this one has a free page.
-    first_free_group: usize,
-    /// The groups before this one are readable and writable.
-    usable: usize,
-    /// By group: a bit for each page in use.
-    used: [u64; GROUPS],
-    /// Per group, a bit for each page that is backed by memory. The other pages read as zeros.
-    held: [u64; GROUPS],
-    /// The number of free pages that are backed by memory.
-    kept: usize,
+/// The allocations that other threads have freed.
+static RETURNED: AtomicPtr<Returned> = AtomicPtr::new(ptr::null_mut());
+
+/// The start of an allocation on the `RETURNED` list.
+struct Returned {
+    next: *mut Returned,
+    bytes: usize,
 }
 
-impl Space {
-    const fn new() -> Space {
-        let (used, held) = ([0; GROUPS], [0; GROUPS]);
-        Space { is_initialized: false, first_free_group: 0, usable: 0, used, held, kept: 0 }
-    }
-
-    /// Takes the first free page, and returns its address and whether it is zeroed. `None` if the
-    /// range is full or could not be reserved.
-    fn take(&mut self) -> Option<(usize, bool)> {
-        let base = self.base()?;
-        while *self.used.get(self.first_free_group)? == u64::MAX {
-            self.first_free_group += 1;
-        }
-        let group = self.first_free_group;
-        if group == self.usable {
-            // SAFETY: `group` indexes `used`, so it lies within the reserved space.
-            unsafe { make_usable(base + group * GROUP_BYTES, GROUP_BYTES) }.then_some(())?;
-            self.usable += 1;
-        }
-        let page = self.used[group].trailing_ones() as usize;
-        let bit = 1 << page;
-        let is_zero = self.held[group] & bit == 0;
-        self.kept -= usize::from(!is_zero);
-        self.used[group] |= bit;
-        self.held[group] |= bit;
-        let address = base + group * GROUP_BYTES + page * STORE_PAGE_BYTES;
-        if is_zero {
-            populate(address);
-        }
-        Some((address, is_zero))
-    }
-
-    /// Frees a page.
-    ///
-    /// # Safety
-    /// `address` came from [`Space::take`], and the page is no longer used.
-    unsafe fn give(&mut self, address: usize) {
-        let number = (address - BASE.load(Ordering::Relaxed)) / STORE_PAGE_BYTES;
-        let (group, bit) = (number / GROUP_PAGES, 1 << (number % GROUP_PAGES));
-        self.used[group] &= !bit;
-        self.first_free_group = self.first_free_group.min(group);
-        // SAFETY: the caller has given up this page of our mapping.
-        if self.kept >= KEPT_PAGES && unsafe { release(address, STORE_PAGE_BYTES) } {
-            self.held[group] &= !bit;
-        } else {
-            self.kept += 1;
-        }
-    }
-
-    /// The range's base address. The first call reserves it.
-    fn base(&mut self) -> Option<usize> {
-        if !self.is_initialized {
-            self.is_initialized = true;
-            // With larger system pages, our pages could not be released individually.
-            // SAFETY: `sysconf` has no side effects.
-            let system_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-            let is_whole = usize::try_from(system_bytes)
-                .is_ok_and(|bytes| bytes > 0 && STORE_PAGE_BYTES.is_multiple_of(bytes));
-            let base = is_whole.then(|| reserve(SPACE_BYTES, STORE_PAGE_BYTES)).flatten();
-            BASE.store(base.unwrap_or(0), Ordering::Relaxed);
-        }
-        Some(BASE.load(Ordering::Relaxed)).filter(|base| *base != 0)
+impl StorePages {
+    /// Gives the heap to the calling thread, which must go on to run the event loop. Only the first
+    /// call has an effect. If no address space can be reserved, the C allocator stays in use.
+    #[doc(hidden)]
+    pub fn serve_this_thread() {
+        static ONCE: Once = Once::new();
+        ONCE.call_once(|| {
+            // Twice the RAM leaves space for released runs that are too short to be reused.
+            let bytes = usize::try_from(2 * process::ram_bytes()).unwrap_or(usize::MAX / 4);
+            let Some(runs) = Runs::reserve(bytes) else { return };
+            BASE.store(runs.address(0), Ordering::Relaxed);
+            BYTES.store(runs.free_pages() as usize * PAGE_BYTES, Ordering::Release);
+            HEAP.set(Some(Box::leak(Box::new(Heap::new(runs)))));
+        });
     }
 }
 
-/// Faults in a whole page at once. It is about to be written, which would otherwise take eight
-/// faults.
-fn populate(address: usize) {
-    #[cfg(target_os = "linux")]
-    {
-        let page = ptr::with_exposed_provenance_mut(address);
-        // SAFETY: the page is ours. On a kernel without this advice, the writes fault it in.
-        unsafe { libc::madvise(page, STORE_PAGE_BYTES, libc::MADV_POPULATE_WRITE) };
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = address;
+/// Schedules the release of the free pages that have not been needed since the last call.
+pub(crate) fn end_interval() {
+    with_heap(|heap| heap.runs.end_interval());
 }
 
-/// Returns a range's memory to the operating system, and reports whether that worked.
+/// Takes back what other threads have freed, and releases a slice of the scheduled pages. Returns
+/// whether any are left.
+pub(crate) fn release_slice() -> bool {
+    let has_more = with_heap(|heap| {
+        let mut next = RETURNED.swap(ptr::null_mut(), Ordering::Acquire);
+        while !next.is_null() {
+            // SAFETY: `give` wrote the header, and the swap has made the list ours.
+            unsafe {
+                let returned = next.read();
+                heap.give(next.expose_provenance(), returned.bytes);
+                next = returned.next;
+            }
+        }
+        heap.runs.release_surplus((limits::HEAP_RELEASE_BYTES / PAGE_BYTES) as u32)
+    });
+    has_more == Some(true)
+}
+
+/// Runs `action` if this thread owns the heap.
+#[inline(always)]
+fn with_heap<T>(action: impl FnOnce(&mut Heap) -> T) -> Option<T> {
+    let heap = HEAP.take()?;
+    let result = action(heap);
+    HEAP.set(Some(heap));
+    Some(result)
+}
+
+/// Whether the heap can hold such an allocation.
+#[inline]
+fn fits(layout: Layout) -> bool {
+    let is_run = layout.size() >= limits::HEAP_RUN_BYTES;
+    let alignment = if is_run { PAGE_BYTES } else { SLOT_ALIGNMENT };
+    layout.align() <= alignment && layout.size() < MAPPED_BYTES
+}
+
+/// Allocates from the heap. Returns the memory, and whether it reads as zeros.
+#[inline(always)]
+fn take(layout: Layout) -> Option<(*mut u8, bool)> {
+    if !fits(layout) {
+        return None;
+    }
+    let (address, is_zero) = with_heap(|heap| heap.take(layout.size()))??;
+    Some((ptr::with_exposed_provenance_mut(address), is_zero))
+}
+
+/// Frees an allocation on any thread.
 ///
 /// # Safety
-/// The range is page-aligned, lies within a mapping from [`reserve`], and holds no live data.
-pub(super) unsafe fn release(address: usize, bytes: usize) -> bool {
-    let pages = ptr::with_exposed_provenance_mut(address);
-    // SAFETY: the caller owns the range and no longer uses it.
-    unsafe { libc::madvise(pages, bytes, libc::MADV_DONTNEED) == 0 }
+/// `pointer` came from [`take`] with this size, and is no longer used.
+#[inline(always)]
+unsafe fn give(pointer: *mut u8, bytes: usize) {
+    // SAFETY: the caller's promise is passed on.
+    if with_heap(|heap| unsafe { heap.give(pointer.addr(), bytes) }).is_none() {
+        let returned = ptr::with_exposed_provenance_mut::<Returned>(pointer.addr());
+        let _ = RETURNED.fetch_update(Ordering::Release, Ordering::Relaxed, |next| {
+            // SAFETY: the smallest slot fits the header, and no other thread sees it yet.
+            unsafe { returned.write(Returned { next, bytes }) };
+            Some(returned)
+        });
+    }
 }
 
-/// Reserves aligned address space. It is mapped inaccessible, because strict overcommit accounting
-/// (`vm.overcommit_memory=2`) would otherwise charge for all of it.
-pub(super) fn reserve(bytes: usize, alignment: usize) -> Option<usize> {
-    let (length, anywhere) = (bytes + alignment, ptr::null_mut());
-    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-    // SAFETY: a new mapping at an address that the kernel chooses affects no existing memory.
-    let at = unsafe { libc::mmap(anywhere, length, libc::PROT_NONE, flags, -1, 0) };
-    (at != libc::MAP_FAILED).then(|| at.expose_provenance().next_multiple_of(alignment))
-}
-
-/// Makes reserved address space readable and writable. Returns false if the system lacks memory.
-///
-/// # Safety
-/// The range lies within a mapping from [`reserve`].
-pub(super) unsafe fn make_usable(address: usize, bytes: usize) -> bool {
-    let space = ptr::with_exposed_provenance_mut(address);
-    // SAFETY: the caller has reserved the range.
-    unsafe { libc::mprotect(space, bytes, libc::PROT_READ | libc::PROT_WRITE) == 0 }
-}
-
-fn space() -> MutexGuard<'static, Space> {
-    SPACE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Whether this allocation is a store page.
-fn is_page(layout: Layout) -> bool {
-    layout.size() == STORE_PAGE_BYTES && layout.align() <= STORE_PAGE_BYTES
-}
-
-/// Whether `pointer` came from [`Space::take`].
+/// Whether `pointer` came from [`take`].
+#[inline]
 fn is_ours(pointer: *mut u8) -> bool {
-    let base = BASE.load(Ordering::Relaxed);
-    base != 0 && (base..base + SPACE_BYTES).contains(&pointer.addr())
+    let bytes = BYTES.load(Ordering::Acquire);
+    pointer.addr().wrapping_sub(BASE.load(Ordering::Relaxed)) < bytes
 }
 
-// SAFETY: pages and large buffers are allocated and freed under a lock, have one owner at a time,
-// and are aligned to their size. Everything else goes to the system allocator, which only ever
-// receives its own pointers.
+// SAFETY: only one thread uses the heap, and large buffers are allocated and freed under a lock.
+// Both check the alignment. Everything else goes to the system allocator, which only ever receives
+// its own pointers.
 unsafe impl GlobalAlloc for StorePages {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if huge_pages::is_wanted(layout)
@@ -184,34 +146,29 @@ unsafe impl GlobalAlloc for StorePages {
         {
             return buffer;
         }
-        if is_page(layout)
-            && let Some((page, _)) = space().take()
-        {
-            return ptr::with_exposed_provenance_mut(page);
+        match take(layout) {
+            Some((memory, _)) => memory,
+            // SAFETY: the caller's promise is passed on.
+            None => unsafe { System.alloc(layout) },
         }
-        // SAFETY: the caller's promise is passed on.
-        unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if is_page(layout)
-            && let Some((page, is_zero)) = space().take()
-        {
-            let page = ptr::with_exposed_provenance_mut(page);
-            if !is_zero {
-                // SAFETY: the page is whole and was just taken.
-                unsafe { ptr::write_bytes(page, 0, STORE_PAGE_BYTES) };
-            }
-            return page;
+        let Some((memory, is_zero)) = take(layout) else {
+            // SAFETY: the caller's promise is passed on.
+            return unsafe { System.alloc_zeroed(layout) };
+        };
+        if !is_zero {
+            // SAFETY: the memory is this long and was just taken.
+            unsafe { memory.write_bytes(0, layout.size()) };
         }
-        // SAFETY: the caller's promise is passed on.
-        unsafe { System.alloc_zeroed(layout) }
+        memory
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         if is_ours(pointer) {
-            // SAFETY: it is one of our pages, and the caller is done with it.
-            return unsafe { space().give(pointer.addr()) };
+            // SAFETY: it came from the heap, and the caller is done with it.
+            return unsafe { give(pointer, layout.size()) };
         }
         if huge_pages::is_ours(pointer) {
             // SAFETY: it is one of our buffers, and the caller is done with it.
@@ -222,13 +179,20 @@ unsafe impl GlobalAlloc for StorePages {
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
-        if !is_ours(pointer) && !huge_pages::is_ours(pointer) {
-            // SAFETY: as above. An allocation that grows to a page's size stays with `System`.
-            return unsafe { System.realloc(pointer, layout, new_bytes) };
-        }
         // SAFETY: the caller promises that a layout of the new length is sound.
         let layout_after = unsafe { Layout::from_size_align_unchecked(new_bytes, layout.align()) };
-        // SAFETY: the same; the new length is not 0.
+        if is_ours(pointer) {
+            // SAFETY: it came from the heap with this layout.
+            let resize =
+                |heap: &mut Heap| unsafe { heap.resize(pointer.addr(), layout.size(), new_bytes) };
+            if fits(layout_after) && with_heap(resize) == Some(true) {
+                return ptr::with_exposed_provenance_mut(pointer.addr());
+            }
+        } else if !huge_pages::is_ours(pointer) {
+            // SAFETY: as in `dealloc`.
+            return unsafe { System.realloc(pointer, layout, new_bytes) };
+        }
+        // SAFETY: the new length is not 0.
         let moved = unsafe { self.alloc(layout_after) };
         if !moved.is_null() {
             // SAFETY: both allocations are this long and are disjoint; the old one is freed once.
@@ -241,68 +205,53 @@ unsafe impl GlobalAlloc for StorePages {
     }
 }
 
-const _: () = assert!(STORE_PAGE_BYTES.is_power_of_two());
+const _: () = assert!(size_of::<Returned>() <= SLOT_ALIGNMENT);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const PAGE: Layout = match Layout::from_size_align(STORE_PAGE_BYTES, 64) {
-        Ok(layout) => layout,
-        Err(_) => panic!("a page has a layout"),
-    };
-
-    /// Takes zeroed pages, and fills each with its number.
-    fn take(numbers: std::ops::Range<u8>) -> Vec<*mut u8> {
-        let filled = numbers.map(|number| {
-            // SAFETY: the layout is not empty.
-            let page = unsafe { StorePages.alloc_zeroed(PAGE) };
-            assert!(is_ours(page) && page.addr().is_multiple_of(STORE_PAGE_BYTES));
-            assert!(bytes(page).iter().all(|byte| *byte == 0));
-            // SAFETY: the page is whole and ours.
-            unsafe { page.write_bytes(number, STORE_PAGE_BYTES) };
-            page
-        });
-        filled.collect()
+    fn bytes(address: usize, length: usize) -> &'static [u8] {
+        // SAFETY: the test looks at allocations that it holds.
+        unsafe { std::slice::from_raw_parts(ptr::with_exposed_provenance(address), length) }
     }
 
-    fn bytes(page: *mut u8) -> &'static [u8] {
-        // SAFETY: the tests look at pages that they hold.
-        unsafe { std::slice::from_raw_parts(page, STORE_PAGE_BYTES) }
-    }
-
-    fn give(page: *mut u8) {
-        // SAFETY: it was taken with this layout, and is given back once.
-        unsafe { StorePages.dealloc(page, PAGE) };
-    }
-
+    /// One test, because only one thread of a process can own the heap.
     #[test]
-    fn pages_are_disjoint_zeroed_and_reused() {
-        // Enough pages that some are released to the system.
-        let pages = take(0..200);
-        assert!(pages.iter().zip(0..).all(|(page, n)| bytes(*page).iter().all(|byte| *byte == n)));
-        pages.iter().step_by(2).for_each(|page| give(*page));
-        let again = take(200..250);
-        for (page, number) in pages.iter().zip(0..).skip(1).step_by(2) {
-            assert!(bytes(*page).iter().all(|byte| *byte == number));
-        }
-        assert!(again.iter().all(|page| pages.contains(page)), "the first free ones are taken");
-        pages.iter().skip(1).step_by(2).chain(&again).for_each(|page| give(*page));
-        {
-            let space = space();
-            assert!(space.used.iter().all(|used| *used == 0));
-            let held: u32 = space.held.iter().map(|held| held.count_ones()).sum();
-            assert_eq!((space.kept, held as usize), (KEPT_PAGES, KEPT_PAGES));
-        }
-        // A page that grows moves to the system allocator with its contents.
-        let page = take(7..8)[0];
-        let twice = Layout::from_size_align(2 * STORE_PAGE_BYTES, 64).unwrap();
-        // SAFETY: the layouts match the allocations.
+    fn allocations_keep_their_contents_across_sizes_and_threads() {
+        StorePages::serve_this_thread();
+        let layout = |size, align| Layout::from_size_align(size, align).unwrap();
+        let page = layout(limits::STORE_PAGE_BYTES, 64);
+        // SAFETY: each layout matches its allocation, which is freed once.
         unsafe {
-            let grown = StorePages.realloc(page, PAGE, twice.size());
-            assert!(!is_ours(grown) && bytes(grown).iter().all(|byte| *byte == 7));
-            StorePages.dealloc(grown, twice);
+            let (mut memory, mut size) = (StorePages.alloc(layout(1, 1)), 1);
+            memory.write(7);
+            for next in [16, 17, 4000, page.size(), 100_000, 40_000, 90, MAPPED_BYTES] {
+                memory = StorePages.realloc(memory, layout(size, 1), next);
+                assert_eq!(is_ours(memory), next < MAPPED_BYTES);
+                assert!(bytes(memory.addr(), size.min(next)).iter().all(|byte| *byte == 7));
+                memory.write_bytes(7, next);
+                size = next;
+            }
+            StorePages.dealloc(memory, layout(size, 1));
+
+            let aligned = StorePages.alloc(layout(64, 64));
+            assert!(!is_ours(aligned) && aligned.addr().is_multiple_of(64));
+            StorePages.dealloc(aligned, layout(64, 64));
+
+            let address = StorePages.alloc_zeroed(page).expose_provenance();
+            assert!(bytes(address, page.size()).iter().all(|byte| *byte == 0));
+            let free_pages = || with_heap(|heap| heap.runs.free_pages()).unwrap();
+            let before = free_pages();
+            let elsewhere = std::thread::spawn(move || {
+                StorePages.dealloc(ptr::with_exposed_provenance_mut(address), page);
+                let own = StorePages.alloc(page);
+                assert!(!is_ours(own));
+                StorePages.dealloc(own, page);
+            });
+            elsewhere.join().unwrap();
+            release_slice();
+            assert_eq!(free_pages() - before, (page.size() / PAGE_BYTES) as u32);
         }
-        assert!(space().used.iter().all(|used| *used == 0));
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn shared_memory_id() -> Option<u64> {
     (own_cgroup_limit() >= ram_bytes()).then(|| xxhash_rust::xxh3::xxh3_64(&boot))
 }
 
-fn ram_bytes() -> u64 {
+pub(super) fn ram_bytes() -> u64 {
     let machine = rustix::system::sysinfo();
     #[allow(clippy::useless_conversion, reason = "c_ulong has 32 bits on some targets")]
     u64::from(machine.totalram).saturating_mul(machine.mem_unit.into())

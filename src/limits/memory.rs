@@ -1,0 +1,50 @@
+//! The heap's size classes, and the limits on memory that holds no data.
+//!
+//! They apply to `sys/heap.rs`, `sys/runs.rs` and the store's compaction.
+
+use std::time::Duration;
+
+use super::STORE_PAGE_BYTES;
+
+/// An allocation of at least this size gets pages of its own, which are free as soon as it is.
+/// Smaller ones share pages with others of their size class.
+pub(crate) const HEAP_RUN_BYTES: usize = STORE_PAGE_BYTES;
+
+/// The number of size classes.
+pub(crate) const HEAP_CLASSES: usize = heap_class(HEAP_RUN_BYTES) + 1;
+
+/// The size class of an allocation that is not empty. Classes are 16 bytes apart up to 256 bytes,
+/// and each later doubling has eight of them.
+#[inline]
+pub(crate) const fn heap_class(bytes: usize) -> usize {
+    let shift = ((bytes - 1) | 128).ilog2() as usize - 3;
+    (shift - 4) * 8 + ((bytes - 1) >> shift)
+}
+
+/// The largest allocation in a size class.
+pub(crate) const fn heap_class_bytes(class: usize) -> usize {
+    if class < 8 { (class + 1) * 16 } else { (class % 8 + 9) << (class / 8 + 3) }
+}
+
+/// With more free pages than this in memory, the heap releases one for each new page that it takes.
+pub(crate) const HEAP_SPARE_BYTES: usize = 4 * 1024 * 1024;
+
+/// The unused heap memory that is returned to the operating system per turn. A MiB takes up to a
+/// millisecond.
+pub(crate) const HEAP_RELEASE_BYTES: usize = 1024 * 1024;
+
+/// The store is compacted while that would free more than this fraction of its size.
+pub(crate) const COMPACTION_SHARE: usize = 8;
+
+/// An idle node compacts its store at this interval.
+pub(crate) const COMPACTION_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Compaction gets one turn's work in this many intervals, and at most that much in one turn.
+pub(crate) const COMPACTION_INTERVALS: u64 = 4;
+
+/// While the data and the free space within it exceed the memory limit by [`COMPACTION_SHARE`],
+/// compaction gets this many times a turn's work in every turn, to outpace the writes.
+pub(crate) const COMPACTION_URGENT_TURNS: u64 = 4;
+
+/// The work charged for moving a record or a table entry, in addition to its bytes.
+pub(crate) const MOVE_WORK: usize = 4 * super::LOOKUP_WORK;
