@@ -13,7 +13,7 @@ use super::state::creations::Creations;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
 use super::state::staged::Staged;
-use super::state::store::Store;
+use super::state::store::{Need, Store};
 use super::table::TABLE;
 use crate::proto::batch::BatchCommand;
 use crate::proto::entry::{Entry, EntryKind};
@@ -312,6 +312,17 @@ impl StateMachine {
     /// [`crate::limits::DISCARD_BYTES`] plus one value.
     pub fn free_slice(&mut self) {
         self.store.free_slice();
+    }
+
+    /// Whether to call [`compact`](StateMachine::compact). A command in progress defers it.
+    #[inline]
+    pub(crate) fn compaction_need(&mut self, tolerated_bytes: usize) -> Need {
+        if self.is_mid_command() { Need::None } else { self.store.compaction_need(tolerated_bytes) }
+    }
+
+    /// Moves data to free memory, until about `work` is done. Changes no replicated state.
+    pub(crate) fn compact(&mut self, tolerated_bytes: usize, work: u64) {
+        self.store.compact(tolerated_bytes, work);
     }
 
     /// Creates a state machine from a snapshot header. Its records are restored afterwards.

@@ -11,6 +11,7 @@ mod auth;
 mod backend;
 mod census;
 mod clients;
+mod compaction;
 mod contacts;
 mod effect;
 mod frontend;
@@ -77,6 +78,7 @@ pub struct Node {
     followed: (Term, Option<ServerId>),
     /// Reused buffer for Raft's output.
     actions: Vec<Action>,
+    compactor: compaction::Compactor,
 }
 
 impl Node {
@@ -157,6 +159,7 @@ impl Node {
             stopping: Stopping::default(),
             followed: (Term::ZERO, None),
             actions: Vec::new(),
+            compactor: Default::default(),
         }
     }
 

@@ -34,6 +34,7 @@ impl Node {
             backend.snapshots.deadline(backend.replica.machine().snapshot_progress()),
             self.stopping.deadline(),
             backend.census.deadline(),
+            self.compactor.deadline(),
         ];
         deadlines.into_iter().fold(subscriptions, Instant::min)
     }
@@ -104,6 +105,8 @@ impl Node {
             now,
             effects,
         );
+        let turn_work = self.backend.config.limits.turn_work;
+        self.compactor.advance(self.backend.replica.machine_mut(), now, turn_work);
         let is_store_free = self.is_store_free();
         if self.backend.replica.can_advance_scripts(is_store_free) {
             // A trial run can hide the store for several turns.

@@ -3,6 +3,7 @@
 //! The tests play its peers, disk, clock and clients, so there are no sockets or sleeps.
 
 mod cluster_clock;
+mod compaction;
 mod divergence;
 mod exactly_once;
 mod fixtures;

@@ -1,7 +1,8 @@
-//! The in-memory record engine: ordered storage, hash lookup and incremental freeing.
+//! The in-memory record engine: ordered storage, hash lookup, incremental freeing and compaction.
 //!
 //! It knows nothing about commands, sessions or leases.
 
+pub(super) mod holes;
 pub(super) mod index;
 pub(super) mod key_prefixes;
 pub(super) mod lazy_free;
@@ -10,6 +11,7 @@ pub(super) mod pivots;
 mod prefetch;
 pub(super) mod record;
 pub(super) mod records;
+pub(super) mod relocation;
 pub(super) mod reply_arena;
 pub(super) mod slab;
 pub(super) mod tree;

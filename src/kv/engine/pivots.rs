@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::relocation::{Budget, Cursor};
 use super::slab::Handle;
 use crate::limits;
 
@@ -96,6 +97,11 @@ impl Pivots {
         {
             shared.insert(after);
         }
+    }
+
+    /// Copies the next pivots to new allocations. Returns whether all have been copied.
+    pub(in crate::kv) fn relocate(&mut self, at: &mut Cursor<u64>, budget: &mut Budget) -> bool {
+        at.relocate_map(&mut self.handles, budget, |cursor, handle| (*cursor, *handle, 0))
     }
 
     /// Frees the pivots in bounded chunks, yielding the size of each.

@@ -6,6 +6,9 @@ use crate::types::{ClusterTime, Revision};
 /// Means "no deadline" in a record. No command can set it: deadlines come from an `i64`.
 pub(in crate::kv) const NEVER: ClusterTime = ClusterTime(u64::MAX);
 
+/// A value's allocation exceeds its length by at most about this fraction.
+const SLACK_SHARE: usize = 16;
+
 /// The data stored for one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::kv) struct Record {
@@ -27,12 +30,24 @@ impl Record {
     /// Replaces the value, reusing its allocation if the size is similar.
     pub(in crate::kv) fn overwrite(&mut self, value: &[u8]) {
         let capacity = self.value.capacity();
-        if value.len() > capacity || value.len() < capacity / 2 {
+        if value.len() > capacity || value.len() < capacity - capacity / SLACK_SHARE {
             self.value = value.to_vec();
         } else {
             self.value.clear();
             self.value.extend_from_slice(value);
         }
+    }
+
+    /// Makes space for a value of `length` bytes. Doubling could waste as much as the value takes.
+    pub(in crate::kv) fn reserve(&mut self, length: usize) {
+        if length > self.value.capacity() {
+            self.value.reserve_exact(length + length / SLACK_SHARE - self.value.len());
+        }
+    }
+
+    /// Moves the value out, and returns it with the record's revision and deadline.
+    pub(in crate::kv) fn take(&mut self) -> Record {
+        Record { value: std::mem::take(&mut self.value), ..*self }
     }
 
     pub(in crate::kv) fn with_key<'a>(&'a self, key: &'a [u8]) -> RecordRef<'a> {

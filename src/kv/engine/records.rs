@@ -3,6 +3,10 @@
 //! A slab holds the bytes, a tree of handles gives the order, a hash index speeds up lookups, and
 //! pivots sample the handles for SCAN. The tree is authoritative: an index miss falls back to it.
 
+mod compaction;
+
+pub(in crate::kv) use compaction::Relocation;
+
 use std::cell::Cell;
 
 use super::index::{self, Index};

@@ -4,8 +4,12 @@
 //! length rounded up by about 1/32, with no allocator header. Records too large for a page are
 //! allocated separately. `packed.rs` defines the slot layout.
 
+mod compaction;
+
 use byteorder::{ByteOrder, LittleEndian};
 
+use self::compaction::FreeSlots;
+use super::holes::Holes;
 use super::packed;
 use super::prefetch::prefetch;
 use super::record::{Record, RecordRef};
@@ -54,11 +58,18 @@ pub(in crate::kv) struct Slab {
     vacant: Vec<u32>,
     /// For each size class, the pages that have a free slot.
     partial_pages: Vec<Vec<u32>>,
+    /// For each size class, the free slots in those pages.
+    free: Vec<FreeSlots>,
+    /// The sum of the whole pages in `free`.
+    surplus_pages: usize,
     /// The last pages that became empty. A record that keeps changing its size, such as the end of
     /// a queue, would otherwise allocate and release a page on every write.
     spare: Vec<Box<[u8; PAGE_BYTES]>>,
     standalone: Vec<Option<Standalone>>,
+    standalone_count: usize,
+    /// May still list entries that compaction has removed from the end of `standalone`.
     vacant_standalone: Vec<u32>,
+    pub(super) holes: Holes,
 }
 
 #[derive(Clone, Debug)]
@@ -102,14 +113,9 @@ impl Slab {
             packed::write(self.slot_mut(page, slot), &record);
             return handle;
         }
-        let standalone = Standalone { key: record.key.into(), record: record.to_record() };
-        let index = self.vacant_standalone.pop().unwrap_or_else(|| {
-            self.standalone.push(None);
-            self.standalone.len() as u32 - 1
-        });
-        assert!(index < STANDALONE, "too many standalone records for a handle");
-        self.standalone[index as usize] = Some(standalone);
-        Handle(STANDALONE | index)
+        self.holes.note_allocated(record.key.len());
+        self.holes.note_allocated(record.value.len());
+        self.add_standalone(Standalone { key: record.key.into(), record: record.to_record() })
     }
 
     /// The key of a record.
@@ -167,9 +173,10 @@ impl Slab {
                 }
             }
             Location::Standalone(index) if length > SMALL_BYTES => {
-                let Standalone { record: old, .. } = self.standalone_mut(index);
-                (old.revision, old.deadline) = (record.revision, record.deadline);
-                old.overwrite(record.value);
+                self.edit_standalone(index, |old| {
+                    (old.revision, old.deadline) = (record.revision, record.deadline);
+                    old.overwrite(record.value);
+                });
                 return None;
             }
             Location::Standalone(_) => {}
@@ -185,9 +192,11 @@ impl Slab {
         revision: Revision,
     ) -> Option<Handle> {
         if let Location::Standalone(index) = location_of(handle) {
-            let Standalone { record, .. } = self.standalone_mut(index);
-            record.revision = revision;
-            record.value.extend_from_slice(tail);
+            self.edit_standalone(index, |record| {
+                record.revision = revision;
+                record.reserve(record.value.len() + tail.len());
+                record.value.extend_from_slice(tail);
+            });
             return None;
         }
         let RecordRef { key, value, deadline, .. } = self.record(handle);
@@ -210,11 +219,13 @@ impl Slab {
                 return packed::patch(self.slot_mut(page, slot), offset, patch, revision);
             }
         };
-        let Standalone { record, .. } = self.standalone_mut(index);
-        let end = offset + patch.len();
-        record.revision = revision;
-        record.value.resize(record.value.len().max(end), 0);
-        record.value[offset..end].copy_from_slice(patch);
+        self.edit_standalone(index, |record| {
+            let end = offset + patch.len();
+            record.revision = revision;
+            record.reserve(end);
+            record.value.resize(record.value.len().max(end), 0);
+            record.value[offset..end].copy_from_slice(patch);
+        });
         true
     }
 
@@ -226,8 +237,9 @@ impl Slab {
         deadline: ClusterTime,
     ) -> Option<Handle> {
         if let Location::Standalone(index) = location_of(handle) {
-            let Standalone { record, .. } = self.standalone_mut(index);
-            (record.revision, record.deadline) = (revision, deadline);
+            self.edit_standalone(index, |record| {
+                (record.revision, record.deadline) = (revision, deadline)
+            });
             return None;
         }
         let RecordRef { key, value, .. } = self.record(handle);
@@ -260,10 +272,7 @@ impl Slab {
     pub(in crate::kv) fn take_value(&mut self, handle: Handle) -> Record {
         match location_of(handle) {
             Location::Slot(..) => self.record(handle).to_record(),
-            Location::Standalone(index) => {
-                let Standalone { record, .. } = self.standalone_mut(index);
-                Record { value: std::mem::take(&mut record.value), ..*record }
-            }
+            Location::Standalone(index) => self.edit_standalone(index, Record::take),
         }
     }
 
@@ -293,12 +302,19 @@ impl Slab {
     fn take_slot(&mut self, class: usize) -> Option<Handle> {
         if self.partial_pages.is_empty() {
             self.partial_pages.resize(CLASSES, Vec::new());
+            self.free.resize(CLASSES, FreeSlots::default());
         }
         let page = match self.partial_pages[class].last() {
             Some(page) => *page as usize,
             None => self.add_page(class)?,
         };
-        let PageState { freed, fresh, .. } = self.states[page];
+        let PageState { freed, fresh, slots, .. } = self.states[page];
+        let free = &mut self.free[class];
+        if free.rest == 0 {
+            *free = FreeSlots { pages: free.pages - 1, rest: slots };
+            self.surplus_pages -= 1;
+        }
+        free.rest -= 1;
         let slot = if freed == NO_SLOT {
             self.states[page].fresh += 1;
             fresh
@@ -334,13 +350,21 @@ impl Slab {
         let (slots, index) = ((PAGE_BYTES / slot) as u16, self.partial_pages[class].len() as u32);
         self.states[page] = PageState { used: 0, freed: NO_SLOT, fresh: 0, slots, index };
         self.partial_pages[class].push(page as u32);
+        self.free[class].pages += 1;
+        self.surplus_pages += 1;
         Some(page)
     }
 
     fn free_slot(&mut self, page: usize, slot: usize) {
         let state = self.states[page];
         LittleEndian::write_u16(self.slot_mut(page, slot), state.freed);
-        let partial_pages = &mut self.partial_pages[class_of(self.pages[page].slot.into())];
+        let class = class_of(self.pages[page].slot.into());
+        let (partial_pages, free) = (&mut self.partial_pages[class], &mut self.free[class]);
+        free.rest += 1;
+        if free.rest == state.slots {
+            *free = FreeSlots { pages: free.pages + 1, rest: 0 };
+            self.surplus_pages += 1;
+        }
         let now = &mut self.states[page];
         (now.freed, now.used) = (slot as u16, state.used - 1);
         if !state.has_free_slot() {
@@ -348,6 +372,8 @@ impl Slab {
             partial_pages.push(page as u32);
         }
         if now.used == 0 {
+            free.pages -= 1;
+            self.surplus_pages -= 1;
             let index = now.index as usize;
             partial_pages.swap_remove(index);
             if let Some(moved) = partial_pages.get(index) {
@@ -359,13 +385,37 @@ impl Slab {
         }
     }
 
-    fn take_standalone(&mut self, index: usize) -> Standalone {
-        self.vacant_standalone.push(index as u32);
-        self.standalone[index].take().expect("the handle is valid")
+    fn add_standalone(&mut self, standalone: Standalone) -> Handle {
+        let entries = self.standalone.len() as u32;
+        let vacant = std::iter::from_fn(|| self.vacant_standalone.pop()).find(|at| *at < entries);
+        let index = vacant.unwrap_or_else(|| {
+            self.standalone.push(None);
+            entries
+        });
+        assert!(index < STANDALONE, "too many standalone records for a handle");
+        self.standalone[index as usize] = Some(standalone);
+        self.standalone_count += 1;
+        Handle(STANDALONE | index)
     }
 
-    fn standalone_mut(&mut self, index: usize) -> &mut Standalone {
-        self.standalone[index].as_mut().expect("the handle is valid")
+    fn take_standalone(&mut self, index: usize) -> Standalone {
+        self.vacant_standalone.push(index as u32);
+        self.standalone_count -= 1;
+        let standalone = self.standalone[index].take().expect("the handle is valid");
+        self.holes.note_freed(standalone.key.len());
+        self.holes.note_freed(standalone.record.value.capacity());
+        standalone
+    }
+
+    fn edit_standalone<T>(&mut self, index: usize, edit: impl FnOnce(&mut Record) -> T) -> T {
+        let record = &mut self.standalone[index].as_mut().expect("the handle is valid").record;
+        let before = record.value.capacity();
+        let result = edit(record);
+        if record.value.capacity() != before {
+            self.holes.note_freed(before);
+            self.holes.note_allocated(record.value.capacity());
+        }
+        result
     }
 
     /// A page's bytes from the start of a slot on.

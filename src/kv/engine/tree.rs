@@ -6,6 +6,7 @@
 
 use super::key_prefixes::{Heads, grow, shared_bytes};
 use super::prefetch::prefetch;
+use super::relocation::{Budget, Cursor};
 use super::slab::{Handle, Slab};
 use crate::limits;
 
@@ -220,6 +221,24 @@ impl Tree {
         }
     }
 
+    /// Copies the next nodes to new allocations without spare capacity. Returns whether all have
+    /// been copied.
+    pub(in crate::kv) fn relocate(
+        &mut self,
+        cursor: &mut Cursor<Key>,
+        budget: &mut Budget,
+    ) -> bool {
+        while !budget.is_spent() {
+            let next = match cursor {
+                Cursor::Start => self.root.relocate(b"", budget),
+                Cursor::At(key) => self.root.relocate(key, budget),
+                Cursor::End => break,
+            };
+            *cursor = next.map_or(Cursor::End, Cursor::At);
+        }
+        matches!(cursor, Cursor::End)
+    }
+
     /// Heap memory in bytes.
     #[cfg(test)]
     pub(in crate::kv) fn heap_bytes(&self) -> usize {
@@ -289,6 +308,31 @@ impl TreeNode {
                 Some(removed)
             }
         }
+    }
+
+    /// Copies the leaf whose range contains `key`, the fence after it, and each branch whose first
+    /// child it ends. Returns that fence.
+    fn relocate(&mut self, key: &[u8], budget: &mut Budget) -> Option<Key> {
+        let branch = match self {
+            TreeNode::Branch(branch) => branch,
+            TreeNode::Leaf(leaf) => {
+                budget.spend(key.len());
+                *leaf = leaf.clone();
+                return None;
+            }
+        };
+        let child = branch.child_of(key);
+        if let Some(fence) = branch.children[child].relocate(key, budget) {
+            return Some(fence);
+        }
+        if child == 0 {
+            branch.heads = branch.heads.clone();
+            branch.fences = branch.fences.drain(..).collect();
+            branch.children = branch.children.drain(..).collect();
+        }
+        let fence = branch.fences.get_mut(child)?;
+        *fence = fence.clone();
+        Some(fence.clone())
     }
 
     /// Merges the right neighbour into this node. `fence` separates the two.

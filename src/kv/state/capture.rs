@@ -45,6 +45,7 @@ pub struct SnapshotProgress {
     /// The memory held by old records, which the next slices write first. It grows when records are
     /// overwritten, deleted or expired between slices, and never exceeds the size of the unwritten
     /// records. Above [`limits::SNAPSHOT_BACKLOG_BYTES`], applying must pause until the next slice.
+    /// The records of a flush count as far as they and the new data exceed the memory limit.
     pub backlog_bytes: usize,
 }
 
@@ -63,6 +64,8 @@ pub(in crate::kv) struct Capture {
     /// The records that a `clear` removed from the store. The cursor then walks these instead, and
     /// later changes to the store do not affect the snapshot.
     orphans: Option<Records>,
+    /// The approximate size of their keys and values.
+    orphan_bytes: usize,
     /// Records that were replaced or removed before the cursor reached them.
     early: VecDeque<Early>,
     /// The keys and values of the [`Early::Copied`] records in order, from `copies_start` on.
@@ -152,6 +155,7 @@ impl Capture {
             sections: Some(sections),
             cursor: None,
             orphans: None,
+            orphan_bytes: 0,
             early: VecDeque::new(),
             copies: Vec::new(),
             copies_start: 0,
@@ -226,12 +230,22 @@ impl Capture {
 
     /// Takes the records of a cleared store. After the first clear, any records are newer than the
     /// snapshot, so they are returned.
-    pub(in crate::kv) fn on_clear(&mut self, records: Records) -> Records {
+    pub(in crate::kv) fn on_clear(&mut self, records: Records, bytes: usize) -> Records {
         if self.orphans.is_some() {
             return records;
         }
-        self.orphans = Some(records);
+        (self.orphans, self.orphan_bytes) = (Some(records), bytes);
         Records::default()
+    }
+
+    /// The records of a cleared store that remain, for compaction.
+    pub(in crate::kv) fn orphans(&mut self) -> Option<&mut Records> {
+        self.orphans.as_mut()
+    }
+
+    /// Their size, if each has this overhead.
+    pub(in crate::kv) fn orphan_bytes(&self, record_bytes: usize) -> usize {
+        self.orphans.as_ref().map_or(0, |orphans| self.orphan_bytes + orphans.len() * record_bytes)
     }
 
     /// Abandons the snapshot and returns its remaining memory for lazy freeing.
@@ -342,6 +356,7 @@ impl Capture {
             let Some((key, record)) = orphans.pop_first() else {
                 return true;
             };
+            self.orphan_bytes = self.orphan_bytes.saturating_sub(key.len() + record.value.len());
             let is_passed = self.is_passed(&key);
             let record = record.with_key(&key);
             budget.spend(if is_passed { 0 } else { self.visit(record, out) });

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::sections::{Captured, Row, fold, take_number};
 use super::store::Store;
+use crate::kv::engine::relocation::{Budget, Cursor};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::clock_note::ClockNote;
@@ -262,6 +263,28 @@ impl Leases {
         }
         self.folded = folded;
         Some(())
+    }
+}
+
+/// How far the leases have been copied to new allocations.
+#[derive(Clone, Default, Debug)]
+pub(in crate::kv) struct Relocation {
+    by_key: Cursor<Arc<[u8]>>,
+    table: Cursor<LeaseId>,
+    by_deadline: Cursor<(ClusterTime, LeaseId)>,
+}
+
+impl Leases {
+    /// Copies the next entries for compaction. Returns whether all have been copied.
+    pub(in crate::kv) fn relocate(&mut self, at: &mut Relocation, budget: &mut Budget) -> bool {
+        at.by_key.relocate_map(&mut self.by_key, budget, |key, id| {
+            let key: Arc<[u8]> = key[..].into();
+            let lease = self.table.get_mut(id).expect("a key's lease is in the table");
+            Arc::make_mut(lease).keys.replace(key.clone());
+            (key.clone(), *id, key.len())
+        }) && at.table.relocate_map(&mut self.table, budget, |id, lease| {
+            (*id, Arc::new(Lease::clone(lease)), lease.keys.len() * ATTACHED_BYTES)
+        }) && at.by_deadline.relocate_set(&mut self.by_deadline, budget, |_| 0)
     }
 }
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::sections::{Captured, Row, fold, take_number};
+use crate::kv::engine::relocation::{Budget, Cursor};
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::kept_reply::{decode_reply, encode_reply, stable_size_of_encoded};
@@ -325,6 +326,24 @@ impl Session {
             let evicted = self.replies.pop_front().expect("a cache over its limit is not empty");
             self.bytes -= cost(&evicted, set);
         }
+    }
+}
+
+/// How far the sessions have been copied to new allocations.
+#[derive(Clone, Default, Debug)]
+pub(in crate::kv) struct Relocation {
+    table: Cursor<SessionId>,
+    by_use: Cursor<(ClusterTime, SessionId)>,
+    unused: Cursor<Box<[u8]>>,
+}
+
+impl Sessions {
+    /// Copies the next entries for compaction. Returns whether all have been copied.
+    pub(in crate::kv) fn relocate(&mut self, at: &mut Relocation, budget: &mut Budget) -> bool {
+        at.table.relocate_map(&mut self.table, budget, |id, session| {
+            (*id, Arc::new(Session::clone(session)), session.bytes)
+        }) && at.by_use.relocate_set(&mut self.by_use, budget, |_| 0)
+            && at.unused.relocate_map(&mut self.unused, budget, |token, id| (token.clone(), *id, 0))
     }
 }
 

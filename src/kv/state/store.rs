@@ -3,6 +3,7 @@
 //! Time comes from the log, never from a local clock. A key is invisible to every method once the
 //! store's clock reaches its deadline.
 
+mod compaction;
 mod field_expiry;
 mod pages;
 mod random;
@@ -11,6 +12,7 @@ mod savepoint;
 mod snapshots;
 mod spaces;
 
+pub(crate) use compaction::Need;
 pub(in crate::kv) use pages::{Page, PageKey};
 pub(in crate::kv) use roots::RootHeader;
 
@@ -82,6 +84,7 @@ pub struct Store {
     capture: Option<Box<Capture>>,
     /// Removed data whose memory has not been freed yet.
     lazy_free: LazyFreeQueue,
+    compaction: compaction::Compaction,
     /// Recent changes. Every mutation is reported to it.
     history: History,
     /// Client sessions, which deduplicate retried commands.
@@ -710,7 +713,7 @@ impl Store {
         self.counts = spaces::Counts::default();
         let mut records = std::mem::take(&mut self.records);
         if let Some(capture) = &mut self.capture {
-            records = capture.on_clear(records);
+            records = capture.on_clear(records, self.content_bytes);
         }
         let deadlines = std::mem::take(&mut self.deadlines);
         self.free_records_lazily(records, deadlines);
@@ -781,10 +784,12 @@ impl Store {
         if before != NEVER {
             let was_there = self.deadlines.remove(&(before, Box::from(key)));
             assert!(was_there, "each record with a deadline is in the set");
+            self.records.holes().note_freed(key.len());
             self.content_bytes -= key.len();
         }
         if after != NEVER {
             self.deadlines.insert((after, Box::from(key)));
+            self.records.holes().note_allocated(key.len());
             self.content_bytes += key.len();
         }
     }

@@ -138,6 +138,7 @@ impl Store {
         let restored = record.as_ref().map_or(NEVER, |record| record.deadline);
         if deadline != restored && deadline != NEVER {
             self.deadlines.remove(&(deadline, key.clone()));
+            self.records.holes().note_freed(key.len());
         }
         let Some(record) = record else { return drop(self.records.remove(&key)) };
         match handle {
@@ -145,6 +146,7 @@ impl Store {
             None => self.records.insert(record.with_key(&key)).expect("the key is absent"),
         }
         if deadline != restored && restored != NEVER {
+            self.records.holes().note_allocated(key.len());
             self.deadlines.insert((restored, key));
         }
     }

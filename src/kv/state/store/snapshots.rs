@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Store;
+use super::{RECORD_BYTES, Store};
 use crate::kv::engine::lazy_free::LazyFreeQueue;
 use crate::kv::engine::record::{NEVER, Record, RecordRef};
 use crate::kv::engine::records::Records;
@@ -78,7 +78,14 @@ impl Store {
     /// The progress of the current snapshot, even if a savepoint has suspended it.
     pub(in crate::kv) fn capture_progress(&self) -> Option<SnapshotProgress> {
         let suspended = || self.undo.as_ref()?.capture.as_ref();
-        self.capture.as_ref().or_else(suspended).map(|capture| capture.progress())
+        let capture = self.capture.as_ref().or_else(suspended)?;
+        let mut progress = capture.progress();
+        if self.memory_limit > 0 {
+            let free = self.memory_limit.saturating_sub(self.committed_bytes() as u64);
+            let flushed = capture.orphan_bytes(RECORD_BYTES) as u64;
+            progress.backlog_bytes += flushed.saturating_sub(free) as usize;
+        }
+        Some(progress)
     }
 
     /// An empty store with the clock and revision of a snapshot.
