@@ -1,6 +1,6 @@
 //! The heap's size classes, and the limits on memory that holds no data.
 //!
-//! They apply to `sys/heap.rs`, `sys/runs.rs` and the store's compaction.
+//! They apply to `sys/heap.rs`, `sys/runs.rs`, the store's compaction and `raft/fetch.rs`.
 
 use std::time::Duration;
 
@@ -45,6 +45,13 @@ pub(crate) const COMPACTION_INTERVALS: u64 = 4;
 /// While the data and the free space within it exceed the memory limit by [`COMPACTION_SHARE`],
 /// compaction gets this many times a turn's work in every turn, to outpace the writes.
 pub(crate) const COMPACTION_URGENT_TURNS: u64 = 4;
+
+/// Entries that a follower or the state machine still needs stay in memory up to this fraction of
+/// the newest snapshot's size, between [`LOG_NEEDED_TAILS`] and [`super::LOG_INSTALL_TAILS`] times
+/// the log's tail. Further ones are read back from disk.
+pub(crate) const LOG_NEEDED_SHARE: u64 = 8;
+/// See [`LOG_NEEDED_SHARE`].
+pub(crate) const LOG_NEEDED_TAILS: usize = 2;
 
 /// The work charged for moving a record or a table entry, in addition to its bytes.
 pub(crate) const MOVE_WORK: usize = 4 * super::LOOKUP_WORK;

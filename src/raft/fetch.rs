@@ -60,6 +60,17 @@ impl Raft {
         }
     }
 
+    /// The memory for entries that are still needed but can be read back from disk. A small state
+    /// gets less, so that catching up takes memory in proportion to the data.
+    fn most_memory_bytes(&self) -> usize {
+        let snapshot_bytes = self.snapshots.newest.map_or(0, |(_, bytes)| bytes);
+        let share =
+            usize::try_from(snapshot_bytes / limits::LOG_NEEDED_SHARE).unwrap_or(usize::MAX);
+        let some = limits::LOG_TAIL_ENTRIES * self.log.largest_bytes();
+        let least = self.log_tail_bytes.saturating_mul(limits::LOG_NEEDED_TAILS).max(some);
+        share.max(least).min(self.most_tail_bytes())
+    }
+
     /// Bounds the log's memory by eviction, and discards entries that a snapshot covers and no
     /// follower still needs. `needed` is the last entry that the slowest active follower has.
     pub(super) fn evict(&mut self, applied: LogIndex, needed: Option<LogIndex>) {
@@ -70,7 +81,7 @@ impl Raft {
         let limit =
             if self.is_leader() || applied < snapshot { applied } else { LogIndex(u64::MAX) };
         for (kept_bytes, limit) in
-            [(self.log_tail_bytes, consumed), (self.most_tail_bytes(), limit)]
+            [(self.log_tail_bytes, consumed), (self.most_memory_bytes(), limit)]
         {
             let limit = limit.min(self.durable_index());
             let count = limit.0.saturating_sub(self.log.memory_base().last.index.0);

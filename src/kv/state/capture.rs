@@ -25,6 +25,9 @@ const EARLY_BYTES: usize = 88;
 /// The largest value that is copied into a shared buffer, which is cheaper than allocating for it.
 const COPIED_BYTES: usize = 2048;
 
+/// The size of such a buffer.
+const COPIES_CHUNK_BYTES: usize = 64 * 1024;
+
 /// The overhead of an [`OldVersion`] beyond its key, and how many times larger a value must be to
 /// get one. Old versions last until the cursor arrives, so their total must be small relative to
 /// the store. A copy lasts only a few slices, but many copies of large values would be costly.
@@ -68,8 +71,9 @@ pub(in crate::kv) struct Capture {
     orphan_bytes: usize,
     /// Records that were replaced or removed before the cursor reached them.
     early: VecDeque<Early>,
-    /// The keys and values of the [`Early::Copied`] records in order, from `copies_start` on.
-    copies: Vec<u8>,
+    /// The keys and values of the [`Early::Copied`] records in order, from `copies_start` of the
+    /// first chunk on. One growing buffer would take up to twice their size.
+    copies: VecDeque<Vec<u8>>,
     copies_start: usize,
     early_bytes: usize,
     /// The old versions of records that changed in place before the cursor reached them.
@@ -157,7 +161,7 @@ impl Capture {
             orphans: None,
             orphan_bytes: 0,
             early: VecDeque::new(),
-            copies: Vec::new(),
+            copies: VecDeque::new(),
             copies_start: 0,
             early_bytes: 0,
             old_versions: BTreeMap::new(),
@@ -203,8 +207,13 @@ impl Capture {
         if value.len() > COPIED_BYTES || self.orphans.is_some() || !self.is_missing(key, revision) {
             return false;
         }
-        self.copies.extend_from_slice(key);
-        self.copies.extend_from_slice(value);
+        let bytes = key.len() + value.len();
+        if self.copies.back().is_none_or(|chunk| chunk.len() + bytes > chunk.capacity()) {
+            self.copies.push_back(Vec::with_capacity(bytes.max(COPIES_CHUNK_BYTES)));
+        }
+        let chunk = self.copies.back_mut().expect("a chunk was added above if needed");
+        chunk.extend_from_slice(key);
+        chunk.extend_from_slice(value);
         let version = OldVersion { value_bytes: value.len(), revision, deadline };
         self.early.push_back(Early::Copied { key_bytes: key.len(), version });
         self.early_bytes += early_bytes(record);
@@ -313,7 +322,11 @@ impl Capture {
                 Early::Moved(key, record) => record.with_key(key),
                 &Early::Copied { key_bytes, version } => {
                     let OldVersion { value_bytes, revision, deadline } = version;
-                    let bytes = &copies[self.copies_start..][..key_bytes + value_bytes];
+                    if self.copies_start + key_bytes + value_bytes > copies[0].len() {
+                        copies.pop_front();
+                        self.copies_start = 0;
+                    }
+                    let bytes = &copies[0][self.copies_start..][..key_bytes + value_bytes];
                     self.copies_start += bytes.len();
                     let (key, value) = bytes.split_at(key_bytes);
                     RecordRef { key, value, revision, deadline }
@@ -322,9 +335,6 @@ impl Capture {
             self.early_bytes -= early_bytes(record);
             let record = SnapshotRecord { is_early: true, ..record.as_snapshot_record() };
             budget.spend(self.write(record, out));
-        }
-        if self.copies_start >= copies.len() / 2 {
-            copies.drain(..std::mem::take(&mut self.copies_start));
         }
         self.copies = copies;
     }
