@@ -1,0 +1,267 @@
+"""Resident memory follows the data, whatever was written and deleted before."""
+
+import itertools
+import re
+import threading
+from pathlib import Path
+
+import pytest
+from harness import KIB, LONG_REQUESTS, MIB, ReplyError, wait_for
+
+# The default limit in a container of 512 MiB.
+LIMIT = 230 * MIB
+SETTINGS = LONG_REQUESTS | {"limits.max_memory": LIMIT}
+HOUR_MS = 3_600_000
+
+
+def status_mib(node, field):
+    status = Path(f"/proc/{node.process.pid}/status").read_text()
+    return int(re.search(rf"{field}:\s+(\d+)", status)[1]) // KIB
+
+
+def bound_mib(data_bytes):
+    return round(1.5 * data_bytes / MIB) + 64
+
+
+def check_peak(nodes, data_bytes=LIMIT):
+    peaks = {node: status_mib(node, "VmHWM") for node in nodes}
+    print(f"peaks {peaks}, bound {bound_mib(data_bytes)} MiB")
+    assert max(peaks.values()) <= bound_mib(data_bytes), peaks
+
+
+def check_settles(nodes):
+    """Only /proc is polled, so the nodes get no request while they compact."""
+    bound = bound_mib(nodes[0].info()["used_memory_dataset"])
+    for node in nodes:
+        wait_for(
+            f"{node} to shrink from {status_mib(node, 'VmRSS')} to {bound} MiB",
+            lambda node=node: status_mib(node, "VmRSS") <= bound,
+            30,
+        )
+
+
+def send(connection, commands):
+    """Pipeline the commands in small groups until the first OOM. Return how many succeeded."""
+    done, commands = 0, iter(commands)
+    while True:
+        group, size = [], 0
+        while size < MIB and (command := next(commands, None)):
+            group.append(command)
+            size += 256 + sum(len(part) for part in command if isinstance(part, bytes))
+        if not group:
+            return done
+        for reply in connection.pipeline(*group):
+            if isinstance(reply, ReplyError):
+                assert reply.code == "OOM", reply
+                return done
+            done += 1
+
+
+def doomed(count):
+    """Nine numbers in ten, in an order that empties no page early."""
+    return (number for digit in range(1, 10) for number in range(digit, count, 10))
+
+
+def chunks(items, size=200):
+    items = iter(items)
+    return iter(lambda: list(itertools.islice(items, size)), [])
+
+
+def strings(size, *options, key_bytes=0):
+    """A round that fills the store with strings and deletes nine in ten."""
+
+    def run(connection, prefix):
+        def key(number):
+            return (b"%b:%d" % (prefix, number)).rjust(key_bytes, b"k")
+
+        value = b"v" * size
+        count = send(
+            connection, (("SET", key(n), value, *options) for n in itertools.count())
+        )
+        send(
+            connection,
+            (("DEL", *map(key, numbers)) for numbers in chunks(doomed(count), 50)),
+        )
+        assert connection.call("GET", key(count // 20 * 10)) == value
+
+    return run
+
+
+def expiring(size):
+    def run(connection, prefix):
+        before, value = connection.call("DBSIZE"), b"v" * size
+        count = send(
+            connection,
+            (("SET", b"%b:%d" % (prefix, n), value) for n in itertools.count()),
+        )
+        send(
+            connection,
+            (("PEXPIRE", b"%b:%d" % (prefix, n), 500) for n in doomed(count)),
+        )
+        wait_for(
+            "the keys to expire",
+            lambda: connection.call("DBSIZE") <= before + count // 9,
+        )
+
+    return run
+
+
+def shrinking(size, smaller):
+    def run(connection, prefix):
+        value = b"v" * size
+        count = send(
+            connection,
+            (("SET", b"%b:%d" % (prefix, n), value) for n in itertools.count()),
+        )
+        # A full store refuses even a SET that shrinks a value.
+        send(
+            connection,
+            (("DEL", b"%b:%d" % (prefix, n)) for n in range(count * 49 // 50, count)),
+        )
+        commands = [
+            ("SET", b"%b:%d" % (prefix, n), value[:smaller]) for n in doomed(count)
+        ]
+        assert send(connection, commands) == len(commands)
+
+    return run
+
+
+def growing(keys, step):
+    def run(connection, prefix):
+        names, tail = [b"%b:%d" % (prefix, n) for n in range(keys)], b"v" * step
+        send(connection, (("APPEND", name, tail) for name in itertools.cycle(names)))
+        send(connection, (("DEL", names[n]) for n in doomed(keys)))
+
+    return run
+
+
+def hashes(size):
+    def run(connection, prefix):
+        def fill(number):
+            return (
+                "HSET",
+                b"%b:%d" % (prefix, number % 1000),
+                number,
+                value,
+                -number - 1,
+                value,
+            )
+
+        value = b"v" * size
+        send(connection, map(fill, itertools.count()))
+        send(connection, (("DEL", b"%b:%d" % (prefix, n)) for n in doomed(1000)))
+        dataset = rb"used_memory_dataset:(\d+)"
+        wait_for(
+            "the pages to be removed",
+            lambda: (
+                int(re.search(dataset, connection.call("INFO", "memory"))[1])
+                < LIMIT * 0.3
+            ),
+        )
+
+    return run
+
+
+HISTORIES = {
+    "sizes": [strings(size) for size in (300, 700, 1500, 3500)],
+    "large": [strings(size) for size in (2500, 9000, 33_000, 300_000, 3 * MIB)],
+    "tiny-with-ttl": [strings(1, "PX", HOUR_MS), strings(100_000)],
+    "long-keys-with-ttl": [
+        strings(1, "PX", HOUR_MS, key_bytes=n) for n in (400, 3000, 40_000)
+    ],
+    "expiry": [expiring(size) for size in (700, 1500, 5000)],
+    "shrinking": [
+        shrinking(1900, 100),
+        shrinking(20_000, 11_000),
+        shrinking(200_000, 101_000),
+    ],
+    "growing": [growing(100_000, 400), growing(6000, 1100), growing(400, 9000)],
+    "collections": [hashes(size) for size in (300, 3000)],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("history", HISTORIES)
+def test_memory_follows_the_data(new_node, history):
+    node = new_node(SETTINGS)
+    with node.connect() as connection:
+        for number, run in enumerate(HISTORIES[history]):
+            run(connection, b"%d" % number)
+    check_peak([node])
+    check_settles([node])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("history", ["sizes", "tiny-with-ttl", "long-keys-with-ttl"])
+def test_memory_shrinks_under_a_light_load(new_node, history):
+    node = new_node(SETTINGS)
+    with node.connect() as connection:
+        HISTORIES[history][0](connection, b"0")
+        bound = bound_mib(node.info()["used_memory_dataset"])
+
+        def has_shrunk():
+            connection.call("INCR", "load")
+            return status_mib(node, "VmRSS") <= bound
+
+        wait_for(f"the node to shrink to {bound} MiB", has_shrunk, 30)
+
+
+@pytest.mark.slow
+def test_all_members_compact_without_an_election(new_cluster):
+    # The margin is for a test machine that runs three busy nodes on few cores.
+    timeouts = {"raft.election_timeout_ms": [1000, 2000]}
+    nodes = new_cluster(3, SETTINGS | timeouts).start().leader_first()
+    term = nodes[0].info()["raft_term"]
+    with nodes[0].connect() as connection:
+        for number, run in enumerate(HISTORIES["sizes"]):
+            run(connection, b"%d" % number)
+    check_peak(nodes)
+    check_settles(nodes)
+    assert {node.info()["raft_term"] for node in nodes} == {term}
+    assert len({node.info()["used_memory_dataset"] for node in nodes}) == 1
+
+
+@pytest.mark.slow
+def test_refill_after_a_flush_during_a_snapshot(new_node):
+    node = new_node(SETTINGS)
+    with node.connect() as connection:
+        # The snapshot frees the flushed records in key order, which is not their order in memory.
+        keys = (b"%x" % (n * 2_654_435_761 % 2**32) for n in itertools.count())
+        send(connection, (("SET", key, b"v" * 1000) for key in keys))
+        wait_for("a snapshot to start", lambda: connection.call("RAFT", "SNAPSHOT"))
+        connection.call("FLUSHALL")
+        send(connection, (("SETRANGE", key, MIB, b"v") for key in keys))
+    check_peak([node])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "outage_rounds", [1, 5], ids=["from-the-log", "from-a-snapshot"]
+)
+def test_catch_up_under_load(new_cluster, outage_rounds):
+    cluster = new_cluster(
+        3, LONG_REQUESTS | {"raft.election_timeout_ms": [1000, 2000]}
+    ).start()
+    leader, _, absent = cluster.leader_first()
+    data_bytes = leader.fill(70_000)
+    absent.kill()
+    for _ in range(outage_rounds):
+        leader.fill(70_000)
+    stop = threading.Event()
+
+    def write():
+        while not stop.is_set():
+            leader.fill(70_000)
+
+    writers = [threading.Thread(target=write) for _ in range(4)]
+    for writer in writers:
+        writer.start()
+    try:
+        absent.start()
+        stop.wait(10)
+    finally:
+        stop.set()
+        for writer in writers:
+            writer.join()
+    cluster.wait_ready()
+    check_peak(cluster.nodes, data_bytes)
