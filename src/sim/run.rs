@@ -152,6 +152,7 @@ pub const INVARIANTS: &[&str] = &[
     "script-state",
     "watch-aborts",
     "ttl-not-early",
+    "lease-credit",
     "pubsub-lossless",
     "tracking-lossless",
     "users-current",

@@ -24,6 +24,8 @@ pub(crate) enum Defect {
     RefusesAtOnce,
     AnonymousWriteUnchecked,
     LoginIsNotConfirmed,
+    OomIgnoresPipeline,
+    LeaseCountsOutage,
 }
 
 /// Each defect with its name in tables and its description.
@@ -115,6 +117,12 @@ pub(crate) const ALL: &[(Defect, &str, &str)] = &[
         "login-is-not-confirmed",
         "A login with a removed password on a lagging node stays valid.",
     ),
+    (
+        Defect::OomIgnoresPipeline,
+        "oom-ignores-pipeline",
+        "A write is refused although a deletion that was pipelined before it frees memory.",
+    ),
+    (Defect::LeaseCountsOutage, "lease-counts-outage", "A lease counts down during an outage."),
 ];
 
 #[cfg(feature = "testing")]

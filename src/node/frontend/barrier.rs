@@ -95,6 +95,7 @@ impl Frontend {
             || command.is_data() && (command.is_write() || client.read_mode != ReadMode::Stale);
         let lacks_memory = || {
             backend.growth_refusal_for(client) == Some(GrowthRefusal::Memory)
+                && !has_defect(Defect::OomIgnoresPipeline)
                 && (TABLE.grows(command, args) || is_exec && client.block.grows())
         };
         let reason = if !is_permitted || access::is_failing_login(backend, call) {

@@ -12,6 +12,7 @@ mod fingerprints;
 pub(super) mod history;
 mod holders;
 mod leaders;
+mod leases;
 mod log;
 mod members;
 mod once;

@@ -62,7 +62,7 @@ impl ReferenceStore {
     /// Applies the next committed entry.
     pub fn apply(&mut self, entry: &Entry) {
         self.digest = None;
-        self.machine.begin(entry);
+        super::leases::begin_entry(&mut self.machine, entry);
         let mut takes_effect = false;
         match entry.kind {
             EntryKind::Empty => {}

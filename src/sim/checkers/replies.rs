@@ -12,8 +12,10 @@
 use super::Checkers;
 use super::replay::{Log, Replay};
 use super::scripts::{self, is_interruption};
-use crate::kv::dispatch::{Executor, Flags, ReadContext, Spec, logged};
+use crate::kv::commands::collections::blocking::with_wait;
+use crate::kv::dispatch::{Executor, Flags, ReadContext, Spec, Wait, logged};
 use crate::kv::engine::work::Until;
+use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::rng::Rng;
 use crate::kv::state::history::{ChangeKind, History};
 use crate::kv::state::scope::Scope;
@@ -201,6 +203,14 @@ impl ReplyCheck {
         None
     }
 
+    /// Checks that a reply is `OOM` only if the store had reached `limit`, which all nodes have.
+    pub fn check_refusal(&mut self, checkers: &Checkers, line: &str, got: &Value, limit: u64) {
+        if matches!(got, Value::Error(text) if text.contains(OUT_OF_MEMORY)) {
+            let is_full = |store: &Store| store.used_bytes() as u64 >= limit;
+            self.find_state(&checkers.once.log, line, got, is_full);
+        }
+    }
+
     fn check_single(&mut self, log: &Log, sent: &Sent, got: &Value) -> Option<LogIndex> {
         let spec = sent.spec()?;
         if let Value::Error(text) = got {
@@ -214,8 +224,12 @@ impl ReplyCheck {
                 return None;
             }
         }
-        // A blocking command may time out while the element is left to another client.
         if spec.flags.contains(Flags::BLOCKING) && *got == Value::Nil {
+            let is_empty = |store: &Store| {
+                let has_none = |wait: Wait<'_>| !wait.keys.iter().any(|key| store.contains(key));
+                with_wait(spec, sent.args(), has_none) == Some(true)
+            };
+            self.find_state(log, &sent.line, got, is_empty);
             return None;
         }
         if !spec.is_write() {

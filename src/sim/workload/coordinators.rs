@@ -65,6 +65,12 @@ pub(crate) fn configure(seed: u64, settings: &mut Settings) {
     }
 }
 
+/// The memory limit that all nodes have until the faults are healed, if there is one.
+pub(crate) fn memory_limit(seed: u64, settings: &Settings) -> Option<u64> {
+    (settings.visitors > FIRST && matches!(topic_of(seed)[0], Activity::Fill))
+        .then_some(MEMORY_LIMIT)
+}
+
 fn topic_of(seed: u64) -> &'static [Activity] {
     TOPICS[(seed / 2 % TOPICS.len() as u64) as usize]
 }
@@ -83,6 +89,9 @@ enum Activity {
     ChangePassword,
     ChangeRights,
     WriteRestricted,
+    Fill,
+    Free,
+    Grow,
 }
 
 /// Each run has one of these topics, from which most of its activities come. Races need several
@@ -95,6 +104,22 @@ const TOPICS: &[&[Activity]] = &[
     &[Activity::Script],
     &[Activity::ChangePassword],
     &[Activity::ChangeRights, Activity::WriteRestricted, Activity::WriteRestricted],
+    &[Activity::Fill, Activity::Free, Activity::Free, Activity::Grow],
+];
+
+/// The memory limit of every node in a run whose topic is memory.
+const MEMORY_LIMIT: u64 = 200_000;
+
+/// A write that reaches that limit.
+const FILL: &str = "SETRANGE c:fill 200000 x";
+
+/// Writes of each kind that the limit refuses.
+const GROWTH: &[&[&str]] = &[
+    &["SET c:grown J"],
+    &["MULTI", "SET c:grown J", "EXEC"],
+    &["COPY c:grown c:copy REPLACE"],
+    #[cfg(feature = "lua")]
+    &["EVAL return(redis.call('SET','c:grown',ARGV[1])) 0 J"],
 ];
 
 /// What the replies to the last pipeline mean.
@@ -235,6 +260,7 @@ impl Coordinator {
             }
             _ => {}
         }
+        let growth = GROWTH[random.random_range(0..GROWTH.len())];
         let any_topic = TOPICS[random.random_range(0..TOPICS.len())];
         let topic = if random.random_bool(0.7) { self.topic } else { any_topic };
         match self.next.take().unwrap_or(topic[random.random_range(0..topic.len())]) {
@@ -246,6 +272,10 @@ impl Coordinator {
                 let line = format!("SET c:lock {token} NX PX {ttl_ms}");
                 self.pending = Pending::Lock { token, ttl_ms };
                 vec![line]
+            }
+            // It outlasts some outages.
+            Activity::Lease if random.random_bool(0.05) => {
+                vec![format!("LEASE GRANT 3000 {unique}")]
             }
             Activity::Lease => {
                 let id = unique;
@@ -276,6 +306,13 @@ impl Coordinator {
                 )]
             }
             Activity::WriteRestricted if self.has_users => vec![format!("{RESTRICTED} {token}")],
+            Activity::Fill if matches!(self.topic[0], Activity::Fill) => fill(&[FILL]),
+            Activity::Free if random.random_bool(0.5) => {
+                self.next = Some(Activity::Grow);
+                fill(&["DEL c:fill"])
+            }
+            Activity::Free => fill(&[&["DEL c:fill"], growth].concat()),
+            Activity::Grow => fill(growth),
             _ => fill(CHANGES[random.random_range(0..CHANGES.len())]),
         }
     }

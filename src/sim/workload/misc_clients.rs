@@ -339,8 +339,11 @@ impl World {
     /// In some runs, gives a node a limit that the store is about to reach, a distant one or none.
     fn vary_memory_limit(&mut self, number: usize) {
         let (ids, used) = (self.ids(), self.checkers.committed_store().used_bytes() as u64);
+        let is_fixed =
+            coordinators::memory_limit(self.script.seed, &self.script.settings).is_some();
         let random = &mut self.visitors[number].random;
-        if !self.script.seed.is_multiple_of(MEMORY_LIMIT_IN) || !random.random_bool(0.2) {
+        if is_fixed || !self.script.seed.is_multiple_of(MEMORY_LIMIT_IN) || !random.random_bool(0.2)
+        {
             return;
         }
         let id = ids[random.random_range(0..ids.len())];
@@ -443,6 +446,13 @@ impl World {
         let is_too_long = is_refused(line, value);
         *self.fault_counts.entry("too-long-refused").or_default() += u64::from(is_too_long);
         check_atomic(line, value);
+        let (sent, now) = (visitor.sent, self.now);
+        let may_be_local = self.servers[&visitor.server.0].unavailable_at >= sent
+            || now.since(sent) >= coordinators::shortest_timeout(&self.script.settings);
+        let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
+        if let Some(limit) = limit.filter(|_| !may_be_local) {
+            visitor.replies.check_refusal(&self.checkers, line, value, limit);
+        }
         let index = match (is_too_long, &line[..]) {
             (true, _) => None,
             (_, OVERSIZED_TRANSACTION) => {
@@ -454,14 +464,11 @@ impl World {
         let is_timed =
             queues::identifies_time(line) && visitor.replies.command_set() >= CommandSet::FIFTH;
         if let Some(index) = index.filter(|_| is_timed) {
-            self.checkers.note_write(index, visitor.sent);
+            self.checkers.note_write(index, sent);
         }
         match &mut visitor.coordinator {
             None => self.ledger.answered(line, value, self.checkers.committed_store()),
             Some(coordinator) => {
-                let (sent, now) = (visitor.sent, self.now);
-                let may_be_local = self.servers[&visitor.server.0].unavailable_at >= sent
-                    || now.since(sent) >= coordinators::shortest_timeout(&self.script.settings);
                 let written = index.map(|_| visitor.replies.store());
                 let answer = Answer { line, value, sent, now, may_be_local, written };
                 coordinator.answered(&mut self.checkers, &answer);

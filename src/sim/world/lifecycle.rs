@@ -15,6 +15,7 @@ use crate::config::{NodeConfig, SyncMode};
 use crate::node::Node;
 use crate::sim::checkers::scripts;
 use crate::sim::script::Kind;
+use crate::sim::workload::coordinators;
 use crate::storage::{self, Storage, StorageError};
 use crate::types::{Boot, Instant, ServerId};
 
@@ -139,6 +140,8 @@ impl World {
                 .of_build(server.build);
         node.set_script_timer(scripts::SETTINGS.timer);
         node.set_part_bytes(PART_BYTES);
+        let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
+        limit.filter(|_| !self.is_healing).inspect(|limit| node.set_max_memory(*limit));
         self.checkers.set_build(id, server.build);
         server.disk.with(|state| self.checkers.started(id, &node, &state.media));
         let entries = node.status().last_log_index;
