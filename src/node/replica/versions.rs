@@ -37,7 +37,8 @@ impl Replica {
     pub fn logged_command_set(&self) -> CommandSet {
         let ((index, term), set) = self.unapplied_set;
         let log = self.raft.log();
-        let is_in_log = index <= log.base().last.index || log.term_at(index) == Some(term);
+        let is_in_log = self.last_applied() < index
+            && (index <= log.base().last.index || log.term_at(index) == Some(term));
         self.machine.command_set().max(if is_in_log { set } else { CommandSet::FIRST })
     }
 
