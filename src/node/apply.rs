@@ -33,6 +33,9 @@ impl Node {
             match self.backend.replica.take_interrupted() {
                 Some(applying) => self.resume_entry(now, applying, budget.until, effects),
                 None => {
+                    if self.frontend.has_barriers() {
+                        self.backend.subscriptions.note_next_entry(&self.backend.replica);
+                    }
                     let applying = self.backend.replica.begin_entry(now, &mut budget);
                     self.apply_entry(now, applying, budget.until, effects);
                 }

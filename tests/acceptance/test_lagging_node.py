@@ -131,6 +131,29 @@ def test_new_subscriber_gets_no_message_that_was_acknowledged_before(nodes):
         assert subscriber.read()[-1] == b"new", subscribe
 
 
+def test_subscriber_gets_a_message_that_is_published_before_its_confirmation(nodes):
+    leader, *followers = nodes
+    publisher = connected(leader)
+    for number in range(20):
+        subscriber = connected(leader)
+        # The leader reads both commands before either can be confirmed by a majority.
+        with paused(followers):
+            subscriber.sendall(encode(("SUBSCRIBE", number)))
+            leader.call("PING")
+            publisher.sendall(encode(("PUBLISH", number, "first")))
+            leader.call("PING")
+        publisher.read()
+        publisher.call("PUBLISH", number, "second")
+        assert [subscriber.read()[-1] for _ in range(2)] == [1, b"first"]
+
+
+def test_subscriber_does_not_get_its_own_earlier_message(nodes):
+    client = connected(nodes[0])
+    client.pipeline(("PUBLISH", "news", "old"), ("SUBSCRIBE", "news"))
+    nodes[0].call("PUBLISH", "news", "new")
+    assert client.read()[-1] == b"new"
+
+
 def test_logins_and_subscriptions_work_without_a_quorum(nodes):
     nodes[0].call(*ALICE)
     connected(nodes[2])

@@ -73,6 +73,8 @@ pub struct Client {
     pub is_held: bool,
     /// The log index of its last applied write.
     pub last_write: LogIndex,
+    /// The read index of the barrier that its current command has waited for, if any.
+    pub barrier_index: Option<LogIndex>,
     /// Reads that wait for their read index.
     pub reading: usize,
     /// Commands in unapplied batches: writes, and the reads that follow them.
@@ -136,8 +138,9 @@ pub struct Parked {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Barrier {
     Pending,
-    /// This node has applied everything that was acknowledged before the commands arrived.
-    Passed,
+    /// This node has applied this read index, which covers everything that was acknowledged before
+    /// the commands arrived.
+    Passed(LogIndex),
     /// The first command has stopped waiting, and is decided on the local state.
     Abandoned,
     /// No read index arrived in time.
@@ -244,6 +247,7 @@ impl Clients {
             takes_redirects: false,
             is_held: false,
             last_write: LogIndex::ZERO,
+            barrier_index: None,
             reading: 0,
             writing: 0,
             block: Block::default(),

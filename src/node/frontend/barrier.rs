@@ -89,7 +89,7 @@ impl Frontend {
         is_permitted: bool,
     ) -> Gate {
         let barrier = client.parked.barrier.map(|(barrier, _)| barrier);
-        let has_passed = barrier == Some(Barrier::Passed);
+        let has_passed = matches!(barrier, Some(Barrier::Passed(_)));
         let is_exec = command.local() == Some(ConnectionCommand::Exec);
         let is_linearizable = is_exec
             || command.is_data() && (command.is_write() || client.read_mode != ReadMode::Stale);
@@ -198,19 +198,26 @@ impl Frontend {
         self.barriers.0.push_back(Waiter { client: id, barrier, reason });
     }
 
+    /// Whether a `SUBSCRIBE` may be waiting for its barrier.
+    #[inline]
+    pub fn has_barriers(&self) -> bool {
+        !self.barriers.0.is_empty()
+    }
+
     /// Releases the clients whose barriers have ended, or that wait no longer.
     #[inline]
     pub(super) fn release_barriers(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
-        while let Some(waiter) = self.barriers.0.front()
-            && let Some(outcome) = self.reads.outcome_of_barrier(waiter.barrier)
-        {
-            let Waiter { client, barrier, reason } =
-                self.barriers.0.pop_front().expect("just seen");
-            if outcome == Barrier::Passed && !has_defect(Defect::LoginIsNotConfirmed) {
-                access::confirm(backend, client, barrier, effects);
-            }
-            if reason.is_some() {
-                release(backend, client, outcome);
+        while let Some((ended, outcome)) = self.reads.take_ended_barrier() {
+            let count = self.barriers.0.partition_point(|waiter| waiter.barrier <= ended);
+            for Waiter { client, barrier, reason } in self.barriers.0.drain(..count) {
+                if outcome == Barrier::Failed {
+                    backend.clients.note_login(client);
+                } else if !has_defect(Defect::LoginIsNotConfirmed) {
+                    access::confirm(backend, client, barrier, effects);
+                }
+                if reason.is_some() {
+                    release(backend, client, outcome);
+                }
             }
         }
         if !self.barriers.0.is_empty() && self.abandons(backend, Reason::Refusal) {

@@ -31,7 +31,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::census;
 use crate::node::clients::Clients;
-use crate::node::clients::Origin;
+use crate::node::clients::{Barrier, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::requests::{Request, Requests};
@@ -638,6 +638,8 @@ fn begin_request(backend: &mut Backend, id: ClientId) {
         && let Some((barrier, count)) = client.parked.barrier
     {
         client.parked.barrier = (count > 1).then(|| (barrier, count - 1));
+        client.barrier_index =
+            if let Barrier::Passed(index) = barrier { Some(index) } else { None };
     }
 }
 

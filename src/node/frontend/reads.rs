@@ -106,10 +106,10 @@ pub struct Reads {
     /// index.
     early: Vec<(ServerId, ReadId)>,
     remote: VecDeque<RemoteRead>,
-    /// The numbers of the last read barriers that began, passed and timed out.
+    /// The number of the last read barrier that began.
     last_barrier: u64,
-    passed_barrier: u64,
-    failed_barrier: u64,
+    /// The barriers that have ended, and whose clients have not been released yet.
+    ended_barriers: VecDeque<(u64, Barrier)>,
 }
 
 impl Reads {
@@ -127,8 +127,7 @@ impl Reads {
             early: Vec::new(),
             remote: VecDeque::new(),
             last_barrier: 0,
-            passed_barrier: 0,
-            failed_barrier: 0,
+            ended_barriers: VecDeque::new(),
         }
     }
 
@@ -170,10 +169,9 @@ impl Reads {
         group.barrier
     }
 
-    /// How a barrier has ended, if it has. A later barrier that has passed serves it too.
-    pub fn outcome_of_barrier(&self, barrier: u64) -> Option<Barrier> {
-        let has_failed = (barrier <= self.failed_barrier).then_some(Barrier::Failed);
-        (barrier <= self.passed_barrier).then_some(Barrier::Passed).or(has_failed)
+    /// Takes the next barrier that has ended. Its outcome also applies to earlier ones.
+    pub fn take_ended_barrier(&mut self) -> Option<(u64, Barrier)> {
+        self.ended_barriers.pop_front()
     }
 
     /// Defers a read that only lacks budget in this turn.
@@ -324,7 +322,9 @@ impl Reads {
             }
             let group = self.groups.pop_front().expect("just seen");
             self.bytes -= group.reads.bytes();
-            self.passed_barrier = self.passed_barrier.max(group.barrier);
+            if let (barrier @ 1.., State::Confirmed(index)) = (group.barrier, group.state) {
+                self.ended_barriers.push_back((barrier, Barrier::Passed(index)));
+            }
             let clients = &mut *responder.clients;
             if !group.is_in_part {
                 let at = ClusterTime(context.store.unix_time(context.now));
@@ -363,7 +363,9 @@ impl Reads {
             reached(Mark::ReadTimedOut);
             let group = self.groups.remove(place).expect("just seen");
             self.bytes -= group.reads.bytes();
-            self.failed_barrier = self.failed_barrier.max(group.barrier);
+            if group.barrier > 0 {
+                self.ended_barriers.push_back((group.barrier, Barrier::Failed));
+            }
             let reply: Reply = not_done(timeout);
             for origin in group.reads.origins().skip(group.next) {
                 clients.answer(origin, reply.clone(), effects);

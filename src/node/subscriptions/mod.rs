@@ -13,7 +13,7 @@ use pubsub::Subscribers;
 use tracking::Trackers;
 use watches::Watches;
 
-use super::clients::Clients;
+use super::clients::{Client, Clients};
 use super::effect::Effect;
 use super::queues::{Queue, queue};
 use super::replica::Replica;
@@ -27,7 +27,7 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
-use crate::types::{ClientId, Instant, Revision};
+use crate::types::{ClientId, Instant, LogIndex, Revision};
 
 /// All clients that receive pushes, and the progress of delivery.
 #[derive(Default, Debug)]
@@ -44,6 +44,9 @@ pub struct Subscriptions {
     monitors: Monitors,
     /// The changes before this position have been delivered.
     position: Position,
+    /// Where the undelivered entries start in the history. Only recorded while a client waits for a
+    /// read barrier.
+    entry_starts: Vec<(LogIndex, Position)>,
     /// The last delivered revision.
     delivered: Revision,
     /// The address of the last leader that this node knew.
@@ -100,6 +103,19 @@ impl Subscriptions {
     /// Whether so many changes are undelivered that the history could drop some within this turn.
     pub fn is_falling_behind(&self, history: &History) -> bool {
         history.bytes_after(self.position) > limits::HISTORY_BYTES / 16
+    }
+
+    /// Records where the entry that is about to be applied starts in the history.
+    pub fn note_next_entry(&mut self, replica: &Replica) {
+        self.entry_starts.push((replica.last_applied().next(), replica.store().history().end()));
+    }
+
+    /// Where a client's new subscription starts: right after the read index of its barrier, although
+    /// this turn may have applied more. Many clients publish without awaiting the confirmation.
+    fn start_for(&self, client: &mut Client, history: &History) -> Position {
+        let after = client.barrier_index.take().map(|index| index.max(client.last_write));
+        let later = self.entry_starts.iter().find(|(index, _)| after.is_some_and(|it| *index > it));
+        later.map_or(history.end(), |(_, start)| *start)
     }
 
     pub fn subscribers(&self) -> &Subscribers {
@@ -228,6 +244,7 @@ impl Subscriptions {
             }
         }
         self.position = history.end();
+        self.entry_starts.clear();
         self.delivered = revision;
     }
 
@@ -246,6 +263,7 @@ impl Subscriptions {
         self.invalidate_caches(clients, effects);
 
         self.position = store.history().end();
+        self.entry_starts.clear();
         self.delivered = store.revision();
     }
 

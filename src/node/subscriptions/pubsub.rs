@@ -453,7 +453,8 @@ impl Subscriptions {
         let Some(protocol) = clients.protocol(id) else {
             return Reply::OK;
         };
-        let end = replica.store().history().end();
+        let history = replica.store().history();
+        let end = clients.find(id).map_or(history.end(), |client| self.start_for(client, history));
         let subscribers =
             if is_sharded { &mut self.shard_subscribers } else { &mut self.subscribers };
         subscribers.is_sharded = is_sharded;
