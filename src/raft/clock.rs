@@ -244,9 +244,9 @@ impl ClusterClock {
         (self.term, self.led, self.unconfirmed) = (term, Some(term), None);
     }
 
-    /// Sets the clock for a leader whose log is of the same term as every estimate. `voted` is the highest estimate among its
-    /// votes, `walls` are the wall clocks of voters without one, and `logged` is the time of its
-    /// last entry.
+    /// Sets the clock when a node becomes leader, if all estimates are from the term of its last
+    /// entry. `voted` is the highest estimate among its votes, `walls` are the wall clocks of voters
+    /// without one, and `logged` is the time of that entry.
     pub fn lead(
         &mut self,
         now: Instant,

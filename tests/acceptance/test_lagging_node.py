@@ -101,6 +101,41 @@ def test_established_login_survives_the_removal_of_its_password(nodes):
     assert alice.call("SET", "k", 1) == "OK"
 
 
+def test_login_during_an_outage_is_confirmed_afterwards(nodes):
+    nodes[0].call(*ALICE)
+    connected(nodes[2])
+    with paused(nodes[:2]):
+        time.sleep(1.2)
+        alice = nodes[2].connect("alice", "first")
+    nodes[2].wait_healthy()
+    connected(nodes[2])
+    wait_for("a new password", lambda: nodes[0].call(*ALICE[:3], "resetpass", ">second"))
+    connected(nodes[2])
+    assert alice.call("SET", "k", 1) == "OK"
+
+
+def test_write_that_is_pipelined_after_a_login_runs_although_its_client_has_left(nodes):
+    nodes[0].call(*ALICE)
+    connected(nodes[2])
+    for _ in range(10):
+        with nodes[2].connect() as client:
+            client.sendall(encode(("AUTH", "alice", "first"), ("INCR", "n")))
+    wait_for("ten writes", lambda: nodes[2].call("GET", "n") == b"10")
+
+
+@pytest.mark.parametrize("is_logged_in", [False, True])
+def test_deleted_user_cannot_change_the_membership(nodes, is_logged_in):
+    leader, other, lagging = nodes
+    leader.call(*ALICE)
+    alice, commands = connected(lagging), [("AUTH", "alice", "first"), ("RAFT", "REMOVE", other.id)]
+    if is_logged_in:
+        alice.pipeline(commands.pop(0), ("DBSIZE",))
+    with pytest.raises(ConnectionError):
+        after_change(nodes, [("ACL", "DELUSER", "alice")], alice, *commands)
+    connected(lagging).call("SET", "k", 1)
+    assert leader.voters() == {1, 2, 3}
+
+
 def test_http_requests_see_new_and_removed_passwords(nodes):
     leader, _, lagging = nodes
     for change, password, status in (ALICE, "first", 2), ((*ALICE[:3], "resetpass"), "first", 4):
@@ -163,6 +198,7 @@ def test_logins_and_subscriptions_work_without_a_quorum(nodes):
             commands = ("AUTH", "alice", "wrong"), ("AUTH", "alice", "first"), ("READONLY",)
             assert codes(connection.pipeline(*commands)) == ["WRONGPASS", "OK", "OK"]
             assert connection.call("GET", "k") is None
+            assert connection.pipeline(("MULTI",), ("GET", "k"), ("EXEC",))[-1] == [None]
         assert nodes[2].call("SUBSCRIBE", "news") == [b"subscribe", b"news", 1]
     late.call("READWRITE")
     wait_for("a write with the same login", lambda: late.call("SET", "k", 1))

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::config::PasswordHash;
+use crate::kv::acl::Proof;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Login {
@@ -16,12 +17,14 @@ pub enum Login {
 /// The credentials of a connection's last login.
 ///
 /// A login is checked on the node's local state, which may lack an acknowledged change of users. It is
-/// checked again after a read barrier, and only then may the connection read or write linearizably.
+/// checked again after a read barrier. Until then, each read and write is checked against `proof`.
 #[derive(Debug)]
 pub struct Credentials {
     /// User names with password hashes, in the order in which they are tried. An HTTP token can be
     /// read in two ways.
     pub candidates: Vec<(Box<[u8]>, PasswordHash)>,
+    /// `None` if the credentials were rejected.
+    pub proof: Option<Proof>,
     pub confirmation: Confirmation,
 }
 

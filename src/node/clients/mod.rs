@@ -11,7 +11,7 @@ pub mod stats;
 pub mod transaction;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use absent_keys::AbsentKeys;
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use super::input::ClientInfo;
 use super::replies::SILENCE;
 use super::requests::Requests;
 use crate::config::Settings;
+use crate::kv::acl::Proof;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::dispatch::Spec;
 use crate::kv::state::history::History;
@@ -213,8 +214,8 @@ pub struct Clients {
     pub stats: stats::CommandStats,
     /// The results of attempts by blocking commands.
     pub attempts: Vec<(ClientId, Reply)>,
-    /// The clients that have logged in during this turn.
-    pub logins: Vec<ClientId>,
+    /// The clients whose logins need a barrier to be confirmed.
+    pub logins: BTreeSet<ClientId>,
     /// See [`Clients::as_loading`].
     reports_loading: bool,
 }
@@ -286,6 +287,7 @@ impl Clients {
         self.note_behind(id, false);
         self.pushed_bytes -= pushed_bytes;
         self.numbers.remove(&number);
+        self.logins.remove(&id);
         self.take_block(id);
 
         self.connections[id.slot as usize] = None;
@@ -296,6 +298,13 @@ impl Clients {
     pub fn find(&mut self, id: ClientId) -> Option<&mut Client> {
         let client = self.connections.get_mut(id.slot as usize)?.as_mut()?;
         (client.generation == id.generation).then_some(client)
+    }
+
+    /// Requests a barrier for the client's login, if that is unconfirmed.
+    pub fn note_login(&mut self, id: ClientId) {
+        if self.get(id).is_some_and(|client| client.unconfirmed_proof().is_some()) {
+            self.logins.insert(id);
+        }
     }
 
     /// Connects a test client in `slot`.
@@ -704,6 +713,12 @@ impl Client {
     #[inline]
     pub fn is_unconfirmed(&self) -> bool {
         self.credentials.as_ref().is_some_and(|it| it.confirmation != Confirmation::Done)
+    }
+
+    /// What its login rests on, until that is confirmed.
+    #[inline]
+    pub fn unconfirmed_proof(&self) -> Option<Proof> {
+        self.credentials.as_ref().filter(|it| it.confirmation != Confirmation::Done)?.proof
     }
 
     /// Whether it is being disconnected and gets no more replies.

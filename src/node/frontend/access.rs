@@ -6,7 +6,7 @@ use super::Frontend;
 use super::local::client::client_line;
 use super::pipeline::Call;
 use crate::config::PasswordHash;
-use crate::kv::acl::{self, DEFAULT, Denial, RECOVERY};
+use crate::kv::acl::{self, DEFAULT, Denial, Proof, RECOVERY};
 use crate::kv::commands::server::connection::{ReadMode, hello_with_credentials};
 use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::dispatch::ConnectionCommand;
@@ -74,13 +74,25 @@ fn verify_any(backend: &Backend, candidates: &[(Box<[u8]>, PasswordHash)]) -> Op
     named.or_else(|| logins.next_back()?)
 }
 
-/// Records the verdict on `candidates`. The log checks anonymous writes, and the recovery user does
-/// not depend on replicated state. Any other verdict needs to be confirmed.
-fn set_login(client: &mut Client, login: Login, candidates: Vec<(Box<[u8]>, PasswordHash)>) {
+/// Records the verdict on `candidates`. The recovery user does not depend on replicated state, and an
+/// anonymous client is checked with every command. Any other verdict needs to be confirmed.
+fn set_login(
+    backend: &mut Backend,
+    id: ClientId,
+    login: Login,
+    candidates: Vec<(Box<[u8]>, PasswordHash)>,
+) {
+    let (users, file) = (backend.replica.store().users(), backend.config.auth.password);
+    let proof = candidates.iter().find_map(|(name, password)| {
+        let user = users.get(name).filter(|user| login == Login::User(user.name.clone()))?;
+        user.accepts(*password, file).then(|| Proof::of(user, *password, file))
+    });
+    let Some(client) = backend.clients.find(id) else { return };
     client.login = login;
     let is_local = client.login == Login::Anonymous || client.user() == RECOVERY;
-    client.credentials = (!is_local)
-        .then(|| Box::new(Credentials { candidates, confirmation: Confirmation::Needed }));
+    let credentials = Credentials { candidates, proof, confirmation: Confirmation::Needed };
+    client.credentials = (!is_local).then(|| Box::new(credentials));
+    backend.clients.note_login(id);
 }
 
 /// Checks a login again after the read barrier with this number has passed.
@@ -137,10 +149,7 @@ pub(super) fn log_in(
     let Some(login) = verify(backend, name, password) else {
         return Err(refuse_login(backend, now, id, name));
     };
-    if let Some(client) = backend.clients.find(id) {
-        set_login(client, login, vec![(name.into(), password)]);
-        backend.clients.logins.push(id);
-    }
+    set_login(backend, id, login, vec![(name.into(), password)]);
     Ok(())
 }
 
@@ -186,7 +195,7 @@ pub(super) fn log_in_http(backend: &mut Backend, now: Instant, id: ClientId, tok
     let Some(client) = backend.clients.find(id) else { return };
     let is_repeated = client.credentials.as_ref().is_some_and(|it| it.candidates == candidates);
     if !is_repeated || login != client.login || login == Login::Rejected {
-        set_login(client, login, candidates);
+        set_login(backend, id, login, candidates);
     }
 }
 

@@ -14,8 +14,7 @@ use std::collections::VecDeque;
 use super::local::acl;
 use super::pipeline::Call;
 use super::{Frontend, access};
-use crate::kv::commands::server::connection::ReadMode;
-use crate::kv::dispatch::{ConnectionCommand, Extension, Spec};
+use crate::kv::dispatch::{ConnectionCommand, Extension, Flags, Spec};
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Client, Confirmation, Login};
@@ -29,7 +28,8 @@ use crate::types::{ClientId, CommandSet, Instant};
 /// Why a command waits for a barrier, which determines what happens if there is none to be had.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Reason {
-    /// The local state refuses it. Without a quorum, or during a long script, the refusal stands.
+    /// The local state decides whether it is refused. Without a quorum, or during a long script, that
+    /// decision stands.
     Refusal,
     /// Its result must reflect acknowledged changes. Without a quorum, it runs on the local state.
     Freshness,
@@ -71,7 +71,6 @@ impl Frontend {
             || access::check(backend, client, call).is_ok();
         let is_usual = is_permitted
             && call.0.is_data()
-            && !client.is_unconfirmed()
             && backend.replica.has_newest_command_set()
             && backend.growth_refusal().is_none();
         match is_usual {
@@ -91,8 +90,12 @@ impl Frontend {
         let barrier = client.parked.barrier.map(|(barrier, _)| barrier);
         let has_passed = matches!(barrier, Some(Barrier::Passed(_)));
         let is_exec = command.local() == Some(ConnectionCommand::Exec);
-        let is_linearizable = is_exec
-            || command.is_data() && (command.is_write() || client.read_mode != ReadMode::Stale);
+        let writes = command.is_write() || is_exec && client.block.writes();
+        // Earlier command sets cannot check an unconfirmed login in the log.
+        let needs_confirmation = writes
+            && client.is_unconfirmed()
+            && backend.replica.machine().command_set() < CommandSet::FIFTH;
+        let changes_cluster = command.local() == Some(ConnectionCommand::RaftAdmin);
         let lacks_memory = || {
             backend.growth_refusal_for(client) == Some(GrowthRefusal::Memory)
                 && !has_defect(Defect::OomIgnoresPipeline)
@@ -102,11 +105,13 @@ impl Frontend {
             // A rejected HTTP login is checked again only by a barrier of its own.
             (!has_passed || client.login == Login::Rejected && client.is_unconfirmed())
                 .then_some(Reason::Refusal)
-        } else if is_linearizable
-            && client.is_unconfirmed()
-            && !has_defect(Defect::LoginIsNotConfirmed)
-        {
+        } else if needs_confirmation || client.is_unconfirmed() && acl::is_change(call) {
             Some(Reason::Safety)
+        } else if command.flags.contains(Flags::ADMIN) && client.is_unconfirmed()
+            || changes_cluster && !has_passed
+        {
+            // Nothing checks the rights to these commands later.
+            Some(Reason::Refusal)
         } else if has_passed {
             // The connection's own earlier writes may free memory.
             (client.writing > 0 && lacks_memory()).then_some(Reason::Refusal)
@@ -167,16 +172,13 @@ impl Frontend {
         }
     }
 
-    /// Starts to confirm this turn's logins, so that their first commands need not wait.
+    /// Starts to confirm the logins that need it, so that they outlast a later change of passwords.
     pub(super) fn confirm_logins(&mut self, backend: &mut Backend, now: Instant) {
-        let is_in_service = !backend.health.is_out_of_service();
-        while let Some(id) = backend.clients.logins.pop() {
-            if let Some(client) = backend.clients.find(id).filter(|_| is_in_service)
-                && client
-                    .credentials
-                    .as_ref()
-                    .is_some_and(|it| it.confirmation == Confirmation::Needed)
-            {
+        if backend.health.is_out_of_service() {
+            return;
+        }
+        while let Some(id) = backend.clients.logins.pop_first() {
+            if let Some(client) = backend.clients.find(id).filter(|it| it.is_unconfirmed()) {
                 self.begin_barrier(client, now, id, None);
             }
         }

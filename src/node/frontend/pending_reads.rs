@@ -13,10 +13,11 @@ use crate::kv::dispatch::Trait;
 use crate::kv::dispatch::{Executor, prefetch_keys};
 use crate::kv::dispatch::{ReadContext, Spec};
 use crate::kv::engine::work::Until;
+use crate::kv::error::CommandError;
 use crate::kv::state::scripts::ScriptSettings;
 use crate::kv::table::TABLE;
 use crate::limits;
-use crate::node::clients::{Clients, Origin};
+use crate::node::clients::{Client, Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::subscriptions::Subscriptions;
 use crate::node::telemetry::latencies::Took;
@@ -165,10 +166,16 @@ impl Responder<'_> {
     ) {
         let (store, mut user) = (context.store, None);
         if !store.users().is_empty() {
-            user = self
-                .clients
-                .get(origin.client)
-                .and_then(|client| store.users().get(client.user().as_bytes()));
+            let client = self.clients.get(origin.client);
+            user = client.and_then(|client| store.users().get(client.user().as_bytes()));
+            let proof = client.and_then(Client::unconfirmed_proof);
+            if user.zip(proof).is_some_and(|(user, proof)| !proof.holds_for(user)) {
+                return self.clients.answer(
+                    origin,
+                    CommandError::WrongPassword.reply(),
+                    self.effects,
+                );
+            }
             let checker = acl::Context { table: &TABLE, store, scope: origin.scope };
             if let Err(denial) = checker.check_enabled(user, command, args) {
                 return self.clients.answer(origin, denial.reply(), self.effects);

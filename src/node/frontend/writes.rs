@@ -2,6 +2,7 @@
 //!
 //! Every node applies every batch, so no reply travels between nodes.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use crate::kv::state::dedup::Verdict;
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
 use crate::node::clients::Clients;
-use crate::node::clients::{Login, Origin};
+use crate::node::clients::{Client, Login, Origin};
 use crate::node::effect::Effect;
 use crate::node::health::Impairment;
 use crate::node::replica::{BatchObserver, Executed, Replica};
@@ -109,14 +110,17 @@ impl Frontend {
         // The log takes a write without a user for an anonymous one, in case users exist by then.
         let client = backend.clients.get(origin.client);
         let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
-        let checks_anonymous = command_set >= CommandSet::FIFTH;
-        let needs_user = has_users || checks_anonymous && !is_anonymous;
+        let checks_logins = command_set >= CommandSet::FIFTH;
+        let needs_user = has_users || checks_logins && !is_anonymous;
         let is_script = if origin.scope.database == 0 && !needs_user && !needs_protocol {
             self.gateway.push_write(now, origin, command, args)
         } else {
-            let user = match checks_anonymous && is_anonymous {
-                true => ANONYMOUS,
-                false => client.filter(|_| needs_user).map_or("", |client| client.user()),
+            let name = client.filter(|_| needs_user).map_or("", |client| client.user());
+            let user: Cow<'_, str> = match client.and_then(Client::unconfirmed_proof) {
+                _ if !checks_logins => name.into(),
+                _ if is_anonymous => ANONYMOUS.into(),
+                Some(proof) => proof.after_name(name).into(),
+                None => name.into(),
             };
             let (scope, inner) = (origin.scope, command.logged(args));
             let wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);

@@ -20,9 +20,9 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let spec = call.table.by_code(inner.code).ok_or(SYNTAX)?;
     if !user.is_empty() {
         let context = acl::Context { table: call.table, store: call.store(), scope };
-        let user = match user == acl::ANONYMOUS.as_bytes() {
-            true => Some(acl::anonymous_user(context.store)?),
-            false => context.store.users().get(user),
+        let user = match acl::logged_user(context.store, user) {
+            Ok(user) => user,
+            Err(refusal) => return Ok(refusal),
         };
         if !call.job.is_resumed {
             context.check_enabled(user, spec, inner.args)?;

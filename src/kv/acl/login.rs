@@ -1,0 +1,112 @@
+//! Checks a login again in the state in which its command runs.
+//!
+//! A node accepts a login on its own state. That state may lack an acknowledged change, such as the
+//! removal of that password, or the first password of the default user. Until the node has confirmed
+//! the login, each command therefore carries the [`Proof`] on which the login was accepted. A read is
+//! checked when it is evaluated. From command set 5 on, a write is checked at its position in the log.
+//!
+//! An anonymous client is never confirmed. Its proof is that the default user has no password.
+
+use std::sync::Arc;
+
+use super::{Context, DEFAULT, User};
+use crate::config::PasswordHash;
+use crate::kv::dispatch::Table;
+use crate::kv::dispatch::logged::Logged;
+use crate::kv::error::CommandError;
+use crate::kv::state::scope::Scope;
+use crate::kv::state::store::Store;
+use crate::proto::batch::{ACL_CODE, BatchCommand};
+use crate::proto::reply::Reply;
+use crate::testing::{Defect, has_defect};
+use crate::types::CommandSet;
+
+/// Stands for an anonymous client in the log: no name, and [`Proof::NoPassword`].
+pub const ANONYMOUS: &str = " ";
+
+/// Why a login was accepted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Proof {
+    NoPassword,
+    /// The node's password file, whose content never enters the log.
+    File,
+    Password(PasswordHash),
+}
+
+impl Proof {
+    /// The reason for which `user` has accepted `password`.
+    pub fn of(user: &User, password: PasswordHash, file: Option<PasswordHash>) -> Proof {
+        match user.passwords.contains(&password) {
+            true => Proof::Password(password),
+            false if user.is_open(file) => Proof::NoPassword,
+            false => Proof::File,
+        }
+    }
+
+    pub fn holds_for(self, user: &User) -> bool {
+        user.has_no_password
+            || has_defect(Defect::LoginIsNotConfirmed)
+            || match self {
+                Proof::NoPassword => false,
+                Proof::File => user.uses_file,
+                Proof::Password(password) => user.passwords.contains(&password),
+            }
+    }
+
+    /// A user's name with this proof, as the log carries them. No name contains a space.
+    pub fn after_name(self, name: &str) -> String {
+        match self {
+            Proof::NoPassword => format!("{name} "),
+            Proof::File => format!("{name} file"),
+            Proof::Password(password) => format!("{name} {}", password.to_hex()),
+        }
+    }
+}
+
+/// The user that the log names, or the error if the name has a proof that no longer holds.
+pub(in crate::kv) fn logged_user<'a>(
+    store: &'a Store,
+    logged: &[u8],
+) -> Result<Option<&'a Arc<User>>, Reply> {
+    let Some(at) = logged.iter().position(|byte| *byte == b' ') else {
+        return Ok(store.users().get(logged));
+    };
+    let (name, refusal) = match &logged[..at] {
+        [] => (DEFAULT.as_bytes(), Reply::Error("NOAUTH Authentication required.".into())),
+        name => (name, CommandError::WrongPassword.reply()),
+    };
+    let proof = match &logged[at + 1..] {
+        b"file" => Proof::File,
+        text => {
+            let password = str::from_utf8(text).ok().and_then(PasswordHash::from_hex);
+            password.map_or(Proof::NoPassword, Proof::Password)
+        }
+    };
+    let user = store.users().get(name);
+    if user.is_none_or(|user| proof.holds_for(user)) { Ok(user) } else { Err(refusal) }
+}
+
+/// Checks a logged command that names no user as an anonymous one, in a store that has users. Returns
+/// the user that it runs as, or `None` if the command carries its own.
+#[inline(never)]
+pub(in crate::kv) fn check_unnamed(
+    table: &'static Table,
+    store: &Store,
+    mut command: BatchCommand<'_>,
+    is_resumed: bool,
+) -> Result<Option<Arc<User>>, Reply> {
+    if let Logged::Resolved { inner, .. } = Logged::decode(command) {
+        command = inner;
+    }
+    let is_named = matches!(Logged::decode(command), Logged::Scoped { .. })
+        || has_defect(Defect::AnonymousWriteUnchecked);
+    if is_named || command.code == ACL_CODE || store.command_set() < CommandSet::FIFTH {
+        return Ok(None);
+    }
+    let user = logged_user(store, ANONYMOUS.as_bytes())?;
+    if let Some(spec) = table.by_code(command.code).filter(|_| !is_resumed) {
+        let context = Context { table, store, scope: Scope::default() };
+        context.check_enabled(user, spec, command.args).map_err(|denial| denial.reply())?;
+    }
+    Ok(user.cloned())
+}
