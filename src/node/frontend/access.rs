@@ -273,9 +273,9 @@ fn enforce_on(
 fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
     match backend.replica.store().users().get(client.user().as_bytes()) {
         _ if client.user() == RECOVERY => backend.config.auth.recovery_password.is_none(),
-        // An idle one gets NOAUTH for its next command.
+        // An idle one gets NOAUTH for its next command. After a rejected login, so do pending ones.
         _ if !is_authenticated(backend, client) => {
-            client.reading + client.writing > 0
+            client.reading + client.writing > 0 && client.login != Login::Rejected
                 || client.is_held
                 || backend.subscriptions.has(id)
                 || backend.subscriptions.trackers().has(id)

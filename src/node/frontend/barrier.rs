@@ -19,11 +19,13 @@ use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Client, Confirmation, Login};
 use crate::node::effect::Effect;
+use crate::node::replica::Replica;
 use crate::node::replies::{loading, not_done};
+use crate::proto::batch::changes_users;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::testing::{Defect, has_defect};
-use crate::types::{ClientId, CommandSet, Instant};
+use crate::types::{ClientId, CommandSet, Instant, LogIndex};
 
 /// Why a command waits for a barrier, which determines what happens if there is none to be had.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,7 +97,8 @@ impl Frontend {
         let needs_confirmation = writes
             && client.is_unconfirmed()
             && backend.replica.machine().command_set() < CommandSet::FIFTH;
-        let changes_cluster = command.local() == Some(ConnectionCommand::RaftAdmin);
+        let changes_cluster = command.local() == Some(ConnectionCommand::RaftAdmin)
+            && !leads_with_current_users(&backend.replica);
         let lacks_memory = || {
             backend.growth_refusal_for(client) == Some(GrowthRefusal::Memory)
                 && !has_defect(Defect::OomIgnoresPipeline)
@@ -239,6 +242,15 @@ fn release(backend: &mut Backend, id: ClientId, outcome: Barrier) {
         *barrier = outcome;
         backend.clients.unpark(id);
     }
+}
+
+/// Whether this node leads and has applied every change of users in its log. If it has been deposed
+/// without knowing, it cannot commit a membership change either.
+fn leads_with_current_users(replica: &Replica) -> bool {
+    let log = replica.raft().log();
+    let mut unapplied = (replica.last_applied().0 + 1..=log.last_index().0).map(LogIndex);
+    replica.raft().is_leader()
+        && unapplied.all(|index| log.entry(index).is_some_and(|entry| !changes_users(entry)))
 }
 
 fn subscribes(command: &Spec) -> bool {

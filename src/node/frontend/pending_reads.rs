@@ -17,7 +17,7 @@ use crate::kv::error::CommandError;
 use crate::kv::state::scripts::ScriptSettings;
 use crate::kv::table::TABLE;
 use crate::limits;
-use crate::node::clients::{Client, Clients, Origin};
+use crate::node::clients::{Client, Clients, Login, Origin};
 use crate::node::effect::Effect;
 use crate::node::subscriptions::Subscriptions;
 use crate::node::telemetry::latencies::Took;
@@ -169,7 +169,9 @@ impl Responder<'_> {
             let client = self.clients.get(origin.client);
             user = client.and_then(|client| store.users().get(client.user().as_bytes()));
             let proof = client.and_then(Client::unconfirmed_proof);
-            if user.zip(proof).is_some_and(|(user, proof)| !proof.holds_for(user)) {
+            if client.is_some_and(|client| client.login == Login::Rejected)
+                || user.zip(proof).is_some_and(|(user, proof)| !proof.holds_for(user))
+            {
                 return self.clients.answer(
                     origin,
                     CommandError::WrongPassword.reply(),
