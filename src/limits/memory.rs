@@ -44,7 +44,7 @@ pub(crate) const COMPACTION_INTERVALS: u64 = 4;
 
 /// While the data and the free space within it exceed the memory limit by [`COMPACTION_SHARE`],
 /// compaction gets this many times a turn's work in every turn, to outpace the writes.
-pub(crate) const COMPACTION_URGENT_TURNS: u64 = 4;
+pub(crate) const COMPACTION_URGENT_TURNS: u64 = 2;
 
 /// Entries that a follower or the state machine still needs stay in memory up to this fraction of
 /// the newest snapshot's size, between [`LOG_NEEDED_TAILS`] and [`super::LOG_INSTALL_TAILS`] times

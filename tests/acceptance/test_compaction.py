@@ -57,18 +57,20 @@ def send(connection, commands):
             done += 1
 
 
-def doomed(count):
-    """Nine numbers in ten, in an order that empties no page early."""
-    return (number for digit in range(1, 10) for number in range(digit, count, 10))
+def doomed(count, tenths=9):
+    """That many numbers in ten, in an order that empties no page early."""
+    return (
+        number for digit in range(1, tenths + 1) for number in range(digit, count, 10)
+    )
 
 
-def chunks(items, size=200):
+def chunks(items, size=50):
     items = iter(items)
     return iter(lambda: list(itertools.islice(items, size)), [])
 
 
-def strings(size, *options, key_bytes=0):
-    """A round that fills the store with strings and deletes nine in ten."""
+def strings(size, *options, key_bytes=0, tenths=9):
+    """A round that fills the store with strings and deletes that many in ten."""
 
     def run(connection, prefix):
         def key(number):
@@ -80,7 +82,7 @@ def strings(size, *options, key_bytes=0):
         )
         send(
             connection,
-            (("DEL", *map(key, numbers)) for numbers in chunks(doomed(count), 50)),
+            (("DEL", *map(key, numbers)) for numbers in chunks(doomed(count, tenths))),
         )
         assert connection.call("GET", key(count // 20 * 10)) == value
 
@@ -165,6 +167,8 @@ def hashes(size):
 HISTORIES = {
     "sizes": [strings(size) for size in (300, 700, 1500, 3500)],
     "large": [strings(size) for size in (2500, 9000, 33_000, 300_000, 3 * MIB)],
+    # Freeing a page takes the most moves here, and the next round grows the store the fastest.
+    "half-full-pages": [strings(150, tenths=5), strings(MIB)],
     "tiny-with-ttl": [strings(1, "PX", HOUR_MS), strings(100_000)],
     "long-keys-with-ttl": [
         strings(1, "PX", HOUR_MS, key_bytes=n) for n in (400, 3000, 40_000)
