@@ -63,7 +63,7 @@ struct Waiter {
 pub struct Barriers(VecDeque<Waiter>);
 
 impl Frontend {
-    /// Decides whether a command must wait for a barrier. Called once for each attempt to route it.
+    /// Decides whether a command must wait for a barrier.
     #[inline]
     pub(super) fn gate(&self, backend: &Backend, id: ClientId, call: Call<'_>) -> Gate {
         let Some(client) = backend.clients.get(id).filter(|client| !client.closing) else {
@@ -212,6 +212,13 @@ impl Frontend {
     /// Releases the clients whose barriers have ended, or that wait no longer.
     #[inline]
     pub(super) fn release_barriers(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+        if self.has_barriers() || self.reads.has_ended_barrier() {
+            self.release_waiters(backend, effects);
+        }
+    }
+
+    #[inline(never)]
+    fn release_waiters(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
         while let Some((ended, outcome)) = self.reads.take_ended_barrier() {
             let count = self.barriers.0.partition_point(|waiter| waiter.barrier <= ended);
             for Waiter { client, barrier, reason } in self.barriers.0.drain(..count) {

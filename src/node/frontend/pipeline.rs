@@ -31,7 +31,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::census;
 use crate::node::clients::Clients;
-use crate::node::clients::{Barrier, Origin};
+use crate::node::clients::{Barrier, Login, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::requests::{Request, Requests};
@@ -247,7 +247,11 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) {
         // A refused write must avoid the log, which may be full, and so must the reads beside it.
-        let is_disk_full = backend.growth_refusal() == Some(GrowthRefusal::Disk);
+        let growth_refusal = backend.growth_refusal();
+        let is_disk_full = growth_refusal == Some(GrowthRefusal::Disk);
+        let is_node_usual = growth_refusal.is_none()
+            && backend.replica.has_newest_command_set()
+            && access::is_unprotected(backend);
         let taken = resolved.iter().filter(|request| !(is_disk_full && request.grows()));
         let Some(client) = backend.clients.find(id) else {
             return;
@@ -269,15 +273,32 @@ impl Frontend {
             reached(Mark::ReadJoinsBatch);
         }
         let in_batch = has_write || follows_write;
+        // While this holds, the gate is open to data commands, and they cannot change that.
+        let mut skips_gate =
+            is_node_usual && client.login != Login::Rejected && client.parked.barrier.is_none();
         for (position, request) in places.clone().zip(resolved) {
             if request.may_take_long() && self.must_wait(backend, request) {
                 self.park(backend, id, (batch, position..places.end), false, false, effects);
                 // It waits for the next turn, or for earlier reads, which will unpark it.
                 return backend.clients.unpark(id);
             }
-            if let Err(reason) = self.route_request(backend, now, id, request, in_batch, effects) {
+            if let Resolved::Command(command, args) = request
+                && skips_gate
+                && command.is_data()
+            {
+                debug_assert!(matches!(
+                    self.gate(backend, id, (command, *args)),
+                    Gate::Open { .. }
+                ));
+                backend.telemetry.count_command();
+                self.dispatch(backend, now, (id, true, None), (command, *args), in_batch, effects);
+            } else if let Err(reason) =
+                self.route_request(backend, now, id, request, in_batch, effects)
+            {
                 self.await_barrier(backend, now, id, (reason, places.end - position));
                 return self.park(backend, id, (batch, position..places.end), true, false, effects);
+            } else {
+                skips_gate = false;
             }
             if self.has_filled_window {
                 self.has_filled_window = false;
@@ -378,7 +399,8 @@ impl Frontend {
             Gate::Wait(reason) => return Err(reason),
             Gate::Open { is_permitted } => {
                 begin_request(backend, id);
-                self.dispatch(backend, now, (id, is_permitted), call, in_batch, effects);
+                let refusal = backend.clients.get(id).and_then(|it| backend.growth_refusal_for(it));
+                self.dispatch(backend, now, (id, is_permitted, refusal), call, in_batch, effects);
             }
             Gate::Refuse(reply) => {
                 begin_request(backend, id);
@@ -396,12 +418,11 @@ impl Frontend {
         &mut self,
         backend: &mut Backend,
         now: Instant,
-        (id, is_permitted): (ClientId, bool),
+        (id, is_permitted, growth_refusal): (ClientId, bool, Option<GrowthRefusal>),
         (command, args): Call<'_>,
         in_batch: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let growth_refusal = backend.clients.get(id).and_then(|it| backend.growth_refusal_for(it));
         let loading_percent = backend.snapshots.loading_percent();
         let Some(client) = backend.clients.find(id) else {
             return;

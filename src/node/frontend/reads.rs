@@ -174,6 +174,11 @@ impl Reads {
         self.ended_barriers.pop_front()
     }
 
+    #[inline]
+    pub fn has_ended_barrier(&self) -> bool {
+        !self.ended_barriers.is_empty()
+    }
+
     /// Defers a read that only lacks budget in this turn.
     pub fn defer(&mut self, now: Instant, origin: Origin, command: &'static Spec, args: Args<'_>) {
         reached(Mark::ReadPutOff);

@@ -62,12 +62,14 @@ impl Store {
     /// Must be called every turn, because it samples the size of the tables.
     #[inline]
     pub(in crate::kv) fn compaction_need(&mut self, tolerated_bytes: usize) -> Need {
-        let (Waste { in_slab, on_heap }, used) = (self.waste(), self.used_bytes());
+        let Waste { in_slab, on_heap } = self.waste();
         let waste = in_slab + on_heap;
-        if waste <= tolerated_bytes.max(used / COMPACTION_SHARE) && self.compaction.pass.is_none() {
+        let is_tolerated =
+            waste <= tolerated_bytes || waste <= self.used_bytes() / COMPACTION_SHARE;
+        if is_tolerated && self.compaction.pass.is_none() {
             return Need::None;
         }
-        let limit = self.memory_limit;
+        let (limit, used) = (self.memory_limit, self.used_bytes());
         let ceiling = limit.saturating_add(limit / COMPACTION_SHARE as u64);
         if limit > 0 && (used + waste) as u64 > ceiling { Need::Urgent } else { Need::Background }
     }
