@@ -104,7 +104,7 @@ impl Raft {
             return;
         }
         self.record_leader_contact(now, from, request.term, request.cluster_time);
-        self.leader_refuses_growth = request.refuses_growth;
+        self.note_growth_refusal(&request);
         let leader_commit = request.leader_commit;
         self.append_from_leader(request);
         let following = self.following();

@@ -9,7 +9,7 @@ use super::log::entry_bytes;
 use super::progress::Progress;
 use super::server::{Raft, Role};
 use crate::proto::entry::Entry;
-use crate::proto::message::GrowthRefusal;
+use crate::proto::message::{AppendEntries, GrowthRefusal};
 use crate::testing::{Mark, reached};
 use crate::types::{DiskSpace, Instant, LogSpace, ServerId};
 
@@ -66,6 +66,15 @@ impl Raft {
             return Some(GrowthRefusal::Disk);
         }
         self.is_over_quota.then_some(GrowthRefusal::Memory)
+    }
+
+    /// Adopts the leader's refusal, unless a newer message has overtaken this one.
+    #[inline]
+    pub(super) fn note_growth_refusal(&mut self, request: &AppendEntries) {
+        let sent = (request.term, request.cluster_time, request.leader_commit);
+        if sent >= self.refusal_sent {
+            (self.refusal_sent, self.leader_refuses_growth) = (sent, request.refuses_growth);
+        }
     }
 
     /// Reports the log's disk space, not counting this turn's appends, and whether the store has

@@ -193,8 +193,10 @@ pub struct Raft {
     pub(super) disk_space: LocalSpace,
     /// Whether this node's store has reached its memory limit.
     pub(super) is_over_quota: bool,
-    /// Why the leader refuses writes that grow the store, as of its last AppendEntries.
+    /// Why the leader refuses writes that grow the store, as of its newest AppendEntries.
     pub(super) leader_refuses_growth: Option<GrowthRefusal>,
+    /// The term, the cluster time and the commit index of that message.
+    pub(super) refusal_sent: (Term, ClusterTime, LogIndex),
     /// The number of requests that no valid leader of this cluster can have sent.
     pub(super) refused_messages: u64,
 }
@@ -260,6 +262,7 @@ impl Raft {
             disk_space: LocalSpace::default(),
             is_over_quota: false,
             leader_refuses_growth: None,
+            refusal_sent: (Term(0), ClusterTime(0), LogIndex::ZERO),
             refused_messages: 0,
         };
         let is_later = raft.log.last_term() > raft.current_term && !is_on(Mutation::TermNotSaved);

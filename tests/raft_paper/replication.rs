@@ -7,7 +7,7 @@ use raftkv::limits;
 use raftkv::proto::entry::EntryKind;
 use raftkv::proto::message::{AppendOutcome, GrowthRefusal, Message};
 use raftkv::raft::RoleName;
-use raftkv::types::{DiskSpace, LogIndex, LogSpace, ServerId, Term};
+use raftkv::types::{ClusterTime, DiskSpace, LogIndex, LogSpace, ServerId, Term};
 
 use crate::raft_paper::support::*;
 
@@ -399,6 +399,27 @@ fn log_full_leader_proposes_nothing_and_announces_growth_refusal() {
     leader.wait(HEARTBEAT);
     let messages = leader.settle();
     assert_eq!(appends(&messages, 2)[0].refuses_growth, Some(GrowthRefusal::Disk));
+}
+
+#[test]
+fn follower_keeps_the_growth_refusal_of_the_newest_message() {
+    let refusals = [None, Some(GrowthRefusal::Memory), Some(GrowthRefusal::Disk)];
+    let heartbeat = |(term, time, commit), refusal| {
+        let mut request = append_request(term, (2, 1), &[], commit);
+        (request.cluster_time, request.refuses_growth) = (ClusterTime(time), refusal);
+        Message::AppendEntries(request)
+    };
+    // The clock of a new term may be behind that of the last one.
+    for newer in [(1, 5_001, 1), (1, 5_000, 2), (2, 4_000, 0)] {
+        for (old, new) in refusals.into_iter().flat_map(|old| refusals.map(|new| (old, new))) {
+            let mut follower = Start::member(2, &[1, 1]).start();
+            follower.answer(1, heartbeat((1, 5_000, 1), old));
+            assert_eq!(follower.raft.growth_refusal(), old);
+            follower.answer(1, heartbeat(newer, new));
+            follower.answer(1, heartbeat((1, 5_000, 1), old));
+            assert_eq!(follower.raft.growth_refusal(), new, "{newer:?} after {old:?}");
+        }
+    }
 }
 
 #[test]
