@@ -1,4 +1,4 @@
-//! Who a connection is logged in as, and whether that was checked against a current state.
+//! The user of a connection, and whether that was checked against a current state.
 
 use std::sync::Arc;
 
