@@ -562,6 +562,33 @@ def test_recovery_user_replaces_a_lost_password(node):
     check_protected(node)
 
 
+@pytest.mark.parametrize("has_users", [False, True])
+def test_recovery_user_can_write_and_its_entries_replay(new_node, has_users):
+    node = new_node()
+    node.settings |= password_file(node, "temporary", "recovery_password")
+    reload(node)
+    if has_users:
+        node.call("ACL", "SETUSER", "app", "on", ">secret")
+    node.credentials = ["recovery", "temporary"]
+    script = ("EVAL", "return redis.call('INCR', 'n')", 0)
+    writes = [("INCR", "n"), script, ("MULTI",), ("INCR", "n"), ("EXEC",)]
+    for database in (0, 3):
+        assert node.pipeline(("SELECT", database), *writes) == ["OK", 1, 2, "OK", "QUEUED", [3]]
+    node.kill()
+    node.start()
+    node.wait_healthy()
+    assert node.pipeline(("GET", "n"), ("SELECT", 3), ("GET", "n")) == [b"3", "OK", b"3"]
+
+
+def test_command_that_does_not_fit_gets_oom_in_a_cluster_with_users(new_node):
+    node = new_node({"limits.max_memory": "4mb"})
+    node.call("ACL", "SETUSER", "app", "on", ">secret")
+    growth = [("SETRANGE", f"k{number}", 8_000_000, "x") for number in range(20)]
+    *_, reply = node.pipeline(("MULTI",), *growth, ("EXEC",))
+    assert "OOM" in str(reply) and "NOPERM" not in str(reply)
+    assert node.call("DBSIZE") == 0
+
+
 def test_open_node_refuses_logins_as_redis_does(node):
     replies = node.pipeline(
         ["HELLO", 2, "AUTH", "nobody", "x"], ["AUTH", "nobody", "secret"], ["AUTH", "x"]

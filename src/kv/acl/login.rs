@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use super::{Context, DEFAULT, User};
+use super::{Context, DEFAULT, RECOVERY, User};
 use crate::config::PasswordHash;
 use crate::kv::dispatch::Table;
 use crate::kv::dispatch::logged::Logged;
@@ -53,7 +53,8 @@ impl Proof {
             }
     }
 
-    /// A user's name with this proof, as the log carries them. No name contains a space.
+    /// A user's name with this proof, as the log carries them. Only the recovery user's name contains
+    /// a space, and that user never has a proof.
     pub fn after_name(self, name: &str) -> String {
         match self {
             Proof::NoPassword => format!("{name} "),
@@ -68,7 +69,8 @@ pub(in crate::kv) fn logged_user<'a>(
     store: &'a Store,
     logged: &[u8],
 ) -> Result<Option<&'a Arc<User>>, Reply> {
-    let Some(at) = logged.iter().position(|byte| *byte == b' ') else {
+    let space = logged.iter().position(|byte| *byte == b' ');
+    let Some(at) = space.filter(|_| logged != RECOVERY.as_bytes()) else {
         return Ok(store.users().get(logged));
     };
     let (name, refusal) = match &logged[..at] {
