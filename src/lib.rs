@@ -34,6 +34,8 @@ pub mod node;
 pub mod storage;
 
 #[doc(hidden)]
+pub mod backup;
+#[doc(hidden)]
 pub mod driver;
 
 pub mod client;

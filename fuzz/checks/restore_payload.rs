@@ -38,7 +38,7 @@ pub fn check(data: &[u8]) -> bool {
     let Some((version, body)) = data.split_first_chunk() else { return false };
     let payload = rdb::payload(body.to_vec(), u16::from_le_bytes(*version));
     let machine = &mut StateMachine::default();
-    machine.raise(CommandSet(4));
+    machine.raise(CommandSet(5));
     let is_accepted = run(machine, &[b"RESTORE", b"k", b"0", &payload]) == Reply::OK;
     if let Reply::Bulk(dumped) = run(machine, &[b"DUMP", b"k"]) {
         assert!(is_accepted, "a refused payload created the key");

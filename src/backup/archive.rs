@@ -6,35 +6,62 @@
 //! | `log-FIRST-LAST.rkvlog` | these entries; see [`log_archive`] |
 //! | `log-FIRST.tmp` | the newest entries; a crash may tear its end |
 //!
-//! Only files that end in `.tmp` ever change.
+//! A name determines the file's contents, because the committed log never changes. So two writers
+//! cannot harm each other's files, and log files may overlap.
 
-use std::io;
-use std::path::{Path, PathBuf};
-
+use super::location::{Listed, Location};
+use super::{Error, ErrorKind, Result};
 use crate::proto::entry::Entry;
-use crate::proto::log_archive;
+use crate::proto::{log_archive, record};
 use crate::types::LogIndex;
 
-/// A file of consecutive entries.
-#[derive(Debug, Clone)]
-pub struct LogFile {
-    /// Where it is.
-    pub path: PathBuf,
-    /// Its first entry.
-    pub first: LogIndex,
-    /// Its last entry, or the one before `first` if it has none.
-    pub last: LogIndex,
-    /// The size of its intact entries, if it is still being written.
-    pub open_bytes: Option<u64>,
+/// A snapshot in a listing.
+#[derive(Clone, Debug)]
+pub struct SnapshotFile {
+    /// The last entry that it includes.
+    pub index: LogIndex,
+    /// Its name, size and age.
+    pub file: Listed,
 }
 
-/// The contents of a directory, in the order of the log.
-#[derive(Debug, Default)]
+/// A file of consecutive entries in a listing.
+#[derive(Clone, Debug)]
+pub struct LogFile {
+    /// Its first entry.
+    pub first: LogIndex,
+    /// Its last entry. For an open file that has not been read, it is the one before `first`.
+    pub last: LogIndex,
+    /// Its name, size and age.
+    pub file: Listed,
+}
+
+/// What a log file holds.
+#[derive(Clone, Debug)]
+pub struct LogContents {
+    /// The intact entries at its start.
+    pub entries: Vec<Entry>,
+    /// Their size in the file.
+    pub bytes: u64,
+    /// The last entry that the file should have.
+    pub last: LogIndex,
+    /// Why `entries` ends before that one.
+    pub damage: Option<Error>,
+}
+
+/// A listing of one lineage's directory, in the order of the log.
+#[derive(Clone, Debug)]
 pub struct Archive {
-    /// The last entry and the path of each snapshot.
-    pub snapshots: Vec<(LogIndex, PathBuf)>,
-    /// The log files.
+    /// The directory.
+    pub location: Location,
+    /// The snapshots.
+    pub snapshots: Vec<SnapshotFile>,
+    /// The log files, both complete and open.
     pub logs: Vec<LogFile>,
+}
+
+/// The name of a lineage's directory.
+pub fn directory_name(lineage: u64) -> String {
+    format!("{lineage:016x}")
 }
 
 /// The name of a snapshot's file.
@@ -50,71 +77,55 @@ pub fn log_name(first: LogIndex, last: Option<LogIndex>) -> String {
     }
 }
 
-fn named(path: &Path, error: impl std::fmt::Display) -> io::Error {
-    io::Error::other(format!("{}: {error}", path.display()))
-}
-
-/// The intact, consecutive entries at the start of a file, and their size.
-fn read_prefix(path: &Path, first: LogIndex) -> io::Result<(Vec<Entry>, usize)> {
-    let bytes = std::fs::read(path).map_err(|error| named(path, error))?;
-    let (mut entries, mut rest, mut size) = (Vec::new(), &bytes[..], 0);
-    while let Some(entry) = log_archive::take(&mut rest)
-        && entry.index == first.plus(entries.len() as u64)
-    {
-        entries.push(entry);
-        size = bytes.len() - rest.len();
-    }
-    Ok((entries, size))
-}
-
 impl LogFile {
-    /// Reads and verifies its entries.
-    pub fn entries(&self) -> io::Result<Vec<Entry>> {
-        let (mut entries, size) = read_prefix(&self.path, self.first)?;
-        let count = (self.last.next().0 - self.first.0) as usize;
-        if entries.len() < count {
-            return Err(named(&self.path, format!("corrupt or truncated at offset {size}")));
-        }
-        entries.truncate(count);
-        Ok(entries)
+    /// Whether it is still being written, or was when its writer stopped.
+    pub fn is_open(&self) -> bool {
+        self.file.name.ends_with(".tmp")
     }
 }
 
 impl Archive {
-    /// Lists a directory. Other files in it are ignored.
-    pub fn open(directory: &Path) -> io::Result<Archive> {
-        let mut archive = Archive::default();
-        for file in std::fs::read_dir(directory).map_err(|error| named(directory, error))? {
-            let file = file.map_err(|error| named(directory, error))?;
-            let (name, path) = (file.file_name().to_string_lossy().into_owned(), file.path());
+    /// Lists a directory, and ignores other files in it. One that does not exist is empty.
+    pub fn list(location: Location) -> Result<Archive> {
+        let files = match location.list() {
+            Err(error) if error.kind == ErrorKind::Missing => Vec::new(),
+            listing => listing?.files,
+        };
+        let mut archive = Archive { location, snapshots: Vec::new(), logs: Vec::new() };
+        for file in files {
             let index = |digits: &str| digits.parse().ok().filter(|it| *it > 0).map(LogIndex);
-            let parts: Vec<_> = name.split(['-', '.']).collect();
+            let parts: Vec<_> = file.name.split(['-', '.']).collect();
             match (&parts[..], parts.get(1).and_then(|digits| index(digits))) {
-                (["snapshot", _, "rkv"], Some(last)) => archive.snapshots.push((last, path)),
+                (["snapshot", _, "rkv"], Some(index)) => {
+                    archive.snapshots.push(SnapshotFile { index, file });
+                }
                 (["log", _, last, "rkvlog"], Some(first)) => {
                     let last = index(last).filter(|last| *last >= first);
-                    archive.logs.extend(last.map(|last| LogFile {
-                        path,
-                        first,
-                        last,
-                        open_bytes: None,
-                    }));
+                    archive.logs.extend(last.map(|last| LogFile { first, last, file }));
                 }
                 (["log", _, "tmp"], Some(first)) => {
-                    let (entries, size) = read_prefix(&path, first)?;
-                    let last = first.plus(entries.len() as u64).prev();
-                    archive.logs.push(LogFile { path, first, last, open_bytes: Some(size as u64) });
+                    archive.logs.push(LogFile { first, last: first.prev(), file });
                 }
                 _ => {}
             }
         }
-        archive.snapshots.sort();
+        archive.snapshots.sort_by_key(|snapshot| snapshot.index);
         archive.logs.sort_by_key(|log| (log.first, log.last));
         Ok(archive)
     }
 
-    /// The files that continue the log after `index` without a gap. A copy of the directory may
-    /// have files that overlap.
+    /// Where one of its files is.
+    pub fn locate(&self, file: &Listed) -> Location {
+        self.location.join(&file.name)
+    }
+
+    /// The newest entry that any file shows to have been committed.
+    pub fn end(&self) -> Option<LogIndex> {
+        let snapshots = self.snapshots.iter().map(|snapshot| snapshot.index);
+        snapshots.chain(self.logs.iter().map(|log| log.last)).max()
+    }
+
+    /// The files that continue the log after `index` without a gap, going by their names.
     pub fn logs_after(&self, mut index: LogIndex) -> impl Iterator<Item = &LogFile> {
         self.logs.iter().filter(move |log| {
             let continues = (log.first..=log.last).contains(&index.next());
@@ -125,8 +136,34 @@ impl Archive {
         })
     }
 
-    /// The last entry that can be reached from `index`.
+    /// The last entry of those files, or `index` if there are none.
     pub fn reach(&self, index: LogIndex) -> LogIndex {
         self.logs_after(index).last().map_or(index, |log| log.last)
+    }
+
+    /// Reads and verifies a log file.
+    pub fn read_log(&self, log: &LogFile) -> Result<LogContents> {
+        let location = self.locate(&log.file);
+        let (bytes, mut damage) = match location.read() {
+            Err(error) if error.kind == ErrorKind::Damaged => (Vec::new(), Some(error)),
+            bytes => (bytes?, None),
+        };
+        let (mut entries, mut size, mut next) = (Vec::new(), 0, log.first);
+        let mut rest = &bytes[..];
+        while (log.is_open() || next <= log.last)
+            && let Some(entry) = log_archive::take(&mut rest).filter(|entry| entry.index == next)
+        {
+            entries.push(entry);
+            (size, next) = (bytes.len() - rest.len(), next.next());
+        }
+        // The end of an open file may be incomplete. If an intact entry follows, it is corrupt.
+        let offsets = (size..if log.is_open() { bytes.len() } else { size }).step_by(record::ALIGN);
+        let later = offsets.rev().find_map(|offset| log_archive::take(&mut &bytes[offset..]));
+        let last = later.map_or(log.last, |entry| entry.index).max(next.prev());
+        if last >= next {
+            let problem = format!("corrupt or truncated at offset {size}, in entry {next}");
+            damage.get_or_insert(Error::new(ErrorKind::Damaged, location, problem));
+        }
+        Ok(LogContents { entries, bytes: size as u64, last, damage })
     }
 }

@@ -1,24 +1,33 @@
-//! Replays a continuous backup: to a point in time, or to list the flushes in it.
+//! Rebuilds the state at a point of a continuous backup.
+//!
+//! A point needs an intact snapshot from before it, and every entry from there to the point. The newest
+//! such snapshot is used. A damaged file is skipped if other files make up for it, and the result is
+//! then exactly the same. Otherwise the restore fails; it never settles for an earlier point.
+//!
+//! A running backup may rename its open log file or delete old files at any time. The open file is
+//! therefore read together with the listing, and if another file disappears, the work starts again.
 
-use std::fs::File;
-use std::io::Read as _;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow::{self, Break, Continue};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
 
-use raftkv::kv::machine::{Flushed, StateMachine};
-use raftkv::node::restore::{replay_commands, unix_ms_of};
-use raftkv::proto::entry::Entry;
-use raftkv::proto::snapshot::SnapshotHeader;
-use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
-use raftkv::storage::archive::Archive;
-use raftkv::types::{LogIndex, Revision};
+use super::archive::{Archive, LogContents, SnapshotFile};
+use super::location::Location;
+use super::time::Moment;
+use super::{Error, ErrorKind, Result, snapshot};
+use crate::kv::machine::StateMachine;
+use crate::node::restore::{replay_commands, unix_ms_of};
+use crate::proto::entry::Entry;
+use crate::proto::snapshot::SnapshotHeader;
+use crate::types::{LogIndex, Revision};
 
-use super::{WINDOW_BYTES, named, state};
+/// How often an operation starts, if files keep disappearing.
+const ATTEMPTS: usize = 20;
 
 /// The state to restore.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub enum Point {
+    /// After the newest entry that any file shows to exist.
     Latest,
     /// After the last entry with at most this Unix time in milliseconds.
     Until(u64),
@@ -26,137 +35,236 @@ pub enum Point {
     BeforeRevision(Revision),
 }
 
-/// A period in which any point can be restored.
-pub struct Span {
-    pub entries: [LogIndex; 2],
-    pub unix_ms: [u64; 2],
-    pub first_revision: Revision,
-}
-
-pub struct Flush {
-    pub unix_ms: u64,
-    /// The first revision of its command, script or transaction.
-    pub revision: Revision,
-    pub what: Flushed,
-}
-
-pub struct History {
-    pub directory: PathBuf,
-    archive: Archive,
-    /// Of `archive.snapshots`, of which there is at least one.
-    headers: Vec<SnapshotHeader>,
-}
-
-pub fn show_time(unix_ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms)).to_string()
-}
-
-fn read_header(path: &Path) -> Result<SnapshotHeader, String> {
-    let mut start = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(WINDOW_BYTES as u64).read_to_end(&mut start))
-        .map_err(|error| named(path, &error))?;
-    match SnapshotDecoder::new().decode(&mut &start[..]) {
-        Ok(Some(SnapshotItem::Header(header))) => Ok(header),
-        Ok(_) => Err(named(path, &"the snapshot is truncated")),
-        Err(error) => Err(named(path, &error)),
+impl Point {
+    /// The point that the options `--until` and `--before-revision` name.
+    pub fn of(until: Option<Moment>, before_revision: Option<u64>) -> Point {
+        match (until, before_revision) {
+            (Some(moment), _) => Point::Until(moment.unix_ms()),
+            (_, Some(revision)) => Point::BeforeRevision(Revision(revision)),
+            _ => Point::Latest,
+        }
     }
+}
+
+/// A state that was read from a backup.
+pub struct Restored {
+    /// The state.
+    pub machine: StateMachine,
+    /// The header of the snapshot from which it was built.
+    pub header: SnapshotHeader,
+}
+
+/// The backup of one lineage.
+pub struct History {
+    pub(super) archive: Archive,
+    /// The contents of the open log files, by name.
+    open_logs: BTreeMap<String, LogContents>,
+    /// A message for each damaged file that has been met.
+    damage: RefCell<BTreeSet<String>>,
+}
+
+/// Runs `operation` on the lineages in a backup directory, oldest first, or on the one that `location`
+/// itself holds. It runs again with a new listing if a file disappears meanwhile.
+pub fn with_histories<T>(
+    location: &Location,
+    mut operation: impl FnMut(&[History]) -> Result<T>,
+) -> Result<T> {
+    for _ in 1..ATTEMPTS {
+        match find(location).and_then(|histories| operation(&histories)) {
+            Err(error) if error.kind == ErrorKind::Missing => {}
+            result => return result,
+        }
+    }
+    operation(&find(location)?)
+}
+
+/// The only lineage, or an error that lists them.
+pub fn only_lineage(histories: &[History]) -> Result<&History> {
+    let [history] = histories else {
+        let names: String = histories.iter().map(|it| format!("\n  {}", it.location())).collect();
+        let message = format!("the backup has several lineages; name one (oldest first):{names}");
+        return Err(Error { kind: ErrorKind::Refused, message });
+    };
+    Ok(history)
+}
+
+fn find(location: &Location) -> Result<Vec<History>> {
+    let mut found = Vec::from_iter(History::open(location.clone())?);
+    if found.iter().all(|own| own.archive.snapshots.is_empty()) {
+        for name in location.list()?.directories {
+            if name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+                found.extend(History::open(location.join(&name))?);
+            }
+        }
+    }
+    if found.iter().all(|history| history.archive.snapshots.is_empty()) {
+        let problem = "no snapshot of a continuous backup is there";
+        return Err(Error::new(ErrorKind::Refused, location, problem));
+    }
+    if found.len() > 1 {
+        found.sort_by_cached_key(|History { archive, .. }| {
+            let mut snapshots = archive.snapshots.iter();
+            let header =
+                snapshots.find_map(|it| snapshot::read_header(&archive.locate(&it.file)).ok());
+            header.map_or(u64::MAX, |header| unix_ms_of(&header, header.clock))
+        });
+    }
+    Ok(found)
 }
 
 impl History {
-    /// The lineages in a backup directory, oldest first, or the one that `directory` itself has.
-    pub fn find(directory: &Path) -> Result<Vec<History>, String> {
-        if let Some(own) = History::open(directory)? {
-            return Ok(vec![own]);
-        }
-        let mut found = Vec::new();
-        for entry in std::fs::read_dir(directory).map_err(|error| named(directory, &error))? {
-            let entry = entry.map_err(|error| named(directory, &error))?;
-            if entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_hexdigit) {
-                found.extend(History::open(&entry.path())?);
+    /// `None` if the directory has neither snapshots nor entries.
+    fn open(location: Location) -> Result<Option<History>> {
+        let mut archive = Archive::list(location)?;
+        let mut open_logs = BTreeMap::new();
+        for place in 0..archive.logs.len() {
+            if archive.logs[place].is_open() {
+                let contents = archive.read_log(&archive.logs[place])?;
+                archive.logs[place].last = contents.last;
+                open_logs.insert(archive.logs[place].file.name.clone(), contents);
             }
         }
-        found.sort_by_key(|history| history.headers[0].clock);
-        match found.is_empty() {
-            true => Err(named(directory, &"no snapshot of a continuous backup is there")),
-            false => Ok(found),
+        archive.logs.retain(|log| log.first <= log.last);
+        Ok(archive.end().map(|_| History { archive, open_logs, damage: RefCell::default() }))
+    }
+
+    /// The lineage's directory.
+    pub fn location(&self) -> &Location {
+        &self.archive.location
+    }
+
+    /// The lineage, unless its directory was renamed.
+    pub fn lineage(&self) -> Option<u64> {
+        u64::from_str_radix(self.location().name().filter(|name| name.len() == 16)?, 16).ok()
+    }
+
+    /// A message for each damaged file that has been met so far.
+    pub(super) fn damage(&self) -> Vec<String> {
+        self.damage.borrow().iter().cloned().collect()
+    }
+
+    /// After a successful restore: a warning for each damaged file that it has done without.
+    pub fn skipped(&self) -> Vec<String> {
+        let warning =
+            |problem| format!("skipped a damaged file, which other files cover: {problem}");
+        self.damage().into_iter().map(warning).collect()
+    }
+
+    /// Records a damaged file and returns `None` for it. Other errors pass.
+    pub(super) fn unless_damaged<T>(&self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(error) if error.kind == ErrorKind::Damaged => {
+                self.damage.borrow_mut().insert(error.message);
+                Ok(None)
+            }
+            result => result.map(Some),
         }
     }
 
-    fn open(directory: &Path) -> Result<Option<History>, String> {
-        let archive = Archive::open(directory).map_err(|error| error.to_string())?;
-        let headers: Vec<_> = archive
-            .snapshots
-            .iter()
-            .map(|(_, path)| read_header(path))
-            .collect::<Result<_, _>>()?;
-        Ok((!headers.is_empty()).then(|| History { directory: directory.into(), archive, headers }))
+    /// The header of a snapshot, unless it is damaged or contradicts the file's name.
+    pub(super) fn header(&self, file: &SnapshotFile) -> Result<Option<SnapshotHeader>> {
+        let location = self.archive.locate(&file.file);
+        let header = snapshot::read_header(&location).and_then(|header| {
+            let problem = format!("despite its name, it ends with entry {}", header.id.index);
+            let is_right = header.id.index == file.index;
+            is_right.then_some(header).ok_or(Error::new(ErrorKind::Damaged, &location, problem))
+        });
+        self.unless_damaged(header)
     }
 
-    pub fn header(&self) -> &SnapshotHeader {
-        &self.headers[0]
-    }
-
-    /// Oldest first. There is a gap between each two.
-    pub fn spans(&self) -> Result<Vec<Span>, String> {
-        let mut spans: Vec<Span> = Vec::new();
-        for header in &self.headers {
-            let (index, time) = (header.id.index, unix_ms_of(header, header.clock));
-            if spans.last().is_some_and(|span| span.entries[1] >= index) {
+    /// Passes the intact entries after `index` to `visit`, up to a gap or until that breaks.
+    pub(super) fn walk(
+        &self,
+        mut index: LogIndex,
+        mut visit: impl FnMut(&Entry) -> Result<ControlFlow<()>>,
+    ) -> Result<ControlFlow<()>> {
+        for log in &self.archive.logs {
+            if !(log.first..=log.last).contains(&index.next()) {
                 continue;
             }
-            let last = self.archive.logs_after(index).last().map(|log| log.entries());
-            let last =
-                last.transpose().map_err(|error| error.to_string())?.and_then(|mut it| it.pop());
-            let end =
-                last.map_or((index, time), |last| (last.index, unix_ms_of(header, last.time)));
-            let first_revision = header.revision;
-            spans.push(Span { entries: [index, end.0], unix_ms: [time, end.1], first_revision });
-        }
-        Ok(spans)
-    }
-
-    /// The entries on both sides of a hole in the log that no later snapshot makes up for.
-    pub fn final_gap(&self) -> Option<[LogIndex; 2]> {
-        let reached = self.archive.reach(self.headers.last()?.id.index);
-        let later = self.archive.logs.iter().find(|log| log.last > reached)?;
-        Some([reached, later.first])
-    }
-
-    /// Loads a snapshot, and passes the entries after it to `apply` until that breaks. Returns
-    /// whether it has.
-    fn replay(
-        &self,
-        snapshot: usize,
-        mut apply: impl FnMut(&mut StateMachine, &Entry) -> ControlFlow<()>,
-    ) -> Result<(StateMachine, bool), String> {
-        let mut machine = state::load(&self.archive.snapshots[snapshot].1)?;
-        for log in self.archive.logs_after(machine.last_applied()) {
-            for entry in log.entries().map_err(|error| error.to_string())? {
-                if entry.index > machine.last_applied() && apply(&mut machine, &entry).is_break() {
-                    return Ok((machine, true));
+            let sealed;
+            let contents = match self.open_logs.get(&log.file.name) {
+                Some(contents) => contents,
+                None => {
+                    sealed = self.archive.read_log(log)?;
+                    &sealed
                 }
-                while machine.has_pending_frees() {
-                    machine.free_slice();
+            };
+            for entry in contents.entries.iter().skip((index.next().0 - log.first.0) as usize) {
+                if visit(entry)?.is_break() {
+                    return Ok(Break(()));
                 }
+                index = entry.index;
             }
+            self.damage.borrow_mut().extend(contents.damage.iter().map(|it| it.message.clone()));
         }
-        Ok((machine, false))
+        Ok(Continue(()))
     }
 
-    /// Rebuilds the state at `point`. Fails unless the backup is complete up to there.
-    pub fn state_at(&self, point: Point) -> Result<StateMachine, String> {
-        let is_earlier = |header: &SnapshotHeader| match point {
-            Point::Latest => true,
-            Point::Until(ms) => unix_ms_of(header, header.clock) <= ms,
-            Point::BeforeRevision(revision) => header.revision < revision,
-        };
-        let Some(snapshot) = self.headers.iter().rposition(is_earlier) else {
-            return Err(self.not_covered("is before the oldest snapshot")?);
-        };
+    /// Loads a snapshot, and passes the entries after it to `apply` until that breaks. Returns the
+    /// state and whether `apply` broke.
+    pub(super) fn replay(
+        &self,
+        file: &SnapshotFile,
+        activity: Option<&'static str>,
+        mut apply: impl FnMut(&mut StateMachine, &Entry) -> ControlFlow<()>,
+    ) -> Result<(StateMachine, bool)> {
+        let (_, mut machine) = snapshot::load(&self.archive.locate(&file.file), activity)?;
+        let end = self.walk(file.index, |entry| {
+            let flow = apply(&mut machine, entry);
+            while machine.has_pending_frees() {
+                machine.free_slice();
+            }
+            snapshot::require_known(self.location(), machine.command_set()).map(|()| flow)
+        })?;
+        Ok((machine, end.is_break()))
+    }
+
+    /// Rebuilds the state at `point`. If the backup cannot do that exactly, the error lists the
+    /// periods that it can restore.
+    pub fn state_at(&self, point: Point) -> Result<Restored> {
+        let mut place = "is before the oldest snapshot";
+        for file in self.archive.snapshots.iter().rev() {
+            let Some(header) = self.header(file)? else {
+                place = "has no intact snapshot before it";
+                continue;
+            };
+            let is_earlier = match point {
+                Point::Latest => true,
+                Point::Until(ms) => unix_ms_of(&header, header.clock) <= ms,
+                Point::BeforeRevision(revision) => header.revision < revision,
+            };
+            if !is_earlier {
+                continue;
+            }
+            place = match self.unless_damaged(self.replay_to(file, point))? {
+                Some(Ok(machine)) => return Ok(Restored { machine, header }),
+                Some(Err(reached)) if Some(reached) == self.archive.end() => {
+                    "is after the backup's end, which is what a restore without a point gives"
+                }
+                Some(Err(_)) => "is in or after a gap",
+                None => {
+                    place = "has no intact snapshot before it";
+                    continue;
+                }
+            };
+            break;
+        }
+        let what = if matches!(point, Point::Latest) { "the latest state" } else { "that point" };
+        let periods = self.survey()?.to_string();
+        let message = format!("{what} {place}; {} can restore:\n{periods}", self.location());
+        Err(Error { kind: ErrorKind::Refused, message: message.trim_end().to_owned() })
+    }
+
+    /// The state at `point`, or else the last entry that can be reached from this snapshot.
+    fn replay_to(
+        &self,
+        file: &SnapshotFile,
+        point: Point,
+    ) -> Result<std::result::Result<StateMachine, LogIndex>> {
         // An entry, and how many of its commands precede the revision; `None` if its expiries do not.
         let mut stop = None;
-        let (machine, is_reached) = self.replay(snapshot, |machine, entry| {
+        let (machine, is_passed) = self.replay(file, Some("loading"), |machine, entry| {
             if matches!(point, Point::Until(ms) if machine.unix_ms(entry.time) > ms) {
                 return Break(());
             }
@@ -168,64 +276,25 @@ impl History {
                 _ => Continue(()),
             })
         })?;
-        let (last, is_last_snapshot) = (machine.store(), snapshot + 1 == self.headers.len());
-        let is_final = is_last_snapshot && self.final_gap().is_none();
-        let is_complete = match point {
-            Point::Latest => is_final,
-            Point::Until(ms) => machine.unix_ms(last.clock()) == ms,
-            Point::BeforeRevision(revision) => last.revision().next() == revision,
+        let is_at_point = match point {
+            Point::Latest => Some(machine.last_applied()) == self.archive.end(),
+            Point::Until(ms) => machine.unix_ms(machine.store().clock()) == ms,
+            Point::BeforeRevision(revision) => machine.store().revision().next() == revision,
         };
-        if !is_reached && !is_complete {
-            let place = match is_final {
-                true => "is after the backup's end, which is what a restore without a point gives",
-                false => "is in or after a gap",
-            };
-            return Err(self.not_covered(place)?);
+        if !is_passed && !is_at_point {
+            return Ok(Err(machine.last_applied()));
         }
-        let Some((index, commands)) = stop else { return Ok(machine) };
+        let Some((index, commands)) = stop else { return Ok(Ok(machine)) };
         // That run went one command too far.
         drop(machine);
-        let replayed = self.replay(snapshot, |machine, entry| match commands {
-            None if entry.index == index => Break(()),
-            _ => replay_commands(machine, entry, |_, done| match (entry.index, Some(done)) {
-                at if at == (index, commands) => Break(()),
-                _ => Continue(()),
-            }),
-        });
-        Ok(replayed?.0)
-    }
-
-    fn not_covered(&self, place: &str) -> Result<String, String> {
-        let mut text = format!("that point {place}; {} can restore:", self.directory.display());
-        for Span { unix_ms: [from, to], first_revision, .. } in self.spans()? {
-            let (from, to) = (show_time(from), show_time(to));
-            text += &format!("\n  {from} (revision {first_revision}) to {to}");
-        }
-        Ok(text)
-    }
-
-    /// The flushes in the last `period` of the backup, oldest first.
-    pub fn flushes(&self, period: Duration) -> Result<Vec<Flush>, String> {
-        let end = self.spans()?.last().map_or(0, |span| span.unix_ms[1]);
-        let since = end.saturating_sub(period.as_millis().try_into().unwrap_or(u64::MAX));
-        let is_earlier = |header: &SnapshotHeader| unix_ms_of(header, header.clock) <= since;
-        let (mut flushes, mut reached) = (Vec::new(), LogIndex::ZERO);
-        for snapshot in self.headers.iter().rposition(is_earlier).unwrap_or(0)..self.headers.len() {
-            if self.headers[snapshot].id.index <= reached {
-                continue;
-            }
-            let (machine, _) = self.replay(snapshot, |machine, entry| {
-                let mut before = Revision::ZERO;
-                replay_commands(machine, entry, |machine, done| {
-                    let (unix_ms, revision) = (machine.unix_ms(entry.time), before.next());
-                    let what = machine.flush_after(before).filter(|_| done > 0 && unix_ms >= since);
-                    flushes.extend(what.map(|what| Flush { unix_ms, revision, what }));
-                    before = machine.store().revision();
-                    Continue(())
-                })
+        let (machine, is_reached) =
+            self.replay(file, Some("loading"), |machine, entry| match commands {
+                None if entry.index == index => Break(()),
+                _ => replay_commands(machine, entry, |_, done| match (entry.index, Some(done)) {
+                    at if at == (index, commands) => Break(()),
+                    _ => Continue(()),
+                }),
             })?;
-            reached = machine.last_applied();
-        }
-        Ok(flushes)
+        Ok(if is_reached { Ok(machine) } else { Err(machine.last_applied()) })
     }
 }

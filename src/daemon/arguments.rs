@@ -124,9 +124,10 @@ pub enum SnapshotSubcommands {
     /// Verify a backup and summarize its contents
     ///
     /// For the directory of a continuous backup, lists the periods that can be restored, the gaps
-    /// between them, and the recent FLUSHALL and FLUSHDB commands.
+    /// between them, the damaged files, and the recent FLUSHALL and FLUSHDB commands. The exit code is
+    /// 1 if damage prevents a restore of the latest state.
     Inspect {
-        /// The backup: a file, or the directory of a continuous backup
+        /// The backup: a file, the directory of a continuous backup, or an s3:// URL of either
         file: PathBuf,
 
         /// For a directory: list the flushes in this period before the backup's end
@@ -142,12 +143,14 @@ pub enum SnapshotSubcommands {
 
 #[derive(Args, Debug)]
 pub struct RestoreArguments {
-    /// The backup: a file, - for standard input, or the directory of a continuous backup
+    /// The backup: a file, - for standard input, the directory of a continuous backup, or an s3:// URL
+    /// of either
     pub file: PathBuf,
 
-    /// From a directory: restore the state at this UTC time, such as 2026-01-31T14:05:00Z
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    pub until: Option<std::time::SystemTime>,
+    /// From a directory: restore the state at this time, such as 2026-01-31T14:05:00+01:00, seconds
+    /// since 1970 or "10m ago". A time without a zone is UTC
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<raftkv::backup::time::Moment>,
 
     /// From a directory: restore the state before the command or transaction with this revision
     #[arg(long, value_name = "REVISION", conflicts_with = "until")]
@@ -223,8 +226,4 @@ pub struct DemoArguments {
     /// Use TLS on all ports and require a password
     #[arg(long)]
     pub secure: bool,
-}
-
-fn parse_time(text: &str) -> Result<std::time::SystemTime, &'static str> {
-    humantime::parse_rfc3339_weak(text).map_err(|_| "expected UTC, such as 2026-01-31T14:05:00Z")
 }

@@ -12,8 +12,6 @@ pub mod init;
 pub mod inspect;
 mod journal;
 mod log_queue;
-
-mod progress;
 pub mod recover_quorum;
 pub mod run;
 pub mod snapshot;

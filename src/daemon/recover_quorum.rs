@@ -9,6 +9,8 @@ use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use raftkv::backup::location::Location;
+use raftkv::backup::snapshot;
 use raftkv::config::Config;
 use raftkv::kv::machine::StateMachine;
 use raftkv::limits;
@@ -206,7 +208,10 @@ fn is_confirmed(name: &str) -> Result<bool, String> {
 /// Loads the snapshot and applies every entry after it.
 fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine), String> {
     let mut machine = match &recovered.snapshot {
-        Some((header, _)) => state::load(&shelf::path(&config.data_dir.join("snap"), header.id))?,
+        Some((header, _)) => {
+            let path = shelf::path(&config.data_dir.join("snap"), header.id);
+            snapshot::load(&Location::Local(path), Some("loading"))?.1
+        }
         None => StateMachine::default(),
     };
     recovered.entries.iter().for_each(|entry| replay(&mut machine, entry));

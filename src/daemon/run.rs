@@ -48,6 +48,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     }
     config.limits.max_clients = allow_clients(config.limits.max_clients);
     info!("raftkvd {} starting, process {}", env!("CARGO_PKG_VERSION"), std::process::id());
+    config.awaits_restore = super::snapshot::awaiting::check(&config.data_dir);
     let exit_on_signal = match install_signal_handlers() {
         Ok(exit_on_signal) => exit_on_signal,
         Err(error) => return fail(FAULT, &format!("signals: {error}")),

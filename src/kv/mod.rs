@@ -13,6 +13,7 @@ pub(crate) mod engine;
 pub mod error;
 pub mod glob;
 pub mod introspection;
+pub mod key_export;
 pub mod loader;
 pub mod machine;
 pub mod manual;

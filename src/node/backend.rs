@@ -134,6 +134,7 @@ impl Backend {
                 leases: totals.leases,
                 is_mirror: self.replica.store().is_mirror(),
                 backup_time_ms: self.replica.store().backup_time(),
+                backup_gap_ms: self.replica.store().backup_gap_time(),
                 used_bytes: totals.used_bytes as u64,
                 limit_bytes: self.memory_limit(),
                 sessions: totals.sessions,

@@ -107,9 +107,10 @@ impl Node {
             client: node.client.clone(),
             http: node.http.clone().unwrap_or_default(),
         };
-        // Don't bootstrap when joining a cluster or after losing persistent state. Otherwise a
-        // cluster whose disks are all corrupt would bootstrap an empty one.
-        let may_bootstrap = config.join.is_empty() && recovered.recovering.is_none();
+        // Don't bootstrap when joining a cluster, awaiting a restore or after losing persistent
+        // state. Otherwise a cluster whose disks are all corrupt would bootstrap an empty one.
+        let may_bootstrap =
+            config.join.is_empty() && !config.awaits_restore && recovered.recovering.is_none();
         let initial_members = config.cluster.nodes.iter().filter(|_| may_bootstrap);
         let identity = recovered.identity;
         let mut snapshots = Snapshots::new(recovered.snapshot.as_ref());

@@ -91,6 +91,11 @@ pub(super) const FOOTER_BYTES: usize = 16;
 const HEADER_PREFIX_BYTES: usize = 84;
 const GATEWAY_BYTES: usize = 40;
 
+/// The gateway rows that hold a backup's cluster name have this server, which no member can be. Each
+/// has its number as the incarnation, and then this many bytes of the name.
+const NAME_ROWS: ServerId = ServerId(u64::MAX);
+const NAME_ROW_BYTES: usize = 24;
+
 const _: () = assert!(2 * limits::FRAME_BYTES < IS_EARLY as usize);
 
 /// A snapshot's header: all state except the records and sections.
@@ -364,6 +369,32 @@ impl SnapshotHeader {
 
     /// The rows of `gateways` that belong to members.
     pub fn member_gateways(&self) -> &[(GatewayId, Boot, BatchSeq)] {
-        &self.gateways[usize::from(self.cluster_record().row().is_some())..]
+        let rows = &self.gateways[usize::from(self.cluster_record().row().is_some())..];
+        &rows[..rows.partition_point(|(id, ..)| id.server != NAME_ROWS)]
+    }
+
+    /// The cluster's name, which only backups have.
+    pub fn cluster_name(&self) -> Option<String> {
+        let rows = self.gateways.iter().filter(|(id, ..)| id.server == NAME_ROWS);
+        let words = rows.flat_map(|(id, boot, seq)| [id.admitted.0, boot.0, seq.0]);
+        let name: Vec<_> = words.flat_map(u64::to_le_bytes).take_while(|byte| *byte != 0).collect();
+        String::from_utf8(name).ok().filter(|name| !name.is_empty())
+    }
+
+    /// Stores the cluster's name in rows after those of the members, if there is space for them.
+    pub(crate) fn set_cluster_name(&mut self, name: &str) {
+        self.gateways.retain(|(id, ..)| id.server != NAME_ROWS);
+        let chunks = name.as_bytes().chunks(NAME_ROW_BYTES);
+        if self.gateways.len() + chunks.len() > limits::MEMBERS + 1 {
+            return;
+        }
+        for (number, chunk) in (0..).zip(chunks) {
+            let mut row = [0; NAME_ROW_BYTES];
+            row[..chunk.len()].copy_from_slice(chunk);
+            let word = |at: usize| LittleEndian::read_u64(&row[at..]);
+            let (incarnation, admitted) = (Incarnation(number), LogIndex(word(0)));
+            let id = GatewayId { server: NAME_ROWS, incarnation, admitted };
+            self.gateways.push((id, Boot(word(8)), BatchSeq(word(16))));
+        }
     }
 }

@@ -8,7 +8,6 @@
 //! corruption is never repaired silently.
 
 #[doc(hidden)]
-pub mod archive;
 mod compat;
 pub mod error;
 pub mod inspection;

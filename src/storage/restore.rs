@@ -18,6 +18,10 @@ use super::{Options, Purpose, Storage, lock};
 use crate::limits;
 use crate::types::{ClusterId, Identity, Incarnation, Lineage, SnapshotId, SnapshotKind};
 
+/// The empty file that marks a directory whose data will come from a restored node.
+#[doc(hidden)]
+pub const AWAITS_RESTORE: &str = "awaits-restore";
+
 /// Builds a data directory from a snapshot.
 pub struct DirectoryBuilder {
     storage: Storage,
@@ -29,7 +33,7 @@ pub struct DirectoryBuilder {
 
 /// Whether a directory that contains `name` can still count as empty.
 fn is_ignorable(name: &str) -> bool {
-    name == "LOCK" || name == "lost+found"
+    name == "LOCK" || name == "lost+found" || name == AWAITS_RESTORE
 }
 
 impl DirectoryBuilder {

@@ -18,7 +18,7 @@ fn named(path: &Path, problem: impl Display) -> String {
 }
 
 #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds without CMake")]
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from backups import Backup
 from harness import BIN, FROM_SNAPSHOT, LONG_REQUESTS, SLOW_SCRIPTS, Cluster
 
 
@@ -66,6 +67,11 @@ def new_node(new_cluster, bootstrapped_data):
 @pytest.fixture
 def node(new_node):
     return new_node()
+
+
+@pytest.fixture
+def backup(new_cluster):
+    return Backup(new_cluster)
 
 
 @pytest.fixture

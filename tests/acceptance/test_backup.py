@@ -3,76 +3,18 @@
 import json
 import shutil
 import time
-from datetime import UTC, datetime
+from datetime import datetime
 
 import pytest
-import requests
-from harness import MIB, SMALL_LOG, TIMEOUT_S, paused, wait_for
+from backups import metric, now
+from harness import MIB, SMALL_LOG, paused, wait_for
 from keyspace import populate, replace_leader, run, select
 from test_dump import FUTURE_MS, LIBRARY
-from transfer import Background, assert_equal, cli, execute, text_of, writing
+from transfer import assert_equal, cli, execute, writing
 
 
 def revision(node):
     return node.info()["raft_revision"]
-
-
-def now():
-    """A time after all earlier writes and before all later ones."""
-    time.sleep(0.1)
-    moment = datetime.now(UTC)
-    time.sleep(0.1)
-    return moment.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-
-
-class Backup:
-    def __init__(self, new_cluster):
-        self.new_cluster, self.owner = new_cluster, new_cluster(0)
-        self.path = self.owner.root / "backup"
-
-    def start(self, node, *flags):
-        self.tool = Background(self.owner, node, "backup", self.path, *flags)
-        self.tool.wait_until("a snapshot", lambda: self.files("*.rkv"))
-
-    def files(self, pattern):
-        return sorted(self.path.glob(f"*/{pattern}"))
-
-    def stop(self, node):
-        """Stop once the backup has all that `node` has committed."""
-        mark = b"mark %d" % time.monotonic_ns()
-        node.call("SET", "mark", mark)
-        self.tool.wait_until(
-            "the last write", lambda: any(mark in log.read_bytes() for log in self.files("log-*"))
-        )
-        self.tool.stop()
-
-    def inspect(self, *flags):
-        return execute("raftkvd", "snapshot", "inspect", self.path, *flags).stdout.decode()
-
-    def describe(self, *flags):
-        (lineage,) = json.loads(self.inspect("--json", *flags))["lineages"]
-        return lineage
-
-    def try_restore(self, *flags, source=None, **options):
-        (node,) = self.new_cluster(1).nodes
-        arguments = ["restore", source or self.path, "-c", node.write_config(), *flags]
-        return node, text_of(execute("raftkvd", "snapshot", *arguments, **options))
-
-    def restore(self, *flags, **options):
-        node, _ = self.try_restore(*flags, **options)
-        node.start()
-        node.wait_healthy()
-        return node
-
-    def refusal(self, *flags, code=1, **options):
-        node, output = self.try_restore(*flags, code=code, **options)
-        assert not list(node.data.glob("*")), "the data directory was written"
-        return output
-
-
-@pytest.fixture
-def backup(new_cluster):
-    return Backup(new_cluster)
 
 
 def test_flushall_is_undone_under_load(backup, node):
@@ -297,8 +239,7 @@ def test_restored_cluster_gets_its_own_lineage_and_higher_revisions(backup, node
 @pytest.mark.slow
 def test_age_is_a_metric(backup, node):
     def ages():
-        lines = requests.get(f"{node.url}/metrics", timeout=TIMEOUT_S).text.splitlines()
-        return [float(it.split()[1]) for it in lines if it.startswith("raftkv_backup_age_seconds")]
+        return metric(node, "age_seconds")
 
     assert ages() == []
     backup.start(node)

@@ -15,14 +15,15 @@ const LAYERS: [(&[&str], bool); 7] = [
     (&["proto", "config"], true),
     (&["raft", "kv", "sys", "tls"], false),
     (&["node", "storage"], false),
-    (&["driver"], false),
+    (&["driver", "backup"], false),
     (&["event_loop", "sim", "client"], false),
     (&["main", "daemon", "tools"], true),
 ];
 
 /// The modules of `kv`, lowest first. Each may import only from itself and from earlier ones.
 const KV_ORDER: &str = "unsupported error glob engine rng state dispatch acl script commands table \
-                        introspection manual versions machine loader rdb_export trial compat";
+                        introspection manual versions machine loader rdb_export key_export trial \
+                        compat";
 
 /// The modules that make decisions, and so must behave the same in the simulator.
 const PURE: [&str; 4] = ["raft", "kv", "node", "proto"];

@@ -40,11 +40,11 @@ pub struct ConnectArguments {
 
     /// The password; other users of this machine can see flags [env: RAFTKV_PASSWORD]
     #[arg(short = 'a', long, alias = "pass")]
-    password: Option<String>,
+    pub password: Option<String>,
 
     /// A file with the password
     #[arg(long, value_name = "FILE", env = "RAFTKV_PASSWORD_FILE")]
-    password_file: Option<PathBuf>,
+    pub password_file: Option<PathBuf>,
 
     /// The database number
     #[arg(long, value_name = "NUMBER")]

@@ -36,6 +36,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use raftkv::backup::location::Location;
 use raftkv::client::{Client, ClientError, Doubt, LinkError, Options, Wire};
 use raftkv::limits;
 use raftkv::proto::args::Args;
@@ -66,7 +67,9 @@ Examples:
   rkv-cli snapshot save FILE             back up a running cluster; restore with
                                          raftkvd snapshot restore FILE. Without a majority, --stale
                                          saves the node's local state
-  rkv-cli backup DIR                     keep backing up, for restores to any point in time
+  rkv-cli backup DIR                     keep backing up, for restores to any point in time; DIR
+                                         and FILE can be s3://BUCKET/PREFIX
+  rkv-cli import DIR --until '10m ago'   bring back lost keys from a backup while the cluster runs
   rkv-cli import redis://HOST:6379       copy all keys from Redis; export copies them back
   rkv-cli import dump.rdb                the same with an RDB file
   rkv-cli import redis://HOST --follow   mirror a Redis that is in use; --finish cuts over
@@ -335,10 +338,10 @@ fn is_shutdown(args: &[Vec<u8>]) -> bool {
 
 /// `snapshot save FILE`
 fn run_save(wanted: Result<save::Save, String>, options: &Options) -> ExitCode {
-    let Options { endpoints, wire, reply_timeout, .. } = options;
+    let wanted = wanted.and_then(|wanted| Ok((Location::parse(wanted.file.as_os_str())?, wanted)));
     let (problem, outcome) = match wanted {
         Err(usage) => (usage, Outcome::BadUsage),
-        Ok(wanted) => match save::save(endpoints, *wire, *reply_timeout, &wanted) {
+        Ok((location, wanted)) => match save::save(options, &wanted, &location) {
             Ok(text) => {
                 // The backup is complete even if this message cannot be printed.
                 let _ = if wanted.is_stdout() {
@@ -393,7 +396,7 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
     } else if migrate::handles(command) {
         Ok(migrate::run(&options, command, arguments.connect.db))
     } else if backup::handles(command) {
-        Ok(backup::run(&options, command))
+        Ok(backup::run(&options, command, &arguments.connect))
     } else if !command.is_empty() {
         session.run(command)
     } else if is_prompt {

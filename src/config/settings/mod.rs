@@ -56,6 +56,9 @@ pub struct Settings {
     pub(crate) drain: Duration,
     /// Redis clients get `LOADING` in place of `CLUSTERDOWN`.
     pub(crate) reports_loading: bool,
+    /// The data directory was prepared for a restore, so this node must not help bootstrap a cluster.
+    #[doc(hidden)]
+    pub awaits_restore: bool,
 }
 
 impl Settings {
@@ -134,6 +137,7 @@ impl From<Config> for Settings {
             has_explicit_max_memory: config.limits.max_memory > 0,
             drain: Duration::ZERO,
             reports_loading: false,
+            awaits_restore: false,
             config,
             slowlog_threshold_us: 10_000,
             slowlog_max_len: limits::SLOWLOG_DEFAULT,

@@ -3,72 +3,96 @@
 //! The whole file is verified first. Nothing is summarized from a corrupt one.
 
 use std::fmt::Write as _;
+use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use raftkv::backup::Result;
+use raftkv::backup::history::{History, with_histories};
+use raftkv::backup::location::Location;
+use raftkv::backup::periods::{Flush, Period};
+use raftkv::backup::snapshot::{Contents, MIGRATION_WARNING, verify};
+use raftkv::backup::time::show_time;
 use raftkv::kv::machine::Flushed;
+use raftkv::node::restore::unix_ms_of;
 use raftkv::raft::membership::{Member, Membership};
 use serde_json::{Value, json};
 
-use super::history::{Flush, History, Span, show_time};
-use super::{Contents, verify};
 use crate::daemon::inspect::json::hex;
-use crate::daemon::{FAULT, fail};
+use crate::daemon::{FAULT, USAGE, fail};
 
-/// Exits with 0, or with 1 if the file is not an intact snapshot.
+/// What to print, and why the backup is unusable if it is.
+struct Summary {
+    text: String,
+    problem: Option<String>,
+}
+
+/// Exits with 0, or with 1 if damage prevents a restore of the latest state.
 pub fn inspect(path: &Path, last: Duration, json: bool) -> ExitCode {
-    let show = if json { as_json } else { as_table };
-    let text = match path.is_dir() {
-        true => describe_directory(path, last, json),
-        false => verify(path).map(|contents| show(path, &contents)),
+    let location = match Location::parse(path.as_os_str()) {
+        Ok(location) => location,
+        Err(error) => return fail(USAGE, &error.message),
     };
-    match text {
-        Ok(text) => {
-            print!("{text}");
-            ExitCode::SUCCESS
+    let summary = location.is_directory().and_then(|is_directory| match is_directory {
+        true => with_histories(&location, |histories| describe_directory(histories, last, json)),
+        false => {
+            let show = if json { as_json } else { as_table };
+            Ok(Summary {
+                text: show(&location, &verify(&location, Some("verifying"))?),
+                problem: None,
+            })
         }
-        Err(problem) => fail(FAULT, &problem),
+    });
+    match summary {
+        Ok(Summary { text, problem }) => match std::io::stdout().write_all(text.as_bytes()) {
+            Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+                fail(FAULT, &format!("stdout: {error}"))
+            }
+            _ => problem.map_or(ExitCode::SUCCESS, |problem| fail(FAULT, &problem)),
+        },
+        Err(error) => fail(FAULT, &error.message),
     }
 }
 
 /// Describes each lineage of a continuous backup, with the flushes of its `last` period.
-fn describe_directory(path: &Path, last: Duration, json: bool) -> Result<String, String> {
-    let (mut text, mut lineages) = (String::new(), Vec::new());
-    for history in History::find(path)? {
-        text += &format!("{}\n", history.directory.display());
-        let (mut spans, mut flushes, mut reached) = (Vec::new(), Vec::new(), None);
-        for Span { entries: [first, last], unix_ms, first_revision } in history.spans()? {
-            let [from, to] = unix_ms.map(show_time);
-            text.extend(reached.replace(last).map(|reached| gap_line([reached, first])));
-            text += &format!("  restorable   {from} (revision {first_revision}) to {to}\n");
-            spans.push(json!({"from": from, "to": to, "first_revision": first_revision.0}));
-        }
-        text.extend(history.final_gap().map(gap_line));
-        for Flush { unix_ms, revision, what } in history.flushes(last)? {
-            let (time, (name, database)) = (
-                show_time(unix_ms),
-                match what {
-                    Flushed::All => ("FLUSHALL".to_owned(), None),
-                    Flushed::Database(number) => (format!("FLUSHDB {number}"), Some(number)),
-                },
-            );
+fn describe_directory(histories: &[History], last: Duration, json: bool) -> Result<Summary> {
+    let (mut text, mut lineages, mut problem) = (String::new(), Vec::new(), None);
+    for history in histories {
+        let (survey, directory) = (history.survey()?, history.location().to_string());
+        text += &format!("{directory}\n");
+        text.extend(survey.cluster_name().map(|name| format!("  cluster      {name}\n")));
+        text += &survey.to_string();
+        let mut flushes = Vec::new();
+        for Flush { unix_ms, revision, what } in history.flushes(&survey, last)? {
+            let time = show_time(unix_ms);
+            let (name, database) = match what {
+                Flushed::All => ("FLUSHALL".to_owned(), None),
+                Flushed::Database(number) => (format!("FLUSHDB {number}"), Some(number)),
+            };
             text += &format!("  {name:<12} {time}: undo with --before-revision {revision}\n");
             flushes.push(json!({"time": time, "revision": revision.0, "database": database}));
         }
-        let directory = history.directory.to_string_lossy();
+        text.extend(survey.is_migrating.then(|| format!("  warning      {MIGRATION_WARNING}\n")));
+        if let Some(damage) = survey.damage.last().filter(|_| survey.ends_in_gap()) {
+            problem = Some(format!("the latest state of {directory} cannot be restored; {damage}"));
+        }
+        let periods = survey.periods.iter().map(|Period { unix_ms, first_revision, .. }| {
+            let [from, to] = unix_ms.map(show_time);
+            json!({"from": from, "to": to, "first_revision": first_revision.0})
+        });
         lineages.push(json!({
             "directory": directory,
-            "restorable": spans,
-            "ends_in_gap": history.final_gap().is_some(),
+            "cluster_name": survey.cluster_name(),
+            "restorable": Value::from_iter(periods),
+            "ends_in_gap": survey.ends_in_gap(),
+            "damaged": survey.damage,
+            "migration_in_progress": survey.is_migrating,
             "flushes": flushes,
         }));
     }
-    Ok(if json { format!("{}\n", json!({"lineages": lineages})) } else { text })
-}
-
-fn gap_line([reached, next]: [raftkv::types::LogIndex; 2]) -> String {
-    format!("  GAP          the log after entry {reached} is missing up to entry {next}\n")
+    let text = if json { format!("{}\n", json!({"lineages": lineages})) } else { text };
+    Ok(Summary { text, problem })
 }
 
 fn members(contents: &Contents) -> Vec<Member> {
@@ -80,12 +104,16 @@ fn role(member: &Member) -> &'static str {
     if member.is_learner() { "learner" } else { "voter" }
 }
 
-fn as_table(path: &Path, contents: &Contents) -> String {
+fn as_table(location: &Location, contents: &Contents) -> String {
     let Contents { header, end, .. } = contents;
-    let mut text = format!("{}: intact\n", path.display());
+    let mut text = format!("{location}: intact\n");
     let mut line = |name: &str, value: String| {
         writeln!(text, "  {name:<12} {value}").expect("writing to a String cannot fail");
     };
+    if let Some(name) = header.cluster_name() {
+        line("cluster name", name);
+    }
+    line("time", show_time(unix_ms_of(header, header.clock)));
     line("bytes", end.bytes.to_string());
     line("records", format!("{}, {} of them with a TTL", end.records, contents.expiring));
     line("keys", format!("{} bytes", contents.key_bytes));
@@ -101,11 +129,14 @@ fn as_table(path: &Path, contents: &Contents) -> String {
         let value = format!("{}, peer {}, client {}", role(&member), member.peer, member.client);
         line(&format!("member {}", member.id), value);
     }
+    if contents.is_migrating {
+        line("warning", MIGRATION_WARNING.to_owned());
+    }
     text
 }
 
-fn as_json(path: &Path, contents: &Contents) -> String {
-    let Contents { header, end, key_bytes, value_bytes, expiring } = contents;
+fn as_json(location: &Location, contents: &Contents) -> String {
+    let Contents { header, end, key_bytes, value_bytes, expiring, is_migrating } = contents;
     let members = members(contents).into_iter().map(|member| {
         json!({
             "id": member.id.0,
@@ -116,7 +147,10 @@ fn as_json(path: &Path, contents: &Contents) -> String {
         })
     });
     let object = json!({
-        "file": path.to_string_lossy(),
+        "file": location.to_string(),
+        "cluster_name": header.cluster_name(),
+        "time": show_time(unix_ms_of(header, header.clock)),
+        "migration_in_progress": is_migrating,
         "bytes": end.bytes,
         "records": end.records,
         "expiring": expiring,

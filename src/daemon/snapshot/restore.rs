@@ -6,13 +6,18 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
+use raftkv::backup::history::{Point, Restored, only_lineage, with_histories};
+use raftkv::backup::location::Location;
+use raftkv::backup::snapshot::{self, MIGRATION_WARNING, for_each_chunk, name_warning};
+use raftkv::backup::time::show_time;
+use raftkv::backup::{Error, ErrorKind};
 use raftkv::config::{Config, NodeConfig};
 use raftkv::kv::machine::StateMachine;
 use raftkv::node::restore::{NewCluster, SnapshotRewriter, restored_header, unix_ms_of};
@@ -20,8 +25,7 @@ use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::storage::restore::DirectoryBuilder;
 use raftkv::types::{Lineage, Revision, WallClock};
 
-use super::history::{History, Point, show_time};
-use super::{for_each_chunk, state, verify};
+use super::{awaiting, state};
 use crate::daemon::arguments::RestoreArguments;
 use crate::daemon::{FAULT, USAGE, fail, storage_options};
 
@@ -30,19 +34,29 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     if !arguments.node.join.is_empty() {
         return fail(USAGE, "restore creates a new cluster and cannot be used with --join");
     }
-    if !arguments.file.is_dir()
-        && (arguments.until.is_some() || arguments.before_revision.is_some())
-    {
-        return fail(
-            USAGE,
-            "--until and --before-revision need the directory of a continuous backup",
-        );
-    }
+    let location = match Location::parse(arguments.file.as_os_str()) {
+        Ok(location) => location,
+        Err(error) => return fail(USAGE, &error.message),
+    };
+    let point = match location.is_directory() {
+        Ok(true) => Some(Point::of(arguments.until, arguments.before_revision)),
+        Ok(false) if arguments.until.is_none() && arguments.before_revision.is_none() => None,
+        Ok(false) => {
+            let rule = "--until and --before-revision need the directory of a continuous backup";
+            return fail(USAGE, &format!("{rule}, and {location} is not one"));
+        }
+        Err(error) => return fail(FAULT, &error.message),
+    };
     let config = match arguments.node.parse() {
         Ok(config) => config,
         Err(problem) => return fail(USAGE, &problem),
     };
-    match restore_into(arguments, &config) {
+    arguments.until.iter().for_each(|moment| eprintln!("{}", moment.explain()));
+    let backup = match point {
+        Some(point) => open_directory(&location, point, &config),
+        None => open_file(&location, &config),
+    };
+    match backup.and_then(|backup| restore_into(backup, arguments.cluster, &config)) {
         Ok(text) => {
             print!("{text}");
             ExitCode::SUCCESS
@@ -53,45 +67,55 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
 
 /// A verified backup.
 enum Source {
-    /// A snapshot file. If it came from standard input, the copy is kept open.
-    File(PathBuf, Option<File>),
+    /// A local snapshot file. If it is a temporary copy, that is kept open.
+    File(Location, Option<File>),
     State(Box<StateMachine>),
 }
 
-fn open(arguments: &RestoreArguments) -> Result<(Source, SnapshotHeader), String> {
-    let path = &arguments.file;
-    if path.is_dir() {
-        let point = match (arguments.until, arguments.before_revision) {
-            (Some(time), _) => Point::Until(unix_ms(time)),
-            (_, Some(revision)) => Point::BeforeRevision(Revision(revision)),
-            _ => Point::Latest,
-        };
-        let histories = History::find(path)?;
-        let [history] = &histories[..] else {
-            let names = histories.iter().map(|it| format!("\n  {}", it.directory.display()));
-            let names: String = names.collect();
-            return Err(format!(
-                "the backup has several lineages; name one (oldest first):{names}"
-            ));
-        };
-        let mut machine = history.state_at(point)?;
-        let header = state::header_of(&mut machine, history.header().cluster)?;
-        return Ok((Source::State(machine.into()), header));
+fn warn(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
+    warnings.into_iter().for_each(|warning| eprintln!("warning: {warning}"));
+}
+
+fn open_directory(
+    location: &Location,
+    point: Point,
+    config: &Config,
+) -> Result<(Source, SnapshotHeader), String> {
+    let Restored { mut machine, header } = with_histories(location, |histories| {
+        let history = only_lineage(histories)?;
+        let restored = history.state_at(point)?;
+        warn(history.skipped());
+        warn(name_warning(&restored.header, history.lineage(), &config.cluster.name));
+        Ok(restored)
+    })?;
+    warn(snapshot::is_migrating(&machine).then_some(MIGRATION_WARNING));
+    let header = state::header_of(&mut machine, header.cluster)?;
+    Ok((Source::State(machine.into()), header))
+}
+
+/// The file is read twice, so standard input and a remote file are copied first.
+fn open_file(location: &Location, config: &Config) -> Result<(Source, SnapshotHeader), String> {
+    let is_stdin = matches!(location, Location::Local(path) if path == Path::new("-"));
+    let name = if is_stdin { "standard input".to_owned() } else { location.to_string() };
+    let mut copy = None;
+    if is_stdin || matches!(location, Location::Remote(..)) {
+        let place = format!("cannot copy {name} to TMPDIR ({})", std::env::temp_dir().display());
+        let failed = |error| Error::of_io(&place, &error);
+        let file = copy.insert(tempfile::tempfile().map_err(failed)?);
+        match is_stdin {
+            true => io::copy(&mut io::stdin(), file).map(drop).map_err(failed)?,
+            false => for_each_chunk(location, Some("downloading"), |chunk| {
+                io::Write::write_all(file, chunk).map_err(failed)
+            })?,
+        }
     }
-    let copy = (path == Path::new("-")).then(|| {
-        let mut copy = tempfile::tempfile()?;
-        io::copy(&mut io::stdin(), &mut copy).map(|_| copy)
-    });
-    let copy =
-        copy.transpose().map_err(|error| format!("cannot buffer standard input: {error}"))?;
-    let path =
-        copy.as_ref().map_or(path.clone(), |it| format!("/proc/self/fd/{}", it.as_raw_fd()).into());
-    let renamed = |problem: String| match copy {
-        Some(_) => problem.replace(&*path.to_string_lossy(), "standard input"),
-        None => problem,
-    };
-    let header = verify(&path).map_err(renamed)?.header;
-    Ok((Source::File(path, copy), header))
+    let path = copy.as_ref().map(|copy| format!("/proc/self/fd/{}", copy.as_raw_fd()));
+    let local = path.map_or(location.clone(), |path| Location::Local(path.into()));
+    let contents = snapshot::verify(&local, Some("verifying"))
+        .map_err(|error| error.message.replacen(&local.to_string(), &name, 1))?;
+    warn(name_warning(&contents.header, None, &config.cluster.name));
+    warn(contents.is_migrating.then_some(MIGRATION_WARNING));
+    Ok((Source::File(local, copy), contents.header))
 }
 
 /// Writes a snapshot file as the new cluster's. Returns its number of records and its revision.
@@ -99,14 +123,15 @@ fn rewrite(
     directory: &mut DirectoryBuilder,
     (new, nodes): (NewCluster, &[NodeConfig]),
     header: &SnapshotHeader,
-    path: &Path,
+    file: &Location,
 ) -> Result<(u64, Revision), String> {
     let header = restored_header(header, &new).map_err(|error| error.to_string())?;
     let mut rewriter = SnapshotRewriter::new(new).with_members(nodes);
-    for_each_chunk(path, "restoring", |bytes| {
+    for_each_chunk(file, Some("restoring"), |bytes| {
         let mut output = Vec::new();
-        rewriter.feed(bytes, &mut output).map_err(|error| error.to_string())?;
-        directory.write(header.id, output).map_err(|error| error.to_string())
+        rewriter.feed(bytes, &mut output).map_err(|it| Error::new(ErrorKind::Damaged, file, it))?;
+        let written = directory.write(header.id, output);
+        written.map_err(|error| Error { kind: ErrorKind::Unavailable, message: error.to_string() })
     })?;
     let mut output = Vec::new();
     let (_, end) = rewriter.finish(&mut output).map_err(|error| error.to_string())?;
@@ -114,14 +139,20 @@ fn rewrite(
     Ok((end.records, header.revision))
 }
 
-fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String, String> {
-    let (source, header) = open(arguments)?;
-    let nodes = if arguments.cluster { &config.cluster.nodes[..] } else { &[] };
+/// With `is_cluster`, all nodes of the configuration become members.
+fn restore_into(
+    (source, header): (Source, SnapshotHeader),
+    is_cluster: bool,
+    config: &Config,
+) -> Result<String, String> {
+    let nodes = if is_cluster { &config.cluster.nodes[..] } else { &[] };
     if let Some(first) = nodes.first().filter(|first| first.id != config.id) {
         DirectoryBuilder::check_empty(&config.data_dir).map_err(|error| error.to_string())?;
+        awaiting::mark(&config.data_dir)
+            .map_err(|error| format!("{}: {error}", config.data_dir.display()))?;
         return Ok(format!(
             "the backup is valid, and {} is empty\n\
-             restore on server {} too, then start all nodes: this one copies the data from there\n",
+             restore on server {} too, then start all nodes: this one waits for the data from there\n",
             config.data_dir.display(),
             first.id
         ));
@@ -132,15 +163,15 @@ fn restore_into(arguments: &RestoreArguments, config: &Config) -> Result<String,
         DirectoryBuilder::begin(&options, lineage).map_err(|error| error.to_string())?;
     let new = (new_cluster(config, &founding), nodes);
     let (records, revision) = match source {
-        Source::File(path, _copy) => rewrite(&mut founding, new, &header, &path)?,
+        Source::File(file, _copy) => rewrite(&mut founding, new, &header, &file)?,
         Source::State(mut machine) => {
             let revision = state::write(&mut founding, new, &header, &mut machine)?;
-            let time = show_time(unix_ms_of(&header, header.clock));
-            println!("the data is as of {time}, revision {}", header.revision);
             (machine.store().stored() as u64, revision)
         }
     };
     founding.finish().map_err(|error| error.to_string())?;
+    let time = show_time(unix_ms_of(&header, header.clock));
+    println!("the data is as of {time}, revision {}", header.revision);
     let (own, name) = (config.own(), &config.cluster.name);
     if nodes.len() > 1 {
         return Ok(format!(

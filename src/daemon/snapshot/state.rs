@@ -1,10 +1,8 @@
-//! A state machine outside a node: loaded from a file, and written as a new cluster's snapshot.
+//! Writes a state machine outside a node as a new cluster's snapshot.
 
-use std::path::Path;
-
+use raftkv::backup::progress::Progress;
 use raftkv::config::NodeConfig;
 use raftkv::kv::command_set::THIS;
-use raftkv::kv::loader::Loader;
 use raftkv::kv::machine::StateMachine;
 use raftkv::limits;
 use raftkv::node::restore::{
@@ -14,16 +12,6 @@ use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use raftkv::storage::restore::DirectoryBuilder;
 use raftkv::types::{ClusterId, Revision};
-
-use super::for_each_chunk;
-use crate::daemon::progress::Progress;
-
-/// Loads a snapshot file.
-pub fn load(path: &Path) -> Result<StateMachine, String> {
-    let mut loader = Loader::new();
-    for_each_chunk(path, "loading", |bytes| loader.feed(bytes).map_err(|error| error.to_string()))?;
-    Ok(loader.finish().map_err(|error| format!("{}: {error}", path.display()))?.1)
-}
 
 /// The header that a snapshot of `machine` would have. Fails for an unknown command set.
 pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<SnapshotHeader, String> {

@@ -49,4 +49,5 @@ pub mod prelude {
     pub const SET_3: CommandSet = CommandSet::THIRD;
     /// The command set of release 0.3.0.
     pub const SET_4: CommandSet = CommandSet::FOURTH;
+    pub const SET_5: CommandSet = CommandSet::FIFTH;
 }

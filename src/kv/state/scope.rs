@@ -26,7 +26,7 @@ pub const FUNCTIONS: u8 = PAGES + 7;
 /// One record with an empty key: the position of a live import. From command set 4.
 pub const MIRROR: u8 = PAGES + 8;
 /// One record with an empty key: the Unix time in milliseconds, little-endian, up to which a
-/// continuous backup is complete. From command set 4.
+/// continuous backup is complete. From command set 4. From 5, the time of its last gap may follow.
 pub const BACKUP: u8 = PAGES + 9;
 /// The hashes that have field deadlines. From command set 4.
 pub const FIELD_DEADLINES: u8 = PAGES + 10;

@@ -48,10 +48,18 @@ pub fn all(metrics: &Metrics<'_>) -> impl Iterator<Item = Family> {
             Sample::Integer(metrics.raft.cluster_time.0.saturating_sub(ms) / 1000),
         )
     });
+    let backup_gap = metrics.store.backup_gap_ms.map(|ms| {
+        single(
+            "backup_gap_timestamp_seconds",
+            "When the continuous backup last found a period that it cannot restore.",
+            Sample::Integer(ms / 1000),
+        )
+    });
     scalars(metrics)
         .into_iter()
         .chain(expiry)
         .chain(backup_age)
+        .chain(backup_gap)
         .chain(breakdowns(metrics))
         .chain(durations(metrics))
 }

@@ -86,6 +86,8 @@ pub struct StoreMetrics {
     pub is_mirror: bool,
     /// The Unix time up to which the continuous backup is complete, if one has reported.
     pub backup_time_ms: Option<u64>,
+    /// The Unix time at which that backup last found a gap.
+    pub backup_gap_ms: Option<u64>,
     /// Keys and keys with a TTL, per database.
     pub databases: Vec<(usize, usize)>,
 }

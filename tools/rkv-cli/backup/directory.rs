@@ -1,183 +1,225 @@
-//! The backup's files for one lineage: appending to the log, taking snapshots, and retention.
-//! `raftkv::storage::archive` describes the files.
+//! Appends the log of one lineage to files in a local directory. `raftkv::backup::archive` describes
+//! the files.
+//!
+//! After any error, the caller drops the [`Directory`] and opens it again, which cuts off a torn write.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use raftkv::client::Options;
-use raftkv::proto::log_archive;
-use raftkv::storage::archive::{Archive, log_name, snapshot_name};
+use raftkv::backup::archive::{Archive, directory_name, log_name};
+use raftkv::backup::location::Location;
+use raftkv::backup::{Error, ErrorKind, Result};
+use raftkv::proto::entry::Entry;
 use raftkv::types::LogIndex;
 use rustix::fs::{FlockOperation, flock};
 
-use super::log;
-use crate::save;
+use super::status::Position;
 
 /// A log file is completed at this size.
 const LOG_FILE_BYTES: u64 = 64 * 1024 * 1024;
-/// A snapshot is due after this much log, or `SNAPSHOT_FACTOR` times the last one's size if that is
-/// more. That bounds the replay of a restore.
-const SNAPSHOT_LOG_BYTES: u64 = 1024 * 1024 * 1024;
-const SNAPSHOT_FACTOR: u64 = 4;
-const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
-const DOWNLOAD: &str = "snapshot.tmp";
 
-#[derive(Clone, Copy)]
-pub struct Schedule {
-    pub keep: Duration,
-    pub snapshot_every: Duration,
-    pub seal_every: Duration,
+pub fn named(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| Error::of_io(path.display(), &error)
+}
+
+pub fn create_file(path: &Path) -> Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(true).mode(0o600);
+    options.open(path).map_err(named(path))
+}
+
+/// Creates a directory durably, if it is missing.
+pub fn create_directory(path: &Path) -> Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(named(path))?;
+    sync_directory(&path.join(".."))
+}
+
+pub fn sync_directory(path: &Path) -> Result<()> {
+    File::open(path).and_then(|directory| directory.sync_all()).map_err(named(path))
+}
+
+/// Fails unless `path` is still the name of `file`, and has the size that this process has written.
+/// Writes to a deleted file succeed, so nothing else would notice.
+fn check_in_place(file: &File, path: &Path, bytes: u64) -> Result<()> {
+    let own = file.metadata().map_err(named(path))?;
+    let found = path.metadata().map(|found| (found.dev(), found.ino(), found.len()));
+    match found.is_ok_and(|found| found == (own.dev(), own.ino(), bytes)) {
+        true => Ok(()),
+        false => {
+            let problem = "another program has deleted, moved or changed it";
+            Err(Error::new(ErrorKind::Missing, path.display(), problem))
+        }
+    }
+}
+
+/// Keeps other processes out of the backup's directory until it is dropped.
+pub struct Lock {
+    file: File,
+    path: PathBuf,
+}
+
+impl Lock {
+    /// Also creates the directory.
+    pub fn acquire(root: &Path) -> Result<Lock> {
+        create_directory(root)?;
+        let path = root.join("lock.tmp");
+        let file = create_file(&path)?;
+        let in_use = Error::new(ErrorKind::Refused, root.display(), "another backup is using it");
+        let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
+        locked.map(|()| Lock { file, path }).or(Err(in_use))
+    }
+
+    /// Fails if the directory is no longer the one that was locked.
+    pub fn check(&self) -> Result<()> {
+        check_in_place(&self.file, &self.path, 0)
+    }
 }
 
 struct OpenLog {
     file: File,
     first: LogIndex,
     bytes: u64,
-    since: Instant,
-}
-
-/// The newest snapshot, from which the log is complete.
-struct Base {
-    taken: SystemTime,
-    bytes: u64,
-    /// The size of the log after it.
-    log_bytes: u64,
+    synced_bytes: u64,
+    /// When it got its first entry.
+    since: Option<Instant>,
 }
 
 pub struct Directory {
     pub lineage: u64,
     path: PathBuf,
-    schedule: Schedule,
+    /// In a spool, complete files are deleted after their upload. An empty open file then keeps the
+    /// position for the next process.
+    is_spool: bool,
     /// The next entry; `None` until the log starts, or starts again after a gap.
     next: Option<LogIndex>,
-    /// The first entry since then.
-    start: LogIndex,
+    synced: LogIndex,
+    /// The newest entry that was written, if it is known.
+    pub last_entry: Option<Entry>,
     open: Option<OpenLog>,
-    base: Option<Base>,
-    download: Option<JoinHandle<Result<LogIndex, String>>>,
-    next_attempt: Instant,
-}
-
-fn named(path: &Path) -> impl Fn(io::Error) -> String {
-    move |error| format!("{}: {error}", path.display())
-}
-
-fn create_file(path: &Path) -> Result<File, String> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600).open(path).map_err(named(path))
-}
-
-fn create_directory(path: &Path) -> Result<(), String> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(named(path))
-}
-
-fn sync_directory(path: &Path) -> Result<(), String> {
-    File::open(path).and_then(|directory| directory.sync_all()).map_err(named(path))
-}
-
-/// Creates the backup's directory, and keeps other processes out of it until the result is dropped.
-pub fn lock(root: &Path) -> Result<File, String> {
-    create_directory(root)?;
-    let file = create_file(&root.join("lock.tmp"))?;
-    let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-    locked.map(|()| file).or(Err(format!("{}: another backup is using it", root.display())))
 }
 
 impl Directory {
     /// Continues where an earlier process has stopped.
-    pub fn open(root: &Path, lineage: u64, schedule: Schedule) -> Result<Directory, String> {
-        let path = root.join(format!("{lineage:016x}"));
+    pub fn open(root: &Path, lineage: u64, is_spool: bool) -> Result<Directory> {
+        let path = root.join(directory_name(lineage));
         create_directory(&path)?;
-        sync_directory(root)?;
-        log(&format!("writing to {}", path.display()));
-        let (start, next_attempt) = (LogIndex::ZERO, Instant::now());
-        let (next, open, base, download) = (None, None, None, None);
-        let mut directory =
-            Directory { lineage, path, schedule, next, start, open, base, download, next_attempt };
-        for log in directory.archive()?.logs {
-            let Some(bytes) = log.open_bytes else { continue };
-            let file = OpenOptions::new().write(true).open(&log.path);
-            let file = file
-                .and_then(|file| file.set_len(bytes).map(|()| file))
-                .map_err(named(&log.path))?;
-            directory.open = Some(OpenLog { file, first: log.first, bytes, since: Instant::now() });
-            directory.next = Some(log.last.next());
-            directory.seal()?;
+        let (next, synced, last_entry, open) = (None, LogIndex::ZERO, None, None);
+        let mut directory = Directory { lineage, path, is_spool, next, synced, last_entry, open };
+        let list = |path: &Path| Archive::list(Location::Local(path.into()));
+        let archive = list(&directory.path)?;
+        for log in archive.logs.iter().filter(|log| log.is_open()) {
+            let (contents, path) = (archive.read_log(log)?, directory.path.join(&log.file.name));
+            let (first, bytes, since) = (log.first, contents.bytes, None);
+            let file = OpenOptions::new().write(true).open(&path).map_err(named(&path))?;
+            file.set_len(bytes).and_then(|()| file.sync_data()).map_err(named(&path))?;
+            directory.open = Some(OpenLog { file, first, bytes, synced_bytes: bytes, since });
+            directory.next = Some(first.plus(contents.entries.len() as u64));
+            directory.close()?;
         }
-        let archive = directory.archive()?;
-        let last_logged = archive.logs.iter().map(|log| log.last).max();
-        directory.next = last_logged.map(LogIndex::next);
-        if let Some((index, path)) = archive.snapshots.last()
-            && Some(archive.reach(*index)) >= last_logged
-        {
-            let sizes = archive.logs_after(*index).filter_map(|log| log.path.metadata().ok());
-            let log_bytes = sizes.map(|log| log.len()).sum();
-            directory.base = Some(Base { log_bytes, ..Base::of(path)? });
-            directory.next = Some(archive.reach(*index).next());
-        }
+        directory.continue_after(&list(&directory.path)?)?;
         Ok(directory)
     }
 
-    fn archive(&self) -> Result<Archive, String> {
-        Archive::open(&self.path).map_err(|error| error.to_string())
+    /// Moves the position to the end of `archive`, unless it is further already. If the last log file
+    /// is damaged, the position is its start, because the nodes may still have its entries.
+    pub fn continue_after(&mut self, archive: &Archive) -> Result<()> {
+        let Some(end) = archive.end().filter(|end| Some(end.next()) >= self.next) else {
+            return self.mark_position();
+        };
+        self.close()?;
+        self.next = Some(end.next());
+        if let Some(log) = archive.logs.iter().find(|log| log.last == end && !log.is_open()) {
+            let mut contents = archive.read_log(log)?;
+            match contents.damage {
+                Some(_) => self.next = Some(log.first),
+                None => self.last_entry = contents.entries.pop(),
+            }
+        }
+        self.mark_position()
     }
 
-    /// The next entry, which is `first` if the log has not started.
-    pub fn start_at(&mut self, first: LogIndex) -> LogIndex {
+    fn mark_position(&mut self) -> Result<()> {
+        let Some(next) = self.next else { return Ok(()) };
+        self.synced = next.prev();
+        if self.is_spool { self.open_log(next).map(drop) } else { Ok(()) }
+    }
+
+    pub fn position(&self) -> Option<Position> {
+        let next = self.next?;
+        let sealed = self.open.as_ref().map_or(next, |open| open.first).prev();
+        Some(Position { lineage: self.lineage, next, synced: self.synced, sealed })
+    }
+
+    /// The position, which is at `first` if the log has not started.
+    pub fn start_at(&mut self, first: LogIndex) -> Result<Position> {
         if self.next.is_none() {
-            self.start = first;
+            self.next = Some(first);
+            self.mark_position()?;
         }
-        *self.next.get_or_insert(first)
+        Ok(self.position().expect("the log has started"))
     }
 
-    /// Gives up the entries that no node has any more.
-    pub fn skip_gap(&mut self) -> Result<(), String> {
-        self.seal()?;
-        if let Some(next) = self.next.take() {
-            log(&format!(
-                "GAP: no node has entry {next} any more; the time from there to the next snapshot \
-                 cannot be restored"
-            ));
+    /// Gives up the entries that no node has any more. Returns the first of them.
+    pub fn skip_gap(&mut self) -> Result<Option<LogIndex>> {
+        self.close()?;
+        self.last_entry = None;
+        Ok(self.next.take())
+    }
+
+    fn open_log(&mut self, first: LogIndex) -> Result<&mut OpenLog> {
+        if self.open.is_none() {
+            let file = create_file(&self.path.join(log_name(first, None)))?;
+            sync_directory(&self.path)?;
+            self.open = Some(OpenLog { file, first, bytes: 0, synced_bytes: 0, since: None });
         }
-        self.base = None;
+        Ok(self.open.as_mut().expect("it was just created"))
+    }
+
+    /// Appends encoded entries, which continue the log up to `last`.
+    pub fn append(&mut self, bytes: &[u8], last: Entry) -> Result<()> {
+        let path = self.path.clone();
+        let open = self.open_log(self.next.expect("the log has started"))?;
+        open.file.write_all(bytes).map_err(named(&path))?;
+        open.bytes += bytes.len() as u64;
+        open.since.get_or_insert_with(Instant::now);
+        (self.next, self.last_entry) = (Some(last.index.next()), Some(last));
         Ok(())
     }
 
-    /// Verifies and appends encoded entries. Returns the last entry of the log.
-    pub fn append(&mut self, bytes: &[u8]) -> Result<LogIndex, String> {
-        let first = self.next.expect("the log has started");
-        let (mut rest, mut next) = (bytes, first);
-        while !rest.is_empty() {
-            let entry = log_archive::take(&mut rest).filter(|entry| entry.index == next);
-            next = entry.ok_or(format!("entry {next} arrived corrupt"))?.index.next();
+    /// Makes the log durable.
+    pub fn sync(&mut self) -> Result<()> {
+        let Some((open, next)) = self.open.as_mut().zip(self.next) else { return Ok(()) };
+        let path = self.path.join(log_name(open.first, None));
+        if let Err(error) = open.file.sync_data() {
+            // The cache may now show bytes that the disk lacks, so they must be written again.
+            let _ = open.file.set_len(open.synced_bytes);
+            return Err(named(&path)(error));
         }
-        if next > first {
-            if self.open.is_none() {
-                let file = create_file(&self.path.join(log_name(first, None)))?;
-                sync_directory(&self.path)?;
-                self.open = Some(OpenLog { file, first, bytes: 0, since: Instant::now() });
-            }
-            let open = self.open.as_mut().expect("it was just created");
-            open.file.write_all(bytes).map_err(named(&self.path))?;
-            open.bytes += bytes.len() as u64;
-            self.base.iter_mut().for_each(|base| base.log_bytes += bytes.len() as u64);
-            self.next = Some(next);
-        }
-        Ok(next.prev())
+        check_in_place(&open.file, &path, open.bytes)?;
+        (open.synced_bytes, self.synced) = (open.bytes, next.prev());
+        Ok(())
     }
 
-    /// Makes the log durable. Returns whether its end can be restored.
-    pub fn sync(&mut self) -> Result<bool, String> {
-        self.open.iter().try_for_each(|open| open.file.sync_data()).map_err(named(&self.path))?;
-        Ok(self.base.is_some())
+    /// Whether the open log file is full, or has had entries for this long.
+    pub fn is_due(&self, period: Duration) -> bool {
+        self.open.as_ref().is_some_and(|open| {
+            open.bytes >= LOG_FILE_BYTES
+                || open.since.is_some_and(|since| since.elapsed() >= period)
+        })
     }
 
-    /// Gives the open log file its final name.
-    pub fn seal(&mut self) -> Result<(), String> {
+    /// Gives the open log file its final name, so that it can be uploaded or copied.
+    pub fn seal(&mut self) -> Result<()> {
+        self.close().and_then(|()| self.mark_position())
+    }
+
+    fn close(&mut self) -> Result<()> {
         self.sync()?;
         let Some((open, next)) = self.open.take().zip(self.next) else { return Ok(()) };
         let path = self.path.join(log_name(open.first, None));
@@ -186,77 +228,5 @@ impl Directory {
             _ => fs::rename(&path, self.path.join(log_name(open.first, Some(next.prev())))),
         };
         result.map_err(named(&path)).and_then(|()| sync_directory(&self.path))
-    }
-
-    /// Completes the log file, takes a snapshot and deletes old files, each if it is due.
-    pub fn maintain(&mut self, endpoint: &str, options: &Options) -> Result<(), String> {
-        let is_full = |open: &OpenLog| {
-            open.bytes >= LOG_FILE_BYTES || open.since.elapsed() >= self.schedule.seal_every
-        };
-        if self.open.as_ref().is_some_and(is_full) {
-            self.seal()?;
-            self.prune()?;
-        }
-        if let Some(download) = self.download.take_if(|download| download.is_finished()) {
-            self.next_attempt = Instant::now() + SNAPSHOT_RETRY.min(self.schedule.snapshot_every);
-            match download.join().expect("the download does not panic") {
-                Ok(index) => self.adopt_snapshot(index)?,
-                Err(problem) => {
-                    log(&format!("the snapshot failed, and will be retried: {problem}"))
-                }
-            }
-        }
-        let is_due = self.base.as_ref().is_none_or(|base| {
-            base.taken.elapsed().is_ok_and(|age| age >= self.schedule.snapshot_every)
-                || base.log_bytes >= SNAPSHOT_LOG_BYTES.max(SNAPSHOT_FACTOR * base.bytes)
-        });
-        if is_due && self.download.is_none() && Instant::now() >= self.next_attempt {
-            let options = Options { endpoints: vec![endpoint.to_owned()], ..options.clone() };
-            let (path, lineage) = (self.path.join(DOWNLOAD), self.lineage);
-            // A download of an earlier run may still have the old file open.
-            let _ = fs::remove_file(&path);
-            let mut file = create_file(&path)?;
-            self.download = Some(std::thread::spawn(move || {
-                let index = save::download_quietly(&options, lineage, &mut file)?;
-                file.sync_all().map_err(named(&path)).map(|()| index)
-            }));
-        }
-        Ok(())
-    }
-
-    fn adopt_snapshot(&mut self, index: LogIndex) -> Result<(), String> {
-        let (download, path) = (self.path.join(DOWNLOAD), self.path.join(snapshot_name(index)));
-        let result =
-            if path.exists() { fs::remove_file(&download) } else { fs::rename(&download, &path) };
-        result.map_err(named(&path)).and_then(|()| sync_directory(&self.path))?;
-        log(&format!("saved {}", path.display()));
-        // A gap may have opened after it was taken.
-        if index.next() >= self.start {
-            self.base = Some(Base { taken: SystemTime::now(), ..Base::of(&path)? });
-        }
-        Ok(())
-    }
-
-    /// Keeps the newest snapshot from before the retention period, and all that follows it.
-    fn prune(&self) -> Result<(), String> {
-        let archive = self.archive()?;
-        let is_old = |path: &Path| {
-            Base::of(path)
-                .is_ok_and(|it| it.taken.elapsed().is_ok_and(|age| age >= self.schedule.keep))
-        };
-        let Some(oldest) = archive.snapshots.iter().rposition(|(_, path)| is_old(path)) else {
-            return Ok(());
-        };
-        let snapshots = archive.snapshots[..oldest].iter().map(|(_, path)| path);
-        let logs = archive.logs.iter().filter(|log| log.last <= archive.snapshots[oldest].0);
-        let mut unneeded = snapshots.chain(logs.map(|log| &log.path));
-        unneeded.try_for_each(|path| fs::remove_file(path).map_err(named(path)))
-    }
-}
-
-impl Base {
-    fn of(snapshot: &Path) -> Result<Base, String> {
-        let status = snapshot.metadata().and_then(|status| Ok((status.modified()?, status.len())));
-        status.map(|(taken, bytes)| Base { taken, bytes, log_bytes: 0 }).map_err(named(snapshot))
     }
 }

@@ -7,6 +7,7 @@ mod copy;
 mod extra;
 mod file;
 mod follow;
+mod from_backup;
 mod load;
 mod replica;
 mod server;
@@ -59,6 +60,13 @@ struct Arguments {
     /// The CAs of a rediss:// URL
     #[arg(long, value_name = "FILE")]
     redis_cacert: Option<PathBuf>,
+
+    /// Compare
+    #[arg(long)]
+    verify: bool,
+
+    #[command(flatten)]
+    backup: from_backup::BackupArguments,
 }
 
 impl Arguments {
@@ -157,15 +165,22 @@ pub fn handles(command: &[Vec<u8>]) -> bool {
 
 /// `selected` is the database of `-n` or `--db`.
 pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outcome {
-    let arguments =
+    let mut arguments =
         Arguments::parse_from(command.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()));
     let is_import = command[0].eq_ignore_ascii_case(b"import");
-    if let Some(problem) = usage_problem(&arguments, is_import, selected) {
-        eprintln!("rkv-cli: {problem}");
-        return Outcome::BadUsage;
-    }
+    let checked = from_backup::select(&mut arguments, is_import, selected).and_then(|backup| {
+        let problem = backup.is_none().then(|| usage_problem(&arguments, is_import, selected));
+        problem.flatten().map_or(Ok(backup), Err)
+    });
     let mut report = Report::new();
-    let result = migrate(options, &arguments, is_import, &mut report);
+    let result = match checked {
+        Ok(Some(backup)) => from_backup::run(options, &backup, &arguments, &mut report),
+        Ok(None) => migrate(options, &arguments, is_import, &mut report),
+        Err(problem) => {
+            eprintln!("rkv-cli: {problem}");
+            return Outcome::BadUsage;
+        }
+    };
     report.bar.finish_and_clear();
     match result {
         // An export may have used stdout for the file.

@@ -34,18 +34,23 @@ pub(in crate::kv) const LOG: Spec = Spec::new("raft|log", 4, Extended(Extension:
     .own()
     .since("0.3.0");
 
-pub(in crate::kv) const BACKED_UP: Spec =
-    Spec::new("raft|backedup", 3, Write(274, SET_4, backed_up))
-        .group(Group::Raft)
-        .with(&[Flags::ADMIN, Flags::NOSCRIPT])
-        .marked(Trait::ParsesFirst)
-        .doc(
-            "unix-time-milliseconds",
-            "Record up to when the continuous backup is complete, for monitoring; 0 clears it",
-            help::OK,
-        )
-        .own()
-        .since("0.3.0");
+pub(in crate::kv) const BACKED_UP: Spec = Spec::new(
+    "raft|backedup",
+    -3,
+    Write(274, SET_4, backed_up),
+)
+.group(Group::Raft)
+.with(&[Flags::ADMIN, Flags::NOSCRIPT])
+.marked(Trait::ParsesFirst)
+.newer_form(SET_5, |args| args.get(3).is_some())
+.doc(
+    "unix-time-milliseconds [GAP unix-time-milliseconds]",
+    "Record up to when the continuous backup is complete, and when it last found a gap, for \
+             monitoring; 0 clears both",
+    help::OK,
+)
+.own()
+.since("0.3.0");
 
 /// The most that one `RAFT LOG` returns, apart from one large entry.
 const LOG_BYTES: usize = 4 * 1024 * 1024;
@@ -58,10 +63,17 @@ pub(crate) fn parse_log(args: Args<'_>) -> Result<(LogIndex, usize), CommandErro
 }
 
 fn backed_up(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    let time =
-        u64::try_from(integer(call.operands(args)?[1])?).or(Err(CommandError::NotAnInteger))?;
+    let time_of = |arg| -> Outcome<u64> {
+        Ok(u64::try_from(integer(arg)?).or(Err(CommandError::NotAnInteger))?)
+    };
+    let (time, gap) = match call.operands(args)?[1..] {
+        [time] => (time_of(time)?, None),
+        [time, option, gap] if is(option, "gap") => (time_of(time)?, Some(time_of(gap)?)),
+        _ => return Err(SYNTAX),
+    };
     call.require_store()?;
-    let record = time.to_le_bytes();
+    let gap = gap.or(call.store().backup_gap_time()).filter(|gap| *gap > 0);
+    let record: Vec<u8> = [time].into_iter().chain(gap).flat_map(u64::to_le_bytes).collect();
     call.store_mut().set_internal(BACKUP, b"", (time > 0).then_some(&record));
     Ok(Reply::OK)
 }

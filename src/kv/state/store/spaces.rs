@@ -158,7 +158,13 @@ impl Store {
     /// The Unix time in milliseconds up to which a continuous backup last reported to be complete.
     pub(crate) fn backup_time(&self) -> Option<u64> {
         let record = self.records.get(&scope::prefix(scope::BACKUP)).filter(|_| self.has_spaces());
-        record?.value.try_into().ok().map(u64::from_le_bytes)
+        record?.value.first_chunk().copied().map(u64::from_le_bytes)
+    }
+
+    /// The Unix time in milliseconds at which a continuous backup last found a gap.
+    pub(crate) fn backup_gap_time(&self) -> Option<u64> {
+        let record = self.records.get(&scope::prefix(scope::BACKUP)).filter(|_| self.has_spaces());
+        record?.value.get(8..)?.try_into().ok().map(u64::from_le_bytes)
     }
 
     /// Removes keys of the selected database, and returns whether it is empty now.
@@ -199,6 +205,20 @@ impl Store {
             let (found, key) = self.split(record.key);
             (found == space).then_some(RecordRef { key, ..record })
         })
+    }
+
+    /// The live keys of a database from `start` on, each with its name and its deadline.
+    pub(in crate::kv) fn live_records<'a>(
+        &'a self,
+        database: u8,
+        start: &[u8],
+    ) -> impl Iterator<Item = (&'a [u8], Option<ClusterTime>, RecordRef<'a>)> + use<'a> {
+        let start = if self.has_spaces() { scope::qualify(database, start) } else { start.into() };
+        let records = self.records.iter_from(&start).map_while(move |record| {
+            let (space, name) = self.split(record.key);
+            (space == database).then_some((name, super::item(record).deadline, record))
+        });
+        records.filter(|(.., record)| self.is_alive(*record))
     }
 
     /// Writes or removes a record that clients cannot see.

@@ -136,6 +136,13 @@ impl Frontend {
             (Some(cause @ Impairment::NoLeader), Some(problem)) => {
                 return refused(format!("CLUSTERDOWN {cause}: {problem}"));
             }
+            (Some(cause @ Impairment::NoLeader), None)
+                if backend.config.awaits_restore && backend.replica.is_blank() =>
+            {
+                let problem = "this node was prepared for a restore, and waits for the node with \
+                               the lowest ID to be restored and started";
+                return refused(format!("CLUSTERDOWN {cause}: {problem}"));
+            }
             (Some(Impairment::DiskFull), _) => return left_behind(),
             (Some(cause), _) => return refused(format!("CLUSTERDOWN {cause}")),
             (None, _) => {}

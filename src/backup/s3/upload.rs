@@ -1,0 +1,102 @@
+//! Uploads a file, in parts if it is large. The object appears only once it is complete.
+
+use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
+use std::os::unix::fs::FileExt as _;
+
+use serde::Deserialize;
+use ureq::http::StatusCode;
+
+use super::Bucket;
+use super::request::Request;
+use crate::backup::{Error, ErrorKind, Result};
+
+/// The size of a part, unless the file would then have more than `PARTS`.
+const PART_BYTES: u64 = 8 * 1024 * 1024;
+/// S3's limit.
+const PARTS: u64 = 10_000;
+/// The header that stores a random ID with the object. When a reply is lost, the ID shows whether an
+/// existing object is the one that this upload wrote.
+const UPLOAD_ID: &str = "x-amz-meta-raftkv-upload";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Started {
+    upload_id: String,
+}
+
+impl Bucket {
+    /// Stores `file` under `key`. Returns false if an object has that key and `replaces` is false.
+    pub fn upload(&self, key: &str, file: &File, replaces: bool) -> Result<bool> {
+        let unreadable =
+            |error| Error::of_io(format!("the local copy of {}", self.url(key)), &error);
+        let size = file.metadata().map_err(unreadable)?.len();
+        let part_bytes = PART_BYTES.max(size.div_ceil(PARTS));
+        let read_part = |offset: u64| {
+            let mut part = vec![0; part_bytes.min(size - offset) as usize];
+            file.read_exact_at(&mut part, offset).map(|()| part).map_err(unreadable)
+        };
+        let id = format!("{:016x}", RandomState::new().hash_one(key));
+        let headers = &[(UPLOAD_ID, &*id)];
+        if size <= part_bytes {
+            let request = Request { headers, body: &read_part(0)?, ..Request::new("PUT", key) };
+            return self.publish(request, &id, replaces);
+        }
+        let start = Request { query: &[("uploads", "")], headers, ..Request::new("POST", key) };
+        let Started { upload_id } = quick_xml::de::from_reader(&self.call(&start)?.body()[..])
+            .map_err(|error| self.unexpected(key, error))?;
+        let query = &[("uploadId", &*upload_id)];
+        let send_parts = || {
+            let mut list = String::new();
+            for (number, offset) in (1..).zip((0..size).step_by(part_bytes as usize)) {
+                let query = &[("partNumber", &*format!("{number}")), query[0]];
+                let part = Request { query, body: &read_part(offset)?, ..Request::new("PUT", key) };
+                let reply = self.call(&part)?;
+                let etag = reply.headers().get("etag").and_then(|etag| etag.to_str().ok());
+                let etag = etag.ok_or_else(|| self.unexpected(key, "a part has no ETag"))?;
+                let etag = quick_xml::escape::partial_escape(etag);
+                list +=
+                    &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
+            }
+            let body = format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>");
+            let headers = &[("content-type", "application/xml")];
+            let end =
+                Request { query, headers, body: body.as_bytes(), ..Request::new("POST", key) };
+            self.publish(end, &id, replaces)
+        };
+        let result = send_parts();
+        if result != Ok(true) {
+            // The store charges for the parts until they are deleted. The first error matters more.
+            let _ = self.call(&Request { query, ..Request::new("DELETE", key) });
+        }
+        result
+    }
+
+    /// Sends the request that makes the object appear.
+    fn publish(&self, request: Request<'_>, id: &str, replaces: bool) -> Result<bool> {
+        let headers = &[request.headers, &[("if-none-match", "*")]].concat();
+        let accepted = &[StatusCode::PRECONDITION_FAILED, StatusCode::NOT_IMPLEMENTED];
+        let result = match replaces {
+            true => self.call(&request),
+            false => self.call(&Request { headers, accepted, ..request }),
+        };
+        let is_stored = || -> Result<bool> {
+            let reply = self.call(&Request::new("HEAD", request.key))?;
+            Ok(reply.headers().get(UPLOAD_ID).is_some_and(|stored| stored == id))
+        };
+        match result.as_ref().map(|reply| reply.status()) {
+            Ok(StatusCode::PRECONDITION_FAILED) => is_stored(),
+            Ok(StatusCode::NOT_IMPLEMENTED) if self.exists(request.key)? => Ok(false),
+            Ok(StatusCode::NOT_IMPLEMENTED) => self.publish(request, id, true),
+            // Only the stored ID proves success: a reply with status 200 may have been cut short.
+            Ok(_) if request.method == "POST" => match is_stored() {
+                Ok(false) => Err(self.unexpected(request.key, "another upload has replaced it")),
+                result => result,
+            },
+            Ok(_) => Ok(true),
+            // An attempt whose reply was lost has completed the upload, so the server has forgotten it.
+            Err(error) if error.kind == ErrorKind::Missing && is_stored() == Ok(true) => Ok(true),
+            Err(error) => Err(error.clone()),
+        }
+    }
+}

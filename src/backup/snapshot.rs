@@ -1,0 +1,205 @@
+//! A snapshot file as a backup: verifying it, loading it, and the name of the cluster that it is from.
+
+use std::ops::ControlFlow::{Break, Continue};
+
+use super::location::Location;
+use super::progress::Progress;
+use super::{Error, ErrorKind, Result};
+use crate::kv::loader::Loader;
+use crate::kv::machine::StateMachine;
+use crate::kv::state::scope::{self, MIRROR};
+use crate::kv::versions::THIS;
+use crate::node::restore::RestoreError;
+use crate::proto::snapshot::{SnapshotEnd, SnapshotError, SnapshotHeader, SnapshotRecord};
+use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
+use crate::proto::snapshot_encoder::SnapshotEncoder;
+use crate::types::{ClusterId, CommandSet, Lineage, SnapshotId};
+
+/// What to tell the operator about a backup from the time of a live migration.
+pub const MIGRATION_WARNING: &str = "this backup was taken during a live migration, so its data may \
+    be incomplete, and a cluster that is restored from it refuses writes. To make that cluster \
+    writable, run `rkv-cli import --abort`; to continue the migration, run `rkv-cli import URL --follow`";
+
+/// A summary of a verified snapshot.
+#[derive(Clone, Debug)]
+pub struct Contents {
+    /// Its header.
+    pub header: SnapshotHeader,
+    /// Its totals.
+    pub end: SnapshotEnd,
+    /// The size of all keys.
+    pub key_bytes: u64,
+    /// The size of all values.
+    pub value_bytes: u64,
+    /// The number of records with a deadline.
+    pub expiring: u64,
+    /// Whether a live migration was in progress.
+    pub is_migrating: bool,
+}
+
+fn is_migration_record(header: &SnapshotHeader, record: &SnapshotRecord<'_>) -> bool {
+    header.command_set >= CommandSet::FOURTH && record.key == scope::prefix(MIRROR)
+}
+
+/// Whether a live migration is in progress in this state.
+pub fn is_migrating(machine: &StateMachine) -> bool {
+    machine.store().is_mirror()
+}
+
+fn damaged(location: &Location, has_header: bool) -> impl Fn(SnapshotError) -> Error {
+    let what = if has_header { "" } else { "not a raftkv backup: " };
+    move |error| Error::new(ErrorKind::Damaged, location, format!("{what}{error}"))
+}
+
+/// Passes a file to `consume` in chunks. With an `activity`, it shows the progress under that name.
+pub fn for_each_chunk(
+    location: &Location,
+    activity: Option<&'static str>,
+    mut consume: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<()> {
+    let (mut progress, mut done) = (None, 0);
+    let result = location.read_chunks(|chunk, size| {
+        consume(chunk)?;
+        done += chunk.len() as u64;
+        if let Some(activity) = activity {
+            progress.get_or_insert_with(|| Progress::new(activity, size)).at(done);
+        }
+        Ok(Continue(()))
+    });
+    progress.into_iter().for_each(Progress::end);
+    result
+}
+
+/// Reads only the header.
+pub fn read_header(location: &Location) -> Result<SnapshotHeader> {
+    let (mut decoder, mut header) = (SnapshotDecoder::new(), None);
+    location.read_chunks(|mut chunk, _| {
+        if let Some(SnapshotItem::Header(found)) =
+            decoder.decode(&mut chunk).map_err(damaged(location, true))?
+        {
+            header = Some(found);
+        }
+        Ok(if header.is_some() { Break(()) } else { Continue(()) })
+    })?;
+    header.ok_or_else(|| Error::new(ErrorKind::Damaged, location, "the snapshot is truncated"))
+}
+
+/// Reads a whole snapshot, and verifies every checksum.
+pub fn verify(location: &Location, activity: Option<&'static str>) -> Result<Contents> {
+    let (mut decoder, mut header) = (SnapshotDecoder::new(), None);
+    let (mut key_bytes, mut value_bytes, mut expiring, mut is_migrating) = (0, 0, 0, false);
+    for_each_chunk(location, activity, |mut bytes| {
+        while let Some(item) =
+            decoder.decode(&mut bytes).map_err(damaged(location, header.is_some()))?
+        {
+            match (item, &header) {
+                (SnapshotItem::Header(found), _) => header = Some(found),
+                (SnapshotItem::Record(record), Some(header)) => {
+                    key_bytes += record.key.len() as u64;
+                    value_bytes += record.value.len() as u64;
+                    expiring += u64::from(record.deadline.is_some());
+                    is_migrating |= is_migration_record(header, &record);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    })?;
+    let end = decoder.finish().map_err(damaged(location, true))?;
+    let header = header.expect("a complete snapshot has a header");
+    Ok(Contents { header, end, key_bytes, value_bytes, expiring, is_migrating })
+}
+
+/// Fails if this release cannot apply the commands of a backup.
+pub(super) fn require_known(location: &Location, command_set: CommandSet) -> Result<()> {
+    match command_set > THIS.known {
+        true => {
+            Err(Error::new(ErrorKind::Refused, location, RestoreError::CommandSet(command_set)))
+        }
+        false => Ok(()),
+    }
+}
+
+/// Loads a snapshot into a state machine.
+pub fn load(
+    location: &Location,
+    activity: Option<&'static str>,
+) -> Result<(SnapshotHeader, StateMachine)> {
+    require_known(location, read_header(location)?.command_set)?;
+    let mut loader = Loader::new();
+    for_each_chunk(location, activity, |bytes| {
+        loader.feed(bytes).map_err(damaged(location, true))
+    })?;
+    loader.finish().map_err(damaged(location, true))
+}
+
+/// A warning if a backup is known to be from a cluster that is not called `name`.
+///
+/// A backup without a name has a digest of the name and the lineage. That settles the question if the
+/// lineage is known, as it is for a continuous backup and for a cluster that was never restored.
+pub fn name_warning(header: &SnapshotHeader, lineage: Option<u64>, name: &str) -> Option<String> {
+    if let Some(own) = header.cluster_name() {
+        return (own != name)
+            .then(|| format!("this is a backup of the cluster \"{own}\", not of \"{name}\""));
+    }
+    let identity = Some(header.cluster_record().identity).filter(|it| it.is_bootstrapped());
+    let expected = ClusterId::from_name(name).of_lineage(identity.or(lineage.map(Lineage))?);
+    (header.cluster != expected)
+        .then(|| format!("this is a backup of a cluster whose name is not \"{name}\""))
+}
+
+/// Turns a node's snapshot into a backup while it is downloaded: verifies it, and adds the cluster's
+/// name. Under a command set before 5 it changes nothing, so that release 0.3.0 reads the result.
+#[derive(Debug)]
+pub struct Copier {
+    expected: SnapshotId,
+    name: String,
+    decoder: SnapshotDecoder,
+    copying: Option<(SnapshotHeader, SnapshotEncoder)>,
+    /// Whether a live migration was in progress, going by the records so far.
+    pub is_migrating: bool,
+}
+
+impl Copier {
+    /// Expects the snapshot with this ID, of the cluster with this name.
+    pub fn new(expected: SnapshotId, name: &str) -> Copier {
+        let (name, decoder) = (name.to_owned(), SnapshotDecoder::new());
+        Copier { expected, name, decoder, copying: None, is_migrating: false }
+    }
+
+    /// Consumes the next bytes of the snapshot, and appends those of the backup to `out`.
+    pub fn feed(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> std::result::Result<(), String> {
+        while let Some(item) = self.decoder.decode(&mut bytes).map_err(|it| it.to_string())? {
+            match (item, &mut self.copying) {
+                (SnapshotItem::Header(header), _) if header.id != self.expected => {
+                    return Err(format!(
+                        "it is an unexpected snapshot, at entry {}",
+                        header.id.index
+                    ));
+                }
+                (SnapshotItem::Header(mut header), copying) => {
+                    if header.command_set >= CommandSet::FIFTH {
+                        header.set_cluster_name(&self.name);
+                    }
+                    let encoder = SnapshotEncoder::new(&header, out);
+                    *copying = Some((header, encoder));
+                }
+                (SnapshotItem::Section(section, bytes), Some((_, encoder))) => {
+                    encoder.section(section, bytes, out);
+                }
+                (SnapshotItem::Record(record), Some((header, encoder))) => {
+                    self.is_migrating |= is_migration_record(header, &record);
+                    encoder.record(record, out);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends the end of the backup to `out`, and returns its totals.
+    pub fn finish(self, out: &mut Vec<u8>) -> std::result::Result<SnapshotEnd, SnapshotError> {
+        self.decoder.finish()?;
+        Ok(self.copying.expect("a complete snapshot has a header").1.finish(out))
+    }
+}

@@ -1,0 +1,51 @@
+//! The mark on a data directory that `restore --cluster` has prepared but left empty.
+//!
+//! Only the node with the lowest ID gets the data. If its restore fails or is forgotten, all
+//! directories are empty, and the nodes would bootstrap an empty cluster. A bootstrap needs every
+//! initial member, so one marked node is enough to prevent that.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::Path;
+
+use log::warn;
+use raftkv::storage::restore::AWAITS_RESTORE;
+
+/// Marks the directory durably, and creates it if it is missing.
+pub fn mark(directory: &Path) -> io::Result<()> {
+    let directory = std::path::absolute(directory)?;
+    let created: Vec<_> = directory.ancestors().take_while(|path| !path.exists()).collect();
+    let existing = directory.ancestors().nth(created.len()).unwrap_or(&directory);
+    DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    File::create(directory.join(AWAITS_RESTORE))?.sync_all()?;
+    let owner = existing.metadata()?;
+    for path in created {
+        // The node would have created it, so it must stay usable if root runs the restore.
+        if rustix::process::geteuid().is_root() {
+            std::os::unix::fs::chown(path, Some(owner.uid()), Some(owner.gid()))?;
+        }
+        File::open(path)?.sync_all()?;
+    }
+    File::open(existing)?.sync_all()
+}
+
+/// Whether a starting node still waits for the restored data. Removes the mark once that has arrived.
+pub fn check(directory: &Path) -> bool {
+    let mark = directory.join(AWAITS_RESTORE);
+    if !mark.exists() {
+        return false;
+    }
+    let mut snapshots = fs::read_dir(directory.join("snap")).into_iter().flatten().flatten();
+    if snapshots.any(|file| file.path().extension().is_some_and(|it| it == "snap")) {
+        // A mark that remains does no harm, because a member never bootstraps again.
+        let _ = fs::remove_file(&mark);
+    } else {
+        warn!(
+            "this node was prepared for a restore, and waits for the data of the node with the \
+             lowest ID; to start an empty cluster instead, delete {} and restart",
+            mark.display()
+        );
+    }
+    true
+}

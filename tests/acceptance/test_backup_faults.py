@@ -1,0 +1,217 @@
+"""A continuous backup that cannot do its job says why, reports no success, and repairs itself."""
+
+import shutil
+import subprocess
+import time
+
+import pytest
+from backups import metric, now
+from harness import KIB, MIB, SMALL_LOG, paused, wait_for
+from security import PASSWORD, password_file
+from transfer import assert_equal, writing
+
+NEW_PASSWORD = "another password"
+
+
+@pytest.fixture
+def user(node):
+    """Creates the backup's user, with the permissions that the manual lists."""
+    rights = "+dbsize +info +client|readmode +raft|log +raft|snapshot +raft|export +raft|backedup"
+    node.call("ACL", "SETUSER", "backup", "on", f">{PASSWORD}", "%R~*", "+raft|nodes", *rights.split())
+    return lambda *rules: node.call("ACL", "SETUSER", "backup", *rules)
+
+
+def disconnect(node):
+    node.call("CLIENT", "KILL", "USER", "backup")
+
+
+def test_changed_password_is_read_from_its_file(backup, node, user, monkeypatch):
+    (path,) = password_file(node, PASSWORD, "backup").values()
+    monkeypatch.setenv("RAFTKV_USER", "backup")
+    monkeypatch.setenv("RAFTKV_PASSWORD_FILE", path)
+    backup.start(node)
+    user("resetpass", f">{NEW_PASSWORD}")
+    disconnect(node)
+    backup.tool.expect(f"put the new password in {path}")
+    node.call("SET", "key", "meanwhile")
+    password_file(node, NEW_PASSWORD, "backup")
+    backup.tool.expect("recorded again")
+    backup.stop(node)
+    assert len(backup.describe()["restorable"]) == 1
+    assert_equal(node, backup.restore())
+
+
+@pytest.mark.slow
+def test_exits_when_a_fixed_password_has_changed(backup, node, user, monkeypatch):
+    monkeypatch.setenv("RAFTKV_USER", "backup")
+    monkeypatch.setenv("RAFTKV_PASSWORD", PASSWORD)
+    backup.start(node)
+    user("resetpass", f">{NEW_PASSWORD}")
+    disconnect(node)
+    backup.tool.wait(code=1)
+    assert "WRONGPASS" in backup.tool.output and "new password" in backup.tool.output
+
+
+@pytest.mark.slow
+def test_waits_for_a_revoked_permission(backup, node, user, monkeypatch):
+    monkeypatch.setenv("RAFTKV_USER", "backup")
+    monkeypatch.setenv("RAFTKV_PASSWORD", PASSWORD)
+    backup.start(node)
+    user("-raft|log")
+    backup.tool.expect("NOPERM")
+    time.sleep(7)
+    user("+raft|log")
+    backup.stop(node)
+    assert_equal(node, backup.restore())
+
+
+def truncate(path):
+    path.write_bytes(path.read_bytes()[:-9])
+
+
+ACCIDENTS = {
+    "directory deleted": lambda it: shutil.rmtree(it.path),
+    "directory moved": lambda it: it.path.rename(it.path.with_name("moved")),
+    "lineage deleted": lambda it: shutil.rmtree(it.files("*.rkv")[0].parent),
+    "snapshot deleted": lambda it: it.files("*.rkv")[0].unlink(),
+    "snapshot truncated": lambda it: truncate(it.files("*.rkv")[0]),
+    "log deleted": lambda it: it.files("*.rkvlog")[0].unlink(),
+    "log truncated": lambda it: truncate(it.files("*.rkvlog")[0]),
+}
+
+
+@pytest.mark.parametrize("is_running", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "accident",
+    [it if it == "directory deleted" else pytest.param(it, marks=pytest.mark.slow) for it in ACCIDENTS],
+)
+def test_repairs_its_files(backup, node, accident, is_running):
+    backup.start(node, "--seal-every", "100ms")
+    with writing(node, lambda number: [["INCR", "counter"]]):
+        wait_for("three log files", lambda: len(backup.files("*.rkvlog")) >= 3)
+        if is_running:
+            with paused([backup.tool]):
+                ACCIDENTS[accident](backup)
+        else:
+            backup.tool.stop()
+            ACCIDENTS[accident](backup)
+            backup.start(node, "--seal-every", "100ms")
+        backup.tool.expect("saved", count=1 + is_running)
+    if is_running or accident.startswith("log"):
+        assert "GAP" in backup.tool.output
+        (gap,) = wait_for("the gap's metric", lambda: metric(node, "gap_timestamp_seconds"))
+        assert abs(time.time() - gap) < 30
+    backup.stop(node)
+    assert_equal(node, backup.restore())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("accident", [lambda path: path.unlink(), truncate], ids=["deleted", "truncated"])
+def test_rewrites_an_open_log_file_that_was_changed(backup, node, accident):
+    backup.start(node)
+    node.fill(10)
+    backup.catch_up(node)
+    with paused([backup.tool]):
+        accident(*backup.files("log-*.tmp"))
+    backup.tool.expect("another program")
+    backup.tool.expect("recorded again")
+    backup.stop(node)
+    assert len(backup.describe()["restorable"]) == 1
+    assert_equal(node, backup.restore())
+
+
+@pytest.mark.slow
+def test_retention_keeps_what_a_damaged_snapshot_would_replace(backup, node):
+    flags = ["--snapshot-every", "300ms", "--seal-every", "100ms"]
+    backup.start(node, *flags)
+    with writing(node, lambda number: [["INCR", "counter"]]):
+        backup.tool.expect("saved", count=3)
+    backup.stop(node)
+    *older, newest = backup.files("*.rkv")
+    truncate(newest)
+    backup.start(node, "--keep", "1ms")
+    backup.tool.expect("DAMAGED")
+    backup.tool.wait_until("retention", lambda: not older[0].exists())
+    backup.stop(node)
+    assert older[-1].exists()
+    assert_equal(node, backup.restore())
+
+
+@pytest.mark.slow
+def test_full_disk_stops_the_age_and_costs_no_gap(backup, node, cleanup):
+    backup.path.mkdir()
+    if subprocess.call(["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", backup.path]) != 0:
+        pytest.skip("needs the privilege to mount a tmpfs")
+    cleanup.callback(subprocess.check_call, ["umount", "--lazy", backup.path])
+    (backup.path / "other").write_bytes(bytes(3 * MIB))
+    backup.start(node)
+    wait_for("the metric", lambda: metric(node, "age_seconds"))
+    node.fill(200, b"v" * 10 * KIB)
+    backup.tool.expect("No space left on device")
+    wait_for("a report that the backup is behind", lambda: metric(node, "age_seconds")[0] > 35, 45)
+    (backup.path / "other").unlink()
+    backup.tool.expect("recorded again")
+    backup.stop(node)
+    assert len(backup.describe()["restorable"]) == 1
+    assert_equal(node, backup.restore())
+
+
+@pytest.mark.slow
+def test_gap_is_a_metric_that_outlives_the_process(backup, new_cluster):
+    (node,) = new_cluster(1, SMALL_LOG).start().nodes
+    backup.start(node)
+    wait_for("the age", lambda: metric(node, "age_seconds"))
+    backup.stop(node)
+    assert metric(node, "gap_timestamp_seconds") == []
+    for _ in range(10):
+        node.fill(4, b"v" * MIB)
+        node.save()
+    node.stop()
+    node.start()
+    backup.start(node)
+    (gap,) = wait_for("the gap", lambda: metric(node, "gap_timestamp_seconds"))
+    assert abs(time.time() - gap) < 30
+    backup.stop(node)
+    node.call("RAFT", "BACKEDUP", 1)
+    assert metric(node, "gap_timestamp_seconds") != []
+    node.call("RAFT", "BACKEDUP", 0)
+    assert metric(node, "gap_timestamp_seconds") == []
+
+
+@pytest.mark.slow
+def test_waits_for_a_cluster_that_is_down(backup, node):
+    backup.start(node, "--seal-every", "1s", "--keep", "1ms", "--snapshot-every", "1h")
+    backup.catch_up(node)
+    node.kill()
+    backup.tool.wait_until("a complete log file", lambda: backup.files("*.rkvlog"))
+    node.start()
+    node.wait_healthy()
+    backup.tool.expect("recorded again")
+    backup.stop(node)
+    assert len(backup.describe()["restorable"]) == 1
+    assert_equal(node, backup.restore())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("later_writes", [0, 50])
+def test_exits_when_the_cluster_was_rolled_back(backup, node, later_writes):
+    backup.start(node)
+    node.stop()
+    shutil.copytree(node.data, old := node.data.with_name("old"))
+    node.start()
+    node.wait_healthy()
+    for _ in range(10):
+        node.call("INCR", "counter")
+    moment = now()
+    backup.stop(node)
+    node.stop()
+    shutil.rmtree(node.data)
+    old.rename(node.data)
+    node.start()
+    node.wait_healthy()
+    for _ in range(later_writes):
+        node.call("INCR", "other")
+    backup.launch(node)
+    backup.tool.wait(code=1)
+    assert "rolled back" in backup.tool.output
+    assert backup.restore("--until", moment).call("MGET", "counter", "other") == [b"10", None]

@@ -1,0 +1,75 @@
+//! A connection over which the backup reads one node's log.
+
+use std::time::Duration;
+
+use raftkv::client::{Connection, Connector, Options};
+use raftkv::proto::reply_decoder::Value;
+use raftkv::types::LogIndex;
+
+use super::status::Barrier;
+
+/// Why a node cannot be used.
+pub enum Failure {
+    /// It no longer has the requested entry.
+    Compacted,
+    /// An error reply, or a broken connection.
+    Other(String),
+}
+
+/// A reply to `RAFT LOG`.
+pub struct Entries {
+    pub committed: LogIndex,
+    unix_ms: i64,
+    /// Empty if there are none, or while the node reads them from its disk.
+    pub encoded: Vec<u8>,
+}
+
+pub struct Node {
+    connection: Connection,
+    timeout: Duration,
+    /// The entry to read next, or 0.
+    next: LogIndex,
+}
+
+impl Node {
+    pub fn open(connector: &Connector, endpoint: &str, options: &Options) -> Result<Node, Failure> {
+        let connection = connector.open(endpoint, options.wire, options.connect_timeout);
+        let connection = connection.map_err(|error| Failure::Other(error.to_string()))?;
+        Ok(Node { connection, timeout: options.reply_timeout, next: LogIndex::ZERO })
+    }
+
+    pub fn lineage(&self) -> Option<u64> {
+        self.connection.lineage()
+    }
+
+    pub fn call(&mut self, command: &[&str]) -> Result<Value, Failure> {
+        match self.connection.call(command, self.timeout) {
+            Ok(Value::Error(text)) => Err(Failure::Other(text)),
+            reply => reply.map_err(|error| Failure::Other(error.to_string())),
+        }
+    }
+
+    /// Reads about `bytes` of entries. The node keeps those from `from` on readable for a while.
+    pub fn read(&mut self, from: LogIndex, bytes: usize) -> Result<Entries, Failure> {
+        self.next = from;
+        let Value::Array(parts) =
+            self.call(&["RAFT", "LOG", &from.to_string(), &bytes.to_string()])?
+        else {
+            return Err(Failure::Compacted);
+        };
+        match <[_; 3]>::try_from(parts) {
+            Ok([Value::Integer(committed), Value::Integer(unix_ms), Value::Bulk(encoded)]) => {
+                Ok(Entries { committed: LogIndex(committed as u64), unix_ms, encoded })
+            }
+            _ => Err(Failure::Other("unexpected reply to RAFT LOG".into())),
+        }
+    }
+
+    /// Confirms with a quorum that the node is current. The connection must read linearizably.
+    pub fn barrier(&mut self) -> Result<Barrier, Failure> {
+        let unix_ms = self.read(self.next, 0)?.unix_ms;
+        // DBSIZE names no key, so it is never redirected to the leader.
+        self.call(&["DBSIZE"])?;
+        Ok(Barrier { index: self.read(self.next, 0)?.committed, unix_ms })
+    }
+}

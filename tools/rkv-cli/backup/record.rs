@@ -1,0 +1,297 @@
+//! Reads the committed log from the cluster and writes it to the local directory.
+//!
+//! It reads from any node that can confirm with a quorum that it is current, and moves on when that
+//! one fails. Failures of the cluster and the disk are logged and retried. It gives up only where
+//! waiting cannot help: a password that it cannot read again, or a cluster whose history has changed.
+
+use std::time::{Duration, Instant};
+
+use raftkv::backup::archive::{Archive, directory_name};
+use raftkv::backup::{Error, ErrorKind};
+use raftkv::proto::entry::Entry;
+use raftkv::proto::log_archive;
+use raftkv::types::LogIndex;
+
+use super::Backup;
+use super::directory::{Directory, Lock};
+use super::node::{Failure, Node};
+use super::status::{Barrier, Position, Problems, log};
+use crate::connect::ConnectArguments;
+
+/// The pause after a reply that was not full. Longer pauses cost the node less.
+const POLL_PAUSE: Duration = Duration::from_millis(50);
+/// The pause while the node reads entries from its disk.
+const FETCH_PAUSE: Duration = Duration::from_millis(2);
+/// How long it may take for the one entry that the backup compares with its own.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The pause after a refused login or a disk error.
+const LONG_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A fixed password counts as wrong after this long. A node may briefly lag behind a change of users.
+const LOGIN_PATIENCE: Duration = Duration::from_secs(5);
+/// How often the node must prove that it is current, and the log is synced.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+const READ_BYTES: usize = 2 * 1024 * 1024;
+/// The barriers that are kept while no audit succeeds: those of a day.
+const BARRIERS: usize = 86_400;
+
+/// Why reading from a node has ended.
+enum Stop {
+    /// Another node may work.
+    Node(Failure),
+    /// The directory or the bucket has failed.
+    Storage(Error),
+    /// Retrying cannot help.
+    Fatal(String),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Stop {
+        Stop::Node(failure)
+    }
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Stop {
+        Stop::Storage(error)
+    }
+}
+
+struct Recorder<'a> {
+    backup: &'a Backup,
+    connect: &'a ConnectArguments,
+    lock: Lock,
+    directory: Option<Directory>,
+    problems: Problems,
+    /// Since when logins have been refused.
+    refused_since: Option<Instant>,
+}
+
+/// Runs until the process is asked to stop, or must exit.
+pub fn run(backup: &Backup, lock: Lock, connect: &ConnectArguments) -> Result<(), String> {
+    let problems = Problems::default();
+    let mut recorder =
+        Recorder { backup, connect, lock, directory: None, problems, refused_since: None };
+    let mut result = Ok(());
+    while result.is_ok() && !backup.shared.is_stopping() {
+        result = recorder.try_all_nodes().map(std::thread::sleep);
+    }
+    let sealed = recorder.directory.as_mut().map_or(Ok(()), Directory::seal);
+    result?;
+    backup.shared.lock().fatal.clone().map_or(sealed.map_err(String::from), Err)
+}
+
+impl Recorder<'_> {
+    /// Reads from each node in turn, for as long as it works. Returns the pause before the next round.
+    fn try_all_nodes(&mut self) -> Result<Duration, String> {
+        let next = |position: Option<Position>| position.map(|it| (it.lineage, it.next));
+        let endpoints = self.backup.shared.lock().endpoints.clone();
+        let before = next(self.backup.shared.lock().position);
+        let (mut is_compacted, mut pause) = (false, RETRY_PAUSE);
+        for endpoint in &endpoints {
+            let result = self.read_from(endpoint);
+            self.backup.shared.lock().source = None;
+            match result {
+                Ok(()) => return Ok(Duration::ZERO),
+                Err(Stop::Fatal(problem)) => return Err(problem),
+                Err(Stop::Storage(error)) => return self.storage_failed(&error),
+                Err(Stop::Node(Failure::Compacted)) => is_compacted = true,
+                Err(Stop::Node(Failure::Other(problem))) => {
+                    pause = pause.max(self.node_failed(format!("{endpoint}: {problem}"))?);
+                }
+            }
+        }
+        // Entries that were read before the cluster failed must still reach the destination.
+        let result = match &mut self.directory {
+            Some(directory) if is_compacted && before == next(directory.position()) => {
+                directory.skip_gap().map(|first| first.into_iter().for_each(log_gap))
+            }
+            Some(directory) if directory.is_due(self.backup.arguments.seal_every) => {
+                directory.seal()
+            }
+            _ => Ok(()),
+        };
+        if let Err(error) = result {
+            return self.storage_failed(&error);
+        }
+        self.reload_credentials();
+        Ok(if is_compacted { Duration::ZERO } else { pause })
+    }
+
+    fn storage_failed(&mut self, error: &Error) -> Result<Duration, String> {
+        if error.kind == ErrorKind::Refused && self.backup.shared.lock().position.is_none() {
+            return Err(error.message.clone());
+        }
+        self.directory = None;
+        self.problems.log(format!("cannot record the log, and will retry: {error}"));
+        Ok(LONG_RETRY_PAUSE)
+    }
+
+    fn node_failed(&mut self, problem: String) -> Result<Duration, String> {
+        let is_login = problem.contains("NOAUTH") || problem.contains("WRONGPASS");
+        if !is_login && !problem.contains("NOPERM") {
+            self.problems.log(problem);
+            return Ok(RETRY_PAUSE);
+        }
+        // Retrying would look like a running backup that has never saved anything.
+        if self.backup.shared.lock().position.is_none() {
+            return Err(problem);
+        }
+        let file = self.connect.password_file.as_ref().filter(|_| self.connect.password.is_none());
+        let advice = match file.filter(|file| file.is_file() || !file.exists()) {
+            _ if !is_login => "its user needs that permission again".to_owned(),
+            Some(file) => format!("put the new password in {}", file.display()),
+            None if self.refused_since.get_or_insert_with(Instant::now).elapsed()
+                > LOGIN_PATIENCE =>
+            {
+                return Err(format!(
+                    "{problem}\nStart the backup again with the new password. With --password-file, \
+                     it reads a new password by itself."
+                ));
+            }
+            None => "it exits unless the password becomes valid again".to_owned(),
+        };
+        self.problems.log(format!("{problem}; the backup records nothing, and {advice}"));
+        Ok(LONG_RETRY_PAUSE)
+    }
+
+    /// Reads the password and certificate files again. A pipe can be read only once.
+    fn reload_credentials(&mut self) {
+        if self.connect.password_file.as_ref().is_some_and(|file| file.exists() && !file.is_file())
+        {
+            return;
+        }
+        match self.connect.resolve() {
+            Ok((connector, _)) => self.backup.shared.lock().connector = connector,
+            Err(problem) => self.problems.log(format!("keeping the old credentials: {problem}")),
+        }
+    }
+
+    /// Opens the directory of `lineage`, unless it is open.
+    fn open_directory(&mut self, lineage: u64) -> Result<(), Stop> {
+        if self.directory.as_ref().is_some_and(|directory| directory.lineage == lineage) {
+            return Ok(());
+        }
+        self.directory.take().as_mut().map_or(Ok(()), Directory::seal)?;
+        let Backup { local, destination, shared, .. } = self.backup;
+        if self.lock.check().is_err() {
+            self.lock = Lock::acquire(local)?;
+        }
+        let destination = destination.join(&directory_name(lineage));
+        let mut directory = Directory::open(local, lineage, self.backup.is_remote())?;
+        if self.backup.is_remote() {
+            match Archive::list(destination.clone()) {
+                // The spool's own position is enough while the bucket is down.
+                Err(_) if directory.position().is_some() => {}
+                archive => directory.continue_after(&archive?)?,
+            }
+        }
+        let mut status = shared.lock();
+        if status.position.is_none_or(|position| position.lineage != lineage) {
+            log(&format!("writing to {destination}"));
+            (status.position, status.complete_ms, status.gap_ms) = (None, None, None);
+            status.barriers.clear();
+        }
+        self.directory = Some(directory);
+        Ok(())
+    }
+
+    /// Reads from one node until that fails or the process is asked to stop.
+    fn read_from(&mut self, endpoint: &str) -> Result<(), Stop> {
+        let Backup { arguments, options, shared, destination, .. } = self.backup;
+        let connector = shared.lock().connector.clone();
+        let mut node = Node::open(&connector, endpoint, options)?;
+        node.call(&["CLIENT", "READMODE", "linearizable"])?;
+        let first = node.barrier()?;
+        self.refused_since = None;
+        self.open_directory(node.lineage().ok_or(Failure::Other("it has no cluster yet".into()))?)?;
+        let directory = self.directory.as_mut().expect("it was just opened");
+        if !has_same_history(&mut node, directory, first)? {
+            return Err(Stop::Fatal(format!(
+                "{} has entries that the cluster lacks, so the cluster was rolled back to copies of \
+                 its disks. Move that directory away, and start the backup again",
+                destination.join(&directory_name(directory.lineage))
+            )));
+        }
+        let (mut goal, mut synced, mut is_announced) = (Some(first), Instant::now(), false);
+        while !shared.is_stopping() {
+            let position = directory.start_at(first.index.next())?;
+            let wants_seal = {
+                let mut status = shared.lock();
+                status.position = Some(position);
+                std::mem::take(&mut status.wants_seal)
+            };
+            let entries = node.read(position.next, READ_BYTES)?;
+            let mut last = position.next.prev();
+            if let Some(entry) = last_of(&entries.encoded, position.next)? {
+                last = entry.index;
+                directory.append(&entries.encoded, entry)?;
+            }
+            if let Some(barrier) = goal.take_if(|barrier| last >= barrier.index) {
+                self.lock.check().and_then(|()| directory.sync())?;
+                synced = Instant::now();
+                let mut status = shared.lock();
+                status.position = directory.position();
+                if status.barriers.len() == BARRIERS {
+                    status.barriers.pop_front();
+                }
+                status.barriers.push_back(barrier);
+                self.problems.clear("the log is recorded again");
+            }
+            if !std::mem::replace(&mut is_announced, true) {
+                log(&format!("reading from {endpoint} at entry {}", position.next));
+                shared.lock().source = Some(endpoint.to_owned());
+            }
+            if directory.is_due(if wants_seal { Duration::ZERO } else { arguments.seal_every }) {
+                directory.seal()?;
+            }
+            if goal.is_none() && synced.elapsed() >= SYNC_INTERVAL {
+                goal = Some(node.barrier()?);
+            } else if last >= entries.committed {
+                std::thread::sleep(POLL_PAUSE);
+            } else if entries.encoded.is_empty() {
+                std::thread::sleep(FETCH_PAUSE);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn log_gap(first: LogIndex) {
+    log(&format!(
+        "GAP: no node has entry {first} any more; the time from there to the next snapshot cannot be \
+         restored"
+    ));
+}
+
+/// Verifies that encoded entries are consecutive from `next` on, and returns the last.
+fn last_of(mut encoded: &[u8], mut next: LogIndex) -> Result<Option<Entry>, Failure> {
+    let mut last = None;
+    while !encoded.is_empty() {
+        let entry = log_archive::take(&mut encoded).filter(|entry| entry.index == next);
+        last = Some(entry.ok_or(Failure::Other(format!("entry {next} arrived corrupt")))?);
+        next = next.next();
+    }
+    Ok(last)
+}
+
+/// Whether the node's log continues the backup's, as far as that can be told. It does not if all nodes
+/// were reverted to older copies of their disks, which keeps the lineage.
+fn has_same_history(node: &mut Node, directory: &Directory, now: Barrier) -> Result<bool, Failure> {
+    if directory.position().is_some_and(|position| position.next.prev() > now.index) {
+        return Ok(false);
+    }
+    let Some(own) = &directory.last_entry else { return Ok(true) };
+    let started = Instant::now();
+    while started.elapsed() < FETCH_TIMEOUT {
+        match node.read(own.index, 1) {
+            Ok(entries) if entries.encoded.is_empty() => std::thread::sleep(FETCH_PAUSE),
+            Ok(entries) => {
+                return Ok(log_archive::take(&mut &entries.encoded[..]).as_ref() == Some(own));
+            }
+            Err(Failure::Compacted) => return Ok(true),
+            Err(failure) => return Err(failure),
+        }
+    }
+    Err(Failure::Other(format!("it does not deliver entry {}", own.index)))
+}

@@ -1,0 +1,83 @@
+//! Finds the members, reserves the backup's position on each, and reports its state to the cluster.
+//! All of it is best effort.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftkv::client::Options;
+
+use super::Backup;
+use super::node::{Failure, Node};
+use super::status::Problems;
+
+/// How often the nodes learn the position, so that they keep their logs readable.
+const RESERVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the cluster learns how current the backup is.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The last report that the cluster has accepted.
+struct Reported {
+    at: Instant,
+    lineage: u64,
+    gap_ms: Option<i64>,
+}
+
+pub fn run(backup: &Arc<Backup>) {
+    let quick = Options { reply_timeout: backup.options.connect_timeout, ..backup.options.clone() };
+    let (mut nodes, mut problems) = (BTreeMap::new(), Problems::default());
+    let (mut client, mut reported) = (None, None::<Reported>);
+    loop {
+        let (connector, endpoints) = {
+            let status = backup.shared.lock();
+            (status.connector.clone(), status.endpoints.clone())
+        };
+        let options = Options { endpoints, ..backup.options.clone() };
+        let finder = client.get_or_insert_with(|| connector.client(options));
+        let is_found = finder.discover().is_ok();
+        let endpoints = finder.endpoints().to_vec();
+        // A new client gets the current credentials.
+        client.take_if(|_| !is_found);
+        let (position, complete_ms, gap_ms) = {
+            let mut status = backup.shared.lock();
+            status.endpoints.clone_from(&endpoints);
+            (status.position, status.complete_ms, status.gap_ms)
+        };
+        for endpoint in endpoints {
+            let node =
+                nodes.remove(&endpoint).or_else(|| Node::open(&connector, &endpoint, &quick).ok());
+            let Some((mut node, position)) = node.zip(position) else { continue };
+            if node.lineage() != Some(position.lineage)
+                || matches!(node.read(position.next, 0), Err(Failure::Other(_)))
+            {
+                continue;
+            }
+            let is_due = reported.as_ref().is_none_or(|last| {
+                last.at.elapsed() >= REPORT_INTERVAL
+                    || (last.lineage, last.gap_ms) != (position.lineage, gap_ms)
+            });
+            if let Some(complete_ms) = complete_ms.filter(|_| is_due) {
+                if let Err(Failure::Other(problem)) = report(&mut node, complete_ms, gap_ms) {
+                    problems.log(format!("{endpoint}: cannot report the backup's age: {problem}"));
+                    continue;
+                }
+                problems.clear("the backup's age is reported again");
+                reported = Some(Reported { at: Instant::now(), lineage: position.lineage, gap_ms });
+            }
+            nodes.insert(endpoint, node);
+        }
+        std::thread::sleep(RESERVE_INTERVAL);
+    }
+}
+
+fn report(node: &mut Node, complete_ms: i64, gap_ms: Option<i64>) -> Result<(), Failure> {
+    let complete = complete_ms.to_string();
+    if let Some(gap_ms) = gap_ms {
+        match node.call(&["RAFT", "BACKEDUP", &complete, "GAP", &gap_ms.to_string()]) {
+            // The cluster cannot record a gap before command set 5.
+            Err(Failure::Other(problem)) if problem.starts_with("ERR") => {}
+            result => return result.map(drop),
+        }
+    }
+    node.call(&["RAFT", "BACKEDUP", &complete]).map(drop)
+}

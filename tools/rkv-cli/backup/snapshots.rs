@@ -1,0 +1,145 @@
+//! Takes one snapshot at a time for the audit, on a thread of its own.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use raftkv::backup::archive::{directory_name, snapshot_name};
+use raftkv::backup::location::Location;
+use raftkv::backup::snapshot::{self, MIGRATION_WARNING};
+use raftkv::backup::{Error, ErrorKind, Result};
+use raftkv::client::Options;
+use raftkv::types::LogIndex;
+
+use super::Backup;
+use super::directory::{create_directory, create_file, named, sync_directory};
+use super::status::log;
+use crate::save;
+
+/// The pause after a snapshot. It doubles with each failure, up to `LONGEST_PAUSE`.
+const PAUSE: Duration = Duration::from_secs(2);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const POLL_PAUSE: Duration = Duration::from_millis(50);
+const DOWNLOAD: &str = "snapshot.tmp";
+
+pub struct Snapshots {
+    backup: Arc<Backup>,
+    lineage: u64,
+    job: Option<JoinHandle<Result<()>>>,
+    /// The last entry of the destination's log, or `u64::MAX` if a new snapshot need not wait for it.
+    log_end: Arc<AtomicU64>,
+    failures: u32,
+    next_attempt: Instant,
+    /// When the last one was stored.
+    pub stored_at: Option<Instant>,
+}
+
+impl Snapshots {
+    pub fn new(backup: &Arc<Backup>, lineage: u64) -> Snapshots {
+        let (backup, log_end, next_attempt) = (Arc::clone(backup), Arc::default(), Instant::now());
+        Snapshots {
+            backup,
+            lineage,
+            job: None,
+            log_end,
+            failures: 0,
+            next_attempt,
+            stored_at: None,
+        }
+    }
+
+    /// Tells a running job how far the destination can restore, if it can.
+    pub fn set_log_end(&self, end: Option<LogIndex>) {
+        self.log_end.store(end.map_or(u64::MAX, |end| end.0), Ordering::Relaxed);
+    }
+
+    /// Collects the result of a job that has ended.
+    pub fn poll(&mut self) {
+        let Some(job) = self.job.take_if(|job| job.is_finished()) else { return };
+        let mut pause = PAUSE.min(self.backup.arguments.snapshot_every);
+        match job.join().expect("the job does not panic") {
+            Ok(()) => (self.failures, self.stored_at) = (0, Some(Instant::now())),
+            Err(error) => {
+                pause = LONGEST_PAUSE.min(PAUSE * 2_u32.pow(self.failures.min(10)));
+                self.failures += 1;
+                self.backup.shared.note_write_failure(&error);
+                log(&format!("the snapshot failed, and will be retried in {pause:?}: {error}"));
+            }
+        }
+        self.next_attempt = Instant::now() + pause;
+    }
+
+    /// Starts a job, unless one is running, one has just ended, or no node is known to be current.
+    pub fn start(&mut self) {
+        let source = self.backup.shared.lock().source.clone();
+        let is_free = self.job.is_none() && Instant::now() >= self.next_attempt;
+        let Some(endpoint) = source.filter(|_| is_free) else { return };
+        let (backup, lineage, log_end) =
+            (Arc::clone(&self.backup), self.lineage, Arc::clone(&self.log_end));
+        self.job = Some(std::thread::spawn(move || {
+            let path = backup.local.join(directory_name(lineage)).join(DOWNLOAD);
+            let result = take(&backup, endpoint, lineage, &path, &log_end);
+            // On a full disk, the log needs the space.
+            let _ = fs::remove_file(&path);
+            result
+        }));
+    }
+}
+
+/// A job of an earlier lineage must not wait for an audit that will never come.
+impl Drop for Snapshots {
+    fn drop(&mut self) {
+        self.set_log_end(None);
+    }
+}
+
+fn take(
+    backup: &Backup,
+    endpoint: String,
+    lineage: u64,
+    path: &Path,
+    log_end: &AtomicU64,
+) -> Result<()> {
+    let directory = path.parent().expect("it is in the lineage's directory");
+    create_directory(directory)?;
+    // A download of an earlier run may still have the old file open.
+    let _ = fs::remove_file(path);
+    let mut file = create_file(path)?;
+    let options = Options { endpoints: vec![endpoint], ..backup.options.clone() };
+    let connector = backup.shared.lock().connector.clone();
+    let downloaded = save::download_quietly(&connector, &options, lineage, (&mut file, path))
+        .map_err(|message| Error { kind: ErrorKind::Unavailable, message })?;
+    // A snapshot that is stored before the log has reached it would look like the end of a gap.
+    while log_end.load(Ordering::Relaxed) < downloaded.index.0 {
+        let mut status = backup.shared.lock();
+        let is_due = status
+            .position
+            .is_some_and(|it| (it.sealed.next()..it.next).contains(&downloaded.index));
+        status.wants_seal |= is_due;
+        drop(status);
+        std::thread::sleep(POLL_PAUSE);
+    }
+    let target =
+        backup.destination.join(&directory_name(lineage)).join(&snapshot_name(downloaded.index));
+    let mut bytes = downloaded.end.bytes;
+    match &target {
+        Location::Remote(bucket, key) => _ = bucket.upload(key, &file, true)?,
+        Location::Local(name) => match snapshot::verify(&target, None) {
+            // An intact file never changes, because a copy of the directory may rely on that.
+            Ok(old) => bytes = old.end.bytes,
+            Err(_) => {
+                file.sync_all().and_then(|()| fs::rename(path, name)).map_err(named(path))?;
+                sync_directory(directory)?;
+            }
+        },
+    }
+    backup.shared.note_stored(target.to_string(), bytes);
+    log(&format!("saved {target}"));
+    if downloaded.is_migrating {
+        log(&format!("warning: {MIGRATION_WARNING}"));
+    }
+    Ok(())
+}

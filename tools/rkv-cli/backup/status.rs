@@ -1,0 +1,130 @@
+//! The state that the backup's threads share, and their log.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant, SystemTime};
+
+use raftkv::backup::{Error, ErrorKind};
+use raftkv::client::Connector;
+use raftkv::types::LogIndex;
+
+/// How often a problem that persists is logged again.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+
+/// An entry that follows every write that was acknowledged before a time.
+#[derive(Clone, Copy)]
+pub struct Barrier {
+    pub index: LogIndex,
+    /// By the cluster's clock.
+    pub unix_ms: i64,
+}
+
+/// How far the log of a lineage has been written to the local directory.
+#[derive(Clone, Copy)]
+pub struct Position {
+    pub lineage: u64,
+    /// The next entry to read.
+    pub next: LogIndex,
+    /// The last entry that is durable.
+    pub synced: LogIndex,
+    /// The last entry before the open file.
+    pub sealed: LogIndex,
+}
+
+#[derive(Default)]
+pub struct Status {
+    /// Has the credentials as they were last read from their files.
+    pub connector: Connector,
+    pub endpoints: Vec<String>,
+    /// The node from which the log is being read.
+    pub source: Option<String>,
+    pub position: Option<Position>,
+    /// The barriers that are durable locally but that no audit has confirmed yet, oldest first.
+    pub barriers: VecDeque<Barrier>,
+    /// The open log file should be completed at once, because a snapshot waits for its upload.
+    pub wants_seal: bool,
+    /// The sizes of the files, by their location, that this process has verified and stored since the
+    /// last audit. The audit need not read them back.
+    pub stored: BTreeMap<String, u64>,
+    /// Whether this process has ever stored a file in the destination.
+    pub has_stored: bool,
+    /// The cluster's time up to which the destination can restore.
+    pub complete_ms: Option<i64>,
+    /// When the last gap was found.
+    pub gap_ms: Option<i64>,
+    /// Why the process must exit.
+    pub fatal: Option<String>,
+}
+
+pub struct Shared {
+    status: Mutex<Status>,
+    is_signalled: Arc<AtomicBool>,
+}
+
+impl Shared {
+    /// Also makes SIGTERM and SIGINT ask for a stop. A second signal ends the process.
+    pub fn new(connector: Connector, endpoints: Vec<String>) -> Result<Shared, String> {
+        let is_signalled = Arc::default();
+        for signal in [signal_hook::consts::SIGTERM, signal_hook::consts::SIGINT] {
+            signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_signalled))
+                .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_signalled)))
+                .map_err(|error| format!("cannot handle signals: {error}"))?;
+        }
+        Ok(Shared {
+            status: Status { connector, endpoints, ..Status::default() }.into(),
+            is_signalled,
+        })
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, Status> {
+        self.status.lock().expect("no holder panics")
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.is_signalled.load(Ordering::Relaxed) || self.lock().fatal.is_some()
+    }
+
+    pub fn note_stored(&self, location: String, bytes: u64) {
+        let mut status = self.lock();
+        status.stored.insert(location, bytes);
+        status.has_stored = true;
+    }
+
+    /// A destination that refuses the very first write is misconfigured, so the process exits. Later
+    /// refusals are retried, because whoever changed the permissions can change them back.
+    pub fn note_write_failure(&self, error: &Error) {
+        let mut status = self.lock();
+        if error.kind == ErrorKind::Refused && !status.has_stored {
+            status.fatal = Some(error.message.clone());
+        }
+    }
+}
+
+pub fn log(text: &str) {
+    use std::io::Write as _;
+    let now = humantime::format_rfc3339_millis(SystemTime::now());
+    // The log may be on the disk that is full, and that must not end the backup.
+    let _ = writeln!(std::io::stderr(), "{now} {text}");
+}
+
+/// The current problems of one job. Each is logged when it appears, and then once a minute.
+#[derive(Default)]
+pub struct Problems(BTreeMap<String, Instant>);
+
+impl Problems {
+    pub fn log(&mut self, problem: String) {
+        self.0.retain(|_, logged| logged.elapsed() < REMINDER_INTERVAL);
+        self.0.entry(problem).or_insert_with_key(|problem| {
+            log(problem);
+            Instant::now()
+        });
+    }
+
+    /// Forgets them, and logs `recovery` if there were any.
+    pub fn clear(&mut self, recovery: &str) {
+        if !std::mem::take(&mut self.0).is_empty() {
+            log(recovery);
+        }
+    }
+}

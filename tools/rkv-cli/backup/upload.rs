@@ -1,0 +1,136 @@
+//! Moves complete log files from the spool to the bucket, oldest first.
+//!
+//! The spool is a local backup directory that holds only what is not uploaded yet. It lets the log be
+//! recorded while the bucket is down, and a restarted process continues from it.
+
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftkv::backup::archive::{Archive, LogFile};
+use raftkv::backup::location::Location;
+use raftkv::backup::{ErrorKind, Result};
+
+use super::Backup;
+use super::directory::{create_directory, named};
+use super::status::{Problems, log};
+
+const POLL_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a stopping process waits for an upload. Kubernetes kills it after 30 s.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// The file in the spool that has its destination's URL.
+const DESTINATION: &str = "destination";
+
+/// A private directory in `TMPDIR` that is the same for each run with this destination.
+pub fn default_spool(destination: &Location) -> std::result::Result<PathBuf, String> {
+    let (user, mut hasher) = (rustix::process::geteuid().as_raw(), DefaultHasher::new());
+    destination.to_string().hash(&mut hasher);
+    let path = std::env::temp_dir().join(format!("raftkv-spool-{user}-{:016x}", hasher.finish()));
+    create_directory(&path)?;
+    let status = path.symlink_metadata().map_err(named(&path))?;
+    match status.is_dir() && status.uid() == user {
+        true => Ok(path),
+        false => Err(format!("{} belongs to another user; name a --spool", path.display())),
+    }
+}
+
+/// Makes sure that the spool is new or is this destination's. Uploaded files are deleted from it, so it
+/// must never be a backup directory.
+pub fn claim_spool(backup: &Backup) -> std::result::Result<(), String> {
+    let (path, url) = (backup.local.join(DESTINATION), backup.destination.to_string());
+    let spool = backup.local.display();
+    match fs::read_to_string(&path).unwrap_or_default().trim() {
+        "" if lineages(backup)?.is_empty() => {
+            fs::write(&path, url + "\n")
+                .and_then(|()| File::open(&path)?.sync_all())
+                .map_err(named(&path))?;
+        }
+        "" => {
+            return Err(format!("{spool} holds a backup; the spool needs a directory of its own"));
+        }
+        other if other != url => {
+            return Err(format!("{spool} is the spool of {other}; name another"));
+        }
+        _ => {}
+    }
+    log(&format!("files wait for their upload in {spool}"));
+    Ok(())
+}
+
+/// The spool's directories that have files.
+fn lineages(backup: &Backup) -> Result<Vec<Archive>> {
+    let spool = Location::Local(backup.local.clone());
+    let mut archives = Vec::new();
+    for name in spool.list()?.directories {
+        if u64::from_str_radix(&name, 16).is_ok() {
+            archives
+                .extend(Some(Archive::list(spool.join(&name))?).filter(|it| it.end().is_some()));
+        }
+    }
+    Ok(archives)
+}
+
+fn complete_logs(archive: &Archive) -> impl Iterator<Item = &LogFile> {
+    archive.logs.iter().filter(|log| !log.is_open())
+}
+
+pub fn run(backup: &Arc<Backup>) {
+    let mut problems = Problems::default();
+    loop {
+        match upload_all(backup, &mut problems) {
+            Ok(()) => std::thread::sleep(POLL_PAUSE),
+            Err(error) => {
+                backup.shared.note_write_failure(&error);
+                problems.log(format!("cannot upload the log, and will retry: {error}"));
+                std::thread::sleep(RETRY_PAUSE);
+            }
+        }
+    }
+}
+
+fn upload_all(backup: &Backup, problems: &mut Problems) -> Result<()> {
+    let archives = match lineages(backup) {
+        // The recorder creates it again.
+        Err(error) if error.kind == ErrorKind::Missing => return Ok(()),
+        archives => archives?,
+    };
+    for archive in &archives {
+        let directory = backup.destination.join(archive.location.name().unwrap_or_default());
+        for log in complete_logs(archive) {
+            let (from, to) = (archive.locate(&log.file), directory.join(&log.file.name));
+            let (Location::Local(path), Location::Remote(bucket, key)) = (&from, &to) else {
+                unreachable!("only a remote backup has a spool");
+            };
+            if let Some(damage) = archive.read_log(log)?.damage {
+                super::status::log(&format!("a file is lost before its upload: {damage}"));
+            } else {
+                bucket.upload(key, &File::open(path).map_err(named(path))?, true)?;
+                backup.shared.note_stored(to.to_string(), log.file.bytes);
+                problems.clear("the log is uploaded again");
+            }
+            from.remove()?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits for the last uploads. Fails if files remain.
+pub fn drain(backup: &Backup) -> std::result::Result<(), String> {
+    let (mut waiting, mut progressed) = (usize::MAX, Instant::now());
+    while progressed.elapsed() < DRAIN_TIMEOUT && backup.shared.lock().fatal.is_none() {
+        match lineages(backup)?.iter().flat_map(complete_logs).count() {
+            0 => return Ok(()),
+            count if count < waiting => (waiting, progressed) = (count, Instant::now()),
+            _ => std::thread::sleep(POLL_PAUSE),
+        }
+    }
+    Err(format!(
+        "the end of the log has not reached {}; it stays in {}, and the next start uploads it",
+        backup.destination,
+        backup.local.display()
+    ))
+}

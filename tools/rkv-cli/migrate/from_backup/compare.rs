@@ -1,0 +1,120 @@
+//! Compares keys of a backup with the cluster's.
+
+use raftkv::client::ClientError;
+use raftkv::kv::key_export::Key;
+use raftkv::proto::rdb::{Decoder, Element};
+use raftkv::proto::reply_decoder::Value;
+
+use crate::migrate::server::{Result, Server, byte_strings};
+
+/// Deadlines are stored in the cluster's time, whose offset from Unix time is corrected now and then.
+const DEADLINE_TOLERANCE_MS: u64 = 1000;
+/// The number of values that are read at a time. Each can have 64 MiB.
+const DUMPS_IN_FLIGHT: usize = 16;
+/// A payload ends with its format's version and a checksum.
+const FOOTER_BYTES: usize = 10;
+
+/// What the cluster has under a key's name.
+pub enum Found {
+    Missing,
+    /// Nothing, and all fields of the backup's hash have expired.
+    Expired,
+    Equal,
+    Different,
+    /// The cluster has refused to return it, with this error.
+    Unreadable(String),
+}
+
+/// The parts of a payload from `DUMP`.
+pub fn elements(payload: &[u8]) -> impl Iterator<Item = Result<Element>> {
+    let (body, footer) = payload.split_at(payload.len().saturating_sub(FOOTER_BYTES));
+    let version = footer.first_chunk().map_or(0, |version| u16::from_le_bytes(*version));
+    let (tag, mut rest) = body.split_first().unwrap_or((&u8::MAX, &[]));
+    let mut decoder = Decoder::new(*tag, version, usize::MAX);
+    let all = std::iter::from_fn(move || match &mut decoder {
+        Ok(decoder) => decoder.next(&mut rest).map_err(Into::into).transpose(),
+        Err(error) => Some(Err(error.to_string().into())),
+    });
+    all.filter(|element| !matches!(element, Ok(Element::Progress(_))))
+}
+
+pub fn expires_by(element: &Element, unix_ms: u64) -> bool {
+    matches!(element, Element::Field(_, _, Some(deadline)) if *deadline <= unix_ms as i64)
+}
+
+/// Whether two payloads have the same value, apart from the fields that expire by `unix_ms`.
+fn is_same(payloads: [&[u8]; 2], unix_ms: u64) -> Result<bool> {
+    let [mut own, mut other] = payloads.map(|payload| {
+        elements(payload).filter(|it| !it.as_ref().is_ok_and(|it| expires_by(it, unix_ms)))
+    });
+    let is_hash = |payload| matches!(elements(payload).next(), Some(Ok(Element::Field(..))));
+    // A hash has another tag once none of its fields has a deadline.
+    if payloads[0].first() != payloads[1].first() && !payloads.into_iter().all(is_hash) {
+        return Ok(false);
+    }
+    loop {
+        match (own.next().transpose()?, other.next().transpose()?) {
+            (None, None) => return Ok(true),
+            (Some(Element::Field(a, b, Some(first))), Some(Element::Field(c, d, Some(second))))
+                if (&a, &b) == (&c, &d) && first.abs_diff(second) <= DEADLINE_TOLERANCE_MS => {}
+            (first, second) if first != second => return Ok(false),
+            _ => {}
+        }
+    }
+}
+
+/// The reply, or the text of an error reply. Any other error ends the import.
+fn reply_of(result: Result<Value>) -> Result<std::result::Result<Value, String>> {
+    match result {
+        Err(error) if matches!(error.downcast_ref(), Some(ClientError::Reply(it)) if !it.is_retryable()) => {
+            Ok(Err(error.to_string()))
+        }
+        result => result.map(Ok),
+    }
+}
+
+/// What the cluster has for each key. `now_ms` is its time.
+pub fn find(cluster: &mut Server, keys: &[Key<'_>], now_ms: u64) -> Result<Vec<Found>> {
+    let ask = |name: &[u8], key: &Key<'_>| byte_strings(&[name, key.name]);
+    let commands: Vec<_> = keys.iter().map(|key| ask(b"PEXPIRETIME", key)).collect();
+    let (mut findings, mut existing) = (Vec::new(), Vec::new());
+    for (key, reply) in keys.iter().zip(cluster.pipeline(&commands)?) {
+        findings.push(match (reply_of(reply)?, key.expires_ms) {
+            (Err(error), _) => Found::Unreadable(error),
+            (Ok(Value::Integer(-2)), _) => absent(key, now_ms),
+            (Ok(Value::Integer(-1)), None) => Found::Equal,
+            (Ok(Value::Integer(found @ 0..)), Some(ms))
+                if ms.abs_diff(found as u64) <= DEADLINE_TOLERANCE_MS =>
+            {
+                Found::Equal
+            }
+            _ => Found::Different,
+        });
+        existing
+            .extend(matches!(findings.last(), Some(Found::Equal)).then_some(findings.len() - 1));
+    }
+    for places in existing.chunks(DUMPS_IN_FLIGHT) {
+        let commands: Vec<_> = places.iter().map(|place| ask(b"DUMP", &keys[*place])).collect();
+        for (&place, reply) in places.iter().zip(cluster.pipeline(&commands)?) {
+            let key = &keys[place];
+            findings[place] = match reply_of(reply)? {
+                Err(error) => Found::Unreadable(error),
+                Ok(Value::Bulk(payload)) => {
+                    let (own, horizon) = (key.dump(), now_ms + DEADLINE_TOLERANCE_MS);
+                    let is_equal = own == payload || is_same([&own, &payload], horizon)?;
+                    if is_equal { Found::Equal } else { Found::Different }
+                }
+                Ok(_) => absent(key, now_ms),
+            };
+        }
+    }
+    Ok(findings)
+}
+
+fn absent(key: &Key<'_>, now_ms: u64) -> Found {
+    if key.last_deadline_ms().is_some_and(|ms| ms <= now_ms) {
+        Found::Expired
+    } else {
+        Found::Missing
+    }
+}

@@ -1,0 +1,373 @@
+//! `import` from a raftkv backup: brings back keys while the cluster and its writers keep running.
+//!
+//! The backup's state at the chosen point is rebuilt in memory, as for a restore. Its keys are then
+//! handled a page at a time: each is compared with the cluster's, and written if it is missing. One
+//! command writes a whole key, and unless `--replace` is given, that command itself checks that the key
+//! is still missing. So a client never sees part of a key, and never loses a write to the import.
+
+mod compare;
+mod large;
+mod source;
+
+use std::io::Write as _;
+
+use clap::Args;
+use raftkv::backup::location::Location;
+use raftkv::backup::time::Moment;
+use raftkv::client::{ClientError, Options};
+use raftkv::kv::glob;
+use raftkv::kv::key_export::{self, Key};
+use raftkv::kv::machine::StateMachine;
+use raftkv::limits;
+use raftkv::proto::reply_decoder::Value;
+
+use super::copy::copy_libraries;
+use super::server::{ByteStrings, PAGE, Result, Server, byte_strings, flatten};
+use super::{Arguments, Report, describe_key};
+use crate::connect::connector;
+use compare::Found;
+
+/// Writes are sent once they have this size.
+const WRITE_BYTES: usize = 1024 * 1024;
+
+#[derive(Args)]
+#[command(next_help_heading = "From a raftkv backup")]
+pub struct BackupArguments {
+    /// Take the keys as they were at this time, such as 2026-01-31T14:05:00+01:00, seconds since 1970
+    /// or "10m ago". A time without a zone is UTC
+    #[arg(long, value_name = "TIME")]
+    until: Option<Moment>,
+
+    /// Take the keys as they were before the command or transaction with this revision
+    #[arg(long, value_name = "REVISION", conflicts_with = "until")]
+    before_revision: Option<u64>,
+
+    /// Only the keys that match this pattern, as in SCAN
+    #[arg(long)]
+    pattern: Option<std::ffi::OsString>,
+
+    /// Only this database
+    #[arg(short = 'n', long, alias = "database", value_name = "NUMBER")]
+    #[arg(value_parser = clap::value_parser!(u8).range(..i64::from(limits::DATABASES)))]
+    db: Option<u8>,
+
+    /// List what would be imported, replaced and deleted, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl BackupArguments {
+    fn names_a_point(&self) -> bool {
+        self.until.is_some() || self.before_revision.is_some()
+    }
+}
+
+/// The raftkv backup that the arguments name, if they name one. `selected` is the database of a `-n` or
+/// `--db` before the command.
+///
+/// # Errors
+/// An option does not apply to this kind of source.
+pub fn select(
+    arguments: &mut Arguments,
+    is_import: bool,
+    selected: Option<u8>,
+) -> std::result::Result<Option<Location>, String> {
+    let (source, options) = (&arguments.url, &arguments.backup);
+    let Some(location) =
+        source::locate(source)?.filter(|it| is_import || matches!(it, Location::Remote(..)))
+    else {
+        let is_used = options.names_a_point() || options.pattern.is_some() || options.db.is_some();
+        return match is_used || options.dry_run {
+            true => Err(format!(
+                "--until, --before-revision, --pattern, --db and --dry-run are for an import from a \
+                 raftkv backup, and no such file or directory is at {}",
+                if source.contains("://") { "that URL" } else { source }
+            )),
+            false => Ok(None),
+        };
+    };
+    if !is_import {
+        return Err(
+            "export writes to Redis or a local file; `snapshot save` writes to s3://".into()
+        );
+    }
+    if arguments.follow || arguments.finish || arguments.abort {
+        return Err("--follow, --finish and --abort are for an import from a server".into());
+    }
+    if selected.zip(options.db).is_some_and(|(first, second)| first != second) {
+        return Err("--db is given twice, with different databases".into());
+    }
+    arguments.backup.db = options.db.or(selected);
+    Ok(Some(location))
+}
+
+/// What has become of the keys.
+#[derive(Default)]
+struct Counts {
+    copied: u64,
+    unchanged: u64,
+    kept: u64,
+    expired: u64,
+    leased: u64,
+    deleted: u64,
+}
+
+/// A key of the backup that is about to be written.
+struct Write<'a> {
+    name: &'a [u8],
+    command: ByteStrings,
+}
+
+struct Import<'a> {
+    cluster: Server,
+    arguments: &'a Arguments,
+    report: &'a mut Report,
+    machine: &'a StateMachine,
+    pattern: Vec<u8>,
+    database: u8,
+    counts: Counts,
+}
+
+pub fn run(
+    options: &Options,
+    location: &Location,
+    arguments: &Arguments,
+    report: &mut Report,
+) -> Result<String> {
+    let BackupArguments { pattern, db, dry_run, .. } = &arguments.backup;
+    let mut cluster = Server(connector().client(options.clone()));
+    // Best effort: if discovery fails, failover uses only the given endpoints.
+    let _ = cluster.0.discover();
+    let machine = source::load(location, &arguments.backup, &mut cluster, report)?;
+    if pattern.is_none() && db.is_none() {
+        import_libraries(&mut cluster, &machine, arguments, report)?;
+    }
+    let pattern = pattern.clone().map_or(b"*".into(), std::ffi::OsString::into_encoded_bytes);
+    let (machine, counts) = (&machine, Counts::default());
+    let mut import = Import { cluster, arguments, report, machine, pattern, database: 0, counts };
+    let databases = (0..limits::DATABASES).filter(|database| db.is_none_or(|db| db == *database));
+    let total: usize = databases.clone().map(|database| import.keys(database).count()).sum();
+    if total == 0 && arguments.prune && !dry_run && db.is_none() && import.pattern == b"*" {
+        return Err("the backup has no keys at that point, so --prune would delete all keys; \
+                    nothing was changed. To do that, use FLUSHALL"
+            .into());
+    }
+    if total == 0 {
+        import.report.note("warning: the backup has no matching key at that point");
+    }
+    import.report.begin("importing".into(), total as u64, false);
+    for database in databases {
+        import.database = database;
+        import.run_database().map_err(|error| match *dry_run || arguments.verify {
+            true => error,
+            false => format!("the import is incomplete, and can be repeated: {error}").into(),
+        })?;
+    }
+    let Counts { copied, unchanged, kept, expired, leased, deleted } = import.counts;
+    let rest = format!("expired since: {expired}, on leases: {leased}");
+    if arguments.verify {
+        return Ok(format!("verified: {unchanged}, {rest}"));
+    }
+    let start = if *dry_run { "dry run, nothing was changed; " } else { "" };
+    let deleted = if arguments.prune { format!("deleted: {deleted}, ") } else { String::new() };
+    Ok(format!("{start}{deleted}copied: {copied}, unchanged: {unchanged}, kept: {kept}, {rest}"))
+}
+
+fn import_libraries(
+    cluster: &mut Server,
+    machine: &StateMachine,
+    arguments: &Arguments,
+    report: &mut Report,
+) -> Result<()> {
+    let sources = key_export::libraries(machine.store());
+    if !arguments.backup.dry_run && !arguments.verify {
+        return copy_libraries(cluster, sources, arguments.replace, report);
+    }
+    let present = cluster.libraries()?;
+    for source in sources.iter().filter(|source| !present.contains(source)) {
+        let title = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        let title = format!("the library \"{:.100}\"", String::from_utf8_lossy(title));
+        match arguments.verify {
+            true => report.problem(&format!("{title} is missing or differs")),
+            false => report.note(&format!("{title} would be loaded")),
+        }
+    }
+    Ok(())
+}
+
+impl<'a> Import<'a> {
+    /// The backup's matching keys.
+    fn keys(&self, database: u8) -> impl Iterator<Item = Key<'a>> + use<'a> {
+        let (prefix, pattern) = (glob::literal_prefix(&self.pattern), self.pattern.clone());
+        let keys = key_export::keys(self.machine.store(), database, &prefix);
+        keys.take_while(move |key| key.name.starts_with(&prefix))
+            .filter(move |key| glob::matches(&pattern, key.name))
+    }
+
+    fn problem(&mut self, name: &[u8], text: &str) {
+        self.report.problem(&describe_key(self.database.into(), name, text));
+    }
+
+    /// Prints a change that a dry run leaves out.
+    fn announce(&self, name: &[u8], text: &str) -> Result<()> {
+        let line = describe_key(self.database.into(), name, text);
+        Ok(self.report.bar.suspend(|| writeln!(std::io::stdout(), "{line}"))?)
+    }
+
+    fn run_database(&mut self) -> Result<()> {
+        let mut keys = self.keys(self.database).peekable();
+        if keys.peek().is_none() && !self.arguments.prune {
+            return Ok(());
+        }
+        self.cluster.0.command(&["SELECT", &self.database.to_string()])?;
+        while keys.peek().is_some() {
+            let page: Vec<_> = keys.by_ref().take(PAGE).collect();
+            self.report.bar.inc(page.len() as u64);
+            self.import_page(page)?;
+        }
+        if self.arguments.prune { self.prune() } else { Ok(()) }
+    }
+
+    fn import_page(&mut self, mut keys: Vec<Key<'a>>) -> Result<()> {
+        let now_ms = cluster_time_ms(&mut self.cluster)?;
+        keys.retain(|key| {
+            let is_expired = key.expires_ms.is_some_and(|ms| ms <= now_ms);
+            // Its holder has lost the lease, or still has the key.
+            self.counts.leased += u64::from(key.is_leased);
+            self.counts.expired += u64::from(is_expired && !key.is_leased);
+            !key.is_leased && !is_expired
+        });
+        let (mut writes, mut bytes) = (Vec::new(), 0);
+        let findings = compare::find(&mut self.cluster, &keys, now_ms)?;
+        for (key, found) in keys.iter().zip(findings) {
+            if !self.should_write(key, found)? {
+                continue;
+            }
+            let Some(command) = self.command_for(key)? else { continue };
+            bytes += command.iter().map(Vec::len).sum::<usize>();
+            writes.push(Write { name: key.name, command });
+            if bytes >= WRITE_BYTES {
+                self.send(std::mem::take(&mut writes))?;
+                bytes = 0;
+            }
+        }
+        self.send(writes)
+    }
+
+    /// Counts or reports a key that is not to be written.
+    fn should_write(&mut self, key: &Key<'_>, found: Found) -> Result<bool> {
+        let Arguments { replace, verify, backup, .. } = self.arguments;
+        match found {
+            Found::Equal => self.counts.unchanged += 1,
+            Found::Expired => self.counts.expired += 1,
+            Found::Missing if *verify => self.problem(key.name, "it is missing in the cluster"),
+            Found::Different if *verify => self.problem(key.name, "it differs from the backup"),
+            Found::Unreadable(error) if *verify || !replace => {
+                self.counts.kept += 1;
+                self.problem(key.name, &format!("kept: it cannot be compared: {error}"));
+            }
+            Found::Different if !replace => self.keep(key.name),
+            found if backup.dry_run => {
+                let verb = if matches!(found, Found::Missing) { "copied" } else { "replaced" };
+                self.announce(key.name, &format!("would be {verb}"))?;
+                self.counts.copied += 1;
+            }
+            _ => return Ok(true),
+        }
+        Ok(false)
+    }
+
+    fn keep(&mut self, name: &[u8]) {
+        self.counts.kept += 1;
+        self.problem(name, "kept: it exists with another value or TTL; --replace overwrites it");
+    }
+
+    /// The one command that writes a key. A key that is too large for that is written here.
+    fn command_for(&mut self, key: &Key<'_>) -> Result<Option<ByteStrings>> {
+        let (replaces, deadline) =
+            (self.arguments.replace, key.expires_ms.map(|ms| ms.to_string()));
+        if let Some(value) = key.string() {
+            let mut command = byte_strings(&[b"SET", key.name, value]);
+            command.extend((!replaces).then(|| "NX".into()));
+            command.extend(deadline.into_iter().flat_map(|ms| ["PXAT".into(), ms.into()]));
+            return Ok(Some(command));
+        }
+        let payload = key.dump();
+        if payload.len() > limits::VALUE_BYTES {
+            match large::write(&mut self.cluster, self.database, key, payload, replaces)? {
+                large::Outcome::Written => self.counts.copied += 1,
+                large::Outcome::Expired => self.counts.expired += 1,
+                large::Outcome::Exists => self.keep(key.name),
+            }
+            return Ok(None);
+        }
+        let deadline = deadline.unwrap_or("0".into());
+        let mut command = byte_strings(&[b"RESTORE", key.name, deadline.as_bytes()]);
+        command.extend([payload, "ABSTTL".into()]);
+        command.extend(replaces.then(|| "REPLACE".into()));
+        Ok(Some(command))
+    }
+
+    fn send(&mut self, writes: Vec<Write<'_>>) -> Result<()> {
+        let (names, commands): (Vec<_>, Vec<_>) =
+            writes.into_iter().map(|write| (write.name, write.command)).unzip();
+        for (name, result) in names.into_iter().zip(self.cluster.pipeline(&commands)?) {
+            let error = match result {
+                Ok(Value::Nil) => {
+                    self.keep(name);
+                    continue;
+                }
+                Ok(_) => {
+                    self.counts.copied += 1;
+                    continue;
+                }
+                Err(error) => error,
+            };
+            match error.downcast_ref() {
+                Some(ClientError::Reply(reply)) if reply.text.starts_with("BUSYKEY") => {
+                    self.keep(name)
+                }
+                Some(ClientError::Reply(reply)) if reply.text.starts_with("NOPERM") => {
+                    self.problem(name, &format!("not copied: {error}"));
+                }
+                // A full or read-only cluster would refuse the other keys too.
+                _ => {
+                    return Err(describe_key(self.database.into(), name, &error.to_string()).into());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the matching keys that the backup does not have.
+    fn prune(&mut self) -> Result<()> {
+        let (store, database, mut cursor) = (self.machine.store(), self.database, b"0".to_vec());
+        loop {
+            let scan = [b"SCAN", &cursor[..], b"MATCH", &self.pattern, b"COUNT", b"1000"];
+            let mut names = flatten(self.cluster.0.command(&scan)?);
+            cursor = names.drain(..names.len().min(1)).next().ok_or("SCAN returned no cursor")?;
+            names.retain(|name| {
+                key_export::keys(store, database, name).next().is_none_or(|key| key.name != name)
+            });
+            self.counts.deleted += names.len() as u64;
+            if self.arguments.backup.dry_run {
+                names.iter().try_for_each(|name| self.announce(name, "would be deleted"))?;
+            } else {
+                for page in names.chunks(PAGE) {
+                    self.cluster.0.command(&[&byte_strings(&[b"UNLINK"]), page].concat())?;
+                }
+            }
+            if cursor == b"0" {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// The Unix time in milliseconds by the cluster's clock, which decides what has expired.
+fn cluster_time_ms(cluster: &mut Server) -> Result<u64> {
+    let parts = flatten(cluster.0.command(&["TIME"])?);
+    let number = |place: usize| str::from_utf8(parts.get(place)?).ok()?.parse::<u64>().ok();
+    let (seconds, micros) = number(0).zip(number(1)).ok_or("unexpected reply to TIME")?;
+    Ok(seconds * 1000 + micros / 1000)
+}

@@ -1,0 +1,86 @@
+//! Recognizes a raftkv backup, and loads its state at the requested point.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+
+use raftkv::backup::archive::Archive;
+use raftkv::backup::history::{Point, Restored, only_lineage, with_histories};
+use raftkv::backup::location::Location;
+use raftkv::backup::snapshot::{self, name_warning};
+use raftkv::backup::time::show_time;
+use raftkv::client::Wire;
+use raftkv::kv::machine::StateMachine;
+use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC};
+
+use super::BackupArguments;
+use crate::connect::connector;
+use crate::migrate::Report;
+use crate::migrate::server::{Result, Server, info_field};
+
+/// Where the backup is, if `source` names one: an `s3://` URL, a snapshot file, or a directory with
+/// the files or lineages of a continuous backup.
+pub fn locate(source: &str) -> raftkv::backup::Result<Option<Location>> {
+    if source.contains("://") && !source.to_ascii_lowercase().starts_with("s3://") {
+        return Ok(None);
+    }
+    let location = Location::parse(OsStr::new(source))?;
+    let has_files = |place: Location| Archive::list(place).is_ok_and(|it| it.end().is_some());
+    let is_backup = match &location {
+        Location::Remote(..) => true,
+        Location::Local(path) if path.is_dir() => {
+            let directories = location.list()?.directories;
+            has_files(location.clone()) || directories.iter().any(|it| has_files(location.join(it)))
+        }
+        Location::Local(path) => {
+            let mut start = [0; BLOCK_HEADER_BYTES + MAGIC.len()];
+            let is_read = path.is_file()
+                && File::open(path).and_then(|file| file.read_exact_at(&mut start, 0)).is_ok();
+            is_read && start.ends_with(&MAGIC) || source.ends_with(".rkv")
+        }
+    };
+    Ok(is_backup.then_some(location))
+}
+
+pub fn load(
+    location: &Location,
+    arguments: &BackupArguments,
+    cluster: &mut Server,
+    report: &Report,
+) -> Result<StateMachine> {
+    let info = cluster.info()?;
+    let name =
+        info_field(&info, "raft_cluster").ok_or("the destination is not a raftkv cluster")?;
+    let warn = |warning: String| report.note(&format!("warning: {warning}"));
+    arguments.until.iter().for_each(|moment| report.note(&moment.explain()));
+    let machine = if location.is_directory()? {
+        let timeout = std::time::Duration::from_secs(5);
+        let connection = connector().open(cluster.0.endpoint(), Wire::Frames, timeout);
+        let own =
+            connection.ok().and_then(|mut it| it.call(&["PING"], timeout).ok().and(it.lineage()));
+        with_histories(location, |histories| {
+            // After a restore, the mistake to undo is normally in the cluster's current lineage.
+            let current = histories.iter().find(|it| own.is_some() && it.lineage() == own);
+            let history = current.map_or_else(|| only_lineage(histories), Ok)?;
+            let point = Point::of(arguments.until, arguments.before_revision);
+            let Restored { machine, header } = history.state_at(point)?;
+            history.skipped().into_iter().for_each(warn);
+            name_warning(&header, history.lineage(), name).into_iter().for_each(warn);
+            report.note(&format!("reading {}", history.location()));
+            Ok(machine)
+        })?
+    } else if arguments.names_a_point() {
+        let rule = "--until and --before-revision need the directory of a continuous backup";
+        return Err(format!("{rule}, and {location} is not one").into());
+    } else {
+        let (header, machine) = snapshot::load(location, Some("loading"))?;
+        name_warning(&header, None, name).into_iter().for_each(warn);
+        machine
+    };
+    if snapshot::is_migrating(&machine) {
+        warn("a live migration was in progress at that point, so keys may be incomplete".into());
+    }
+    let (store, time) = (machine.store(), show_time(machine.unix_ms(machine.store().clock())));
+    report.note(&format!("the backup's data is as of {time}, revision {}", store.revision()));
+    Ok(machine)
+}

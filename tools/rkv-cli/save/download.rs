@@ -1,0 +1,295 @@
+//! Downloads a current snapshot from a node.
+//!
+//! A linearizable read first ensures that the node has applied every acknowledged write. The node
+//! then takes a snapshot, which is downloaded and verified in chunks. Only a few chunks are held in
+//! memory.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, IsTerminal, Seek as _, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use raftkv::backup::snapshot::Copier;
+use raftkv::client::{Connection, Connector, Options};
+use raftkv::limits;
+use raftkv::proto::reply_decoder::Value;
+use raftkv::proto::snapshot::SnapshotEnd;
+use raftkv::types::{LogIndex, SnapshotId, Term};
+
+use super::{Problem, named};
+
+/// The number of chunk requests in flight.
+const CHUNKS_IN_FLIGHT: usize = 4;
+/// The polling interval while waiting for the snapshot.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// Give up if the node's snapshot makes no progress for this long.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// The limit on downloads, each of which fails if a newer snapshot replaces the one being read.
+const ATTEMPTS: u32 = 3;
+
+/// A snapshot that a node has on its disk.
+#[derive(Debug)]
+struct Source {
+    id: SnapshotId,
+    bytes: u64,
+    cluster_name: String,
+}
+
+/// A complete download.
+pub struct Downloaded {
+    /// The snapshot's last entry.
+    pub index: LogIndex,
+    pub end: SnapshotEnd,
+    /// Whether a live migration was in progress.
+    pub is_migrating: bool,
+}
+
+/// Downloads a current snapshot of this lineage without showing progress.
+pub fn download_quietly(
+    connector: &Connector,
+    options: &Options,
+    lineage: u64,
+    to: (&mut File, &Path),
+) -> Result<Downloaded, Problem> {
+    let mut node = Node::connect(connector, options)?;
+    if node.connection.lineage() != Some(lineage) {
+        return Err(format!("{}: it belongs to another cluster now", node.endpoint));
+    }
+    node.is_quiet = true;
+    node.download(false, Some(to))
+}
+
+/// A file and its name; `None` is stdout.
+type Destination<'a> = Option<(&'a mut File, &'a Path)>;
+
+/// Downloads the snapshot. Returns `None` if the node no longer has it.
+fn fetch(
+    node: &mut Node,
+    source: &Source,
+    to: &mut Destination<'_>,
+) -> Result<Option<Downloaded>, Problem> {
+    if let Some((file, name)) = to {
+        file.set_len(0).and_then(|()| file.rewind()).map_err(|error| named(name, &error))?;
+    }
+    let (mut copier, mut output) = (Copier::new(source.id, &source.cluster_name), Vec::new());
+    let progress = (!node.is_quiet).then(|| Progress::new(source.bytes));
+    let mut requested = 0;
+    let mut in_flight = VecDeque::new();
+    let mut done = 0;
+    while done < source.bytes {
+        while in_flight.len() < CHUNKS_IN_FLIGHT && requested < source.bytes {
+            let length = (source.bytes - requested).min(limits::EXPORT_CHUNK_BYTES as u64);
+            node.request_chunk(source.id, requested, length)?;
+            in_flight.push_back(length);
+            requested += length;
+        }
+        let length = in_flight.pop_front().expect("something is left to be read");
+        let Some(chunk) = node.receive_chunk(length)? else {
+            // Drain the outstanding replies, because the connection is reused.
+            in_flight.into_iter().try_for_each(|length| node.receive_chunk(length).map(drop))?;
+            return Ok(None);
+        };
+        copier.feed(&chunk, &mut output).map_err(|problem| {
+            format!("{}: the received snapshot is corrupt: {problem}", node.endpoint)
+        })?;
+        write(to, &mut output)?;
+        done += length;
+        progress.iter().for_each(|progress| progress.at(done));
+    }
+    let is_migrating = copier.is_migrating;
+    let end = copier.finish(&mut output).map_err(|error| format!("{}: {error}", node.endpoint))?;
+    write(to, &mut output)?;
+    progress.iter().for_each(Progress::end);
+    Ok(Some(Downloaded { index: source.id.index, end, is_migrating }))
+}
+
+/// Writes `bytes` and clears them.
+fn write(to: &mut Destination<'_>, bytes: &mut Vec<u8>) -> Result<(), Problem> {
+    match to {
+        Some((file, name)) => file.write_all(bytes).map_err(|error| named(name, &error))?,
+        None => io::stdout()
+            .write_all(bytes)
+            .and_then(|()| io::stdout().flush())
+            .map_err(|error| format!("stdout: {error}"))?,
+    }
+    bytes.clear();
+    Ok(())
+}
+
+/// The node that the backup comes from.
+pub struct Node {
+    endpoint: String,
+    connection: Connection,
+    timeout: Duration,
+    is_quiet: bool,
+}
+
+impl Node {
+    /// Downloads a snapshot. With `stale`, it need not be current.
+    pub fn download(
+        &mut self,
+        stale: bool,
+        mut to: Destination<'_>,
+    ) -> Result<Downloaded, Problem> {
+        // Stdout cannot start again.
+        for _ in 0..if to.is_some() { ATTEMPTS } else { 1 } {
+            let source = self.snapshot(stale)?;
+            if let Some(downloaded) = fetch(self, &source, &mut to)? {
+                return Ok(downloaded);
+            }
+        }
+        let text = "snapshots are being replaced faster than they can be downloaded";
+        Err(format!("{}: {text}", self.endpoint))
+    }
+
+    /// Connects to the first reachable node.
+    pub fn connect(connector: &Connector, options: &Options) -> Result<Node, Problem> {
+        let (mut problems, timeout) = (Vec::new(), options.reply_timeout);
+        for endpoint in &options.endpoints {
+            match connector.open(endpoint, options.wire, timeout) {
+                Ok(connection) => {
+                    return Ok(Node {
+                        endpoint: endpoint.clone(),
+                        connection,
+                        timeout,
+                        is_quiet: false,
+                    });
+                }
+                Err(error) => problems.push(format!("{endpoint}: {error}")),
+            }
+        }
+        Err(problems.join("; "))
+    }
+
+    fn call(&mut self, words: &[&str]) -> Result<Value, Problem> {
+        let reply = self.connection.call(words, self.timeout);
+        if let Ok(Value::Error(text)) = &reply
+            && (text.starts_with("NOAUTH") || text.starts_with("NOPERM") && words[0] != "CLIENT")
+        {
+            return Err(format!("{}: {text}", self.endpoint));
+        }
+        reply.map_err(|error| format!("{}: {error}", self.endpoint))
+    }
+
+    /// A durable snapshot that includes everything that was acknowledged before.
+    fn snapshot(&mut self, stale: bool) -> Result<Source, Problem> {
+        if !stale {
+            // A linearizable read waits until the node has applied everything committed before it.
+            // DBSIZE names no key, so it is never redirected to the leader.
+            self.call(&["CLIENT", "READMODE", "linearizable"])?;
+            if let Value::Error(text) = self.call(&["DBSIZE"])? {
+                let advice = "--stale saves this node's local state, which may lack recent writes";
+                return Err(format!("{}: {text} ({advice})", self.endpoint));
+            }
+        }
+        let info = self.info()?;
+        let wanted = number(&info, "raft_applied_index")?;
+        let mut since = Instant::now();
+        let mut last = String::new();
+        loop {
+            let info = self.info()?;
+            let index = number(&info, "raft_snapshot_index")?;
+            if index >= wanted && index > 0 {
+                let id = SnapshotId {
+                    index: LogIndex(index),
+                    term: Term(number(&info, "raft_snapshot_term")?),
+                };
+                let cluster_name = value(&info, "raft_cluster").unwrap_or_default().to_owned();
+                return Ok(Source {
+                    id,
+                    bytes: number(&info, "raft_snapshot_bytes")?,
+                    cluster_name,
+                });
+            }
+            let state = value(&info, "raft_snapshot_state")?.to_owned();
+            if state == "idle" {
+                self.call(&["RAFT", "SNAPSHOT"])?;
+            }
+            if state != last && state != "idle" {
+                since = Instant::now();
+            }
+            last = state;
+            if since.elapsed() > PROGRESS_TIMEOUT {
+                let seconds = PROGRESS_TIMEOUT.as_secs();
+                let text =
+                    "the node has not completed a snapshot; check its log and free disk space";
+                return Err(format!("{}: after {seconds} seconds, {text}", self.endpoint));
+            }
+            std::thread::sleep(INTERVAL);
+        }
+    }
+
+    fn info(&mut self) -> Result<String, Problem> {
+        match self.call(&["INFO", "raft"])? {
+            Value::Bulk(text) | Value::Text(text) => Ok(String::from_utf8_lossy(&text).into()),
+            Value::Error(text) => Err(format!("{}: {text}", self.endpoint)),
+            _ => Err(format!("{}: not a raftkv server", self.endpoint)),
+        }
+    }
+
+    fn request_chunk(&mut self, id: SnapshotId, offset: u64, length: u64) -> Result<(), Problem> {
+        let numbers = [id.index.0, id.term.0, offset, length].map(|number| number.to_string());
+        let [index, term, offset, length] = &numbers;
+        self.connection.queue(&["RAFT", "EXPORT", index, term, offset, length]);
+        let sent = self.connection.flush(Instant::now() + self.timeout);
+        sent.map_err(|error| format!("{}: {error}", self.endpoint))
+    }
+
+    fn receive_chunk(&mut self, length: u64) -> Result<Option<Vec<u8>>, Problem> {
+        let reply = self.connection.receive(Instant::now() + self.timeout);
+        match reply.map_err(|error| format!("{}: {error}", self.endpoint))? {
+            Value::Bulk(chunk) if chunk.len() as u64 == length => Ok(Some(chunk)),
+            Value::Nil => Ok(None),
+            Value::Error(text) => Err(format!("{}: {text}", self.endpoint)),
+            _ => Err(format!("{}: snapshot chunk has an unexpected length", self.endpoint)),
+        }
+    }
+}
+
+fn value<'a>(info: &'a str, name: &str) -> Result<&'a str, Problem> {
+    let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    line.ok_or_else(|| format!("the node does not report {name}: it runs a different version"))
+}
+
+fn number(info: &str, name: &str) -> Result<u64, Problem> {
+    let text = value(info, name)?;
+    text.trim().parse().map_err(|_| format!("the node reports {name}:{text}"))
+}
+
+/// A progress bar on a terminal, or else a line per 10%.
+struct Progress {
+    total: u64,
+    bar: Option<ProgressBar>,
+    tenths: std::cell::Cell<u64>,
+}
+
+impl Progress {
+    fn new(total: u64) -> Progress {
+        let bar = io::stderr().is_terminal().then(|| {
+            let template = "[{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
+            let style = ProgressStyle::with_template(template);
+            let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
+            bar.with_style(style.expect("the progress template is valid"))
+        });
+        Progress { total, bar, tenths: std::cell::Cell::new(u64::MAX) }
+    }
+
+    fn at(&self, done: u64) {
+        if let Some(bar) = &self.bar {
+            return bar.set_position(done);
+        }
+        let tenths = done * 10 / self.total.max(1);
+        if self.tenths.replace(tenths) != tenths {
+            // The backup continues even if stderr is closed.
+            let _ = writeln!(io::stderr(), "saving: {:3}% of {} bytes", tenths * 10, self.total);
+        }
+    }
+
+    fn end(&self) {
+        if let Some(bar) = &self.bar {
+            bar.finish();
+        }
+    }
+}
