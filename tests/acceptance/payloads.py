@@ -1,4 +1,4 @@
-"""Builds the payloads of RESTORE that no server would write."""
+"""Builds the payloads of RESTORE, and the parts of RDB files, that no current server writes."""
 
 # CRC-64/Jones, reflected.
 POLYNOMIAL = 0x95AC9329AC4BC9B5
@@ -16,12 +16,16 @@ def table_entry(value):
 TABLE = [table_entry(byte) for byte in range(256)]
 
 
+def with_checksum(data):
+    checksum = 0
+    for byte in data:
+        checksum = TABLE[checksum & 0xFF ^ byte] ^ checksum >> 8
+    return data + checksum.to_bytes(8, "little")
+
+
 def seal(body, version=9):
     """Append the format's version and the checksum."""
-    payload, checksum = body + version.to_bytes(2, "little"), 0
-    for byte in payload:
-        checksum = TABLE[checksum & 0xFF ^ byte] ^ checksum >> 8
-    return payload + checksum.to_bytes(8, "little")
+    return with_checksum(body + version.to_bytes(2, "little"))
 
 
 def unseal(payload):
@@ -35,6 +39,42 @@ def length(number):
 
 def string(data):
     return length(len(data)) + data
+
+
+def zipmap(fields, unused=0):
+    """A small hash of Redis 2.4, with `unused` bytes after each value."""
+
+    def size(data):
+        return bytes([len(data)]) if len(data) < 254 else b"\xfe" + len(data).to_bytes(4, "little")
+
+    pairs = (
+        size(field) + field + size(value) + bytes([unused]) + value + b"\xff" * unused
+        for field, value in fields.items()
+    )
+    return string(bytes([min(len(fields), 254)]) + b"".join(pairs) + b"\xff")
+
+
+def listpack(*items, pads=True):
+    """Items in their longest encodings. With `pads`, a size of all ones gets a leading zero."""
+    body = b""
+    for item in items:
+        if isinstance(item, int):
+            entry = b"\xf4" + item.to_bytes(8, "little", signed=True)
+        else:
+            entry = b"\xf0" + len(item).to_bytes(4, "little") + item
+        size = len(entry)
+        count = -(-(size + (pads and size > 127)).bit_length() // 7)
+        groups = [size >> 7 * at & 0x7F for at in reversed(range(count))]
+        body += entry + bytes([groups[0], *(0x80 | group for group in groups[1:])])
+    header = (len(body) + 7).to_bytes(4, "little") + len(items).to_bytes(2, "little")
+    return string(header + body + b"\xff")
+
+
+def first_stream_format(count):
+    """A stream with the entries 2-0, 4-0 and 6-0 that claims to have `count`, without its groups."""
+    entries = (item for distance in (0, 2, 4) for item in (2, distance, 0, b"v", 4))
+    base = string((2 << 64).to_bytes(16, "big"))
+    return length(1) + base + listpack(3, 0, 1, b"f", 0, *entries) + bytes([count, 6, 0])
 
 
 def compressed(start, size):

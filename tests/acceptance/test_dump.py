@@ -8,11 +8,12 @@ import re
 import struct
 import subprocess
 import time
+from pathlib import Path
 
 import pytest
 from harness import KIB, LONG_REQUESTS, MIB, Cluster, ReplyError, wait_for
 from keyspace import HOUR_MS, block, field_deadlines, pairs, read, run
-from payloads import compressed, length, seal, string, unseal
+from payloads import compressed, first_stream_format, length, listpack, seal, string, unseal, zipmap
 from reference import start_reference
 from test_bounds import (
     LIMIT,
@@ -202,6 +203,77 @@ def test_restore_from_another_server(ours, theirs, server):
     check_transfers(theirs, ours, values_of(server), server)
 
 
+def boundary_values(size):
+    """With its header, a string of `size` bytes fills all bits of its length in a listpack."""
+    values = [b"%c" % (97 + step) * (size + step) for step in (-1, 0, 1)]
+    return {
+        "stream": a_stream([*values, "last"]),
+        "stream field": [["XADD", "k", 1, values[1], values[1]]],
+        "list": [["RPUSH", "k", *values, "last"]],
+        "hash": a_hash([values[1], "last"]),
+        "set": [["SADD", "k", *values]],
+        "zset": a_zset(values),
+    }
+
+
+def pack_long_values(server):
+    for kind in ("hash", "set", "zset"):
+        server.call("CONFIG", "SET", f"{kind}-max-listpack-value", 8 * MIB)
+    server.call("CONFIG", "SET", "list-max-listpack-size", -5)
+
+
+BOUNDARY_SIZES = [16_378, pytest.param(2_097_146, marks=pytest.mark.slow)]
+
+
+@pytest.mark.parametrize("size", BOUNDARY_SIZES)
+@pytest.mark.parametrize("server", [REDIS_7, REDIS_8, VALKEY])
+def test_restore_accepts_both_forms_of_listpack_lengths(ours, theirs, server, size):
+    pack_long_values(theirs)
+    check_transfers(theirs, ours, boundary_values(size), server)
+
+
+@pytest.mark.slow
+def test_new_encodings_are_accepted_only_from_command_set_5(new_cluster):
+    """The cluster keeps the command set of its backup until its third node has started."""
+    item = b"x" * 16_378
+    bodies = {
+        "short length": b"\x14" + listpack(item, b"last", pads=False),
+        "miscounted stream": b"\x0f" + first_stream_format(5) + length(0),
+        "zipmap": b"\x09" + zipmap({b"f": b"v"}),
+        "candidate hash": b"\x16\1" + length(FUTURE_MS) + string(b"f") + string(b"v"),
+        "candidate listpack": b"\x17" + listpack(b"f", b"v", FUTURE_MS),
+        "padded length": b"\x14" + listpack(item, b"last"),
+    }
+    cluster = new_cluster(3)
+    *early, late = cluster.nodes
+    for node in cluster.nodes:
+        node.restore(Path(__file__).parents[1] / "fixtures/v4/backup.snap", "--cluster")
+    for node in early:
+        node.start()
+    early[0].wait_healthy()
+
+    def restore_all(prefix):
+        requests = (["RESTORE", prefix + name, 0, seal(body, 12)] for name, body in bodies.items())
+        return [str(reply) for reply in early[0].pipeline(*requests)]
+
+    # These are the replies of release 0.3.0.
+    unsupported = "ERR Bad data format: raftkv does not support values of type {}"
+    refusals = ["ERR Bad data format"] * 2 + [unsupported.format(tag) for tag in (9, 22, 23)]
+    assert restore_all("set 4:") == [*refusals, "OK"]
+    assert early[0].info()["raft_command_set"] == 4
+    late.start()
+    cluster.wait_ready()
+    assert restore_all("set 5:") == ["OK"] * len(bodies)
+    cluster.kill()
+    cluster.start()
+    expected = {b"set 4:padded length", *(b"set 5:" + name.encode() for name in bodies)}
+    for node in cluster.nodes:
+        assert set(node.call("KEYS", "set ?:*")) == expected
+        assert read(node, "set 5:short length") == {item, b"last"}
+        for name in ("candidate hash", "candidate listpack"):
+            assert field_deadlines(node, f"set 5:{name}") == {b"f": FUTURE_MS}
+
+
 @pytest.mark.parametrize("server", [REDIS_8])
 def test_entries_released_by_xnack_belong_to_a_nameless_consumer(ours, theirs):
     ours.call("RESTORE", "k", 0, create(theirs, RELEASED))
@@ -321,6 +393,9 @@ INVALID = {
     "copy from before the start": b"\0\xc3\2\3\x20\5",
     "repeated member": b"\2" + length(601) + MEMBERS + string(MANY[0].encode()),
     "repeated field": b"\4\2" + string(b"f") * 4,
+    "empty zipmap": b"\x09" + zipmap({}),
+    "zipmap with a repeated field": b"\x09" + string(b"\2" + b"\1f\1\0v" * 2 + b"\xff"),
+    "zipmap with a huge length": b"\x09" + string(b"\1\1f\xfe\xff\xff\xff\xff\1v\xff"),
     "repeated scored member": b"\5\2" + (string(b"m") + bytes(8)) * 2,
     "NaN score": b"\5\1" + string(b"m") + struct.pack("<d", float("nan")),
 }

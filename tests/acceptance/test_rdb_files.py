@@ -14,9 +14,10 @@ from transfer import assert_equal, cli, execute, writing
 SELECT, EXPIRES_MS, EXPIRES_S = b"\xfe", b"\xfc", b"\xfd"
 
 
-def rdb(*records):
-    """A file without a checksum, as `rdbchecksum no` writes it."""
-    return b"REDIS0009" + b"".join(records) + b"\xff" + bytes(8)
+def rdb(*records, version=9):
+    """A file without a checksum, as `rdbchecksum no` or a version before 5 writes it."""
+    header = b"VALKEY%03d" % version if version >= 80 else b"REDIS%04d" % version
+    return header + b"".join(records) + b"\xff" + bytes(8 if version >= 5 else 0)
 
 
 def record(key, value=b"v"):

@@ -4,11 +4,12 @@ use std::io::Read;
 
 use byteorder::{LittleEndian, ReadBytesExt as _};
 
-use super::packed::Packing::{Intset, Listpack, Ziplist};
+use super::packed::Packing::{Intset, Listpack, Ziplist, Zipmap};
 use super::packed::{Packed, Packing};
 use super::primitives::{self, length, string};
 use super::stream::StreamDecoder;
 use super::{Element, Error, FIRST_VALKEY_VERSION, Result, tag};
+use crate::types::CommandSet;
 
 /// The type of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +27,8 @@ pub enum Type {
 #[derive(Debug)]
 pub struct Decoder {
     tag: u8,
+    is_valkey: bool,
+    set: CommandSet,
     of: Type,
     /// The format of its strings, if each holds many items.
     packing: Option<Packing>,
@@ -40,8 +43,8 @@ pub struct Decoder {
 
 impl Decoder {
     /// Starts a value with this tag, in this version of the format. No string in it may exceed
-    /// `max_bytes`, which bounds the decoder's memory.
-    pub fn new(tag: u8, version: u16, max_bytes: usize) -> Result<Decoder> {
+    /// `max_bytes`, which bounds the decoder's memory. It accepts the encodings of command set `set`.
+    pub fn new(tag: u8, version: u16, max_bytes: usize, set: CommandSet) -> Result<Decoder> {
         let is_valkey = version >= FIRST_VALKEY_VERSION;
         let (of, packing) = match tag {
             tag::STRING => (Type::String, None),
@@ -62,10 +65,26 @@ impl Decoder {
             tag::HASH_TTLS if !is_valkey => (Type::Hash, None),
             tag::HASH_LISTPACK_TTLS if !is_valkey => (Type::Hash, Some(Listpack)),
             tag::STREAM_4 | tag::STREAM_5 if !is_valkey => (Type::Stream, None),
+            _ if set < CommandSet::FIFTH => return Err(Error::Unsupported(tag)),
+            tag::HASH_ZIPMAP => (Type::Hash, Some(Zipmap)),
+            tag::CANDIDATE_HASH_TTLS if !is_valkey => (Type::Hash, None),
+            tag::CANDIDATE_HASH_LISTPACK_TTLS if !is_valkey => (Type::Hash, Some(Listpack)),
             _ => return Err(Error::Unsupported(tag)),
         };
-        let stream = (of == Type::Stream).then(|| Box::new(StreamDecoder::new(tag, max_bytes)));
-        Ok(Decoder { tag, of, packing, max_bytes, left: None, soonest_ms: 0, packed: None, stream })
+        let stream =
+            (of == Type::Stream).then(|| Box::new(StreamDecoder::new(tag, max_bytes, set)));
+        Ok(Decoder {
+            tag,
+            is_valkey,
+            set,
+            of,
+            packing,
+            max_bytes,
+            left: None,
+            soonest_ms: 0,
+            packed: None,
+            stream,
+        })
     }
 
     /// The value's type.
@@ -118,7 +137,7 @@ impl Decoder {
             ONE_LARGE_ITEM => Ok(Element::Bytes(bytes)),
             PACKED_ITEMS => {
                 let size = bytes.len();
-                self.packed = Some(Packed::new(packing, bytes)?);
+                self.packed = Some(Packed::new(packing, bytes, self.set)?);
                 Ok(Element::Progress(size))
             }
             _ => Err(Error::Malformed("list node")),
@@ -126,8 +145,14 @@ impl Decoder {
     }
 
     fn plain_element(&self, input: &mut impl Read) -> Result<Element> {
-        // 0 means no TTL, so the others are stored plus one.
-        let offset = if self.tag == tag::HASH_TTLS { length(input)? } else { 0 };
+        // 0 means no TTL, so a distance from the soonest deadline is stored plus one.
+        let offset = match self.tag {
+            tag::HASH_TTLS => length(input)?.checked_sub(1),
+            tag::CANDIDATE_HASH_TTLS if !self.is_valkey => {
+                Some(length(input)?).filter(|ms| *ms > 0)
+            }
+            _ => None,
+        };
         let first = string(input, self.max_bytes)?;
         Ok(match self.tag {
             tag::SORTED_SET => Element::Scored(
@@ -135,15 +160,14 @@ impl Decoder {
                 primitives::checked_score(input.read_f64::<LittleEndian>()?)?,
             ),
             tag::SORTED_SET_TEXT => Element::Scored(first, text_score(input)?),
-            tag::HASH | tag::HASH_TTLS => {
-                let time =
-                    offset.checked_sub(1).map(|ms| self.soonest_ms.saturating_add_unsigned(ms));
-                Element::Field(first, string(input, self.max_bytes)?, time)
-            }
-            tag::VALKEY_HASH_TTLS => {
+            tag::VALKEY_HASH_TTLS if self.is_valkey => {
                 let (value, time) =
                     (string(input, self.max_bytes)?, input.read_i64::<LittleEndian>()?);
                 Element::Field(first, value, (time >= 0).then_some(time))
+            }
+            tag::HASH | tag::HASH_TTLS | tag::CANDIDATE_HASH_TTLS => {
+                let time = offset.map(|ms| self.soonest_ms.saturating_add_unsigned(ms));
+                Element::Field(first, string(input, self.max_bytes)?, time)
             }
             _ => Element::Bytes(first),
         })
@@ -156,7 +180,9 @@ fn packed_element(of: Type, tag: u8, packed: &mut Packed) -> Result<Element> {
         Type::SortedSet => Element::Scored(first, primitives::score(&packed.item()?)?),
         Type::Hash => {
             let value = packed.item()?;
-            let time = if tag == tag::HASH_LISTPACK_TTLS { packed.integer()? } else { 0 };
+            let has_ttls =
+                matches!(tag, tag::HASH_LISTPACK_TTLS | tag::CANDIDATE_HASH_LISTPACK_TTLS);
+            let time = if has_ttls { packed.integer()? } else { 0 };
             Element::Field(first, value, (time != 0).then_some(time))
         }
         _ => Element::Bytes(first),

@@ -5,13 +5,25 @@ use std::io::{self, Read};
 use byteorder::{LittleEndian, ReadBytesExt as _};
 
 use super::primitives::{length, string};
-use super::{Checksum, Decoder, Element, Error, Result, Type, checksum, require, tag};
+use super::{
+    Checksum, Decoder, Element, Error, FIRST_VALKEY_VERSION, Result, Type, checksum, require, skip,
+    tag,
+};
+use crate::types::CommandSet;
 
 /// The longest string that Redis accepts by default.
-const STRING_BYTES: usize = 512 * 1024 * 1024;
+pub(super) const STRING_BYTES: usize = 512 * 1024 * 1024;
+/// The longest name that is read after an unknown tag, which may not precede a key at all.
+const UNKNOWN_NAME_BYTES: usize = 4096;
+/// Earlier versions of the format end without a checksum.
+const FIRST_CHECKSUM_VERSION: u16 = 5;
+/// A file is decoded outside the log, so it may use every encoding.
+const ANY_SET: CommandSet = CommandSet(u32::MAX);
 
 pub(crate) mod opcode {
-    pub const MODULE_VALUE: u8 = 7;
+    pub const KEY_METADATA: u8 = 243;
+    /// Only in Valkey's versions of the format.
+    pub const VALKEY_SLOT_IMPORT: u8 = 243;
     pub const SLOT_INFO: u8 = 244;
     pub const MODULE_STATE: u8 = 247;
     pub const IDLE_TIME: u8 = 248;
@@ -40,14 +52,30 @@ pub struct Key {
 pub enum Item {
     /// A key, whose value [`FileReader::element`] returns.
     Key(Key, Type),
-    /// A key whose type belongs to this module.
-    ModuleKey(Key, String),
+    /// A key whose value was skipped, and a description of its type, which raftkv does not have.
+    UnsupportedKey(Key, String),
     /// State of this module that is not in a key.
     ModuleState(String),
     /// The source of a function library.
     Library(Vec<u8>),
     /// The name and the value of a property of the file.
     Property(Vec<u8>, Vec<u8>),
+    /// The following keys are in one slot of a Redis Cluster.
+    Slot,
+    /// The server was receiving slots from another node, and has only some of their keys.
+    SlotImport,
+}
+
+/// How a file ends.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Ending {
+    /// With one byte, because its version has no checksum.
+    #[default]
+    Bare,
+    /// With zeros in place of the checksum, as `rdbchecksum no` writes it.
+    ChecksumDisabled,
+    /// With the right checksum.
+    Verified,
 }
 
 /// Counts and checksums what is read.
@@ -73,13 +101,23 @@ pub struct FileReader<R> {
     version: Option<u16>,
     database: u64,
     value: Option<Decoder>,
+    /// Whether the last key has metadata that has not been reported yet.
+    has_metadata: bool,
+    ending: Ending,
 }
 
 impl<R: Read> FileReader<R> {
     /// Starts at a file's first byte.
     pub fn new(input: R) -> FileReader<R> {
         let input = Counted { input, offset: 0, checksum: checksum() };
-        FileReader { input, version: None, database: 0, value: None }
+        FileReader {
+            input,
+            version: None,
+            database: 0,
+            value: None,
+            has_metadata: false,
+            ending: Ending::Bare,
+        }
     }
 
     /// The number of bytes read.
@@ -87,13 +125,21 @@ impl<R: Read> FileReader<R> {
         self.input.offset
     }
 
+    /// How the file ends, once [`FileReader::item`] has returned `None`.
+    pub fn ending(&self) -> Ending {
+        self.ending
+    }
+
     /// The next element of the last key's value.
     pub fn element(&mut self) -> Result<Option<Element>> {
+        if std::mem::take(&mut self.has_metadata) {
+            return Ok(Some(Element::Omitted("the metadata that a module has attached")));
+        }
         self.value.as_mut().map_or(Ok(None), |value| value.next(&mut self.input))
     }
 
-    /// Skips the rest of the last value. Returns `None` once the checksum is verified, and must not
-    /// be called after that.
+    /// Skips the rest of the last value. Returns `None` at the end, unless the checksum is wrong,
+    /// and must not be called after that.
     pub fn item(&mut self) -> Result<Option<Item>> {
         while self.element()?.is_some() {}
         self.value = None;
@@ -104,10 +150,12 @@ impl<R: Read> FileReader<R> {
         let (input, mut expires_ms) = (&mut self.input, None);
         loop {
             match input.read_u8()? {
+                opcode::END if version < FIRST_CHECKSUM_VERSION => return Ok(None),
                 opcode::END => {
                     let computed = input.checksum.clone().finalize();
-                    // Redis writes 0 if checksums are turned off.
                     let stored = input.read_u64::<LittleEndian>()?;
+                    self.ending =
+                        if stored == 0 { Ending::ChecksumDisabled } else { Ending::Verified };
                     return require(stored == computed || stored == 0, "checksum").map(|()| None);
                 }
                 opcode::SELECT => self.database = length(input)?,
@@ -116,61 +164,57 @@ impl<R: Read> FileReader<R> {
                     expires_ms = Some(1000 * i64::from(input.read_i32::<LittleEndian>()?))
                 }
                 opcode::FREQUENCY => _ = input.read_u8()?,
-                opcode::IDLE_TIME => skip_lengths(input, 1)?,
-                opcode::SIZE_HINT => skip_lengths(input, 2)?,
-                opcode::SLOT_INFO => skip_lengths(input, 3)?,
+                opcode::IDLE_TIME => skip::lengths(input, 1)?,
+                opcode::SIZE_HINT => skip::lengths(input, 2)?,
+                opcode::SLOT_INFO => return skip::lengths(input, 3).map(|()| Some(Item::Slot)),
+                opcode::VALKEY_SLOT_IMPORT if version >= FIRST_VALKEY_VERSION => {
+                    return skip::slot_import(input).map(|()| Some(Item::SlotImport));
+                }
+                opcode::KEY_METADATA => {
+                    skip::key_metadata(input)?;
+                    self.has_metadata = true;
+                }
                 opcode::PROPERTY => {
                     let name = string(input, STRING_BYTES)?;
                     return Ok(Some(Item::Property(name, string(input, STRING_BYTES)?)));
                 }
-                opcode::MODULE_STATE => return Ok(Some(Item::ModuleState(skip_module(input)?))),
+                opcode::MODULE_STATE => return Ok(Some(Item::ModuleState(skip::module(input)?))),
                 tag::LIBRARY => return Ok(Some(Item::Library(string(input, STRING_BYTES)?))),
-                tag => {
-                    let decoder = (tag != opcode::MODULE_VALUE)
-                        .then(|| Decoder::new(tag, version, STRING_BYTES))
-                        .transpose()?;
-                    let name = string(input, STRING_BYTES)?;
-                    let key = Key { database: self.database, name, expires_ms };
-                    return Ok(Some(match decoder {
-                        Some(decoder) => Item::Key(key, self.value.insert(decoder).value_type()),
-                        None => Item::ModuleKey(key, skip_module(input)?),
-                    }));
-                }
+                tag => return self.key(tag, version, expires_ms).map(Some),
             }
         }
+    }
+
+    fn key(&mut self, tag: u8, version: u16, expires_ms: Option<i64>) -> Result<Item> {
+        let (input, database) = (&mut self.input, self.database);
+        let mut read_key =
+            |max_bytes| string(input, max_bytes).map(|name| Key { database, name, expires_ms });
+        Ok(match Decoder::new(tag, version, STRING_BYTES, ANY_SET) {
+            Ok(decoder) => {
+                Item::Key(read_key(STRING_BYTES)?, self.value.insert(decoder).value_type())
+            }
+            Err(_) if tag == tag::MODULE => {
+                let key = read_key(STRING_BYTES)?;
+                Item::UnsupportedKey(key, format!("the module type {}", skip::module(input)?))
+            }
+            Err(_) if tag == tag::ARRAY && version < FIRST_VALKEY_VERSION => {
+                let key = read_key(STRING_BYTES)?;
+                skip::array(input)?;
+                Item::UnsupportedKey(key, "the type array".into())
+            }
+            Err(error) => {
+                let key = read_key(UNKNOWN_NAME_BYTES);
+                return Err(key.map_or(error, |key| Error::UnknownType(key.into(), tag)));
+            }
+        })
     }
 }
 
 /// Returns the format's version.
 fn read_header(input: &mut impl Read) -> Result<u16> {
-    /// The first version that ends with a checksum.
-    const OLDEST: u16 = 5;
     let mut header = [0; 9];
     input.read_exact(&mut header)?;
     let digits = header.strip_prefix(b"REDIS").or(header.strip_prefix(b"VALKEY"));
     let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-    version.filter(|version| *version >= OLDEST).ok_or(Error::Malformed("RDB header"))
-}
-
-fn skip_lengths(input: &mut impl Read, count: usize) -> Result<()> {
-    (0..count).try_for_each(|_| length(input).map(drop))
-}
-
-/// Skips a module's data, in which a number precedes each value and gives its type. Returns the
-/// name of the module's type.
-fn skip_module(input: &mut impl Read) -> Result<String> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    // Nine letters of six bits, and a version.
-    let id = length(input)?;
-    let name = (1..=9).map(|at| char::from(LETTERS[(id >> (64 - 6 * at)) as usize % 64])).collect();
-    loop {
-        match length(input)? {
-            0 => return Ok(name),
-            1 | 2 => skip_lengths(input, 1)?,
-            3 => _ = input.read_f32::<LittleEndian>()?,
-            4 => _ = input.read_f64::<LittleEndian>()?,
-            5 => _ = string(input, STRING_BYTES)?,
-            _ => return Err(Error::Malformed("module data")),
-        }
-    }
+    version.filter(|version| *version > 0).ok_or(Error::Malformed("RDB header"))
 }

@@ -1,13 +1,17 @@
 //! Redis's serialization format, as in `DUMP` payloads and RDB files.
 //!
-//! The decoder reads what Redis 6 to 8 and Valkey write for strings, lists, sets, sorted sets,
+//! The decoder reads what Redis up to 8.8 and Valkey write for strings, lists, sets, sorted sets,
 //! hashes and streams. It yields one element at a time, so its memory does not depend on the size of
 //! a collection. The encoder writes the oldest form that can hold a value.
+//!
+//! `RESTORE` decodes its payload when a log entry is applied, and every release must get the same
+//! result. The decoder therefore takes a command set, and each new encoding needs a new set.
 
 mod decode;
 pub mod file;
 mod packed;
 pub(crate) mod primitives;
+mod skip;
 mod stream;
 
 use std::{fmt, io};
@@ -26,6 +30,8 @@ pub(crate) mod tag {
     pub const SORTED_SET_TEXT: u8 = 3;
     pub const HASH: u8 = 4;
     pub const SORTED_SET: u8 = 5;
+    pub const MODULE: u8 = 7;
+    pub const HASH_ZIPMAP: u8 = 9;
     pub const LIST_ZIPLIST: u8 = 10;
     pub const SET_INTSET: u8 = 11;
     pub const SORTED_SET_ZIPLIST: u8 = 12;
@@ -40,10 +46,14 @@ pub(crate) mod tag {
     pub const STREAM_3: u8 = 21;
     /// Only in Valkey's versions of the format.
     pub const VALKEY_HASH_TTLS: u8 = 22;
+    /// The release candidates of Redis 7.4 wrote these two, without the soonest deadline.
+    pub const CANDIDATE_HASH_TTLS: u8 = 22;
+    pub const CANDIDATE_HASH_LISTPACK_TTLS: u8 = 23;
     pub const HASH_TTLS: u8 = 24;
     pub const HASH_LISTPACK_TTLS: u8 = 25;
     pub const STREAM_4: u8 = 26;
     pub const STREAM_5: u8 = 27;
+    pub const ARRAY: u8 = 28;
     /// Precedes the source of a function library.
     pub const LIBRARY: u8 = 245;
 }
@@ -156,6 +166,8 @@ pub enum Error {
     TooLarge,
     /// It has this tag, which belongs to a module or to a type that raftkv does not have.
     Unsupported(u8),
+    /// This key of a file has an unknown tag. Values have no length, so the next key cannot be found.
+    UnknownType(Box<file::Key>, u8),
     /// The input failed.
     Io(io::Error),
 }
@@ -176,7 +188,9 @@ impl fmt::Display for Error {
             Error::Truncated => write!(out, "the data is truncated"),
             Error::Malformed(what) => write!(out, "invalid {what}"),
             Error::TooLarge => write!(out, "a string is too long"),
-            Error::Unsupported(tag) => write!(out, "unsupported value type {tag}"),
+            Error::Unsupported(tag) | Error::UnknownType(_, tag) => {
+                write!(out, "unknown type {tag}")
+            }
             Error::Io(error) => error.fmt(out),
         }
     }

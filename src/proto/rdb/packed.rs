@@ -1,44 +1,59 @@
-//! The three formats that pack many items into one string. Numbers are little-endian unless noted.
+//! The four formats that pack many items into one string. Numbers are little-endian unless noted.
 //!
 //! | format | header | item | end |
 //! |---|---|---|---|
 //! | listpack | size u32, count u16 | encoding, data, the item's size backwards | 0xff |
 //! | ziplist | size u32, last item u32, count u16 | the previous size, encoding, data | 0xff |
 //! | intset | item size u32, count u32 | an integer | |
+//! | zipmap | count of pairs u8 | length, field; or length, unused bytes u8, value, those bytes | 0xff |
 
 use byteorder::{BigEndian, LittleEndian, ReadBytesExt as _};
 
 use super::{Error, Result, require};
 use crate::proto::integer::parse_integer;
+use crate::types::CommandSet;
 
 const END: u8 = 0xff;
 /// The count of a listpack or ziplist that has too many items to say.
 const UNKNOWN_COUNT: u16 = u16::MAX;
 const LISTPACK_HEADER_BYTES: usize = 6;
+/// In a zipmap, this count is unknown, and this length is followed by the real one in four bytes.
+const ZIPMAP_LARGE: u8 = 0xfe;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packing {
     Listpack,
     Ziplist,
     Intset,
+    Zipmap,
 }
 
 /// A cursor over the items of a packed string.
 #[derive(Debug)]
 pub struct Packed {
     packing: Packing,
+    set: CommandSet,
     bytes: Vec<u8>,
     offset: usize,
     /// The number of items that the header still promises, if it has a count.
     left: Option<usize>,
     integer_bytes: usize,
+    /// Whether the next item of a zipmap is a value.
+    is_value: bool,
 }
 
 impl Packed {
-    pub fn new(packing: Packing, bytes: Vec<u8>) -> Result<Packed> {
+    pub fn new(packing: Packing, bytes: Vec<u8>, set: CommandSet) -> Result<Packed> {
         let mut rest = &bytes[..];
-        let size = rest.read_u32::<LittleEndian>()? as usize;
-        let left = if packing == Packing::Intset {
+        let size = match packing {
+            Packing::Zipmap => bytes.len(),
+            _ => rest.read_u32::<LittleEndian>()? as usize,
+        };
+        let left = if packing == Packing::Zipmap {
+            let pairs = rest.read_u8()?;
+            require(rest.last() == Some(&END), "zipmap")?;
+            (pairs < ZIPMAP_LARGE).then_some(2 * usize::from(pairs))
+        } else if packing == Packing::Intset {
             let count = rest.read_u32::<LittleEndian>()? as usize;
             require(matches!(size, 2 | 4 | 8) && rest.len() == count * size, "intset")?;
             Some(count)
@@ -50,7 +65,8 @@ impl Packed {
             require(size == bytes.len() && rest.last() == Some(&END), "packed list header")?;
             (count != UNKNOWN_COUNT).then_some(count.into())
         };
-        Ok(Packed { packing, offset: bytes.len() - rest.len(), left, integer_bytes: size, bytes })
+        let offset = bytes.len() - rest.len();
+        Ok(Packed { packing, set, bytes, offset, left, integer_bytes: size, is_value: false })
     }
 
     /// Whether another item follows.
@@ -67,10 +83,12 @@ impl Packed {
         let end = self.bytes.len() - usize::from(self.packing != Packing::Intset);
         let mut rest = &self.bytes[self.offset..end];
         let item = match self.packing {
-            Packing::Listpack => listpack_item(&mut rest),
+            Packing::Listpack => listpack_item(&mut rest, self.set),
             Packing::Ziplist => ziplist_item(&mut rest),
             Packing::Intset => integer(&mut rest, self.integer_bytes),
+            Packing::Zipmap => zipmap_item(&mut rest, self.is_value),
         };
+        self.is_value = !self.is_value;
         (self.offset, self.left) = (end - rest.len(), self.left.map(|left| left - 1));
         item.or(Err(Error::Malformed("packed list item")))
     }
@@ -97,7 +115,8 @@ fn two_bytes(first: u8, bits: u32, rest: &mut &[u8]) -> Result<usize> {
     Ok(usize::from(first & ((1 << bits) - 1)) << 8 | usize::from(rest.read_u8()?))
 }
 
-/// The bytes in which a listpack repeats an item's size: seven bits in each.
+/// The bytes in which a listpack repeats an item's size: seven bits in each. The three sizes that
+/// fill all bits of 2, 3 or 4 bytes get a leading zero byte, as Redis 7.4 expects.
 fn back_length_bytes(size: usize) -> usize {
     match size {
         ..=0x7f => 1,
@@ -108,7 +127,7 @@ fn back_length_bytes(size: usize) -> usize {
     }
 }
 
-fn listpack_item(rest: &mut &[u8]) -> Result<Vec<u8>> {
+fn listpack_item(rest: &mut &[u8], set: CommandSet) -> Result<Vec<u8>> {
     let before = rest.len();
     let item = match rest.read_u8()? {
         small @ ..0x80 => digits(small.into()),
@@ -123,7 +142,12 @@ fn listpack_item(rest: &mut &[u8]) -> Result<Vec<u8>> {
         first @ 0xf1..=0xf4 => integer(rest, [2, 3, 4, 8][usize::from(first - 0xf1)])?,
         _ => return Err(Error::Truncated),
     };
-    rest.split_off(..back_length_bytes(before - rest.len())).ok_or(Error::Truncated)?;
+    let size = before - rest.len();
+    // Redis 8.8 and Valkey 9.1 omit the leading zero byte.
+    let is_short = set >= CommandSet::FIFTH
+        && matches!(size, 0x3fff | 0x1f_ffff | 0xfff_ffff)
+        && rest.first() == Some(&0x7f);
+    rest.split_off(..back_length_bytes(size) - usize::from(is_short)).ok_or(Error::Truncated)?;
     Ok(item)
 }
 
@@ -147,6 +171,18 @@ fn ziplist_item(rest: &mut &[u8]) -> Result<Vec<u8>> {
         small @ 0xf1..=0xfd => Ok(digits((small - 0xf1).into())),
         _ => Err(Error::Truncated),
     }
+}
+
+fn zipmap_item(rest: &mut &[u8], is_value: bool) -> Result<Vec<u8>> {
+    let count = match rest.read_u8()? {
+        END => return Err(Error::Truncated),
+        ZIPMAP_LARGE => rest.read_u32::<LittleEndian>()? as usize,
+        count => count.into(),
+    };
+    let unused = if is_value { rest.read_u8()? } else { 0 };
+    let item = take(rest, count)?;
+    rest.split_off(..usize::from(unused)).ok_or(Error::Truncated)?;
+    Ok(item)
 }
 
 /// A listpack that is being written.

@@ -12,6 +12,7 @@ use super::packed::{Listpack, Packed, Packing};
 use super::primitives::{length, push_string, string};
 use super::{Element, Error, Result, StreamId, require, tag};
 use crate::limits;
+use crate::types::CommandSet;
 
 /// The entries in each node that is written, which is Redis's default.
 pub const NODE_ENTRIES: usize = 100;
@@ -91,10 +92,14 @@ struct Node {
 pub struct StreamDecoder {
     tag: u8,
     max_bytes: usize,
+    set: CommandSet,
     /// The last one is next.
     tasks: Vec<Task>,
     node: Option<Node>,
     entries: u64,
+    /// The ID of the first entry, and the last ID generated.
+    first: Option<StreamId>,
+    last: StreamId,
 }
 
 fn read_id(input: &mut impl Read) -> Result<StreamId> {
@@ -107,7 +112,7 @@ fn count(items: &mut Packed) -> Result<usize> {
 }
 
 impl StreamDecoder {
-    pub fn new(tag: u8, max_bytes: usize) -> StreamDecoder {
+    pub fn new(tag: u8, max_bytes: usize, set: CommandSet) -> StreamDecoder {
         let mut tasks =
             Vec::from_iter((tag >= tag::STREAM_4).then_some(Task::One(Part::ProducerSettings)));
         tasks.extend([
@@ -115,7 +120,7 @@ impl StreamDecoder {
             Task::One(Part::State),
             Task::Counted(Part::Node),
         ]);
-        StreamDecoder { tag, max_bytes, tasks, node: None, entries: 0 }
+        StreamDecoder { tag, max_bytes, set, tasks, node: None, entries: 0, first: None, last: 0 }
     }
 
     pub fn next(&mut self, input: &mut impl Read) -> Result<Option<Element>> {
@@ -123,7 +128,10 @@ impl StreamDecoder {
             && node.items.has_more()?
         {
             let entry = node.entry(self.max_bytes)?;
-            self.entries += u64::from(matches!(entry, Element::Entry(..)));
+            if let Element::Entry(id, _) = entry {
+                self.entries += 1;
+                self.first.get_or_insert(id);
+            }
             return Ok(Some(entry));
         }
         self.node = None;
@@ -140,6 +148,16 @@ impl StreamDecoder {
         }
     }
 
+    /// The first format does not store how many entries a group has read. Like Redis, this derives
+    /// the number for a group at either end of the stream.
+    fn entries_up_to(&self, id: StreamId) -> Option<u64> {
+        match self.first {
+            None => Some(0),
+            Some(_) if id == self.last => Some(self.entries),
+            Some(first) => (id <= first).then_some((id == first).into()),
+        }
+    }
+
     fn read(&mut self, part: Part, input: &mut impl Read) -> Result<Element> {
         Ok(match part {
             Part::Node => {
@@ -147,25 +165,31 @@ impl StreamDecoder {
                 let base = StreamId::from_be_bytes(base.or(Err(Error::Malformed("stream ID")))?);
                 let bytes = string(input, self.max_bytes)?;
                 let size = bytes.len();
-                self.node = Some(Node::open(base, bytes)?);
+                self.node = Some(Node::open(base, bytes, self.set)?);
                 Element::Progress(size)
             }
             Part::State => {
-                require(length(input)? == self.entries, "stream length")?;
+                // Early builds of Redis 5 miscounted after a trim, and Redis 7.4 loads their files.
+                let may_differ = self.tag == tag::STREAM_1 && self.set >= CommandSet::FIFTH;
+                require(length(input)? == self.entries || may_differ, "stream length")?;
                 let (last, mut max_deleted, mut added) = (read_id(input)?, 0, self.entries);
                 if self.tag >= tag::STREAM_2 {
                     let _first = read_id(input)?;
                     (max_deleted, added) = (read_id(input)?, length(input)?);
                 }
                 let added = added.max(self.entries).try_into().unwrap_or(i64::MAX);
+                self.last = last;
                 Element::StreamState { last, max_deleted, added }
             }
             Part::Group => {
                 let (name, last) = (string(input, self.max_bytes)?, read_id(input)?);
-                let read = if self.tag >= tag::STREAM_2 { length(input)? } else { u64::MAX };
+                let read = match self.tag >= tag::STREAM_2 {
+                    true => Some(length(input)?),
+                    false => self.entries_up_to(last),
+                };
                 self.tasks.extend((self.tag >= tag::STREAM_5).then_some(Task::One(Part::Released)));
                 self.tasks.extend([Task::Counted(Part::Consumer), Task::Counted(Part::Pending)]);
-                Element::Group { name, last, entries_read: read.try_into().ok() }
+                Element::Group { name, last, entries_read: read.and_then(|it| it.try_into().ok()) }
             }
             Part::Pending => Element::Pending(
                 input.read_u128::<BigEndian>()?,
@@ -218,8 +242,8 @@ impl StreamDecoder {
 }
 
 impl Node {
-    fn open(base: StreamId, bytes: Vec<u8>) -> Result<Node> {
-        let mut items = Packed::new(Packing::Listpack, bytes)?;
+    fn open(base: StreamId, bytes: Vec<u8>, set: CommandSet) -> Result<Node> {
+        let mut items = Packed::new(Packing::Listpack, bytes, set)?;
         let (_live, _deleted) = (items.integer()?, items.integer()?);
         let fields = (0..count(&mut items)?).map(|_| items.item()).collect::<Result<_>>()?;
         require(items.integer()? == 0, "stream node")?;

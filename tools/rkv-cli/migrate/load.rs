@@ -5,17 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use raftkv::limits;
-use raftkv::proto::rdb::file::{FileReader, Item, Key};
+use raftkv::proto::rdb::file::{Ending, FileReader, Item, Key};
 use raftkv::proto::rdb::{self, Element, StreamId, Type};
 
-use super::Report;
 use super::server::{ByteStrings, Result};
 use super::writer::Writer;
+use super::{Report, describe_key};
 
 /// What the first pass has found.
 #[derive(Default)]
 pub struct Survey {
     pub bytes: u64,
+    pub ending: Ending,
+    /// Whether the file is the snapshot with which an append-only file starts.
+    pub is_aof_base: bool,
+    /// Whether a node of a Redis Cluster wrote it.
+    pub is_shard: bool,
     pub libraries: ByteStrings,
     /// In a replication snapshot: the database in which the command stream continues.
     pub stream_database: u64,
@@ -23,12 +28,25 @@ pub struct Survey {
     pub skipped: BTreeSet<u64>,
 }
 
-/// Adds the reader's offset to an error.
+/// Adds the reader's offset, the key that it was reading and advice to an error.
 fn located<T, R: Read>(
     result: std::result::Result<T, rdb::Error>,
     at: &FileReader<R>,
+    key: Option<&Key>,
 ) -> Result<T> {
-    result.map_err(|error| format!("at offset {}: {error}", at.offset()).into())
+    const UNKNOWN: &str = "; the data after it cannot be located. Unless the file is damaged, delete \
+        the keys of that type at the source, or stop its writers and import from its URL without --follow";
+    const DAMAGED: &str = "; the file is damaged, so copy or save it again";
+    result.map_err(|error| {
+        let (key, advice) = match &error {
+            rdb::Error::UnknownType(key, _) => (Some(&**key), UNKNOWN),
+            rdb::Error::Unsupported(_) => (key, UNKNOWN),
+            rdb::Error::Io(_) => (key, ""),
+            _ => (key, DAMAGED),
+        };
+        let text = format!("at offset {}: {error}{advice}", at.offset());
+        key.map(|key| describe_key(key.database, &key.name, &text)).unwrap_or(text).into()
+    })
 }
 
 /// Why raftkv cannot store an element.
@@ -60,18 +78,15 @@ impl Survey {
         mut visit: impl FnMut(u64, Key) -> Result<()>,
     ) -> Result<Survey> {
         let (mut reader, mut survey, mut number) = (FileReader::new(input), Survey::default(), 0);
-        while let Some(item) = located(reader.item(), &reader)? {
+        while let Some(item) = located(reader.item(), &reader, None)? {
             match item {
                 Item::Key(key, _) => {
                     let mut problem = (key.name.len() > limits::KEY_BYTES)
                         .then(|| format!("the key exceeds {} bytes", limits::KEY_BYTES));
-                    while let Some(element) = located(reader.element(), &reader)? {
+                    let mut omitted = Vec::new();
+                    while let Some(element) = located(reader.element(), &reader, Some(&key))? {
                         if let Element::Omitted(what) = element {
-                            report.key_problem(
-                                key.database,
-                                &key.name,
-                                &format!("copied without {what}"),
-                            );
+                            omitted.push(what);
                         }
                         problem = problem.or_else(|| obstacle(&element));
                     }
@@ -86,12 +101,16 @@ impl Survey {
                         );
                         survey.skipped.insert(number);
                     } else {
+                        if !omitted.is_empty() {
+                            let problem = format!("copied without {}", omitted.join(" and "));
+                            report.key_problem(key.database, &key.name, &problem);
+                        }
                         visit(number, key)?;
                     }
                     number += 1;
                 }
-                Item::ModuleKey(key, module) => {
-                    let problem = format!("not copied: the module type {module} is not supported");
+                Item::UnsupportedKey(key, what) => {
+                    let problem = format!("not copied: {what} is not supported");
                     report.key_problem(key.database, &key.name, &problem);
                 }
                 Item::ModuleState(module) => {
@@ -101,13 +120,22 @@ impl Survey {
                 Item::Property(name, value) if name == b"repl-stream-db" => {
                     survey.stream_database = String::from_utf8_lossy(&value).parse().unwrap_or(0)
                 }
-                Item::Property(..) => {}
+                Item::Property(name, value) if name == b"aof-base" || name == b"aof-preamble" => {
+                    survey.is_aof_base = value == b"1"
+                }
+                // Valkey describes a slot with a property.
+                Item::Property(name, _) => survey.is_shard |= name == b"slot-info",
+                Item::Slot => survey.is_shard = true,
+                Item::SlotImport => report.problem(
+                    "the source was receiving slots from another node, and its keys in those slots \
+                     can be incomplete; save the file again after that migration",
+                ),
             }
             if number.is_multiple_of(1024) {
                 report.bar.set_position(reader.offset());
             }
         }
-        Ok(Survey { bytes: reader.offset(), ..survey })
+        Ok(Survey { bytes: reader.offset(), ending: reader.ending(), ..survey })
     }
 
     /// Writes the keys of the same file, and returns their number. With `replaces`, it deletes each
@@ -115,7 +143,7 @@ impl Survey {
     pub fn load(&self, input: impl Read, writer: &mut Writer<'_>, replaces: bool) -> Result<u64> {
         writer.report.begin("importing".into(), self.bytes, true);
         let (mut reader, mut number, mut copied) = (FileReader::new(input), 0, 0);
-        while let Some(item) = located(reader.item(), &reader)? {
+        while let Some(item) = located(reader.item(), &reader, None)? {
             let Item::Key(key, of) = item else { continue };
             if !self.skipped.contains(&number) {
                 writer.select(key.database)?;
@@ -123,7 +151,7 @@ impl Survey {
                     writer.push(&[b"DEL", &key.name])?;
                 }
                 let mut value = Value { key: &key, of, writer, stream: Stream::default() };
-                while let Some(element) = located(reader.element(), &reader)? {
+                while let Some(element) = located(reader.element(), &reader, Some(&key))? {
                     value.add(element)?;
                 }
                 value.finish()?;

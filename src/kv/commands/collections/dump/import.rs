@@ -11,7 +11,7 @@ use crate::kv::state::collection::{Collection, Kind};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::rdb::{Decoder, Element, Error, Type, tag};
-use crate::types::ClusterTime;
+use crate::types::{ClusterTime, CommandSet};
 
 const BAD_FORMAT: &str = "ERR Bad data format";
 const TOO_LARGE: &str = "ERR the payload has a string of more than 8 MiB";
@@ -58,9 +58,9 @@ fn check_size(bytes: &[u8]) -> Outcome<()> {
 
 impl Importer {
     /// `body` is a payload without its footer.
-    pub fn new(body: &[u8], version: u16) -> Outcome<Importer> {
+    pub fn new(body: &[u8], version: u16, set: CommandSet) -> Outcome<Importer> {
         let decoder =
-            Decoder::new(*body.first().ok_or(BAD_FORMAT)?, version, limits::COMMAND_BYTES)?;
+            Decoder::new(*body.first().ok_or(BAD_FORMAT)?, version, limits::COMMAND_BYTES, set)?;
         let collection = |kind| Value::Collection(Collection::new(kind));
         let value = match decoder.value_type() {
             Type::String => Value::String(Vec::new()),

@@ -50,7 +50,7 @@ const EXPANSION: u64 = 512;
 
 fn expansion(args: Args<'_>) -> Expansion {
     let payload = args.get(3).unwrap_or_default();
-    let decoder = payload.first().and_then(|tag| Decoder::new(*tag, 0, 0).ok());
+    let decoder = payload.first().and_then(|tag| Decoder::new(*tag, 0, 0, SET_4).ok());
     let bytes = payload.len() as u64 * EXPANSION;
     match decoder.map(|decoder| decoder.value_type()) {
         // Every entry can repeat the same long field names.
@@ -146,7 +146,8 @@ fn restore(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if !call.job.is_resumed {
         call.store().work().add(payload.len());
         ensure(rdb::is_intact(payload), BAD_FOOTER)?;
-        *call.job.state() = Some(Importer::new(body, version)?);
+        let set = call.store().command_set();
+        *call.job.state() = Some(Importer::new(body, version, set)?);
     }
     let mut importer = call.job.state::<Option<Importer>>().take().expect("it was just created");
     while importer.advance(call.store_mut(), body)? {
