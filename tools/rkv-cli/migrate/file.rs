@@ -1,5 +1,9 @@
 //! Imports and exports RDB files.
 
+mod aof;
+mod duplicates;
+mod input;
+
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, IsTerminal as _, Seek as _};
@@ -17,19 +21,9 @@ use super::server::{PAGE, Result, Server, byte_strings};
 use super::writer::Writer;
 use super::{Arguments, Report};
 use crate::save::{self, Save, Target};
+use duplicates::Duplicates;
 
 const BUFFER_BYTES: usize = 256 * 1024;
-
-/// The file, or a copy of it if it cannot be read twice.
-fn open(path: &Path) -> io::Result<File> {
-    let mut input =
-        File::open(if path == Path::new("-") { Path::new("/dev/stdin") } else { path })?;
-    if input.metadata()?.is_file() {
-        return Ok(input);
-    }
-    let mut copy = tempfile::tempfile()?;
-    io::copy(&mut input, &mut copy).map(|_| copy)
-}
 
 fn from_start(mut file: &File) -> io::Result<BufReader<&File>> {
     file.rewind().map(|()| BufReader::with_capacity(BUFFER_BYTES, file))
@@ -66,26 +60,44 @@ impl Conflicts {
     }
 }
 
+/// Ends an error that has stopped an import before its first write.
+fn unwritten(error: impl std::fmt::Display) -> String {
+    let error = error.to_string();
+    let separator = if error.contains('\n') { "\n" } else { "; " };
+    format!("{error}{separator}nothing was written")
+}
+
 pub fn import(
     mut cluster: Server,
     path: &Path,
     arguments: &Arguments,
     report: &mut Report,
 ) -> Result<String> {
-    let named = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let file = open(path).map_err(|error| named(&error))?;
+    let named = |error| unwritten(format!("{}: {error}", input::name_of(path)));
+    let file = input::open(path).map_err(unwritten)?;
     let used = cluster.databases()?;
     let is_used: BTreeSet<_> = used.iter().map(|(database, _)| *database).collect();
     let (mut keys, mut conflicts) = (SourceKeys::default(), Conflicts::default());
+    let mut duplicates = Duplicates::default();
     report.begin("verifying".into(), file.metadata()?.len(), true);
     let survey = Survey::take(from_start(&file)?, report, |number, key| {
+        duplicates.add(&key);
         if !is_used.contains(&key.database) {
             return Ok(());
         }
         keys.insert(key.database, &key.name);
         if arguments.replace { Ok(()) } else { conflicts.add(&mut cluster, number, key) }
     });
-    let mut survey = survey.map_err(|error| format!("{}; nothing was written", named(&error)))?;
+    let mut survey = survey.map_err(named)?;
+    input::check_end(&file, path, &survey, report).map_err(unwritten)?;
+    duplicates.check(from_start(&file)?).map_err(named)?;
+    if survey.is_shard {
+        report.note(&format!(
+            "warning: {} has the keys of only one shard of a Redis Cluster; import the file of each \
+             shard, with --merge",
+            input::name_of(path)
+        ));
+    }
     // A key that cannot be imported is at the source all the same.
     report.keys.iter().for_each(|(database, key)| keys.insert(*database, key));
     conflicts.check(&mut cluster)?;

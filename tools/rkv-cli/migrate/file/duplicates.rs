@@ -1,0 +1,50 @@
+//! Finds a key that a file has twice, as when the files of two servers were merged. Redis refuses
+//! such a file, and an import would mix the two values.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::Read;
+
+use raftkv::proto::rdb::file::{FileReader, Item, Key};
+
+use crate::migrate::describe_key;
+use crate::migrate::server::Result;
+
+/// The keys of a file, as a randomly keyed 64-bit hash each.
+#[derive(Default)]
+pub struct Duplicates {
+    hasher: RandomState,
+    hashes: Vec<u64>,
+}
+
+impl Duplicates {
+    fn hash(&self, key: &Key) -> u64 {
+        self.hasher.hash_one((key.database, &key.name))
+    }
+
+    pub fn add(&mut self, key: &Key) {
+        self.hashes.push(self.hash(key));
+    }
+
+    /// Reads the file again only if two hashes are equal, to compare the names.
+    pub fn check(mut self, file: impl Read) -> Result<()> {
+        self.hashes.sort_unstable();
+        let repeated: BTreeSet<_> =
+            self.hashes.windows(2).filter(|it| it[0] == it[1]).map(|it| it[0]).collect();
+        if repeated.is_empty() {
+            return Ok(());
+        }
+        let (mut reader, mut seen) = (FileReader::new(file), BTreeSet::new());
+        while let Some(item) = reader.item()? {
+            if let Item::Key(key, _) = item
+                && repeated.contains(&self.hash(&key))
+                && !seen.insert((key.database, key.name.clone()))
+            {
+                let text = "the file has it twice; if the file was merged from others, import those \
+                            separately, with --merge";
+                return Err(describe_key(key.database, &key.name, text).into());
+            }
+        }
+        Ok(())
+    }
+}
