@@ -13,7 +13,16 @@ from pathlib import Path
 import pytest
 from harness import KIB, LONG_REQUESTS, MIB, Cluster, ReplyError, wait_for
 from keyspace import HOUR_MS, block, field_deadlines, pairs, read, run
-from payloads import compressed, first_stream_format, length, listpack, seal, string, unseal, zipmap
+from payloads import (
+    compressed,
+    first_stream_format,
+    length,
+    listpack,
+    seal,
+    string,
+    unseal,
+    zipmap,
+)
 from reference import start_reference
 from test_bounds import (
     LIMIT,
