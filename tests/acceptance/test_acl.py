@@ -30,7 +30,7 @@ OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
 REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics"}
 # Commands in @read or @write that reveal and change no key.
 KEYLESS = {"dbsize", "kunwatch", "lease|grant", "lease|list", "session|open", "session|close"}
-KEYLESS |= {"mirror|get", "raft|backedup"}
+KEYLESS |= {"mirror|get", "mirror|result", "raft|backedup"}
 # Arguments that cannot be derived from COMMAND. Lease 1 holds the key `other`.
 ARGUMENTS = {
     "bitfield": "1 SET u8 0 1",

@@ -312,7 +312,7 @@ CONSTANT_SIZE = """
     xack xadd xdel xgroup|createconsumer xgroup|delconsumer xgroup|destroy xlen xsetid xtrim
     lease|attach lease|grant lease|keepalive lease|revoke session|close session|open
     script|exists script|flush script|load
-    mirror|end mirror|get mirror|set raft|backedup xsetpending
+    mirror|end mirror|get mirror|protect mirror|result mirror|set raft|backedup xsetpending
 """
 # The size of their replies has a fixed limit.
 FIXED_LIMIT = "lease|list lease|ttl"

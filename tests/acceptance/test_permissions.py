@@ -382,7 +382,7 @@ OWN_CATEGORIES = {
     "@slow": "lease mirror raft sentinel session raft|health raft|info raft|nodes raft|report",
     "@admin @slow @dangerous": """config|reload raft|add raft|export raft|log raft|move
         raft|promote raft|remove raft|replace raft|snapshot raft|transfer
-        raft|backedup mirror|end mirror|get mirror|set""",
+        raft|backedup mirror|end mirror|get mirror|protect mirror|result mirror|set""",
     "@admin @slow": """sentinel|get-master-addr-by-name sentinel|master sentinel|masters
         sentinel|replicas sentinel|sentinels sentinel|slaves""",
 }
@@ -485,6 +485,8 @@ OWN_COMMANDS = [
     # Refused after the permission check, because a position cannot be empty.
     Case("MIRROR SET ''", ADMIN, "W"),
     Case("MIRROR END", ADMIN, "W"),
+    Case("MIRROR PROTECT OFF", ADMIN, "W"),
+    Case("MIRROR RESULT", ADMIN),
     Case("KUNWATCH", NOTHING),
     # Last, because a watch changes the state of the connection.
     Case("KWATCH idle:", VALUES, "R"),
@@ -545,7 +547,8 @@ class Rules(NamedTuple):
     def may_run(self, name, categories):
         if name == ANY_WRITE:
             writes = [name for name, own in categories.items() if "@write" in own]
-            writes += ["publish", "eval", "mirror|end", "mirror|set", "raft|backedup"]
+            writes += ["publish", "eval", "raft|backedup"]
+            writes += ["mirror|end", "mirror|protect", "mirror|set"]
             return any(self.may_run(name, categories) for name in writes)
         targets = {"@all", name, name.split("|")[0], *categories[name]}
         signs = [rule[0] for rule in self.commands.split() if rule[1:] in targets]

@@ -49,5 +49,6 @@ pub mod prelude {
     pub const SET_3: CommandSet = CommandSet::THIRD;
     /// The command set of release 0.3.0.
     pub const SET_4: CommandSet = CommandSet::FOURTH;
+    /// The command set of release 0.4.0.
     pub const SET_5: CommandSet = CommandSet::FIFTH;
 }

@@ -28,6 +28,9 @@ pub const MIRROR: u8 = PAGES + 8;
 /// One record with an empty key: the Unix time in milliseconds, little-endian, up to which a
 /// continuous backup is complete. From command set 4. From 5, the time of its last gap may follow.
 pub const BACKUP: u8 = PAGES + 9;
+/// The records that outlast a live import. Their keys are not empty, so they can share a space with
+/// the backup's record. From command set 5.
+pub const MIRROR_RESULT: u8 = BACKUP;
 /// The hashes that have field deadlines. From command set 4.
 pub const FIELD_DEADLINES: u8 = PAGES + 10;
 pub const SPACES: usize = FIELD_DEADLINES as usize + 1;

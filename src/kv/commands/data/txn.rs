@@ -8,7 +8,6 @@ use super::transaction::{Statement, run_statements};
 use crate::kv::dispatch::clauses::{self, Clause};
 use crate::kv::dispatch::logged;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::scope::MIRROR;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("txn", -4, Write(logged::TXN, SET_1, run))
     .group(Group::Transactions)
@@ -48,7 +47,7 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if !is_running {
         while let Some(clause) = clauses::next(&mut rest)? {
             if let Clause::IfMirror(position) = clause {
-                has_failed = call.store().internal(MIRROR, b"").unwrap_or_default() != position;
+                has_failed = !mirror::is_at(call.store(), position);
             }
             if let Clause::If(key, test) = clause
                 && !has_failed
