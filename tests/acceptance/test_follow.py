@@ -10,72 +10,13 @@ import pytest
 import requests
 from harness import KIB, TIMEOUT_S, ReplyError, paused
 from keyspace import TYPES, add, populate, replace_leader, run, select
-from reference import start_reference
+from migration import traffic
 from test_dump import FUTURE_MS, LIBRARY, REDIS_6, REDIS_7, REDIS_8, SERVERS, VALKEY
-from transfer import Background, assert_equal, cli, writing
+from transfer import assert_equal, writing
+
+pytest_plugins = ["migration"]
 
 MIGRATION_KEYS = int(os.environ.get("RAFTKV_MIGRATION_KEYS", "500000"))
-SCRIPT = "redis.call('APPEND', KEYS[1], redis.call('INCR', KEYS[2]) % 10)"
-
-
-def traffic(number):
-    """Writes whose result changes if one is lost, repeated, reordered or in another database."""
-    return [
-        ["SELECT", number % 3],
-        ["INCR", "counter"],
-        ["RPUSH", "queue", number, -number],
-        ["LMOVE", "queue", "taken", "LEFT", "RIGHT"],
-        ["MULTI"],
-        ["HINCRBY", "totals", number % 7, number],
-        ["ZINCRBY", "ranks", 0.1, number % 5],
-        ["EXEC"],
-        ["EVAL", SCRIPT, 2, "digits", "calls"],
-        ["INCRBYFLOAT", "float", 0.1],
-        ["SADD", "pool", number, -number],
-        ["SPOP", "pool"],
-        ["SET", f"session:{number % 50}", number, "EX", 3600],
-        ["DEL", f"session:{(number + 24) % 50}"],
-        ["XADD", "events", "MAXLEN", "~", 150, "*", "n", number],
-        ["PUBLISH", "channel", number],
-    ]
-
-
-class Migration:
-    def __init__(self, owner, server, node, options):
-        options = ["--repl-diskless-sync-delay", "0", "--repl-backlog-size", "16mb", *options]
-        self.owner, self.node = owner, node
-        self.source = start_reference(owner, server, *options)
-        self.url = f"redis://{self.source.address}"
-
-    def start(self, *flags):
-        self.tool = Background(self.owner, self.node, "import", self.url, "--follow", *flags)
-        return self.tool
-
-    def follow(self, *flags):
-        self.start(*flags).expect("lag: ")
-
-    def command(self, *flags, code=0):
-        return cli(self.node, "import", self.url, *flags, code=code)
-
-    def catch_up(self):
-        mark = str(time.monotonic_ns()).encode()
-        self.source.call("SET", "mark", mark)
-        self.tool.wait_until("the last write", lambda: self.node.call("GET", "mark") == mark)
-
-    def finish(self):
-        assert "caught up" in self.command("--finish")
-        self.tool.wait()
-        assert_equal(self.source, self.node)
-
-
-@pytest.fixture
-def new_migration(new_cluster):
-    return lambda node, server=REDIS_7, *options: Migration(new_cluster(0), server, node, options)
-
-
-@pytest.fixture
-def migration(new_migration, node):
-    return new_migration(node)
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,14 @@ impl SourceKeys {
     pub fn insert(&mut self, database: u64, key: &[u8]) {
         self.hashes.push(self.hasher.hash_one((database, key)));
     }
+
+    /// Returns a function that tests whether a key of a database was inserted.
+    pub fn into_lookup(mut self) -> impl Fn(u64, &[u8]) -> bool {
+        self.hashes.sort_unstable();
+        move |database, key| {
+            self.hashes.binary_search(&self.hasher.hash_one((database, key))).is_ok()
+        }
+    }
 }
 
 /// Reports or deletes the other keys in these `databases`, which come with their sizes. Returns the
@@ -24,11 +32,11 @@ impl SourceKeys {
 pub fn check(
     target: &mut Server,
     databases: &[(u64, u64)],
-    SourceKeys { hasher, mut hashes }: SourceKeys,
+    source_keys: SourceKeys,
     prunes: bool,
     report: &mut Report,
 ) -> Result<String> {
-    hashes.sort_unstable();
+    let is_at_source = source_keys.into_lookup();
     let mut count = 0;
     for &(database, size) in databases {
         target.0.command(&["SELECT", &database.to_string()])?;
@@ -36,9 +44,7 @@ pub fn check(
         let mut cursor = None;
         while let Some(mut keys) = target.scan(&[b"SCAN"], &mut cursor)? {
             report.bar.inc(keys.len() as u64);
-            keys.retain(|key| {
-                hashes.binary_search(&hasher.hash_one((database, &key[..]))).is_err()
-            });
+            keys.retain(|key| !is_at_source(database, key));
             count += keys.len();
             if !prunes {
                 for key in keys {

@@ -1,17 +1,28 @@
 //! `import` and `export`: moves data between this cluster and a Redis server or an RDB file.
 //!
 //! `copy` copies between two idle servers, `file` handles RDB files, and `follow` mirrors a server
-//! that keeps taking writes. Whatever is not copied is a problem, which is listed and fails the run.
+//! that keeps taking writes, until `cutover` ends the import. `verify` compares two servers that are
+//! in use, `users` copies ACL users, and `from_backup` brings keys back from a raftkv backup. Whatever
+//! is not copied is a problem, which is listed and fails the run.
 
+mod acl_rules;
 mod copy;
+mod cutover;
 mod extra;
 mod file;
 mod follow;
 mod from_backup;
+mod full_copy;
+mod lag;
 mod load;
+mod position;
 mod replica;
 mod server;
+mod source;
 mod stream;
+mod translate;
+mod users;
+mod verify;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -29,8 +40,10 @@ use server::{Result, Server};
 #[derive(Parser)]
 struct Arguments {
     /// An RDB file (- for stdin or stdout), or a Redis server as redis://user:password@host:port; a
-    /// final /N copies only that database
-    #[arg(value_name = "FILE|URL")]
+    /// final /N copies only that database. Import also reads a raftkv backup: a file, a directory or
+    /// an s3:// URL
+    #[arg(value_name = "FILE|URL", required_unless_present = "abort")]
+    #[arg(default_value = "", hide_default_value = true)]
     url: String,
 
     /// Overwrite keys, or the file, at the destination; with --follow, delete all its keys first
@@ -53,17 +66,37 @@ struct Arguments {
     #[arg(long, group = "live")]
     finish: bool,
 
-    /// End --follow without waiting, and keep what has been copied
+    /// End --follow without waiting, and keep what has been copied; needs no URL
     #[arg(long, group = "live")]
     abort: bool,
+
+    /// With --finish: refuse any later --follow that does not have --force
+    #[arg(long, requires = "finish", conflicts_with_all = ["follow", "abort", "verify", "users"])]
+    protect: bool,
+
+    /// With --follow: replace a protected cluster, or a copy whose source has lost its keys
+    #[arg(long, requires = "follow", conflicts_with_all = ["finish", "abort", "verify", "users"])]
+    force: bool,
+
+    /// Only compare every key of the server or backup with the cluster; writers can continue
+    #[arg(long, group = "live", conflicts_with_all = ["replace", "prune", "merge"])]
+    verify: bool,
+
+    /// Import the ACL users of a server or a users.acl file, instead of the keys
+    #[arg(long, conflicts_with_all = ["live", "prune", "merge"])]
+    users: bool,
 
     /// The CAs of a rediss:// URL
     #[arg(long, value_name = "FILE")]
     redis_cacert: Option<PathBuf>,
 
-    /// Compare
-    #[arg(long)]
-    verify: bool,
+    /// A client certificate for a rediss:// URL
+    #[arg(long, value_name = "FILE", requires = "redis_key")]
+    redis_cert: Option<PathBuf>,
+
+    /// The key of that certificate
+    #[arg(long, value_name = "FILE", requires = "redis_cert")]
+    redis_key: Option<PathBuf>,
 
     #[command(flatten)]
     backup: from_backup::BackupArguments,
@@ -75,13 +108,15 @@ impl Arguments {
         let path = Path::new(&self.url);
         let looks_like_file = self.url == "-"
             || self.url.ends_with(".rdb")
+            || self.url.ends_with(".acl")
+            || self.url.trim_end_matches('/').ends_with("appendonlydir")
             || self.url.starts_with(['/', '.'])
             || path.is_file();
         (looks_like_file && !self.url.contains("://")).then_some(path)
     }
 
     fn is_live(&self) -> bool {
-        self.follow || self.finish || self.abort
+        self.follow || self.finish || self.abort || self.verify
     }
 }
 
@@ -96,7 +131,10 @@ struct Remote {
 impl Remote {
     fn parse(arguments: &Arguments) -> Result<Remote> {
         let builder = Client::builder().endpoint(&arguments.url);
-        let builder = arguments.redis_cacert.iter().fold(builder, |it, file| it.ca_file(file));
+        let mut builder = arguments.redis_cacert.iter().fold(builder, |it, file| it.ca_file(file));
+        if let (Some(certificate), Some(key)) = (&arguments.redis_cert, &arguments.redis_key) {
+            builder = builder.client_certificate(certificate, key);
+        }
         let (connector, mut options) = builder.into_parts()?;
         let location = arguments.url.rsplit("://").next().and_then(|rest| rest.rsplit('@').next());
         let location = location.unwrap_or_default();
@@ -151,6 +189,14 @@ impl Report {
             self.problem(&describe_key(database, key, text));
         }
     }
+
+    /// Reports a write that the cluster lacks, under the key that it changes.
+    fn command_problem(&mut self, database: u64, command: &[Vec<u8>], text: &str) {
+        let name = command.first().map_or(Vec::new(), |name| name.to_ascii_uppercase());
+        let at = if matches!(&name[..], b"BITOP" | b"MSETEX" | b"XGROUP") { 2 } else { 1 };
+        let key = command.get(at).map_or(&[][..], |key| key);
+        self.problem(&describe_key(database, key, &format!("{} {text}", name.escape_ascii())));
+    }
 }
 
 fn describe_key(database: u64, key: &[u8], text: &str) -> String {
@@ -189,6 +235,11 @@ pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outc
         Ok(summary) => println!("{summary}, problems: {}", report.problems),
         Err(error) => {
             eprintln!("rkv-cli: {error}");
+            if error.to_string().contains("CertificateRequired") {
+                eprintln!(
+                    "Use --redis-cert and --redis-key for Redis, --cert and --key for raftkv"
+                );
+            }
             return Outcome::Failed;
         }
     }
@@ -197,7 +248,12 @@ pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outc
 
 fn usage_problem(arguments: &Arguments, is_import: bool, selected: Option<u8>) -> Option<String> {
     if arguments.is_live() && (!is_import || arguments.file().is_some()) {
-        return Some("--follow, --finish and --abort are for an import from a server".into());
+        return Some(
+            "--follow, --finish, --abort and --verify are for an import from a server".into(),
+        );
+    }
+    if arguments.users && !is_import {
+        return Some("--users is for an import; ACL LIST prints the cluster's users".into());
     }
     let database = selected.filter(|it| *it > 0 && !arguments.url.ends_with(&format!("/{it}")))?;
     let advice = match arguments.file() {
@@ -219,15 +275,19 @@ fn migrate(
         // Best effort: if discovery fails, failover uses only the given endpoints.
         let _ = own.0.discover();
     }
+    if arguments.abort {
+        return cutover::abort(own);
+    }
     match arguments.file() {
+        _ if arguments.users => users::import(own, arguments, report),
         Some(path) if is_import => file::import(own, path, arguments, report),
         Some(path) => file::export(options, path, arguments.replace, report),
         None => {
             let remote = Remote::parse(arguments)?;
             match () {
-                () if arguments.follow => follow::run(own, &remote, arguments.replace, report),
-                () if arguments.finish => follow::finish(own, &remote, report),
-                () if arguments.abort => follow::abort(own),
+                () if arguments.follow => follow::run(own, &remote, arguments, report),
+                () if arguments.finish => cutover::finish(own, &remote, arguments.protect, report),
+                () if arguments.verify => verify::run(own, &remote, report),
                 () if is_import => copy::run([remote.server(), own], &remote, arguments, report),
                 () => copy::run([own, remote.server()], &remote, arguments, report),
             }

@@ -2,6 +2,9 @@
 //!
 //! A thread receives the stream into a temporary file as fast as it arrives, because a source drops
 //! a replica whose backlog outgrows its buffer. That thread also sends the acknowledgements.
+//!
+//! They all have one offset that a source never has. The source therefore keeps the connection, but
+//! never chooses this client in `FAILOVER`, and never counts it as a copy of a write in `WAIT`.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -17,6 +20,10 @@ use super::Remote;
 use super::server::{ByteStrings, Result};
 
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
+/// A source's offset is 0 or at least the size of a command.
+const ACK: [&str; 3] = ["REPLCONF", "ACK", "1"];
+/// The newest version of Valkey whose snapshots the RDB reader knows.
+const VALKEY_VERSION: &str = "9.0.0";
 /// A source sends something at least every ten seconds. This is Redis's own `repl-timeout`.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The length of the mark that ends a snapshot of unknown size.
@@ -46,8 +53,9 @@ struct State {
     received: u64,
     /// Why nothing more will arrive.
     failure: Option<String>,
-    /// The offset to acknowledge; `None` while the source does not expect one.
-    acknowledged: Option<u64>,
+    /// Whether the source has answered `PSYNC`. Until then, each acknowledgement would restart its
+    /// `repl-diskless-sync-delay`.
+    has_started: bool,
 }
 
 struct Spool {
@@ -71,6 +79,20 @@ impl Spool {
     }
 }
 
+/// The file into which a [`Replica`] receives.
+pub fn create_spool_file() -> Result<File> {
+    Ok(tempfile::tempfile().map_err(|error| in_tmpdir("create", &error))?)
+}
+
+fn in_tmpdir(action: &str, error: &io::Error) -> String {
+    let directory = std::env::temp_dir();
+    let cause = match error.kind() {
+        io::ErrorKind::NotFound => "no such directory".to_owned(),
+        _ => error.to_string(),
+    };
+    format!("cannot {action} a temporary file in TMPDIR ({}): {cause}", directory.display())
+}
+
 /// Runs until the connection fails or the spool has no reader.
 fn receive(mut connection: Connection, spool: &Weak<Spool>) -> Result<()> {
     let (mut heard, mut last_ack) = (Instant::now(), Instant::now());
@@ -79,18 +101,14 @@ fn receive(mut connection: Connection, spool: &Weak<Spool>) -> Result<()> {
             Err(LinkError::TimedOut) if heard.elapsed() < SILENCE_TIMEOUT => {}
             bytes => {
                 let (bytes, end) = (bytes?, spool.state().received);
-                spool
-                    .file
-                    .write_all_at(bytes, end)
-                    .map_err(|it| format!("the buffer in TMPDIR: {it}"))?;
+                spool.file.write_all_at(bytes, end).map_err(|it| in_tmpdir("write", &it))?;
                 spool.state().received += bytes.len() as u64;
                 spool.changed.notify_all();
                 heard = Instant::now();
             }
         }
-        let acknowledged = spool.state().acknowledged;
-        if let Some(offset) = acknowledged.filter(|_| last_ack.elapsed() >= ACK_INTERVAL) {
-            connection.queue(&["REPLCONF", "ACK", &offset.to_string()]);
+        if spool.state().has_started && last_ack.elapsed() >= ACK_INTERVAL {
+            connection.queue(&ACK);
             connection.flush(Instant::now() + SILENCE_TIMEOUT)?;
             last_ack = Instant::now();
         }
@@ -133,7 +151,7 @@ pub struct Replica {
 
 impl Replica {
     /// Asks to continue after this replication ID and offset, or else for a snapshot.
-    pub fn connect(remote: &Remote, after: Option<(&str, u64)>) -> Result<(Replica, Start)> {
+    pub fn connect(remote: &Remote, file: File, after: Option<(&str, u64)>) -> Result<Replica> {
         let timeout = remote.options.reply_timeout;
         let mut connection =
             remote.connector.open(&remote.options.endpoints[0], Wire::Text, timeout)?;
@@ -141,11 +159,13 @@ impl Replica {
         if let Value::Error(text) = connection.call(&capabilities, timeout)? {
             return Err(refusal(&text));
         }
+        // Without this, Valkey refuses to send hash fields with TTLs. Redis replies with an error.
+        connection.call(&["REPLCONF", "version", VALKEY_VERSION], timeout)?;
         let (id, next) = after.map_or(("?", -1), |(id, offset)| (id, offset as i64 + 1));
         connection.queue(&["PSYNC", id, &next.to_string()]);
+        connection.queue(&ACK);
         connection.flush(Instant::now() + timeout)?;
-        let (file, state, changed) = (tempfile::tempfile()?, Mutex::default(), Condvar::new());
-        let spool = Arc::new(Spool { file, state, changed });
+        let spool = Arc::new(Spool { file, state: Mutex::default(), changed: Condvar::new() });
         let weak = Arc::downgrade(&spool);
         std::thread::spawn(move || {
             if let (Err(error), Some(spool)) = (receive(connection, &weak), weak.upgrade()) {
@@ -153,15 +173,18 @@ impl Replica {
                 spool.changed.notify_all();
             }
         });
-        let mut replica =
-            Replica { input: BufReader::new(Cursor { spool, offset: 0 }), released: 0 };
-        let line = replica.line()?;
-        let start = match line.split(' ').collect::<Vec<_>>()[..] {
-            ["+FULLRESYNC", id, offset] => Start::Snapshot(id.to_owned(), offset.parse()?),
-            ["+CONTINUE", ref id @ ..] => Start::Continue(id.first().map(|id| id.to_string())),
-            _ => return Err(refusal(line.trim_start_matches('-'))),
-        };
-        Ok((replica, start))
+        Ok(Replica { input: BufReader::new(Cursor { spool, offset: 0 }), released: 0 })
+    }
+
+    /// Reads the source's answer to the request.
+    pub fn start(&mut self) -> Result<Start> {
+        let line = self.line()?;
+        self.spool().state().has_started = true;
+        match line.split(' ').collect::<Vec<_>>()[..] {
+            ["+FULLRESYNC", id, offset] => Ok(Start::Snapshot(id.to_owned(), offset.parse()?)),
+            ["+CONTINUE", ref id @ ..] => Ok(Start::Continue(id.first().map(|id| id.to_string()))),
+            _ => Err(refusal(line.trim_start_matches('-'))),
+        }
     }
 
     /// The next line, after the empty ones with which a source shows that it is alive.
@@ -199,14 +222,10 @@ impl Replica {
         self.input.read_exact(&mut [0; MARK_BYTES])
     }
 
-    pub fn acknowledge(&self, offset: u64) {
-        self.spool().state().acknowledged = Some(offset);
-    }
-
-    /// Whether the connection has ended, and all that it delivered has been read.
-    pub fn has_failed(&self) -> bool {
+    /// Why the connection has ended, once all that it delivered has been read.
+    pub fn failure(&self) -> Option<String> {
         let state = self.spool().state();
-        state.failure.is_some() && state.received == self.offset()
+        state.failure.clone().filter(|_| state.received == self.offset())
     }
 
     /// Whether reading would not wait, after waiting at most this long.
@@ -244,8 +263,14 @@ impl Replica {
     }
 }
 
+/// Whether an error means that the source cannot serve a replica yet, and has not tried to.
+pub fn is_unready(error: &str) -> bool {
+    ["LOADING", "NOMASTERLINK", "MASTERDOWN", "BUSY", "NOAUTH"]
+        .iter()
+        .any(|code| error.contains(code))
+}
+
 fn refusal(error: &str) -> Box<dyn std::error::Error> {
-    let is_temporary =
-        ["LOADING", "NOMASTERLINK", "BUSY"].iter().any(|code| error.starts_with(code));
+    let is_temporary = is_unready(error) || error.starts_with("ERR BGSAVE failed");
     if is_temporary { error.into() } else { Forbidden(error.to_owned()).into() }
 }

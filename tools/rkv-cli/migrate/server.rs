@@ -33,18 +33,22 @@ pub fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
+/// This machine's Unix time in milliseconds.
+pub fn now_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
+}
+
 pub struct Item {
-    commands: Vec<ByteStrings>,
+    pub commands: Vec<ByteStrings>,
     /// A Unix time in milliseconds.
-    expires_ms: Option<i64>,
+    pub expires_ms: Option<i64>,
     /// How far off that may be.
-    error_ms: u64,
+    pub error_ms: u64,
 }
 
 impl Item {
     pub fn ttl_ms(&self) -> Option<i64> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.expires_ms.map(|ms| ms - now.as_millis() as i64)
+        self.expires_ms.map(|ms| ms - now_ms())
     }
 
     pub fn matches(&self, other: &Item) -> bool {
@@ -91,14 +95,14 @@ impl Server {
 
     pub fn refuse_cluster(&mut self) -> Result<()> {
         let info = self.info()?;
-        match ["redis_mode", "server_mode"]
-            .iter()
-            .any(|name| info_field(&info, name) == Some("cluster"))
-        {
-            true => {
+        match info_field(&info, "redis_mode").or(info_field(&info, "server_mode")) {
+            Some("cluster") => {
                 Err("the source is one shard of a Redis Cluster, which is not supported".into())
             }
-            false => Ok(()),
+            Some("sentinel") => {
+                Err("the source is a Sentinel, which has no data; use the primary's URL".into())
+            }
+            _ => Ok(()),
         }
     }
 
@@ -126,7 +130,7 @@ impl Server {
 
     /// What `PEXPIRETIME` returns for each key, and its error. Redis 6 lacks that command, so there it
     /// is the server's time plus the TTL.
-    fn deadlines(&mut self, keys: &ByteStrings) -> Result<Vec<Result<(i64, u64)>>> {
+    pub fn deadlines(&mut self, keys: &ByteStrings) -> Result<Vec<Result<(i64, u64)>>> {
         let number = |reply: Result<Value>| match reply? {
             Value::Integer(number) => Ok(number),
             _ => Result::Err("unexpected reply about a TTL".into()),

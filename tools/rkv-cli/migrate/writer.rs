@@ -6,72 +6,14 @@ use std::time::Duration;
 use raftkv::client::ClientError;
 use raftkv::proto::reply_decoder::Value;
 
-use super::server::{ByteStrings, Result, Server, byte_strings, flatten};
-use super::{Report, describe_key};
+use super::Report;
+use super::position::{Position, Superseded};
+use super::server::{ByteStrings, Result, Server, byte_strings};
 
 /// A group is sent once it has this size. Each argument counts as `ARG_BYTES` more.
 const GROUP_BYTES: usize = 1024 * 1024;
 const ARG_BYTES: usize = 16;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-
-/// How far a live import has come. It is stored in the cluster, with each group.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Position {
-    /// The source's replication ID; `None` until its snapshot is loaded.
-    pub replication_id: Option<String>,
-    /// The offset in its command stream. Before that, a number that changes with each group.
-    pub offset: u64,
-    /// The database that the stream has selected.
-    pub database: u64,
-    /// The problems since the last full copy.
-    pub problems: usize,
-}
-
-impl Position {
-    pub fn encode(&self) -> String {
-        let Position { replication_id, offset, database, problems } = self;
-        format!("{} {offset} {database} {problems}", replication_id.as_deref().unwrap_or("-"))
-    }
-
-    fn decode(text: &str) -> Option<Position> {
-        let [id, offset, database, problems] = text.split(' ').collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        Some(Position {
-            replication_id: (id != "-").then(|| id.to_owned()),
-            offset: offset.parse().ok()?,
-            database: database.parse().ok()?,
-            problems: problems.parse().ok()?,
-        })
-    }
-
-    /// The cluster's position; `None` if no live import is in progress.
-    pub fn read(cluster: &mut Server) -> Result<Option<Position>> {
-        let Some(text) = flatten(cluster.0.command(&["MIRROR", "GET"])?).pop() else {
-            return Ok(None);
-        };
-        let position = Position::decode(&String::from_utf8_lossy(&text));
-        Ok(Some(position.ok_or("the cluster's mirror position was not set by rkv-cli")?))
-    }
-
-    /// The start of a `TXN` that runs only at this position.
-    pub fn guard(position: Option<&Position>) -> ByteStrings {
-        let text = position.map(Position::encode).unwrap_or_default();
-        byte_strings(&[b"TXN", b"IF", b"MIRROR", text.as_bytes()])
-    }
-}
-
-/// The cluster's position is no longer the one that this process wrote.
-#[derive(Debug)]
-pub struct Superseded(pub Option<Position>);
-
-impl std::fmt::Display for Superseded {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("another process has taken over the import, or has aborted it")
-    }
-}
-
-impl std::error::Error for Superseded {}
 
 /// A database, and the arguments of a `TXN` in it.
 type Txn<'a> = (u64, Vec<&'a [u8]>);
@@ -138,6 +80,15 @@ impl<'a> Writer<'a> {
         }
         self.is_ordered = true;
         Ok(())
+    }
+
+    /// The connection to the cluster, for reads in this database.
+    pub fn cluster_in(&mut self, database: u64) -> std::result::Result<&mut Server, ClientError> {
+        if self.selected != Some(database) {
+            self.cluster.0.command(&["SELECT", &database.to_string()])?;
+            self.selected = Some(database);
+        }
+        Ok(&mut self.cluster)
     }
 
     /// Adds commands that must be in the same group.
@@ -214,13 +165,7 @@ impl<'a> Writer<'a> {
             if let Value::Error(text) = reply
                 && !text.starts_with("ERR reply dropped")
             {
-                let (name, key) =
-                    (command[0].escape_ascii(), command.get(1).map_or(&[][..], |it| it));
-                self.report.problem(&describe_key(
-                    database,
-                    key,
-                    &format!("{name} failed: {text}"),
-                ));
+                self.report.command_problem(database, command, &format!("failed: {text}"));
             }
         }
         (self.committed, self.bytes) = (self.position.clone(), 0);
@@ -262,14 +207,10 @@ impl<'a> Writer<'a> {
 
     /// Runs the transactions as one atomic write, and returns the reply of each.
     fn send(&mut self, txns: &[Txn<'_>]) -> std::result::Result<Vec<Value>, ClientError> {
-        let client = &mut self.cluster.0;
         if let [(database, txn)] = txns {
-            if self.selected != Some(*database) {
-                client.command(&["SELECT", &database.to_string()])?;
-                self.selected = Some(*database);
-            }
-            return Ok(vec![client.command(txn)?]);
+            return Ok(vec![self.cluster_in(*database)?.0.command(txn)?]);
         }
+        let client = &mut self.cluster.0;
         self.selected = None;
         client.command(&["MULTI"])?;
         for (database, txn) in txns {

@@ -91,8 +91,10 @@ pub fn select(
             "export writes to Redis or a local file; `snapshot save` writes to s3://".into()
         );
     }
-    if arguments.follow || arguments.finish || arguments.abort {
-        return Err("--follow, --finish and --abort are for an import from a server".into());
+    if arguments.follow || arguments.finish || arguments.abort || arguments.users {
+        return Err(
+            "--follow, --finish, --abort and --users do not apply to a raftkv backup".into()
+        );
     }
     if selected.zip(options.db).is_some_and(|(first, second)| first != second) {
         return Err("--db is given twice, with different databases".into());

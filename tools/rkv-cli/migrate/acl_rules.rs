@@ -1,0 +1,110 @@
+//! An ACL user's rules, as Redis, Valkey or raftkv writes them.
+//!
+//! The cluster validates the rules. This module only brings them into one form, so that a typical
+//! user equals its copy, and finds out whether a user could administer the cluster.
+
+#[derive(PartialEq)]
+pub struct Rules {
+    own: Vec<String>,
+    selectors: Vec<Vec<String>>,
+}
+
+impl Rules {
+    /// Returns `None` if a selector is not closed.
+    pub fn parse(words: &[&str]) -> Option<Rules> {
+        let (mut own, mut selectors, mut rest) = (Vec::new(), Vec::new(), words);
+        while let Some(word) = rest.first() {
+            let mut count = 1;
+            if word.starts_with('(') {
+                count += rest.iter().position(|word| word.ends_with(')'))?;
+                let text = rest[..count].join(" ");
+                selectors.push(normalize(text[1..text.len() - 1].split_ascii_whitespace()));
+            } else if word.eq_ignore_ascii_case("reset") {
+                (own, selectors) = Default::default();
+            } else if word.eq_ignore_ascii_case("clearselectors") {
+                selectors.clear();
+            } else {
+                own.push(*word);
+            }
+            rest = &rest[count..];
+        }
+        Some(Rules { own: normalize(own.into_iter()), selectors })
+    }
+
+    /// The arguments of `ACL SETUSER name reset`.
+    pub fn arguments(&self) -> impl Iterator<Item = String> {
+        let selectors = self.selectors.iter().map(|rules| format!("({})", rules.join(" ")));
+        self.own.iter().cloned().chain(selectors)
+    }
+
+    fn last(&self, wanted: Kind) -> &str {
+        self.own.iter().rfind(|rule| kind(rule) == wanted).map_or("", String::as_str)
+    }
+
+    /// Whether anyone can log in as this user.
+    pub fn is_open(&self) -> bool {
+        self.last(Kind::Switch) == "on" && self.last(Kind::Password) == "nopass"
+    }
+
+    /// Whether this user can certainly log in and run `ACL SETUSER`.
+    pub fn is_administrator(&self) -> bool {
+        const NAMES: [&str; 6] = ["@all", "@admin", "@dangerous", "@slow", "acl", "acl|setuser"];
+        let decides = |rule: &&String| kind(rule) == Kind::Command && NAMES.contains(&&rule[1..]);
+        let has_login =
+            self.last(Kind::Switch) == "on" && self.last(Kind::Password).starts_with('#');
+        (has_login || self.is_open())
+            && self.own.iter().rfind(decides).is_some_and(|rule| rule.starts_with('+'))
+    }
+}
+
+/// Rules of different kinds do not affect each other.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Switch,
+    Password,
+    Command,
+    Channel,
+    Other,
+}
+
+fn kind(rule: &str) -> Kind {
+    match rule.as_bytes() {
+        b"on" | b"off" => Kind::Switch,
+        b"nopass" | b"resetpass" | [b'#' | b'!', ..] => Kind::Password,
+        [b'+' | b'-', ..] => Kind::Command,
+        b"resetchannels" | [b'&', ..] => Kind::Channel,
+        _ => Kind::Other,
+    }
+}
+
+/// Sorts the rules by kind, and leaves out those that only state a default.
+fn normalize<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let mut rules: Vec<_> = words.filter_map(convert).collect();
+    rules.sort_by_key(|rule| kind(rule));
+    for default in ["off", "-@all", "resetchannels"] {
+        let first = rules.iter().position(|rule| kind(rule) == kind(default));
+        if let Some(at) = first.filter(|at| rules[*at] == default) {
+            rules.remove(at);
+        }
+    }
+    rules
+}
+
+/// A rule as the cluster lists it; `None` if it restricts nothing there.
+fn convert(rule: &str) -> Option<String> {
+    let hash = |password: &str| {
+        hex::encode(ring::digest::digest(&ring::digest::SHA256, password.as_bytes()))
+    };
+    Some(match (&rule.to_ascii_lowercase()[..], rule.split_at_checked(1)) {
+        // Valkey lists `alldbs` for each user and selector that is not limited to some databases.
+        ("sanitize-payload" | "skip-sanitize-payload" | "alldbs", _) => return None,
+        ("allkeys", _) => "~*".into(),
+        ("allchannels", _) => "&*".into(),
+        ("allcommands", _) => "+@all".into(),
+        ("nocommands", _) => "-@all".into(),
+        (_, Some((">", password))) => format!("#{}", hash(password)),
+        (_, Some(("<", password))) => format!("!{}", hash(password)),
+        (_, Some(("~" | "%" | "&", _))) => rule.into(),
+        (lower, _) => lower.into(),
+    })
+}

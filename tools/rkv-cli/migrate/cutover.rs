@@ -1,0 +1,150 @@
+//! `--finish` and `--abort`, which end a live import, and the wait for the import to catch up.
+
+use std::time::{Duration, Instant};
+
+use raftkv::proto::reply_decoder::Value;
+
+use super::follow::check_source;
+use super::position::{LastImport, Position};
+use super::server::{Result, Server, byte_strings};
+use super::source::Status;
+use super::{Remote, Report};
+
+/// The cut-over needs the source to take no write for this long.
+const QUIET: Duration = Duration::from_millis(500);
+/// It fails if the source is written, or the follower makes no progress, for this long.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that a follower gets to reconnect to a source with a new replication ID.
+const RECONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+pub const POLL: Duration = Duration::from_millis(20);
+/// How long an abort is visible in the position. Before command set 5, a follower has no other way
+/// to distinguish it from a cut-over.
+pub const ABORT_NOTICE: Duration = Duration::from_secs(1);
+
+const NO_IMPORT: &str = "no live import is in progress";
+
+/// Watches an import approach a state of its source.
+#[derive(Default)]
+pub struct Progress {
+    /// The last position, and when it was first seen.
+    latest: Option<(Position, Instant)>,
+    /// Since when the import has had another replication ID than the source.
+    mismatched: Option<Instant>,
+}
+
+impl Progress {
+    /// Whether the cluster has the writes of `target`. Fails if waiting will not help. `current` is
+    /// the source's latest status.
+    pub fn has_reached(
+        &mut self,
+        position: &Position,
+        target: &Status,
+        current: &Status,
+        report: &Report,
+    ) -> Result<bool> {
+        if position.is_stopped {
+            return Err("the import has stopped, because its source has lost its keys; \
+                        `rkv-cli import --abort` keeps the copy, and --follow --force replaces it"
+                .into());
+        }
+        let source_id = current.replication_id()?;
+        match position.replication_id.as_deref() {
+            Some(id) if id != source_id => {
+                let limit = if current.may_be_followed(id) { TIMEOUT } else { RECONNECT_TIMEOUT };
+                if self.mismatched.get_or_insert_with(Instant::now).elapsed() < limit {
+                    return Ok(false);
+                }
+                return Err(format!(
+                    "the import follows another server than this URL's: its replication ID is \
+                     {id}, not {source_id}. Use the URL of --follow. If the source has restarted \
+                     or failed over, let --follow catch up first"
+                )
+                .into());
+            }
+            Some(_) if position.offset >= target.offset()? => return Ok(true),
+            None if self.latest.is_none() => report.note("waiting for the full copy to end"),
+            _ => {}
+        }
+        self.mismatched = None;
+        self.latest.take_if(|(latest, _)| latest != position);
+        let (_, since) = self.latest.get_or_insert_with(|| (position.clone(), Instant::now()));
+        if since.elapsed() > TIMEOUT {
+            return Err(
+                "the import has not caught up, and is not advancing; is --follow running?".into()
+            );
+        }
+        Ok(false)
+    }
+}
+
+pub fn finish(
+    mut cluster: Server,
+    remote: &Remote,
+    protects: bool,
+    report: &mut Report,
+) -> Result<String> {
+    let mut source = check_source(remote)?;
+    Position::read(&mut cluster)?.ok_or(NO_IMPORT)?;
+    if protects && LastImport::read(&mut cluster)?.is_none() {
+        return Err(
+            "--protect needs command set 5 (raftkv 0.4.0 on every node) and the permission \
+                    +mirror. The import continues; finish it without --protect, or upgrade first"
+                .into(),
+        );
+    }
+    let (started, mut target) = (Instant::now(), Status::read_current(&mut source)?);
+    let (mut quiet_since, mut progress) = (Instant::now(), Progress::default());
+    let position = loop {
+        let position = Position::read(&mut cluster)?.ok_or(NO_IMPORT)?;
+        let current = Status::read_current(&mut source)?;
+        if current.write_marks() != target.write_marks() {
+            if started.elapsed() > TIMEOUT {
+                return Err(
+                    "the source is still being written; stop its writers and try again".into()
+                );
+            }
+            (target, quiet_since) = (current.clone(), Instant::now());
+        }
+        if progress.has_reached(&position, &target, &current, report)?
+            && quiet_since.elapsed() >= QUIET
+            && end(&mut cluster, &position, protects)?
+        {
+            break position;
+        }
+        std::thread::sleep(POLL);
+    };
+    report.problems = position.problems;
+    if Status::read(&mut source).is_ok_and(|last| last.write_marks() != target.write_marks()) {
+        report
+            .problem("the source changed during the cut-over; --verify lists the keys that differ");
+    }
+    if let Some(warning) = target.replica_warning() {
+        report.note(&warning);
+    }
+    if protects {
+        report.note("the cluster is protected: another --follow needs --force");
+    }
+    Ok(format!("caught up at offset {}; the cluster now takes writes", position.offset))
+}
+
+/// Ends the import if it is still at this position.
+fn end(cluster: &mut Server, position: &Position, protects: bool) -> Result<bool> {
+    let mut txn = Position::guard(Some(position));
+    txn.extend(byte_strings(&[b"THEN", b"2", b"MIRROR", b"END"]));
+    if protects {
+        txn.extend(byte_strings(&[b"THEN", b"3", b"MIRROR", b"PROTECT", b"ON"]));
+    }
+    let reply = cluster.0.command(&txn)?;
+    Ok(matches!(reply, Value::Array(parts) if parts.first() == Some(&Value::Integer(1))))
+}
+
+pub fn abort(mut cluster: Server) -> Result<String> {
+    if cluster.0.command(&["MIRROR", "GET"])? == Value::Nil {
+        return Err(NO_IMPORT.into());
+    }
+    // An import never ends successfully at this position.
+    cluster.0.command(&["MIRROR", "SET", &Position::default().encode()])?;
+    std::thread::sleep(ABORT_NOTICE);
+    cluster.0.command(&["MIRROR", "END"])?;
+    Ok("the import was aborted; the copy may be incomplete".into())
+}

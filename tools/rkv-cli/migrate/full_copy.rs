@@ -1,0 +1,183 @@
+//! Replaces the cluster's contents with a source's snapshot.
+//!
+//! This is the only step of a live import that deletes data. It starts once the whole snapshot has
+//! arrived intact, and only if the operator has agreed to lose what the snapshot cannot replace.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::BufReader;
+
+use super::Report;
+use super::extra::SourceKeys;
+use super::follow::lost;
+use super::load::Survey;
+use super::position::{LastImport, Position};
+use super::replica::{Cursor, Replica};
+use super::server::{Result, Server, byte_strings, now_ms};
+use super::writer::Writer;
+
+/// What the operator has allowed, with `--replace` and `--force`.
+#[derive(Clone, Copy, Default)]
+pub struct Consent {
+    pub replaces: bool,
+    pub forces: bool,
+}
+
+impl Consent {
+    /// Fails unless a new import may start in this cluster. Returns whether it is protected.
+    pub fn check_start(self, cluster: &mut Server) -> Result<bool> {
+        let is_protected = LastImport::read(cluster)?.is_some_and(|last| last.is_protected);
+        if is_protected && !self.forces {
+            return Err(format!(
+                "the cluster is protected since its cut-over, and has {}; to delete them and \
+                 import again, use --follow --replace --force",
+                contents(cluster)?
+            )
+            .into());
+        }
+        if !self.replaces && !is_empty(cluster)? {
+            return Err(format!(
+                "the cluster is not empty: it has {}; --replace deletes them",
+                contents(cluster)?
+            )
+            .into());
+        }
+        Ok(is_protected)
+    }
+}
+
+fn is_empty(cluster: &mut Server) -> Result<bool> {
+    Ok(cluster.databases()?.is_empty() && cluster.libraries()?.is_empty())
+}
+
+fn contents(cluster: &mut Server) -> Result<String> {
+    let (databases, libraries) = (cluster.databases()?, cluster.libraries()?.len());
+    let keys: u64 = databases.iter().map(|(_, keys)| keys).sum();
+    let each: Vec<_> = databases.iter().map(|(at, keys)| format!("db {at}: {keys}")).collect();
+    let each = if each.is_empty() { String::new() } else { format!(" ({})", each.join(", ")) };
+    Ok(format!("{keys} keys{each} and {libraries} function libraries"))
+}
+
+/// A snapshot that has been received and verified.
+pub struct Snapshot {
+    input: BufReader<Cursor>,
+    survey: Survey,
+    keys: SourceKeys,
+    /// The number of keys that cannot be copied.
+    problems: usize,
+}
+
+pub fn receive(replica: &mut Replica, report: &mut Report) -> Result<Snapshot> {
+    let (size, input) = replica.begin_snapshot().map_err(lost)?;
+    report.note("copying all keys");
+    report.begin("receiving".into(), size.unwrap_or(0), true);
+    // The old copy keeps its problems until it is replaced.
+    let mut own = Report { bar: report.bar.clone(), problems: 0, keys: BTreeSet::new() };
+    let mut keys = SourceKeys::default();
+    let survey = Survey::take(&mut replica.input, &mut own, |_, key| {
+        keys.insert(key.database, &key.name);
+        Ok(())
+    });
+    let survey = survey.map_err(|error| match replica.failure() {
+        Some(failure) => lost(failure).into(),
+        None => Box::<dyn std::error::Error>::from(format!("the source's snapshot: {error}")),
+    })?;
+    if size.is_none() {
+        replica.skip_end_mark().map_err(lost)?;
+    }
+    Ok(Snapshot { input, survey, keys, problems: own.problems })
+}
+
+impl Snapshot {
+    /// Replaces the cluster's contents, and returns the database in which the stream continues.
+    pub fn load(self, writer: &mut Writer<'_>, consent: Consent, history: History) -> Result<u64> {
+        let Snapshot { input, survey, keys, problems } = self;
+        match &writer.committed {
+            // Clients could write to the cluster while the snapshot was arriving.
+            None if consent.check_start(&mut writer.cluster)? => {
+                writer.cluster.0.command(&["MIRROR", "PROTECT", "OFF"])?;
+            }
+            None => {}
+            // Repeating the command that has stopped, as a supervisor does, is no confirmation.
+            Some(old) if consent.forces || consent.replaces && !old.is_stopped => {}
+            Some(_) => stop_if_keys_are_lost(writer, keys, history)?,
+        }
+        if !is_empty(&mut writer.cluster)? {
+            let contents = contents(&mut writer.cluster)?;
+            writer.report.note(&format!("deleting the cluster's {contents}"));
+        }
+        (writer.report.problems, writer.report.keys) = (problems, BTreeSet::new());
+        // A random start keeps the positions of two copies apart.
+        let offset = RandomState::new().hash_one(()) >> 2;
+        writer.position = Some(Position { offset, ..Position::default() });
+        let flush = [byte_strings(&[b"FLUSHALL"]), byte_strings(&[b"FUNCTION", b"FLUSH"])];
+        writer.push_all(flush.into())?;
+        // Expiry is suspended only from the end of this group on.
+        writer.flush()?;
+        for source in &survey.libraries {
+            writer.push(&[b"FUNCTION", b"LOAD", source])?;
+        }
+        let copied = survey.load(input, writer, false)?;
+        writer.report.note(&format!("copied {copied} keys"));
+        Ok(survey.stream_database)
+    }
+}
+
+/// How a snapshot is related to the copy that the cluster has.
+#[derive(Clone, Copy)]
+pub enum History {
+    /// It has the same replication ID, so only clients and expiry have deleted keys.
+    Same,
+    /// The source is known to have restarted without its data.
+    Lost,
+    /// The source has restarted, failed over, or is another server.
+    Unknown,
+}
+
+/// Marks the import as stopped and fails, if the cluster may have the only copy of the data.
+fn stop_if_keys_are_lost(
+    writer: &mut Writer<'_>,
+    keys: SourceKeys,
+    history: History,
+) -> Result<()> {
+    let was_stopped = writer.committed.as_ref().is_some_and(|it| it.is_stopped);
+    let cause = match history {
+        History::Same => return Ok(()),
+        _ if is_empty(&mut writer.cluster)? => return Ok(()),
+        History::Lost => "the source has restarted without its data".to_owned(),
+        History::Unknown => match count_missing(writer, keys)? {
+            (missing, total) if 2 * missing > total => format!(
+                "the source lacks {missing} of the copy's {total} keys; it may have restarted \
+                 without its data, or be another server"
+            ),
+            _ if was_stopped => "the source had lost its data when the import stopped".to_owned(),
+            _ => return Ok(()),
+        },
+    };
+    writer.position = writer.committed.clone().map(|it| Position { is_stopped: true, ..it });
+    writer.flush()?;
+    Err(format!(
+        "{cause}. The import has stopped, and the cluster keeps its {}. To use them, run \
+         `rkv-cli import --abort`. To delete them and copy the source again, use --follow --force",
+        contents(&mut writer.cluster)?
+    )
+    .into())
+}
+
+/// The number of the cluster's keys that the snapshot lacks, and of all its keys. A missing key that
+/// has expired counts as neither.
+fn count_missing(writer: &mut Writer<'_>, keys: SourceKeys) -> Result<(usize, usize)> {
+    let (is_in_snapshot, mut missing, mut kept) = (keys.into_lookup(), 0, 0);
+    for (database, _) in writer.cluster.databases()? {
+        let (cluster, mut cursor) = (writer.cluster_in(database)?, None);
+        while let Some(page) = cluster.scan(&[b"SCAN"], &mut cursor)? {
+            let (found, absent): (Vec<_>, _) =
+                page.into_iter().partition(|key| is_in_snapshot(database, key));
+            kept += found.len();
+            for deadline in cluster.deadlines(&absent)? {
+                missing += usize::from(!(0..=now_ms()).contains(&deadline?.0));
+            }
+        }
+    }
+    Ok((missing, missing + kept))
+}

@@ -1,0 +1,105 @@
+//! The state of a live import, which the cluster stores through `MIRROR`.
+
+use raftkv::client::ClientError;
+
+use super::server::{ByteStrings, Result, Server, byte_strings, flatten, info_field};
+
+/// The command set that added `MIRROR RESULT` and `MIRROR PROTECT`.
+const RESULT_COMMAND_SET: u32 = 5;
+
+/// How far a live import has come. It is stored in the cluster, with each group of writes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Position {
+    /// The source's replication ID; `None` until its snapshot is loaded.
+    pub replication_id: Option<String>,
+    /// The offset in the source's command stream. Until the snapshot is loaded, this is a counter
+    /// that changes with each group.
+    pub offset: u64,
+    /// The database that the stream has selected.
+    pub database: u64,
+    /// The problems since the last full copy.
+    pub problems: usize,
+    /// Whether the import has stopped because the source has lost its keys.
+    pub is_stopped: bool,
+}
+
+impl Position {
+    pub fn encode(&self) -> String {
+        let Position { replication_id, offset, database, problems, is_stopped } = self;
+        let id = replication_id.as_deref().unwrap_or("-");
+        let suffix = if *is_stopped { " stopped" } else { "" };
+        format!("{id} {offset} {database} {problems}{suffix}")
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Position> {
+        let text = str::from_utf8(bytes).ok()?;
+        let stopped = text.strip_suffix(" stopped");
+        let fields: Vec<_> = stopped.unwrap_or(text).split(' ').collect();
+        let [id, offset, database, problems] = fields[..] else { return None };
+        Some(Position {
+            replication_id: (id != "-").then(|| id.to_owned()),
+            offset: offset.parse().ok()?,
+            database: database.parse().ok()?,
+            problems: problems.parse().ok()?,
+            is_stopped: stopped.is_some(),
+        })
+    }
+
+    /// The cluster's position; `None` if no live import is in progress.
+    pub fn read(cluster: &mut Server) -> Result<Option<Position>> {
+        let Some(text) = flatten(cluster.0.command(&["MIRROR", "GET"])?).pop() else {
+            return Ok(None);
+        };
+        const FOREIGN: &str = "the cluster's mirror position was not set by rkv-cli; \
+                               `rkv-cli import --abort` removes it";
+        Ok(Some(Position::decode(&text).ok_or(FOREIGN)?))
+    }
+
+    /// The start of a `TXN` that runs only at this position.
+    pub fn guard(position: Option<&Position>) -> ByteStrings {
+        let text = position.map(Position::encode).unwrap_or_default();
+        byte_strings(&[b"TXN", b"IF", b"MIRROR", text.as_bytes()])
+    }
+}
+
+/// The state that the last live import has left.
+pub struct LastImport {
+    pub position: Option<Position>,
+    pub is_protected: bool,
+}
+
+impl LastImport {
+    /// Returns `None` if the cluster is too old to keep this state, or the user may not read it.
+    pub fn read(cluster: &mut Server) -> Result<Option<LastImport>> {
+        // A node refuses a newer command with an error after which the client keeps retrying.
+        let info = cluster.info().unwrap_or_default();
+        let active = info_field(&info, "raft_command_set").and_then(|it| it.parse::<u32>().ok());
+        if active.is_some_and(|active| active < RESULT_COMMAND_SET) {
+            return Ok(None);
+        }
+        match cluster.0.command(&["MIRROR", "RESULT"]).map(flatten) {
+            Ok(mut parts) => Ok(Some(LastImport {
+                is_protected: parts.pop().is_some_and(|flag| flag == b"1"),
+                position: parts.pop().and_then(|text| Position::decode(&text)),
+            })),
+            Err(ClientError::Reply(reply))
+                if !reply.is_retryable() || reply.text.contains("needs command set") =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// The cluster's position is no longer the one that this process wrote.
+#[derive(Debug)]
+pub struct Superseded(pub Option<Position>);
+
+impl std::fmt::Display for Superseded {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("another process has taken over the import, or has aborted it")
+    }
+}
+
+impl std::error::Error for Superseded {}

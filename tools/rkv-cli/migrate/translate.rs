@@ -1,0 +1,115 @@
+//! Turns the commands of a source's replication stream into writes to the cluster.
+//!
+//! A source sends most commands as its client did. A command that the cluster lacks or refuses is
+//! reported as a problem, unless older commands have exactly the same effect.
+
+use raftkv::kv::command::{self, NEVER_LOGGED};
+use raftkv::limits;
+use raftkv::proto::args::{Args, push_arg};
+
+use super::server::{ByteStrings, Result, byte_strings};
+use super::writer::Writer;
+
+/// Adds a command of the source's stream to the open group.
+pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) -> Result<()> {
+    let name = command.first().map_or(Vec::new(), |name| name.to_ascii_lowercase());
+    let commands = match (&name[..], &command[..]) {
+        (b"select", [_, number]) => {
+            *database = String::from_utf8_lossy(number).parse()?;
+            return Ok(());
+        }
+        // None of these changes a key. Nothing reads the cluster yet, so transactions may be split.
+        (b"ping" | b"replconf" | b"multi" | b"exec" | b"publish" | b"spublish", _) => return Ok(()),
+        (b"hsetex", _) => set_fields(&command).unwrap_or_else(|| vec![command]),
+        (b"xadd" | b"xtrim", _) => vec![without_trim_limit(command)],
+        _ => vec![command],
+    };
+    let is_global = matches!(&name[..], b"flushall" | b"swapdb" | b"function" | b"script");
+    let own = if is_global { 0 } else { *database };
+    if own >= limits::DATABASES.into() {
+        writer.report.key_problem(own, b"*", "not copied: no such database");
+        return Ok(());
+    }
+    if let Some(problem) = commands.iter().find_map(|command| obstacle(command)) {
+        writer.report.command_problem(own, &commands[0], &format!("was not applied: {problem}"));
+        return Ok(());
+    }
+    match is_global || matches!(&name[..], b"move" | b"copy" | b"eval" | b"evalsha") {
+        true => writer.select_in_order(own)?,
+        false => writer.select(own)?,
+    }
+    writer.push_all(commands)
+}
+
+/// Why the cluster would refuse a whole group that has this command.
+fn obstacle(command: &[Vec<u8>]) -> Option<String> {
+    let mut encoded = Vec::new();
+    command.iter().for_each(|arg| push_arg(&mut encoded, arg));
+    let is_too_large = encoded.len() > limits::COMMAND_BYTES - limits::KEY_BYTES
+        || command.len() > limits::ARGS - limits::COMMAND_ARGS
+        || command.iter().any(|arg| arg.len() > limits::VALUE_BYTES);
+    if is_too_large {
+        return Some("it exceeds the size limits".into());
+    }
+    match command::resolve(Args::new(command.len() as u32, &encoded)) {
+        Ok(found) => (found.code == NEVER_LOGGED).then(|| "it is not a data command".into()),
+        Err(error) => Some(error.message().into_owned()),
+    }
+}
+
+fn is(arg: &[u8], word: &str) -> bool {
+    arg.eq_ignore_ascii_case(word.as_bytes())
+}
+
+/// A source sends an approximate trim as the exact one that it has made, but leaves `LIMIT` in the
+/// command for its replicas to ignore. `KEEPREF` of Redis 8 is the default, and is dropped too.
+fn without_trim_limit(mut command: ByteStrings) -> ByteStrings {
+    let mut at = 2;
+    while let [option, rest @ ..] = command.get(at..).unwrap_or_default() {
+        match (&option.to_ascii_lowercase()[..], rest) {
+            (b"nomkstream", _) => at += 1,
+            (b"maxlen" | b"minid", [sign, ..]) if sign == b"=" => at += 3,
+            (b"maxlen" | b"minid", _) => at += 2,
+            (b"limit", [_, ..]) => drop(command.drain(at..at + 2)),
+            (b"keepref", _) => drop(command.remove(at)),
+            _ => break,
+        }
+    }
+    command
+}
+
+/// `HSETEX` of Redis 8 and Valkey 9, as older commands. A source sends it only if its conditions
+/// held, and with an absolute time.
+fn set_fields(command: &[Vec<u8>]) -> Option<Vec<ByteStrings>> {
+    let (key, rest) = (command.get(1)?, command.get(2..)?);
+    let (before, rest) = rest.split_at(rest.iter().position(|arg| is(arg, "fields"))?);
+    let count = rest.get(1)?;
+    let fields: usize = str::from_utf8(count).ok()?.parse().ok()?;
+    let (pairs, after) = rest[2..].split_at_checked(fields.checked_mul(2)?)?;
+    let options: Vec<_> = before
+        .iter()
+        .chain(after)
+        .filter(|arg| !["fnx", "fxx", "nx", "xx"].iter().any(|it| is(arg, it)))
+        .collect();
+    let set = [&byte_strings(&[b"HSET", key]), pairs].concat();
+    match options[..] {
+        [] => Some(vec![set]),
+        [option, time] if is(option, "pxat") => {
+            let mut expire = byte_strings(&[b"HPEXPIREAT", key, time, b"FIELDS", count]);
+            expire.extend(pairs.iter().step_by(2).cloned());
+            Some(vec![set, expire])
+        }
+        [option] if is(option, "keepttl") => {
+            let mut script = byte_strings(&[b"EVAL", SET_KEEPING_TTLS.as_bytes(), b"1", key]);
+            script.extend_from_slice(pairs);
+            Some(vec![script])
+        }
+        _ => None,
+    }
+}
+
+const SET_KEEPING_TTLS: &str = "for at = 1, #ARGV, 2 do
+  local time = redis.call('HPEXPIRETIME', KEYS[1], 'FIELDS', 1, ARGV[at])[1]
+  redis.call('HSET', KEYS[1], ARGV[at], ARGV[at + 1])
+  if time > 0 then redis.call('HPEXPIREAT', KEYS[1], time, 'FIELDS', 1, ARGV[at]) end
+end";
