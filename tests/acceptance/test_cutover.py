@@ -30,6 +30,18 @@ def test_cut_over_from_a_replica_needs_its_link(migration, node):
     for flag in ("--finish", "--verify"):
         assert f"link to its primary {primary.address} is down" in migration.command(flag, code=1)
     assert node.call("MIRROR", "GET")
+    cli(node, "import", "--abort")
+    assert "warning: the source is a replica whose link" in migration.command()
+
+
+@slow
+def test_cut_over_from_a_promoted_replica(migration):
+    migration.source.fill(100)
+    replica = follow_replica(migration)
+    migration.source.kill()
+    migration.source = replica
+    run(replica, ["REPLICAOF", "NO", "ONE"], ["INCR", "counter"])
+    migration.finish()
 
 
 @slow
@@ -64,6 +76,12 @@ def test_refuses_the_url_of_another_server(new_migration, new_node, node, flag, 
         other.follow()
     assert "follows another server" in cli(node, "import", other.url, flag, code=1)
     assert node.call("MIRROR", "GET")
+
+
+@slow
+def test_refuses_the_url_of_another_server_during_the_full_copy(migration, node):
+    node.call("MIRROR", "SET", "- 1 0 0")
+    assert "has no replica" in migration.command("--finish", code=1)
 
 
 @slow
@@ -212,7 +230,7 @@ def test_protection_survives_a_restart_and_needs_force(migration, node):
     assert "--replace" in migration.command("--follow", "--force", code=1)
     assert len(dump(node)) == 3
     migration.follow("--replace", "--force")
-    deleted = "deleting the cluster's 3 keys (db 0: 2, db 3: 1) and 1 function libraries"
+    deleted = "deleting the cluster's 3 keys (db 0: 2, db 3: 1) and 1 function library"
     assert deleted in migration.tool.output
     assert node.call("MIRROR", "RESULT")[1] == 0
 

@@ -106,6 +106,41 @@ def test_reports_each_new_cause_of_a_lost_connection(migration):
     migration.finish()
 
 
+@slow
+def test_needs_only_the_documented_permissions(migration, node):
+    source = migration.source
+    run(source, ["SET", "key", 1], "ACL SETUSER copy on >p +psync +replconf +info".split())
+    node.call(*"ACL SETUSER default -info -dbsize -mirror|result -mirror|protect".split())
+    migration.url = f"redis://copy:p@{source.address}"
+    migration.follow("--replace")
+    assert "+mirror" in migration.command("--finish", "--protect", code=1)
+    migration.command("--finish")
+    migration.tool.wait()
+    assert node.call("INCR", "key") == 2
+
+
+@slow
+def test_keeps_a_key_whose_ttl_is_renewed_during_the_full_copy(new_migration, node):
+    migration = new_migration(node, REDIS_7, "--rdb-key-save-delay", "20000")
+    migration.source.fill(150)
+    migration.source.call("SET", "renewed", 1, "PX", 2500)
+    migration.start().wait_until("the fork", lambda: migration.source.info()["total_forks"])
+    assert migration.source.call("PEXPIREAT", "renewed", FUTURE_MS) == 1
+    migration.tool.expect("caught up")
+    migration.finish()
+
+
+@slow
+def test_does_not_forward_the_messages_of_sentinels(migration, node):
+    migration.follow()
+    subscriber = node.connect()
+    subscriber.call("PSUBSCRIBE", "*")
+    migration.source.call("PUBLISH", "__sentinel__:hello", "from the source")
+    migration.catch_up()
+    node.call("PUBLISH", "channel", "first")
+    assert subscriber.read()[-1] == b"first"
+
+
 def test_missing_tmpdir_is_named_before_the_source_forks(migration, monkeypatch, tmp_path):
     monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
     expected = f"cannot create a temporary file in TMPDIR ({tmp_path}/missing): no such directory"

@@ -33,7 +33,8 @@ DIFFERENCES = [
     (STREAM, "XDEL {0} 1", VALUE),
     (STREAM, "XSETID {0} 9", VALUE),
     (STREAM, "XGROUP SETID {0} g 1", VALUE),
-    (STREAM, "XGROUP CREATECONSUMER {0} g c", VALUE),
+    (STREAM, "XGROUP CREATE {0} other 0", VALUE),
+    (STREAM + "; XREADGROUP GROUP g c STREAMS {0} >", "XCLAIM {0} g other 0 1", VALUE),
     (STREAM + "; XREADGROUP GROUP g c STREAMS {0} >", "XACK {0} g 1", VALUE),
 ]
 
@@ -92,7 +93,7 @@ def test_ignores_what_differs_on_any_replica(new_migration, node):
     migration.follow()
     commands = f"""DEBUG SET-ACTIVE-EXPIRE 0; PFADD hll a b; PFCOUNT hll; SET expired 1 PX 50;
         HSET hash a 1 b 2; HPEXPIRE hash 50 FIELDS 1 a; {STREAM.format("s")};
-        XREADGROUP GROUP g c STREAMS s >; XREADGROUP GROUP g c STREAMS s 0"""
+        XREADGROUP GROUP g c STREAMS s >; XREADGROUP GROUP g c STREAMS s 0; XCLAIM s g idle 0 9"""
     run(source, *(line.split() for line in commands.split(";")))
     time.sleep(0.1)
     assert "verified: 3, changing: 0, problems: 0" in migration.command("--verify")

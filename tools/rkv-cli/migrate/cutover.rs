@@ -12,7 +12,9 @@ use super::{Remote, Report};
 
 /// The cut-over needs the source to take no write for this long.
 const QUIET: Duration = Duration::from_millis(500);
-/// It fails if the source is written, or the follower makes no progress, for this long.
+/// A follower stores a group's problems in the write after that group. This is the time for that.
+const SETTLE: Duration = Duration::from_millis(200);
+/// The cut-over fails if the source is written, or the follower makes no progress, for this long.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that a follower gets to reconnect to a source with a new replication ID.
 const RECONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -28,7 +30,7 @@ const NO_IMPORT: &str = "no live import is in progress";
 pub struct Progress {
     /// The last position, and when it was first seen.
     latest: Option<(Position, Instant)>,
-    /// Since when the import has had another replication ID than the source.
+    /// Since when the import has seemed to follow another server.
     mismatched: Option<Instant>,
 }
 
@@ -51,15 +53,19 @@ impl Progress {
         match position.replication_id.as_deref() {
             Some(id) if id != source_id => {
                 let limit = if current.may_be_followed(id) { TIMEOUT } else { RECONNECT_TIMEOUT };
-                if self.mismatched.get_or_insert_with(Instant::now).elapsed() < limit {
-                    return Ok(false);
-                }
-                return Err(format!(
-                    "the import follows another server than this URL's: its replication ID is \
+                return self.fail_after(
+                    limit,
+                    format!(
+                        "the import follows another server than this URL's: its replication ID is \
                      {id}, not {source_id}. Use the URL of --follow. If the source has restarted \
                      or failed over, let --follow catch up first"
-                )
-                .into());
+                    ),
+                );
+            }
+            None if !current.has_replicas() => {
+                let text = "the full copy has not ended, and this URL's server has no replica; \
+                            is --follow running, and with this URL?";
+                return self.fail_after(RECONNECT_TIMEOUT, text.into());
             }
             Some(_) if position.offset >= target.offset()? => return Ok(true),
             None if self.latest.is_none() => report.note("waiting for the full copy to end"),
@@ -74,6 +80,11 @@ impl Progress {
             );
         }
         Ok(false)
+    }
+
+    fn fail_after(&mut self, limit: Duration, error: String) -> Result<bool> {
+        let since = self.mismatched.get_or_insert_with(Instant::now);
+        if since.elapsed() < limit { Ok(false) } else { Err(error.into()) }
     }
 }
 
@@ -94,6 +105,7 @@ pub fn finish(
     }
     let (started, mut target) = (Instant::now(), Status::read_current(&mut source)?);
     let (mut quiet_since, mut progress) = (Instant::now(), Progress::default());
+    let mut last_behind = Instant::now();
     let position = loop {
         let position = Position::read(&mut cluster)?.ok_or(NO_IMPORT)?;
         let current = Status::read_current(&mut source)?;
@@ -105,7 +117,9 @@ pub fn finish(
             }
             (target, quiet_since) = (current.clone(), Instant::now());
         }
-        if progress.has_reached(&position, &target, &current, report)?
+        if !progress.has_reached(&position, &target, &current, report)? {
+            last_behind = Instant::now();
+        } else if last_behind.elapsed() >= SETTLE
             && quiet_since.elapsed() >= QUIET
             && end(&mut cluster, &position, protects)?
         {

@@ -55,7 +55,12 @@ fn contents(cluster: &mut Server) -> Result<String> {
     let keys: u64 = databases.iter().map(|(_, keys)| keys).sum();
     let each: Vec<_> = databases.iter().map(|(at, keys)| format!("db {at}: {keys}")).collect();
     let each = if each.is_empty() { String::new() } else { format!(" ({})", each.join(", ")) };
-    Ok(format!("{keys} keys{each} and {libraries} function libraries"))
+    let keys = if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") };
+    Ok(match libraries {
+        0 => format!("{keys}{each}"),
+        1 => format!("{keys}{each} and 1 function library"),
+        _ => format!("{keys}{each} and {libraries} function libraries"),
+    })
 }
 
 /// A snapshot that has been received and verified.
@@ -102,8 +107,9 @@ impl Snapshot {
             Some(old) if consent.forces || consent.replaces && !old.is_stopped => {}
             Some(_) => stop_if_keys_are_lost(writer, keys, history)?,
         }
-        if !is_empty(&mut writer.cluster)? {
-            let contents = contents(&mut writer.cluster)?;
+        // With --replace, the operator's user needs no permission to count the keys.
+        if !is_empty(&mut writer.cluster).unwrap_or(false) {
+            let contents = contents(&mut writer.cluster).unwrap_or("keys and functions".into());
             writer.report.note(&format!("deleting the cluster's {contents}"));
         }
         (writer.report.problems, writer.report.keys) = (problems, BTreeSet::new());

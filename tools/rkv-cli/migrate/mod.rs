@@ -35,6 +35,7 @@ use raftkv::client::{Client, Connector, Options, Wire};
 use crate::Outcome;
 use crate::connect::connector;
 use server::{Result, Server};
+use source::Status;
 
 /// Copy all keys with their types, databases and TTLs, and all function libraries
 #[derive(Parser)]
@@ -288,7 +289,14 @@ fn migrate(
                 () if arguments.follow => follow::run(own, &remote, arguments, report),
                 () if arguments.finish => cutover::finish(own, &remote, arguments.protect, report),
                 () if arguments.verify => verify::run(own, &remote, report),
-                () if is_import => copy::run([remote.server(), own], &remote, arguments, report),
+                () if is_import => {
+                    // A stale replica may be the last copy of the data, so this is no error.
+                    let mut source = remote.server();
+                    if let Some(doubt) = Status::read(&mut source).ok().and_then(|it| it.doubt()) {
+                        report.note(&format!("warning: {doubt}"));
+                    }
+                    copy::run([source, own], &remote, arguments, report)
+                }
                 () => copy::run([own, remote.server()], &remote, arguments, report),
             }
         }

@@ -13,20 +13,22 @@ impl Status {
     /// Like [`Status::read`], but fails if the source is known to lack writes.
     pub fn read_current(source: &mut Server) -> Result<Status> {
         let status = Status::read(source)?;
-        if status.field("master_failover_state").is_some_and(|state| state != "no-failover") {
-            return Err("the source is in a failover; try again when that has ended".into());
+        status.doubt().map_or(Ok(status), |doubt| Err(doubt.into()))
+    }
+
+    /// Why the source may lack writes.
+    pub fn doubt(&self) -> Option<String> {
+        if self.field("master_failover_state").is_some_and(|state| state != "no-failover") {
+            return Some("the source is in a failover; try again when that has ended".into());
         }
-        if status.has("loading", "1") {
-            return Err("the source is still loading its data; try again later".into());
+        if self.has("loading", "1") {
+            return Some("the source is still loading its data; try again later".into());
         }
-        match status.primary() {
-            Some(primary) if !status.has("master_link_status", "up") => Err(format!(
-                "the source is a replica whose link to its primary {primary} is down, so it may \
-                 lack writes; repair the link, or import from the primary"
-            )
-            .into()),
-            _ => Ok(status),
-        }
+        let primary = self.primary().filter(|_| !self.has("master_link_status", "up"))?;
+        Some(format!(
+            "the source is a replica whose link to its primary {primary} is down, so it may lack \
+             writes; repair the link, or import from the primary"
+        ))
     }
 
     fn field(&self, name: &str) -> Option<&str> {
@@ -72,6 +74,10 @@ impl Status {
              ago; writes that it has not received are not copied{local}. The primary's URL works \
              here too"
         ))
+    }
+
+    pub fn has_replicas(&self) -> bool {
+        !self.has("connected_slaves", "0")
     }
 
     /// Whether an import at another replication ID may be about to continue with this server. An

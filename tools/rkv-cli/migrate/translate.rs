@@ -22,6 +22,11 @@ pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) 
         (b"ping" | b"replconf" | b"multi" | b"exec" | b"publish" | b"spublish", _) => return Ok(()),
         (b"hsetex", _) => set_fields(&command).unwrap_or_else(|| vec![command]),
         (b"xadd" | b"xtrim", _) => vec![without_trim_limit(command)],
+        (b"hpexpireat", _) => vec![with_condition_first(command)],
+        (b"hgetdel", [_, key, word, _, fields @ ..]) if is(word, "fields") => {
+            vec![[&byte_strings(&[b"HDEL", key]), fields].concat()]
+        }
+        (b"restore-asking", [_, rest @ ..]) => vec![[&byte_strings(&[b"RESTORE"]), rest].concat()],
         _ => vec![command],
     };
     let is_global = matches!(&name[..], b"flushall" | b"swapdb" | b"function" | b"script");
@@ -74,6 +79,17 @@ fn without_trim_limit(mut command: ByteStrings) -> ByteStrings {
             (b"keepref", _) => drop(command.remove(at)),
             _ => break,
         }
+    }
+    command
+}
+
+/// Redis 8 also accepts the condition of `HPEXPIREAT key time` after the fields.
+fn with_condition_first(mut command: ByteStrings) -> ByteStrings {
+    if let [_, _, _, word, count, rest @ ..] = &command[..]
+        && is(word, "fields")
+        && rest.len().checked_sub(1).is_some_and(|fields| *count == fields.to_string().as_bytes())
+    {
+        command[3..].rotate_right(1);
     }
     command
 }

@@ -228,7 +228,9 @@ fn comparable(mut item: Item, now_ms: i64) -> Option<Item> {
             [name, _, value] if name == b"SET" && value.starts_with(b"HYLL") => {
                 value.iter_mut().take(16).skip(8).for_each(|byte| *byte = 0)
             }
-            // A source does not replicate every change of a stream's counters.
+            // A source does not replicate every change of a stream's counters, nor every consumer
+            // without pending entries.
+            [name, action, ..] if name == b"XGROUP" && action == b"CREATECONSUMER" => continue,
             [name, ..] if name == b"XCLAIM" => command.truncate(6),
             [name, ..] if name == b"XGROUP" => command.truncate(5),
             [name, ..] if name == b"XSETID" => command.truncate(3),
