@@ -1,7 +1,7 @@
 """Generates the forms of a server's write commands from its COMMAND DOCS.
 
-A form has at most two options, in every order and also after the keyword arguments that should follow
-them, or else all options, forwards and backwards. A repeatable argument appears once or twice.
+A form has at most two options, in every order and also after the keyword arguments that should
+follow them, or else all options, forwards and backwards. A repeatable argument appears once or twice.
 """
 
 import itertools

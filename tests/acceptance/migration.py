@@ -9,30 +9,6 @@ from reference import start_reference
 from test_dump import REDIS_7
 from transfer import Background, assert_equal, cli
 
-SCRIPT = "redis.call('APPEND', KEYS[1], redis.call('INCR', KEYS[2]) % 10)"
-
-
-def traffic(number):
-    """Writes whose result changes if one is lost, repeated, reordered or in another database."""
-    return [
-        ["SELECT", number % 3],
-        ["INCR", "counter"],
-        ["RPUSH", "queue", number, -number],
-        ["LMOVE", "queue", "taken", "LEFT", "RIGHT"],
-        ["MULTI"],
-        ["HINCRBY", "totals", number % 7, number],
-        ["ZINCRBY", "ranks", 0.1, number % 5],
-        ["EXEC"],
-        ["EVAL", SCRIPT, 2, "digits", "calls"],
-        ["INCRBYFLOAT", "float", 0.1],
-        ["SADD", "pool", number, -number],
-        ["SPOP", "pool"],
-        ["SET", f"session:{number % 50}", number, "EX", 3600],
-        ["DEL", f"session:{(number + 24) % 50}"],
-        ["XADD", "events", "MAXLEN", "~", 150, "*", "n", number],
-        ["PUBLISH", "channel", number],
-    ]
-
 
 class Migration:
     def __init__(self, owner, server, node, options):

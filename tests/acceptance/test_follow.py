@@ -10,13 +10,35 @@ import pytest
 import requests
 from harness import KIB, TIMEOUT_S, ReplyError, paused
 from keyspace import TYPES, add, populate, replace_leader, run, select
-from migration import traffic
 from test_dump import FUTURE_MS, LIBRARY, REDIS_6, REDIS_7, REDIS_8, SERVERS, VALKEY
 from transfer import assert_equal, writing
 
 pytest_plugins = ["migration"]
 
 MIGRATION_KEYS = int(os.environ.get("RAFTKV_MIGRATION_KEYS", "500000"))
+SCRIPT = "redis.call('APPEND', KEYS[1], redis.call('INCR', KEYS[2]) % 10)"
+
+
+def traffic(number):
+    """Writes whose result changes if one is lost, repeated, reordered or in another database."""
+    return [
+        ["SELECT", number % 3],
+        ["INCR", "counter"],
+        ["RPUSH", "queue", number, -number],
+        ["LMOVE", "queue", "taken", "LEFT", "RIGHT"],
+        ["MULTI"],
+        ["HINCRBY", "totals", number % 7, number],
+        ["ZINCRBY", "ranks", 0.1, number % 5],
+        ["EXEC"],
+        ["EVAL", SCRIPT, 2, "digits", "calls"],
+        ["INCRBYFLOAT", "float", 0.1],
+        ["SADD", "pool", number, -number],
+        ["SPOP", "pool"],
+        ["SET", f"session:{number % 50}", number, "EX", 3600],
+        ["DEL", f"session:{(number + 24) % 50}"],
+        ["XADD", "events", "MAXLEN", "~", 150, "*", "n", number],
+        ["PUBLISH", "channel", number],
+    ]
 
 
 @pytest.mark.parametrize(

@@ -37,9 +37,9 @@ GLOBAL = {"flushall", "flushdb", "swapdb"}
 # The only commands and options that may be listed as problems.
 UNSUPPORTED = {
     REDIS_7: "",
-    REDIS_8: """xackdel xcfgset xdelex xidmprecord xnack xadd:DELREF xadd:ACKED xadd:IDMP xadd:IDMPAUTO
-        xtrim:DELREF xtrim:ACKED bitop:DIFF bitop:DIFF1 bitop:ANDOR bitop:ONE zinterstore:COUNT
-        zunionstore:COUNT""",
+    REDIS_8: """xackdel xcfgset xdelex xidmprecord xnack xadd:DELREF xadd:ACKED xadd:IDMP
+        xadd:IDMPAUTO xtrim:DELREF xtrim:ACKED bitop:DIFF bitop:DIFF1 bitop:ANDOR bitop:ONE
+        zinterstore:COUNT zunionstore:COUNT""",
     VALKEY: "geosearchstore:BYPOLYGON",
 }
 

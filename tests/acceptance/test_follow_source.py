@@ -109,8 +109,9 @@ def test_reports_each_new_cause_of_a_lost_connection(migration):
 @slow
 def test_needs_only_the_documented_permissions(migration, node):
     source = migration.source
-    run(source, ["SET", "key", 1], "ACL SETUSER copy on >p +psync +replconf +info".split())
-    node.call(*"ACL SETUSER default -info -dbsize -mirror|result -mirror|protect".split())
+    source.call("SET", "key", 1)
+    source.call("ACL", "SETUSER", "copy", "on", ">p", "+psync", "+replconf", "+info")
+    node.call("ACL", "SETUSER", "default", "-info", "-dbsize", "-mirror|result", "-mirror|protect")
     migration.url = f"redis://copy:p@{source.address}"
     migration.follow("--replace")
     assert "+mirror" in migration.command("--finish", "--protect", code=1)

@@ -6,8 +6,8 @@ import time
 import pytest
 from harness import paused
 from keyspace import populate, run, select
-from migration import traffic
 from test_dump import FUTURE_MS, LIBRARY, REDIS_7, SERVERS
+from test_follow import traffic
 from transfer import writing
 
 pytest_plugins = ["migration"]

@@ -1,4 +1,4 @@
-//! `--follow`: mirrors a Redis server, across lost connections, until another process ends the import.
+//! `--follow`: mirrors a Redis server, across lost connections, until the import is ended.
 //!
 //! The cluster stores the position in the source's command stream with each group of writes, so any
 //! process can resume, and `--finish` needs no other channel to this one.
@@ -51,9 +51,7 @@ pub fn check_source(remote: &Remote) -> Result<Server> {
     if remote.database.is_some() {
         return Err("a live import copies all databases; remove the /N from the URL".into());
     }
-    // The callers poll the source, and must not be held up by the client's own retries.
-    let options = Options { retry_timeout: Duration::ZERO, ..remote.options.clone() };
-    let mut source = Server(remote.connector.client(options));
+    let mut source = remote.server();
     source.refuse_cluster().map(|()| source)
 }
 
@@ -83,7 +81,10 @@ pub fn run(
     arguments: &Arguments,
     report: &mut Report,
 ) -> Result<String> {
-    let source = check_source(remote)?;
+    check_source(remote)?;
+    // The follower polls the source, and must not be held up by the client's own retries.
+    let options = Options { retry_timeout: Duration::ZERO, ..remote.options.clone() };
+    let source = Server(remote.connector.client(options));
     let consent = Consent { replaces: arguments.replace, forces: arguments.force };
     let position = Position::read(&mut cluster)?;
     if position.is_none() {
@@ -222,8 +223,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Shows the lag. A source that shuts down waits until its replicas have acknowledged its offset,
-    /// which this one never does, so this ends the connection once the cluster has that offset.
+    /// Shows the lag. A source that shuts down waits until its replicas have acknowledged its
+    /// offset. The importer never does, so it disconnects once the cluster has that offset.
     fn measure(&mut self, offset: u64, lag: &mut Lag) -> std::result::Result<(), Lost> {
         let Ok(status) = Status::read(&mut self.source) else { return Ok(()) };
         let Ok(target) = status.offset() else { return Ok(()) };
