@@ -43,6 +43,9 @@ install_acceptance_tools() {
     done
     export REDIS_SERVER=$PWD/target/redis-7.4/bin/redis-server
     export REDIS8_SERVER=$PWD/target/redis-8.8/bin/redis-server
+    # Debian's rclone is too old to serve S3.
+    [ -x target/rclone/bin/rclone ] || micromamba create -qy -p "$PWD/target/rclone" -c conda-forge rclone
+    export RCLONE=$PWD/target/rclone/bin/rclone
   fi
 }
 

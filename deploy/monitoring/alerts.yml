@@ -170,6 +170,13 @@ groups:
           summary: The continuous backup is more than 5 minutes behind.
           runbook_url: docs/MONITORING.md#raftkvbackupstale
 
+      - alert: RaftkvBackupGap
+        expr: time() - max without (instance, pod) (raftkv_backup_gap_timestamp_seconds) < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: The continuous backup has a period that it cannot restore.
+          runbook_url: docs/MONITORING.md#raftkvbackupgap
+
       - alert: RaftkvMigrationUnfinished
         expr: max without (instance, pod) (raftkv_mirror) == 1
         for: 6h

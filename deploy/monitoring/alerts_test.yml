@@ -305,6 +305,20 @@ tests:
               summary: The continuous backup is more than 5 minutes behind.
               runbook_url: docs/MONITORING.md#raftkvbackupstale
 
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_backup_gap_timestamp_seconds{cluster="bad",instance="a"}', values: '6000x130'}
+      - {series: 'raftkv_backup_gap_timestamp_seconds{cluster="bad",instance="b"}', values: '60x130'}
+      - {series: 'raftkv_backup_gap_timestamp_seconds{cluster="long-ago",instance="c"}', values: '60x130'}
+    alert_rule_test:
+      - alertname: RaftkvBackupGap
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels: {cluster: "bad", severity: warning}
+            exp_annotations:
+              summary: The continuous backup has a period that it cannot restore.
+              runbook_url: docs/MONITORING.md#raftkvbackupgap
+
   - interval: 5m
     input_series:
       - {series: 'raftkv_mirror{cluster="bad",instance="a"}', values: '1x80'}

@@ -74,6 +74,11 @@ continuousBackup:
   keep: 7d
   snapshotEvery: 24h
   sealEvery: 1m
+  # s3://BUCKET/PREFIX. The claim then holds only the files that wait for their upload.
+  url: ""
+  # For the bucket: a service account with web identity, or AWS_* variables as in a container's env.
+  serviceAccountName: ""
+  env: []
   # Without existingClaim, the chart creates a claim, which `helm uninstall` keeps.
   existingClaim: ""
   size: 32Gi

@@ -25,19 +25,30 @@ spec:
       labels: {{ toJson $labels }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
+      {{- with $backup.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       containers:
         - name: backup
           {{- include "raftkv.container" . | nindent 10 }}
           command:
             - rkv-cli
             - backup
+            {{- if $backup.url }}
+            - {{ quote $backup.url }}
+            - --spool=/backup/spool
+            {{- else }}
             - /backup
+            {{- end }}
             {{- range $key, $period := pick $backup "keep" "snapshotEvery" "sealEvery" }}
             - {{ printf "--%s=%s" (kebabcase $key) $period | quote }}
             {{- end }}
           env:
             {{- include "raftkv.clientEnv" . | nindent 12 }}
             - {name: RAFTKV_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
+            {{- range $backup.env }}
+            - {{ toJson . }}
+            {{- end }}
           resources: {{ toJson $backup.resources }}
           volumeMounts:
             - {name: archive, mountPath: /backup}

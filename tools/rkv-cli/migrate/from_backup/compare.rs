@@ -1,6 +1,7 @@
 //! Compares keys of a backup with the cluster's.
 
 use raftkv::client::ClientError;
+use raftkv::kv::command_set::THIS;
 use raftkv::kv::key_export::Key;
 use raftkv::proto::rdb::{Decoder, Element};
 use raftkv::proto::reply_decoder::Value;
@@ -30,7 +31,7 @@ pub fn elements(payload: &[u8]) -> impl Iterator<Item = Result<Element>> {
     let (body, footer) = payload.split_at(payload.len().saturating_sub(FOOTER_BYTES));
     let version = footer.first_chunk().map_or(0, |version| u16::from_le_bytes(*version));
     let (tag, mut rest) = body.split_first().unwrap_or((&u8::MAX, &[]));
-    let mut decoder = Decoder::new(*tag, version, usize::MAX);
+    let mut decoder = Decoder::new(*tag, version, usize::MAX, THIS.known);
     let all = std::iter::from_fn(move || match &mut decoder {
         Ok(decoder) => decoder.next(&mut rest).map_err(Into::into).transpose(),
         Err(error) => Some(Err(error.to_string().into())),
