@@ -93,7 +93,9 @@ impl Archive {
         };
         let mut archive = Archive { location, snapshots: Vec::new(), logs: Vec::new() };
         for file in files {
-            let index = |digits: &str| digits.parse().ok().filter(|it| *it > 0).map(LogIndex);
+            let index = |digits: &str| {
+                digits.parse().ok().filter(|it| *it > 0 && digits.len() == 20).map(LogIndex)
+            };
             let parts: Vec<_> = file.name.split(['-', '.']).collect();
             match (&parts[..], parts.get(1).and_then(|digits| index(digits))) {
                 (["snapshot", _, "rkv"], Some(index)) => {

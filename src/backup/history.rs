@@ -90,11 +90,9 @@ pub fn only_lineage(histories: &[History]) -> Result<&History> {
 
 fn find(location: &Location) -> Result<Vec<History>> {
     let mut found = Vec::from_iter(History::open(location.clone())?);
-    if found.iter().all(|own| own.archive.snapshots.is_empty()) {
-        for name in location.list()?.directories {
-            if name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-                found.extend(History::open(location.join(&name))?);
-            }
+    for name in location.list()?.directories {
+        if name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            found.extend(History::open(location.join(&name))?);
         }
     }
     if found.iter().all(|history| history.archive.snapshots.is_empty()) {

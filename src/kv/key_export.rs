@@ -55,9 +55,8 @@ impl<'a> Key<'a> {
     /// has one.
     pub fn last_deadline_ms(&self) -> Option<u64> {
         let tree = self.record.is_collection().then(|| Collection::decode(self.record.value));
-        let tree = tree.filter(|it| {
-            it.expiring.fields > 0 && it.expiring.fields as usize == it.stored_fields()
-        });
+        let tree =
+            tree.filter(|it| it.expiring.fields > 0 && it.expiring.fields == it.stored_fields());
         let last_field = tree.and_then(|tree| {
             let fields = tree.iter(self.store, 0..tree.stored_fields(), false);
             fields.filter_map(|(field, _)| tree.field_deadline(self.store, field)).max()

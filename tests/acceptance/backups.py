@@ -1,12 +1,15 @@
 """Helpers for the tests of backups and restores."""
 
 import json
+import re
 import time
 from datetime import UTC, datetime
 
 import requests
 from harness import TIMEOUT_S
 from transfer import Background, execute, text_of
+
+AS_OF = re.compile(r"the data is as of (\S+), revision (\d+)")
 
 
 def metric(node, name):
@@ -51,7 +54,9 @@ class Backup:
         self.tool.stop()
 
     def inspect(self, *flags, **options):
-        return execute("raftkvd", "snapshot", "inspect", self.path, *flags, **options).stdout.decode()
+        return execute(
+            "raftkvd", "snapshot", "inspect", self.path, *flags, **options
+        ).stdout.decode()
 
     def describe(self, *flags, **options):
         (lineage,) = json.loads(self.inspect("--json", *flags, **options))["lineages"]

@@ -36,17 +36,30 @@ class Store:
             users = {"identities": [identity | {"actions": ["Admin", "Read", "Write", "List"]}]}
             (config := owner.root / "users.json").write_text(json.dumps(users))
             command = [program("weed"), "server", f"-dir={data}", f"-ip={HOST}", f"-ip.bind={HOST}"]
-            command += ["-s3", f"-s3.config={config}", f"-s3.port={self.port}", "-s3.port.iceberg=0"]
-            command += ["-master.telemetry=false", "-master.volumeSizeLimitMB=256", "-volume.max=100"]
+            command += [
+                "-s3",
+                f"-s3.config={config}",
+                f"-s3.port={self.port}",
+                "-s3.port.iceberg=0",
+            ]
+            command += [
+                "-master.telemetry=false",
+                "-master.volumeSizeLimitMB=256",
+                "-volume.max=100",
+            ]
             command += ["-volume.minFreeSpace=0", f"-s3.port.grpc={owner.reserve_port()}"]
             for part in ("master", "volume", "filer"):
                 command += [f"-{part}.port{it}={owner.reserve_port()}" for it in ("", ".grpc")]
         with (owner.root / "store.log").open("wb") as log:
             environment = {"PATH": os.environ["PATH"], "HOME": str(owner.root)}
-            process = subprocess.Popen(command, stdout=log, stderr=log, cwd=owner.root, env=environment)
+            process = subprocess.Popen(
+                command, stdout=log, stderr=log, cwd=owner.root, env=environment
+            )
         owner.callback(process.wait)
         owner.callback(process.kill)
-        wait_for("the object store", lambda: socket.create_connection((HOST, self.port)).close() or 1, 90)
+        wait_for(
+            "the object store", lambda: socket.create_connection((HOST, self.port)).close() or 1, 90
+        )
         self.client("mkdir", "")
 
     def client(self, verb, key, *arguments, source=None):
@@ -71,6 +84,7 @@ class Server(ThreadingHTTPServer):
     def __init__(self, owner, answer, tls=None):
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
+            disable_nagle_algorithm = True
 
             def serve(self):
                 self.body = self.rfile.read(int(self.headers.get("content-length", 0)))
@@ -101,7 +115,11 @@ class Server(ThreadingHTTPServer):
 
 
 def error(status, code, headers=None):
-    return status, headers or {}, f"<Error><Code>{code}</Code><Message>test</Message></Error>".encode()
+    return (
+        status,
+        headers or {},
+        f"<Error><Code>{code}</Code><Message>test</Message></Error>".encode(),
+    )
 
 
 class Proxy(Server):

@@ -17,7 +17,9 @@ NEW_PASSWORD = "another password"
 def user(node):
     """Creates the backup's user, with the permissions that the manual lists."""
     rights = "+dbsize +info +client|readmode +raft|log +raft|snapshot +raft|export +raft|backedup"
-    node.call("ACL", "SETUSER", "backup", "on", f">{PASSWORD}", "%R~*", "+raft|nodes", *rights.split())
+    node.call(
+        "ACL", "SETUSER", "backup", "on", f">{PASSWORD}", "%R~*", "+raft|nodes", *rights.split()
+    )
     return lambda *rules: node.call("ACL", "SETUSER", "backup", *rules)
 
 
@@ -83,7 +85,10 @@ ACCIDENTS = {
 @pytest.mark.parametrize("is_running", [True, pytest.param(False, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "accident",
-    [it if it == "directory deleted" else pytest.param(it, marks=pytest.mark.slow) for it in ACCIDENTS],
+    [
+        it if it == "directory deleted" else pytest.param(it, marks=pytest.mark.slow)
+        for it in ACCIDENTS
+    ],
 )
 def test_repairs_its_files(backup, node, accident, is_running):
     backup.start(node, "--seal-every", "100ms")
@@ -106,7 +111,9 @@ def test_repairs_its_files(backup, node, accident, is_running):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("accident", [lambda path: path.unlink(), truncate], ids=["deleted", "truncated"])
+@pytest.mark.parametrize(
+    "accident", [lambda path: path.unlink(), truncate], ids=["deleted", "truncated"]
+)
 def test_rewrites_an_open_log_file_that_was_changed(backup, node, accident):
     backup.start(node)
     node.fill(10)
@@ -215,3 +222,30 @@ def test_exits_when_the_cluster_was_rolled_back(backup, node, later_writes):
     backup.tool.wait(code=1)
     assert "rolled back" in backup.tool.output
     assert backup.restore("--until", moment).call("MGET", "counter", "other") == [b"10", None]
+
+
+@pytest.mark.slow
+def test_waits_for_the_member_that_still_has_the_next_entry(backup, new_cluster):
+    cluster = new_cluster(3)
+    leader, keeper, other = cluster.nodes
+    leader.settings, other.settings = dict(SMALL_LOG), dict(SMALL_LOG)
+    cluster.start()
+    leader.lead()
+    backup.start(leader)
+    backup.stop(leader)
+    for _ in range(10):
+        leader.fill(4, b"v" * MIB)
+        leader.save()
+        other.save()
+    # A restart makes the node forget the stopped backup's position.
+    leader.stop()
+    leader.start()
+    other.lead()
+    cluster.wait_ready()
+    logs = [member.call("RAFT", "LOG", 10, 0) for member in cluster.nodes]
+    assert [log is None for log in logs] == [True, False, True]
+    with paused([keeper]):
+        backup.launch(leader)
+        time.sleep(4)
+    backup.stop(leader)
+    assert "GAP" not in backup.tool.output + backup.inspect()

@@ -8,6 +8,7 @@ import subprocess
 import time
 
 import pytest
+from backups import Backup
 from harness import (
     BIN,
     KIB,
@@ -19,7 +20,6 @@ from harness import (
     wait_for,
 )
 from keyspace import HOUR_MS, block, populate, run, select
-from test_backup import Backup
 from test_upgrade import NEW_COMMAND_SET, Load, transfer_snapshot, upgrade
 from transfer import libraries, read_page
 

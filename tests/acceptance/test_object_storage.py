@@ -5,6 +5,7 @@ import json
 import os
 import random
 import re
+import shutil
 import ssl
 import subprocess
 import time
@@ -12,8 +13,8 @@ from datetime import UTC, datetime, timedelta
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-from backups import Backup, metric, now
-from harness import BIN, HOST, MIB, SMALL_LOG, Cluster, wait_for
+from backups import AS_OF, Backup, metric, now
+from harness import BIN, HOST, MIB, SMALL_LOG, Cluster, paused, wait_for
 from keyspace import dump, populate
 from object_store import BUCKET, KEY, SECRET, Proxy, Server, Store, error
 from transfer import Background, assert_equal, cli, execute, text_of, writing
@@ -22,7 +23,9 @@ NUMBERS = itertools.count()
 FAST = ["--seal-every", "100ms"]
 
 
-@pytest.fixture(scope="module", params=["rclone", pytest.param("seaweedfs", marks=pytest.mark.slow)])
+@pytest.fixture(
+    scope="module", params=["rclone", pytest.param("seaweedfs", marks=pytest.mark.slow)]
+)
 def store(request, tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("store") / "store", 0) as owner:
         yield Store(owner, request.param)
@@ -43,7 +46,9 @@ class RemoteBackup(Backup):
 
     def catch_up(self, node):
         revision = node.call("SET", "mark", time.monotonic_ns(), "REV")
-        self.tool.wait_until("the last write", lambda: f"revision {revision}\n" in self.try_restore()[1])
+        self.tool.wait_until(
+            "the last write", lambda: int(AS_OF.search(self.try_restore()[1])[2]) >= revision
+        )
 
     def keys(self, suffix=""):
         return [key for key in self.store.keys(self.prefix) if key.endswith(suffix)]
@@ -108,7 +113,10 @@ def test_snapshot_is_uploaded_in_parts_and_never_overwritten_by_accident(remote,
 
 MISTAKES = {
     "secret": ({"AWS_SECRET_ACCESS_KEY": "wrong"}, "403"),
-    "no credentials": ({"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None}, "no credentials"),
+    "no credentials": (
+        {"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None},
+        "no credentials",
+    ),
     "bucket": ({}, "NoSuchBucket"),
     "endpoint": ({"AWS_ENDPOINT_URL": f"{HOST}:1"}, "http://"),
 }
@@ -128,7 +136,9 @@ def test_wrong_setting_fails_at_once_and_names_the_cause(remote, node, monkeypat
 
 def test_backup_that_may_not_write_exits(remote, node):
     forward = remote.proxy.forward
-    remote.proxy.filter = lambda it: error(403, "AccessDenied") if it.command == "PUT" else forward(it)
+    remote.proxy.filter = lambda it: (
+        error(403, "AccessDenied") if it.command == "PUT" else forward(it)
+    )
     assert "AccessDenied" in cli(node, "backup", remote.path, code=1)
     assert metric(node, "age_seconds") == []
 
@@ -187,7 +197,9 @@ def test_each_request_of_a_transfer_survives_each_fault(remote, node, step):
 def test_failed_upload_leaves_no_object_and_no_parts(remote, node):
     fill_randomly(node, 9)
     forward = remote.proxy.forward
-    remote.proxy.filter = lambda it: error(403, "AccessDenied") if STEPS["part"](it) else forward(it)
+    remote.proxy.filter = lambda it: (
+        error(403, "AccessDenied") if STEPS["part"](it) else forward(it)
+    )
     assert "AccessDenied" in cli(node, "snapshot", "save", remote.path + "/backup.rkv", code=1)
     method, path, _, _ = remote.proxy.requests[-1]
     assert method == "DELETE" and "uploadId" in path
@@ -202,11 +214,15 @@ def test_bucket_that_is_down_for_a_minute_costs_no_gap(remote, new_cluster):
     remote.catch_up(node)
     wait_for("the age", lambda: metric(node, "age_seconds"))
     remote.proxy.filter, down = lambda it: None, time.monotonic()
-    with writing(node, lambda number: [["INCR", "counter"], ["SET", "padding", "v" * 2000]]):
+    batch = [["INCR", "counter"], ["SET", "padding", "v" * 2000]]
+    with writing(node, lambda number: batch):
         time.sleep(10)
-        # The spool outlives the process.
-        remote.tool.kill()
-        remote.launch(node, *FAST)
+    # The spool outlives the process. The node keeps a tenth of a second of log, so the writes pause.
+    time.sleep(0.5)
+    remote.tool.kill()
+    remote.launch(node, *FAST)
+    remote.tool.expect("reading from", timeout_s=4)
+    with writing(node, lambda number: batch):
         time.sleep(50)
         assert "cannot upload the log" in remote.tool.output
         assert metric(node, "age_seconds")[0] >= time.monotonic() - down - 2
@@ -222,7 +238,7 @@ def test_bucket_that_is_down_for_a_minute_costs_no_gap(remote, new_cluster):
 def test_stop_uploads_the_open_log_or_fails(remote, node):
     def write_and_stop(value, code):
         node.call("SET", "key", value)
-        logs = lambda: remote.owner.root.glob("raftkv-spool-*/*/log-*")  # noqa: E731
+        logs = lambda: remote.owner.root.glob("raftkv-spool-*/*/log-*")
         wait_for("the spool", lambda: any(value in log.read_bytes() for log in logs()))
         remote.tool.process.terminate()
         remote.tool.wait(code)
@@ -291,7 +307,11 @@ def test_web_identity_is_renewed_with_the_current_token(remote, node, monkeypatc
         form = parse_qs(urlsplit(request.path).query + request.body.decode())
         tokens.extend(form["WebIdentityToken"])
         if tokens[-1] == "revoked":
-            return 400, {}, b"<ErrorResponse><Error><Code>InvalidIdentityToken</Code></Error></ErrorResponse>"
+            return (
+                400,
+                {},
+                b"<ErrorResponse><Error><Code>InvalidIdentityToken</Code></Error></ErrorResponse>",
+            )
         # Credentials are renewed two minutes before they expire.
         end = datetime.now(UTC) + timedelta(seconds=60)
         credentials = f"<AccessKeyId>{KEY}</AccessKeyId><SecretAccessKey>{SECRET}</SecretAccessKey>"
@@ -312,14 +332,18 @@ def test_web_identity_is_renewed_with_the_current_token(remote, node, monkeypatc
     node.call("SET", "key", 1)
     wait_for("the new token", lambda: "second" in tokens)
     remote.stop(node)
-    assert all(headers["x-amz-security-token"] == "session" for *_, headers in remote.proxy.requests)
+    assert all(
+        headers["x-amz-security-token"] == "session" for *_, headers in remote.proxy.requests
+    )
     token.write_text("revoked")
     assert "InvalidIdentityToken" in remote.refusal()
 
 
 def test_profile_and_the_region_that_the_server_names(remote, node, monkeypatch):
     (folder := remote.owner.root / ".aws").mkdir()
-    (folder / "config").write_text(f"[profile p]\nregion = eu-west-1\nendpoint_url = {remote.proxy.url}\n")
+    (folder / "config").write_text(
+        f"[profile p]\nregion = eu-west-1\nendpoint_url = {remote.proxy.url}\n"
+    )
     (folder / "credentials").write_text(
         f"[p]\naws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n"
     )
@@ -329,7 +353,9 @@ def test_profile_and_the_region_that_the_server_names(remote, node, monkeypatch)
     moved = error(301, "PermanentRedirect", {"x-amz-bucket-region": "us-east-1"})
     once(remote.proxy, lambda it: True, lambda it: moved)
     cli(node, "snapshot", "save", remote.path)
-    regions = [re.search(r"/([^/]+)/s3/", it["authorization"])[1] for *_, it in remote.proxy.requests]
+    regions = [
+        re.search(r"/([^/]+)/s3/", it["authorization"])[1] for *_, it in remote.proxy.requests
+    ]
     assert regions[0] == "eu-west-1" and set(regions[1:]) == {"us-east-1"}
 
 
@@ -360,3 +386,34 @@ def test_memory_of_a_transfer_does_not_grow_with_the_snapshot(remote, node):
                 peak_kib = int(peaks[0]) if peaks else peak_kib
                 time.sleep(0.02)
         assert process.returncode == 0 and 0 < peak_kib < 64 * 1024
+
+
+@pytest.mark.slow
+def test_deleted_spool_does_not_prevent_the_next_start(remote, node):
+    remote.start(node, *FAST, "--spool", "spool")
+    with paused([remote.tool]):
+        shutil.rmtree("spool")
+    remote.stop(node)
+    remote.launch(node, *FAST, "--spool", "spool")
+    remote.stop(node)
+    assert_equal(node, remote.restore())
+
+
+@pytest.mark.slow
+def test_writers_that_start_together_report_no_gap(remote, node):
+    def audits():
+        return sum("list-type" in path for _, path, _, _ in remote.proxy.requests)
+
+    with writing(node, lambda number: [["INCR", "counter"]]):
+        remote.start(node)
+        # The other writer's first snapshot is ahead of all that has been uploaded.
+        ahead = remote.owner.root / "ahead.rkv"
+        index = re.search(r"up to entry (\d+)", cli(node, "snapshot", "save", ahead))[1]
+        lineage = remote.keys()[0].split("/")[0]
+        key = f"{remote.prefix}/{lineage}/snapshot-{int(index):020}.rkv"
+        remote.store.client("copyto", key, source=ahead)
+        seen = audits()
+        wait_for("an audit", lambda: audits() > seen)
+        time.sleep(1)
+    remote.tool.stop()
+    assert "GAP" not in remote.tool.output + remote.inspect()

@@ -1,18 +1,15 @@
 """A restore that succeeds has the requested data, and `inspect` lists exactly what can be restored."""
 
 import json
-import re
 import shutil
 import subprocess
 import time
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
-from backups import Backup, now
+from backups import AS_OF, Backup, now
 from harness import BIN, MIB, Cluster, ReplyError, wait_for
 from transfer import assert_equal, cli, execute, text_of, writing
-
-AS_OF = re.compile(r"the data is as of (\S+), revision (\d+)")
 
 
 @pytest.fixture(scope="module")
@@ -26,6 +23,8 @@ def recorded(tmp_path_factory, bootstrapped_data):
         shutil.copytree(bootstrapped_data, node.data)
         node.start()
         node.wait_healthy()
+        # A report of the backup's age would take a revision.
+        node.call("ACL", "SETUSER", "default", "-raft|backedup")
         backup, points = Backup(lambda _: cluster), []
         for number in range(6):
             backup.start(node, "--snapshot-every", "1h" if number % 2 else "1ms")
@@ -87,14 +86,18 @@ DAMAGE = {
 def check_agreement(backup, points, is_latest_intact):
     """Each point restores exactly if `inspect` lists it. Returns the points that do."""
     result = subprocess.run(
-        [BIN / "raftkvd", "snapshot", "inspect", backup.path, "--json"], capture_output=True, check=False
+        [BIN / "raftkvd", "snapshot", "inspect", backup.path, "--json"],
+        capture_output=True,
+        check=False,
     )
     (lineage,) = json.loads(result.stdout)["lineages"]
     assert lineage["ends_in_gap"] != is_latest_intact
     assert result.returncode == (not is_latest_intact and bool(lineage["damaged"]))
     if not is_latest_intact:
         assert "can restore" in backup.refusal()
-    periods = [[datetime.fromisoformat(it[end]) for end in ("from", "to")] for it in lineage["restorable"]]
+    periods = [
+        [datetime.fromisoformat(it[end]) for end in ("from", "to")] for it in lineage["restorable"]
+    ]
     restorable = []
     for number, (text, revision) in enumerate(points):
         if any(start <= datetime.fromisoformat(text) <= end for start, end in periods):
@@ -111,7 +114,11 @@ def check_agreement(backup, points, is_latest_intact):
 def snapshot_places(backup):
     """The oldest, a middle and the newest snapshot."""
     snapshots = backup.files("*.rkv")
-    return {"oldest": snapshots[0], "middle": snapshots[len(snapshots) // 2], "newest": snapshots[-1]}
+    return {
+        "oldest": snapshots[0],
+        "middle": snapshots[len(snapshots) // 2],
+        "newest": snapshots[-1],
+    }
 
 
 def cases(places, quick):
@@ -202,7 +209,9 @@ def test_restore_only_on_node_2_starts_no_empty_cluster(new_cluster, node, tmp_p
         second.restore(tmp_path / "backup.rkv", "--cluster")
     for member in cluster.nodes:
         member.start()
-    wait_for("the cause", lambda: "prepared for a restore" in str(second.pipeline(["RAFT", "HEALTH"])))
+    wait_for(
+        "the cause", lambda: "prepared for a restore" in str(second.pipeline(["RAFT", "HEALTH"]))
+    )
     time.sleep(1.5)
     for member in cluster.nodes:
         assert isinstance(member.pipeline(["RAFT", "HEALTH"])[0], ReplyError)
@@ -284,7 +293,8 @@ def test_interrupted_save_can_be_repeated(node, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "url", ["gs://bucket/x", "https://host/bucket", "file:///x", "s3:bucket/x", "s3://", "s3://a:9000/b"]
+    "url",
+    ["gs://bucket/x", "https://host/bucket", "file:///x", "s3:bucket/x", "s3://", "s3://a:9000/b"],
 )
 def test_unknown_url_is_an_error_and_creates_nothing(node, url, tmp_path, monkeypatch):
     (work := tmp_path / "work").mkdir()
@@ -295,3 +305,11 @@ def test_unknown_url_is_an_error_and_creates_nothing(node, url, tmp_path, monkey
     for command in (["inspect", url], ["restore", url, "-c", config]):
         assert "s3://BUCKET/PREFIX" in text_of(execute("raftkvd", "snapshot", *command, code=2))
     assert not list(work.iterdir())
+
+
+def test_stray_files_hide_no_lineage(copy):
+    snapshot = snapshot_places(copy)["oldest"]
+    shutil.copy(snapshot, copy.path / "snapshot-20261226.rkv")
+    copy.try_restore()
+    shutil.copy(snapshot, copy.path)
+    assert "several lineages" in copy.refusal()

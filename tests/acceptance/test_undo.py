@@ -6,7 +6,18 @@ import time
 import pytest
 from backups import now
 from harness import KIB, MIB, wait_for
-from keyspace import HOUR_MS, TYPES, block, dump, fill, populate, read, replace_leader, run, select
+from keyspace import (
+    HOUR_MS,
+    TYPES,
+    block,
+    dump,
+    fill,
+    populate,
+    read,
+    replace_leader,
+    run,
+    select,
+)
 from test_dump import FUTURE_MS, LIBRARY
 from transfer import Background, assert_equal, cli, writing
 
@@ -117,7 +128,9 @@ def test_expired_and_leased_keys_are_counted_and_not_revived(node, saved):
     )
     path = saved()
     wait_for("the keys to expire", lambda: node.call("HLEN", "mixed") == 1)
-    assert "unchanged: 1, kept: 0, expired since: 2, on leases: 1" in cli(node, "import", path, "--prune")
+    assert "unchanged: 1, kept: 0, expired since: 2, on leases: 1" in cli(
+        node, "import", path, "--prune"
+    )
     assert node.call("GET", "lock") == b"held"
     run(node, ["FLUSHALL"], ["SET", "short", "new"])
     output = cli(node, "import", path, "--replace")
@@ -189,7 +202,9 @@ def fill_large(node, kind):
     """A collection that is larger than any argument."""
     before = {"hash": lambda n: [n], "zset": lambda n: [n], "stream": lambda n: [f"{n}-1", "f"]}
     verb = {"hash": "HSET", "list": "RPUSH", "set": "SADD", "zset": "ZADD", "stream": "XADD"}[kind]
-    rows = ([*before.get(kind, lambda _: [])(n), b"%d" % n + b"v" * 50 * KIB] for n in range(1, 201))
+    rows = (
+        [*before.get(kind, lambda _: [])(n), b"%d" % n + b"v" * 50 * KIB] for n in range(1, 201)
+    )
     with select(node, 2) as connection:
         run(connection, *([verb, "large", *row] for row in rows), ["PEXPIRE", "large", HOUR_MS])
 
@@ -200,9 +215,15 @@ def fill_large(node, kind):
 def test_large_collection_appears_atomically(backup, node, saved, kind):
     fill_large(node, kind)
     connection = select(node, 2)
-    value, deadline, path = read(connection, "large"), connection.call("PEXPIRETIME", "large"), saved()
+    value, deadline, path = (
+        read(connection, "large"),
+        connection.call("PEXPIRETIME", "large"),
+        saved(),
+    )
     node.call("FLUSHALL")
-    length = {"hash": "HLEN", "list": "LLEN", "set": "SCARD", "zset": "ZCARD", "stream": "XLEN"}[kind]
+    length = {"hash": "HLEN", "list": "LLEN", "set": "SCARD", "zset": "ZCARD", "stream": "XLEN"}[
+        kind
+    ]
     tool, seen = Background(backup.owner, node, "import", path), set()
     while tool.process.poll() is None:
         seen.add(connection.call(length, "large"))
@@ -262,3 +283,18 @@ def test_writes_that_race_with_the_import_are_never_lost(backup, new_cluster, tm
     assert tool.process.wait() in (0, 1) and "incomplete" not in tool.output
     run(original, *(["SET", key, "new"] for key in keys))
     assert_equal(original, gateway)
+
+
+@pytest.mark.slow
+def test_neither_the_latest_state_nor_a_new_lineage_passes_for_the_lost_data(
+    backup, node, new_cluster
+):
+    node.call("SET", "key", "old")
+    backup.start(node)
+    node.call("FLUSHALL")
+    backup.stop(node)
+    assert "--before-revision or --until" in cli(node, "import", backup.path)
+    (empty,) = new_cluster(1).start().nodes
+    backup.launch(empty)
+    backup.tool.expect("saved")
+    assert "several lineages" in cli(empty, "import", backup.path, "--verify", code=1)

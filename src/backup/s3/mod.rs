@@ -126,7 +126,7 @@ impl Bucket {
     pub(super) fn download(
         &self,
         key: &str,
-        consume: &mut dyn FnMut(&[u8], u64) -> Result<ControlFlow<()>>,
+        consume: &mut impl FnMut(&[u8], u64) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         let (mut offset, mut version) = (0, None);
         loop {

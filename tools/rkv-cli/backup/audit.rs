@@ -79,6 +79,7 @@ pub fn run(backup: &Arc<Backup>) {
                 // Another writer's retention has deleted a file since the listing.
                 Err(error) if error.kind == ErrorKind::Missing => audit.next_at = Instant::now(),
                 Err(error) => {
+                    backup.shared.note_failure(&error);
                     problems.log(format!("cannot check the backup, and will retry: {error}"));
                     std::thread::sleep(RETRY_PAUSE);
                     audit.next_at = Instant::now();
@@ -136,7 +137,7 @@ impl Audit {
             file: newest.file.clone(),
             log_bytes: archive.logs_after(newest.index).map(|log| log.file.bytes).sum(),
         });
-        self.note_gaps(&archive, base);
+        self.note_gaps(&archive, base, expected);
         self.snapshots.set_log_end(restorable);
         let mut status = backup.shared.lock();
         if status.position.is_some_and(|position| position.lineage == self.lineage) {
@@ -213,7 +214,7 @@ impl Audit {
     }
 
     /// Records the finding. A gap that the previous audit has not seen is logged and reported.
-    fn note_gaps(&mut self, archive: &Archive, base: Option<Base>) {
+    fn note_gaps(&mut self, archive: &Archive, base: Option<Base>, expected: LogIndex) {
         let (mut gaps, mut reached) = (BTreeMap::new(), None);
         for snapshot in archive.snapshots.iter() {
             if reached < Some(snapshot.index) {
@@ -222,6 +223,14 @@ impl Audit {
             }
         }
         gaps.extend(reached.filter(|_| base.is_none()).map(|reached| (reached, SystemTime::now())));
+        // Another writer's snapshot can arrive before the entries that are still in this spool.
+        gaps.retain(|reached, _| *reached < expected);
+        if self.finding.is_none() && reached.is_none() {
+            log(&format!(
+                "{} has no snapshot yet, so it can restore nothing before now",
+                archive.location
+            ));
+        }
         let found_at = match &self.finding {
             // The gap was closed, and reported, when the snapshot after it was stored.
             None => gaps.values().max().copied(),

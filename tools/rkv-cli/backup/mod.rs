@@ -28,7 +28,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use raftkv::backup::ErrorKind;
 use raftkv::backup::location::Location;
 use raftkv::client::{Options, Wire};
 
@@ -115,11 +114,7 @@ fn start(
     let lock = directory::Lock::acquire(&backup.local)?;
     if backup.is_remote() {
         upload::claim_spool(&backup)?;
-        // Retrying would look like a running backup that has never saved anything.
-        match backup.destination.list() {
-            Err(error) if error.kind == ErrorKind::Refused => return Err(error.message),
-            _ => spawn(&backup, upload::run),
-        }
+        spawn(&backup, upload::run);
     }
     spawn(&backup, audit::run);
     spawn(&backup, report::run);

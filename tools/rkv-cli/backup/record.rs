@@ -29,6 +29,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const LONG_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// A fixed password counts as wrong after this long. A node may briefly lag behind a change of users.
 const LOGIN_PATIENCE: Duration = Duration::from_secs(5);
+/// How long the log waits for the bucket's listing, if it can start without.
+const LIST_PATIENCE: Duration = Duration::from_millis(500);
+/// How long a member that has not answered gets to deliver an entry that the others no longer have.
+const GAP_PATIENCE: Duration = Duration::from_secs(10);
 /// How often the node must prove that it is current, and the log is synced.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 2 * 1024 * 1024;
@@ -65,13 +69,22 @@ struct Recorder<'a> {
     problems: Problems,
     /// Since when logins have been refused.
     refused_since: Option<Instant>,
+    /// Since when the nodes that answer have all lacked the next entry.
+    stuck_since: Option<Instant>,
 }
 
 /// Runs until the process is asked to stop, or must exit.
 pub fn run(backup: &Backup, lock: Lock, connect: &ConnectArguments) -> Result<(), String> {
     let problems = Problems::default();
-    let mut recorder =
-        Recorder { backup, connect, lock, directory: None, problems, refused_since: None };
+    let mut recorder = Recorder {
+        backup,
+        connect,
+        lock,
+        directory: None,
+        problems,
+        refused_since: None,
+        stuck_since: None,
+    };
     let mut result = Ok(());
     while result.is_ok() && !backup.shared.is_stopping() {
         result = recorder.try_all_nodes().map(std::thread::sleep);
@@ -85,6 +98,7 @@ impl Recorder<'_> {
     /// Reads from each node in turn, for as long as it works. Returns the pause before the next round.
     fn try_all_nodes(&mut self) -> Result<Duration, String> {
         let next = |position: Option<Position>| position.map(|it| (it.lineage, it.next));
+        let mut has_asked_all = self.backup.shared.lock().has_all_members;
         let endpoints = self.backup.shared.lock().endpoints.clone();
         let before = next(self.backup.shared.lock().position);
         let (mut is_compacted, mut pause) = (false, RETRY_PAUSE);
@@ -97,15 +111,20 @@ impl Recorder<'_> {
                 Err(Stop::Storage(error)) => return self.storage_failed(&error),
                 Err(Stop::Node(Failure::Compacted)) => is_compacted = true,
                 Err(Stop::Node(Failure::Other(problem))) => {
+                    has_asked_all = false;
                     pause = pause.max(self.node_failed(format!("{endpoint}: {problem}"))?);
                 }
             }
         }
+        let is_stuck = is_compacted && before == next(self.backup.shared.lock().position);
+        self.stuck_since = is_stuck.then(|| self.stuck_since.unwrap_or_else(Instant::now));
+        let is_lost = self
+            .stuck_since
+            .take_if(|since| has_asked_all || since.elapsed() > GAP_PATIENCE)
+            .is_some();
         // Entries that were read before the cluster failed must still reach the destination.
         let result = match &mut self.directory {
-            Some(directory) if is_compacted && before == next(directory.position()) => {
-                directory.skip_gap().map(|first| first.into_iter().for_each(log_gap))
-            }
+            Some(directory) if is_lost => skip_missing(self.backup, directory),
             Some(directory) if directory.is_due(self.backup.arguments.seal_every) => {
                 directory.seal()
             }
@@ -115,7 +134,7 @@ impl Recorder<'_> {
             return self.storage_failed(&error);
         }
         self.reload_credentials();
-        Ok(if is_compacted { Duration::ZERO } else { pause })
+        Ok(if is_lost || is_compacted && !is_stuck { Duration::ZERO } else { pause })
     }
 
     fn storage_failed(&mut self, error: &Error) -> Result<Duration, String> {
@@ -180,10 +199,15 @@ impl Recorder<'_> {
         let destination = destination.join(&directory_name(lineage));
         let mut directory = Directory::open(local, lineage, self.backup.is_remote())?;
         if self.backup.is_remote() {
-            match Archive::list(destination.clone()) {
-                // The spool's own position is enough while the bucket is down.
-                Err(_) if directory.position().is_some() => {}
-                archive => directory.continue_after(&archive?)?,
+            // The spool's own position is enough, so a bucket that is down must not delay the log.
+            let has_position = directory.position().is_some();
+            let (sender, receiver) = std::sync::mpsc::channel();
+            let location = destination.clone();
+            std::thread::spawn(move || sender.send(Archive::list(location)));
+            match receiver.recv_timeout(if has_position { LIST_PATIENCE } else { Duration::MAX }) {
+                Ok(Ok(archive)) => directory.continue_after(&archive)?,
+                Ok(Err(error)) if !has_position => return Err(error.into()),
+                _ => {}
             }
         }
         let mut status = shared.lock();
@@ -257,11 +281,26 @@ impl Recorder<'_> {
     }
 }
 
-fn log_gap(first: LogIndex) {
-    log(&format!(
-        "GAP: no node has entry {first} any more; the time from there to the next snapshot cannot be \
-         restored"
-    ));
+/// Moves past entries that no node has any more. That is a gap, unless another process has put them in
+/// the bucket.
+fn skip_missing(backup: &Backup, directory: &mut Directory) -> Result<(), Error> {
+    let next = |directory: &Directory| directory.position().map(|position| position.next);
+    let (before, location) =
+        (next(directory), backup.destination.join(&directory_name(directory.lineage)));
+    if backup.is_remote()
+        && let Ok(archive) = Archive::list(location)
+    {
+        directory.continue_after(&archive)?;
+    }
+    if next(directory) <= before
+        && let Some(first) = directory.skip_gap()?
+    {
+        log(&format!(
+            "GAP: no node has entry {first} any more; the time from there to the next snapshot cannot \
+             be restored"
+        ));
+    }
+    Ok(())
 }
 
 /// Verifies that encoded entries are consecutive from `next` on, and returns the last.

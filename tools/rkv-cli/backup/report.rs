@@ -41,6 +41,7 @@ pub fn run(backup: &Arc<Backup>) {
         let (position, complete_ms, gap_ms) = {
             let mut status = backup.shared.lock();
             status.endpoints.clone_from(&endpoints);
+            status.has_all_members = is_found;
             (status.position, status.complete_ms, status.gap_ms)
         };
         for endpoint in endpoints {

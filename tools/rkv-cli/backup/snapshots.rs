@@ -65,7 +65,7 @@ impl Snapshots {
             Err(error) => {
                 pause = LONGEST_PAUSE.min(PAUSE * 2_u32.pow(self.failures.min(10)));
                 self.failures += 1;
-                self.backup.shared.note_write_failure(&error);
+                self.backup.shared.note_failure(&error);
                 log(&format!("the snapshot failed, and will be retried in {pause:?}: {error}"));
             }
         }

@@ -37,6 +37,8 @@ pub struct Status {
     /// Has the credentials as they were last read from their files.
     pub connector: Connector,
     pub endpoints: Vec<String>,
+    /// Whether `endpoints` has all members, and not only those of the command line.
+    pub has_all_members: bool,
     /// The node from which the log is being read.
     pub source: Option<String>,
     pub position: Option<Position>,
@@ -91,9 +93,9 @@ impl Shared {
         status.has_stored = true;
     }
 
-    /// A destination that refuses the very first write is misconfigured, so the process exits. Later
+    /// A destination that refuses a request before any write has succeeded is misconfigured, so the process exits. Later
     /// refusals are retried, because whoever changed the permissions can change them back.
-    pub fn note_write_failure(&self, error: &Error) {
+    pub fn note_failure(&self, error: &Error) {
         let mut status = self.lock();
         if error.kind == ErrorKind::Refused && !status.has_stored {
             status.fatal = Some(error.message.clone());

@@ -44,11 +44,7 @@ pub fn claim_spool(backup: &Backup) -> std::result::Result<(), String> {
     let (path, url) = (backup.local.join(DESTINATION), backup.destination.to_string());
     let spool = backup.local.display();
     match fs::read_to_string(&path).unwrap_or_default().trim() {
-        "" if lineages(backup)?.is_empty() => {
-            fs::write(&path, url + "\n")
-                .and_then(|()| File::open(&path)?.sync_all())
-                .map_err(named(&path))?;
-        }
+        "" if lineages(backup)?.is_empty() => mark_spool(backup)?,
         "" => {
             return Err(format!("{spool} holds a backup; the spool needs a directory of its own"));
         }
@@ -59,6 +55,12 @@ pub fn claim_spool(backup: &Backup) -> std::result::Result<(), String> {
     }
     log(&format!("files wait for their upload in {spool}"));
     Ok(())
+}
+
+fn mark_spool(backup: &Backup) -> Result<()> {
+    let path = backup.local.join(DESTINATION);
+    let written = fs::write(&path, format!("{}\n", backup.destination));
+    written.and_then(|()| File::open(&path)?.sync_all()).map_err(named(&path))
 }
 
 /// The spool's directories that have files.
@@ -84,7 +86,7 @@ pub fn run(backup: &Arc<Backup>) {
         match upload_all(backup, &mut problems) {
             Ok(()) => std::thread::sleep(POLL_PAUSE),
             Err(error) => {
-                backup.shared.note_write_failure(&error);
+                backup.shared.note_failure(&error);
                 problems.log(format!("cannot upload the log, and will retry: {error}"));
                 std::thread::sleep(RETRY_PAUSE);
             }
@@ -98,6 +100,10 @@ fn upload_all(backup: &Backup, problems: &mut Problems) -> Result<()> {
         Err(error) if error.kind == ErrorKind::Missing => return Ok(()),
         archives => archives?,
     };
+    if !backup.local.join(DESTINATION).exists() {
+        // The spool was deleted. A full disk must not stop the uploads, so the next pass tries again.
+        let _ = mark_spool(backup);
+    }
     for archive in &archives {
         let directory = backup.destination.join(archive.location.name().unwrap_or_default());
         for log in complete_logs(archive) {

@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
-use raftkv::client::{Client, Connector, Options, Wire};
+use raftkv::client::{Client, ClientError, Connector, Options, Wire};
 
 use crate::Outcome;
 use crate::connect::connector;
@@ -236,6 +236,19 @@ pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outc
         Ok(summary) => println!("{summary}, problems: {}", report.problems),
         Err(error) => {
             eprintln!("rkv-cli: {error}");
+            let is_bare = !arguments.url.contains(':') && !arguments.url.is_empty();
+            let is_unreachable =
+                matches!(error.downcast_ref(), Some(ClientError::Unreachable { .. }));
+            if is_bare
+                && is_unreachable
+                && arguments.file().is_none()
+                && !Path::new(&arguments.url).exists()
+            {
+                eprintln!(
+                    "No file or directory is named {}, so it was taken for a host",
+                    arguments.url
+                );
+            }
             if error.to_string().contains("CertificateRequired") {
                 eprintln!(
                     "Use --redis-cert and --redis-key for Redis, --cert and --key for raftkv"

@@ -140,7 +140,7 @@ pub fn run(
     let mut cluster = Server(connector().client(options.clone()));
     // Best effort: if discovery fails, failover uses only the given endpoints.
     let _ = cluster.0.discover();
-    let machine = source::load(location, &arguments.backup, &mut cluster, report)?;
+    let machine = source::load(location, arguments, &mut cluster, report)?;
     if pattern.is_none() && db.is_none() {
         import_libraries(&mut cluster, &machine, arguments, report)?;
     }
@@ -169,6 +169,12 @@ pub fn run(
     let rest = format!("expired since: {expired}, on leases: {leased}");
     if arguments.verify {
         return Ok(format!("verified: {unchanged}, {rest}"));
+    }
+    if copied == 0 && !arguments.backup.names_a_point() && location.is_directory()? {
+        import.report.note(
+            "warning: nothing was copied from the backup's latest state, which includes any mistake; \
+             choose an earlier one with --before-revision or --until",
+        );
     }
     let start = if *dry_run { "dry run, nothing was changed; " } else { "" };
     let deleted = if arguments.prune { format!("deleted: {deleted}, ") } else { String::new() };

@@ -13,10 +13,9 @@ use raftkv::client::Wire;
 use raftkv::kv::machine::StateMachine;
 use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC};
 
-use super::BackupArguments;
 use crate::connect::connector;
-use crate::migrate::Report;
 use crate::migrate::server::{Result, Server, info_field};
+use crate::migrate::{Arguments, Report};
 
 /// Where the backup is, if `source` names one: an `s3://` URL, a snapshot file, or a directory with
 /// the files or lineages of a continuous backup.
@@ -44,7 +43,7 @@ pub fn locate(source: &str) -> raftkv::backup::Result<Option<Location>> {
 
 pub fn load(
     location: &Location,
-    arguments: &BackupArguments,
+    Arguments { backup: arguments, verify: is_comparison, .. }: &Arguments,
     cluster: &mut Server,
     report: &Report,
 ) -> Result<StateMachine> {
@@ -60,6 +59,8 @@ pub fn load(
             connection.ok().and_then(|mut it| it.call(&["PING"], timeout).ok().and(it.lineage()));
         with_histories(location, |histories| {
             // After a restore, the mistake to undo is normally in the cluster's current lineage.
+            // A comparison with that lineage would say nothing about the restore.
+            let own = own.filter(|_| !is_comparison);
             let current = histories.iter().find(|it| own.is_some() && it.lineage() == own);
             let history = current.map_or_else(|| only_lineage(histories), Ok)?;
             let point = Point::of(arguments.until, arguments.before_revision);
