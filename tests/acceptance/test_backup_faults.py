@@ -237,11 +237,12 @@ def test_waits_for_the_member_that_still_has_the_next_entry(backup, new_cluster)
         leader.fill(4, b"v" * MIB)
         leader.save()
         other.save()
-    # A restart makes the node forget the stopped backup's position.
-    leader.stop()
-    leader.start()
+    # A restart makes a node forget the stopped backup's position.
+    for member in (leader, other):
+        member.stop()
+        member.start()
+        cluster.wait_ready()
     other.lead()
-    cluster.wait_ready()
     logs = [member.call("RAFT", "LOG", 10, 0) for member in cluster.nodes]
     assert [log is None for log in logs] == [True, False, True]
     with paused([keeper]):
