@@ -88,6 +88,7 @@ def test_failover_and_unreachable_node(page, new_cluster):
     expect_keys(page, "survivor")
 
 
+@pytest.mark.slow
 def test_paused_members_and_lost_quorum(page, new_cluster):
     leader, first, second = new_cluster(3).start().leader_first()
     page.goto(leader.url)
@@ -156,6 +157,7 @@ def test_markup_and_binary_data_round_trip(page, node):
     expect_keys(page, r"\xff\x00\\")
 
 
+@pytest.mark.slow
 def test_large_revision_stays_exact(page, node):
     revision = 2**53 + 1
     item = {"key": "k", "type": "string", "size": 1, "value": "v", "revision": revision}
@@ -170,6 +172,7 @@ def test_large_revision_stays_exact(page, node):
     assert put.value.headers["if-match"] == f'"{revision}"'
 
 
+@pytest.mark.slow
 def test_charts_paging_and_search_on_a_narrow_screen(page, node):
     page.set_viewport_size({"width": 360, "height": 740})
     page.goto(node.url)
@@ -185,6 +188,7 @@ def test_charts_paging_and_search_on_a_narrow_screen(page, node):
     expect_keys(page, "key:000007")
 
 
+@pytest.mark.slow
 def test_forbidden_routes_leave_other_panels_working(page, node):
     denied = {"error": {"code": "forbidden", "message": "no permission"}}
     page.route(re.compile("/stats|/watch"), lambda route: route.fulfill(status=403, json=denied))
@@ -196,6 +200,7 @@ def test_forbidden_routes_leave_other_panels_working(page, node):
     expect_keys(page, "polled")
 
 
+@pytest.mark.slow
 def test_database_selector(page, node):
     assert node.pipeline(("SET", "zero", 0), ("SELECT", 3), ("SET", "three", 3)) == ["OK"] * 3
     page.goto(node.url)
@@ -207,6 +212,7 @@ def test_database_selector(page, node):
     expect_keys(page)
 
 
+@pytest.mark.slow
 def test_collections_can_be_viewed_and_deleted(page, node):
     node.call("HSET", "hash", "<b>", b"\xff")
     node.call("RPUSH", "list", *range(101))
@@ -246,6 +252,7 @@ def test_login_and_logout(page, node):
     expect_keys(page)
 
 
+@pytest.mark.slow
 def test_login_survives_a_reload_until_logout(page, context, node):
     node.pipeline(("SET", "secret", 1), ("CONFIG", "SET", "requirepass", "password"))
     page.goto(node.url)
@@ -265,6 +272,7 @@ def test_login_survives_a_reload_until_logout(page, context, node):
             assert tab.evaluate("sessionStorage.length") == 0
 
 
+@pytest.mark.slow
 def test_rejected_password_is_forgotten(page, node):
     node.call("CONFIG", "SET", "requirepass", "old")
     page.goto(node.url)
@@ -275,6 +283,7 @@ def test_rejected_password_is_forgotten(page, node):
     assert page.evaluate("sessionStorage.length") == 0
 
 
+@pytest.mark.slow
 def test_glob_search_agrees_with_keys(page, node):
     names = ["a*b", "a[1]", "a" * 60, "axb", "user", "user:1", "user:1:cart", "user:22", "user:x"]
     node.pipeline(*(("SET", name, 1) for name in names))
@@ -287,6 +296,7 @@ def test_glob_search_agrees_with_keys(page, node):
     expect_keys(page, "user:1")
 
 
+@pytest.mark.slow
 def test_long_search_pages_stops_and_continues(page, node):
     node.fill(6000, b"v")
     page.goto(node.url)
@@ -308,6 +318,7 @@ def test_long_search_pages_stops_and_continues(page, node):
     expect_keys(page, "key:004999", "key:005999")
 
 
+@pytest.mark.slow
 def test_database_menu_has_key_counts(page, node):
     node.fill(25_000, b"v")
     pairs = [part for number in range(1500) for part in (number, "v")]
@@ -319,6 +330,7 @@ def test_database_menu_has_key_counts(page, node):
     )
 
 
+@pytest.mark.slow
 def test_stream_entries_have_labels_and_times(page, node):
     node.call("XADD", "events", "1-1", "event", "added", "<b>", b"\xff")
     node.call("XADD", "events", "1721044800000-0", "event", "completed")
@@ -332,6 +344,7 @@ def test_stream_entries_have_labels_and_times(page, node):
     expect(page.locator("#entries tr", has_text="completed")).to_contain_text("Jul 1")
 
 
+@pytest.mark.slow
 def test_stream_shows_newest_entries_and_groups(page, node):
     node.pipeline(*(("XADD", "orders", f"{number}-0", "n", number) for number in range(1, 151)))
     node.call("XGROUP", "CREATE", "orders", "billing", 0)
@@ -351,6 +364,7 @@ def test_stream_shows_newest_entries_and_groups(page, node):
     expect(values.first).to_have_text("151")
 
 
+@pytest.mark.slow
 def test_memory_by_prefix_agrees_with_memory_usage(page, node):
     values = [f"element-{number:04}" for number in range(2000)]
     groups = {
@@ -382,6 +396,7 @@ def test_memory_by_prefix_agrees_with_memory_usage(page, node):
     expect_keys(page, "zset")
 
 
+@pytest.mark.slow
 def test_memory_scan_can_be_stopped(page, node):
     node.fill(2500, b"v")
     page.goto(node.url)

@@ -175,6 +175,7 @@ def test_watch_does_not_resume_on_another_cluster(new_cluster, cleanup):
     assert b"another cluster" in errors
 
 
+@pytest.mark.slow
 def test_session_does_not_resume_on_another_cluster(new_cluster, cleanup):
     own, foreign = (new_cluster(1).start().nodes[0] for _ in range(2))
     cli = Path(own.process.args[0]).with_name("rkv-cli")

@@ -432,6 +432,7 @@ def test_stock_client_that_resends_behind_a_long_script_increments_once(new_clus
     assert gateway.call("GET", "n") == b"1"
 
 
+@pytest.mark.slow
 def test_commands_behind_a_long_script_are_slow_but_succeed(nodes):
     leader, follower, _ = nodes
     goal_s, waited_s = DEFAULT_REQUEST_TIMEOUT_S + 0.5, 0

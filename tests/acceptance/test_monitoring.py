@@ -77,6 +77,7 @@ def test_promtool_accepts_the_metrics(cluster):
 
 
 @needs_prometheus
+@pytest.mark.slow
 def test_every_grafana_query_returns_data(cluster, query):
     def has_data(expr):
         use(cluster)
@@ -102,8 +103,8 @@ def test_every_alert_has_a_runbook_and_a_rule_test():
 def test_metrics_match_stats_alerts_and_docs(cluster):
     leader = cluster.leader_first()[0]
     url = leader.url
-    # The backup's age exists only after a report.
-    leader.call("RAFT", "BACKEDUP", time.time_ns() // 1_000_000)
+    # The backup's metrics exist only after a report.
+    leader.call("RAFT", "BACKEDUP", time.time_ns() // 1_000_000, "GAP", 1)
     exported = set(re.findall(r"# TYPE raftkv_(\w+)", get(url + "/metrics").text))
     assert exported == {name for name, value in get(url + "/stats").json().items() if value != {}}
     assert {name for name in exported if f"`{name}`" not in GUIDE} == set()

@@ -134,6 +134,7 @@ def test_wrong_setting_fails_at_once_and_names_the_cause(remote, node, monkeypat
     assert cause in text_of(execute("raftkvd", "snapshot", "inspect", url, code=code))
 
 
+@pytest.mark.slow
 def test_backup_that_may_not_write_exits(remote, node):
     forward = remote.proxy.forward
     remote.proxy.filter = lambda it: (
@@ -143,6 +144,7 @@ def test_backup_that_may_not_write_exits(remote, node):
     assert metric(node, "age_seconds") == []
 
 
+@pytest.mark.slow
 def test_spool_is_never_another_backup(remote, backup, node):
     backup.start(node)
     backup.stop(node)
@@ -339,6 +341,7 @@ def test_web_identity_is_renewed_with_the_current_token(remote, node, monkeypatc
     assert "InvalidIdentityToken" in remote.refusal()
 
 
+@pytest.mark.slow
 def test_profile_and_the_region_that_the_server_names(remote, node, monkeypatch):
     (folder := remote.owner.root / ".aws").mkdir()
     (folder / "config").write_text(
@@ -359,6 +362,7 @@ def test_profile_and_the_region_that_the_server_names(remote, node, monkeypatch)
     assert regions[0] == "eu-west-1" and set(regions[1:]) == {"us-east-1"}
 
 
+@pytest.mark.slow
 def test_https_needs_a_trusted_certificate(remote, node, monkeypatch):
     folder = remote.owner.root / "tls"
     execute("raftkvd", "init", "--secure", "--dir", folder, HOST)

@@ -157,6 +157,7 @@ def test_damaged_log_costs_only_the_time_up_to_the_next_snapshot(copy, recorded,
     assert restorable == [it for it in range(6) if it < number or it // 2 > number // 2]
 
 
+@pytest.mark.slow
 def test_restore_never_settles_for_an_older_state(copy, recorded):
     # The newest snapshot is the only evidence of the last writes.
     newest = snapshot_places(copy)["newest"]
@@ -169,6 +170,7 @@ def test_restore_never_settles_for_an_older_state(copy, recorded):
     assert check_agreement(copy, recorded[1], is_latest_intact=False) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_corruption_inside_the_open_log_is_not_a_torn_end(copy, recorded):
     log = log_with(copy, 5)
     log = log.rename(log.with_name(log.name[:24] + ".tmp"))
@@ -228,7 +230,7 @@ def test_restore_only_on_node_2_starts_no_empty_cluster(new_cluster, node, tmp_p
     assert not (second.data / "awaits-restore").exists()
 
 
-@pytest.mark.parametrize("kind", ["file", "directory"])
+@pytest.mark.parametrize("kind", ["file", pytest.param("directory", marks=pytest.mark.slow)])
 def test_backup_of_another_cluster_is_restored_with_a_warning(backup, new_cluster, kind):
     name = "staging-" + "x" * 56
     (node,) = new_cluster(1, {"cluster.name": name}).start().nodes
@@ -254,7 +256,7 @@ def test_backup_of_another_cluster_is_restored_with_a_warning(backup, new_cluste
     assert "prod" in text_of(execute("raftkvd", "snapshot", "inspect", again))
 
 
-@pytest.mark.parametrize("kind", ["file", "directory"])
+@pytest.mark.parametrize("kind", ["file", pytest.param("directory", marks=pytest.mark.slow)])
 def test_backup_from_a_migration_names_the_way_out(backup, node, kind):
     node.call("SET", "key", 1)
     node.call("MIRROR", "SET", "- 1 0 0")

@@ -109,7 +109,7 @@ def test_unsampled_parent_is_honored_and_invalid_parent_ignored(new_node, collec
     assert "set" not in {span.name for span in collector.spans}
 
 
-@pytest.mark.parametrize("failure", ["refuses", "hangs"])
+@pytest.mark.parametrize("failure", [pytest.param("refuses", marks=pytest.mark.slow), "hangs"])
 def test_dead_collector_costs_only_spans(new_node, cleanup, failure):
     listener = cleanup.enter_context(socket.socket())
     listener.bind((HOST, 0))

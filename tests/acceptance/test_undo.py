@@ -115,6 +115,7 @@ def test_only_the_selected_keys_change_and_a_dry_run_names_them(node, saved):
         assert ('key "a:changed": kept' in output) == (code == 1) and ":new" not in output
 
 
+@pytest.mark.slow
 def test_expired_and_leased_keys_are_counted_and_not_revived(node, saved):
     lease = node.call("LEASE", "GRANT", HOUR_MS)
     run(
