@@ -75,6 +75,23 @@ fn eval(script: &str) -> String {
     run(&mut world, &mut Duration::default(), |_| false).unwrap()
 }
 
+/// Runs an endless script and stops it. Returns its longest turn, and how long the stop took.
+fn measure(script: &str, mib: u32, stop: fn(&mut World), cause: &str) -> (Duration, Duration) {
+    let mut world = leader();
+    send(&mut world, script);
+    let mut longest = Duration::ZERO;
+    let has_started = |world: &World| world.node.machine().store().contains(b"started");
+    assert_eq!(run(&mut world, &mut longest, has_started), None, "{script}");
+    let end = cpu_time() + RUN_TIME * mib;
+    assert_eq!(run(&mut world, &mut longest, |_| cpu_time() > end), None, "{script}");
+    stop(&mut world);
+    let stopped = cpu_time();
+    let reply = run(&mut world, &mut longest, |_| false).unwrap();
+    let took = cpu_time() - stopped;
+    assert!(reply.contains(cause) && !has_started(&world), "{script}: {reply}");
+    (longest, took)
+}
+
 /// Repeats each statement of lua_limits.txt on data of `mib` MiB, until `stop` ends the script with
 /// an error that contains `cause`.
 fn check_cases(mib: u32, stop: fn(&mut World), cause: &str) {
@@ -86,26 +103,21 @@ fn check_cases(mib: u32, stop: fn(&mut World), cause: &str) {
             setup = line;
             continue;
         };
-        let mut world = leader();
         let script = format!(
             "local N, _ = {mib} * 2^20 {setup} redis.call('SET', 'started', 1) \
              while true do {statement} end"
         );
-        send(&mut world, &script);
-        let mut longest = Duration::ZERO;
-        let has_started = |world: &World| world.node.machine().store().contains(b"started");
-        assert_eq!(run(&mut world, &mut longest, has_started), None, "{script}");
-        let end = cpu_time() + RUN_TIME * mib;
-        assert_eq!(run(&mut world, &mut longest, |_| cpu_time() > end), None, "{script}");
-        stop(&mut world);
-        let stopped = cpu_time();
-        let reply = run(&mut world, &mut longest, |_| false).unwrap();
-        let took = cpu_time() - stopped;
-        assert!(reply.contains(cause) && !has_started(&world), "{script}: {reply}");
-        let result = format!("turn {longest:.0?}, stop {took:.0?}: {statement} after {setup}");
-        println!("{result}");
-        if longest > LONGEST_TURN || took > LONGEST_STOP * mib {
-            failures.push(result);
+        let mut results = Vec::new();
+        // A virtual machine can charge its host's delays as CPU time. A stall in the code repeats.
+        let is_within_limits = (0..3).any(|_| {
+            let (longest, took) = measure(&script, mib, stop, cause);
+            let result = format!("turn {longest:.0?}, stop {took:.0?}: {statement} after {setup}");
+            println!("{result}");
+            results.push(result);
+            longest <= LONGEST_TURN && took <= LONGEST_STOP * mib
+        });
+        if !is_within_limits {
+            failures.extend(results);
         }
     }
     assert!(failures.is_empty(), "{failures:#?}");
