@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use raftkv::limits;
-use raftkv::proto::batch::{Batch, BatchBuilder, Standing};
+use raftkv::proto::batch::{Batch, BatchBuilder, BatchStatus};
 use raftkv::proto::entry::EntryKind;
 use raftkv::proto::frame::{FrameDecoder, FrameKind, PREFACE, encode_frame};
 use raftkv::proto::message::{Message, Packet};
@@ -65,13 +65,13 @@ fn check_batch(payload: &[u8]) {
     assert_eq!(builder.len(), batch.len());
     let rebuilt = builder.finish(batch.id);
     let again = Batch::decode(&rebuilt).expect("a built batch decodes");
-    assert_eq!((again.id, again.standing), (batch.id, Standing::Whole));
+    assert_eq!((again.id, again.standing), (batch.id, BatchStatus::Whole));
     assert!(again.commands().eq(batch.commands()));
     assert_eq!(rebuilt.len(), payload.len());
 
-    let emptied = batch.emptied(Standing::GivenUp);
+    let emptied = batch.emptied(BatchStatus::GivenUp);
     let emptied = Batch::decode(&emptied).expect("an emptied batch decodes");
-    assert_eq!((emptied.id, emptied.standing), (batch.id, Standing::GivenUp));
+    assert_eq!((emptied.id, emptied.standing), (batch.id, BatchStatus::GivenUp));
     assert!(emptied.is_empty());
 }
 

@@ -84,7 +84,7 @@ impl Conversation {
     }
 
     /// Whether more commands may be decoded before earlier ones are answered.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn can_decode_more(&self) -> bool {
         self.awaited < if self.http().is_some() { 1 } else { limits::CLIENT_AWAITED_COMMANDS }
     }
 

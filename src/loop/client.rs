@@ -201,7 +201,7 @@ impl Client {
         let may_log_in = self.untrusted_since.is_some()
             && self.conversation.awaited() > 0
             && self.conversation.held_bytes() > UNTRUSTED_READ_BYTES;
-        !self.is_paused() && self.conversation.has_room() && !may_log_in
+        !self.is_paused() && self.conversation.can_decode_more() && !may_log_in
     }
 
     /// The bytes that count towards the budget. A backlog that is being discarded does not.

@@ -364,7 +364,7 @@ impl Server {
         self.update_peers();
         if self.log_space.is_starved() {
             // The result may come from this call or from a later completion.
-            self.storage.retry_room();
+            self.storage.retry_allocation();
             self.storage_ready = true;
         }
         let (cpu_user_us, cpu_system_us) = process::processor_times_us();
@@ -415,12 +415,12 @@ impl Server {
 
     /// Logs a change in the WAL's disk space and reports it to the node.
     fn update_disk_space(&mut self) {
-        let room = self.storage.room();
-        if room == self.log_space {
+        let space = self.storage.log_space();
+        if space == self.log_space {
             return;
         }
-        let before = std::mem::replace(&mut self.log_space, room);
-        match room.state {
+        let before = std::mem::replace(&mut self.log_space, space);
+        match space.state {
             state if state == before.state => {}
             DiskSpace::Ample => log::info!("WAL space: free space is available again"),
             DiskSpace::Scarce => log::warn!("WAL space: the disk is full; using the reserve"),
@@ -428,7 +428,7 @@ impl Server {
                 log::warn!("WAL space: the disk is full and the reserve is exhausted")
             }
         }
-        self.handle(Input::LogRoom { room });
+        self.handle(Input::LogRoom { room: space });
     }
 
     /// Step 4, second half: executes all of the node's effects in order. Returns whether any of

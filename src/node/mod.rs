@@ -268,7 +268,7 @@ impl Node {
             Input::SnapshotRead { id, offset, bytes, reader } => {
                 self.snapshot_read(now, id, offset, bytes, reader, effects);
             }
-            Input::LogRoom { room } => self.backend.replica.set_disk_space(room),
+            Input::LogRoom { room: space } => self.backend.replica.set_disk_space(space),
             Input::Observed { facts } => {
                 self.backend.telemetry.observe(facts);
                 self.backend.members.check_own_addresses(

@@ -74,13 +74,13 @@ impl Node {
         self.frontend.advance_listings(&mut self.backend, effects);
         self.frontend.observe_work(&mut self.backend, now, effects);
         self.frontend.seal_turn(&mut self.backend, now);
-        let room = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
+        let log_space = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
             DiskSpace::Exhausted.into()
         } else {
-            self.backend.replica.room()
+            self.backend.replica.log_space()
         };
         let is_over_quota = self.backend.enforce_memory_limit(now);
-        self.backend.replica.raft_mut().set_disk_space(now, room, is_over_quota);
+        self.backend.replica.raft_mut().set_disk_space(now, log_space, is_over_quota);
         // Before a handover, which refuses proposals.
         self.backend.members.raise_command_set(&mut self.backend.replica, now);
         if self.stopping.has_begun()

@@ -5,7 +5,7 @@
 //! once however often it is sent. All integers are little-endian:
 //!
 //! ```text
-//! server u64 | incarnation u64 | admitted u64 | epoch u64 | seq u64 | standing u8 | count u32
+//! server u64 | incarnation u64 | admitted u64 | epoch u64 | seq u64 | status u8 | count u32
 //! then for each command: code u16 | arguments u32 | bytes u32 | the encoded arguments
 //! ```
 
@@ -18,7 +18,7 @@ use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::types::{BatchSeq, Boot, Incarnation, LogIndex, ServerId};
 
-const STANDING_AT: usize = 40;
+const STATUS_AT: usize = 40;
 const COUNT_AT: usize = 41;
 const HEADER_BYTES: usize = 45;
 const COMMAND_HEADER_BYTES: usize = 10;
@@ -32,7 +32,7 @@ pub(crate) const ACL_CODE: u16 = 104;
 /// Whether a batch still has its commands, and why not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Standing {
+pub enum BatchStatus {
     /// The batch has its commands.
     Whole = 0,
     /// The gateway abandoned the batch and emptied it, keeping its sequence number.
@@ -49,7 +49,7 @@ pub struct Batch<'a> {
     /// Its ID.
     pub id: BatchId,
     /// Whether it still has its commands.
-    pub standing: Standing,
+    pub standing: BatchStatus,
     count: u32,
     commands: &'a [u8],
 }
@@ -80,16 +80,16 @@ impl<'a> Batch<'a> {
             admitted: LogIndex(number(16)),
         };
         let id = BatchId { gateway, epoch: Boot(number(24)), seq: BatchSeq(number(32)) };
-        let standing = match header[STANDING_AT] {
-            0 => Standing::Whole,
-            1 => Standing::GivenUp,
-            2 => Standing::RefusedDisk,
-            3 => Standing::RefusedMemory,
+        let status = match header[STATUS_AT] {
+            0 => BatchStatus::Whole,
+            1 => BatchStatus::GivenUp,
+            2 => BatchStatus::RefusedDisk,
+            3 => BatchStatus::RefusedMemory,
             _ => return None,
         };
         let count = LittleEndian::read_u32(&header[COUNT_AT..]);
         let commands = &payload[HEADER_BYTES..];
-        Some(Batch { id, standing, count, commands })
+        Some(Batch { id, standing: status, count, commands })
     }
 
     /// How many commands it carries.
@@ -112,8 +112,8 @@ impl<'a> Batch<'a> {
     }
 
     /// The payload of a batch with the same ID and no commands.
-    pub fn emptied(&self, standing: Standing) -> Bytes {
-        let builder = BatchBuilder { standing: Some(standing), ..BatchBuilder::default() };
+    pub fn emptied(&self, status: BatchStatus) -> Bytes {
+        let builder = BatchBuilder { status: Some(status), ..BatchBuilder::default() };
         builder.finish(self.id)
     }
 
@@ -147,12 +147,12 @@ fn next_command<'a>(rest: &mut &'a [u8]) -> Option<(u16, u32, &'a [u8])> {
 pub struct BatchBuilder {
     bytes: Vec<u8>,
     count: u32,
-    standing: Option<Standing>,
+    status: Option<BatchStatus>,
 }
 
 impl Default for BatchBuilder {
     fn default() -> BatchBuilder {
-        BatchBuilder { bytes: vec![0; HEADER_BYTES], count: 0, standing: None }
+        BatchBuilder { bytes: vec![0; HEADER_BYTES], count: 0, status: None }
     }
 }
 
@@ -195,14 +195,14 @@ impl BatchBuilder {
 
     /// Returns the payload, with `id` in its header.
     pub fn finish(self, id: BatchId) -> Bytes {
-        let BatchBuilder { mut bytes, count, standing } = self;
+        let BatchBuilder { mut bytes, count, status } = self;
         let gateway = id.gateway;
         let numbers =
             [gateway.server.0, gateway.incarnation.0, gateway.admitted.0, id.epoch.0, id.seq.0];
         for (position, number) in numbers.into_iter().enumerate() {
             LittleEndian::write_u64(&mut bytes[position * 8..], number);
         }
-        bytes[STANDING_AT] = standing.unwrap_or(Standing::Whole) as u8;
+        bytes[STATUS_AT] = status.unwrap_or(BatchStatus::Whole) as u8;
         LittleEndian::write_u32(&mut bytes[COUNT_AT..], count);
         // The payload stays in the log for a long time, so release the spare capacity.
         bytes.shrink_to_fit();
@@ -225,11 +225,15 @@ pub(crate) fn commands_of(payload: &[u8]) -> impl Iterator<Item = BatchCommand<'
 }
 
 /// A batch's ID as it is encoded.
-pub(crate) type BatchKey = [u8; STANDING_AT];
+pub(crate) type BatchKey = [u8; STATUS_AT];
 
 pub(crate) fn key_of(payload: &[u8]) -> BatchKey {
     *payload.first_chunk().expect("the payload is a valid batch")
 }
+
+// The name in release 0.1.0.
+#[doc(hidden)]
+pub use self::BatchStatus as Standing;
 
 #[cfg(test)]
 mod tests {
@@ -258,7 +262,7 @@ mod tests {
         let payload = sample();
         let batch = Batch::decode(&payload).expect("built just now");
         assert_eq!(batch.id, id(9));
-        assert_eq!(batch.standing, Standing::Whole);
+        assert_eq!(batch.standing, BatchStatus::Whole);
         let keys: Vec<_> = batch.commands().map(|c| (c.code, c.args.get(1))).collect();
         assert_eq!(keys, [(7, Some(&b"a"[..])), (7, Some(&b"bb"[..]))]);
     }
@@ -267,9 +271,9 @@ mod tests {
     fn emptied_keeps_only_the_id() {
         let payload = sample();
         let batch = Batch::decode(&payload).expect("built just now");
-        let emptied = batch.emptied(Standing::GivenUp);
+        let emptied = batch.emptied(BatchStatus::GivenUp);
         let emptied = Batch::decode(&emptied).expect("built just now");
-        assert_eq!((emptied.id, emptied.standing), (id(9), Standing::GivenUp));
+        assert_eq!((emptied.id, emptied.standing), (id(9), BatchStatus::GivenUp));
         assert!(emptied.is_empty() && emptied.commands().next().is_none());
     }
 

@@ -188,14 +188,14 @@ fn encode_append_response(response: &AppendEntriesResponse, out: &mut Vec<u8>) {
     out.push(APPEND_ENTRIES_RESPONSE);
     put(out, response.term.0);
     put(out, response.read_round.0);
-    let room = (response.room as u8) << DISK_SPACE_SHIFT;
+    let space = (response.room as u8) << DISK_SPACE_SHIFT;
     match response.outcome {
         AppendOutcome::Match { match_index } => {
-            out.push(room);
+            out.push(space);
             put(out, match_index.0);
         }
         AppendOutcome::Conflict { rejected_index, hint_index, hint_term } => {
-            out.push(room | 1);
+            out.push(space | 1);
             put(out, rejected_index.0);
             put(out, hint_index.0);
             put(out, hint_term.0);
@@ -300,7 +300,7 @@ fn decode_append_response(reader: &mut Reader) -> Result<AppendEntriesResponse, 
     let term = Term(reader.u64()?);
     let read_round = ReadRound(reader.u64()?);
     let kind = reader.u8()?;
-    let room = match kind >> DISK_SPACE_SHIFT {
+    let space = match kind >> DISK_SPACE_SHIFT {
         0 => DiskSpace::Ample,
         1 => DiskSpace::Scarce,
         2 => DiskSpace::Exhausted,
@@ -314,7 +314,7 @@ fn decode_append_response(reader: &mut Reader) -> Result<AppendEntriesResponse, 
             hint_term: Term(reader.u64()?),
         },
     };
-    Ok(AppendEntriesResponse { term, read_round, room, outcome })
+    Ok(AppendEntriesResponse { term, read_round, room: space, outcome })
 }
 
 fn decode_install_snapshot(reader: &mut Reader) -> Result<InstallSnapshot, PeerError> {

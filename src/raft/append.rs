@@ -95,8 +95,8 @@ impl Raft {
             let outcome = AppendOutcome::Match { match_index: LogIndex::ZERO };
             let read_round = ReadRound::ZERO;
             let term = self.current_term;
-            let room = self.disk_space.state;
-            let response = AppendEntriesResponse { term, read_round, room, outcome };
+            let space = self.disk_space.state;
+            let response = AppendEntriesResponse { term, read_round, room: space, outcome };
             return self.withhold(from, Message::AppendEntriesResponse(response));
         }
         if !is_well_formed(&request) || self.knows_another_leader(from, request.term) {
@@ -302,8 +302,8 @@ impl Raft {
             return;
         };
         let read_round = following.read_round;
-        let room = if self.log_is_full() { DiskSpace::Exhausted } else { self.disk_space.state };
-        let response = AppendEntriesResponse { term, read_round, room, outcome };
+        let space = if self.log_is_full() { DiskSpace::Exhausted } else { self.disk_space.state };
+        let response = AppendEntriesResponse { term, read_round, room: space, outcome };
         self.outbox.push((leader, Message::AppendEntriesResponse(response)));
     }
 

@@ -29,9 +29,9 @@ const SESSIONS_AT: u64 = 4;
 const TRANSACTIONS_AT: u64 = 1;
 
 /// One seed in this many pauses nodes in the middle of their turns.
-const STUMBLES_IN: u64 = 8;
-const STUMBLES_AT: u64 = 5;
-const STUMBLE_PM: u64 = 1;
+const MID_TURN_PAUSES_IN: u64 = 8;
+const MID_TURN_PAUSES_AT: u64 = 5;
+const MID_TURN_PAUSE_PM: u64 = 1;
 
 /// One seed in this many has pipelines so long that commands queued after a read resume in parts.
 const PIPELINES_IN: u64 = 10_000;
@@ -82,8 +82,8 @@ pub fn script(seed: u64) -> Script {
         // redialled constantly.
         settings.peer_output_kib = 0;
     }
-    if seed % STUMBLES_IN == STUMBLES_AT {
-        settings.stumble_pm = STUMBLE_PM;
+    if seed % MID_TURN_PAUSES_IN == MID_TURN_PAUSES_AT {
+        settings.stumble_pm = MID_TURN_PAUSE_PM;
         settings.stumble_ms = settings.election_min_ms;
     }
     partial_healing::configure(seed, &mut settings);

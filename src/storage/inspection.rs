@@ -11,7 +11,7 @@ use super::error::{DiskError, StorageError};
 use super::io::disk::{Disk, FileKind, Open};
 use super::io::read_only::ReadOnly;
 use super::io::real::RealDisk;
-use super::meta::{self, Meta, Standing};
+use super::meta::{self, DirectoryState, Meta};
 use super::quarantine::RecoveryAction;
 use super::recovery::Torn;
 use super::snapshot::catalog;
@@ -295,14 +295,14 @@ fn recover(
         sync: SyncMode::Thread,
         segment_bytes: limits::SEGMENT_BYTES_MIN,
     };
-    if meta.standing == Standing::Unfinished {
+    if meta.standing == DirectoryState::Unfinished {
         let error = StorageError::Unfinished { file: meta::path(dir) };
         *start = Start::Refuses { error, hint: String::new() };
         return Ok(None);
     }
     let read = read_files(disk, &options, meta, super::Purpose::Stream)
         .map(|(catalog, place, (log, ..))| (catalog, place, log));
-    if let Standing::SettingAside(pending) = &meta.standing {
+    if let DirectoryState::SettingAside(pending) = &meta.standing {
         let kept = quarantine::path(dir, pending.number);
         *start = Start::SetsAside { kept, why: pending.why.clone() };
         return read.map(|_| None);

@@ -41,14 +41,14 @@ pub struct Meta {
     /// The number of starts. 0 means that the log has not been created yet.
     pub boot: Boot,
     /// Whether the directory can be trusted.
-    pub standing: Standing,
+    pub standing: DirectoryState,
     /// The newest known process of each peer, sorted by node ID.
     pub peers: Vec<Identity>,
 }
 
 /// Whether a directory still holds its node's votes and acknowledgements, and what happens if not.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub enum Standing {
+pub enum DirectoryState {
     /// The directory can be trusted.
     #[default]
     Sound,
@@ -93,27 +93,27 @@ impl fmt::Display for Quarantine {
     }
 }
 
-impl fmt::Display for Standing {
+impl fmt::Display for DirectoryState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Standing::Sound => f.write_str("sound"),
-            Standing::OldCopy => f.write_str("old-copy"),
-            Standing::Contradicted(Divergence { index, own, majority }) => {
+            DirectoryState::Sound => f.write_str("sound"),
+            DirectoryState::OldCopy => f.write_str("old-copy"),
+            DirectoryState::Contradicted(Divergence { index, own, majority }) => {
                 write!(f, "contradicted {index} {own:016x} {majority:016x}")
             }
-            Standing::Unfinished => f.write_str("unfinished"),
-            Standing::SettingAside(quarantine) => write!(f, "setting-aside {quarantine}"),
-            Standing::Recovering(quarantine) => write!(f, "recovering {quarantine}"),
+            DirectoryState::Unfinished => f.write_str("unfinished"),
+            DirectoryState::SettingAside(quarantine) => write!(f, "setting-aside {quarantine}"),
+            DirectoryState::Recovering(quarantine) => write!(f, "recovering {quarantine}"),
         }
     }
 }
 
-impl Standing {
-    fn parse(text: &str) -> Option<Standing> {
+impl DirectoryState {
+    fn parse(text: &str) -> Option<DirectoryState> {
         match text {
-            "sound" => return Some(Standing::Sound),
-            "old-copy" => return Some(Standing::OldCopy),
-            "unfinished" => return Some(Standing::Unfinished),
+            "sound" => return Some(DirectoryState::Sound),
+            "old-copy" => return Some(DirectoryState::OldCopy),
+            "unfinished" => return Some(DirectoryState::Unfinished),
             _ => {}
         }
         match text.split_once(' ')? {
@@ -123,12 +123,14 @@ impl Standing {
                 let (own, majority) = digests.split_once(' ')?;
                 let index = LogIndex(index.parse().ok()?);
                 let (own, majority) = (hex(own)?, hex(majority)?);
-                Some(Standing::Contradicted(Divergence { index, own, majority }))
+                Some(DirectoryState::Contradicted(Divergence { index, own, majority }))
             }
             ("setting-aside", quarantine) => {
-                Quarantine::parse(quarantine).map(Standing::SettingAside)
+                Quarantine::parse(quarantine).map(DirectoryState::SettingAside)
             }
-            ("recovering", quarantine) => Quarantine::parse(quarantine).map(Standing::Recovering),
+            ("recovering", quarantine) => {
+                Quarantine::parse(quarantine).map(DirectoryState::Recovering)
+            }
             _ => None,
         }
     }
@@ -167,7 +169,7 @@ impl Meta {
         disk: &mut dyn Disk,
         options: &Options,
         lineage: Lineage,
-        standing: Standing,
+        standing: DirectoryState,
     ) -> Result<Meta, StorageError> {
         let named = ClusterId::from_name(&options.cluster);
         Ok(Meta {
@@ -285,7 +287,7 @@ impl Meta {
     ///
     /// # Errors
     /// As for [`Meta::replace`], including a full disk while syncing the directory.
-    pub fn replace_if_room(
+    pub fn replace_unless_full(
         &self,
         disk: &mut dyn Disk,
         directory: &Path,
@@ -421,7 +423,7 @@ fn parse_lines<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Option<Meta> {
         server: ServerId(lines.next()?.strip_prefix("server ")?.parse().ok()?),
         incarnation: Incarnation(hex(lines.next()?.strip_prefix("incarnation ")?)?),
         boot: Boot(lines.next()?.strip_prefix("boot ")?.parse().ok()?),
-        standing: Standing::parse(lines.next()?.strip_prefix("standing ")?)?,
+        standing: DirectoryState::parse(lines.next()?.strip_prefix("standing ")?)?,
         peers: Vec::new(),
     };
     for line in lines {
@@ -444,4 +446,4 @@ fn parse_lines<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Option<Meta> {
 
 // Released names, kept for compatibility.
 #[doc(hidden)]
-pub use self::Quarantine as Aside;
+pub use self::{DirectoryState as Standing, Quarantine as Aside};

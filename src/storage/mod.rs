@@ -34,7 +34,7 @@ pub use compat::*;
 pub use error::{DiskError, StorageError};
 use io::disk::{Disk, Done, Open, Token};
 use io::real::RealDisk;
-use meta::{Meta, Standing};
+use meta::{DirectoryState, Meta};
 use recovery::Place;
 use snapshot::catalog::SnapshotCatalog;
 pub use snapshot::files::SnapshotEvent;
@@ -168,7 +168,7 @@ impl Storage {
         disk_mut.create_directory(&options.dir)?;
         let mut meta = own_meta(disk_mut, options)
             .map_err(|error| quarantine::unknown_owner(options, error))?;
-        if purpose != Purpose::Restore && meta.standing == Standing::Unfinished {
+        if purpose != Purpose::Restore && meta.standing == DirectoryState::Unfinished {
             return Err(StorageError::Unfinished { file: meta::path(&options.dir) });
         }
         let mut rejection = quarantine::rejection_reason(&meta);
@@ -409,13 +409,13 @@ impl Storage {
     }
 
     /// The free space left for the log.
-    pub fn room(&self) -> LogSpace {
-        self.writer.room()
+    pub fn log_space(&self) -> LogSpace {
+        self.writer.log_space()
     }
 
     /// Retries allocation on a full disk. Call it about once a second while space is not ample.
-    pub fn retry_room(&mut self) {
-        if let Err(error) = self.writer.retry_room(&mut *self.disk) {
+    pub fn retry_allocation(&mut self) {
+        if let Err(error) = self.writer.retry_allocation(&mut *self.disk) {
             self.failed = Some(error);
         }
     }
@@ -436,7 +436,7 @@ impl Storage {
         if !self.meta.note_peer(&self.dir, peer)? {
             return Ok(true);
         }
-        let is_kept = self.meta.replace_if_room(&mut *self.disk, &self.dir)?;
+        let is_kept = self.meta.replace_unless_full(&mut *self.disk, &self.dir)?;
         if !is_kept {
             self.meta.peers = before;
         }
@@ -463,10 +463,10 @@ impl Storage {
     /// # Errors
     /// A disk operation failed. The error is fatal.
     pub fn note_old_copy(&mut self) -> Result<(), StorageError> {
-        if self.meta.standing == Standing::OldCopy {
+        if self.meta.standing == DirectoryState::OldCopy {
             return Ok(());
         }
-        self.meta.standing = Standing::OldCopy;
+        self.meta.standing = DirectoryState::OldCopy;
         self.meta.replace(&mut *self.disk, &self.dir)
     }
 
@@ -476,7 +476,7 @@ impl Storage {
     /// # Errors
     /// Always fails, with [`StorageError::Diverged`] or a disk error.
     pub fn note_divergence(&mut self, divergence: Divergence) -> Result<(), StorageError> {
-        self.meta.standing = Standing::Contradicted(divergence);
+        self.meta.standing = DirectoryState::Contradicted(divergence);
         self.meta.replace(&mut *self.disk, &self.dir)?;
         Err(StorageError::Diverged { file: meta::path(&self.dir), divergence })
     }
@@ -575,7 +575,7 @@ fn own_meta(disk: &mut dyn Disk, options: &Options) -> Result<Meta, StorageError
             return Err(StorageError::corrupt(&path, 0, what));
         }
     }
-    let meta = Meta::new(disk, options, Lineage::ZERO, Standing::Sound)?;
+    let meta = Meta::new(disk, options, Lineage::ZERO, DirectoryState::Sound)?;
     meta.replace(disk, &options.dir)?;
     Ok(meta)
 }

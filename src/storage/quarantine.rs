@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use super::Options;
 use super::error::{DiskError, StorageError};
 use super::io::disk::{Disk, FileKind, Open};
-use super::meta::{Meta, Quarantine, Standing, sync_directory};
+use super::meta::{DirectoryState, Meta, Quarantine, sync_directory};
 use super::snapshot::catalog;
 use super::wal::scan::{Records, Step};
 use super::wal::segment;
@@ -127,7 +127,7 @@ pub fn begin(
     };
     reached(Mark::DamageSetAside);
     log::error!("{error}");
-    meta.standing = Standing::SettingAside(Quarantine::new(number, &error.to_string()));
+    meta.standing = DirectoryState::SettingAside(Quarantine::new(number, &error.to_string()));
     meta.replace(disk, &options.dir)?;
     finish(disk, options, meta)
 }
@@ -150,11 +150,11 @@ pub fn unknown_owner(options: &Options, error: StorageError) -> StorageError {
 /// The reason why peers have rejected this directory, if they have.
 pub(super) fn rejection_reason(meta: &Meta) -> Option<String> {
     match meta.standing {
-        Standing::OldCopy => {
+        DirectoryState::OldCopy => {
             let why = "a peer has seen a later state of this data directory: it was an old copy";
             Some(why.to_owned())
         }
-        Standing::Contradicted(Divergence { index, own, majority }) => Some(format!(
+        DirectoryState::Contradicted(Divergence { index, own, majority }) => Some(format!(
             "state diverged from the majority: at entry {index} the digest here was {own:016x}, \
              the majority's {majority:016x}"
         )),
@@ -182,7 +182,7 @@ pub(super) fn begin_rejected(
         return Err(no_free_number(options, why));
     };
     log::error!("{why}");
-    meta.standing = Standing::SettingAside(Quarantine::new(number, why));
+    meta.standing = DirectoryState::SettingAside(Quarantine::new(number, why));
     meta.replace(disk, &options.dir)?;
     finish(disk, options, meta)
 }
@@ -197,7 +197,7 @@ pub(super) fn pending_reason(
     options: &Options,
     meta: &Meta,
 ) -> Result<Option<String>, StorageError> {
-    let Standing::SettingAside(quarantine) = &meta.standing else {
+    let DirectoryState::SettingAside(quarantine) = &meta.standing else {
         return Ok(None);
     };
     let has_started = disk.kind(&path(&options.dir, quarantine.number))?.is_some();
@@ -209,12 +209,12 @@ pub(super) fn pending_reason(
 /// # Errors
 /// A disk operation failed. The next startup resumes the quarantine.
 pub fn finish(disk: &mut dyn Disk, options: &Options, meta: &mut Meta) -> Result<(), StorageError> {
-    if matches!(meta.standing, Standing::SettingAside(_) | Standing::Recovering(_)) {
+    if matches!(meta.standing, DirectoryState::SettingAside(_) | DirectoryState::Recovering(_)) {
         // The previous process may have been killed before the meta file's rename was durable. The
         // following steps depend on it: otherwise a new log could be moved over the old one.
         sync_directory(disk, &options.dir)?;
     }
-    let Standing::SettingAside(quarantine) = &meta.standing else {
+    let DirectoryState::SettingAside(quarantine) = &meta.standing else {
         return Ok(());
     };
     let quarantine = quarantine.clone();
@@ -227,7 +227,7 @@ pub fn finish(disk: &mut dyn Disk, options: &Options, meta: &mut Meta) -> Result
     let before = meta.incarnation;
     meta.incarnation = Incarnation(disk.random()?);
     meta.boot = Boot::ZERO;
-    meta.standing = Standing::Recovering(quarantine);
+    meta.standing = DirectoryState::Recovering(quarantine);
     meta.replace(disk, &options.dir)?;
     let id = options.server;
     log::error!(
@@ -325,7 +325,7 @@ pub fn recovering(
     snapshot: Option<&[u8]>,
     entries: &[Entry],
 ) -> Option<String> {
-    let Standing::Recovering(quarantine) = &meta.standing else {
+    let DirectoryState::Recovering(quarantine) = &meta.standing else {
         return None;
     };
     let mut newest = entries.iter().rev().filter(|entry| entry.kind == EntryKind::Membership);
@@ -333,7 +333,7 @@ pub fn recovering(
     let membership = payload.and_then(Membership::decode);
     let member = membership.as_ref().and_then(|membership| membership.member(meta.server));
     if member.is_some_and(|member| member.incarnation == meta.incarnation) {
-        meta.standing = Standing::Sound;
+        meta.standing = DirectoryState::Sound;
         return None;
     }
     let kept = path(&options.dir, quarantine.number);

@@ -12,7 +12,7 @@ use super::error::{DiskError, StorageError};
 use super::io::disk::Disk;
 use super::io::real;
 use super::io::real::RealDisk;
-use super::meta::{Meta, Standing, sync_directory};
+use super::meta::{DirectoryState, Meta, sync_directory};
 use super::snapshot::files::SnapshotEvent;
 use super::{Options, Purpose, Storage, lock};
 use crate::limits;
@@ -48,7 +48,7 @@ impl DirectoryBuilder {
         let lock = lock::acquire(&options.dir)?;
         expect_empty(&options.dir)?;
         let mut disk = RealDisk::open(options.sync, &options.dir, &lock.file)?;
-        let meta = Meta::new(&mut disk, options, lineage, Standing::Unfinished)?;
+        let meta = Meta::new(&mut disk, options, lineage, DirectoryState::Unfinished)?;
         meta.replace(&mut disk, &options.dir)?;
         DirectoryBuilder::open_storage(disk, options, lock)
     }
@@ -82,7 +82,7 @@ impl DirectoryBuilder {
         let backup = options.dir.join(format!("before-{:016x}", lineage.0));
         disk.create_directory(&backup)?;
         old_meta.replace(&mut disk, &backup)?;
-        let meta = Meta::new(&mut disk, options, lineage, Standing::Unfinished)?;
+        let meta = Meta::new(&mut disk, options, lineage, DirectoryState::Unfinished)?;
         meta.replace(&mut disk, &options.dir)?;
         for name in ["log", "snap"] {
             super::quarantine::move_files(&mut disk, &options.dir.join(name), &backup.join(name))?;
@@ -141,7 +141,7 @@ impl DirectoryBuilder {
         let (kind, id, length) = (SnapshotKind::Received, self.id, self.queued);
         self.storage.finish_snapshot(kind, id, length)?;
         while !self.wait()? {}
-        self.storage.meta.standing = Standing::Sound;
+        self.storage.meta.standing = DirectoryState::Sound;
         let Storage { meta, disk, dir, .. } = &mut self.storage;
         meta.replace(&mut **disk, dir)?;
         self.storage.close()

@@ -62,7 +62,7 @@ impl Storage {
         }
         self.attempt(|storage| {
             storage.meta.adopt(lineage);
-            if !storage.meta.replace_if_room(&mut *storage.disk, &storage.dir)? {
+            if !storage.meta.replace_unless_full(&mut *storage.disk, &storage.dir)? {
                 storage.meta.adopt(before);
                 storage.upkeep.is_identity_deferred = true;
             }
@@ -75,7 +75,7 @@ impl Storage {
     pub(crate) fn make_space(&mut self, data_bytes: u64) -> bool {
         let free = self.free_bytes();
         let is_tight = free < data_bytes + data_bytes / 2 + 3 * self.writer.segment_bytes()
-            || self.room().is_starved();
+            || self.log_space().is_starved();
         if is_tight {
             self.attempt(|storage| {
                 storage.snapshots.drop_surplus(1);

@@ -152,8 +152,14 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
             with(ALONE, &[set, (EndTurn, &[]), (Persist, &[3]), reads, (EndTurn, &[]), calm]),
         ),
         ("alone-quota-and-full-disk", {
-            let full: [(Step, &[u8]); 6] =
-                [(Commands, &[0, 0, 0, 254, 12]), calm, set, (Room, &[2]), set, (Room, &[1])];
+            let full: [(Step, &[u8]); 6] = [
+                (Commands, &[0, 0, 0, 254, 12]),
+                calm,
+                set,
+                (SetDiskSpace, &[2]),
+                set,
+                (SetDiskSpace, &[1]),
+            ];
             with(ALONE | QUOTA, &full)
         }),
         ("honest-elected", with(HONEST, &[honest_set, (EndTurn, &at(0)), calm_all])),
@@ -190,12 +196,12 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
         }),
         ("honest-install-killed-and-without-room", {
             let write: (Step, &[u8]) = (Commands, &[0, 0, 0, 1, 0, 1]);
-            let away = [(LinkDown, &[1, 0][..]), (LinkDown, &[1, 2]), (Room, &[1, 2])];
+            let away = [(LinkDown, &[1, 0][..]), (LinkDown, &[1, 2]), (SetDiskSpace, &[1, 2])];
             let back = [
                 (LinkUp, &[1, 0][..]),
                 (LinkUp, &[1, 2]),
                 (Calm, &[0, 3]),
-                (Room, &[1, 0]),
+                (SetDiskSpace, &[1, 0]),
                 (Calm, &[0, 3]),
                 (Restart, &[1, 0]),
                 calm_all,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use raftkv::proto::args::{Args, push_arg};
-use raftkv::proto::batch::{Batch, BatchBuilder, Standing};
+use raftkv::proto::batch::{Batch, BatchBuilder, BatchStatus};
 use raftkv::proto::entry::{Entry, EntryKind};
 use raftkv::proto::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, BatchId, Envelope, GatewayId,
@@ -115,7 +115,7 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
         hint_term: Term(2),
     };
     let id = ReadId { boot: Boot(1), number: 2 };
-    let emptied = Batch::decode(&batch()).expect("just built").emptied(Standing::RefusedDisk);
+    let emptied = Batch::decode(&batch()).expect("just built").emptied(BatchStatus::RefusedDisk);
     let mut cut_short = seed(5, Message::AppendEntries(append(&entries, 3)));
     cut_short.truncate(cut_short.len() - 1);
     let mut trailing = seed(5, Message::TimeoutNow { term: Term(7) });

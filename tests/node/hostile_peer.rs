@@ -85,8 +85,8 @@ fn messages_with_extreme_numbers_have_no_effect() {
             outcomes.extend((a > 1).then_some(AppendOutcome::Match { match_index: LogIndex(a) }));
             for outcome in outcomes {
                 let read_round = ReadRound(0);
-                let room = if a == 1 { DiskSpace::Exhausted } else { DiskSpace::Ample };
-                let response = AppendEntriesResponse { term, read_round, room, outcome };
+                let space = if a == 1 { DiskSpace::Exhausted } else { DiskSpace::Ample };
+                let response = AppendEntriesResponse { term, read_round, room: space, outcome };
                 forge(&mut cluster, follower, leader, Message::AppendEntriesResponse(response));
             }
             // 2. Unsolicited read index messages.

@@ -434,11 +434,11 @@ pub fn matched(term: u64, match_index: u64) -> Message {
 }
 
 /// Like `matched`, from a follower with the given free space.
-pub fn matched_with(term: u64, match_index: u64, room: DiskSpace) -> Message {
+pub fn matched_with(term: u64, match_index: u64, space: DiskSpace) -> Message {
     let Message::AppendEntriesResponse(response) = matched(term, match_index) else {
         unreachable!("matched builds a response")
     };
-    Message::AppendEntriesResponse(AppendEntriesResponse { room, ..response })
+    Message::AppendEntriesResponse(AppendEntriesResponse { room: space, ..response })
 }
 
 /// An acknowledgement that echoes a read round.

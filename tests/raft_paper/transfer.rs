@@ -158,7 +158,7 @@ fn full_disk_growth_is_refused_unless_a_responsive_majority_has_space() {
     leader.answer(2, matched_with(2, 2, DiskSpace::Scarce));
     leader.answer(3, matched(2, 2));
     leader.raft.set_disk_space(leader.now, DiskSpace::Ample, false);
-    assert_eq!(leader.raft.growth_refusal(), None, "server 3 has room");
+    assert_eq!(leader.raft.growth_refusal(), None, "server 3 has free space");
 
     // 2. Its process hangs, and the kernel keeps its connection.
     for _ in 0..7 {

@@ -175,7 +175,7 @@ fn full_filesystem_loses_nothing_and_recovers_when_space_is_freed() {
         let options = options(&data, sync, 64 * 1024);
         let (mut storage, _) = open(&options);
         let mut seq = 0;
-        while storage.room() == raftkv::types::DiskSpace::Ample {
+        while storage.log_space() == raftkv::types::DiskSpace::Ample {
             seq += 1;
             persist(&mut storage, seq, &entries(vec![entry(seq, 1, &[9; 5000])])).unwrap();
             assert!(seq < 300);
@@ -187,18 +187,18 @@ fn full_filesystem_loses_nothing_and_recovers_when_space_is_freed() {
         assert_eq!(recovered.entries.len() as u64, seq);
         // 3. After space is freed, the storage reports ample space again.
         mount.resize(2);
-        storage.retry_room();
+        storage.retry_allocation();
         persist(&mut storage, 1, &entries(vec![entry(seq + 1, 1, &[9; 90_000])])).unwrap();
         // It counts as full until the next segment is there, which may take another completion.
         for _ in 0..100 {
-            if storage.room() == raftkv::types::DiskSpace::Ample {
+            if storage.log_space() == raftkv::types::DiskSpace::Ample {
                 break;
             }
             wait_readable(&storage);
             storage.complete().unwrap();
             storage.submit().unwrap();
         }
-        assert_eq!(storage.room(), raftkv::types::DiskSpace::Ample);
+        assert_eq!(storage.log_space(), raftkv::types::DiskSpace::Ample);
         storage.close().unwrap();
         fs::remove_dir_all(&data).unwrap();
         mount.resize(1);

@@ -92,7 +92,7 @@ fn truncation_replaces_entries() {
         expected.extend(write.entries);
         assert_eq!(recovered.entries, expected);
         assert_eq!(recovered.hard_state, state(2, 3));
-        assert_eq!(storage.room(), DiskSpace::Ample);
+        assert_eq!(storage.log_space(), DiskSpace::Ample);
     }
 }
 

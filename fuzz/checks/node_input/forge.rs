@@ -9,7 +9,7 @@ use raftkv::kv::command;
 use raftkv::kv::command_set;
 use raftkv::node::Node;
 use raftkv::proto::args::{Args, push_arg};
-use raftkv::proto::batch::{Batch, BatchBuilder, Standing};
+use raftkv::proto::batch::{Batch, BatchBuilder, BatchStatus};
 use raftkv::proto::entry::{Entry, EntryKind};
 use raftkv::proto::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, BatchId, Envelope, GatewayId,
@@ -304,9 +304,9 @@ fn batch(reader: &mut Reader<'_>, server: &Server, from: Option<ServerId>) -> By
         0..=2 if !known.is_empty() => return known[reader.below(known.len())].clone(),
         3 if !known.is_empty() => {
             let payload = &known[reader.below(known.len())];
-            let standings = [Standing::RefusedDisk, Standing::RefusedMemory];
+            let statuses = [BatchStatus::RefusedDisk, BatchStatus::RefusedMemory];
             if let Some(batch) = Batch::decode(payload) {
-                return batch.emptied(standings[reader.below(2)]);
+                return batch.emptied(statuses[reader.below(2)]);
             }
         }
         7 => return Bytes::copy_from_slice(reader.bytes(64)),

@@ -80,7 +80,7 @@ steps! {
     /// A process is killed and started again.
     Restart,
     /// The free disk space changes.
-    Room,
+    SetDiskSpace,
     /// A node is told to stop.
     Stop,
     /// A member sends a forged message, whose kind is the next byte.
@@ -182,11 +182,11 @@ impl World {
             Step::LinkUp => self.link_up(at, reader.below(self.members as usize)),
             Step::LinkDown => self.link_down(at, reader.below(self.members as usize)),
             Step::Restart => self.restart(at, reader.below(4)),
-            Step::Room => {
-                let room =
+            Step::SetDiskSpace => {
+                let space =
                     [DiskSpace::Ample, DiskSpace::Scarce, DiskSpace::Exhausted][reader.below(3)];
-                self.servers[at].has_disk_space = room != DiskSpace::Exhausted;
-                self.servers[at].handle(now, Input::LogRoom { room: room.into() });
+                self.servers[at].has_disk_space = space != DiskSpace::Exhausted;
+                self.servers[at].handle(now, Input::LogRoom { room: space.into() });
             }
             Step::Stop => {
                 self.servers[at].is_stopping = true;

@@ -9,7 +9,7 @@ use raftkv::raft::membership::Membership;
 use raftkv::storage::inspection::{
     FileReport, Report, SegmentReport, SnapshotReport, Start, Verdict,
 };
-use raftkv::storage::meta::{Meta, Standing};
+use raftkv::storage::meta::{DirectoryState, Meta};
 use raftkv::types::SnapshotId;
 use serde_json::{Value, json};
 
@@ -91,13 +91,13 @@ pub fn inspect(report: &Report) -> Value {
 }
 
 fn meta(meta: &Meta) -> Value {
-    let (standing, quarantine) = match &meta.standing {
-        Standing::Sound => ("sound", None),
-        Standing::OldCopy => ("old-copy", None),
-        Standing::Contradicted(_) => ("contradicted", None),
-        Standing::Unfinished => ("unfinished", None),
-        Standing::SettingAside(quarantine) => ("setting-aside", Some(quarantine)),
-        Standing::Recovering(quarantine) => ("recovering", Some(quarantine)),
+    let (state, quarantine) = match &meta.standing {
+        DirectoryState::Sound => ("sound", None),
+        DirectoryState::OldCopy => ("old-copy", None),
+        DirectoryState::Contradicted(_) => ("contradicted", None),
+        DirectoryState::Unfinished => ("unfinished", None),
+        DirectoryState::SettingAside(quarantine) => ("setting-aside", Some(quarantine)),
+        DirectoryState::Recovering(quarantine) => ("recovering", Some(quarantine)),
     };
     let peers = meta.peers.iter().map(|peer| {
         json!({
@@ -113,7 +113,7 @@ fn meta(meta: &Meta) -> Value {
         "server": meta.server.0,
         "incarnation": meta.incarnation.to_string(),
         "boot": meta.boot.0,
-        "standing": standing,
+        "standing": state,
         "set_aside_number": quarantine.map(|quarantine| quarantine.number),
         "set_aside_why": quarantine.map(|quarantine| &quarantine.why),
         "peers": Value::from_iter(peers),

@@ -6,7 +6,7 @@ use raftkv::proto::entry::EntryKind;
 use raftkv::proto::record::{Body, Record};
 use raftkv::raft::membership::Membership;
 use raftkv::storage::inspection::{Report, SegmentReport, SnapshotReport, Start, Verdict};
-use raftkv::storage::meta::{Meta, Standing};
+use raftkv::storage::meta::{DirectoryState, Meta};
 use raftkv::types::{Divergence, Lineage, ServerId};
 
 use super::relative;
@@ -112,24 +112,24 @@ fn describe(meta: &Meta, text: &mut Text) {
     text.named("server", &meta.server.to_string());
     text.named("incarnation", &meta.incarnation.to_string());
     text.named("boot", &meta.boot.to_string());
-    let standing = match &meta.standing {
-        Standing::Sound => "sound".to_owned(),
-        Standing::OldCopy => "an old copy of a directory".to_owned(),
-        Standing::Contradicted(Divergence { index, own, majority }) => format!(
+    let state = match &meta.standing {
+        DirectoryState::Sound => "sound".to_owned(),
+        DirectoryState::OldCopy => "an old copy of a directory".to_owned(),
+        DirectoryState::Contradicted(Divergence { index, own, majority }) => format!(
             "diverged from the majority: at entry {index} its digest was {own:016x}, the \
              majority's {majority:016x}"
         ),
-        Standing::Unfinished => {
+        DirectoryState::Unfinished => {
             "unfinished: a restore or recover-quorum was interrupted".to_owned()
         }
-        Standing::SettingAside(quarantine) => {
+        DirectoryState::SettingAside(quarantine) => {
             format!("being quarantined in damaged-{}: {}", quarantine.number, quarantine.why)
         }
-        Standing::Recovering(quarantine) => {
+        DirectoryState::Recovering(quarantine) => {
             format!("recovering, quarantined in damaged-{}: {}", quarantine.number, quarantine.why)
         }
     };
-    text.named("standing", &standing);
+    text.named("standing", &state);
     for peer in &meta.peers {
         let known = format!("on data directory {}, boot {}", peer.incarnation, peer.boot);
         text.named(&format!("known peer {}", peer.server), &known);

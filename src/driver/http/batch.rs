@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::json::{self, Json};
 use super::render::{self, Shape};
 use super::response::Response;
-use super::routes::{Call, check_size, check_ttl};
+use super::routes::{HttpCommand, check_size, check_ttl};
 use crate::limits;
 use crate::proto::reply::Reply;
 
@@ -52,7 +52,7 @@ impl Operation {
     }
 }
 
-pub(super) fn call(body: &[u8]) -> Result<Call, Response> {
+pub(super) fn command(body: &[u8]) -> Result<HttpCommand, Response> {
     let Body { operations } = json::parse(body, r#"{"operations":[{"type":"get","key":"a"}]}"#)?;
     if operations.len() > OPERATIONS {
         return Err(Response::error(
@@ -69,7 +69,7 @@ pub(super) fn call(body: &[u8]) -> Result<Call, Response> {
     } else {
         "TXN"
     };
-    let mut call = Call::new(Shape::Ok, &[name.as_bytes()]);
+    let mut command = HttpCommand::new(Shape::Ok, &[name.as_bytes()]);
     // TXN compares before it writes, so a `cas` on a key that the batch has written is decided
     // here.
     let mut written = BTreeMap::new();
@@ -85,30 +85,32 @@ pub(super) fn call(body: &[u8]) -> Result<Call, Response> {
         if operation.kind == Kind::Cas {
             let old = json::bytes("old", operation.old, operation.old_base64)?;
             match written.get(&key) {
-                None => call.push(&[b"IF", b"VALUE", &key, &old]),
+                None => command.push(&[b"IF", b"VALUE", &key, &old]),
                 Some(Some(current)) if *current == old => {}
                 Some(_) => return Err(Response::precondition_failed()),
             }
         }
         match operation.kind {
-            Kind::Get if is_read => call.push(&[&key]),
-            Kind::Get => call.push(&[b"THEN", b"2", b"GETREV", &key, b"THEN", b"2", b"PTTL", &key]),
+            Kind::Get if is_read => command.push(&[&key]),
+            Kind::Get => {
+                command.push(&[b"THEN", b"2", b"GETREV", &key, b"THEN", b"2", b"PTTL", &key])
+            }
             Kind::Delete => {
-                call.push(&[b"THEN", b"2", b"DEL", &key]);
+                command.push(&[b"THEN", b"2", b"DEL", &key]);
                 written.insert(key.clone(), None);
             }
             Kind::Set | Kind::Cas => {
                 let value = json::bytes("value", operation.value, operation.value_base64)?;
                 let count = if operation.ttl_ms.is_some() { b"6" } else { b"4" };
-                call.push(&[b"THEN", count, b"SET", &key, &value, b"REV"]);
-                call.option("PX", check_ttl(operation.ttl_ms)?);
+                command.push(&[b"THEN", count, b"SET", &key, &value, b"REV"]);
+                command.option("PX", check_ttl(operation.ttl_ms)?);
                 written.insert(key.clone(), Some(value));
             }
         }
         results.push((operation.kind, key));
     }
-    call.shape = Shape::Batch(results);
-    Ok(call)
+    command.shape = Shape::Batch(results);
+    Ok(command)
 }
 
 pub(super) fn render(operations: &[(Kind, Vec<u8>)], reply: &Reply) -> Response {

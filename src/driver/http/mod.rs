@@ -22,7 +22,7 @@ use conditions::Conditions;
 pub(crate) use guard::Policy;
 use render::Shape;
 use response::{Framing, Response};
-use routes::Call;
+use routes::HttpCommand;
 
 /// How often a two-step write may lose a race for its key before it gets a 503.
 const WRITE_ATTEMPTS: u32 = 16;
@@ -119,7 +119,7 @@ impl Session {
         self.framing = Framing::of(request).closing();
         match guard::context(request) {
             Ok(context) => {
-                Call::new(Shape::Ok, &[b"PING"]).submit(context, inbox);
+                HttpCommand::new(Shape::Ok, &[b"PING"]).submit(context, inbox);
                 self.state = State::Admitting;
             }
             Err(response) => self.respond(&response, out),
@@ -154,11 +154,11 @@ impl Session {
             self.read_conditions = conditions;
         }
         match routed {
-            Ok((call, context)) => {
-                if observed.is_some() || matches!(call.shape, Shape::Revision) {
+            Ok((command, context)) => {
+                if observed.is_some() || matches!(command.shape, Shape::Revision) {
                     self.two_step_write = Some(request);
                 }
-                self.state = State::Executing(call.submit(context, inbox));
+                self.state = State::Executing(command.submit(context, inbox));
             }
             Err(response) => self.respond(&response, out),
         }

@@ -40,17 +40,17 @@ const TTLS_MS: RangeInclusive<u64> = 1..=(1 << 53) - 1;
 const READ: &str = "GET, HEAD";
 
 /// A command, and how its reply is rendered.
-pub(super) struct Call {
+pub(super) struct HttpCommand {
     pub shape: Shape,
     args: Vec<u8>,
     count: u32,
 }
 
-impl Call {
-    pub fn new(shape: Shape, args: &[&[u8]]) -> Call {
-        let mut call = Call { shape, args: Vec::with_capacity(256), count: 0 };
-        call.push(args);
-        call
+impl HttpCommand {
+    pub fn new(shape: Shape, args: &[&[u8]]) -> HttpCommand {
+        let mut command = HttpCommand { shape, args: Vec::with_capacity(256), count: 0 };
+        command.push(args);
+        command
     }
 
     pub fn push(&mut self, args: &[&[u8]]) {
@@ -201,7 +201,7 @@ pub(super) fn route(
     observed: Option<u64>,
     policy: &Policy,
     is_loopback: bool,
-) -> Result<(Call, HttpContext), Response> {
+) -> Result<(HttpCommand, HttpContext), Response> {
     let (path, encoded_query) = split(request.path_and_query(), b'?');
     let path = if path.is_empty() { b"/" } else { path };
     if let Some((_, content_type, body)) = ASSETS.iter().find(|(name, ..)| name.as_bytes() == path)
@@ -220,7 +220,7 @@ pub(super) fn route(
             Some(_) => return Err(Response::invalid("Raftkv-Drain-Status must be 404 or 503")),
         };
         let shape = Shape::Health { needs_space: path == b"/health", drain_status };
-        return Ok((Call::new(shape, &[b"RAFT", b"HEALTH"]), HttpContext::default()));
+        return Ok((HttpCommand::new(shape, &[b"RAFT", b"HEALTH"]), HttpContext::default()));
     }
     if is_loopback {
         guard::check_host(request, policy)?;
@@ -241,22 +241,22 @@ pub(super) fn route(
     if let Some((name, content_type)) = report {
         allow(request, READ)?;
         return Ok((
-            Call::new(Shape::Document(content_type), &[b"RAFT", b"REPORT", name]),
+            HttpCommand::new(Shape::Document(content_type), &[b"RAFT", b"REPORT", name]),
             context,
         ));
     }
     let mut query = Query::default();
     query.add(encoded_query)?;
-    let call = data_route(request, conditions, observed, path, &mut query)?;
+    let command = data_route(request, conditions, observed, path, &mut query)?;
     context.database = query.number("db", 0..=u64::from(limits::DATABASES) - 1)?.unwrap_or(0) as u8;
     context.is_stale = match query.take("consistency").as_deref() {
         None | Some(b"linearizable") => false,
-        Some(b"stale") => !matches!(call.shape, Shape::Revision),
+        Some(b"stale") => !matches!(command.shape, Shape::Revision),
         Some(_) => return Err(Response::invalid("consistency must be linearizable or stale")),
     };
     query.finish()?;
-    call.check_size()?;
-    Ok((call, context))
+    command.check_size()?;
+    Ok((command, context))
 }
 
 fn data_route<'a>(
@@ -265,7 +265,7 @@ fn data_route<'a>(
     observed: Option<u64>,
     path: &[u8],
     query: &mut Query<'a>,
-) -> Result<Call, Response> {
+) -> Result<HttpCommand, Response> {
     if request.headers("content-encoding").any(|coding| !coding.eq_ignore_ascii_case(b"identity")) {
         return Err(Response::invalid("Content-Encoding is not supported"));
     }
@@ -286,14 +286,14 @@ fn data_route<'a>(
                 if needs_revision {
                     return write
                         .check_size()
-                        .map(|()| Call::new(Shape::Revision, &[b"KINFO", &key]));
+                        .map(|()| HttpCommand::new(Shape::Revision, &[b"KINFO", &key]));
                 }
                 Ok(write)
             }
             _ if query.flag("raw")? => {
-                Ok(Call::new(Shape::Bare("application/octet-stream"), &[b"KINFO", &key]))
+                Ok(HttpCommand::new(Shape::Bare("application/octet-stream"), &[b"KINFO", &key]))
             }
-            _ => Ok(Call::new(Shape::Get, &[b"KINFO", &key])),
+            _ => Ok(HttpCommand::new(Shape::Get, &[b"KINFO", &key])),
         };
     }
     let unconditional = || match conditions.is_empty() {
@@ -306,68 +306,72 @@ fn data_route<'a>(
         b"/kv" => allow(request, READ).and_then(|()| list(query)),
         b"/batch" => allow(request, "POST")
             .and_then(|()| unconditional())
-            .and_then(|()| batch::call(&request.body)),
+            .and_then(|()| batch::command(&request.body)),
         b"/get" => {
             allow(request, READ)?;
-            Ok(Call::new(Shape::Bare(TEXT), &[b"KINFO", &query.require("key")?]))
+            Ok(HttpCommand::new(Shape::Bare(TEXT), &[b"KINFO", &query.require("key")?]))
         }
         b"/set" | b"/cas" => {
             allow(request, "GET, POST")?;
             unconditional()?;
             query.add(&request.body)?;
             let (key, value) = (query.require("key")?, query.require("value")?);
-            let mut call = match path {
-                b"/set" => Call::new(Shape::Ok, &[b"SET", &key, &value]),
-                _ => Call::new(Shape::Ok, &[b"CAS", &key, &query.require("old")?, &value]),
+            let mut command = match path {
+                b"/set" => HttpCommand::new(Shape::Ok, &[b"SET", &key, &value]),
+                _ => HttpCommand::new(Shape::Ok, &[b"CAS", &key, &query.require("old")?, &value]),
             };
-            call.option("PX", query.number("ttl_ms", TTLS_MS)?);
-            Ok(call)
+            command.option("PX", query.number("ttl_ms", TTLS_MS)?);
+            Ok(command)
         }
         b"/stream/entries" => {
             allow(request, READ)?;
             let end = query.take("before").map_or(b"+".to_vec(), |id| [b"(", &*id].concat());
-            let mut call =
-                Call::new(Shape::Nested, &[b"XREVRANGE", &query.require("key")?, &end, b"-"]);
-            call.option("COUNT", Some(query.number("limit", 1..=1000)?.unwrap_or(100)));
-            Ok(call)
+            let mut command = HttpCommand::new(
+                Shape::Nested,
+                &[b"XREVRANGE", &query.require("key")?, &end, b"-"],
+            );
+            command.option("COUNT", Some(query.number("limit", 1..=1000)?.unwrap_or(100)));
+            Ok(command)
         }
         b"/stream/groups" => {
             allow(request, READ)?;
-            Ok(Call::new(Shape::Nested, &[b"XINFO", b"GROUPS", &query.require("key")?]))
+            Ok(HttpCommand::new(Shape::Nested, &[b"XINFO", b"GROUPS", &query.require("key")?]))
         }
         b"/stream/consumers" => {
             allow(request, READ)?;
             let (key, group) = (query.require("key")?, query.require("group")?);
-            Ok(Call::new(Shape::Nested, &[b"XINFO", b"CONSUMERS", &key, &group]))
+            Ok(HttpCommand::new(Shape::Nested, &[b"XINFO", b"CONSUMERS", &key, &group]))
         }
         b"/watch" => {
             allow(request, READ)?;
-            let mut call =
-                Call::new(Shape::Watch, &[b"KWATCH", &query.take("prefix").unwrap_or_default()]);
+            let mut command = HttpCommand::new(
+                Shape::Watch,
+                &[b"KWATCH", &query.take("prefix").unwrap_or_default()],
+            );
             let resumed = request
                 .header("last-event-id")
                 .map(|id| number("Last-Event-ID", id, REVISIONS))
                 .transpose()?;
-            call.option("FROM", resumed.or(query.number("from", REVISIONS)?));
-            Ok(call)
+            command.option("FROM", resumed.or(query.number("from", REVISIONS)?));
+            Ok(command)
         }
         _ => Err(Response::error(404, "no_route", "no such route; see /openapi.json")),
     }
 }
 
-fn list(query: &mut Query<'_>) -> Result<Call, Response> {
+fn list(query: &mut Query<'_>) -> Result<HttpCommand, Response> {
     let limit = query.number("limit", 1..=i64::MAX as u64)?.unwrap_or(1000).to_string();
-    let mut call = Call::new(
+    let mut command = HttpCommand::new(
         Shape::List,
         &[b"KLIST", &query.take("prefix").unwrap_or_default(), limit.as_bytes()],
     );
     if let Some(after) = query.take("after") {
-        call.push(&[b"AFTER", &after]);
+        command.push(&[b"AFTER", &after]);
     }
     if query.flag("keys_only")? {
-        call.push(&[b"NOVALUES"]);
+        command.push(&[b"NOVALUES"]);
     }
-    Ok(call)
+    Ok(command)
 }
 
 #[derive(Deserialize)]
@@ -383,47 +387,47 @@ fn put(
     key: &[u8],
     query: &mut Query<'_>,
     check: Check,
-) -> Result<Call, Response> {
+) -> Result<HttpCommand, Response> {
     const EXPECTED: &str = r#"{"value":"..."}, or ?raw to store the body as it is"#;
     if request.header("content-range").is_some() {
         return Err(Response::invalid("Content-Range is not supported; send the whole value"));
     }
-    let mut call = Call::new(Shape::Put(key.to_vec()), &[b"SET", key]);
+    let mut command = HttpCommand::new(Shape::Put(key.to_vec()), &[b"SET", key]);
     let mut ttl_ms = query.number("ttl_ms", TTLS_MS)?;
     if query.flag("raw")? {
-        call.push(&[&request.body]);
+        command.push(&[&request.body]);
     } else {
         let body: Put = json::parse(&request.body, EXPECTED)?;
         if body.value.is_none() && body.value_base64.is_none() {
             return Err(Response::invalid(format!("the value is missing; expected {EXPECTED}")));
         }
-        call.push(&[&json::bytes("value", body.value, body.value_base64)?]);
+        command.push(&[&json::bytes("value", body.value, body.value_base64)?]);
         ttl_ms = check_ttl(body.ttl_ms)?.or(ttl_ms);
     }
-    call.push(&[b"REV"]);
-    call.option("PX", ttl_ms);
+    command.push(&[b"REV"]);
+    command.option("PX", ttl_ms);
     if query.flag("keep_ttl")? && ttl_ms.is_none() {
-        call.push(&[b"KEEPTTL"]);
+        command.push(&[b"KEEPTTL"]);
     }
     match check {
         Check::None => {}
-        Check::Exists => call.push(&[b"XX"]),
-        Check::Missing => call.push(&[b"NX"]),
-        Check::Revision(revision) => call.option("IFREV", Some(revision)),
+        Check::Exists => command.push(&[b"XX"]),
+        Check::Missing => command.push(&[b"NX"]),
+        Check::Revision(revision) => command.option("IFREV", Some(revision)),
     }
-    Ok(call)
+    Ok(command)
 }
 
-fn delete(key: &[u8], check: Check) -> Call {
-    let mut call = Call::new(Shape::Delete(key.to_vec()), &[b"TXN"]);
+fn delete(key: &[u8], check: Check) -> HttpCommand {
+    let mut command = HttpCommand::new(Shape::Delete(key.to_vec()), &[b"TXN"]);
     match check {
-        Check::None => return Call::new(call.shape, &[b"DEL", key]),
-        Check::Exists => call.push(&[b"IF", b"EXISTS", key]),
-        Check::Missing => call.push(&[b"IF", b"MISSING", key]),
+        Check::None => return HttpCommand::new(command.shape, &[b"DEL", key]),
+        Check::Exists => command.push(&[b"IF", b"EXISTS", key]),
+        Check::Missing => command.push(&[b"IF", b"MISSING", key]),
         Check::Revision(revision) => {
-            call.push(&[b"IF", b"REV", key, revision.to_string().as_bytes()])
+            command.push(&[b"IF", b"REV", key, revision.to_string().as_bytes()])
         }
     }
-    call.push(&[b"THEN", b"2", b"DEL", key]);
-    call
+    command.push(&[b"THEN", b"2", b"DEL", key]);
+    command
 }

@@ -132,16 +132,17 @@ fn start(
         }
         return Err(refusal.reply.clone());
     }
-    let room = scripts.recording.as_ref().map_or(scripts.limits().effects_bytes, |recording| {
-        recording.room.saturating_sub(recording.outcomes.len())
-    });
+    let budget_bytes =
+        scripts.recording.as_ref().map_or(scripts.limits().effects_bytes, |recording| {
+            recording.budget_bytes.saturating_sub(recording.outcomes.len())
+        });
     let script = Script {
         program,
         is_resp3: store.scope().is_resp3,
         seed: executor.seed(),
         counts_steps: matches!(scripts.timer(), Timer::Steps(_)),
         memory_bytes: scripts.limits().memory_bytes,
-        room,
+        budget_bytes,
     };
     Ok((Host::new(store, &script, flags), Run::new(&script)))
 }
@@ -163,7 +164,7 @@ fn record(
         let is_first = recording.outcomes.is_empty();
         outcome::push(&mut recording.outcomes, before, change, &reply, writes);
         // The host has checked a single script, whose framing does not count.
-        if !is_first && recording.outcomes.len() > recording.room {
+        if !is_first && recording.outcomes.len() > recording.budget_bytes {
             scripts.stop(Halt::Effects);
         }
     }

@@ -195,19 +195,20 @@ impl Loading<'_> {
         let (mut rest, _) = rdb::split_footer(self.input)
             .filter(|_| rdb::is_intact(self.input))
             .ok_or("ERR DUMP payload version or checksum are wrong")?;
-        let (mut libraries, mut room) = (Vec::new(), LIBRARIES_BYTES);
+        let (mut libraries, mut budget_bytes) = (Vec::new(), LIBRARIES_BYTES);
         while let Some(found) = rest.split_off_first() {
             if *found != tag::LIBRARY {
                 return Err("ERR given type is not a function".to_owned());
             }
-            let source = primitives::string(&mut rest, room).map_err(|error| match error {
-                rdb::Error::TooLarge => too_many(),
-                error => format!("ERR can not read data from payload: {error}"),
-            })?;
+            let source =
+                primitives::string(&mut rest, budget_bytes).map_err(|error| match error {
+                    rdb::Error::TooLarge => too_many(),
+                    error => format!("ERR can not read data from payload: {error}"),
+                })?;
             if libraries.len() == FUNCTIONS {
                 return Err(too_many());
             }
-            room -= source.len();
+            budget_bytes -= source.len();
             libraries.push(named(source)?);
         }
         Ok(libraries)

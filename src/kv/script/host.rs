@@ -56,7 +56,7 @@ pub struct Script<'a> {
     pub counts_steps: bool,
     pub memory_bytes: usize,
     /// The limit on the writes and the reply together.
-    pub room: usize,
+    pub budget_bytes: usize,
 }
 
 /// A `redis.call`.
@@ -80,7 +80,7 @@ pub struct Host {
     call: Option<(&'static Spec, Request, Resume)>,
     /// The bytes at the end of that command that are not in `writes` yet.
     unrecorded: usize,
-    room: usize,
+    budget_bytes: usize,
     /// The command's script time at which loading libraries fails.
     load_deadline: Option<Duration>,
     pub writes: Vec<u8>,
@@ -88,7 +88,8 @@ pub struct Host {
 
 impl Host {
     pub fn new(store: &Store, script: &Script<'_>, flags: shebang::Flags) -> Host {
-        let (Program { role, arguments, .. }, room) = (&script.program, script.room);
+        let (Program { role, arguments, .. }, budget_bytes) =
+            (&script.program, script.budget_bytes);
         let libraries = arguments.filter(|_| matches!(role, Role::Libraries));
         let load_deadline = libraries.map(|(_, bodies)| {
             store.scripts.usage.get().time + LOAD_TIME * bodies.len().max(1) as u32
@@ -100,7 +101,7 @@ impl Host {
             flags,
             call: None,
             unrecorded: 0,
-            room,
+            budget_bytes,
             load_deadline,
             writes: Vec::new(),
         }
@@ -145,7 +146,8 @@ impl Host {
                 Event::Call(request) => self.begin_call(executor, &run, request),
                 Event::Done(result) => {
                     charge(executor, 0);
-                    if self.writes.len() + result.as_ref().map_or(0, Reply::held_bytes) > self.room
+                    if self.writes.len() + result.as_ref().map_or(0, Reply::held_bytes)
+                        > self.budget_bytes
                     {
                         executor.store().scripts.stop(Halt::Effects);
                     }
@@ -187,7 +189,7 @@ impl Host {
             return run.answer(self.local(executor, local, args));
         }
         if command.is_write() {
-            if self.writes.len() + request.encoded.len() > self.room {
+            if self.writes.len() + request.encoded.len() > self.budget_bytes {
                 return executor.store().scripts.stop(Halt::Effects);
             }
             push_write_head(&mut self.writes, self.scope, command.code, args);

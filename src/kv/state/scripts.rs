@@ -82,7 +82,7 @@ pub struct Refusal {
 pub struct Recording {
     pub outcomes: Outcomes,
     /// The limit on `outcomes`.
-    pub room: usize,
+    pub budget_bytes: usize,
     pub refusal: Option<Refusal>,
     /// The error that the next script gets without running.
     pub forced_error: Option<String>,
@@ -145,7 +145,8 @@ impl Environment {
     /// The error of a command whose scripts were stopped.
     pub fn stop_error(&self) -> Option<String> {
         let Limits { time, memory_bytes, effects_bytes } = self.limits();
-        let room = self.recording.as_ref().map_or(effects_bytes, |recording| recording.room);
+        let budget_bytes =
+            self.recording.as_ref().map_or(effects_bytes, |recording| recording.budget_bytes);
         let limit = match (self.usage.get().stop?, self.refusal()) {
             (Halt::Killed, _) => {
                 return Some("ERR Script killed by user with SCRIPT KILL; it had no effect".into());
@@ -158,7 +159,7 @@ impl Environment {
             (_, Some(Refusal { is_disk_full: true, reply: Reply::Error(text) })) => {
                 return Some(text.to_string());
             }
-            _ if room < effects_bytes => {
+            _ if budget_bytes < effects_bytes => {
                 "the output limit (15 MiB until every node is upgraded)".to_owned()
             }
             _ => format!("the output limit (scripts.max_effects, {effects_bytes} bytes)"),

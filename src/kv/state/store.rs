@@ -250,7 +250,7 @@ impl Store {
     }
 
     /// The memory that a command which starts now may add, for data and for its own work. There is
-    /// always room for one value, so that a consumer can drain a store that is far over the limit.
+    /// always enough for one value, so that a consumer can drain a store far over the limit.
     pub(crate) fn allowance(&self) -> u64 {
         let limit = self.memory_limit;
         let ceiling = limit.saturating_add((limit / 8).max(limits::MEMORY_OVERSHOOT_BYTES));

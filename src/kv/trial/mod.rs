@@ -29,7 +29,7 @@ use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::batch::{
-    Batch, BatchBuilder, BatchCommand, Standing, changes_users, commands_of,
+    Batch, BatchBuilder, BatchCommand, BatchStatus, changes_users, commands_of,
 };
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::part::Part;
@@ -179,17 +179,21 @@ impl Trial {
             store,
             &Entry { index: LogIndex::ZERO, term, time, kind, payload: Bytes::new() },
         );
-        let mut room = attempt.settings.limits.effects_bytes;
+        let mut budget_bytes = attempt.settings.limits.effects_bytes;
         if store.command_set() < CommandSet::FOURTH {
-            room = room.min(ENTRY_BYTES.saturating_sub(payload.len()));
+            budget_bytes = budget_bytes.min(ENTRY_BYTES.saturating_sub(payload.len()));
         }
         if attempt.is_disk_full() {
-            room = room.min(FULL_DISK_BYTES);
+            budget_bytes = budget_bytes.min(FULL_DISK_BYTES);
         }
         let is_full = || Refusal { is_disk_full: false, reply: Reply::Error(OUT_OF_MEMORY.into()) };
         let refusal = attempt.refusal.clone().or_else(|| store.is_full().then(is_full));
-        store.scripts.recording =
-            Some(Recording { outcomes: Outcomes::default(), room, refusal, forced_error: None });
+        store.scripts.recording = Some(Recording {
+            outcomes: Outcomes::default(),
+            budget_bytes,
+            refusal,
+            forced_error: None,
+        });
         let batch = Batch::decode(payload).expect("it was checked when it arrived");
         self.running = Some(Running {
             is_admitted: self.gateways.admit(batch.id) == Verdict::Apply,
@@ -315,9 +319,9 @@ impl Running {
         match builder.bytes() <= ENTRY_BYTES + (limits::FRAME_BYTES - ENTRY_BYTES) / 2 {
             true => Step::Resolved(builder.finish(batch.id), outcomes),
             false if self.attempt.is_disk_full() => {
-                Step::Refused(batch.emptied(Standing::RefusedDisk))
+                Step::Refused(batch.emptied(BatchStatus::RefusedDisk))
             }
-            false => Step::Refused(batch.emptied(Standing::RefusedMemory)),
+            false => Step::Refused(batch.emptied(BatchStatus::RefusedMemory)),
         }
     }
 }

@@ -37,7 +37,7 @@ impl StateMachine {
         let saved = self.store.scripts.clone();
         self.store.scripts.recording = Some(Recording {
             outcomes: Outcomes::default(),
-            room: settings.limits.effects_bytes,
+            budget_bytes: settings.limits.effects_bytes,
             refusal: (lacks_memory || self.store.is_full()).then_some(refusal),
             forced_error: None,
         });

@@ -1,4 +1,4 @@
-//! This node's standing in the cluster, and the peers that it connects to and accepts messages
+//! This node's status in the cluster, and the peers that it connects to and accepts messages
 //! from.
 
 use std::collections::BTreeMap;

@@ -26,7 +26,7 @@ use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::kv::versions::{Build, THIS};
 use crate::limits;
-use crate::proto::batch::{Batch, Standing};
+use crate::proto::batch::{Batch, BatchStatus};
 use crate::proto::entry::EntryKind;
 use crate::proto::memory_note;
 use crate::proto::message::{GatewayId, GrowthRefusal};
@@ -66,7 +66,7 @@ pub struct Replica {
     /// A version in force that this build does not support.
     beyond: Option<CommandSet>,
     /// How far the log can still grow on disk.
-    room: LogSpace,
+    log_space: LogSpace,
     malformed_batches: u64,
     monotone: Monotone,
     /// `build.newest()`, which every command is compared with.
@@ -97,7 +97,7 @@ impl Replica {
             logged_memory_limit: None,
             newest_needed: THIS.newest(),
             beyond: None,
-            room: DiskSpace::Ample.into(),
+            log_space: DiskSpace::Ample.into(),
             malformed_batches: 0,
             monotone: Monotone::default(),
         }
@@ -127,12 +127,12 @@ impl Replica {
         self.machine.store()
     }
 
-    pub fn room(&self) -> LogSpace {
-        self.room
+    pub fn log_space(&self) -> LogSpace {
+        self.log_space
     }
 
-    pub fn set_disk_space(&mut self, room: LogSpace) {
-        self.room = room;
+    pub fn set_disk_space(&mut self, log_space: LogSpace) {
+        self.log_space = log_space;
     }
 
     pub fn set_build(&mut self, build: Build) {
@@ -342,9 +342,9 @@ impl Replica {
 /// The emptied batch that is appended instead, if it grows the store while growth is refused.
 #[inline]
 fn without_growth(payload: &[u8], refused: Option<GrowthRefusal>) -> Option<Bytes> {
-    let standing = match refused? {
-        GrowthRefusal::Disk => Standing::RefusedDisk,
-        GrowthRefusal::Memory => Standing::RefusedMemory,
+    let status = match refused? {
+        GrowthRefusal::Disk => BatchStatus::RefusedDisk,
+        GrowthRefusal::Memory => BatchStatus::RefusedMemory,
     };
     let batch = Batch::decode(payload)?;
     let grows = batch.commands().any(|command| {
@@ -352,7 +352,7 @@ fn without_growth(payload: &[u8], refused: Option<GrowthRefusal>) -> Option<Byte
     });
     grows.then(|| {
         reached(Mark::GrowthEmptied);
-        batch.emptied(standing)
+        batch.emptied(status)
     })
 }
 

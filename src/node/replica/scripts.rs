@@ -17,7 +17,7 @@ use crate::kv::script::{Outcomes, Refusal};
 use crate::kv::trial::{Attempt, Growth, Step, Trial, has_scripts, is_replayable};
 use crate::limits;
 use crate::node::replies::refusal;
-use crate::proto::batch::{Batch, BatchKey, Standing, key_of};
+use crate::proto::batch::{Batch, BatchKey, BatchStatus, key_of};
 use crate::proto::entry::EntryKind;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::part::Part;
@@ -386,7 +386,9 @@ impl Replica {
             Step::Resolved(payload, _) if self.raft.has_space_for(payload.len()) => payload,
             Step::Resolved(payload, _) => {
                 open.is_ending = true;
-                Batch::decode(&payload).expect("the trial built it").emptied(Standing::RefusedDisk)
+                Batch::decode(&payload)
+                    .expect("the trial built it")
+                    .emptied(BatchStatus::RefusedDisk)
             }
             Step::Refused(payload) => {
                 open.is_ending = true;

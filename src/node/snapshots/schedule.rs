@@ -81,7 +81,7 @@ impl Snapshots {
     fn needs_disk_space(&mut self, replica: &Replica, now: Instant) -> bool {
         let is_durable = replica.raft().durable_index() >= replica.last_applied();
         let needs_disk_space =
-            replica.room().state != DiskSpace::Ample && has_new_entries(replica) && is_durable;
+            replica.log_space().state != DiskSpace::Ample && has_new_entries(replica) && is_durable;
         if needs_disk_space {
             self.retry_at = now.after(limits::SNAPSHOT_RETRY);
         }

@@ -13,7 +13,7 @@ use crate::sim::script::{Fault, Kind, Settings};
 /// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0xa55a_5eed_5aa5_5eed;
 const PLAN_SALT: u64 = 0x1ea5_5eed_e51a_5eed;
-const STUMBLE_SALT: u64 = 0x57e9_5eed_0a11_5eed;
+const MID_TURN_PAUSE_SALT: u64 = 0x57e9_5eed_0a11_5eed;
 const IDLE_SALT: u64 = 0x1d1e_5eed_e1d1_5eed;
 
 /// One seed in this many isolates the leader repeatedly.
@@ -110,14 +110,14 @@ pub(crate) fn plan(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
         };
     }
     if is_isolation(seed) {
-        stumbles(seed, settings, faults);
+        add_mid_turn_pauses(seed, settings, faults);
     }
 }
 
 /// Adds mid-turn pauses to some isolation scenarios, either on a random node or on the voter that
 /// the leader's lease depends on.
-fn stumbles(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
-    let random = Xoshiro256PlusPlus::seed_from_u64(seed ^ STUMBLE_SALT);
+fn add_mid_turn_pauses(seed: u64, settings: &Settings, faults: &mut Vec<Fault>) {
+    let random = Xoshiro256PlusPlus::seed_from_u64(seed ^ MID_TURN_PAUSE_SALT);
     let mut plan = Plan { random, settings, faults };
     match plan.below(3) {
         0 => {}

@@ -93,7 +93,7 @@ impl World {
             Kind::Start if fault.a == 0 => self.for_all_nodes(World::start_again),
             Kind::Start => self.start_again(id),
             Kind::Pause => self.pause(id, Duration::from_millis(fault.b)),
-            Kind::Stumble => self.stumble(id, fault.b, fault.c, Vec::new()),
+            Kind::Stumble => self.pause_mid_turn(id, fault.b, fault.c, Vec::new()),
             Kind::SleepyVoter => self.pause_voter(fault.a, fault.b, fault.c),
             Kind::Suspend => self.suspend(Duration::from_secs(60 * fault.b)),
             Kind::Stop => {
@@ -580,7 +580,7 @@ impl World {
             let server = self.servers.get_mut(&id).expect("the node exists");
             server.paused_until = Instant::ZERO;
             server.kill_after = None;
-            server.stumble = None;
+            server.mid_turn_pause = None;
             server.is_held = false;
             server.disk.with(|state| {
                 state.latency.1 = state.latency.1.min(most).max(state.latency.0);

@@ -13,7 +13,7 @@ use crate::proto::message::{Message, Packet};
 use crate::sim::script::{Fault, Kind, Script};
 use crate::sim::world::network::Host;
 use crate::sim::world::process::Stage;
-use crate::sim::world::server::Stumble;
+use crate::sim::world::server::MidTurnPause;
 use crate::sim::world::{Event, World};
 use crate::types::ServerId;
 
@@ -93,7 +93,7 @@ impl World {
     }
 
     /// Pauses a node in the middle of its next turn, and injects `meanwhile` during the pause.
-    pub(crate) fn stumble(
+    pub(crate) fn pause_mid_turn(
         &mut self,
         id: ServerId,
         ms: u64,
@@ -106,7 +106,8 @@ impl World {
             _ => Stage::Decided,
         };
         let server = self.servers.get_mut(&id).expect("the node exists");
-        server.stumble = Some(Stumble { stage, pause: Duration::from_millis(ms), meanwhile });
+        server.mid_turn_pause =
+            Some(MidTurnPause { stage, pause: Duration::from_millis(ms), meanwhile });
         server.process.is_some()
     }
 
@@ -127,7 +128,7 @@ impl World {
             0 => Duration::from_millis(ms).saturating_sub(path),
             _ => Duration::ZERO,
         };
-        self.stumble(voter, ms, stage, vec![(end, cut(leader, voter))])
+        self.pause_mid_turn(voter, ms, stage, vec![(end, cut(leader, voter))])
     }
 
     /// The leader of a three-node cluster and its followers, in the order chosen by `place`.

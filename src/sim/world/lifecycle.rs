@@ -293,7 +293,7 @@ impl World {
         server.turn_at = None;
         server.paused_until = Instant::ZERO;
         server.kill_after = None;
-        server.stumble = None;
+        server.mid_turn_pause = None;
         // Any blocking operation ends with the process.
         let turn = Duration::from_micros(self.script.settings.turn_us);
         server.busy_until = server.busy_until.min(self.now.after(turn));

@@ -59,7 +59,7 @@ pub(crate) struct Saved {
 }
 
 /// A planned pause in the middle of a turn.
-pub(crate) struct Stumble {
+pub(crate) struct MidTurnPause {
     /// Where to pause. `Polled` waits for a poll that reports data from a peer.
     pub stage: Stage,
     pub pause: Duration,
@@ -81,7 +81,7 @@ pub(crate) struct Server {
     /// The process dies after this many effects and outputs of its next turn.
     pub kill_after: Option<usize>,
     /// A pending mid-turn pause.
-    pub stumble: Option<Stumble>,
+    pub mid_turn_pause: Option<MidTurnPause>,
     /// The newest boot of its directory.
     pub boot: Boot,
     /// The peers' incarnations and boots, as recorded in its meta file.
@@ -139,7 +139,7 @@ impl Server {
             busy_until: Instant::ZERO,
             paused_until: Instant::ZERO,
             kill_after: None,
-            stumble: None,
+            mid_turn_pause: None,
             boot: Boot::ZERO,
             met: BTreeMap::new(),
             saved: None,

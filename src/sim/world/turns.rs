@@ -10,7 +10,7 @@ use rand::RngExt;
 use super::drive::State;
 use super::network::{Host, StreamId};
 use super::process::{Output, PendingInput, Stage};
-use super::server::Stumble;
+use super::server::MidTurnPause;
 use super::{Event, World};
 use crate::limits;
 use crate::node::Effect;
@@ -75,12 +75,12 @@ impl World {
         let (pm, most) = (settings.stumble_pm, settings.stumble_ms.max(1));
         let server = self.servers.get_mut(&id).expect("the node exists");
         let process = server.process.as_mut().expect("the node is running during its turn");
-        let is_awaited = |stumble: &mut Stumble| {
-            stumble.stage == stage && (stage != Stage::Polled || process.has_peer_data())
+        let is_awaited = |planned: &mut MidTurnPause| {
+            planned.stage == stage && (stage != Stage::Polled || process.has_peer_data())
         };
-        let stumble = server.stumble.take_if(is_awaited);
-        let pause = match &stumble {
-            Some(stumble) => stumble.pause,
+        let planned = server.mid_turn_pause.take_if(is_awaited);
+        let pause = match &planned {
+            Some(planned) => planned.pause,
             None if pm == 0 || self.is_healing => return false,
             None if self.random.random_range(0..1000) >= pm => return false,
             None => Duration::from_micros(self.random.random_range(1..=most * 1000)),
@@ -89,7 +89,7 @@ impl World {
         server.busy_until = self.now.after(pause);
         self.count_fault("stands-still-in-turn");
         self.trace(|| format!("n{id} stands still for {pause:?}: {stage:?}"));
-        for (delay, fault) in stumble.into_iter().flat_map(|stumble| stumble.meanwhile) {
+        for (delay, fault) in planned.into_iter().flat_map(|planned| planned.meanwhile) {
             self.schedule(delay, Event::Inject { fault });
         }
         self.wake(id, self.now);

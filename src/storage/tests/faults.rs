@@ -318,14 +318,14 @@ fn full_disk_is_reported_keeps_a_reserve_and_recovers() {
     let (mut storage, _) = open(&disk).unwrap();
     // 1. Append until space is scarce.
     let mut seq = 0;
-    while storage.room() == DiskSpace::Ample {
+    while storage.log_space() == DiskSpace::Ample {
         seq += 1;
         persist(&mut storage, seq, &write(vec![entry(seq, 1, 3000)], 1));
         assert!(seq < 100);
     }
-    assert_eq!(storage.room(), DiskSpace::Scarce);
+    assert_eq!(storage.log_space(), DiskSpace::Scarce);
     // 2. Small entries such as deletions, and terms and votes, still fit.
-    while storage.room() == DiskSpace::Scarce {
+    while storage.log_space() == DiskSpace::Scarce {
         seq += 1;
         persist(&mut storage, seq, &write(vec![entry(seq, 1, 50)], 1));
     }
@@ -334,28 +334,28 @@ fn full_disk_is_reported_keeps_a_reserve_and_recovers() {
         seq += 1;
         persist(&mut storage, seq, &write(vec![], term));
     }
-    assert_eq!(storage.room(), DiskSpace::Exhausted);
-    storage.retry_room();
-    assert_eq!(storage.room(), DiskSpace::Exhausted);
+    assert_eq!(storage.log_space(), DiskSpace::Exhausted);
+    storage.retry_allocation();
+    assert_eq!(storage.log_space(), DiskSpace::Exhausted);
     // 3. A full directory reopens, and promptly reports that it is full.
     drop(storage);
     let (mut storage, recovered) = open(&disk).unwrap();
     assert_eq!(recovered.entries.len() as u64, entries);
     assert_eq!(recovered.hard_state.current_term, Term(29));
-    assert_eq!(storage.room(), DiskSpace::Exhausted);
+    assert_eq!(storage.log_space(), DiskSpace::Exhausted);
     // 4. A write that doesn't fit waits, and nothing fails.
     storage.append(WalSeq(1), &write(vec![entry(entries + 1, 29, 60_000)], 29));
     storage.submit().unwrap();
     assert_eq!(storage.complete().unwrap(), None);
     // 5. Once space is available, the write completes and the state returns to ample.
     disk.0.borrow_mut().capacity = None;
-    storage.retry_room();
+    storage.retry_allocation();
     let mut durable = None;
     for _ in 0..10 {
         durable = durable.or(storage.complete().unwrap());
     }
     assert_eq!(durable, Some(WalSeq(1)));
-    assert_eq!(storage.room(), DiskSpace::Ample);
+    assert_eq!(storage.log_space(), DiskSpace::Ample);
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn rename_on_a_full_disk_is_retried_and_not_fatal() {
     disk.0.borrow_mut().is_directory_full = true;
     // 1. The log continues without an error to the end of the existing segments.
     let mut written = 0;
-    while storage.room() == DiskSpace::Ample {
+    while storage.log_space() == DiskSpace::Ample {
         commit(&mut storage, &mut model, 1).unwrap();
         written += 1;
         assert!(written < 1000, "the next segment was never needed");
@@ -37,14 +37,14 @@ fn rename_on_a_full_disk_is_retried_and_not_fatal() {
     disk.0.borrow_mut().auto_complete = false;
     let mut asked = 0;
     for _ in 0..3 {
-        storage.retry_room();
+        storage.retry_allocation();
         while !disk.0.borrow().in_flight.is_empty() {
-            assert_ne!(storage.room(), DiskSpace::Ample);
+            assert_ne!(storage.log_space(), DiskSpace::Ample);
             disk.finish(0);
             storage.complete().unwrap();
             asked += 1;
         }
-        assert_ne!(storage.room(), DiskSpace::Ample);
+        assert_ne!(storage.log_space(), DiskSpace::Ample);
     }
     assert!(asked >= 3, "each retry started a segment");
     disk.0.borrow_mut().auto_complete = true;
@@ -56,9 +56,9 @@ fn rename_on_a_full_disk_is_retried_and_not_fatal() {
     assert_eq!(temporary_files(&disk.image()), 0, "abandoned files are removed");
     // 4. Once there is space, both succeed.
     disk.0.borrow_mut().is_directory_full = false;
-    storage.retry_room();
+    storage.retry_allocation();
     settle(&mut storage, &mut model).unwrap();
-    assert_eq!(storage.room(), DiskSpace::Ample);
+    assert_eq!(storage.log_space(), DiskSpace::Ample);
     for _ in 0..40 {
         commit(&mut storage, &mut model, 1).unwrap();
     }
@@ -140,19 +140,19 @@ fn zero_fill_without_space_reports_a_full_disk_and_is_not_fatal() {
     // 1. Zero fills fail: the log uses its reserved space and reports a full disk.
     disk.0.borrow_mut().zeros_fail = Some(28);
     let mut written = 0;
-    while storage.room() == DiskSpace::Ample {
+    while storage.log_space() == DiskSpace::Ample {
         commit(&mut storage, &mut model, 1).unwrap();
         written += 1;
         assert!(written < 1000, "a zero fill was never needed");
     }
-    storage.retry_room();
+    storage.retry_allocation();
     settle(&mut storage, &mut model).unwrap();
-    assert_ne!(storage.room(), DiskSpace::Ample, "the retry failed too");
+    assert_ne!(storage.log_space(), DiskSpace::Ample, "the retry failed too");
     // 2. Space becomes available.
     disk.0.borrow_mut().zeros_fail = None;
-    storage.retry_room();
+    storage.retry_allocation();
     settle(&mut storage, &mut model).unwrap();
-    assert_eq!(storage.room(), DiskSpace::Ample);
+    assert_eq!(storage.log_space(), DiskSpace::Ample);
     for _ in 0..40 {
         commit(&mut storage, &mut model, 1).unwrap();
     }

@@ -344,7 +344,7 @@ impl Writer {
     }
 
     /// The free space left for the log.
-    pub fn room(&self) -> LogSpace {
+    pub fn log_space(&self) -> LogSpace {
         if !self.preallocator.is_starved() {
             return DiskSpace::Ample.into();
         }
@@ -372,7 +372,7 @@ impl Writer {
     }
 
     /// Retries allocation on a full disk.
-    pub fn retry_room(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
+    pub fn retry_allocation(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
         if !self.preallocator.is_starved() {
             return Ok(());
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftkv::node::Role;
-use raftkv::proto::batch::{Batch, Standing};
+use raftkv::proto::batch::{Batch, BatchStatus};
 use raftkv::proto::message::{GrowthRefusal, Message};
 use raftkv::types::{Incarnation, Instant};
 
@@ -144,7 +144,7 @@ fn timed_out_batch_returns_indoubt_and_is_resent_empty_with_same_number() {
     let sent = world.forwarded(3);
     let emptied = Batch::decode(&sent[0]).expect("a batch");
     assert_eq!((emptied.id.seq.0, emptied.len()), (1, 0));
-    assert_eq!(emptied.standing, Standing::GivenUp);
+    assert_eq!(emptied.standing, BatchStatus::GivenUp);
     assert_eq!(seq(&sent[1]), 2);
 
     // 3. Whichever copy the log holds first counts: here the emptied one.
@@ -227,7 +227,7 @@ fn batch_emptied_by_the_leader_for_full_disk_fails_its_writes() {
     world.request(1, "SET a 1;GET a;DEL b");
     let batches = world.forwarded(2);
     let batch = Batch::decode(&batches[0]).expect("a batch");
-    world.commit(&[batch.emptied(Standing::RefusedDisk)]);
+    world.commit(&[batch.emptied(BatchStatus::RefusedDisk)]);
     let replies = world.replies(1);
     assert!(replies[0].starts_with("-MISCONF "), "{replies:?}");
     assert_eq!(replies[1], "$-1");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raftkv::limits;
 use raftkv::node::Input;
-use raftkv::proto::batch::{Batch, Standing};
+use raftkv::proto::batch::{Batch, BatchStatus};
 use raftkv::proto::message::{Message, ReadId, RequestVote};
 use raftkv::types::DiskSpace;
 use raftkv::types::{Boot, Term};
@@ -53,12 +53,12 @@ fn leader_appends_growing_batch_emptied_while_growth_is_refused() {
     leader.fill_all(DiskSpace::Scarce);
     leader.receive(3, Message::Forward { batch: foreign_batch("SET a 1") });
     leader.receive(3, Message::Forward { batch: foreign_batch("DEL a") });
-    let standings: Vec<Standing> = leader
+    let statuses: Vec<BatchStatus> = leader
         .logged()
         .iter()
         .map(|payload| Batch::decode(payload).expect("a batch").standing)
         .collect();
-    assert_eq!(standings, [Standing::RefusedDisk, Standing::Whole]);
+    assert_eq!(statuses, [BatchStatus::RefusedDisk, BatchStatus::Whole]);
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub struct World {
     pub log: Vec<Entry>,
     pub refuses_growth: Option<GrowthRefusal>,
     /// The free log space that the other nodes report.
-    pub others_room: DiskSpace,
+    pub others_space: DiskSpace,
     /// The newest round that this node has begun as a leader.
     pub round_begun: ReadRound,
     written: WalSeq,
@@ -106,7 +106,7 @@ impl World {
             disk_works: true,
             log: vec![bootstrap_entry()],
             refuses_growth: None,
-            others_room: DiskSpace::Ample,
+            others_space: DiskSpace::Ample,
             round_begun: ReadRound::ZERO,
             written: WalSeq::ZERO,
             sent: Vec::new(),
@@ -189,18 +189,18 @@ impl World {
         let response = AppendEntriesResponse {
             term: raft.current_term(),
             read_round: self.round_begun,
-            room: self.others_room,
+            room: self.others_space,
             outcome: AppendOutcome::Match { match_index: raft.log().last_index() },
         };
         self.receive(server, Message::AppendEntriesResponse(response));
     }
 
     /// Sets the free log space of every node.
-    pub fn fill_all(&mut self, room: DiskSpace) {
-        self.others_room = room;
+    pub fn fill_all(&mut self, space: DiskSpace) {
+        self.others_space = space;
         self.confirm_as(2);
         self.confirm_as(3);
-        self.input(Input::LogRoom { room: room.into() });
+        self.input(Input::LogRoom { room: space.into() });
         self.turn();
     }
 
@@ -526,7 +526,7 @@ impl World {
         let response = AppendEntriesResponse {
             term: self.node.raft().current_term(),
             read_round: ReadRound::ZERO,
-            room: self.others_room,
+            room: self.others_space,
             outcome: AppendOutcome::Match { match_index: LogIndex::ZERO },
         };
         self.receive(peer, Message::AppendEntriesResponse(response));

@@ -81,9 +81,9 @@ pub(crate) fn preview(
     let ranks = elements(store, &tree);
     let rows = tree.iter(store, ranks.clone(), false).take(PREVIEW_ROWS);
     let rows = rows.filter(|(key, _)| !tree.is_expired(store, key)).take_while(|(key, value)| {
-        let has_room = bytes < PREVIEW_BYTES;
+        let is_within_budget = bytes < PREVIEW_BYTES;
         bytes += key.len() + value.len();
-        has_room
+        is_within_budget
     });
     let rows = rows.map(|(key, value)| {
         Reply::Array(match tree.kind {

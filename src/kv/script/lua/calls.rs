@@ -67,7 +67,7 @@ fn encode(shared: &Shared, mut words: Words) -> Result<std::result::Result<Reque
             (_, Some(number)) => push_arg(&mut encoded, format_double(number).as_bytes()),
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }
-        if encoded.len() > shared.room.get() {
+        if encoded.len() > shared.budget_bytes.get() {
             return Err(budget::exceed(Halt::Effects));
         }
         if encoded.len() > 64 * 1024 {

@@ -331,12 +331,12 @@ impl Interpreter {
         };
         self.lua.set_memory_limit(0)?;
         if job.is_loading {
-            return values::registrations(&result, shared.room.get());
+            return values::registrations(&result, shared.budget_bytes.get());
         }
         values::Encoder {
             is_resp3: job.is_resp3,
             has_resp3_booleans: shared.is_resp3.get(),
-            room: shared.room.get(),
+            budget_bytes: shared.budget_bytes.get(),
             out: Vec::new(),
         }
         .finish(&result)

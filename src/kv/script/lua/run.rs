@@ -46,7 +46,7 @@ pub(super) struct Shared {
     pub heap_limit: Cell<usize>,
     pub collect_at: Cell<usize>,
     /// The limit on one command's arguments, and on the reply.
-    pub room: Cell<usize>,
+    pub budget_bytes: Cell<usize>,
     /// Whether `redis.setresp(3)` is in force.
     pub is_resp3: Cell<bool>,
     pub random: RefCell<Option<Rng>>,
@@ -98,7 +98,7 @@ impl Run {
             .unwrap_or_else(|| Interpreter::new().expect("the sandbox loads"));
         let shared = Rc::new(Shared {
             memory_bytes: script.memory_bytes.into(),
-            room: script.room.into(),
+            budget_bytes: script.budget_bytes.into(),
             random: Some(Rng::new(script.seed)).into(),
             ..Shared::default()
         });

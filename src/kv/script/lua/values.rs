@@ -116,7 +116,7 @@ fn take(lua: &Lua, rest: &mut &[u8], is_resp3: bool) -> mlua::Result<Value> {
 
 /// Converts the result of sandbox.lua's `load_libraries`: an error, or a list of lists in which
 /// `false` stands for nil.
-pub fn registrations(result: &Value, mut room: usize) -> mlua::Result<Reply> {
+pub fn registrations(result: &Value, mut budget_bytes: usize) -> mlua::Result<Reply> {
     let Value::Table(libraries) = result else {
         return Ok(error(&result.as_string().map_or(Vec::new(), |text| text.as_bytes().to_vec())));
     };
@@ -125,7 +125,7 @@ pub fn registrations(result: &Value, mut room: usize) -> mlua::Result<Reply> {
         let Value::String(text) = value? else { return Ok(Reply::Nil) };
         let (size, exceeded) =
             (size_of::<Reply>() + text.as_bytes().len(), || budget::exceed(Halt::Effects));
-        room = room.checked_sub(size).ok_or_else(exceeded)?;
+        budget_bytes = budget_bytes.checked_sub(size).ok_or_else(exceeded)?;
         Ok(Reply::bulk(&text.as_bytes()))
     };
     let libraries = libraries.sequence_values::<Table>().map(|library| {
@@ -138,7 +138,7 @@ pub fn registrations(result: &Value, mut room: usize) -> mlua::Result<Reply> {
 pub struct Encoder {
     pub is_resp3: bool,
     pub has_resp3_booleans: bool,
-    pub room: usize,
+    pub budget_bytes: usize,
     pub out: Vec<u8>,
 }
 
@@ -153,7 +153,7 @@ impl Encoder {
 
     fn push(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
         budget::tick()?;
-        if self.out.len() > self.room {
+        if self.out.len() > self.budget_bytes {
             return Err(budget::exceed(Halt::Effects));
         }
         let reply = match value {

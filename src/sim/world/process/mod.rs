@@ -141,7 +141,7 @@ pub(crate) struct Process {
     /// The incarnations and boots seen in peers' hellos, for the world to record.
     pub met: Vec<(ServerId, (Incarnation, Boot))>,
     disk_ready: bool,
-    room: LogSpace,
+    log_space: LogSpace,
     observe_at: Instant,
     stop: Option<Instant>,
     /// A peer has seen a later boot of this directory.
@@ -198,7 +198,7 @@ impl Process {
             has_submitted: false,
             met: Vec::new(),
             disk_ready: true,
-            room: DiskSpace::Ample.into(),
+            log_space: DiskSpace::Ample.into(),
             observe_at: now,
             stop: None,
             is_old_copy: false,
@@ -368,8 +368,8 @@ impl Process {
 
     fn observe(&mut self, now: Instant) {
         self.observe_at = now.after(limits::OBSERVE_INTERVAL);
-        if self.room.is_starved() {
-            self.storage.retry_room();
+        if self.log_space.is_starved() {
+            self.storage.retry_allocation();
             self.disk_ready = true;
         }
         let facts = Facts { storage_engine: self.storage.engine().0, ..Facts::default() };
@@ -484,9 +484,9 @@ impl Process {
     }
 
     /// Sets the free space in each peer connection's send buffer.
-    pub fn set_send_space(&mut self, room: impl Fn(StreamId) -> usize) {
+    pub fn set_send_space(&mut self, free_bytes: impl Fn(StreamId) -> usize) {
         for (stream, link) in &mut self.peers {
-            link.send_space = room(*stream);
+            link.send_space = free_bytes(*stream);
         }
     }
 

@@ -77,10 +77,10 @@ impl Steps for Process {
         driver::align(&mut self.node, &mut self.storage);
         self.update_dials(now);
         self.maintain_connections(now);
-        let room = self.storage.room();
-        if room != self.room {
-            self.room = room;
-            self.handle(Input::LogRoom { room });
+        let space = self.storage.log_space();
+        if space != self.log_space {
+            self.log_space = space;
+            self.handle(Input::LogRoom { room: space });
         }
         if turn::is_due(self.looked_at, |then| self.node.deadline(then)) {
             let wall = self.wall;
