@@ -5,7 +5,7 @@
 //! and [`flush_outputs`]. The points at which the clock is read keep leader leases safe
 //! (dissertation §6.4.1).
 
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Instant;
 
 /// The steps of a turn, as implemented by a driver.

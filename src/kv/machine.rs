@@ -21,7 +21,7 @@ use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::part::Part;
 use crate::proto::reply::Reply;
 use crate::proto::snapshot::{ClusterRecord, Section, SnapshotEnd, SnapshotHeader, SnapshotRecord};
-use crate::testing::{Defect, Mutation, has_defect, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{
     ClusterId, ClusterTime, CommandSet, Lineage, LogIndex, Revision, SnapshotId, Term,
 };
@@ -141,7 +141,7 @@ impl StateMachine {
 
     /// The entry that a snapshot taken now ends with, and the digest after it.
     pub(crate) fn snapshot_point(&self) -> (SnapshotId, u64) {
-        let staged = self.staged.as_ref().filter(|_| !has_defect(Defect::SnapshotDropsParts));
+        let staged = self.staged.as_ref().filter(|_| !is_on(Mutation::SnapshotDropsParts));
         staged.map_or_else(|| (self.last, self.digest()), |staged| staged.before)
     }
 
@@ -245,7 +245,7 @@ impl StateMachine {
             identity: self.identity,
             wall_offset: self.store.wall_offset,
             has_users: !self.store.users().is_empty(),
-            memory_limit: match has_defect(Defect::SnapshotDropsMemoryLimit) {
+            memory_limit: match is_on(Mutation::SnapshotDropsMemoryLimit) {
                 true => 0,
                 false => self.store.memory_limit,
             },

@@ -6,7 +6,7 @@
 use super::backend::Backend;
 use super::clients::Client;
 use crate::proto::message::GrowthRefusal;
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Instant;
 
 #[derive(Debug, Default)]
@@ -61,9 +61,7 @@ impl Backend {
             let (logged, own) = (store.memory_limit, self.memory_limit());
             let log_decides = client.writing > 0 && logged > 0 && (own == 0 || logged <= own)
                 || client.mark.is_some() && store.is_full();
-            *refusal == GrowthRefusal::Disk
-                || !log_decides
-                || has_defect(Defect::OomIgnoresPipeline)
+            *refusal == GrowthRefusal::Disk || !log_decides || is_on(Mutation::OomIgnoresPipeline)
         })
     }
 

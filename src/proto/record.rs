@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::limits;
 use crate::proto::entry::{Entry, EntryKind, HardState};
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{Boot, ClusterTime, LogIndex, ServerId, SnapshotId, Term};
 
 /// Bytes before a record's payload.

@@ -9,7 +9,7 @@
 //! while followers forward writes, and not while it is asked for lease reads.
 
 use super::server::{Raft, Role};
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{DiskSpace, Instant, LogIndex, ServerId, Term};
 
 /// A leader's announcements in its term.
@@ -42,7 +42,7 @@ impl Raft {
     pub(crate) fn take_announcement(&mut self, now: Instant) -> Option<(LogIndex, Vec<ServerId>)> {
         let Role::Leader(leading) = &self.role else { return None };
         let Announcements { index: announced, wanted_until, paused_until } = leading.announcements;
-        let synced = match has_defect(Defect::AnnouncesBeforeSync) {
+        let synced = match is_on(Mutation::AnnouncesBeforeSync) {
             true => self.log.last_index(),
             false => self.durability.durable_index(),
         };
@@ -56,7 +56,7 @@ impl Raft {
         // Reads would wait in vain for entries that a full or lagging follower cannot acknowledge.
         let partners = leading.followers.iter().filter(|(id, progress)| {
             let is_quorum = self.membership().is_quorum(|voter| voter == self.id || voter == **id);
-            (is_quorum || has_defect(Defect::AnnouncesToMinority))
+            (is_quorum || is_on(Mutation::AnnouncesToMinority))
                 && progress.room == DiskSpace::Ample
                 && progress.next_index > synced
                 && !progress.is_probed()
@@ -92,7 +92,7 @@ impl Raft {
     /// On a leader, the last entry that any node may consider committed.
     pub(super) fn read_index(&self) -> LogIndex {
         match &self.role {
-            Role::Leader(leading) if !has_defect(Defect::ReadIgnoresAnnouncement) => {
+            Role::Leader(leading) if !is_on(Mutation::ReadIgnoresAnnouncement) => {
                 self.commit_index.max(leading.announcements.index)
             }
             _ => self.commit_index,

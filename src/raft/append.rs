@@ -13,7 +13,8 @@ use crate::proto::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, InstallOutcome, InstallSnapshotResponse,
     Message,
 };
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{
     ClusterTime, DiskSpace, Instant, LogIndex, ReadRound, ServerId, SnapshotId, Term,
 };

@@ -11,7 +11,8 @@ use std::time::Duration;
 use super::membership::{Member, Membership};
 use super::progress::Progress;
 use super::server::{Raft, Role};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{Incarnation, Instant, LogIndex, ServerId};
 
 /// For how many election timeouts the leader tries to notify a removed member of its removal.

@@ -11,7 +11,8 @@ use super::server::{Raft, Role};
 use crate::limits;
 use crate::proto::admin::Addresses;
 use crate::proto::entry::EntryKind;
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{Incarnation, Instant, LogIndex, ServerId};
 
 /// A membership change. Requesting a change that is already in effect succeeds and does nothing.

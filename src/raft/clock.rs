@@ -14,7 +14,8 @@
 use std::time::Duration;
 
 use crate::proto::lag_note::WallOffset;
-use crate::testing::{Defect, Mark, Mutation, has_defect, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, Term, WallClock};
 
 /// A leader slews towards its wall clock by one part in this many (0.05%).
@@ -169,7 +170,7 @@ impl ClusterClock {
     /// Adopts the offset and the lag at the end of the log that was recovered at startup.
     pub(crate) fn recover_offset(&mut self, index: LogIndex, offset: WallOffset) {
         self.set_offset(index, offset.ms);
-        if !has_defect(Defect::RestartIgnoresLag) {
+        if !is_on(Mutation::RestartIgnoresLag) {
             self.recovered_lag_ms = offset.lag_ms;
         }
     }
@@ -217,7 +218,7 @@ impl ClusterClock {
         (index, term): (LogIndex, Term),
     ) -> Option<ClusterTime> {
         // An empty log has no TTL, and no clock to continue.
-        if index == LogIndex::ZERO || has_defect(Defect::ClockFromAnyTerm) {
+        if index == LogIndex::ZERO || is_on(Mutation::ClockFromAnyTerm) {
             return self.estimate(now);
         }
         self.has_timestamp().then(|| self.continuation(now, index, term).unwrap_or_default())

@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::proto::entry::{Entry, HardState, LogWrite};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{Instant, LogIndex, SnapshotId, WalSeq};
 
 /// A write that was handed to the driver and has not been reported durable yet.

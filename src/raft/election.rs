@@ -36,7 +36,8 @@ use crate::limits;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::EntryKind;
 use crate::proto::message::{Message, RequestVote, Vote};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, Incarnation, Instant, LogIndex, ServerId, Term, WallClock};
 
 /// The range of the random delay between losing the leader's connection and the first pre-vote. It

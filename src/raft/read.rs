@@ -6,7 +6,7 @@
 //! moment therefore covers every write that was acknowledged before the read.
 
 use super::server::{Raft, Role};
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{Instant, LogIndex, ReadRound, ServerId};
 
 /// The lease's length as a percentage of the minimum election timeout. The margin allows for clocks

@@ -15,7 +15,8 @@ use super::transfer::Transfer;
 use crate::limits;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Message};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, ReadRound, ServerId, Term};
 
 /// A leader's state for its term.

@@ -15,7 +15,8 @@ use super::membership::Membership;
 use super::server::{Raft, Role};
 use crate::limits;
 use crate::proto::message::{InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, ServerId, SnapshotId, Term};
 
 /// A snapshot that is durable under its final name.

@@ -5,55 +5,14 @@
 
 pub use super::run::INVARIANTS;
 use super::run::{Failure, run_seed};
-use crate::testing::defect;
-use crate::testing::mutation::{self, Mutation};
+use crate::testing::bugs::{self, Mutation};
+use crate::testing::compat;
 
-/// A rule that can be broken: a [`Mutation`], or one of those that were added after its release.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Mutant(Rule);
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Rule {
-    Released(Mutation),
-    /// A position in `defect::ALL`.
-    Later(usize),
-}
-
-impl Mutant {
-    /// Every rule.
-    pub fn all() -> impl Iterator<Item = Mutant> {
-        let released = Mutation::ALL.iter().copied().map(Rule::Released);
-        released.chain((0..defect::ALL.len()).map(Rule::Later)).map(Mutant)
-    }
-
-    /// Its name in tables.
-    pub fn name(self) -> &'static str {
-        match self.0 {
-            Rule::Released(mutation) => mutation.name(),
-            Rule::Later(position) => defect::ALL[position].1,
-        }
-    }
-
-    /// A description of the bug that it introduces.
-    pub fn what(self) -> &'static str {
-        match self.0 {
-            Rule::Released(mutation) => mutation.what(),
-            Rule::Later(position) => defect::ALL[position].2,
-        }
-    }
-
-    /// Runs something on this thread with the rule broken.
-    pub fn with<T>(self, run: impl FnOnce() -> T) -> T {
-        match self.0 {
-            Rule::Released(mutation) => mutation::with(Some(mutation), run),
-            Rule::Later(position) => defect::with(defect::ALL[position].0, run),
-        }
-    }
-
-    /// Runs `seeds` with the rule broken until one fails; `None` if it survives them all.
+impl Mutation {
+    /// Runs `seeds` with this mutation enabled until one fails; `None` if it survives them all.
     pub fn hunt(self, seeds: impl IntoIterator<Item = u64>) -> Option<Caught> {
         seeds.into_iter().zip(1..).find_map(|(seed, runs)| {
-            let failure = self.with(|| run_seed(seed)).err()?;
+            let failure = bugs::with(Some(self), || run_seed(seed)).err()?;
             (!failure.what.contains(UNDECIDED)).then_some(Caught { seed, runs, failure })
         })
     }
@@ -70,9 +29,10 @@ pub struct Caught {
     pub failure: Failure,
 }
 
-/// Runs `seeds` with a rule broken until one fails; `None` where the mutation survives them all.
-pub fn hunt(mutation: Mutation, seeds: impl IntoIterator<Item = u64>) -> Option<Caught> {
-    Mutant(Rule::Released(mutation)).hunt(seeds)
+/// The released form of [`Mutation::hunt`].
+#[doc(hidden)]
+pub fn hunt(mutation: compat::Mutation, seeds: impl IntoIterator<Item = u64>) -> Option<Caught> {
+    mutation.to_internal().hunt(seeds)
 }
 
 /// The text that marks a search without a verdict.

@@ -11,7 +11,7 @@ use super::Options;
 use super::error::{DiskError, StorageError};
 use super::io::disk::{Disk, FileKind, Open};
 use crate::limits;
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{
     Boot, ClusterId, Divergence, Identity, Incarnation, Lineage, LogIndex, Nonce, ServerId,
 };

@@ -49,7 +49,7 @@ use crate::config::SyncMode;
 use crate::limits;
 use crate::proto::entry::{LogWrite, Recovered};
 use crate::proto::stored_log::RecoveredPrefix;
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{
     Boot, ClusterId, Divergence, Identity, Lineage, LogIndex, LogSpace, Nonce, ServerId,
     SnapshotId, SnapshotKind, WalSeq,

@@ -30,7 +30,8 @@ use crate::limits;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::record::Body;
 use crate::raft::membership::{Member, Membership};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{Boot, Divergence, Incarnation, LogIndex, ServerId};
 
 /// The subdirectories that a quarantine moves.

@@ -50,7 +50,8 @@ use crate::limits;
 use crate::proto::entry::{Entry, HardState};
 use crate::proto::record::RecordError;
 use crate::proto::stored_log::RecoveredPrefix;
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{Boot, LogIndex, SnapshotId};
 
 /// A recovered log's contents and write position.

@@ -2,13 +2,16 @@
 //! coverage marks on rare branches.
 //!
 //! Both sit in the real code path but need the cargo feature `testing`, which `cargo test` enables
-//! and shipped builds do not. Without it, [`is_on`] is constant and [`reached`] is empty. Their
-//! state is per thread, like a simulated run.
+//! and shipped builds do not. Without it, [`bugs::is_on`] is constant and [`reached`] is empty.
+//! Their state is per thread, like a simulated run.
 
-pub(crate) mod defect;
+pub mod bugs;
+#[doc(hidden)]
+pub mod compat;
 pub mod mark;
-pub mod mutation;
 
-pub(crate) use defect::{Defect, has_defect};
+pub(crate) use bugs::{Mutation as Defect, is_on as has_defect};
+// Released paths. Code in this repository imports from `bugs` instead.
+#[doc(hidden)]
+pub use compat::{self as mutation, Mutation, is_on};
 pub use mark::{Mark, reached};
-pub use mutation::{Mutation, is_on};

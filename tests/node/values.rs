@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use raftkv::proto::reply_decoder::Value;
-use raftkv::sim::mutants::Mutant;
 use raftkv::sim::script::Settings;
 use raftkv::sim::{Cluster, Connection};
+use raftkv::testing::bugs::{self, Mutation};
 use raftkv::types::ServerId;
 
 pub fn bulk(text: &str) -> Value {
@@ -66,6 +66,7 @@ pub fn ask(cluster: &mut Cluster, connection: Connection, lines: &[&str]) -> Vec
 
 /// Checks that a test fails with the named mutation, and so tests what it claims to.
 pub fn assert_fails_with(mutation: &str, test: impl FnOnce() + std::panic::UnwindSafe) {
-    let mutant = Mutant::all().find(|mutant| mutant.name() == mutation).expect("a known mutation");
-    assert!(std::panic::catch_unwind(|| mutant.with(test)).is_err(), "{mutation} goes unnoticed");
+    let mutant = Mutation::named(mutation).expect("a known mutation");
+    let result = std::panic::catch_unwind(|| bugs::with(Some(mutant), test));
+    assert!(result.is_err(), "{mutation} goes unnoticed");
 }

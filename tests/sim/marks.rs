@@ -11,7 +11,8 @@
 use std::collections::BTreeMap;
 
 use raftkv::sim::{self, script::Script};
-use raftkv::testing::{Mark, Mutation, mark, mutation};
+use raftkv::testing::bugs::{self, Mutation};
+use raftkv::testing::{Mark, mark};
 
 /// The seeds of `tests/sim/mod.rs`, plus three from a sweep: a multi-record write is torn, a leader
 /// empties a batch that would grow the store, and a snapshot is corrupted during its transfer.
@@ -104,9 +105,9 @@ fn scripts_fail_with_the_mutations_that_they_name() {
     let mut tried = 0;
     for SavedScript { name, script, fails_with, .. } in scripts() {
         for promised in fails_with {
-            let mutant = Mutation::ALL.iter().find(|mutation| mutation.name() == promised);
+            let mutant = Mutation::named(&promised);
             let mutant = mutant.unwrap_or_else(|| panic!("{name}: no mutation {promised}"));
-            let result = mutation::with(Some(*mutant), || sim::run(&script));
+            let result = bugs::with(Some(mutant), || sim::run(&script));
             assert!(result.is_err(), "{name} no longer fails with {promised}");
             tried += 1;
         }

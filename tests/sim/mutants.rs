@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use raftkv::sim::mutants::{Caught, Mutant, invariant};
+use raftkv::sim::mutants::{Caught, invariant};
 use raftkv::sim::script::Script;
 use raftkv::sim::{run, run_seed, shrink, swarm};
-use raftkv::testing::{Mutation, mutation};
+use raftkv::testing::bugs::{self, Mutation};
 
 /// The number of seeds to try if the recorded one does not catch the mutation.
 const MORE_SEEDS: u64 = 60;
@@ -30,7 +30,7 @@ fn recorded() -> BTreeMap<String, u64> {
 #[ignore = "run by `.ci/extended mutants`"]
 fn every_mutation_is_caught_by_a_seed_that_otherwise_passes() {
     let recorded = recorded();
-    let left = Mutex::new(Mutant::all());
+    let left = Mutex::new(Mutation::ALL.iter().copied());
     let table = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -63,7 +63,7 @@ fn every_mutation_is_caught_by_a_seed_that_otherwise_passes() {
     }
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
     assert!(table.len() >= 15, "too few mutations");
-    let names: Vec<&str> = Mutant::all().map(|mutation| mutation.name()).collect();
+    let names: Vec<&str> = Mutation::ALL.iter().map(|mutation| mutation.name()).collect();
     let unknown: Vec<&String> =
         recorded.keys().filter(|name| !names.contains(&name.as_str())).collect();
     assert!(unknown.is_empty(), "no such mutation: {unknown:?}");
@@ -74,7 +74,7 @@ fn every_mutation_is_caught_by_a_seed_that_otherwise_passes() {
 #[test]
 fn a_failing_seed_shrinks_to_a_script_with_the_same_failure() {
     let seed = recorded()[Mutation::VotesTwice.name()];
-    mutation::with(Some(Mutation::VotesTwice), || {
+    bugs::with(Some(Mutation::VotesTwice), || {
         let script = swarm::script(seed);
         let failure = run(&script).expect_err("the recorded seed fails");
         let (small, _) = shrink::shrink(&script, &failure);

@@ -30,19 +30,20 @@ mod with_mutations {
     use std::sync::Mutex;
     use std::time::{Duration, Instant};
 
-    use raftkv::sim::mutants::{Caught, Mutant, invariant};
+    use raftkv::sim::mutants::{Caught, invariant};
     use raftkv::sim::{Failure, run_seed};
+    use raftkv::testing::bugs::{self, Mutation};
 
     use super::{ExitCode, Path, Range};
 
     /// Calls `run` with the named mutation enabled.
     pub fn with(name: &str, run: impl FnOnce() -> ExitCode) -> ExitCode {
-        let Some(mutation) = Mutant::all().find(|mutation| mutation.name() == name) else {
+        let Some(mutation) = Mutation::named(name) else {
             eprintln!("rkv-sim: unknown mutation '{name}'; available:");
-            Mutant::all().for_each(|m| eprintln!("  {:28} {}", m.name(), m.what()));
+            Mutation::ALL.iter().for_each(|m| eprintln!("  {:28} {}", m.name(), m.what()));
             return ExitCode::from(2);
         };
-        mutation.with(run)
+        bugs::with(Some(mutation), run)
     }
 
     /// Runs the seeds with each mutation (or those whose name contains `only`), then without any.
@@ -52,7 +53,9 @@ mod with_mutations {
         only: Option<&str>,
         record: Option<&Path>,
     ) -> ExitCode {
-        let chosen: Vec<Mutant> = Mutant::all()
+        let chosen: Vec<Mutation> = Mutation::ALL
+            .iter()
+            .copied()
             .filter(|mutation| only.is_none_or(|part| mutation.name().contains(part)))
             .collect();
         println!("{:28} {:>8} {:>6} {:>8}  caught by", "mutation", "seed", "runs", "seconds");
@@ -103,7 +106,7 @@ mod with_mutations {
         });
     }
 
-    fn print_row(mutation: Mutant, found: Option<&Caught>, took: Duration) {
+    fn print_row(mutation: Mutation, found: Option<&Caught>, took: Duration) {
         let (name, seconds) = (mutation.name(), took.as_secs_f64());
         match found {
             Some(Caught { seed, runs, failure }) => {
@@ -125,7 +128,7 @@ mod with_mutations {
     }
 
     /// Formats the file that `tests/sim/mutants.rs` reads.
-    fn recorded(caught: &BTreeMap<Mutant, Option<Caught>>) -> String {
+    fn recorded(caught: &BTreeMap<Mutation, Option<Caught>>) -> String {
         let mut text = String::from(
             "# mutation, a seed that catches it, and by which invariant; written by\n\
              # rkv-sim --mutants --record\n",

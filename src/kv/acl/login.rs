@@ -18,7 +18,7 @@ use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
 use crate::proto::batch::{ACL_CODE, BatchCommand};
 use crate::proto::reply::Reply;
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::CommandSet;
 
 /// Stands for an anonymous client in the log: no name, and [`Proof::NoPassword`].
@@ -45,7 +45,7 @@ impl Proof {
 
     pub fn holds_for(self, user: &User) -> bool {
         user.has_no_password
-            || has_defect(Defect::LoginIsNotConfirmed)
+            || is_on(Mutation::LoginIsNotConfirmed)
             || match self {
                 Proof::NoPassword => false,
                 Proof::File => user.uses_file,
@@ -101,7 +101,7 @@ pub(in crate::kv) fn check_unnamed(
         command = inner;
     }
     let is_named = matches!(Logged::decode(command), Logged::Scoped { .. })
-        || has_defect(Defect::AnonymousWriteUnchecked);
+        || is_on(Mutation::AnonymousWriteUnchecked);
     if is_named || command.code == ACL_CODE || store.command_set() < CommandSet::FIFTH {
         return Ok(None);
     }

@@ -16,7 +16,7 @@ use crate::kv::engine::records::Records;
 use crate::limits;
 use crate::proto::snapshot::{Section, SnapshotEnd, SnapshotHeader, SnapshotRecord};
 use crate::proto::snapshot_encoder::SnapshotEncoder;
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClusterTime, Revision, SnapshotId};
 
 /// The estimated overhead of a queued record beyond its key and value.

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use crate::proto::message::{BatchId, GatewayId};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{BatchSeq, Boot};
 
 /// The decision on a batch.

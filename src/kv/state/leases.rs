@@ -13,7 +13,7 @@ use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::Entry;
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClusterTime, CommandSet, LeaseId};
 
 /// The estimated overhead of a lease, and of an attached key beyond one copy of its bytes.
@@ -391,7 +391,7 @@ impl Store {
             (_, false, _) => (last_entry.plus_ms(tick_ms), limits::LEASE_OUTAGE_MS),
         };
         let outage_ms = entry.time.0.saturating_sub(since.0);
-        if outage_ms < min_outage_ms || has_defect(Defect::LeaseCountsOutage) {
+        if outage_ms < min_outage_ms || is_on(Mutation::LeaseCountsOutage) {
             return;
         }
         let live = self.leases.table.iter().filter(|(_, lease)| lease.deadline > since);

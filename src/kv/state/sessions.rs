@@ -12,7 +12,8 @@ use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::kept_reply::{decode_reply, encode_reply, stable_size_of_encoded};
 use crate::proto::reply::Reply;
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, CommandSet, RequestSeq, SessionId};
 
 /// The decision on a session's command.

@@ -34,7 +34,7 @@ use crate::proto::batch::{
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::part::Part;
 use crate::proto::reply::Reply;
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClusterTime, CommandSet, LogIndex, Term};
 
 /// The size of a batch with its outcomes. The rest of a frame is for their framing.
@@ -128,7 +128,7 @@ impl Trial {
             gateways: machine.gateways.clone(),
             term: machine.last_term(),
             digest: Digest::of_snapshot(machine.digest()),
-            follows_parts: machine.has_staged_parts() && !has_defect(Defect::TrialDropsParts),
+            follows_parts: machine.has_staged_parts() && !is_on(Mutation::TrialDropsParts),
             running: None,
             #[cfg(feature = "testing")]
             fingerprint: machine.store.fingerprint(),

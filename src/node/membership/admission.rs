@@ -10,7 +10,7 @@ use crate::node::replica::Replica;
 use crate::node::status::{Peer, PeersStamp};
 use crate::proto::message::{Envelope, Message};
 use crate::raft::membership::Member;
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{Incarnation, Instant, LogIndex, ServerId};
 
 /// What this node has learned from handshakes about its own admission and about its peers.

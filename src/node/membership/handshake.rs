@@ -10,7 +10,8 @@ use crate::limits;
 use crate::node::notices::Notices;
 use crate::node::replica::Replica;
 use crate::proto::hello::{Hello, HelloRefused, Refusal, Role};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{Identity, Incarnation, Instant, Lineage, LogIndex, ServerId};
 
 /// The result of an accepted handshake.

@@ -13,7 +13,7 @@ use crate::node::replica::Replica;
 use crate::proto::entry::EntryKind;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::raft::membership::Member;
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{CommandSet, Incarnation, Instant, LogIndex, ServerId, Term};
 
 /// The state of the version negotiation.

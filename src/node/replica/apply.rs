@@ -6,7 +6,8 @@ use crate::limits;
 use crate::proto::batch::{Batch, BatchCommand};
 use crate::proto::entry::Entry;
 use crate::proto::reply::Reply;
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, Revision};
 
 /// An entry that is being applied.

@@ -32,7 +32,8 @@ use crate::proto::memory_note;
 use crate::proto::message::{GatewayId, GrowthRefusal};
 use crate::raft::Raft;
 use crate::raft::membership::{Member, Membership};
-use crate::testing::{Defect, Mark, has_defect, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{
     ClusterTime, CommandSet, DiskSpace, Instant, LogIndex, LogSpace, Revision, ServerId, Term,
 };
@@ -159,7 +160,7 @@ impl Replica {
     /// Adopts the state that a snapshot holds.
     pub fn replace_machine(&mut self, machine: StateMachine) {
         self.machine = machine;
-        if has_defect(Defect::SnapshotResetsSettings) {
+        if is_on(Mutation::SnapshotResetsSettings) {
             self.script_settings = ScriptSettings::default();
         }
     }

@@ -21,7 +21,7 @@ use crate::proto::batch::{Batch, BatchKey, BatchStatus, key_of};
 use crate::proto::entry::EntryKind;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::part::Part;
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClusterTime, Instant, LogIndex, Term};
 
 /// Unapplied entries of more bytes than this are waited for instead of replayed.
@@ -271,7 +271,7 @@ impl Replica {
                 return true;
             }
             let payload = self.scripts.pop();
-            match has_defect(Defect::EarlyTimestamp) {
+            match is_on(Mutation::EarlyTimestamp) {
                 true => self.raft.append_at(self.raft.log().last_time(), EntryKind::Batch, payload),
                 false => _ = self.raft.propose(now, EntryKind::Batch, payload),
             }
@@ -326,7 +326,7 @@ impl Replica {
         let until = self.machine.store().work().until(turn_work);
         for index in unapplied {
             let entry = log.entry(index).expect("it was just checked");
-            if !has_defect(Defect::TrialSkipsUnapplied)
+            if !is_on(Mutation::TrialSkipsUnapplied)
                 && !open.trial.replay(&mut self.machine, entry, until)
             {
                 self.scripts.awaits_applied = index;

@@ -12,7 +12,8 @@ use crate::node::effect::Effect;
 use crate::node::notices::Notices;
 use crate::proto::args::Args;
 use crate::proto::entry::{Entry, EntryKind, Recovered};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{CommandSet, SnapshotId};
 
 impl Replica {

@@ -30,7 +30,7 @@ use crate::proto::entry::Entry;
 use crate::proto::snapshot::{SnapshotEnd, SnapshotHeader};
 use crate::raft::Snapshot;
 use crate::raft::membership::Membership;
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClusterTime, Instant, LogIndex, SnapshotId, SnapshotKind};
 
 /// The log bytes that an entry needs in addition to its payload.

@@ -17,7 +17,7 @@ use crate::limits;
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::proto::reply::Protocol;
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClientId, Instant, Revision};
 
 /// The number of a database, followed by the watched prefix.

@@ -10,7 +10,8 @@ use super::segment::{self, FIRST_RECORD, Owner, Segment};
 use crate::limits;
 use crate::storage::error::{DiskError, StorageError};
 use crate::storage::io::disk::{Disk, FileId, Operation, Token};
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 
 /// While writes are this large on average, nothing is filled: writing everything twice would cost
 /// more than the metadata update that it saves.

@@ -16,7 +16,8 @@ use crate::storage::error::{DiskError, StorageError};
 use crate::storage::io::buffer::{BLOCK_BYTES, BlockBuffer};
 use crate::storage::io::disk::{Disk, Operation, Token};
 use crate::storage::recovery::RecoveredLog;
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{Boot, DiskSpace, LogIndex, LogSpace, Term, WalSeq};
 
 /// Bytes reserved at the end of every segment for the `Continues` record and a seal.

@@ -14,7 +14,7 @@ use crate::kv::state::creations::KeyHash;
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::kept_reply::stable_size;
-use crate::testing::{Mutation, is_on};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{CommandSet, Revision};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[

@@ -11,7 +11,7 @@ use crate::kv::engine::records::Records;
 use crate::kv::state::capture::{Capture, Sections, SnapshotProgress};
 use crate::kv::state::history::History;
 use crate::proto::snapshot::{SnapshotEnd, SnapshotHeader, SnapshotRecord};
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::ClusterTime;
 
 impl Store {
@@ -21,7 +21,7 @@ impl Store {
         assert!(self.capture.is_none(), "one snapshot is taken at a time");
         assert_eq!(header.revision, self.revision, "the header must describe this state");
         let creations =
-            self.creations.encode().filter(|_| !has_defect(Defect::SnapshotDropsCreations));
+            self.creations.encode().filter(|_| !is_on(Mutation::SnapshotDropsCreations));
         let sections = Sections::new(creations, self.sessions.captured(), self.leases.captured());
         let capture = Capture::new(header, sections, self.records.len(), out);
         self.capture = Some(Box::new(capture));

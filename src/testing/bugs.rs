@@ -1,16 +1,20 @@
-//! Mutations: each breaks one correctness rule at the place that enforces it.
+//! Deliberate bugs, called mutations. Each breaks one correctness rule where it is enforced.
 //!
 //! They show that the simulator catches bugs: with any one enabled, some seed must fail (`rkv-sim
 //! --mutants`, `tests/sim/mutants.rs`). One is enabled at a time, per thread. Shipped builds
 //! contain none.
+//!
+//! To add one, add it to the list below, check it with [`is_on`] where the rule is enforced, and
+//! record a seed that catches it in `tests/mutants.txt`.
 
 #[cfg(feature = "testing")]
 use std::cell::Cell;
 
 macro_rules! mutations {
     ($($mutation:ident = $name:literal: $what:literal,)*) => {
-        /// A rule that can be broken.
+        /// A deliberate bug.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        #[non_exhaustive]
         pub enum Mutation { $(#[doc = $what] $mutation,)* }
 
         #[cfg(feature = "testing")]
@@ -18,7 +22,12 @@ macro_rules! mutations {
             /// Every mutation.
             pub const ALL: &'static [Mutation] = &[$(Mutation::$mutation,)*];
 
-            /// Its name in tables.
+            /// The mutation with this name, if there is one.
+            pub fn named(name: &str) -> Option<Mutation> {
+                Mutation::ALL.iter().copied().find(|mutation| mutation.name() == name)
+            }
+
+            /// Its name on the `rkv-sim` command line and in `tests/mutants.txt`.
             pub fn name(self) -> &'static str {
                 match self { $(Mutation::$mutation => $name,)* }
             }
@@ -176,6 +185,46 @@ mutations! {
         "A leader activates a command set without checking that all nodes support it.",
     TakesCommandsEarly = "takes-commands-early":
         "A node sends commands to the log before every node supports them.",
+    EarlyTimestamp = "early-timestamp":
+        "A write that waited for a script gets the time at which that script started.",
+    TrialIsVisible = "trial-is-visible":
+        "Reads see the writes of a running script.",
+    TrialSkipsUnapplied = "trial-skips-unapplied":
+        "A script runs without the effects of the entries that are not applied yet.",
+    SnapshotDropsParts = "snapshot-drops-parts":
+        "A snapshot replaces the first parts of a script's outcome without containing them.",
+    SnapshotDropsMemoryLimit = "snapshot-drops-memory-limit":
+        "A node that loads a snapshot accepts writes that the others refuse for lack of memory.",
+    AnnouncesBeforeSync = "announces-before-sync":
+        "A leader lets followers commit entries that its own disk doesn't have yet.",
+    AnnouncesToMinority = "announces-to-minority":
+        "A leader lets a follower commit although the two are not a quorum.",
+    ReadIgnoresAnnouncement = "read-ignores-announcement":
+        "Reads wait only for the leader's commit index, although a follower's may be higher.",
+    WatchMissesCreation = "watch-misses-creation":
+        "Only the client's own node checks whether a watched key was created and deleted again.",
+    SnapshotDropsCreations = "snapshot-drops-creations":
+        "A node that loads a snapshot runs a transaction that the others abort.",
+    TrialDropsParts = "trial-drops-parts":
+        "A script runs without the effects of an unapplied script whose outcome is in parts.",
+    ClockFromAnyTerm = "clock-from-any-term":
+        "A new leader continues from the highest estimate, even if that is of an earlier term.",
+    RestartIgnoresLag = "restart-ignores-lag":
+        "After a full restart, the cluster clock jumps ahead by the lag that it had before.",
+    SnapshotResetsSettings = "snapshot-resets-settings":
+        "A node that loads a snapshot runs scripts with the default limits.",
+    SubscribesAtOnce = "subscribes-at-once":
+        "A new subscriber on a lagging node receives messages that were acknowledged earlier.",
+    RefusesAtOnce = "refuses-at-once":
+        "A lagging node refuses a login or a command that an acknowledged change allows.",
+    AnonymousWriteUnchecked = "anonymous-write-unchecked":
+        "A lagging node lets a client without a login write after a password was set.",
+    LoginIsNotConfirmed = "login-is-not-confirmed":
+        "A login with a removed password on a lagging node stays valid.",
+    OomIgnoresPipeline = "oom-ignores-pipeline":
+        "A write is refused although a deletion that was pipelined before it frees memory.",
+    LeaseCountsOutage = "lease-counts-outage":
+        "A lease counts down during an outage.",
 }
 
 #[cfg(feature = "testing")]
@@ -183,21 +232,21 @@ thread_local! {
     static ON: Cell<Option<Mutation>> = const { Cell::new(None) };
 }
 
-/// Whether that rule is to be broken. False in every shipped build, as a constant.
+/// Whether the mutation is enabled on this thread. In shipped builds this is a constant `false`.
 #[cfg(feature = "testing")]
 #[inline]
 pub fn is_on(mutation: Mutation) -> bool {
     ON.get() == Some(mutation)
 }
 
-/// Whether that rule is to be broken. False in every shipped build, as a constant.
+/// Whether the mutation is enabled on this thread. In shipped builds this is a constant `false`.
 #[cfg(not(feature = "testing"))]
 #[inline(always)]
 pub const fn is_on(_: Mutation) -> bool {
     false
 }
 
-/// Runs something on this thread with one rule broken, or with none.
+/// Calls `run` with one mutation enabled on this thread, or with none.
 #[cfg(feature = "testing")]
 pub fn with<T>(mutation: Option<Mutation>, run: impl FnOnce() -> T) -> T {
     /// Restores the previous mutation, also after a panic.
