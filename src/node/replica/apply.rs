@@ -1,4 +1,11 @@
-//! Runs committed entries on the state machine within a work budget per turn.
+//! Applies committed entries to the state machine, a bounded amount in each turn.
+//!
+//! The event loop also sends heartbeats, so a large backlog or one slow command must not occupy it
+//! for long. Each turn therefore has a [`Budget`] of work and of payload bytes. When the work
+//! budget is spent, applying stops, between two commands or inside a long one, and the next turn
+//! continues there. The resulting state does not depend on where it stopped.
+//!
+//! `node/apply.rs` has the loop that calls these methods.
 
 use super::Replica;
 use crate::kv::engine::work::Until;
@@ -27,11 +34,13 @@ pub struct Applying {
 #[derive(Debug)]
 pub struct Budget {
     pub until: Until,
+    /// Twice the work budget. If the turn exceeds this, the next turn applies nothing.
     overrun: Until,
+    /// The payload bytes of the entries that this turn has started.
     bytes: usize,
 }
 
-/// Follows the commands of a batch as they run. `()` ignores them.
+/// Receives a call before and after each command of a batch. `()` ignores them.
 pub trait BatchObserver {
     /// Called before the command at `position`, and with `usize::MAX` after the last one.
     /// Returning `false` interrupts the batch until the next turn.
@@ -55,8 +64,8 @@ pub struct Executed<'a> {
 }
 
 impl Replica {
-    /// Starts a turn's budget. Returns `None` after a turn that overran, so that waiting clients
-    /// and peers are served first.
+    /// Starts a turn's budget. Returns `None` if the last turn used more than twice its budget, so
+    /// that waiting clients and peers are served before anything more is applied.
     pub fn open_budget(&mut self, turn_work: u64) -> Option<Budget> {
         if std::mem::take(&mut self.has_overrun) {
             reached(Mark::TurnBehindLongOne);
@@ -146,7 +155,8 @@ impl Replica {
         self.last_applied() < self.raft.commit_index()
     }
 
-    /// Whether the next committed entry is in memory.
+    /// Whether a committed entry awaits applying and is in memory, so that it need not be read from
+    /// disk first.
     pub fn has_entry_ready(&self) -> bool {
         self.has_unapplied()
             && (self.is_mid_entry() || !self.raft.log().needs_fetch(self.last_applied().next()))

@@ -1,7 +1,14 @@
-//! Detects replicas that reach different states from the same log.
+//! Detects replicas that reach different states from the same log, because of a bug or a hardware
+//! fault.
 //!
-//! Nodes exchange a digest at checkpoints. A node contradicted by a majority of the voters exits,
-//! even the leader. Without such a majority the difference is only logged.
+//! Every node keeps a running digest of the entries that it has applied and of their results. At
+//! certain log indexes, called checkpoints, it sends the digest to the other members. If a majority
+//! of the voters report one digest and this node has another, this node exits, even if it is the
+//! leader. Without such a majority it is unknown which node is wrong, so the difference is only
+//! logged.
+//!
+//! A checkpoint costs one small message to each member. Nodes apply the log at different speeds, so
+//! each keeps the recent checkpoints of every member to compare them later.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -138,7 +145,8 @@ impl Replica {
         }
     }
 
-    /// The latest checkpoint, if `peer` is a member that should receive it.
+    /// The message with this node's latest checkpoint, if `peer` is a member. A recovering node
+    /// sends none.
     pub fn checkpoint_for(&self, peer: ServerId) -> Option<Message> {
         let Checkpoint { index, digest } = *self.checkpoints.own.kept.back()?;
         let is_member = self.raft.membership().member(peer).is_some();

@@ -1,7 +1,13 @@
 //! Decides when the leader appends an entry to expire keys.
 //!
-//! No node expires a key by its own clock. A key expires when an entry with a later timestamp is
-//! applied, so all nodes expire it at the same index.
+//! No node expires a key by its own clock. A key expires when an entry whose timestamp has reached
+//! the key's deadline is applied, so all nodes expire it at the same index. In a busy cluster,
+//! ordinary writes carry those timestamps. In an idle one, the leader appends an empty entry when
+//! the next deadline is due.
+//!
+//! A key therefore outlives its deadline by about one commit. If the leader has stalled and the
+//! deadline is long past, new reads wait for the entry that expires the key; see
+//! [`Replica::expire_overdue`].
 
 use bytes::Bytes;
 
@@ -20,20 +26,22 @@ impl Replica {
         may_append && self.raft.log().last_index() == self.last_applied()
     }
 
-    /// When the leader must show the leases that it is still serving.
+    /// When the leader must append the next entry on behalf of leases; `None` if there are none.
+    /// While leases exist it logs the time regularly. A longer gap in the log then proves an
+    /// outage, and the leases are extended by it.
     fn next_lease_tick(&self) -> Option<ClusterTime> {
         let tick_ms = self.store().lease_tick_ms()?;
         (self.machine.command_set() >= CommandSet::SECOND)
             .then(|| self.store().clock().plus_ms(tick_ms))
     }
 
-    /// The next cluster time that needs an entry.
+    /// The cluster time at which the next entry is needed, for a deadline or for a lease tick.
     fn next_time_to_log(&self) -> Option<ClusterTime> {
         let deadline = self.store().next_deadline()?;
         Some(self.next_lease_tick().map_or(deadline, |tick| tick.min(deadline)))
     }
 
-    /// When the timekeeper must append the next entry.
+    /// When [`Replica::expire_keys`] will next have to append an entry.
     pub fn expiry_deadline(&self, now: Instant) -> Instant {
         if !self.is_timekeeper() || self.holds_batches() {
             return Instant::NEVER;
@@ -47,7 +55,8 @@ impl Replica {
         if !self.raft.is_leader() {
             return;
         }
-        // Held batches will carry the time themselves.
+        // Batches that wait for a trial will be appended with timestamps of their own, and an entry
+        // now would force a running script to start again.
         let is_free = |_: &_| !self.holds_batches() && !self.is_in_trial();
         let Some(deadline) = self.next_time_to_log().filter(is_free) else {
             return;
@@ -77,7 +86,8 @@ impl Replica {
         }
     }
 
-    /// The next key deadline, if it is long past and no applied entry has reached it.
+    /// The next deadline, if it is at least [`limits::EXPIRY_OVERDUE_MS`] in the past and no
+    /// applied entry has reached it. During a trial, this looks at the committed state.
     pub fn overdue(&self, now: Instant) -> Option<ClusterTime> {
         let store = self.machine.store();
         let (deadline, clock) = match store.has_savepoint() {
@@ -90,7 +100,8 @@ impl Replica {
         is_overdue.then_some(deadline)
     }
 
-    /// Whether reads need an entry that expires keys, which must wait for a script.
+    /// Whether a key is overdue, but the entry that would expire it cannot be appended until a
+    /// running trial or its parts are finished. New reads must wait meanwhile.
     #[inline]
     pub fn is_expiry_blocked(&self, now: Instant) -> bool {
         self.is_log_reserved()

@@ -1,4 +1,33 @@
-//! Raft and the state machine: appending, applying, expiry and the divergence check.
+//! One node's copy of the replicated state: its Raft instance and the state machine that the log
+//! drives.
+//!
+//! Writes enter the log through [`Replica::append_batch`] on the leader, and change the store
+//! through [`Replica::run_batch`] on every node. For example, a client sends `SET lock a PX 5000`
+//! to a follower:
+//!
+//! 1. The follower's gateway forwards a batch with that command. The leader appends it as entry 40,
+//!    stamped with the cluster time 1000.
+//! 2. Once entry 40 is committed, each node sets its store's clock to 1000 and runs the command
+//!    (`apply.rs`). The key's deadline is 6000 on every node, however late that node applies it.
+//! 3. If no other write has arrived by time 6000, the leader appends an empty entry with that time.
+//!    Applying this entry expires the key (`expiry.rs`).
+//!
+//! Replicas stay identical because applying an entry depends only on the log. Whenever a result
+//! depends on something else, the leader decides it once and writes the decision into the log:
+//!
+//! | decision | how it is logged | file |
+//! |---|---|---|
+//! | the current time | the timestamp of each entry | `expiry.rs` |
+//! | its relation to Unix time | an offset, in an otherwise empty entry | `wall_clock.rs` |
+//! | what a Lua script does | the script's writes and reply | `scripts.rs` |
+//! | which commands exist | a command set entry | `versions.rs` |
+//! | the memory limit | the limit, in an otherwise empty entry | this file |
+//! | a refusal for lack of space | the batch, without its commands | this file |
+//!
+//! `divergence.rs` checks the result by comparing digests between nodes.
+//!
+//! The cost is that each decision needs a leader and a commit: a key does not expire while there is
+//! no leader, and writes that arrive after a script wait until the leader has run it.
 
 mod apply;
 mod divergence;
@@ -37,7 +66,8 @@ use crate::testing::{Mark, reached};
 use crate::types::{
     ClusterTime, CommandSet, DiskSpace, Instant, LogIndex, LogSpace, Revision, ServerId, Term,
 };
-/// What must never regress.
+/// The Raft state at the last call of [`Replica::check_monotone`]. The term and the indexes must
+/// never decrease, and a vote must not change within its term.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 struct Monotone {
     term: Term,
@@ -52,7 +82,8 @@ pub struct Replica {
     id: ServerId,
     raft: Raft,
     machine: StateMachine,
-    /// A version that the state machine may not have reached, with the entry that activates it.
+    /// The index and term of an entry that activates a command set, and that set. The entry is in
+    /// the log or in a snapshot, but may not be applied yet.
     unapplied_set: ((LogIndex, Term), CommandSet),
     /// The entry that an earlier turn applied only in part.
     interrupted: Option<Applying>,
@@ -64,18 +95,20 @@ pub struct Replica {
     skew: SkewReports,
     /// The command set versions that this build supports.
     build: Build,
-    /// A version in force that this build does not support.
+    /// The active command set, if it is newer than this build supports.
     beyond: Option<CommandSet>,
     /// How far the log can still grow on disk.
     log_space: LogSpace,
     malformed_batches: u64,
     monotone: Monotone,
-    /// `build.newest()`, which every command is compared with.
+    /// A cached `build.newest()`. Once this command set is active, no command needs a version
+    /// check.
     newest_needed: CommandSet,
     scripts: scripts::Sequencer,
     script_settings: ScriptSettings,
+    /// The memory limit that this node would log as leader, in bytes; 0 means none.
     memory_limit: u64,
-    /// The memory limit that this node last appended as leader, with the term.
+    /// The term in which this node last appended a memory limit as leader, and that limit.
     logged_memory_limit: Option<(Term, u64)>,
 }
 
@@ -157,7 +190,7 @@ impl Replica {
         &self.script_settings
     }
 
-    /// Adopts the state that a snapshot holds.
+    /// Replaces the state machine with one that was loaded from a snapshot.
     pub fn replace_machine(&mut self, machine: StateMachine) {
         self.machine = machine;
         if is_on(Mutation::SnapshotResetsSettings) {
@@ -224,7 +257,8 @@ impl Replica {
         self.member(self.raft.leader()?)
     }
 
-    /// Whether the command needs the leader's log, which this node cannot follow.
+    /// Whether this node must refuse a command because its log is full, so that it cannot accept
+    /// committed entries from the leader. Only stale reads still work then.
     pub fn is_out_of_reach(&self, read_mode: ReadMode, is_write: bool) -> bool {
         self.raft.is_left_behind() && (is_write || read_mode != ReadMode::Stale)
     }
@@ -240,8 +274,8 @@ impl Replica {
         ClusterTime(self.store().unix_time(self.estimate(now)))
     }
 
-    /// Appends a forwarded batch if this node leads. Otherwise the gateway resends it to the
-    /// leader.
+    /// Appends a batch that the gateway of node `from` has forwarded. If this node is not the
+    /// leader, the batch is dropped, and that gateway resends it.
     pub fn receive_forward(&mut self, now: Instant, from: ServerId, payload: Bytes) {
         // A larger entry would fit no AppendEntries: once appended, it would wedge replication.
         let fits = payload.len() <= limits::BATCH_BYTES;
@@ -254,8 +288,12 @@ impl Replica {
         }
     }
 
-    /// Appends a batch if this node leads. One that grows the store while growth is refused is
-    /// appended emptied, with the refusal as its result.
+    /// Appends a batch if this node leads, or queues it if it must wait for a trial (see
+    /// `scripts.rs`).
+    ///
+    /// If disk space or memory is short and the batch could add data, it is appended without its
+    /// commands. The empty batch uses up its sequence number and tells its gateway why it was
+    /// refused.
     pub fn append_batch(&mut self, now: Instant, payload: Bytes) {
         if !self.raft.accepts_proposals() {
             return;
@@ -268,23 +306,27 @@ impl Replica {
         }
     }
 
-    /// Why a leader refuses whole batches. A logged memory limit refuses single commands instead, at
-    /// their position in the log, where earlier commands may have freed memory.
+    /// The reason, if any, for which this leader now refuses every batch that could add data.
+    ///
+    /// Memory is such a reason only while the log does not have the current limit. Once it does,
+    /// the state machine refuses single commands as it applies them, which takes into account the
+    /// memory that earlier commands have freed.
     #[inline]
     fn batch_refusal(&self) -> Option<GrowthRefusal> {
         let is_logged = || self.logged_memory_limit() == self.memory_limit;
         self.raft.growth_refusal().filter(|refusal| *refusal == GrowthRefusal::Disk || !is_logged())
     }
 
-    /// The memory limit at the end of a leader's log, as far as it knows.
+    /// The memory limit that this leader has appended in its term, or else the applied one.
     #[inline]
     fn logged_memory_limit(&self) -> u64 {
         let own = self.logged_memory_limit.filter(|(term, _)| *term == self.raft.current_term());
         own.map_or(self.store().memory_limit, |(_, limit)| limit)
     }
 
-    /// Sets the limit that this node logs as leader. The first one waits for the first batch, so
-    /// that a new cluster's log is at rest once it is ready.
+    /// Sets the limit that this node logs as leader. A change of the limit is logged at once. If
+    /// the log has no limit yet, the entry is deferred until the first batch, so that a new cluster
+    /// appends nothing more after it has become ready.
     #[inline]
     pub fn set_memory_limit(&mut self, now: Instant, limit: u64) {
         self.memory_limit = limit;
@@ -306,7 +348,8 @@ impl Replica {
         }
     }
 
-    /// Where a batch can go now, if anywhere.
+    /// The leader, if a batch can be passed to it now: either this node leads and accepts
+    /// proposals, or it has a connection to the leader.
     pub fn leader_in_reach(&self) -> Option<ServerId> {
         let leader = self.raft.leader()?;
         let is_in_reach = if leader == self.id {
@@ -340,7 +383,8 @@ impl Replica {
     }
 }
 
-/// The emptied batch that is appended instead, if it grows the store while growth is refused.
+/// Returns the batch without its commands if `refused` is set and one of the commands could add
+/// data. Returns `None` if the batch can be appended unchanged.
 #[inline]
 fn without_growth(payload: &[u8], refused: Option<GrowthRefusal>) -> Option<Bytes> {
     let status = match refused? {

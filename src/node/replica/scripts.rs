@@ -1,10 +1,26 @@
-//! Orders batches that contain scripts into a leader's log.
+//! Decides when a leader runs the scripts in a batch, and appends the batch with their outcomes.
 //!
-//! Such a batch, and every later one, is held until it has run in a [`Trial`] on the state at the
-//! end of the log. It is then appended with its outcomes, and with the time at which it started to
-//! run. Log matching guarantees that every replica applies it to the state that it was tried on.
+//! The log carries what a script did, so that followers need not run Lua. The leader therefore has
+//! to run the script before it appends the batch, in a [`Trial`] on the state at the end of its
+//! log. For example, the log ends at entry 12, entry 10 is applied, and an `EVAL` arrives, followed
+//! by a `SET`:
 //!
-//! A batch that might not fit the memory limit takes the same path; see [`Growth`].
+//! 1. Both batches are *held* in a queue. The `SET` needs no trial, but must keep its place.
+//! 2. A trial replays entries 11 and 12, and runs the script.
+//! 3. The `EVAL` becomes entry 13, with its outcome and the time at which it started to run. The
+//!    `SET` becomes entry 14.
+//! 4. The trial is rolled back. The store changes when the entries are applied, as usual.
+//!
+//! By Raft's log matching property, every node that applies entry 13 has applied the same entries
+//! before it, so it has the state in which the script ran. This requires that nothing is appended
+//! between steps 2 and 3. If something is, the run is discarded and repeated. If the leader is
+//! deposed, it drops the held batches, and their gateways resend them.
+//!
+//! Outcomes that are too large for the batch's entry are appended before it, in several entries
+//! called *parts*. A batch that might exceed the memory limit also runs in a trial; see [`Growth`].
+//!
+//! The cost is that all writes wait while a script runs, and that the leader executes the replayed
+//! entries twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -24,13 +40,16 @@ use crate::proto::part::Part;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClusterTime, Instant, LogIndex, Term};
 
-/// Unapplied entries of more bytes than this are waited for instead of replayed.
+/// A trial replays at most this many bytes of unapplied entries. If there are more, it waits until
+/// the older ones are applied.
 const REPLAYED_BYTES: usize = 256 * 1024;
-/// Parts that may be uncommitted. A disk that fills up is then noticed while it still has space.
+/// The limit on uncommitted parts. It lets the leader notice that a disk is filling up while that
+/// disk still has space.
 const PARTS_IN_FLIGHT: u64 = 8;
-/// The size of a part, and of the largest outcomes that stay in their batch's entry.
+/// The size of a part. Outcomes of up to this size can stay in their batch's entry.
 const PART_BYTES: usize = 1024 * 1024;
 
+/// A batch that waits for its own trial, or for that of an earlier batch.
 #[derive(Debug)]
 struct Held {
     payload: Bytes,
@@ -39,19 +58,21 @@ struct Held {
     voided: BTreeMap<usize, String>,
 }
 
+/// A trial that has begun and is not fully rolled back yet. It can run several batches in a row.
 #[derive(Debug)]
 struct OpenTrial {
     trial: Trial,
-    /// The last entry that has run in it.
+    /// The last log entry whose effects the trial's state includes.
     through: LogIndex,
     since: Instant,
     /// The time of the batch that is running.
     time: ClusterTime,
-    /// It runs no further batch.
+    /// Whether the trial must be rolled back before another batch starts.
     is_ending: bool,
 }
 
-/// The first held batch, which has run, while its outcomes are appended in parts.
+/// A batch that has run, and whose outcomes are being appended in parts. It stays first in the
+/// queue until its last part is appended.
 #[derive(Debug)]
 struct Spill {
     payload: Bytes,
@@ -62,18 +83,22 @@ struct Spill {
     after: LogIndex,
 }
 
+/// A leader's queue of held batches, and its progress with the first of them.
 #[derive(Debug, Default)]
 pub(super) struct Sequencer {
-    /// Without duplicates, so the gateways' windows bound it.
+    /// The batches in order of arrival. A resent batch is not queued twice, so the gateways' send
+    /// windows bound the length.
     held: VecDeque<Held>,
+    /// The IDs of the held batches.
     keys: BTreeSet<BatchKey>,
+    /// The term in which the held batches arrived.
     term: Term,
     trial: Option<OpenTrial>,
     spill: Option<Spill>,
     /// No trial begins before this entry is applied.
     awaits_applied: LogIndex,
-    /// Nor before this one is synced. A later entry would wait for that anyway, and the scripts
-    /// that arrive meanwhile share one replay.
+    /// No trial begins before this entry is synced or committed. The script's own entry could not
+    /// be synced any earlier, and the scripts that arrive meanwhile share one replay.
     awaits_synced: LogIndex,
     /// The last entry that may have grown the store by much more than its own size.
     last_large_growth: LogIndex,
@@ -100,7 +125,8 @@ impl Sequencer {
 }
 
 impl Replica {
-    /// Returns the batch if it can be appended at once.
+    /// Queues the batch if it needs a trial or if other batches are held. Otherwise returns it, and
+    /// the caller appends it at once.
     pub(super) fn hold(&mut self, payload: Bytes) -> Option<Bytes> {
         self.check_held();
         let needs_trial = has_scripts(&payload) || self.may_not_fit(&payload);
@@ -118,13 +144,16 @@ impl Replica {
         None
     }
 
+    /// Whether a batch could exceed the memory limit by so much that it needs a trial. A batch that
+    /// makes a single copy needs none while the store is far below the limit.
     fn may_not_fit(&mut self, payload: &[u8]) -> bool {
         let limit = self.logged_memory_limit();
         let growth = if limit == 0 { Growth::Small } else { Growth::of_batch(payload) };
         if growth == Growth::Small {
             return false;
         }
-        // The store's size is only known if the log holds no other batch that can multiply it.
+        // The applied size is a safe estimate only if no held or unapplied batch can multiply it.
+        // Unapplied entries of earlier terms might, and this leader has not examined them.
         let (applied, term) = (self.last_applied(), self.raft.current_term());
         let is_size_known = !self.holds_batches()
             && applied >= self.scripts.last_large_growth
@@ -138,7 +167,8 @@ impl Replica {
         !self.scripts.held.is_empty()
     }
 
-    /// Whether the store is hidden, and nothing may be applied.
+    /// Whether a trial is open. The store then has uncommitted changes, so clients must not read it
+    /// and no entry may be applied.
     pub fn is_in_trial(&self) -> bool {
         self.scripts.trial.is_some()
     }
@@ -148,12 +178,13 @@ impl Replica {
         self.scripts.is_running() && self.store().scripts.has_script()
     }
 
-    /// Whether another entry now would waste a script's run.
+    /// Whether the next log index is reserved for a batch that is running in a trial, or for its
+    /// parts. Appending any other entry would force that batch to run again.
     pub(super) fn is_log_reserved(&self) -> bool {
         self.scripts.is_running() || self.scripts.spill.is_some()
     }
 
-    /// Whether batches are held, and have advanced `within` this time.
+    /// Whether batches are held, and a trial has run or a part was appended less than `within` ago.
     pub fn is_sequencing(&self, now: Instant, within: Duration) -> bool {
         self.holds_batches() && now.since(self.scripts.progressed) < within
     }
@@ -186,13 +217,15 @@ impl Replica {
             && synced >= self.scripts.awaits_synced
     }
 
-    /// Ends a trial at once, however long that takes.
+    /// Rolls back the open trial completely, ignoring the work budget.
     pub fn abort_trial(&mut self) {
         if let Some(mut open) = self.scripts.trial.take() {
             open.trial.end(&mut self.machine, Until::UNLIMITED);
         }
     }
 
+    /// Abandons the running batch, and marks the trial for [`Replica::advance_scripts`] to roll
+    /// back.
     fn end_trial(&mut self) {
         if let Some(open) = &mut self.scripts.trial {
             open.trial.abandon_batch(&mut self.machine);
@@ -200,7 +233,9 @@ impl Replica {
         }
     }
 
-    /// Gives up a run whose entries can no longer be next. Gateways resend to a new leader.
+    /// Discards work that can no longer be appended. A node that has lost the leadership drops all
+    /// held batches, and their gateways resend them. If another entry was appended since the trial
+    /// began, or the leader accepts no proposals, the trial ends and the batch stays queued.
     #[inline]
     pub fn check_held(&mut self) {
         if !self.holds_batches() {
@@ -212,7 +247,9 @@ impl Replica {
             *scripts = Sequencer { trial, part_bytes, ..Sequencer::default() };
             return self.end_trial();
         }
-        // The batch runs again. The entry that comes next discards its parts.
+        // If another entry has interrupted the parts, or disks are full, the batch must run again.
+        // The parts that are already in the log are harmless: applying the next entry discards
+        // them.
         let is_disk_full = self.raft.growth_refusal() == Some(GrowthRefusal::Disk);
         scripts.spill.take_if(|spill| spill.after != last || is_disk_full);
         let is_overtaken = scripts.trial.as_ref().is_some_and(|open| open.through != last);
@@ -221,10 +258,12 @@ impl Replica {
         }
     }
 
-    /// Appends held batches, and runs their scripts, for one turn.
+    /// Does one turn's work on the held batches: appends them, runs their trials, and rolls back.
+    /// `is_store_free` is false while a long read or the loading of a snapshot uses the store.
     pub fn advance_scripts(&mut self, now: Instant, turn_work: u64, is_store_free: bool) {
         self.check_held();
-        // Replaying has a budget of its own, so that a script starts in the same turn.
+        // The budget starts after the first replay, which has its own. Otherwise the replay could
+        // use it up, and the script would not start in this turn.
         let mut until = None;
         while self.scripts.is_running()
             || self.append_held(now)
@@ -249,8 +288,8 @@ impl Replica {
         }
     }
 
-    /// Appends what needs no trial. Returns whether a batch with scripts is next, and can be
-    /// appended.
+    /// Appends up to two pending parts, and the held batches that need no trial. Returns whether it
+    /// stopped at a batch that needs one.
     fn append_held(&mut self, now: Instant) -> bool {
         let mut parts = 0;
         while self.raft.accepts_proposals() {
@@ -279,7 +318,8 @@ impl Replica {
         false
     }
 
-    /// The batch follows its last part at once, so complete parts never meet another batch.
+    /// Appends the next part. After the last part it appends the batch in the same call, so that no
+    /// other batch can follow the complete parts and be applied with their outcomes.
     fn append_part(&mut self, now: Instant) {
         let mut spill = self.scripts.spill.take().expect("the caller has checked");
         let mut part = Part::header(spill.total_bytes - spill.outcomes.len(), spill.total_bytes);
@@ -296,8 +336,9 @@ impl Replica {
         }
     }
 
-    /// Brings a trial to the end of the log and starts the first held batch, if that is possible
-    /// now.
+    /// Opens a trial if there is none, replays the log up to its end, and starts the first held
+    /// batch. Returns `false` if the batch must wait, for example for an entry that cannot be
+    /// replayed.
     fn start_batch(&mut self, now: Instant, turn_work: u64) -> bool {
         if self.scripts.trial.as_ref().map_or(!self.may_begin_trial(), |open| open.is_ending) {
             return false;
@@ -359,8 +400,9 @@ impl Replica {
         self.scripts.progressed = now;
         let open = self.scripts.trial.as_mut().expect("a batch is running");
         let (time, is_long) = (open.time, now.since(open.since) >= limits::LONG_WORK);
-        // Entries that a long script has overtaken could not be applied, or answered, until it
-        // ends.
+        // No entry is applied during a trial, so the clients of the replayed entries would wait for
+        // the whole of a long script. End the trial, and run the script again once those entries
+        // are applied. A script that has already been stopped is about to end anyway.
         if is_long && applied < open.through && !self.machine.store().scripts.is_stopped() {
             self.scripts.awaits_applied = open.through;
             self.end_trial();
@@ -368,7 +410,8 @@ impl Replica {
         }
         let payload = match open.trial.advance(&mut self.machine, until) {
             Step::Paused => {
-                // Reads and committed entries get their turn before the next batch.
+                // Once this batch has finished, roll back before starting another, so that reads
+                // and committed entries do not wait for several long batches in a row.
                 open.is_ending = true;
                 return false;
             }
@@ -401,7 +444,8 @@ impl Replica {
         open.trial.note_entry(&self.machine, entry);
         self.scripts.last_large_growth = open.through;
         if is_long {
-            // The next script is probably long too.
+            // The next script is probably long too, and would be restarted to let this entry be
+            // applied. Wait for that before starting it.
             self.scripts.awaits_applied = open.through;
         }
         self.scripts.pop();

@@ -1,7 +1,12 @@
-//! The command set version in force.
+//! Tracks the active command set, which makes rolling upgrades safe.
 //!
-//! A command is refused until its version is in force. A node that meets an unsupported version in
-//! its log or in a snapshot stops applying and exits.
+//! A command set is a version number for the commands that may enter the log and for the way they
+//! are applied. The leader activates a new one with a log entry, once every member supports it.
+//! Until then, an upgraded node refuses the new commands, because an older node could not apply
+//! them.
+//!
+//! A node that finds an unsupported command set in its log or in a snapshot, as after a downgrade,
+//! stops applying and exits instead of diverging.
 
 use super::Replica;
 use crate::kv::dispatch::Spec;
@@ -27,7 +32,7 @@ impl Replica {
         self.machine.command_set() >= CommandSet::FOURTH
     }
 
-    /// Whether the version in force is the newest that this build supports.
+    /// Whether the active command set is the newest that this build supports.
     #[inline]
     pub fn has_newest_command_set(&self) -> bool {
         self.machine.command_set() >= self.build.known
@@ -43,12 +48,12 @@ impl Replica {
         self.machine.command_set().max(if is_in_log { set } else { CommandSet::FIRST })
     }
 
-    /// Records the version that an entry or a snapshot will bring into force.
+    /// Records that the entry or snapshot `last`, which is not applied yet, activates `set`.
     pub fn expect_command_set(&mut self, (last, set): (SnapshotId, CommandSet)) {
         self.unapplied_set = ((last.index, last.term), set);
     }
 
-    /// Applies an entry that raises the version in force.
+    /// Applies an entry that activates a command set.
     pub fn apply_command_set(&mut self, notices: &mut Notices, entry: &Entry) {
         let Some(set) = versions::decode(&entry.payload) else {
             // No leader of this version appends an undecodable entry. It has no effect on any node.
@@ -68,7 +73,8 @@ impl Replica {
         }
     }
 
-    /// Records the version that the log or a snapshot has in force.
+    /// Checks a command set that the log or a snapshot has activated. If this build does not
+    /// support it, applying stops.
     pub fn note_in_force(&mut self, set: CommandSet) {
         if set > self.build.known {
             self.beyond = Some(set);
@@ -88,7 +94,8 @@ impl Replica {
         }
     }
 
-    /// The error for a command that not all nodes support yet.
+    /// Returns an error if the command, with these arguments, needs a command set that is not
+    /// active yet.
     #[inline]
     pub fn not_yet(&self, command: &Spec, args: Args<'_>) -> Option<CommandError> {
         if args.len() > limits::COMMAND_ARGS
@@ -108,7 +115,8 @@ impl Replica {
         Some(CommandError::NotYet { name: command.name, needed, in_force })
     }
 
-    /// Why more than [`limits::COMMAND_ARGS`] arguments are not accepted yet, if they are not.
+    /// The error for a command with more than [`limits::COMMAND_ARGS`] arguments, unless command
+    /// set 2, which allows that many, is active.
     pub fn refuses_many_args(&self, name: &'static str) -> Option<CommandError> {
         self.requires(CommandSet::SECOND, name)
     }
@@ -119,7 +127,8 @@ impl Replica {
     }
 }
 
-/// The last version that the snapshot or the log on disk brings into force, and with which entry.
+/// Finds the last command set that the log or the snapshot on disk activates. Returns the ID of
+/// that entry or snapshot, and the set.
 pub fn recovered_command_set(recovered: &Recovered, markers: &[Entry]) -> (SnapshotId, CommandSet) {
     let logged = markers.iter().chain(&recovered.entries).rev().find_map(|entry| {
         let set =

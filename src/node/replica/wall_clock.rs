@@ -1,14 +1,21 @@
 //! Relates the cluster clock to wall clocks.
 //!
-//! The cluster clock never steps while a node remembers it, so relative TTLs survive any change of
-//! wall clocks. Absolute times go through a replicated offset instead. A node whose wall clock
-//! disagrees with the offset reports that to the leader, which logs a new offset once a majority
-//! reports the same one.
+//! The cluster clock advances with monotonic time and ignores steps of wall clocks, so a relative
+//! TTL such as `EXPIRE key 60` lasts a minute whatever happens to them. Commands that use Unix
+//! time, such as `EXPIREAT` and `TIME`, convert it with a replicated *offset*: the cluster clock
+//! minus the wall clock.
 //!
-//! After a full restart the cluster clock is reset from wall clocks. If it lagged before, that would
-//! be a jump, and TTLs would end early. A leader therefore logs its lag before it appends a batch,
-//! and the reset subtracts it. The leader's wall clock alone is enough for that: if it is ahead, keys
-//! expire late.
+//! A node whose wall clock disagrees with that offset reports the offset that would fit it to the
+//! leader. The leader logs a new offset once a majority reports about the same one. For example, if
+//! one node's clock is set an hour ahead, that node logs a warning and the offset stays. If two of
+//! three are, `TIME` moves ahead by an hour, and no key expires because of it.
+//!
+//! The cluster clock can also fall behind, because delayed messages slow it down. This *lag*
+//! matters when all nodes restart, because the cluster clock is then reset from wall clocks. With a
+//! lag of five seconds it would jump ahead by five seconds, and TTLs would end that much too early.
+//! A leader therefore logs a grown lag before it appends a batch, and the reset subtracts it. This
+//! needs no majority: if the leader's wall clock is wrongly ahead, the logged lag is too large, and
+//! keys only expire late.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,24 +31,29 @@ use crate::proto::message::Message;
 use crate::proto::snapshot::SnapshotHeader;
 use crate::types::{CommandSet, Instant, LogIndex, ServerId, Term, WallClock};
 
-/// Clocks that differ by less agree. The leader slews smaller differences away.
+/// Two clocks agree if they differ by at most this much. The leader removes smaller differences
+/// gradually, by slewing the cluster clock.
 const TOLERANCE_MS: u64 = 1000;
 
-/// How long a report counts. A skewed node reports every second.
+/// How long a report counts towards a majority. A skewed node repeats its report every second.
 const REPORT_LIFETIME: Duration = Duration::from_millis(2500);
 
-/// A lag that has grown by less is not logged. Wall clocks differ by about as much.
+/// The lag is logged again once it has grown by more than this, which is about how much
+/// synchronized wall clocks differ.
 const LAG_GROWTH_MS: i64 = 10;
 
-/// A lag that has shrunk by less is not logged. Slewing takes 200 s to remove this much.
+/// The lag is logged again once it has shrunk by more than this. Slewing takes 200 s to remove this
+/// much.
 const LAG_DECLINE_MS: i64 = 100;
 
 #[derive(Default, Debug)]
 pub struct SkewReports {
     /// The offset that would fit each skewed member's wall clock, and when it was reported.
     offsets: BTreeMap<ServerId, (i64, Instant)>,
+    /// Whether this node's wall clock was skewed at its last reading.
     is_skewed: bool,
-    /// [`WallOffset::lagging_ms`] after the last note that this node appended, with the term.
+    /// The term in which this node last appended an offset or a lag, and the value of
+    /// [`WallOffset::lagging_ms`] after that entry.
     logged: Option<(Term, i64)>,
 }
 
@@ -57,7 +69,8 @@ impl Replica {
         self.own_offset_ms(now).map_or(0, |own| self.raft.clock.offset_ms().saturating_sub(own))
     }
 
-    /// Takes a reading of the wall clock. Returns a report for the leader if it is skewed.
+    /// Records a reading of the wall clock. If it is skewed and another node leads, returns that
+    /// leader and the report to send to it.
     pub fn observe_wall(
         &mut self,
         notices: &mut Notices,
@@ -165,13 +178,14 @@ impl Replica {
         self.raft.clock.set_offset(index, self.machine.store().wall_offset.ms);
     }
 
-    /// Does the same for the offset in a snapshot.
+    /// Passes the offset in a snapshot's header to Raft.
     pub fn adopt_snapshot(&mut self, header: &SnapshotHeader) {
         self.raft.clock.set_offset(header.id.index, header.cluster_record().wall_offset.ms);
     }
 }
 
-/// The wall clock offset at the end of the log on disk, and the index that recorded its `ms`.
+/// The offset and the lag at the end of the log on disk, after the index of the entry or snapshot
+/// that last set the offset.
 pub fn recovered_wall_offset(recovered: &Recovered, markers: &[Entry]) -> (LogIndex, WallOffset) {
     let header = recovered.snapshot.as_ref().map(|(header, _)| header);
     let saved = header.map(|header| (header.id.index, header.cluster_record().wall_offset));
