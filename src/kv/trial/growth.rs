@@ -1,31 +1,40 @@
-//! Finds the commands that can add far more data than they carry, such as `COPY`.
+//! Finds the batches that can add far more data than they carry.
 //!
-//! Checking the memory limit before such a command does not bound it, and a replica cannot stop it
-//! halfway. A leader therefore runs it in a trial first, and refuses it whole if it does not fit.
+//! The memory limit is checked before each command, which is enough for a `SET`: it adds about its
+//! own size. But `COPY big big2` is a few bytes long and can double the store, and a replica cannot
+//! stop it halfway. A leader therefore runs such a batch in a trial first, and a command that does
+//! not fit is logged as a refusal.
+//!
+//! Each command declares its own [`Expansion`], and this module combines them for a batch.
 
 use crate::kv::dispatch::Expansion;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::batch::{ACL_CODE, BatchCommand, commands_of};
 
-/// How much a batch can grow the store beyond the limit.
+/// An upper bound on how much a batch can add to the store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Growth {
-    /// By about its own size, or one value.
+    /// The batch adds about its own size, plus at most [`limits::MEMORY_OVERSHOOT_BYTES`] of
+    /// padding per command.
     Small,
-    /// By at most [`Growth::COPY_FACTOR`] times the present size.
+    /// The batch copies existing data once, which adds at most [`Growth::COPY_FACTOR`] times the
+    /// store's size.
     OneCopy,
+    /// No useful bound is known, for example because one copy could be copied again.
     Unbounded,
 }
 
 impl Growth {
-    /// A set that is stored as a sorted set grows the most.
+    /// How many times larger a copy can be than its source. The worst case is a set that is stored
+    /// as a sorted set.
     pub const COPY_FACTOR: u64 = 8;
 
     #[inline]
     pub fn of_batch(payload: &[u8]) -> Growth {
         let mut growth = Growth::Small;
-        // Users cannot change in a trial. Gateways send such a change in a batch of its own.
+        // A change of users must not run in a trial, so its batch counts as small. No other command
+        // escapes the check that way, because gateways send such a change in a batch of its own.
         let changes_users = commands_of(payload).any(|command| {
             if TABLE.may_contain(command.code, |spec| spec.expansion.is_some()) {
                 growth = growth.and(Growth::of(command));
@@ -35,6 +44,8 @@ impl Growth {
         if changes_users { Growth::Small } else { growth }
     }
 
+    /// The bound for two commands together. If both copy, the second can copy the first one's
+    /// result.
     fn and(self, other: Growth) -> Growth {
         if self.min(other) > Growth::Small { Growth::Unbounded } else { self.max(other) }
     }

@@ -1,10 +1,34 @@
-//! A leader's trial run of batches. It must see exactly what applying them will see.
+//! Runs a batch on the leader's store before it is logged, records what its scripts do, and rolls
+//! it back.
 //!
-//! A trial starts at the applied state and first replays the entries that are not applied yet, so a
-//! script need not wait for them to commit. The store is hidden until all of it is rolled back.
+//! A Lua script need not be deterministic, and may hit a time limit on one node but not on another.
+//! So only the leader runs it, and the log carries its *outcome*: its writes and its reply. For
+//! example, the store has `n = 1`, and the log ends with an `INCR n` that is not applied yet:
 //!
-//! The trial keeps the same running digest as the state machine, and each outcome records it. If the
-//! trial's state ever differed from the applied one, no node would apply the outcome.
+//! ```text
+//! Trial::begin     opens a savepoint                                      n = 1
+//! Trial::replay    runs the unapplied INCR n                              n = 2
+//! Trial::start     takes a batch with a script that doubles n
+//! Trial::advance   runs it, and returns the batch with "SET n 4" added    n = 4
+//! Trial::end       rolls back to the savepoint                            n = 1
+//! ```
+//!
+//! Every node, the leader included, later applies the `INCR` and then the recorded `SET n 4`.
+//! Because of the replay, the script need not wait for earlier entries to commit.
+//! `node/replica/scripts.rs` decides when trials run, and appends their results.
+//!
+//! This is correct only if the trial sees exactly the state that applying the log will produce. A
+//! trial therefore runs commands through the same code, with its own copy of the deduplication
+//! table and of the running digest. From command set 5, each outcome records that digest as a
+//! safeguard: if the applied state differs from the trial's, every node replies with an error
+//! instead of applying the outcome.
+//!
+//! A command that exceeds a limit, or whose script is killed, is *void*: it must have no effect.
+//! Savepoints do not nest, so the whole trial is rolled back, and the batch is tried again with an
+//! error in place of that command.
+//!
+//! The cost is that the leader runs the replayed entries and the script's writes twice and also
+//! undoes them, and that its clients cannot read the store until the rollback ends.
 
 mod growth;
 pub(crate) mod rerun;
@@ -37,11 +61,13 @@ use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClusterTime, CommandSet, LogIndex, Term};
 
-/// The size of a batch with its outcomes. The rest of a frame is for their framing.
+/// The limit on a batch together with the outcomes inside it. The remaining megabyte of a frame is
+/// left for headers and wrappers.
 const ENTRY_BYTES: usize = limits::FRAME_BYTES - 1024 * 1024;
 /// The limit on a batch's outcomes while disks are full.
 const FULL_DISK_BYTES: usize = limits::LOG_SCARCE_BYTES as usize / 3;
 
+/// Whether the command runs or loads a script, directly or inside a transaction.
 #[inline]
 pub fn has_script(command: BatchCommand<'_>) -> bool {
     let mut found = false;
@@ -72,49 +98,63 @@ pub struct Attempt {
     pub payload: Bytes,
     pub term: Term,
     pub time: ClusterTime,
+    /// Set if the leader now refuses to add data, for lack of disk space or memory.
     pub refusal: Option<Refusal>,
-    /// The commands that an earlier attempt found void, by position, with their errors.
+    /// The commands that earlier attempts found to be void, by their position in the batch. Each
+    /// gets the recorded error instead of running.
     pub voided: BTreeMap<usize, String>,
-    /// Outcomes of more bytes are logged before the batch, in parts.
+    /// The largest outcomes that stay in the batch's entry. Larger ones are logged before it, in
+    /// parts.
     pub inline_bytes: usize,
     pub settings: ScriptSettings,
 }
 
+/// The result of [`Trial::advance`].
 #[derive(Debug)]
 pub enum Step {
     /// The turn's budget is spent.
     Paused,
-    /// The command at this position must have no effect. The trial must end, and the batch be tried
-    /// again with that command voided.
+    /// The command at this position must have no effect, and fails with this error. The caller must
+    /// end the trial, add the command to [`Attempt::voided`] and try the batch again.
     Void(usize, String),
-    /// The entry's payload, and the outcomes that it does not contain.
+    /// The batch has run. These are the payload to append, and the outcomes to append before it in
+    /// parts, which are empty if the payload contains them.
     Resolved(Bytes, Outcomes),
-    /// No entry can hold the batch. The trial must end, and this be appended instead.
+    /// The batch with its outcomes is too large for an entry. The caller must end the trial and
+    /// append this payload, which is the batch without its commands.
     Refused(Bytes),
 }
 
+/// The progress of the batch that a trial is running.
 #[derive(Debug)]
 struct Running {
     attempt: Attempt,
-    /// Whether deduplication has admitted the batch.
+    /// Whether the batch will take effect when it is applied. A duplicate or out-of-order batch
+    /// will not, so it is not run here either.
     is_admitted: bool,
     /// For each command that has run, the bytes of its outcomes.
     outcome_bytes: Vec<usize>,
+    /// The sum of `outcome_bytes`.
     recorded_bytes: usize,
-    /// The size of the store and of retained replies at which the running command is refused.
+    /// The running command is void if the store, plus the replies that a transaction holds beyond
+    /// their limit, grows larger than this many bytes.
     ceiling: u64,
-    /// What is logged in place of void commands.
+    /// The commands that are run and logged in place of void ones, by position.
     substitutes: BTreeMap<usize, Owned>,
 }
 
+/// An open savepoint on the store, and the state outside the store that running entries would
+/// change.
 #[derive(Debug)]
 pub struct Trial {
+    /// A copy of the deduplication table, which the savepoint does not cover.
     gateways: Gateways,
     /// The term of the last entry that has run.
     term: Term,
     /// The digest up to the last entry that has run.
     digest: Digest,
-    /// Whether the next entry follows applied parts, which hold its outcomes if it is a batch.
+    /// Whether the last applied entry is a part and nothing has run since. If the next entry is a
+    /// batch, its outcomes are in those parts, where a replay cannot get them.
     follows_parts: bool,
     running: Option<Running>,
     #[cfg(feature = "testing")]
@@ -122,7 +162,7 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// The machine must be between two entries.
+    /// Opens a savepoint. The machine must not be in the middle of an entry.
     pub fn begin(machine: &mut StateMachine) -> Trial {
         let trial = Trial {
             gateways: machine.gateways.clone(),
@@ -148,13 +188,15 @@ impl Trial {
         (self.term, self.follows_parts) = (entry.term, false);
     }
 
-    /// Records the log entry that the last replayed or resolved batch is.
+    /// Adds the entry that has just run to the trial's digest. For a new batch the caller does this
+    /// after appending it, because the digest covers the entry's index and final payload.
     pub fn note_entry(&mut self, machine: &StateMachine, entry: &Entry) {
         self.digest = Digest::begin(machine.store.scripts.base, entry);
     }
 
-    /// Runs the log's next entry. Returns `false` if the budget is too small, or if the entry's
-    /// outcomes are in parts. The trial must end then, and the entry be applied first.
+    /// Runs the log's next unapplied entry. Returns `false` if the budget runs out, or if the
+    /// entry's outcomes are in parts. The caller must then end the trial, and wait until the entry
+    /// is applied.
     pub fn replay(&mut self, machine: &mut StateMachine, entry: &Entry, until: Until) -> bool {
         if self.follows_parts && entry.kind == EntryKind::Batch {
             return false;
@@ -171,7 +213,8 @@ impl Trial {
         })
     }
 
-    /// Starts a batch, which must become the entry after those that have run.
+    /// Starts a new batch. The caller must append it directly after the last entry that has run in
+    /// this trial.
     pub fn start(&mut self, machine: &mut StateMachine, attempt: Attempt) {
         let Attempt { term, time, ref payload, .. } = attempt;
         let (store, kind) = (&mut machine.store, EntryKind::Batch);
@@ -215,7 +258,8 @@ impl Trial {
         step
     }
 
-    /// If a batch was running, the trial must end.
+    /// Drops the running batch, if there is one. Its changes stay in the store, so after an
+    /// unfinished batch the caller must end the trial.
     pub fn abandon_batch(&mut self, machine: &mut StateMachine) {
         (self.running, machine.unfinished, machine.store.scripts.recording) = (None, None, None);
         machine.store.scripts.outcomes = Bytes::new();
@@ -260,7 +304,8 @@ impl Running {
             }
             let command = self.substitutes.get(&position).map_or(command, Owned::logged);
             let reply = machine.execute_slice(command, until);
-            // The replies of pops are never dropped, so they can exceed the limit on replies.
+            // A transaction never drops the reply of a pop, so its replies can exceed their limit.
+            // The excess counts as memory that the command uses.
             let replies = machine.unfinished.as_ref().map_or(0, |job| job.reply_bytes());
             let excess = replies.saturating_sub(limits::TRANSACTION_REPLY_BYTES);
             if (machine.store.used_bytes() + excess) as u64 > self.ceiling {
@@ -280,6 +325,8 @@ impl Running {
         self.resolve(outcomes, machine.command_set())
     }
 
+    /// Resets the limits for the command at `position`. If the command is void, arranges for it to
+    /// fail without running.
     fn begin_command(
         &mut self,
         machine: &mut StateMachine,
@@ -289,9 +336,13 @@ impl Running {
         machine.store.scripts.begin_command(&self.attempt.settings);
         self.ceiling = machine.store.allowance().saturating_add(machine.store.used_bytes() as u64);
         let error = self.attempt.voided.get(&position).cloned();
-        // The arguments of a void script are logged for the slow log, if there is space.
+        // A void script is normally logged with its own arguments, so that the slow log can show
+        // them. An empty script replaces it if it did not fit the memory limit or if disks are
+        // full. Any other void command is always replaced, because only a script can be made to
+        // fail through `forced_error`.
         if error.as_deref() == Some(OUT_OF_MEMORY) {
-            // Like every other refusal for memory, it uses no number of a session.
+            // This substitute has no session wrapper: like every other refusal for lack of memory,
+            // it must not use up the command's sequence number.
             self.substitutes.insert(position, permitted(&machine.store, empty_script()));
         } else if error.is_some() && (is_transaction(command) || self.attempt.is_disk_full()) {
             self.substitutes.insert(position, permitted(&machine.store, substitute(command)));
@@ -299,6 +350,8 @@ impl Running {
         recording(machine).forced_error = error;
     }
 
+    /// Builds the payload to append: the batch with its substitutes and, unless they go into parts,
+    /// with its outcomes.
     fn resolve(&self, mut outcomes: Outcomes, command_set: CommandSet) -> Step {
         let batch = Batch::decode(&self.attempt.payload).expect("it was checked when it arrived");
         let is_inline = command_set < CommandSet::FOURTH
@@ -326,6 +379,8 @@ impl Running {
     }
 }
 
+/// Whether a void command is anything other than a script itself, such as a transaction that
+/// contains one.
 fn is_transaction(command: BatchCommand<'_>) -> bool {
     !TABLE.by_code(logged::sent(command).code).is_some_and(|spec| spec.has(Trait::RunsScript))
 }
@@ -342,7 +397,8 @@ fn empty_script() -> Owned {
     Owned::new(TABLE.known(EVAL), ["EVAL", "", "0"])
 }
 
-/// Gives a substitute a user that may run it. Without one, the log would check it as anonymous.
+/// Wraps a substitute so that it runs as the recovery user. Otherwise it would be checked as an
+/// anonymous write when it is applied, and could be denied.
 fn permitted(store: &Store, substitute: Owned) -> Owned {
     if store.users().is_empty() || store.command_set() < CommandSet::FIFTH {
         return substitute;
@@ -351,7 +407,8 @@ fn permitted(store: &Store, substitute: Owned) -> Owned {
     Logged::Scoped { scope, user, inner: substitute.logged() }.encode(&TABLE)
 }
 
-/// An empty script, which takes the place of a void command and its number in a session.
+/// An empty script that replaces a void command. It keeps the command's session and sequence
+/// number, if it has them.
 fn substitute(command: BatchCommand<'_>) -> Owned {
     let script = empty_script();
     let Some(mark) = logged::mark(command) else { return script };

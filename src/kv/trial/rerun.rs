@@ -1,5 +1,8 @@
-//! Runs the scripts of a committed command again, so that the simulator can compare what they do in
-//! the applied state with what the leader has logged.
+//! Lets the simulator check that trials see the right state.
+//!
+//! Just before a committed command is applied, the simulator runs its scripts again under a
+//! savepoint, and compares their effects with those that the leader logged. A difference means that
+//! the leader's trial ran on another state than the log produces.
 
 use bytes::Bytes;
 
